@@ -21,7 +21,7 @@ from libra.errors import UserError
 
 T = TypeVar("T")
 
-PRIVATE_BLOCKS: Final = ("sim", "executor", "sweep")
+PRIVATE_BLOCKS: Final = ("sim", "executor", "sweep", "slurm")
 """Blocks that belong to one program; the others leave them unread."""
 
 _STRICT = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)

@@ -19,7 +19,13 @@ def is_here() -> bool:
     return shutil.which("sbatch") is not None
 
 
-def ask(argv: Sequence[str], *, env: Mapping[str, str] | None = None, timeout_s: float = TIMEOUT_S) -> str:
+def ask(
+    argv: Sequence[str],
+    *,
+    env: Mapping[str, str] | None = None,
+    stdin: str = "",
+    timeout_s: float = TIMEOUT_S,
+) -> str:
     """What the program prints, without the last line end. env: instead of this process's own.
 
     Raises UserError where it is not installed, ends with another status than 0, or takes longer than `timeout_s`.
@@ -32,7 +38,7 @@ def ask(argv: Sequence[str], *, env: Mapping[str, str] | None = None, timeout_s:
             timeout=timeout_s,
             check=False,
             env=env,
-            stdin=subprocess.DEVNULL,
+            input=stdin,
         )
     except FileNotFoundError:
         raise UserError(

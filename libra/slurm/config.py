@@ -1,19 +1,31 @@
 """The `slurm:` block of an experiment: what a site wants to be told, for jobs of either program."""
 
-from dataclasses import dataclass
+import re
+from dataclasses import dataclass, field
+from typing import Final
+
+SECRET_NAME: Final = re.compile(r"(\w*_)?(TOKEN|SECRET|PASSWORD|PASSWD|KEY|CREDENTIALS)(_ID)?")
+"""Names of variables whose values are never written down."""
+
+_TIME = re.compile(r"(?:(\d+)-)?(\d+):([0-5]\d):([0-5]\d)")
+_LITERAL_ASSIGNMENT = re.compile(r"""(\w+)=["']?[^\s"'$`]""")
 
 
 @dataclass(frozen=True, slots=True)
 class SlurmConfig:
     """Options of the job that `executor submit` and `sim sweep --slurm` ask for; what is empty is not passed on.
 
-    account, partition, qos, exclude, nodes: as sbatch takes them (`nodes` are names, for its --nodelist; how many a
-        run needs follows from `cluster`). time: the limit, `HH:MM:SS`, `D-HH:MM:SS` or minutes.
-    options: further ones for sbatch, such as `--reservation=rl`.
+    account: to charge. partition: to queue in. qos: quality of service. exclude: nodes to avoid, such as `gpu[03-04]`.
+    nodes: names of nodes that the job must have, or how many it gets; a run needs `cluster.num_nodes`, more are spares.
+    time: the limit, `HH:MM:SS` or `D-HH:MM:SS`, in quotes (YAML reads a bare `12:00:00` as a number).
+    options: further ones for sbatch, such as `--reservation=rl`; they win over ours.
     prologue: shell lines before anything starts, such as `module load cuda`.
-    container: words before each program of the run, such as `apptainer exec --nv image.sif`.
+    container: words before each engine and trainer rank, such as `[apptainer, exec, --nv, image.sif]`.
     keep_env: names of variables that engines and trainer get beside NCCL_*, LD_LIBRARY_PATH, HF_* and the like; a
-        last `*` stands for any ending.
+    last `*` stands for any ending.
+    addresses: of nodes by name, where servers shall not listen on Slurm's NodeAddr.
+    checkpoint_margin_s: how long before its time limit a run finishes the train step under way, saves and requeues;
+    at most a quarter of `time`.
     max_requeues: times that a job that lost its nodes, or reached its time limit, goes on by itself.
     """
 
@@ -22,13 +34,37 @@ class SlurmConfig:
     qos: str = ""
     time: str = ""
     exclude: str = ""
-    nodes: str = ""
+    nodes: str | int = ""
     options: tuple[str, ...] = ()
     prologue: tuple[str, ...] = ()
     container: tuple[str, ...] = ()
     keep_env: tuple[str, ...] = ()
+    addresses: dict[str, str] = field(default_factory=dict[str, str])
+    checkpoint_margin_s: int = 900
     max_requeues: int = 3
 
     def __post_init__(self) -> None:
         if self.max_requeues < 0:
             raise ValueError("max_requeues must not be negative (0: a job that is cut off stays so)")
+        if not 1 <= self.checkpoint_margin_s <= 65535:  # sbatch's range for --signal
+            raise ValueError("checkpoint_margin_s must lie between 1 and 65535")
+        if self.time and not self.time_s:
+            raise ValueError(f"time: {self.time!r} is no limit; write it as '12:00:00' or '2-00:00:00'")
+        for name in ("account", "partition", "qos", "exclude", "nodes"):
+            if re.search(r"\s", str(getattr(self, name))):
+                raise ValueError(f"{name} must be one word; separate several names by commas")
+        for option in self.options:
+            if not option.startswith("-") or "\n" in option:
+                raise ValueError(f"options: {option!r} is no option of sbatch; write it as --name=value")
+        for name in _LITERAL_ASSIGNMENT.findall("\n".join(self.prologue)):
+            if SECRET_NAME.fullmatch(name):
+                raise ValueError(
+                    f"prologue: {name} would be stored with the run; export it before you submit"
+                )
+
+    @property
+    def time_s(self) -> int:
+        """The limit; 0 where the partition's default holds."""
+        found = _TIME.fullmatch(self.time)
+        days, hours, minutes, seconds = map(int, found.groups("0")) if found else (0, 0, 0, 0)
+        return ((days * 24 + hours) * 60 + minutes) * 60 + seconds

@@ -1,0 +1,69 @@
+"""A real Slurm of several nodes on this machine, private to one test session (`tests/real/slurm/start-slurm.sh`)."""
+
+import os
+import subprocess
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import TypeVar
+
+from executor.engines.port_pool import can_bind
+from libra.slurm.commands import ask
+
+ROOT = Path(__file__).resolve().parents[2]
+NODES = ("node1", "node2", "node3", "node4")
+_T = TypeVar("_T")
+
+
+def until(found: Callable[[], _T], limit_s: float = 300.0, why: Callable[[], str] = str) -> _T:
+    """The first true result of `found`."""
+    deadline = time.monotonic() + limit_s
+    while not (result := found()):
+        assert time.monotonic() < deadline, f"not within {limit_s:g} s: {why()}"
+        time.sleep(0.2)
+    return result
+
+
+class SlurmCluster:
+    """Four nodes of 16 CPUs and 8 GPUs, by name only; the partition is `debug`. Clients need SLURM_CONF=`conf`."""
+
+    def __init__(self, folder: Path) -> None:
+        self.conf = folder / "etc" / "slurm.conf"
+        self._folder = folder
+        self._failed: list[str] = []
+        self._port = next(
+            first
+            for first in range(16817, 17817, 10)
+            if all(can_bind("127.0.0.1", first + i) for i in range(1 + len(NODES)))
+        )
+
+    def script(self, *words: str) -> None:
+        """A verb of start-slurm.sh. Its daemons keep their output open, so that goes to a file."""
+        env = {**os.environ, "LIBRA_SLURM_DIR": str(self._folder), "LIBRA_SLURM_PORT": str(self._port)}
+        log = self._folder.with_suffix(".log")
+        with log.open("w") as out:
+            argv = ["bash", str(ROOT / "tests/real/slurm/start-slurm.sh"), *words]
+            done = subprocess.run(
+                argv, env=env, stdout=out, stderr=out, stdin=subprocess.DEVNULL, check=False
+            )
+        assert done.returncode == 0, log.read_text()
+
+    def fail_node(self, name: str) -> None:
+        """A power cut, of which Slurm hears at once."""
+        self._failed.append(name)
+        self.script("fail-node", name)
+
+    def steps(self, job_id: str) -> dict[str, str]:
+        """Node of each step of the job that lives, by the step's name; the batch script is none."""
+        rows = [row.split("|") for row in ask(["squeue", "-s", "-h", "-o", "%i|%j|%N"]).splitlines()]
+        return {name: node for step, name, node in rows if step.startswith(f"{job_id}.") and name != "batch"}
+
+    def reset(self) -> None:
+        """No jobs, and all nodes idle."""
+        ask(["scancel", "--quiet", "--partition=debug"])
+        while self._failed:
+            self.script("start-node", self._failed.pop())
+        until(
+            lambda: ask(["sinfo", "-h", "-N", "-o", "%T"]).split() == ["idle"] * len(NODES),
+            why=lambda: ask(["sinfo", "-N", "-l"]),
+        )
