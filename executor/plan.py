@@ -166,7 +166,9 @@ def make_plan(resolved: Resolved) -> RunPlan:
         model_path=model_path,
         shape=shape,
         trainer=trainer,
-        memory=estimate_memory(trainer, shape),
+        memory=estimate_memory(
+            trainer, shape, on_gpu=installed is not None and installed.device is Device.CUDA
+        ),
         replicas=_replicas(rollout.tp_list(), experiment.train_gpus, installed),
         installed=installed,
         solve=solve,
@@ -195,6 +197,10 @@ def _with_shared_sizes(own: TrainerConfig, shared: TrainerLayoutConfig) -> Train
             raise UserError(f"executor.trainer.{name}: {given}, but trainer.{name} is {wanted}; give it once")
         if wanted:
             own = dataclasses.replace(own, **{name: wanted})
+    for name in ("recompute", "attention", "logits_chunk_tokens"):
+        if getattr(own, name) not in (getattr(shared, name), getattr(unset, name)):
+            raise UserError(f"executor.trainer.{name}: the simulator would not see it; set trainer.{name}")
+        own = dataclasses.replace(own, **{name: getattr(shared, name)})
     return own
 
 

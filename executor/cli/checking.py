@@ -60,7 +60,7 @@ def _memory(plan: RunPlan) -> list[str]:
     return [
         f"memory       a trainer rank needs about {m.total_gib:.2f} GiB: weights {m.weights_gib:.2f}, gradients "
         f"{m.grads_gib:.2f}, optimizer {m.optimizer_gib:.2f}, activations {m.activations_gib:.2f}, reference "
-        f"{m.reference_gib:.2f}"
+        f"{m.reference_gib:.2f}, workspace {m.workspace_gib:.2f}"
     ]
 
 

@@ -1,62 +1,25 @@
 """The GRPO loss and the passes over a model that it needs, for any layout of ranks.
 
-Guarantees: a token's log-prob is that of temperature 1 under the full vocabulary, in float32, wherever the vocabulary
-is split; gradients after `train_pass` are those of one loss over the whole batch, however it was cut into
+Guarantees: gradients after `train_pass` are those of one loss over the whole batch, however it was cut into
 micro-batches and ranks.
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 import torch
-import torch.distributed as dist
-from megatron.core import parallel_state
 from megatron.core.pipeline_parallel import get_forward_backward_func
-from megatron.core.tensor_parallel import vocab_parallel_cross_entropy
 from torch import Tensor
 
 from executor.trainer.batch import MicroBatch
-from executor.trainer.model import Place
+from executor.trainer.logprobs import token_logprobs
+from executor.trainer.model import Place, unwrapped
 from executor.trainer.spec import GrpoConfig
 
 _MAX_LOG_RATIO = 20.0
 """Log-ratios are cut here, so that one broken token cannot make the step infinite."""
 SUMS = ("loss", "kl", "entropy", "clipped", "logprob_diff", "num_tokens")
-
-
-@dataclass(frozen=True, slots=True)
-class Tokens:
-    """One micro-batch's generated tokens, all of its trajectories end to end."""
-
-    logprobs: Tensor
-    entropies: Tensor | None
-
-
-def token_logprobs(logits: Tensor, tokens: Tensor, mask: Tensor, with_entropy: bool = False) -> Tokens:
-    """Log-probs of `tokens` [b, s] where `mask` is True, from logits [b, s, this rank's share of the vocabulary].
-
-    A token is foretold by the logits one place before it. Only the chosen places are copied to float32.
-    """
-    chosen = mask[:, 1:]
-    rows = logits[:, :-1][chosen].float()
-    entropies = _entropies(rows.detach()) if with_entropy else None
-    # The library works in place on what it is given; a copy of its own keeps the graph whole.
-    losses: Any = vocab_parallel_cross_entropy(rows.clone(), tokens[:, 1:][chosen])
-    return Tokens(-losses, entropies)
-
-
-def _entropies(rows: Tensor) -> Tensor:
-    """Entropy in nats of each row of logits that tensor-parallel ranks share out by columns."""
-    group = parallel_state.get_tensor_model_parallel_group()
-    highest = rows.max(dim=-1).values
-    dist.all_reduce(highest, dist.ReduceOp.MAX, group=group)
-    shifted = rows - highest.unsqueeze(-1)
-    powers = shifted.exp()
-    sums = torch.stack([powers.sum(-1), (powers * shifted).sum(-1)])
-    dist.all_reduce(sums, group=group)
-    return sums[0].log() - sums[1] / sums[0]
 
 
 def grpo_loss(
@@ -116,9 +79,9 @@ def train_pass(
     """
     scale = len(micro_batches) * place.dp_size  # undoes the means that Megatron takes over both
 
-    def loss_of(batch: dict[str, Tensor], index: int, logits: Tensor) -> tuple[Tensor, dict[str, Tensor]]:
+    def loss_of(batch: dict[str, Tensor], index: int, hidden: Tensor) -> tuple[Tensor, dict[str, Tensor]]:
         mask = batch["mask"]
-        tokens = token_logprobs(logits, batch["tokens"], mask, with_entropy=True)
+        tokens = token_logprobs(unwrapped(model), hidden, batch["tokens"], mask, with_entropy=True)
         chosen = mask[:, 1:]
         rollout, advantages, weights = (
             batch[name][:, 1:][chosen] for name in ("rollout_logprobs", "advantages", "weights")
@@ -143,9 +106,9 @@ def logprob_pass(model: Any, micro_batches: Sequence[MicroBatch], *, whole: bool
     whole: of every token after the first, padding included, instead.
     """
 
-    def collect(batch: dict[str, Tensor], index: int, logits: Tensor) -> Tensor:
+    def collect(batch: dict[str, Tensor], index: int, hidden: Tensor) -> Tensor:
         mask = torch.ones_like(batch["mask"]) if whole else batch["mask"]
-        return token_logprobs(logits, batch["tokens"], mask).logprobs
+        return token_logprobs(unwrapped(model), hidden, batch["tokens"], mask).logprobs
 
     with torch.no_grad():
         return _run(model, micro_batches, collect, forward_only=True)
@@ -168,7 +131,7 @@ def _run(
         positions = torch.arange(tokens.shape[1], device=device).expand_as(tokens)
         output = part(tokens, positions, None)
         done = partial(finish, batch, index)
-        return output, lambda logits, non_loss_data=False: done(logits)
+        return output, lambda hidden, non_loss_data=False: done(hidden)
 
     return get_forward_backward_func()(
         forward_step_func=forward_step,

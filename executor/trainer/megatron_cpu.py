@@ -86,3 +86,8 @@ def _install_rng_tracker() -> None:
     namespace: Any = megatron_random
     namespace._CUDA_RNG_STATE_TRACKER = OneState()
     namespace._CUDA_RNG_STATE_TRACKER_INITIALIZED = True
+    # Recomputation saves the GPU's state before a layer and restores it for the second pass.
+    namespace._get_cuda_rng_state = lambda *_, **__: torch.empty(0)
+    namespace._set_cuda_rng_state = lambda *_, **__: None
+    # That pass runs inside this context and inside `backward`, for which torch suspends the redirection.
+    namespace._fork_rng = _GpuNamesOnCpu

@@ -1,6 +1,6 @@
 """A Megatron GPT model of a Qwen3, spread over the ranks, with the weights of a Hugging Face folder.
 
-Guarantees: only Megatron's own ("local") layers, so nothing needs TransformerEngine; weights are copied, never drawn;
+Guarantees: only Megatron's own ("local") layers and PyTorch's attention, so nothing needs TransformerEngine;
 ranks are numbered tensor-parallel first, then data, then pipeline, so rank 0 holds the first of each.
 """
 
@@ -30,9 +30,17 @@ from safetensors import safe_open
 from torch import Tensor
 
 from executor.trainer import mapping
+from executor.trainer.attention import FlashAttention
 from executor.trainer.shape import ModelShape, weight_files
 from executor.trainer.spec import TrainerConfig
+from libra.cost.train_layout import Recompute
 from libra.errors import UserError
+
+_RECOMPUTE: dict[Recompute, dict[str, Any]] = {
+    "none": {},
+    "selective": {"recompute_granularity": "selective", "recompute_modules": ["core_attn"]},
+    "full": {"recompute_granularity": "full", "recompute_method": "uniform", "recompute_num_layers": 1},
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,28 +88,53 @@ def init_ranks(config: TrainerConfig, timeout_s: float) -> Place:
     )
 
 
-def build_model(shape: ModelShape, config: TrainerConfig, place: Place, folder: str | Path) -> Any:
-    """This rank's part of the model as Megatron's schedules take it, with the weights of `folder`."""
+class HiddenStateGPT(GPTModel):
+    """Its forward pass ends before the output layer, so that the caller chooses which logits exist at a time.
+
+    logits_chunk_tokens: the most that the caller should ask for at once; 0 for no limit.
+    """
+
+    def __init__(self, logits_chunk_tokens: int, **arguments: Any) -> None:
+        super().__init__(**arguments)
+        self.logits_chunk_tokens = logits_chunk_tokens
+
+    def _postprocess(self, hidden_states: Tensor, *_: Any, **__: Any) -> Tensor:
+        return hidden_states
+
+    def logits(self, rows: Tensor) -> Tensor:
+        """[n, this rank's share of the vocabulary] of hidden states [n, h]; on the last pipeline stage."""
+        tied = self.shared_embedding_or_output_weight() if self.share_embeddings_and_output_weights else None
+        # Megatron's wrapper for bfloat16 has widened them to float32, so narrowing loses nothing.
+        return self.output_layer(rows.to(self.config.params_dtype), weight=tied)[0]
+
+
+def build_model(shape: ModelShape, config: TrainerConfig, place: Place, folder: str | Path | None) -> Any:
+    """This rank's part of the model as Megatron's schedules take it, with the weights of `folder`; None: random."""
     on_cpu = not torch.cuda.is_available()
     settings = _settings(shape, config, on_cpu)
-    model: Any = GPTModel(
+    layer: Any = get_gpt_layer_local_spec(
+        num_experts=shape.num_experts or None, qk_layernorm=True, normalization="RMSNorm"
+    )
+    if config.attention == "flash":
+        layer.submodules.self_attention.submodules.core_attention = FlashAttention
+    model: Any = HiddenStateGPT(
+        config.logits_chunk_tokens,
         config=settings,
-        transformer_layer_spec=get_gpt_layer_local_spec(
-            num_experts=shape.num_experts or None, qk_layernorm=True, normalization="RMSNorm"
-        ),
+        transformer_layer_spec=layer,
         vocab_size=shape.vocab_size,
         max_sequence_length=config.max_seq_length_tokens,
         pre_process=place.pp_rank == 0,
         post_process=place.is_last_stage,
         share_embeddings_and_output_weights=shape.tied_embeddings,
         position_embedding_type="rope",
-        rotary_base=shape.rope_theta,  # type: ignore[arg-type]  # a float is what it computes with
+        rotary_base=shape.rope_theta,
     )
     if not on_cpu:
         model.cuda()
     if settings.bf16:
         model = Float16Module(settings, model)
-    load_hf(model, shape, place, folder)
+    if folder is not None:
+        load_hf(model, shape, place, folder)
     return model
 
 
@@ -214,4 +247,5 @@ def _settings(shape: ModelShape, config: TrainerConfig, on_cpu: bool) -> Transfo
         batch_p2p_sync=not on_cpu,
         deallocate_pipeline_outputs=False,
         **mixture,
+        **_RECOMPUTE[config.recompute],
     )

@@ -43,3 +43,6 @@ def set_rates(optimizer: Any, config: OptimizerConfig) -> None:
     for group in optimizer.param_groups:
         group["lr"] = group["max_lr"] = group["min_lr"] = config.lr
         group["weight_decay"] = config.weight_decay * group["wd_mult"]  # 0 for norms
+        if "foreach" in group:
+            # On a GPU torch's Adam would update all weights at once, through one more float32 copy of them all.
+            group["foreach"] = False

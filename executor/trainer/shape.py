@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from libra.cost.hardware import Model
 from libra.errors import UserError
 
 _KNOWN = ("qwen3", "qwen3_moe")
@@ -41,17 +42,29 @@ class ModelShape:
     max_length_tokens: int
 
     @property
-    def layer_params(self) -> int:
-        """Weights of one layer, norms included."""
-        attention = self.hidden_size * self.head_dim * 2 * (self.num_heads + self.num_kv_heads)
-        ffn = 3 * self.hidden_size * self.ffn_size * max(1, self.num_experts)
-        return attention + ffn + self.hidden_size * (self.num_experts + 2) + 2 * self.head_dim
+    def priced(self) -> Model:
+        """The same shape as the cost model has it."""
+        return Model(
+            name="the model",
+            num_layers=self.num_layers,
+            hidden=self.hidden_size,
+            num_heads=self.num_heads,
+            num_kv_heads=self.num_kv_heads,
+            head_dim=self.head_dim,
+            ffn=self.ffn_size,
+            num_experts=self.num_experts,
+            experts_per_token=self.experts_per_token,
+            vocabulary=self.vocab_size,
+            tied_embeddings=self.tied_embeddings,
+            qkv_bias=False,
+            qk_norm=True,
+            source="config.json",
+        )
 
     @property
     def num_params(self) -> int:
         """All weights; a tied embedding counts once."""
-        ends = (1 if self.tied_embeddings else 2) * self.vocab_size * self.hidden_size
-        return self.num_layers * self.layer_params + ends + self.hidden_size
+        return self.priced.num_params
 
 
 def read_shape(folder: str | Path) -> ModelShape:
@@ -62,7 +75,13 @@ def read_shape(folder: str | Path) -> ModelShape:
             f"model {path}: no such folder; name a folder with config.json, weights and tokenizer "
             "(`python -m executor.tiny_model FOLDER` makes a small one)"
         )
-    config = _read_json(path / "config.json")
+    shape = shape_from(_read_json(path / "config.json"), path)
+    _check_vocabulary(path, shape)
+    return shape
+
+
+def shape_from(config: dict[str, Any], path: Path) -> ModelShape:
+    """The shape that a config.json describes. Raises UserError, which names the folder `path`."""
     kind = config.get("model_type")
     if kind not in _KNOWN:
         raise UserError(
@@ -73,7 +92,7 @@ def read_shape(folder: str | Path) -> ModelShape:
             raise UserError(f"model {path}: {key} {config[key]!r} cannot be trained; only {wanted!r} can")
     is_moe = kind == "qwen3_moe"
     try:
-        shape = ModelShape(
+        return ModelShape(
             num_layers=int(config["num_hidden_layers"]),
             hidden_size=int(config["hidden_size"]),
             num_heads=int(config["num_attention_heads"]),
@@ -93,8 +112,6 @@ def read_shape(folder: str | Path) -> ModelShape:
         raise UserError(
             f"{path / 'config.json'}: key {error.args[0]} is missing; take a complete model"
         ) from error
-    _check_vocabulary(path, shape)
-    return shape
 
 
 def weight_files(folder: str | Path) -> dict[str, Path]:

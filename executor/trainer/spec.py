@@ -11,9 +11,11 @@ from pathlib import Path
 from typing import Literal, Self
 
 from executor.trainer.shape import ModelShape
+from executor.trainer.switches import acting_here
+from libra.cost.hardware import GIB
+from libra.cost.train_layout import Attention, Recompute, TrainLayout
+from libra.cost.train_memory import MOMENTS_BYTES, Footprint, train_memory
 from libra.errors import UserError
-
-GIB = 1024**3
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,6 +93,7 @@ class TrainerConfig:
 
     dtype: of weights and activations. seed: the experiment's, whatever stands here.
     micro_batch_size: trajectories in one forward pass. max_seq_length_tokens: longest trajectory, prompt included.
+    recompute, attention, logits_chunk_tokens: taken from the experiment's `trainer` section; set it there.
     """
 
     train_tp_size: int = 1
@@ -102,6 +105,9 @@ class TrainerConfig:
     optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
     grpo: GrpoConfig = field(default_factory=GrpoConfig)
     seed: int = 0
+    recompute: Recompute = "full"
+    attention: Attention = "flash"
+    logits_chunk_tokens: int = 0
 
     def __post_init__(self) -> None:
         if min(self.train_tp_size, self.train_pp_size, self.micro_batch_size) < 1 or self.train_dp_size < 0:
@@ -219,13 +225,14 @@ def check_trainer(
 
 @dataclass(frozen=True, slots=True)
 class MemoryEstimate:
-    """GiB on the fullest rank; on CPU machines, of its process. Rough: within a fifth, workspaces left out."""
+    """GiB on the fullest rank. activations_gib: with logits and temporaries. workspace_gib: CUDA's and NCCL's."""
 
     weights_gib: float
     grads_gib: float
     optimizer_gib: float
     activations_gib: float
     reference_gib: float
+    workspace_gib: float = 0.0
 
     @property
     def total_gib(self) -> float:
@@ -233,33 +240,45 @@ class MemoryEstimate:
         return sum(dataclasses.astuple(self))
 
 
-def estimate_memory(config: TrainerConfig, model: ModelShape, num_micro_batches: int = 8) -> MemoryEstimate:
-    """What one rank needs, from the shapes alone.
+def _footprint(config: TrainerConfig) -> Footprint:
+    """Megatron's unfused SwiGLU also keeps the activated gate and a copy of up; logits exist in bf16 and float32."""
+    return Footprint(number_bytes=4 if config.dtype == "float32" else 2, ffn_tensors=5, logits_bytes=6)
 
-    Activations follow Korthikanti et al. 2022 without recomputation: per layer s*b*h*(10 + 24/t) + 5*a*s^2*b/t bytes
-    at two bytes a number, the second part because the attention here holds all scores; and four copies of the logits
-    of one micro-batch in float32. A stage of a pipeline holds up to as many micro-batches as there are stages.
-    """
-    tp_size, pp_size = config.train_tp_size, config.train_pp_size
-    num_layers = model.num_layers // pp_size
-    rows = 2 if pp_size == 1 and not model.tied_embeddings else 1
-    params = (num_layers * model.layer_params + rows * model.vocab_size * model.hidden_size) / tp_size
-    number_bytes = 4 if config.dtype == "float32" else 2
-    master_bytes = 0 if config.dtype == "float32" else 4
-    shards = max(1, config.train_dp_size) if config.optimizer.use_distributed_optimizer else 1
-    kept = 1.0 - (
-        config.optimizer.optimizer_offload_fraction if config.optimizer.optimizer_cpu_offload else 0.0
+
+def running_layout(config: TrainerConfig, *, on_gpu: bool) -> TrainLayout:
+    """The trainer in the cost model's terms, with only those optimizer switches that act under this interpreter."""
+    acting = acting_here(config.optimizer, on_gpu=on_gpu)
+    offloaded = config.optimizer.optimizer_offload_fraction if acting.cpu_offload else 0.0
+    if not acting.precision_aware:  # Megatron then keeps its master weights on the GPU
+        offloaded *= MOMENTS_BYTES / _footprint(config).optimizer_bytes
+    return TrainLayout(
+        tp=config.train_tp_size,
+        pp=config.train_pp_size,
+        dp=max(1, config.train_dp_size),
+        micro_batch_tokens=config.micro_batch_size * config.max_seq_length_tokens,
+        sequence_parallel=False,
+        recompute=config.recompute,
+        attention=config.attention,
+        use_distributed_optimizer=acting.distributed,
+        optimizer_offload_fraction=offloaded,
+        reference_model=config.grpo.kl_coef > 0,
+        logits_chunk_tokens=config.logits_chunk_tokens,
     )
 
-    length, batch = config.max_seq_length_tokens, config.micro_batch_size
-    linear = length * batch * model.hidden_size * (10 + 24 / tp_size)
-    scores = 5 * model.num_heads * length * length * batch / tp_size
-    in_flight = min(pp_size, num_micro_batches)
-    logits = 4 * 4 * length * batch * model.vocab_size / tp_size
+
+def estimate_memory(config: TrainerConfig, model: ModelShape, *, on_gpu: bool = False) -> MemoryEstimate:
+    """A rank's peak on trajectories of the greatest length with every token trained, by `libra.cost.train_memory`."""
+    layout, footprint = running_layout(config, on_gpu=on_gpu), _footprint(config)
+    longest = config.max_seq_length_tokens
+    memory = train_memory(model.priced, layout, longest_sequence_tokens=longest, footprint=footprint)
+    # The largest weight has a gradient of its own in the backward pass, and two float32 temporaries in Adam after it.
+    largest = model.priced.embedding_params / layout.tp
+    backward_gib = memory.activations_gib + memory.logits_gib + footprint.number_bytes * largest / GIB
     return MemoryEstimate(
-        weights_gib=params * number_bytes / GIB,
-        grads_gib=params * 4 / GIB,
-        optimizer_gib=params * (8 + master_bytes) * kept / shards / GIB,
-        activations_gib=((linear + scores) * num_layers * in_flight * number_bytes / 2 + logits) / GIB,
-        reference_gib=params * number_bytes / GIB if config.grpo.kl_coef > 0 else 0.0,
+        weights_gib=memory.weights_gib,
+        grads_gib=memory.gradients_gib,
+        optimizer_gib=memory.optimizer_gib,
+        activations_gib=max(backward_gib, 2 * 4 * largest / GIB),
+        reference_gib=memory.reference_gib,
+        workspace_gib=memory.workspace_gib if on_gpu else 0.0,
     )

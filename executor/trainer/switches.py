@@ -7,8 +7,10 @@ Megatron's distributed optimizer saves checkpoints that it cannot load again wit
 
 import importlib.util
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
-from executor.trainer.spec import OptimizerConfig
+if TYPE_CHECKING:  # the memory estimate there asks what acts
+    from executor.trainer.spec import OptimizerConfig
 
 _SWITCHES = (
     ("use_distributed_optimizer", "each rank keeps the whole optimizer state"),
@@ -27,7 +29,7 @@ class Switches:
     notes: tuple[str, ...]
 
 
-def decide(config: OptimizerConfig, *, has_transformer_engine: bool) -> Switches:
+def decide(config: "OptimizerConfig", *, has_transformer_engine: bool) -> Switches:
     """Which of the switches act."""
     if not has_transformer_engine:
         notes = tuple(
@@ -47,6 +49,11 @@ def decide(config: OptimizerConfig, *, has_transformer_engine: bool) -> Switches
         cpu_offload=config.optimizer_cpu_offload,
         notes=notes,
     )
+
+
+def acting_here(config: "OptimizerConfig", *, on_gpu: bool) -> Switches:
+    """Which act under this interpreter. TransformerEngine's kernels need a GPU, wherever it is installed."""
+    return decide(config, has_transformer_engine=on_gpu and has_transformer_engine())
 
 
 def has_transformer_engine() -> bool:

@@ -19,30 +19,32 @@ from executor.trainer import checkpoint, export, grpo, optimizer
 from executor.trainer.batch import MicroBatch, Sample, StepPlan, TrainBatch, plan_step, split
 from executor.trainer.model import Place, build_model, for_training
 from executor.trainer.results import StepResult
-from executor.trainer.shape import read_shape
+from executor.trainer.shape import ModelShape, read_shape
 from executor.trainer.spec import TrainerSpec
-from executor.trainer.switches import decide, has_transformer_engine
+from executor.trainer.switches import acting_here
 from libra.errors import UserError
 
 
 class Trainer:
-    """See the module. Making it loads the weights, and the checkpoint if the spec names one."""
+    """See the module. Making it loads the weights, and the checkpoint if the spec names one.
 
-    def __init__(self, spec: TrainerSpec, place: Place) -> None:
+    random_shape: a model of this shape with random weights instead of the spec's, for measuring steps.
+    """
+
+    def __init__(self, spec: TrainerSpec, place: Place, random_shape: ModelShape | None = None) -> None:
         self.spec = spec
         self.place = place
         self.version = spec.start_version
         self._config = spec.config
-        self._shape = read_shape(spec.model_path)
-        # Its kernels need a GPU, wherever it is installed.
-        can_switch = torch.cuda.is_available() and has_transformer_engine()
-        chosen = decide(spec.config.optimizer, has_transformer_engine=can_switch)
+        self._shape = random_shape or read_shape(spec.model_path)
+        folder = None if random_shape else spec.model_path
+        chosen = acting_here(spec.config.optimizer, on_gpu=torch.cuda.is_available())
         self.notes = chosen.notes
         self._reference: Any = None
         if spec.config.grpo.kl_coef > 0:
-            self._reference = build_model(self._shape, spec.config, place, spec.model_path)
+            self._reference = build_model(self._shape, spec.config, place, folder)
             self._reference.requires_grad_(False).eval()
-        plain = build_model(self._shape, spec.config, place, spec.model_path)
+        plain = build_model(self._shape, spec.config, place, folder)
         self._model = for_training(plain, chosen.distributed)
         self._optimizer = optimizer.build_optimizer(spec.config, chosen, self._model)
         if spec.checkpoint:

@@ -21,7 +21,8 @@ from libra.cost.train_layout import StageParams, TrainLayout, check_layout, stag
 from libra.errors import UserError
 
 GRADIENT_BYTES: Final = 4
-OPTIMIZER_BYTES: Final = 12
+MOMENTS_BYTES: Final = 8
+OPTIMIZER_BYTES: Final = 4 + MOMENTS_BYTES
 """fp32 master weights 4, Adam's moments 8."""
 
 LOGITS_BYTES: Final = 16
@@ -34,6 +35,28 @@ BUFFER_BYTES: Final = 24
 TRAIN_WORKSPACE_GIB: Final = 3.0
 """CUDA context, cuBLAS, NCCL's buffers, fragmentation. aiconfigurator-core 0.12.0 has 3.6 GiB for serving; prime-rl
 leaves 1.3 GiB unexplained on a single GPU, beside the context."""
+
+
+@dataclass(frozen=True, slots=True)
+class Footprint:
+    """What depends on a trainer's code and not on its layout; the defaults are those of the module.
+
+    number_bytes: of a weight and an activation; fp32 weights are their own master weights. ffn_tensors: of the FFN's
+    width, kept for the backward pass: gate, up and their product where the activation is fused. logits_bytes: see
+    `LOGITS_BYTES`.
+    """
+
+    number_bytes: int = BF16_BYTES
+    ffn_tensors: int = 3
+    logits_bytes: int = LOGITS_BYTES
+
+    @property
+    def optimizer_bytes(self) -> int:
+        """Per parameter."""
+        return OPTIMIZER_BYTES if self.number_bytes == BF16_BYTES else MOMENTS_BYTES
+
+
+FUSED_BF16: Final = Footprint()
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,10 +90,10 @@ def layer_bytes_per_token(model: Model, layout: TrainLayout, sequence_tokens: fl
 
     sequence_tokens: length of the sequence that the token belongs to; only unfused attention depends on it.
     """
-    return _linear_bytes(model, layout) + _scores_bytes(model, layout, sequence_tokens)
+    return _linear_bytes(model, layout, FUSED_BF16) + _scores_bytes(model, layout, sequence_tokens)
 
 
-def _linear_bytes(model: Model, layout: TrainLayout) -> float:
+def _linear_bytes(model: Model, layout: TrainLayout, footprint: Footprint) -> float:
     """All but the scores. Each tensor is counted once, at two bytes a number."""
     hidden, head_dim = model.hidden, model.head_dim
     heads, kv_heads = model.num_heads, model.num_kv_heads
@@ -80,9 +103,9 @@ def _linear_bytes(model: Model, layout: TrainLayout) -> float:
         attention += BF16_BYTES * head_dim * (heads + kv_heads)
     attention += 4 * heads  # flash attention's sums
     if not model.num_experts:
-        ffn = BF16_BYTES * 3 * model.ffn / layout.tp  # gate, up, their product
+        ffn = BF16_BYTES * footprint.ffn_tensors * model.ffn / layout.tp
     else:  # a token is at `experts_per_token` experts, each with its own input and output
-        one = BF16_BYTES * (2 * hidden + 3 * model.ffn / layout.etp)
+        one = BF16_BYTES * (2 * hidden + footprint.ffn_tensors * model.ffn / layout.etp)
         ffn = model.experts_per_token * one * layout.etp / layout.tp
         residual += 4 * model.num_experts  # the router's logits
     return residual / layout.sequence_shards + attention / layout.tp + ffn
@@ -96,10 +119,14 @@ def _scores_bytes(model: Model, layout: TrainLayout, sequence_tokens: float) -> 
 
 
 def activation_bytes_per_token(
-    model: Model, layout: TrainLayout, sequence_tokens: float, micro_batches_in_flight: int
+    model: Model,
+    layout: TrainLayout,
+    sequence_tokens: float,
+    micro_batches_in_flight: int,
+    footprint: Footprint = FUSED_BF16,
 ) -> float:
     """Bytes of activations on one GPU of a stage, per token that it has of one micro-batch."""
-    linear, scores = _linear_bytes(model, layout), _scores_bytes(model, layout, sequence_tokens)
+    linear, scores = _linear_bytes(model, layout, footprint), _scores_bytes(model, layout, sequence_tokens)
     kept = linear + scores
     working = kept  # gradients of the layer that is at work
     if layout.recompute == "selective":
@@ -109,7 +136,8 @@ def activation_bytes_per_token(
         working += linear
     if layout.recompute != "none":
         working += scores
-    return model.num_layers / layout.pp * kept * micro_batches_in_flight + working
+    in_bf16 = model.num_layers / layout.pp * kept * micro_batches_in_flight + working
+    return in_bf16 * footprint.number_bytes / BF16_BYTES
 
 
 def train_memory(
@@ -120,6 +148,7 @@ def train_memory(
     num_micro_batches: int = 0,
     buffered_tokens: float = 0.0,
     workspace_gib: float = TRAIN_WORKSPACE_GIB,
+    footprint: Footprint = FUSED_BF16,
 ) -> TrainMemory:
     """Memory of the fullest GPU of the pipeline. Raises UserError for a layout that cannot be built.
 
@@ -140,9 +169,10 @@ def train_memory(
             model,
             layout,
             stage_params(model, layout, first=first, last=last),
+            footprint,
             tokens=tokens,
             logits_tokens=min(tokens, layout.logits_chunk_tokens or tokens) if last else 0.0,
-            activation_bytes=activation_bytes_per_token(model, layout, longest, count),
+            activation_bytes=activation_bytes_per_token(model, layout, longest, count, footprint),
         )
         for first, last, count in stages
     ]
@@ -156,6 +186,7 @@ def _stage_memory(
     model: Model,
     layout: TrainLayout,
     params: StageParams,
+    footprint: Footprint,
     *,
     tokens: float,
     logits_tokens: float,
@@ -164,14 +195,14 @@ def _stage_memory(
     shards, expert_shards = 1, 1
     if layout.use_distributed_optimizer:
         shards, expert_shards = layout.dp * layout.cp, layout.expert_dp
-    optimizer = OPTIMIZER_BYTES * (params.dense / shards + params.expert / expert_shards)
+    optimizer = footprint.optimizer_bytes * (params.dense / shards + params.expert / expert_shards)
     return TrainMemory(
-        weights_gib=BF16_BYTES * params.total / GIB,
+        weights_gib=footprint.number_bytes * params.total / GIB,
         gradients_gib=GRADIENT_BYTES * params.total / GIB,
         optimizer_gib=optimizer * (1.0 - layout.optimizer_offload_fraction) / GIB,
         activations_gib=tokens * activation_bytes / GIB,
-        logits_gib=LOGITS_BYTES * logits_tokens * model.vocabulary / layout.tp / GIB,
-        reference_gib=BF16_BYTES * params.total / GIB if layout.reference_model else 0.0,
+        logits_gib=footprint.logits_bytes * logits_tokens * model.vocabulary / layout.tp / GIB,
+        reference_gib=footprint.number_bytes * params.total / GIB if layout.reference_model else 0.0,
         buffers_gib=0.0,
         workspace_gib=0.0,
         host_gib=optimizer * layout.optimizer_offload_fraction / GIB,

@@ -27,7 +27,7 @@ OPTIMIZER = OptimizerConfig(lr=1e-3, beta2=0.95, weight_decay=0.1, clip_grad=1.0
 NUM_STEPS = 3
 
 
-def config_of(tp=1, dp=1, pp=1, **grpo):
+def config_of(tp=1, dp=1, pp=1, recompute="full", attention="flash", chunk=0, **grpo):
     return TrainerConfig(
         train_tp_size=tp,
         train_pp_size=pp,
@@ -37,6 +37,9 @@ def config_of(tp=1, dp=1, pp=1, **grpo):
         max_seq_length_tokens=64,
         optimizer=OPTIMIZER,
         grpo=GrpoConfig(kl_coef=0.05, **grpo),
+        recompute=recompute,
+        attention=attention,
+        logits_chunk_tokens=chunk,
     )
 
 
@@ -281,7 +284,7 @@ def tp2_checkpoint(models, plain_steps, tmp_path_factory):
         await client.stop()
         assert await asyncio.gather(*(rank.wait() for rank in processes.ranks)) == [0, 0]
 
-    asyncio.run(running(config_of(tp=2), model, out, use))
+    asyncio.run(running(config_of(tp=2, chunk=17), model, out, use))
     assert_close_weights(read(weights_folder(out, 3)), plain_steps.weights())
     return out / "checkpoint"
 
@@ -306,13 +309,14 @@ def test_a_checkpoint_goes_on_under_another_layout_and_a_lost_rank_ends_all(
             await asyncio.gather(*(rank.wait() for rank in processes.ranks))
 
     more = {"start_version": 2, "checkpoint": tp2_checkpoint}
-    asyncio.run(running(config_of(dp=2), models / "untied", tmp_path, use, **more))
+    config = config_of(dp=2, recompute="selective", attention="unfused")
+    asyncio.run(running(config, models / "untied", tmp_path, use, **more))
 
 
 @pytest.mark.parametrize(
     ("name", "layout", "grpo"),
     [
-        ("tied", {"pp": 2}, {"recompute_logprobs": False, "clip_high": 0.3}),
+        ("tied", {"pp": 2, "chunk": 17}, {"recompute_logprobs": False, "clip_high": 0.3}),
         ("moe", {}, {"loss_aggregation": "token_mean"}),
     ],
 )

@@ -242,6 +242,9 @@ def test_sizes_of_the_shared_trainer_section_need_not_stand_twice(experiment):
     twice = ("trainer.train_tp_size=2", "executor.trainer.train_tp_size=2")
     assert plan_of(folder, *twice).trainer.train_dp_size == 1
     assert plan_of(folder, "executor.trainer.train_tp_size=2").trainer.train_tp_size == 2
+    saving = ("trainer.recompute=selective", "trainer.attention=unfused", "trainer.logits_chunk_tokens=9")
+    own = plan_of(folder, *saving).trainer
+    assert (own.recompute, own.attention, own.logits_chunk_tokens) == ("selective", "unfused", 9)
 
 
 @pytest.mark.parametrize(
@@ -251,6 +254,7 @@ def test_sizes_of_the_shared_trainer_section_need_not_stand_twice(experiment):
             ("trainer.train_pp_size=1", "executor.trainer.train_pp_size=2"),
             "executor.trainer.train_pp_size: 2, but trainer.train_pp_size is 1; give it once",
         ),
+        (("executor.trainer.recompute=selective",), "the simulator would not see it; set trainer.recompute"),
         (
             ("trainer.train_cp_size=2",),
             "trainer.train_cp_size: the executor's trainer has no context parallelism",

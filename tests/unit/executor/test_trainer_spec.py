@@ -6,7 +6,8 @@ import struct
 
 import pytest
 
-from executor.trainer.shape import read_shape
+from executor.trainer import switches
+from executor.trainer.shape import ModelShape, read_shape
 from executor.trainer.spec import (
     GrpoConfig,
     OptimizerConfig,
@@ -16,6 +17,7 @@ from executor.trainer.spec import (
     estimate_memory,
 )
 from executor.trainer.switches import decide
+from libra.cost.hardware import find_gpu, find_model
 from libra.errors import UserError
 
 CONFIG = {
@@ -155,11 +157,47 @@ def test_memory_follows_the_layout(shape):
     half = estimate_memory(
         TrainerConfig(train_tp_size=2, train_dp_size=1, grpo=GrpoConfig(kl_coef=0.1)), shape
     )
-    assert half.weights_gib == half.reference_gib == pytest.approx(one.weights_gib / 2)
+    norms_gib = 2 * (2 * (2 * 8 + 2 * 4) + 8) / 1024**3  # whole on each rank
+    assert half.weights_gib == half.reference_gib == pytest.approx((one.weights_gib + norms_gib) / 2)
     assert half.activations_gib < one.activations_gib
     assert one.total_gib == pytest.approx(sum(dataclasses.astuple(one)))
     fp32 = estimate_memory(TrainerConfig(dtype="float32"), shape)
     assert fp32.weights_gib + fp32.optimizer_gib == pytest.approx(12 * gib, rel=0.01)
+
+
+QWEN3_14B = ModelShape(40, 5120, 40, 8, 128, 17408, 151936, False, 0, 0, False, 1e6, 1e-6, 40960)
+
+
+def memory_of_14b(on_gpu=True, **settings):
+    return estimate_memory(
+        TrainerConfig(train_tp_size=4, train_dp_size=2, **settings), QWEN3_14B, on_gpu=on_gpu
+    )
+
+
+def test_qwen3_14b_fits_eight_gpus_of_80_gb_only_with_recomputation():
+    assert QWEN3_14B.priced.same_shape(find_model("Qwen3-14B"))
+    kept = memory_of_14b(recompute="none").total_gib
+    assert memory_of_14b().total_gib < find_gpu("A800").memory_gib < kept
+    assert memory_of_14b(recompute="none", attention="unfused").total_gib > kept + 30
+    assert memory_of_14b().total_gib - memory_of_14b(on_gpu=False).total_gib == pytest.approx(3.0)
+    saved_gib = memory_of_14b().total_gib - memory_of_14b(logits_chunk_tokens=1024).total_gib
+    assert saved_gib == pytest.approx(6 * 3072 * 151936 / 4 / 1024**3)
+
+
+@pytest.mark.parametrize(
+    ("installed", "on_gpu", "precision_aware", "share"),
+    [(False, True, True, 1), (True, False, True, 1), (True, True, True, 0), (True, True, False, 1 / 3 / 2)],
+)
+def test_only_switches_that_act_save_memory(monkeypatch, installed, on_gpu, precision_aware, share):
+    monkeypatch.setattr(switches, "has_transformer_engine", lambda: installed)
+    wanted = OptimizerConfig(
+        use_distributed_optimizer=True,
+        use_precision_aware_optimizer=precision_aware,
+        optimizer_cpu_offload=True,
+        optimizer_offload_fraction=1.0,
+    )
+    found = memory_of_14b(on_gpu, optimizer=wanted)
+    assert found.optimizer_gib == pytest.approx(share * memory_of_14b().optimizer_gib)
 
 
 def test_switches_act_or_say_what_runs_instead():
