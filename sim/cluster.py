@@ -21,7 +21,7 @@ from libra.cost.train_memory import feasibility
 from libra.cost.transitions import JoinTime, TransitionCost
 from libra.errors import UserError
 from libra.planner.evaluation import Evaluator
-from libra.planner.packing import adopt
+from libra.planner.packing import adopt, first_fit
 from libra.workloads.opening import open_workload
 from libra.workloads.table import WorkloadSource
 from sim.clock import to_ticks
@@ -44,8 +44,8 @@ def build_world(
     _check_stragglers(resolved, config)
     replicas = _Replicas(experiment, config.faults.straggler.slowdown)
     degrees = experiment.heterogeneous_rollout.tp_list()
-    nodes = _place(degrees, experiment.cluster.gpus_per_node)
-    plans = [replicas.plan(ReplicaId(i), tp, NodeId(nodes[i])) for i, tp in enumerate(degrees)]
+    nodes = first_fit(degrees, experiment.cluster.gpus_per_node)
+    plans = [replicas.plan(ReplicaId(i), tp, nodes[i]) for i, tp in enumerate(degrees)]
     trainers = _Trainers(experiment) if experiment.training else None
     trainer = TrainerPlan(lambda num_tokens, num_trajectories: 0.0, 0.0)  # without one none is ever asked for
     if trainers is not None:
@@ -81,8 +81,7 @@ def _cluster(
         return Cluster(num_nodes, cluster.gpus_per_node, (), (), replicas.plan)
     layout = trainers.layout
     placed = adopt(layout, cluster, [(plan.replica_id, plan.tp, plan.node_id) for plan in plans])
-    by_node = placed.trainer_by_node()
-    node_gpus = tuple([len(by_node.get(NodeId(node), ())) for node in range(num_nodes)])
+    node_gpus = placed.train_gpus_by_node
     return Cluster(num_nodes, cluster.gpus_per_node, layout.numbers, node_gpus, replicas.plan, trainers)
 
 
@@ -211,16 +210,3 @@ def _check_stragglers(resolved: Resolved, config: SimConfig) -> None:
             f"{straggler.fraction:g} of {num_replicas} replicas is less than one; give at least "
             f"{math.ceil(1000 / num_replicas) / 1000:g}, or 0 for none"
         )
-
-
-def _place(tp_list: list[int], gpus_per_node: int) -> list[int]:
-    """Node of each replica: largest first into the first node with room, so that none is split."""
-    nodes = [0] * len(tp_list)
-    free: list[int] = []
-    for i in sorted(range(len(tp_list)), key=lambda i: -tp_list[i]):
-        node = next((n for n, room in enumerate(free) if room >= tp_list[i]), len(free))
-        if node == len(free):
-            free.append(gpus_per_node)
-        free[node] -= tp_list[i]
-        nodes[i] = node
-    return nodes

@@ -41,6 +41,19 @@ def place(
     return packing.placement(current)
 
 
+def first_fit(tp_list: list[int], gpus_per_node: int) -> list[NodeId]:
+    """Node of each replica: largest first into the first node with room, so that none is split."""
+    nodes = [NodeId(0)] * len(tp_list)
+    free: list[int] = []
+    for i in sorted(range(len(tp_list)), key=lambda i: -tp_list[i]):
+        node = next((n for n, room in enumerate(free) if room >= tp_list[i]), len(free))
+        if node == len(free):
+            free.append(gpus_per_node)
+        free[node] -= tp_list[i]
+        nodes[i] = NodeId(node)
+    return nodes
+
+
 def adopt(
     layout: TrainLayout, cluster: Machines, replicas: Iterable[tuple[ReplicaId, int, NodeId]]
 ) -> Placement:

@@ -112,6 +112,12 @@ class Placement:
         """The plan that this is a placement of. Raises UserError while there is no replica."""
         return Plan(self.layout, tuple(sorted((replica.tp for replica in self.replicas), reverse=True)))
 
+    @property
+    def train_gpus_by_node(self) -> tuple[int, ...]:
+        """How many GPUs the trainer has of each node."""
+        by_node = self.trainer_by_node()
+        return tuple(len(by_node.get(NodeId(node), ())) for node in range(self.num_nodes))
+
     def trainer_by_node(self) -> dict[NodeId, tuple[int, ...]]:
         """The trainer's GPUs, by node."""
         by_node: dict[NodeId, tuple[int, ...]] = {}
