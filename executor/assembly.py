@@ -5,7 +5,6 @@ Guarantees that the record is closed however the run ends, and that it holds eve
 
 import asyncio
 import dataclasses
-import shutil
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -16,12 +15,14 @@ import aiohttp
 from executor.checkpoints import Checkpoints
 from executor.clock import WallClock, WallClockPort
 from executor.driver import ExecutorDriver
-from executor.engines.launch import EngineLauncher, LocalLauncher, StaticLauncher, Transfer
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
 from executor.environments.chat import ChatTokens
 from executor.episodes import EpisodeStore
 from executor.giving_up import GivingUp, nothing_trained
+from executor.journal import JournaledRecord
+from executor.launchers.base import Launcher
+from executor.launching import empty_kv_folder, engine_launcher
 from executor.load_files import LoadFiles
 from executor.plan import RunPlan
 from executor.progress import Progress
@@ -37,13 +38,13 @@ from executor.world.weights import PublishedWeights
 from libra.controller import Controller
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory, LoadWeights, PublishWeights, SolvePlan
+from libra.core.gpus import GONE
 from libra.core.ids import EndReason, FailureKind, WeightVersion
 from libra.core.step import Step
 from libra.errors import UserError
 from libra.ports import Ports
 from libra.record.manifest import HostInfo, RunInfo
 from libra.record.run_evidence import GIVEN_FILE, RunEvidence
-from libra.record.writer import RunWriter
 
 _WITH_ITS_REPLICA = (FailureKind.REPLICA_LOST, FailureKind.ABORTED)
 """A load that ends so has not failed: its replica was lost, or a plan has stopped it."""
@@ -68,12 +69,13 @@ class Host:
 
 
 class RealWorld:
-    """Everything behind the ports, and the driver."""
+    """Everything behind the ports, and the driver. start_s: what engines and trainer took to come up."""
 
     def __init__(
         self,
         plan: RunPlan,
         folder: RunFolder,
+        launcher: Launcher,
         trainer: TrainerClient,
         weights: PublishedWeights,
         checkpoints: Checkpoints,
@@ -86,8 +88,8 @@ class RealWorld:
         self._checkpoints = checkpoints
         experiment, config = plan.resolved.experiment, plan.config
         self._attempt = folder.next_attempt()
-        self._writer: RunWriter | None = None
-        self._record_is_whole = True
+        self._writer: JournaledRecord | None = None
+        self.start_s = 0.0
         self._drops: Counter[str] = Counter()
         self.clock = WallClock()
         self._evidence, self._loads = evidence, loads
@@ -119,7 +121,7 @@ class RealWorld:
         )
         self.engines = VllmEngines(
             plan.replicas,
-            self._launcher(),
+            engine_launcher(plan, launcher, folder),
             weights,
             self.port,
             config=config.engines,
@@ -129,35 +131,14 @@ class RealWorld:
             session=session,
             around=Surroundings(self.clock.now_s, self.driver.emit, self.status.say),
             fail=self.driver.fail,
-            kv_folder=self._kv_folder(),
-            gpus=plan.replica_gpus,
+            kv_folder=empty_kv_folder(plan, folder),
+            gpus=plan.layout.replica_gpus,
         )
 
-    def _kv_folder(self) -> Path | None:
-        """Where engines hand KV over, empty; None where they do not."""
-        if not self._plan.resolved.experiment.kv_transfer:
-            return None
-        folder = self._folder.logs / "kv"
-        shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(parents=True)
-        return folder
-
-    def _launcher(self) -> EngineLauncher:
-        plan, config = self._plan, self._plan.config
-        rollout = plan.resolved.experiment.heterogeneous_rollout
-        if plan.installed is None:
-            return StaticLauncher(config.engines.endpoints, len(plan.replicas))
-        return LocalLauncher(
-            plan.installed,
-            config.engines,
-            rollout.engine,
-            max_model_len=rollout.max_model_len,
-            gpu_memory_utilization=rollout.gpu_memory_utilization,
-            transfer=Transfer.DIRECT if config.weight_sync.mode == "direct" else Transfer.DISK,
-            log_folder=self._folder.logs,
-            kv_folder=self._folder.logs / "kv",
-            seed=plan.resolved.experiment.seed,
-        )
+    @property
+    def version(self) -> int:
+        """Of the trainer's weights."""
+        return self._folder.progress.version
 
     async def start(self, start_version: int) -> None:
         """Bring trainer and engines up. Raises UserError."""
@@ -174,15 +155,29 @@ class RealWorld:
                     group.create_task(self.engines.boot())
             except BaseExceptionGroup as group:
                 raise _for_a_person(group) from group
+        self.start_s = self.clock.now_s()
+
+    def save_and_stop(self, reason: EndReason) -> None:
+        """End the run after the train step under way, with a checkpoint."""
+
+        async def save() -> None:
+            await self._training.hold()
+            if self.version:
+                await self._checkpoint(self.version, self._folder.progress, due=True)
+            await self.driver.caught_up()
+            self.driver.stop(reason)
+
+        self.driver.spawn(save(), "last checkpoint")
 
     async def run(self, host: Host, version: WeightVersion) -> Outcome:
         """The run itself, with its record."""
         config = self._plan.config
         error: BaseException | None = None
-        with RunWriter(self._attempt, "full", training=True) as writer:
+        files = {GIVEN_FILE: self._evidence.content()} if self._evidence.given else {}
+        with JournaledRecord(
+            self._attempt, host.info(EndReason.FAILED, self._trainer.notes), files
+        ) as writer:
             self._writer = writer
-            if self._evidence.given:
-                writer.add_file(GIVEN_FILE, self._evidence.content())
             self.clock.restart()
             self.driver.spawn(self._poll(), "poll of the engines")
             self.driver.spawn(self._trainer.watch(), "watch of the trainer")
@@ -202,7 +197,7 @@ class RealWorld:
                     self._loads.close()
             if reason is EndReason.COMPLETED and not self.controller.view.trainer.version:
                 error = UserError(nothing_trained(self._drops))
-            if error is not None and not self._record_is_whole:
+            if error is not None and not writer.is_whole:
                 raise error
             figures = writer.close(
                 host.info(reason, (*self._trainer.notes, *self._evidence.notes)), host.shape()
@@ -227,7 +222,7 @@ class RealWorld:
             self.driver.emit,
             self.port.open,
         )
-        trainer = RealTrainer(
+        trainer = self._training = RealTrainer(
             self._trainer,
             self.store,
             self._folder.progress,
@@ -246,6 +241,9 @@ class RealWorld:
         while True:
             await self.engines.sample()
             await asyncio.sleep(self._plan.config.metrics_period_s)
+            replicas = self.controller.view.replicas.values()
+            if replicas and all(each.status in GONE and not each.wanted for each in replicas):
+                self.driver.stop(EndReason.STALLED)  # timers alone would keep the GPUs for ever
 
     async def _share(self, files: LoadFiles) -> None:
         settings = settings_of(self._plan.resolved)
@@ -255,6 +253,8 @@ class RealWorld:
 
     async def _checkpoint(self, version: int, progress: Progress, due: bool = False) -> None:
         if (due or self._checkpoints.is_due(version)) and not self._checkpoints.has(version):
+            assert self._writer is not None
+            self._writer.sync()
             await self._checkpoints.save(progress, self._trainer.save)
 
     def _logged(self, log: StepLog) -> None:
@@ -263,9 +263,7 @@ class RealWorld:
 
     def _record(self, step: Step) -> None:
         assert self._writer is not None
-        self._record_is_whole = False
         self._writer.append(step)
-        self._record_is_whole = True
 
     def _on_step(self, step: Step) -> None:
         event = step.event

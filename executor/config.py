@@ -1,5 +1,6 @@
 """The `executor:` block of an experiment: what only a real run needs."""
 
+import sys
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -56,8 +57,11 @@ class CheckpointConfig:
 class ExecutorConfig:
     """model_path: folder of a Hugging Face model (config, safetensors, tokenizer), relative to the experiment file.
 
-    launcher: `local` starts engines on this machine and takes no `engines.endpoints`; `static` uses these, started by
-    somebody else.
+    launcher: `local` starts engines and trainer on this machine, `slurm` as steps of the job that it runs in;
+    `static` starts the trainer here and uses `engines.endpoints`, started by somebody else.
+    trainer_python: interpreter of the environment that holds megatron-core.
+    max_trainer_restarts: from the last checkpoint after a rank was lost, in a row without getting any further.
+    heartbeat_timeout_s: a node or trainer that is silent for so long is lost.
     rank: of this process among the routers that share their load (`cmlfq_shared_load_dir`), each its own.
     tool_timeout_s: of one tool call, whatever limit the environment has itself.
     metrics_period_s: between polls of the engines' own counters. max_run_s: 0 for no limit.
@@ -65,7 +69,10 @@ class ExecutorConfig:
     """
 
     model_path: str = ""
-    launcher: Literal["local", "static"] = "local"
+    launcher: Literal["local", "slurm", "static"] = "local"
+    trainer_python: str = sys.executable or ""
+    max_trainer_restarts: int = 2
+    heartbeat_timeout_s: float = 60.0
     rank: int = 0
     tool_timeout_s: float = 600.0
     metrics_period_s: float = 2.0
@@ -80,12 +87,16 @@ class ExecutorConfig:
     def __post_init__(self) -> None:
         if self.metrics_period_s <= 0 or self.tool_timeout_s <= 0:
             raise ValueError("metrics_period_s and tool_timeout_s must be positive")
+        if self.heartbeat_timeout_s <= 0:
+            raise ValueError("heartbeat_timeout_s must be positive")
+        if self.max_trainer_restarts < 0:
+            raise ValueError("max_trainer_restarts must be 0 or more")
         if self.rank < 0:
             raise ValueError("rank must be 0 or more")
         if self.max_run_s < 0:
             raise ValueError("max_run_s must not be negative (0 for no limit)")
-        if self.launcher == "local" and self.engines.endpoints:
+        if self.launcher != "static" and self.engines.endpoints:
             raise ValueError(
-                "launcher local starts its own engines and would ignore engines.endpoints; "
+                f"launcher {self.launcher} starts its own engines and would ignore engines.endpoints; "
                 "set launcher: static, or leave the endpoints out"
             )

@@ -85,6 +85,12 @@ class ExecutorDriver:
             self._end_reason = reason
         self._wake.set()
 
+    async def caught_up(self) -> None:
+        """Returns when the events that are queued now have been handled."""
+        last = self._inbox[-1] if self._inbox else None
+        while any(event is last for event in self._inbox):
+            await asyncio.sleep(0)
+
     async def run(self, ports: Ports, begins: ev.RunStarted, *, max_run_s: float = float("inf")) -> EndReason:
         """Run to the end and return why it ended. Raises what made it fail. begins: the first event."""
         self._inbox.appendleft(begins)

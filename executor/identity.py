@@ -10,6 +10,8 @@ from typing import Any, Final
 
 _OPERATIONAL: Final = (
     ("total_steps",),
+    ("slurm",),
+    *(("executor", key) for key in ("trainer_python", "max_trainer_restarts", "heartbeat_timeout_s")),
     *(
         ("executor", key)
         for key in ("max_run_s", "metrics_period_s", "debug", "tool_timeout_s", "checkpoint", "rank")

@@ -15,20 +15,24 @@ from executor.engines.launch import ReplicaPlan
 from executor.environments.base import Environment
 from executor.environments.registry import find_environment
 from executor.episodes import SamplingConfig
-from executor.planning import real_solver
+from executor.layout import RunLayout, lay_out
+from executor.planning import CPU, real_solver
 from executor.shared_load import settings_of
 from executor.trainer.shape import ModelShape, read_shape
 from executor.trainer.spec import MemoryEstimate, TrainerConfig, check_trainer, estimate_memory
 from libra.config.document import Document
 from libra.config.resolve import Resolved, resolve
+from libra.config.schema import ClusterConfig, ExperimentConfig
 from libra.core.events import RunStarted
-from libra.core.ids import NodeId, ReplicaId, Supply, WeightVersion
+from libra.core.ids import NodeId, Supply, WeightVersion
 from libra.cost.train_choice import TrainerLayoutConfig
 from libra.cost.train_layout import TrainLayout
 from libra.errors import UserError
 from libra.ports import Solve
+from libra.slurm.config import SlurmConfig
 from libra.workloads.environment import EnvironmentWorkload
 
+_BLOCKS: Final = {"executor": ExecutorConfig, "slurm": SlurmConfig}
 TOKENIZER_FILES: Final = ("tokenizer.json", "vocab.json", "tokenizer.model")
 """A model's folder has at least one of them."""
 
@@ -51,36 +55,38 @@ class RunPlan:
     shape: ModelShape
     trainer: TrainerConfig
     memory: MemoryEstimate
-    replicas: tuple[ReplicaPlan, ...]
+    layout: RunLayout
     installed: Installed | None
     solve: Solve | None = None
 
     @property
-    def device(self) -> Device:
-        """What engines compute on; with engines of others, what the trainer would."""
-        return self.installed.device if self.installed is not None else Device.CPU
+    def slurm(self) -> SlurmConfig:
+        """The site's options."""
+        return self.resolved.private["slurm"]
+
+    @property
+    def on_slurm(self) -> bool:
+        """Whether its programs are steps of a job."""
+        return self.config.launcher == "slurm"
+
+    @property
+    def replicas(self) -> tuple[ReplicaPlan, ...]:
+        """Those that the run begins with."""
+        return self.layout.replicas
 
     def run_started(self, supply: Supply, version: WeightVersion) -> RunStarted:
-        """The run's first event. One machine has all of it, or is said to: replicas are on node 0."""
-        experiment = self.resolved.experiment
-        num_gpus, layout = experiment.cluster.num_gpus, train_layout(self.trainer).numbers
-        return RunStarted(supply, version, 1, num_gpus, layout, (experiment.train_gpus,))
+        """The run's first event."""
+        by_node, numbers = self.layout.train_gpus, train_layout(self.trainer).numbers
+        return RunStarted(supply, version, len(by_node), self.layout.gpus_per_node, numbers, by_node)
 
-    @property
-    def most_replicas(self) -> list[int]:
-        """TP degrees of as many engines as there may be at once: a plan may want one on each GPU."""
-        experiment = self.resolved.experiment
-        planner = experiment.global_resource_planner
+    def most_replicas(self, node_id: NodeId) -> list[int]:
+        """TP degrees of as many engines as the run may start on a node at once: a plan may want one on each GPU."""
+        planner = self.resolved.experiment.global_resource_planner
+        if self.installed is None:
+            return []
         if planner.enabled and planner.runtime_dynamic_reconfiguration_enabled:
-            return [1] * (experiment.cluster.num_gpus - experiment.train_gpus)
-        return [replica.tp for replica in self.replicas]
-
-    @property
-    def replica_gpus(self) -> range:
-        """Indices of the GPUs that the trainer leaves; none on a CPU, and none for engines of others."""
-        experiment = self.resolved.experiment
-        on_gpu = self.installed is not None and self.installed.device is Device.CUDA
-        return range(experiment.train_gpus, experiment.cluster.num_gpus) if on_gpu else range(0)
+            return [1] * (self.layout.gpus_per_node - self.layout.train_gpus[node_id])
+        return [replica.tp for replica in self.replicas if replica.node_id == node_id]
 
     @property
     def engine_dtype(self) -> str:
@@ -94,7 +100,7 @@ def resolve_for_executor(document: Document) -> Resolved:
     Where weight_sync.mode is `none`, engines keep their first weights, so no step may wait for newer ones: the
     staleness bound and the sync interval then lie beyond the run, whatever the file says.
     """
-    resolved = resolve(document, {"executor": ExecutorConfig})
+    resolved = resolve(document, _BLOCKS)
     config: ExecutorConfig = resolved.private["executor"]
     if config.weight_sync.mode != "none":
         return resolved
@@ -102,7 +108,7 @@ def resolve_for_executor(document: Document) -> Resolved:
     for key, value in (("sync_interval", steps + 1), ("max_head_offpolicyness", steps)):
         document.tree[key] = value
         document.origins[(key,)] = "executor.weight_sync.mode none"
-    return resolve(document, {"executor": ExecutorConfig})
+    return resolve(document, _BLOCKS)
 
 
 def make_plan(resolved: Resolved) -> RunPlan:
@@ -147,7 +153,8 @@ def make_plan(resolved: Resolved) -> RunPlan:
     if evidence is not None:
         evidence.warm()
     settings_of(resolved)
-    installed = None if config.launcher == "static" else find_vllm(config.engines.python)
+    container = resolved.private["slurm"].container if config.launcher == "slurm" else ()
+    installed = None if config.launcher == "static" else find_vllm(config.engines.python, *container)
     if installed is not None:
         check_engines(config.engines, rollout.engine, installed.device)
     elif experiment.kv_transfer:
@@ -157,6 +164,7 @@ def make_plan(resolved: Resolved) -> RunPlan:
         )
     environment = find_environment(workload.environment, resolved.document)
     solve = real_solver(resolved, train_layout(trainer).numbers, shape, installed)
+    layout = _layout(experiment, config, trainer, installed)
     return RunPlan(
         resolved=resolved,
         config=config,
@@ -166,10 +174,8 @@ def make_plan(resolved: Resolved) -> RunPlan:
         model_path=model_path,
         shape=shape,
         trainer=trainer,
-        memory=estimate_memory(
-            trainer, shape, on_gpu=installed is not None and installed.device is Device.CUDA
-        ),
-        replicas=_replicas(rollout.tp_list(), experiment.train_gpus, installed),
+        memory=estimate_memory(trainer, shape, on_gpu=layout.on_gpus),
+        layout=layout,
         installed=installed,
         solve=solve,
     )
@@ -238,13 +244,17 @@ def _model_path(resolved: Resolved, config: ExecutorConfig) -> Path:
     return (folder / config.model_path).resolve()
 
 
-def _replicas(tp_list: list[int], train_gpus: int, installed: Installed | None) -> tuple[ReplicaPlan, ...]:
-    """Device indices: the trainer's come first, then replica by replica; none on a CPU."""
-    plans: list[ReplicaPlan] = []
-    first = train_gpus
-    for i, tp in enumerate(tp_list):
-        on_gpu = installed is not None and installed.device is Device.CUDA
-        gpus = tuple(range(first, first + tp)) if on_gpu else ()
-        plans.append(ReplicaPlan(ReplicaId(i), tp, NodeId(0), gpus))
-        first += tp
-    return tuple(plans)
+def _layout(
+    experiment: ExperimentConfig, config: ExecutorConfig, trainer: TrainerConfig, installed: Installed | None
+) -> RunLayout:
+    """Without Slurm one machine has all of the cluster, or is said to."""
+    cluster = (
+        experiment.cluster if config.launcher == "slurm" else ClusterConfig(1, experiment.cluster.num_gpus)
+    )
+    on_gpus = installed.device is Device.CUDA if installed else experiment.hardware_config != CPU
+    try:
+        return lay_out(
+            cluster, train_layout(trainer), experiment.heterogeneous_rollout.tp_list(), on_gpus=on_gpus
+        )
+    except UserError as error:
+        raise UserError(f"cluster: {error}; add a node, or take smaller TP degrees") from None

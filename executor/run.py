@@ -1,4 +1,4 @@
-"""One real run, from a plan to a finished folder.
+"""One attempt at a real run, from a plan to a closed record.
 
 Order of a start: the trainer first (a resumed run takes its weights from the checkpoint, and the engines theirs
 from the trainer), the engines beside it where they can; the run's clock begins when all are there. Order of an end,
@@ -9,21 +9,20 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from executor.assembly import Host, Outcome, RealWorld
 from executor.checkpoints import Checkpoints
-from executor.driver import ExecutorDriver
-from executor.engines.port_pool import PortPool
 from executor.engines.transport import new_session
 from executor.environments.chat import ChatTokens
 from executor.evidence import evidence_of
+from executor.launchers.base import Launcher, Node
 from executor.plan import RunPlan
 from executor.preflight import close_environment
 from executor.run_folder import RunFolder
 from executor.shared_load import load_files_of
-from executor.trainer.client import TrainerClient
+from executor.trainer.client import TrainerClient, TrainerLost
 from executor.trainer.processes import TrainerProcesses
 from executor.world.weights import MAX_PROBE_ERROR, PublishedWeights
 from libra.core.ids import WeightVersion
@@ -37,50 +36,55 @@ _STOP_S = 5.0
 
 
 @asynccontextmanager
-async def local_trainer(plan: RunPlan, folder: RunFolder) -> AsyncIterator[TrainerClient]:
-    """The trainer's processes on this machine, and their client; both are gone afterwards."""
-    pool = PortPool(plan.config.engines.ports, plan.config.engines.host)
+async def launched_trainer(
+    plan: RunPlan, folder: RunFolder, launcher: Launcher
+) -> AsyncIterator[TrainerClient]:
+    """The trainer's ranks, and their client; both are gone afterwards."""
+    processes = await TrainerProcesses.start(
+        plan.trainer,
+        plan.model_path,
+        folder.logs,
+        {launcher.node(node_id): count for node_id, count in plan.layout.ranks.items()},
+        start_version=folder.progress.version,
+        checkpoint=folder.checkpoint / "trainer" if folder.checkpoint is not None else "",
+        on_gpus=plan.layout.on_gpus,
+        python=plan.config.trainer_python,
+    )
     try:
-        processes = await TrainerProcesses.start(
-            plan.trainer,
-            plan.model_path,
-            folder.logs,
-            start_version=folder.progress.version,
-            checkpoint=folder.checkpoint / "trainer" if folder.checkpoint is not None else "",
-            devices=range(plan.resolved.experiment.train_gpus) if plan.replicas[0].gpus else (),
-            ports=(pool.take(), pool.take()),
-        )
-        try:
-            async with TrainerClient(processes.base_url, processes.died) as client:
-                yield client
-        finally:
-            await processes.stop()
+        async with TrainerClient(
+            processes.base_url, processes.died, plan.config.heartbeat_timeout_s
+        ) as client:
+            yield client
     finally:
-        pool.close()
+        await processes.stop()
 
 
 @dataclass(frozen=True)
 class Parts:
     """What a run is built on, for tests to put something else in its place."""
 
-    trainer: Callable[[RunPlan, RunFolder], AbstractAsyncContextManager[TrainerClient]] = local_trainer
+    trainer: Callable[[RunPlan, RunFolder, Launcher], AbstractAsyncContextManager[TrainerClient]] = (
+        launched_trainer
+    )
     tokens: Callable[[Path], ChatTokens] = ChatTokens.load
 
 
 async def execute(
     plan: RunPlan,
     folder: RunFolder,
+    launcher: Launcher,
     host: Host,
     say: Callable[[str], None],
-    on_driver: Callable[[ExecutorDriver], None],
+    on_world: Callable[[RealWorld], None],
     parts: Parts | None = None,
 ) -> Outcome:
-    """Run to the end. `on_driver` gets the driver as soon as there is one, to stop it on a signal.
+    """Run to the end. `on_world` gets the world when engines and trainer are up, to watch and to stop it.
 
     Raises UserError where the run could not begin; what breaks it later is `Outcome.error`, and its record is kept.
     """
     config = plan.config
     parts = parts or Parts()
+    nodes = {node_id: launcher.node(node_id) for node_id in plan.layout.used_nodes}  # all, before any is used
     checkpoints = Checkpoints(
         folder.root / "checkpoints",
         interval_steps=config.checkpoint.interval_steps,
@@ -94,16 +98,19 @@ async def execute(
     async with AsyncExitStack() as stack:
         evidence = stack.enter_context(evidence_of(plan.resolved, folder.root, say))
         loads = stack.enter_context(load_files_of(plan.resolved, folder, config.rank))
-        trainer = await stack.enter_async_context(parts.trainer(plan, folder))
+        trainer = await stack.enter_async_context(parts.trainer(plan, folder, launcher))
         session = await stack.enter_async_context(new_session())
         stack.push_async_callback(close_environment, plan.environment)
-        weights = _weights(plan, folder, trainer)
+        weights = _weights(plan, folder, trainer, nodes[min(plan.layout.ranks)])
         tokens = parts.tokens(plan.model_path)
-        world = RealWorld(plan, folder, trainer, weights, checkpoints, session, tokens, evidence, loads)
+        world = RealWorld(
+            plan, folder, launcher, trainer, weights, checkpoints, session, tokens, evidence, loads
+        )
         stack.push_async_callback(world.engines.close)
         await world.start(start_version)
-        on_driver(world.driver)
+        on_world(world)
         outcome = await world.run(host, WeightVersion(start_version))
+        outcome = await _with_its_cause(outcome, trainer)
         await asyncio.gather(world.engines.close(), _end(trainer))
         return outcome
 
@@ -113,7 +120,7 @@ def probe_tolerance(plan: RunPlan) -> float:
     return max(MAX_PROBE_ERROR[plan.trainer.dtype], MAX_PROBE_ERROR[plan.engine_dtype])
 
 
-def _weights(plan: RunPlan, folder: RunFolder, trainer: TrainerClient) -> PublishedWeights:
+def _weights(plan: RunPlan, folder: RunFolder, trainer: TrainerClient, master: Node) -> PublishedWeights:
     sync = plan.config.weight_sync
     return PublishedWeights(
         trainer,
@@ -126,8 +133,19 @@ def _weights(plan: RunPlan, folder: RunFolder, trainer: TrainerClient) -> Publis
         num_probes=NUM_PROBES if sync.verify_after_sync else 0,
         tolerance=probe_tolerance(plan),
         deadline_s=sync.deadline_s,
-        backend="nccl" if plan.replicas[0].gpus else "gloo",
+        backend="nccl" if plan.layout.on_gpus else "gloo",
+        master=master,
     )
+
+
+async def _with_its_cause(outcome: Outcome, trainer: TrainerClient) -> Outcome:
+    """A weight sync may be the first to notice that the trainer has died."""
+    if isinstance(outcome.error, UserError) and not isinstance(outcome.error, TrainerLost):
+        try:
+            await trainer.wait_ready(_STOP_S)
+        except UserError as error:
+            return replace(outcome, error=error) if isinstance(error, TrainerLost) else outcome
+    return outcome
 
 
 async def _end(trainer: TrainerClient) -> None:

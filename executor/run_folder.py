@@ -6,6 +6,7 @@
     weights/v000012/    published weights (weight_sync.mode disk)
     logs/               one file per engine and trainer rank
     evidence/           what a router that learns has seen, over all attempts (`libra.record.evidence`)
+    status.json, stop   `executor.run_state`
     steps.jsonl         a line per train step: prompts, reward, loss, times; the steps that led to the weights of now
 
 Guarantees that one driver uses a folder at a time, that a run is continued only by the experiment that began it
@@ -17,11 +18,13 @@ import math
 import os
 import shutil
 from collections.abc import Iterator, Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 from executor.checkpoints import Checkpoints, read_progress, version_reached
 from executor.identity import first_difference, identity
+from executor.journal import recover
 from executor.progress import Progress
 from libra.config.evidence import EVIDENCE_FOLDER
 from libra.core.ids import EndReason
@@ -30,11 +33,13 @@ from libra.locks import HeldLock, take_lock
 from libra.record.manifest import config_sha256
 
 RUN_FILE = "run.json"
+STATE_FILE = "status.json"
+STOP_FILE = "stop"
 LOCK_FILE = ".lock"
 CHECKPOINTS = "checkpoints"
 _DONE = (EndReason.STEPS_DONE, EndReason.COMPLETED)
 _FOLDERS = ("attempts", CHECKPOINTS, "weights", "logs", EVIDENCE_FOLDER)
-_FILES = ("steps.jsonl", "steps.partial", "report.html", "timeline.json")
+_FILES = ("steps.jsonl", "steps.partial", "report.html", "timeline.json", STATE_FILE, STOP_FILE)
 
 
 class RunFolder:
@@ -58,22 +63,14 @@ class RunFolder:
         fresh: remove what is there first, if it is a run and nobody is at work on it. The configuration of a run
         that goes on is stored anew: what is no part of its identity may have changed.
         """
-        try:
-            _refuse_foreign(root)  # before anything is written there
-            root.mkdir(parents=True, exist_ok=True)
-            lock = take_lock(root / LOCK_FILE)
-        except OSError as error:
-            raise UserError(f"{root}: cannot be made ({error.strerror}); give a writable --out") from error
-        if lock is None:
-            raise UserError(f"{root}: another executor is at work there; wait for it, or give another --out")
-        folder = cls(root, lock)
+        folder = cls._locked(root)
         try:
             known = _refuse_foreign(root)
             if known is not None and fresh:
                 folder._clear()
             elif known is not None:
                 folder._check_identity(known, config, policies)
-            _write_json(
+            write_json(
                 root / RUN_FILE,
                 {
                     "done": False,
@@ -86,6 +83,28 @@ class RunFolder:
             folder.close()
             raise
         return folder
+
+    @classmethod
+    def check(
+        cls, root: Path, config: Mapping[str, Any], policies: Mapping[str, str], *, fresh: bool
+    ) -> None:
+        """Raise the UserError that `open` would for what is there, and change nothing."""
+        if (known := _refuse_foreign(root)) is not None:
+            with closing(cls._locked(root)) as folder:
+                if not fresh:
+                    folder._check_identity(known, config, policies)
+
+    @classmethod
+    def _locked(cls, root: Path) -> "RunFolder":
+        try:
+            _refuse_foreign(root)  # before anything is written there
+            root.mkdir(parents=True, exist_ok=True)
+            lock = take_lock(root / LOCK_FILE)
+        except OSError as error:
+            raise UserError(f"{root}: cannot be made ({error.strerror}); give a writable --out") from error
+        if lock is None:
+            raise UserError(f"{root}: another executor is at work there; wait for it, or give another --out")
+        return cls(root, lock)
 
     def _clear(self) -> None:
         """Remove the run, and nothing else. `run.json` stays, so that what an interrupted removal leaves is a run."""
@@ -130,8 +149,7 @@ class RunFolder:
     def resume(self, checkpoints: Checkpoints) -> None:
         """Find where to go on. Steps after the newest checkpoint are forgotten: they are made again."""
         self.checkpoint = checkpoints.latest()
-        if self.checkpoint is not None:
-            self.progress = read_progress(self.checkpoint)
+        self.progress = Progress() if self.checkpoint is None else read_progress(self.checkpoint)
         if self.steps.exists():
             lines = self.steps.read_text(encoding="utf-8", errors="replace").splitlines()
             kept = [line for line in lines if _version_of(line) <= self.progress.version]
@@ -143,6 +161,7 @@ class RunFolder:
         """Directory for the record of this attempt."""
         attempts = self.root / "attempts"
         attempts.mkdir(exist_ok=True)
+        recover(attempts)
         for leftover in attempts.glob(".*.partial"):  # of an attempt that was killed
             shutil.rmtree(leftover)
         numbers = [int(path.name) for path in attempts.iterdir() if path.name.isdecimal()]
@@ -157,7 +176,7 @@ class RunFolder:
         """The run ended; one that is done is not continued. failed: it is not done, whatever the reason."""
         path = self.root / RUN_FILE
         known = json.loads(path.read_text(encoding="utf-8"))
-        _write_json(path, {**known, "done": reason in _DONE and not failed, "end_reason": reason.value})
+        write_json(path, {**known, "done": reason in _DONE and not failed, "end_reason": reason.value})
 
     def close(self) -> None:
         """Let others use it."""
@@ -190,7 +209,7 @@ def _refuse_foreign(root: Path) -> dict[str, Any] | None:
 
 
 def _half_written(root: Path) -> Iterator[Path]:
-    """What `_write_json` leaves where it is killed."""
+    """What `write_json` leaves where it is killed."""
     return (path for path in root.glob(f".{RUN_FILE}.*") if path.suffix[1:].isdecimal())
 
 
@@ -210,7 +229,8 @@ def _version_of(line: str) -> float:
         return math.inf
 
 
-def _write_json(path: Path, content: Mapping[str, Any]) -> None:
+def write_json(path: Path, content: Mapping[str, Any]) -> None:
+    """Whole or not at all."""
     partial = path.with_name(f".{path.name}.{os.getpid()}")
     partial.write_text(json.dumps(content, indent=2) + "\n", encoding="utf-8")
     partial.replace(path)

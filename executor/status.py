@@ -1,10 +1,12 @@
 """What a person sees while it runs: one line that is rewritten on a terminal, one line a train step elsewhere."""
 
 import sys
+from collections.abc import Callable
 from typing import Final, TextIO
 
 from executor.world.trainer import StepLog
 from libra.core import events as ev
+from libra.core.actions import SubmitTurn
 from libra.core.gpus import GONE
 from libra.core.ids import Place
 from libra.core.step import Step
@@ -14,9 +16,14 @@ _PERIOD_S: Final = 1.0
 
 
 class Status:
-    """Prints to `out` (stderr by default). `total_steps`: of the run."""
+    """Prints to `out` (stderr by default). `total_steps`: of the run.
+
+    on_trouble: hears what is given to `say`. first_turn_s: when the first turn was submitted.
+    """
 
     def __init__(self, view: ClusterView, total_steps: int, out: TextIO | None = None) -> None:
+        self.on_trouble: Callable[[str], None] = lambda text: None
+        self.first_turn_s: float | None = None
         self._view = view
         self._total_steps = total_steps
         self._out = sys.stderr if out is None else out
@@ -29,6 +36,8 @@ class Status:
     def on_step(self, step: Step) -> None:
         """Take in what the controller has just handled."""
         event = step.event
+        if self.first_turn_s is None and any(isinstance(action, SubmitTurn) for action in step.actions):
+            self.first_turn_s = step.now_s
         if isinstance(event, ev.TurnFinished | ev.TurnFailed):
             self._window.append((step.now_s, event.output_tokens))
         if self._terminal and step.now_s - self._shown_s >= _PERIOD_S:
@@ -42,7 +51,8 @@ class Status:
             print(self.line(log.finished_s), file=self._out, flush=True)
 
     def say(self, text: str) -> None:
-        """A line that stays."""
+        """Something went wrong: a line that stays."""
+        self.on_trouble(text)
         self._clear()
         print(text, file=self._out, flush=True)
 
@@ -52,7 +62,10 @@ class Status:
         self._window = [(t, n) for t, n in self._window if t > now_s - 10.0]
         span = min(max(now_s, 1e-9), 10.0)
         rate = sum(n for _, n in self._window) / span
-        step = f"step {view.trainer.version}/{self._total_steps}"
+        version = max(
+            view.trainer.version, last.version if last else 0
+        )  # the view hears of it a moment later
+        step = f"step {version}/{self._total_steps}"
         learnt = ""
         if last is not None:
             step_s = last.finished_s - last.started_s

@@ -5,7 +5,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from executor.cli import checking, running
+from executor.cli import checking, jobs, running
+from executor.run_state import Exit
+from executor.supervisor import GOES_ON
 from libra.errors import PolicyError, UserError, refused_by_file_system
 
 
@@ -16,16 +18,16 @@ def main(argv: Sequence[str] | None = None) -> int:
         return args.verb(args)
     except UserError as error:
         print(f"error: {error}", file=sys.stderr)
-        return 2
+        return Exit.REFUSED
     except PolicyError as error:
         print(f"error: {error}", file=sys.stderr)
-        return 1
+        return Exit.FAILED
     except KeyboardInterrupt:
-        print("interrupted; the same command goes on after the newest checkpoint", file=sys.stderr)
-        return 130
+        print(f"interrupted; {GOES_ON}", file=sys.stderr)
+        return Exit.STOPPED
     except OSError as error:
         print(f"error: {refused_by_file_system(error)}", file=sys.stderr)
-        return 2
+        return Exit.REFUSED
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -37,14 +39,28 @@ def _parser() -> argparse.ArgumentParser:
     verbs = parser.add_subparsers(required=True, metavar="VERB")
 
     run = verbs.add_parser("run", help="run one experiment; goes on where an interrupted one stopped")
-    _add_experiment(run)
-    run.add_argument("--out", type=Path, help="folder of the run (default: runs/NAME-real)")
-    run.add_argument("--fresh", action="store_true", help="remove an existing run in that folder first")
     run.set_defaults(verb=running.run)
-
-    check = verbs.add_parser("check", help="say what would start, and refuse what could not; starts nothing")
-    _add_experiment(check)
+    submit = verbs.add_parser("submit", help="queue the run on Slurm; prints the job's id and its log")
+    submit.set_defaults(verb=jobs.submit, launcher="slurm")
+    submit.add_argument("--dry-run", action="store_true", help="print the batch script, and submit nothing")
+    check = verbs.add_parser("check", help="say what would start, and refuse what could not")
     check.set_defaults(verb=checking.check)
+    for verb in (run, submit, check):
+        _add_experiment(verb)
+    for verb in (run, submit):
+        verb.add_argument("--fresh", action="store_true", help="remove an existing run in that folder first")
+    for verb in (run, check):
+        verb.add_argument("--launcher", choices=["local", "slurm", "static"], help="sets executor.launcher")
+
+    status = verbs.add_parser("status", help="state, progress, GPU-hours and first error of a run")
+    status.set_defaults(verb=jobs.status)
+    status.add_argument("--json", action="store_true", help="for programs")
+    stop = verbs.add_parser("stop", help="end a run after the train step under way, with a checkpoint")
+    stop.set_defaults(verb=jobs.stop)
+    stop.add_argument("--now", action="store_true", help="give up the steps since the last checkpoint")
+    stop.add_argument("--wait", action="store_true", help="return when the run has ended")
+    for verb in (status, stop):
+        verb.add_argument("run", metavar="RUN_OR_JOB", help="the run's folder, or the id of its Slurm job")
     return parser
 
 
@@ -53,7 +69,7 @@ def _add_experiment(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--set", action="append", default=[], metavar="KEY.PATH=VALUE", dest="sets", help="override a value"
     )
-    parser.add_argument("--launcher", choices=["local", "static"], help="same as --set executor.launcher=...")
+    parser.add_argument("--out", type=Path, help="folder of the run (default: runs/NAME-real)")
     parser.add_argument(
         "--show-config", action="store_true", help="print every value and where it came from, then stop"
     )

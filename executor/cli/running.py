@@ -2,75 +2,119 @@
 
 import argparse
 import asyncio
+import os
 import signal
-import sys
+import time
+from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
-from executor.cli.checking import PACKAGES
+from executor.batch_job import refuse_if_queued, requeue
+from executor.cli.checking import PACKAGES, notes_of, run_root, say
 from executor.cli.loading import load, show_config
-from executor.driver import ExecutorDriver
+from executor.launchers.allocation import Allocation
+from executor.launching import allocation_for, open_launcher
+from executor.node_checks import check_nodes
 from executor.plan import RunPlan, make_plan
-from executor.planning import planning_note
-from executor.preflight import check_machine, look_at_environment
-from executor.run import Host, Outcome, execute
+from executor.preflight import check_disk, check_inputs, look_at_environment
+from executor.run import Host, execute
 from executor.run_folder import RunFolder
+from executor.run_state import Exit, RunState
+from executor.supervisor import GOES_ON, Ending, Supervisor
 from libra import compiled
 from libra.core.ids import EndReason
-from libra.core.invariants import InvariantViolation
-from libra.errors import PolicyError, UserError
+from libra.errors import UserError
 from libra.host import HostClock, code_hash, git_state
-from libra.policies.failure import breach
 from libra.record.manifest import RECORDED_PACKAGES, RunInfo, package_versions
+from libra.slurm.jobs import Job, find_job
 
 SOURCES = ("libra", "executor")
 """Packages whose sources a real result depends on."""
-_GOOD = (EndReason.STEPS_DONE, EndReason.COMPLETED)
-_WHY = {
-    EndReason.STALLED: "nothing is under way and no policy moves on what is left; are all engines lost? See the logs",
-    EndReason.TIME_LIMIT: "cut off at executor.max_run_s; the same command goes on after the newest checkpoint",
-}
+_FIGURES = ("makespan_s", "num_train_steps", "train_tokens_per_s", "output_tokens_per_s", "staleness_mean")
 
 
 def run(args: argparse.Namespace) -> int:
-    """Run, or go on with, an experiment. Exit status 0 only where all its steps are done."""
+    """Run, or go on with, an experiment; an `Exit`."""
+    began_at = time.time()
+    signal.signal(signal.SIGUSR1, _no_time)  # until the supervisor takes it
     resolved = load(args)
     if args.show_config:
         return show_config(resolved)
-    plan = make_plan(resolved)
+    plan, root = make_plan(resolved), run_root(args, resolved)
+    allocation = allocation_for(plan)
+    if plan.on_slurm and allocation is None:
+        raise UserError(
+            "executor.launcher: slurm runs inside a job; use `python -m executor submit`, salloc, or --launcher local"
+        )
+    job = allocation.job if allocation else None
+    if job and job.num_requeues > plan.slurm.max_requeues:
+        raise UserError(
+            f"slurm.max_requeues: job {job.job_id} was requeued {job.num_requeues} times; submit it anew"
+        )
+    fresh = args.fresh and not (job and job.num_requeues)  # a requeued job has the same command line
+    refuse_if_queued(root, job.job_id if job else "")
+    RunFolder.check(root, resolved.tree(), resolved.policy_hashes(), fresh=fresh)
     look_at_environment(plan.environment)
-    check_machine(plan)
-    if note := planning_note(resolved):
-        _say(f"note: global_resource_planner {note}")
-    root = args.out or Path("runs") / f"{resolved.experiment.name}-real"
-    folder = RunFolder.open(root, resolved.tree(), resolved.policy_hashes(), fresh=args.fresh)
-    try:
-        outcome = asyncio.run(_main(plan, folder))
-    finally:
-        folder.close()
-    return _tell(outcome, folder)
+    check_inputs(plan)
+    is_the_job = job is not None and os.environ.get("SLURM_TASK_PID") == str(os.getpid())
+    supervisor = Supervisor(
+        root,
+        say,
+        began_at=(job.started_at if job and is_the_job else 0.0) or began_at,
+        num_gpus=allocation.num_gpus
+        if allocation
+        else resolved.experiment.cluster.num_gpus * plan.layout.on_gpus,
+        max_restarts=plan.config.max_trainer_restarts,
+    )
+    ending = asyncio.run(_supervised(plan, allocation, root, supervisor, fresh=fresh))
+    _tell(ending, supervisor.state.first_error, root)
+    if ending.wants_allocation:
+        _go_on(job, plan.slurm.max_requeues, supervisor.state, root)
+    return ending.status
 
 
-async def _main(plan: RunPlan, folder: RunFolder) -> Outcome:
-    """Run until done or until a signal asks for the end; a second signal is not waited for."""
-    loop = asyncio.get_running_loop()
-    main = asyncio.current_task()
-    drivers: list[ExecutorDriver] = []
-    asked = False
+def _no_time(*_: object) -> None:
+    raise UserError(
+        "the job's time limit is near before the run began; give it more time than sbatch's --signal"
+    )
 
-    def on_signal() -> None:
-        nonlocal asked
-        if drivers and not asked:
-            drivers[0].stop(EndReason.INTERRUPTED)
-        elif main is not None:
-            main.cancel()
-        asked = True
 
-    for number in (signal.SIGINT, signal.SIGTERM):
-        loop.add_signal_handler(number, on_signal)
-    try:
-        return await execute(plan, folder, _host(plan), _say, drivers.append)
-    except asyncio.CancelledError:
-        raise KeyboardInterrupt from None
+async def _supervised(
+    plan: RunPlan, allocation: Allocation | None, root: Path, supervisor: Supervisor, *, fresh: bool
+) -> Ending:
+    resolved = plan.resolved
+    async with open_launcher(plan, allocation, str(root.resolve()), supervisor.report) as launcher:
+        verdicts = [check_disk(plan, root), *await check_nodes(plan, launcher, root)]
+        for line in (
+            *(each for each in verdicts if allocation and each.word == "ok"),
+            *notes_of(plan, verdicts),
+        ):
+            say(str(line))
+        with closing(RunFolder.open(root, resolved.tree(), resolved.policy_hashes(), fresh=fresh)) as folder:
+            state = RunState.read(root)
+            state.begin(
+                root, "starting", allocation.job.job_id if allocation else "", resolved.experiment.total_steps
+            )
+            return await supervisor.run(
+                lambda on_world: execute(plan, folder, launcher, _host(plan), say, on_world), launcher, state
+            )
+
+
+def _go_on(job: Job | None, max_requeues: int, state: RunState, root: Path) -> None:
+    """In another allocation, if this one is a batch job that has requeues left, and that nobody has cancelled."""
+    job = job and find_job(job.job_id)
+    if job is None or not job.is_batch or job.state != "RUNNING":
+        say(GOES_ON)
+    elif job.num_requeues >= max_requeues:
+        say(f"not requeued: slurm.max_requeues is {max_requeues}; submit it again with --out {root} to go on")
+    else:
+        say(f"requeueing job {job.job_id} ({job.num_requeues + 1} of {max_requeues})")
+        replace(state, phase="requeued", exit_status=None).write(root)
+        try:
+            requeue(job)
+        except UserError as error:
+            state.write(root)
+            say(f"not requeued: {error}; submit it again with --out {root} to go on")
 
 
 def _host(plan: RunPlan) -> Host:
@@ -96,30 +140,13 @@ def _host(plan: RunPlan) -> Host:
     return Host(info, clock.info)
 
 
-def _say(text: str) -> None:
-    print(text, file=sys.stderr, flush=True)
-
-
-def _tell(outcome: Outcome, folder: RunFolder) -> int:
-    for name in (
-        "makespan_s",
-        "num_train_steps",
-        "train_tokens_per_s",
-        "output_tokens_per_s",
-        "staleness_mean",
-    ):
-        if name in outcome.figures:
-            print(f"{name:32s} {outcome.figures[name]:16,.4g}")
-    _say(f"{outcome.reason}; record in {outcome.attempt}, steps in {folder.steps}")
-    if isinstance(outcome.error, InvariantViolation):
-        _say(f"error: {breach(outcome.error)}")
-    elif isinstance(outcome.error, UserError | PolicyError):
-        _say(f"error: {outcome.error}")
-    elif outcome.error is not None:
-        raise outcome.error
-    if outcome.reason is EndReason.INTERRUPTED:
-        _say("interrupted; the same command goes on after the newest checkpoint")
-        return 130
-    if outcome.reason in _WHY:
-        _say(f"error: {_WHY[outcome.reason]}")
-    return 0 if outcome.reason in _GOOD and outcome.error is None else 1
+def _tell(ending: Ending, first_error: str, root: Path) -> None:
+    if (outcome := ending.outcome) is not None:
+        for name in _FIGURES:
+            if name in outcome.figures:
+                print(f"{name:32s} {outcome.figures[name]:16,.4g}", flush=True)
+        say(f"{outcome.reason}; record in {outcome.attempt}, steps in {root / 'steps.jsonl'}")
+    if not ending.why.startswith(first_error):
+        say(f"first error: {first_error}")
+    if ending.why:
+        say(f"error: {ending.why}" if ending.status in (Exit.FAILED, Exit.REFUSED) else ending.why)

@@ -5,15 +5,13 @@ nothing is fetched from a network.
 """
 
 import json
-import os
 import re
 import subprocess
 from dataclasses import dataclass, replace
 from enum import StrEnum
-from pathlib import Path
 
-import executor
 from executor.engines.config import EnginesConfig
+from executor.launchers.base import import_path
 from libra.config.schema import EngineConfig
 from libra.errors import UserError
 
@@ -63,7 +61,7 @@ class Installed:
 
 @dataclass(frozen=True, slots=True)
 class EngineSpec:
-    """One engine to launch. gpus: indices on this machine, empty on CPU. model_path: folder of a HF model. kv_folder:
+    """One engine to launch. model_path: folder of a HF model. kv_folder:
     through which engines hand KV over, where they do."""
 
     model_path: str
@@ -71,7 +69,6 @@ class EngineSpec:
     port: int
     max_model_len: int
     gpu_memory_utilization: float = 0.9
-    gpus: tuple[int, ...] = ()
     transfer: Transfer = Transfer.DISK
     seed: int = 0
     kv_folder: str = ""
@@ -85,16 +82,20 @@ class EngineCommand:
     env: dict[str, str]
 
 
-def find_vllm(python: str, timeout_s: float = 60.0) -> Installed:
-    """Which vLLM an interpreter has. UserError if the interpreter or vLLM is absent."""
+def find_vllm(python: str, *container: str, timeout_s: float = 60.0) -> Installed:
+    """Which vLLM an interpreter has, in `slurm.container` if any. UserError if either is absent."""
     try:
         done = subprocess.run(
-            [python, "-I", "-c", _PROBE], capture_output=True, text=True, timeout=timeout_s, check=True
+            [*container, python, "-I", "-c", _PROBE],
+            capture_output=True,
+            text=True,
+            timeout=timeout_s,
+            check=True,
         )
-        found = json.loads(done.stdout)
+        found = json.loads(done.stdout.strip().rpartition("\n")[2])  # images greet
     except (OSError, subprocess.SubprocessError, json.JSONDecodeError):
         raise UserError(
-            f"executor.engines.python: {python!r} does not run; name a Python that has vLLM"
+            f"executor.engines.python: {' '.join((*container, python))!r} does not run; name a Python that has vLLM"
         ) from None
     for package, version in found.items():
         return Installed(package, version)
@@ -183,7 +184,7 @@ def engine_command(
     if device is Device.CPU:
         argv += ["--worker-extension-cls", _EXTENSION]
     argv += config.extra_args
-    return EngineCommand(tuple(argv), _env(device, config, spec))
+    return EngineCommand(tuple(argv), _env(device, config))
 
 
 def _memory_args(device: Device, config: EnginesConfig, spec: EngineSpec) -> list[str]:
@@ -196,7 +197,7 @@ def _memory_args(device: Device, config: EnginesConfig, spec: EngineSpec) -> lis
     return ["--gpu-memory-utilization", str(spec.gpu_memory_utilization)]
 
 
-def _env(device: Device, config: EnginesConfig, spec: EngineSpec) -> dict[str, str]:
+def _env(device: Device, config: EnginesConfig) -> dict[str, str]:
     env = {
         "VLLM_SERVER_DEV_MODE": "1",  # pause, refresh, versions, abort
         "VLLM_HOST_IP": config.host,
@@ -204,10 +205,9 @@ def _env(device: Device, config: EnginesConfig, spec: EngineSpec) -> dict[str, s
         "DO_NOT_TRACK": "1",
         "HF_HUB_OFFLINE": "1",
         "TRANSFORMERS_OFFLINE": "1",
-        "PYTHONPATH": os.pathsep.join(_import_path()),
+        "PYTHONPATH": import_path(),  # where workers find the extension
     }
     if device is Device.CUDA:
-        env["CUDA_VISIBLE_DEVICES"] = ",".join(str(gpu) for gpu in spec.gpus)
         env["VLLM_USE_FLASHINFER_SAMPLER"] = "0"  # it dies on the import where flashinfer is not installed
         return env
     env["VLLM_CPU_CI_ENV"] = "1"
@@ -215,9 +215,3 @@ def _env(device: Device, config: EnginesConfig, spec: EngineSpec) -> dict[str, s
     env["OMP_NUM_THREADS"] = str(config.omp_threads)
     env["TORCHDYNAMO_DISABLE"] = "1"  # else the first request compiles C++ for half a minute, eager or not
     return env
-
-
-def _import_path() -> list[str]:
-    """Where workers find the extension: this package's parent, before what the user's environment names."""
-    inherited = os.environ.get("PYTHONPATH", "")
-    return [str(Path(executor.__file__).resolve().parent.parent), *([inherited] if inherited else [])]

@@ -26,29 +26,29 @@ _SHUTDOWN_S: Final = 1e-3
 
 
 class FakeServer:
-    """Serves one `FakeEngine` on 127.0.0.1. port 0: any free one. `calls`: paths of weight calls, in order."""
+    """Serves one `FakeEngine`. port 0: any free one. `calls`: paths of weight calls, in order."""
 
-    def __init__(self, config: FakeConfig, port: int = 0) -> None:
+    def __init__(self, config: FakeConfig, port: int = 0, host: str = "127.0.0.1") -> None:
         self.engine = FakeEngine(config)
         self.faults = Faults()
         self.calls: list[str] = []
         self.received: list[dict[str, Any]] = []
         self.base_url = ""
         self._config = config
-        self._port = port
+        self._host, self._port = host, port
         self._runner: web.AppRunner | None = None
 
     async def start(self) -> str:
         """Listen; the address."""
         listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind(("127.0.0.1", self._port))
+        listener.bind((self._host, self._port))
         self._runner = web.AppRunner(
             self._app(), shutdown_timeout=_SHUTDOWN_S, access_log=None, handler_cancellation=True
         )
         await self._runner.setup()
         await web.SockSite(self._runner, listener, backlog=1024).start()
-        self.base_url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        self.base_url = f"http://{self._host}:{listener.getsockname()[1]}"
         return self.base_url
 
     async def stop(self) -> None:

@@ -1,4 +1,4 @@
-"""How an engine comes to be: launched on this machine, or already there.
+"""How an engine comes to be: launched on a node, or already there.
 
 Guarantees: a launched engine has a port of its own and a log file per replica; `stop` returns when nothing of it is
 left and its port is free again.
@@ -6,20 +6,16 @@ left and its port is free again.
 
 import asyncio
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
 from executor.engines.command import EngineSpec, Installed, Transfer, engine_command
 from executor.engines.config import EnginesConfig
-from executor.engines.port_pool import PortPool
-from executor.launchers.local import ManagedProcess
+from executor.launchers.base import Launcher, Node, Process, Program
 from libra.config.schema import EngineConfig
 from libra.core.ids import NodeId, ReplicaId
 from libra.errors import UserError
-
-_FIRST_NODE = NodeId(0)
-
 
 _FIRST_NODE = NodeId(0)
 
@@ -77,13 +73,13 @@ class EngineLauncher(Protocol):
         ...
 
 
-class LocalEngine:
-    """A process on this machine."""
+class LaunchedEngine:
+    """A process on a node."""
 
-    def __init__(self, base_url: str, process: ManagedProcess, ports: PortPool, port: int) -> None:
-        self._base_url = base_url
+    def __init__(self, process: Process, node: Node, port: int) -> None:
+        self._base_url = f"http://{node.address}:{port}"
         self.process = process
-        self._ports = ports
+        self._node = node
         self._port = port
 
     @property
@@ -100,7 +96,7 @@ class LocalEngine:
         try:
             await self.process.stop(grace_s)
         finally:
-            self._ports.give_back(self._port)
+            await self._node.give_back(self._port)
 
     def log_tail(self, num_lines: int) -> str:
         """See `RunningEngine`."""
@@ -108,14 +104,15 @@ class LocalEngine:
         return f"last lines of {self.process.log_path}:\n{tail}" if tail else ""
 
 
-class LocalLauncher:
-    """Launches vLLM engines as processes of this machine."""
+class VllmLauncher:
+    """Launches vLLM engines on the nodes of a `Launcher`."""
 
     loads_model = True
     launches_more = True
 
     def __init__(
         self,
+        launcher: Launcher,
         installed: Installed,
         config: EnginesConfig,
         engine: EngineConfig,
@@ -126,7 +123,6 @@ class LocalLauncher:
         log_folder: Path,
         seed: int = 0,
         kv_folder: Path | None = None,
-        ports: PortPool | None = None,
     ) -> None:
         self._installed = installed
         self._config = config
@@ -137,32 +133,34 @@ class LocalLauncher:
         self._log_folder = log_folder
         self._seed = seed
         self._kv_folder = kv_folder
-        self.ports = ports or PortPool(config.ports, config.host)
+        self._launcher = launcher
 
-    async def launch(self, plan: ReplicaPlan, model_path: str) -> LocalEngine:
+    async def launch(self, plan: ReplicaPlan, model_path: str) -> LaunchedEngine:
         """See `EngineLauncher`."""
-        port = self.ports.take()
+        node = self._launcher.node(plan.node_id)
+        port = await node.take_port()
         spec = EngineSpec(
             model_path=model_path,
             tp=plan.tp,
             port=port,
             max_model_len=self._max_model_len,
             gpu_memory_utilization=self._gpu_memory_utilization,
-            gpus=plan.gpus,
             transfer=self._transfer,
             seed=self._seed,
             kv_folder=str(self._kv_folder or ""),
         )
-        command = engine_command(self._installed, self._config, self._engine, spec)
+        command = engine_command(
+            self._installed, replace(self._config, host=node.address), self._engine, spec
+        )
         log_path = self._log_folder / f"replica_{plan.replica_id}.log"
         try:
-            process = await ManagedProcess.start(
-                f"replica {plan.replica_id}", command.argv, command.env, log_path
+            process = await node.start(
+                Program(f"replica {plan.replica_id}", command.argv, log_path, command.env, plan.gpus)
             )
         except BaseException:
-            self.ports.give_back(port)
+            await node.give_back(port)
             raise
-        return LocalEngine(f"http://{self._config.host}:{port}", process, self.ports, port)
+        return LaunchedEngine(process, node, port)
 
 
 class StaticEngine:

@@ -1,7 +1,7 @@
 """What the driver holds of replicas over their lives: the engine of the moment, what it is about, and its GPUs."""
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -89,14 +89,14 @@ class Life:
 class Lives(dict[ReplicaId, Life]):
     """All replicas by id, also those that are gone.
 
-    gpus: indices of this machine's GPUs that replicas may have; empty on a CPU. launches_more: see `EngineLauncher`.
+    gpus: by node, indices of the GPUs that replicas may have; empty on a CPU. launches_more: see `EngineLauncher`.
     """
 
     def __init__(
-        self, plans: Iterable[ReplicaPlan], gpus: Iterable[int], max_num_seqs: int, *, launches_more: bool
+        self, plans: Iterable[ReplicaPlan], gpus: Sequence[range], max_num_seqs: int, *, launches_more: bool
     ) -> None:
         super().__init__((plan.replica_id, Life(plan, max_num_seqs)) for plan in plans)
-        self._gpus = sorted(gpus)
+        self._gpus = gpus
         self._max_num_seqs = max_num_seqs
         self._launches_more = launches_more
 
@@ -117,16 +117,23 @@ class Lives(dict[ReplicaId, Life]):
         """Those that it had, if they are free."""
         if not self._gpus:
             return ()
-        taken = {gpu for other in self.values() if other.replica or other.starting for gpu in other.plan.gpus}
+        taken = {
+            gpu for other in self._beside(life) if other.replica or other.starting for gpu in other.plan.gpus
+        }
         if life.plan.gpus and taken.isdisjoint(life.plan.gpus):
             return life.plan.gpus
-        free = [gpu for gpu in self._gpus if gpu not in taken]
+        free = [gpu for gpu in self._gpus[life.plan.node_id] if gpu not in taken]
         if len(free) < life.plan.tp:
-            raise UserError(f"{len(free)} GPUs of this machine are free, and it takes {life.plan.tp}")
+            raise UserError(
+                f"{len(free)} GPUs of node {life.plan.node_id} are free, and it takes {life.plan.tp}"
+            )
         return tuple(free[: life.plan.tp])
+
+    def _beside(self, life: Life) -> list[Life]:
+        return [other for other in self.values() if other.plan.node_id == life.plan.node_id]
 
     async def wait_room(self, life: Life) -> None:
         """Until nothing is left of engines that were on its GPUs, or of its own before."""
-        for other in list(self.values()):
+        for other in self._beside(life):
             if other is life or not set(life.plan.gpus).isdisjoint(other.plan.gpus):
                 await other.wait_gone()

@@ -6,7 +6,7 @@ loss may be to start it again. Everything happens on one event loop.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import aiohttp
@@ -52,7 +52,7 @@ class VllmEngines:
         around: Surroundings,
         fail: Callable[[BaseException], None],
         kv_folder: Path | None = None,
-        gpus: Iterable[int] = (),
+        gpus: Sequence[range] = (),
     ) -> None:
         self._lives = Lives(plans, gpus, engine.max_num_seqs, launches_more=launcher.launches_more)
         self._launcher = launcher
@@ -90,8 +90,8 @@ class VllmEngines:
         except BaseException:
             for task in tasks:
                 task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
-            await self.close()
+            ended = await asyncio.gather(*tasks, return_exceptions=True)
+            await asyncio.gather(*(up[0].stop(0.0) for up in ended if isinstance(up, tuple)))
             raise
         for life, (replica, model) in zip(lives, models, strict=True):
             self._serve(life, replica, model, NO_ACTION)

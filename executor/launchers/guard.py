@@ -19,7 +19,7 @@ import time
 
 PARENT_DIED = signal.SIGUSR1
 KILL_NOW = signal.SIGUSR2
-_WATCHED = {signal.SIGTERM, signal.SIGINT, signal.SIGCHLD, PARENT_DIED, KILL_NOW}
+WATCHED = {signal.SIGTERM, signal.SIGINT, signal.SIGCHLD, PARENT_DIED, KILL_NOW}
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _SWEEP_GRACE_S = 2.0
@@ -47,16 +47,15 @@ def descendants(root: int) -> list[int]:
     return found
 
 
-def main(argv: list[str]) -> int:
-    """Run the program and wait; returns its exit status as a shell would tell it."""
-    parent, grace_s, program = int(argv[0]), float(argv[1]), argv[3:]
-    signal.pthread_sigmask(signal.SIG_BLOCK, _WATCHED)
+def run(program: list[str] | tuple[str, ...], parent: int, grace_s: float, output: int | None = None) -> int:
+    """Run the program and wait; its exit status as a shell would tell it. output: in place of stdout and stderr."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, WATCHED)
     _LIBC.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     _LIBC.prctl(_PR_SET_PDEATHSIG, int(PARENT_DIED), 0, 0, 0)
     if os.getppid() != parent:
         return 143  # the starter died before it could be watched
     try:
-        child = subprocess.Popen(program, preexec_fn=_as_child, close_fds=True)
+        child = subprocess.Popen(program, preexec_fn=_as_child, close_fds=True, stdout=output, stderr=output)
     except OSError as error:
         sys.stderr.write(f"{program[0]}: cannot be run ({error.strerror})\n")
         return 127
@@ -76,7 +75,7 @@ def _watch(child: int, parent: int, grace_s: float) -> int:
     deadline: float | None = None
     while True:
         wait_s = 3600.0 if deadline is None else max(0.0, deadline - time.monotonic())
-        info = signal.sigtimedwait(_WATCHED, wait_s)
+        info = signal.sigtimedwait(WATCHED, wait_s)
         number = info.si_signo if info else 0
         # A thread of the starter may have ended, which signals us too: then the parent is still the same.
         orphaned = os.getppid() != parent
@@ -130,4 +129,4 @@ def _sweep() -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    sys.exit(run(sys.argv[4:], int(sys.argv[1]), float(sys.argv[2])))

@@ -13,8 +13,13 @@ import signal
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from executor.launchers import guard
+from executor.launchers.agent import Agent
+from executor.launchers.base import Program
+from executor.launchers.task import visible_devices
+from libra.core.ids import NodeId
 from libra.errors import UserError
 
 _TAIL_BYTES = 65_536
@@ -44,13 +49,16 @@ class ManagedProcess:
         log_path: str | Path,
         *,
         orphan_grace_s: float = 5.0,
+        inherited: Mapping[str, str] = os.environ,
+        talks: bool = False,
     ) -> "ManagedProcess":
-        """Start `argv`, with `env` added to this process's environment, its output appended to `log_path`.
+        """Start `argv`, with `env` added to `inherited`, its output appended to `log_path`.
 
-        orphan_grace_s: seconds from SIGTERM to SIGKILL if this process dies first.
+        orphan_grace_s: seconds from SIGTERM to SIGKILL if this process dies first. talks: its stdin and stdout are
+        for `write_line` and `read_line`, and only stderr is logged.
         Raises UserError where the program does not exist. Call it from the thread that runs the event loop.
         """
-        environment = {**os.environ, **env}
+        environment = {**inherited, **env}
         if shutil.which(argv[0], path=environment.get("PATH")) is None:
             raise UserError(f"{name}: no program {argv[0]}; install it, or name the right one")
         path = Path(log_path)
@@ -58,9 +66,9 @@ class ManagedProcess:
         with path.open("ab") as log:
             process = await asyncio.create_subprocess_exec(
                 *guarded(argv, orphan_grace_s),
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=log,
-                stderr=asyncio.subprocess.STDOUT,
+                stdin=asyncio.subprocess.PIPE if talks else asyncio.subprocess.DEVNULL,
+                stdout=asyncio.subprocess.PIPE if talks else log,
+                stderr=log,
                 env=environment,
                 start_new_session=True,
             )
@@ -111,6 +119,25 @@ class ManagedProcess:
                 os.killpg(self.pid, signal.SIGKILL)
             return await self.wait()
 
+    def write_line(self, line: str) -> None:
+        """To a program that `talks`; lost where it has ended."""
+        assert self._process.stdin is not None
+        self._process.stdin.write(line.encode() + b"\n")
+
+    async def read_line(self) -> bytes:
+        """From a program that `talks`; empty at its end."""
+        assert self._process.stdout is not None
+        return await self._process.stdout.readline()
+
+    def end_input(self) -> None:
+        """Nothing more will be written to a program that `talks`."""
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+
+    def terminate(self) -> None:
+        """SIGTERM to the program, without waiting; harmless where it has ended."""
+        self._send(signal.SIGTERM)
+
     def kill(self) -> None:
         """SIGKILL to it and its descendants at once, without waiting; harmless where it has ended."""
         self._send(guard.KILL_NOW)
@@ -130,6 +157,50 @@ class ManagedProcess:
         if self.returncode is not None:
             return False
         with contextlib.suppress(ProcessLookupError):
-            self._process.send_signal(number)
+            os.kill(self.pid, number)  # `send_signal` may reap it, and asyncio then reports status 255
             return True
         return False
+
+
+class LocalLauncher:
+    """This machine: a `Launcher`, and its only `Node`. ports: as `executor.engines.ports`."""
+
+    name = "this machine"
+
+    def __init__(self, address: str, ports: str) -> None:
+        self.address = address
+        self.nodes = (self,)
+        self._agent = Agent(address, ports)
+
+    def node(self, node_id: NodeId) -> "LocalLauncher":
+        """See `Launcher`."""
+        return self
+
+    async def roll_call(self) -> None:
+        """Nothing: who asks is alive."""
+
+    async def start(self, program: Program) -> ManagedProcess:
+        """See `Node`."""
+        devices = {"CUDA_VISIBLE_DEVICES": visible_devices(program.gpus, os.environ)}
+        env = {**self._agent.network_env(), **program.env, **devices}
+        return await ManagedProcess.start(program.name, program.argv, env, program.log_path)
+
+    async def take_port(self) -> int:
+        """See `Node`."""
+        return self._agent.take_port()
+
+    async def give_back(self, port: int) -> None:
+        """See `Node`."""
+        self._agent.give_back(port)
+
+    async def any_port(self) -> int:
+        """See `Node`."""
+        return self._agent.any_port()
+
+    async def look(self, paths: Sequence[str]) -> dict[str, Any]:
+        """See `Node`."""
+        return self._agent.look(paths)
+
+    def close(self) -> None:
+        """Give all ports back."""
+        self._agent.close()

@@ -1,7 +1,7 @@
-"""The driver's side of the trainer: one method a command, over HTTP on this machine.
+"""The driver's side of the trainer: one method a command, over HTTP.
 
-Guarantees: a refusal arrives as UserError in one line; so does a trainer that died, with its last words where the
-caller watches its processes (`TrainerProcesses.died`). No method retries: a step must not run twice.
+Guarantees: a refusal arrives as UserError in one line; a trainer that died as TrainerLost, with its last words
+where the caller watches its processes (`TrainerProcesses.died`). No method retries: a step must not run twice.
 """
 
 import asyncio
@@ -15,25 +15,38 @@ import aiohttp
 import numpy as np
 from numpy.typing import NDArray
 
+from executor.heartbeat import unless_silent
 from executor.trainer.batch import Sample, TrainBatch, unpack_arrays
 from executor.trainer.results import StepResult
 from libra.errors import UserError
 
-__all__ = ["StepResult", "TrainerClient"]
+__all__ = ["StepResult", "TrainerClient", "TrainerLost"]
 
 _POLL_S = 0.25
+_BEAT_S = 2.0
 _DEATH_WAIT_S = 5.0
 _T = TypeVar("_T")
+
+
+class TrainerLost(UserError):
+    """A rank has died, or the trainer no longer answers: what it had not saved is gone."""
+
+
+class _CommandFailed(UserError):
+    """Rank 0 met an exception, which may be no more than the echo of another rank's end."""
 
 
 class TrainerClient:
     """Speaks to rank 0 at `base_url`; use it as an async context manager, or call `close`.
 
-    died: `TrainerProcesses.died`; with it, waiting ends when the trainer does.
+    died: `TrainerProcesses.died`; with it, waiting ends when the trainer does. silence_s: see `watch`.
     """
 
-    def __init__(self, base_url: str, died: Callable[[], Awaitable[str]] | None = None) -> None:
+    def __init__(
+        self, base_url: str, died: Callable[[], Awaitable[str]] | None = None, silence_s: float = 60.0
+    ) -> None:
         self._url = base_url
+        self._silence_s = silence_s
         self._died = died
         self._session: aiohttp.ClientSession | None = None
         self.notes: tuple[str, ...] = ()
@@ -53,30 +66,31 @@ class TrainerClient:
 
     async def wait_ready(self, timeout_s: float = 300.0) -> int:
         """Wait until the weights are loaded; their version. Raises UserError when it dies or takes longer."""
-
-        async def ready() -> int:
-            while True:
-                try:
-                    health = json.loads(await self._send("health", {}))
-                except aiohttp.ClientConnectorError:
-                    await asyncio.sleep(_POLL_S)
-                    continue
-                self.notes = tuple(health["notes"])
-                return int(health["version"])
-
         try:
-            return await asyncio.wait_for(self._unless_dead(ready()), timeout_s)
+            return await asyncio.wait_for(self._unless_dead(self._healthy()), timeout_s)
         except TimeoutError:
             raise UserError(
                 f"trainer: not ready after {timeout_s:g} s; see its logs, or allow it more"
             ) from None
 
     async def watch(self) -> None:
-        """Never returns; raises UserError when the trainer dies, also while nobody waits for an answer of it."""
-        if self._died is None:
-            await asyncio.Event().wait()
-        else:
-            raise UserError(await self._died())
+        """Never returns; raises TrainerLost when a rank dies, or rank 0 is silent for `silence_s` seconds."""
+        try:
+            while True:
+                await unless_silent(self._unless_dead(self._healthy()), self._silence_s)
+                await self._unless_dead(asyncio.sleep(_BEAT_S))
+        except TimeoutError:
+            raise TrainerLost(f"trainer: no heartbeat for {self._silence_s:g} s; see its logs") from None
+
+    async def _healthy(self) -> int:
+        while True:
+            try:
+                health = json.loads(await self._send("health", {}))
+            except aiohttp.ClientConnectionError:
+                await asyncio.sleep(_POLL_S)
+                continue
+            self.notes = tuple(health["notes"])
+            return int(health["version"])
 
     async def step(self, batch: TrainBatch, version: int) -> StepResult:
         """Train on `batch`, which makes `version` (the one before plus 1)."""
@@ -153,9 +167,9 @@ class TrainerClient:
             data = await response.read()
         if response.status != 200:
             message = json.loads(data)["error"]
-            raise UserError(
-                message if response.status == 400 else f"trainer: {name} failed: {message}; see its logs"
-            )
+            if response.status == 400:
+                raise UserError(message)
+            raise _CommandFailed(f"trainer: {name} failed: {message}; see its logs")
         return data
 
     async def _unless_dead(self, work: Coroutine[Any, Any, _T]) -> _T:
@@ -168,7 +182,7 @@ class TrainerClient:
             if _broke(task):  # a connection breaks a moment before its process is seen to have ended
                 await asyncio.wait({death}, timeout=_DEATH_WAIT_S)
             if death.done() and (_broke(task) or not task.done()):
-                raise UserError(death.result())
+                raise TrainerLost(death.result())
             return task.result()
         finally:
             for each in (task, death):
@@ -182,5 +196,5 @@ def weights_folder(folder: str | Path, version: int) -> Path:
 
 
 def _broke(task: asyncio.Future[Any]) -> bool:
-    """Whether the request ended because the connection did."""
-    return task.done() and isinstance(task.exception(), aiohttp.ClientError)
+    """Whether the request ended because the connection did, or as it would when a rank does."""
+    return task.done() and isinstance(task.exception(), aiohttp.ClientError | _CommandFailed)

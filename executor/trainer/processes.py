@@ -1,79 +1,87 @@
-"""The trainer's worker processes on this machine.
+"""The trainer's ranks, a process each, on the nodes of a launcher.
 
-Guarantees: all ranks run or none does: when one ends unasked, `died` tells which and why; `stop` ends all of them; a
-driver that is killed leaves none behind (`executor.launchers.local`).
+Guarantees: all ranks run or none does: when one ends unasked, `died` tells which was the cause, and why; `stop` ends
+all of them; a driver that is killed leaves none behind (`executor.launchers.base`).
 """
 
 import asyncio
-import os
-import socket
+import re
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Self
+from typing import Final, Self
 
-import executor
-from executor.launchers.local import ManagedProcess
+from executor.launchers.base import Node, Process, Program, import_path, last_words
 from executor.trainer.spec import TrainerConfig, TrainerSpec
 
-_LOG_LINES = 12
+NUM_PORTS: Final = 2
+"""On the node of rank 0: of the ranks' rendezvous, and of its server."""
+
+_ECHO = re.compile(r"Connection (closed|reset)|Broken pipe|remote process exited|ended with status 0:")
+"""Last words of a rank that ends because another did."""
+_CAUSE_WAIT_S: Final = 3.0
 
 
 class TrainerProcesses:
     """One running trainer. Make it with `start`."""
 
-    def __init__(self, spec: TrainerSpec, ranks: list[ManagedProcess]) -> None:
+    def __init__(self, spec: TrainerSpec, master: Node) -> None:
         self.spec = spec
-        self.ranks = ranks
+        self.ranks: list[Process] = []
+        self._master = master
+        self._cause: asyncio.Task[str] | None = None
 
     @classmethod
     async def start(
         cls,
         config: TrainerConfig,
         model_path: str | Path,
-        folder: str | Path,
+        folder: Path,
+        nodes: Mapping[Node, int],
         *,
         start_version: int = 0,
         checkpoint: str | Path = "",
-        devices: Sequence[int] = (),
-        ports: tuple[int, int] | None = None,
+        on_gpus: bool = False,
         python: str = sys.executable,
         timeout_s: float = 1800.0,
     ) -> Self:
-        """Start one process a rank, with specification and logs in `folder`; they are not ready yet.
+        """Start the ranks, with specification and logs in `folder`; they are not ready yet. Raises UserError.
 
-        config: with train_dp_size filled in. devices: ids of the GPUs, one a rank; none means the CPU. ports: of the
-        ranks' rendezvous and of rank 0's server, kept free by the caller; without them any that are free now are
-        taken, which somebody else may take before the ranks have loaded their modules.
+        config: with train_dp_size filled in. nodes: how many ranks each has, in their order; on its first GPUs.
         """
         if config.train_dp_size < 1:
             raise ValueError("train_dp_size must be filled in; see TrainerConfig.with_dp")
-        out = Path(folder)
-        out.mkdir(parents=True, exist_ok=True)
-        master_port, control_port = ports or _free_ports()
+        folder.mkdir(parents=True, exist_ok=True)
+        master = next(iter(nodes))
         spec = TrainerSpec(
             config=config,
             model_path=str(Path(model_path).resolve()),
-            master_port=master_port,
-            control_port=control_port,
+            master_port=await master.take_port(),
+            control_port=await master.take_port(),
+            master_address=master.address,
             start_version=start_version,
             checkpoint=str(Path(checkpoint).resolve()) if checkpoint else "",
             timeout_s=timeout_s,
         )
-        path = out / "trainer_spec.json"
+        path = folder.resolve() / "trainer_spec.json"
         spec.write(path)
         argv = [python, "-m", "executor.trainer.worker", str(path)]
-        started: list[ManagedProcess] = []
+        places = [(node, local_rank) for node, count in nodes.items() for local_rank in range(count)]
+        made = cls(spec, master)
         try:
-            for rank in range(spec.world_size):
-                env = _environment(rank, devices)
-                name = f"trainer rank {rank}"
-                started.append(await ManagedProcess.start(name, argv, env, out / f"trainer_rank{rank}.log"))
+            for rank, (node, local_rank) in enumerate(places):
+                gpus = tuple(range(nodes[node])) if on_gpus else ()
+                env, log_path = (
+                    rank_environment(rank, local_rank, on_gpus),
+                    folder / f"trainer_rank{rank}.log",
+                )
+                made.ranks.append(
+                    await node.start(Program(f"trainer rank {rank}", argv, log_path, env, gpus))
+                )
         except BaseException:
-            for process in started:
-                process.kill()
+            await made.stop(0.0)
             raise
-        return cls(spec, started)
+        return made
 
     @property
     def base_url(self) -> str:
@@ -82,43 +90,41 @@ class TrainerProcesses:
 
     async def died(self) -> str:
         """Wait until a rank ends, asked or not; one line that names it, its status and its last words."""
+        if self._cause is None:
+            self._cause = asyncio.create_task(self._first_to_fail())
+        return await asyncio.shield(self._cause)
+
+    async def _first_to_fail(self) -> str:
+        """Those that only lost their connection to it may be seen to end before it."""
         waits = {asyncio.create_task(process.wait()): process for process in self.ranks}
+        ended: list[str] = []
         try:
-            done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
-            await asyncio.sleep(0)
+            while waits and all(map(_ECHO.search, ended)):
+                limit_s = _CAUSE_WAIT_S if ended else None
+                done, _ = await asyncio.wait(waits, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
+                if not done:
+                    break
+                ended += [last_words(waits.pop(task)) for task in list(waits) if task in done]
         finally:
             for task in waits:
                 task.cancel()
-        # The first to end by itself is the cause; the others end because it did.
-        process = min((waits[task] for task in done), key=lambda p: (p.returncode == 0, self.ranks.index(p)))
-        return f"{process.name} ended with status {process.returncode}: {_last_words(process)}"
+        return next((words for words in ended if not _ECHO.search(words)), ended[0])
 
     async def stop(self, grace_s: float = 10.0) -> None:
-        """End all ranks; harmless where they have ended."""
+        """End all ranks, and give their ports back."""
         await asyncio.gather(*(process.stop(grace_s) for process in self.ranks))
+        for port in (self.spec.master_port, self.spec.control_port):
+            await self._master.give_back(port)
 
 
-def _environment(rank: int, devices: Sequence[int]) -> dict[str, str]:
-    root = str(Path(executor.__file__).resolve().parents[1])
+def rank_environment(rank: int, local_rank: int, on_gpus: bool) -> dict[str, str]:
+    """local_rank: among the ranks of its node, and so the GPU that it takes."""
     env = {
         "RANK": str(rank),
-        "PYTHONPATH": os.pathsep.join(filter(None, (root, os.environ.get("PYTHONPATH")))),
-        "CUDA_VISIBLE_DEVICES": ",".join(map(str, devices)),
-        "GLOO_SOCKET_IFNAME": "lo",
-        "TP_SOCKET_IFNAME": "lo",
+        "LOCAL_RANK": str(local_rank),
+        "PYTHONPATH": import_path(),
         "HF_HUB_OFFLINE": "1",
         "PYTHONUNBUFFERED": "1",
     }
     # Ranks on a CPU share its cores: one thread each, or they fight.
-    return env | ({"CUDA_DEVICE_MAX_CONNECTIONS": "1"} if devices else {"OMP_NUM_THREADS": "1"})
-
-
-def _last_words(process: ManagedProcess) -> str:
-    lines = [line.strip() for line in process.log_tail(_LOG_LINES).splitlines() if line.strip()]
-    return f"{lines[-1] if lines else 'it said nothing'} (log: {process.log_path})"
-
-
-def _free_ports() -> tuple[int, int]:
-    """Two ports that nobody listens on now, held together so that they differ."""
-    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
-        return one.getsockname()[1], other.getsockname()[1]
+    return env | ({"CUDA_DEVICE_MAX_CONNECTIONS": "1"} if on_gpus else {"OMP_NUM_THREADS": "1"})

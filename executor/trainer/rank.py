@@ -48,7 +48,7 @@ def _run(spec: TrainerSpec, rank: int) -> None:
     torch.manual_seed(spec.config.seed)
     on_gpu = torch.cuda.is_available()
     if on_gpu:
-        torch.cuda.set_device(rank % torch.cuda.device_count())
+        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", rank)))
     timeout = timedelta(seconds=spec.timeout_s)
     address, port = spec.master_address, spec.master_port
     store = rendezvous_store(address, port, spec.world_size, spec.timeout_s, listen=rank == 0)

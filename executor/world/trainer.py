@@ -5,6 +5,7 @@ writes a checkpoint before anybody hears that the step is done: what a checkpoin
 steps, and the prompts that led to it are known exactly (`executor.progress`).
 """
 
+import asyncio
 import dataclasses
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
@@ -93,13 +94,22 @@ class RealTrainer:
         self._make_loadable = publish
         self._max_empty_batches = max_empty_batches
         self._num_empty = 0
+        self._stepping = asyncio.Lock()
         self._version = progress.version
 
     def start_step(self, action_id: ActionId, action: StartTrainStep) -> None:
         """See `TrainerPort`."""
         self._spawn(self._step(action_id, action.group_ids), f"train step {self._version + 1}")
 
+    async def hold(self) -> None:
+        """Wait for the end of the step under way; no other will begin."""
+        await self._stepping.acquire()
+
     async def _step(self, action_id: ActionId, group_ids: tuple[GroupId, ...]) -> None:
+        async with self._stepping:
+            await self._train(action_id, group_ids)
+
+    async def _train(self, action_id: ActionId, group_ids: tuple[GroupId, ...]) -> None:
         started_s = self._clock.now_s()
         episodes = [e for group_id in group_ids for e in self._store.group(group_id) if e.finished]
         version = self._version + 1

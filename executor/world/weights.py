@@ -9,7 +9,6 @@ then brought up to date in place: a launch takes longer than a published folder 
 import asyncio
 import contextlib
 import shutil
-import socket
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,6 +18,7 @@ import numpy as np
 
 from executor.engines.client import EngineClient
 from executor.engines.weights import BroadcastUpdate, DiskUpdate, WeightUpdate
+from executor.launchers.base import Node
 from executor.trainer.batch import Sample
 from executor.trainer.client import weights_folder
 from libra.core.ids import ReplicaId, WeightVersion
@@ -54,7 +54,7 @@ class PublishedWeights:
     """The `WeightSource` of the engines, and where the trainer publishes.
 
     mode: `none` is `disk` here; all that is published under it is what a resumed run begins with. start_path: model
-    folder that holds `start_version`. backend: of direct transfers, gloo or nccl.
+    folder that holds `start_version`. backend: of direct transfers, gloo or nccl. master: the node of rank 0.
     num_probes: 0 for no verification. deadline_s: of one load; a broadcast takes no longer.
     """
 
@@ -70,8 +70,8 @@ class PublishedWeights:
         vocab_size: int,
         num_probes: int,
         tolerance: float,
+        master: Node,
         deadline_s: float = 300.0,
-        host: str = "127.0.0.1",
         backend: str = "gloo",
     ) -> None:
         self._trainer = trainer
@@ -81,7 +81,7 @@ class PublishedWeights:
         self._start_version = start_version
         self._published = start_version
         self._keep = keep_versions
-        self._host = host
+        self._master = master
         self._backend = backend
         self._tolerance = tolerance
         self._deadline_s = deadline_s
@@ -144,14 +144,14 @@ class PublishedWeights:
                 raise UserError(f"weights version {version}: {path} is gone; raise weight_sync.keep_versions")
             return DiskUpdate(str(path))
         world_size = 1 + tp
-        port = _free_port(self._host)
+        host, port = self._master.address, await self._master.any_port()
         names, dtypes, shapes = zip(*self._info, strict=True)
         over = asyncio.Event()
         self._transfers[replica_id] = (int(version), over)
 
         async def join() -> None:
             try:
-                await self._trainer.init_direct(int(replica_id), self._host, port, world_size, self._backend)
+                await self._trainer.init_direct(int(replica_id), host, port, world_size, self._backend)
             except BaseException:
                 over.set()
                 raise
@@ -163,7 +163,7 @@ class PublishedWeights:
                 over.set()
 
         return BroadcastUpdate(
-            self._host,
+            host,
             port,
             world_size,
             join=join,
@@ -201,8 +201,3 @@ def _probe_samples(count: int, vocab_size: int, length: int = 24) -> tuple[Sampl
         )
         for i in range(count)
     )
-
-
-def _free_port(host: str) -> int:
-    with socket.create_server((host, 0)) as server:
-        return int(server.getsockname()[1])

@@ -15,8 +15,8 @@ _LITERAL_ASSIGNMENT = re.compile(r"""(\w+)=["']?[^\s"'$`]""")
 class SlurmConfig:
     """Options of the job that `executor submit` and `sim sweep --slurm` ask for; what is empty is not passed on.
 
-    account: to charge. partition: to queue in. qos: quality of service. exclude: nodes to avoid, such as `gpu[03-04]`.
-    nodes: names of nodes that the job must have, or how many it gets; a run needs `cluster.num_nodes`, more are spares.
+    account: to charge. partition: to queue in. qos: quality of service. exclude: nodes to avoid, as `gpu[03-04]`.
+    nodes: names of those that the job must have, or their number; beyond `cluster.num_nodes` they are spares.
     time: the limit, `HH:MM:SS` or `D-HH:MM:SS`, in quotes (YAML reads a bare `12:00:00` as a number).
     options: further ones for sbatch, such as `--reservation=rl`; they win over ours.
     prologue: shell lines before anything starts, such as `module load cuda`.

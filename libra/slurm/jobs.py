@@ -27,7 +27,7 @@ class NodeShare:
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """state, reason: Slurm's words. started_at: seconds since the epoch, 0 where unknown. is_batch: made by sbatch, and
+    """state, reason: Slurm's words. started_at: seconds since the epoch, 0 where unknown. is_batch: made by sbatch,
     not by salloc. log: file of its output."""
 
     job_id: str

@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from transformers import AutoModelForCausalLM
 from executor.engines.command import Transfer, find_vllm
 from executor.engines.config import EnginesConfig
 from executor.engines.errors import EngineStartError, PromptTooLong, RequestRefused
-from executor.engines.launch import LocalEngine, LocalLauncher, ReplicaPlan
+from executor.engines.launch import LaunchedEngine, ReplicaPlan, VllmLauncher
 from executor.engines.port_pool import PortPool
 from executor.engines.replica import RealReplica
 from executor.engines.rollout import VllmEngines
@@ -31,6 +32,7 @@ from libra.core import events as ev
 from libra.core.ids import FailureKind, ReplicaId, WeightVersion
 from tests.support.fake_parts import FakeStore, FakeWeights
 from tests.support.fake_rollout import Rollout
+from tests.support.fake_run import this_machine
 
 pytestmark = [
     pytest.mark.real,
@@ -85,8 +87,9 @@ def models(tmp_path_factory) -> Models:
     return Models(folders, loaded)
 
 
-def launcher(log_folder: Path, transfer: Transfer) -> LocalLauncher:
-    return LocalLauncher(
+def launcher(log_folder: Path, transfer: Transfer) -> VllmLauncher:
+    return VllmLauncher(
+        this_machine(),
         find_vllm(CONFIG.python),
         CONFIG,
         ENGINE,
@@ -374,9 +377,9 @@ def test_a_tp2_engine_through_the_port_and_nothing_left_after_its_stop(models, t
         runner.run(work())
 
 
-def engine_of(replica: RealReplica | None) -> LocalEngine:
+def engine_of(replica: RealReplica | None) -> LaunchedEngine:
     assert replica is not None
-    assert isinstance(replica._engine, LocalEngine)
+    assert isinstance(replica._engine, LaunchedEngine)
     return replica._engine
 
 
@@ -393,7 +396,8 @@ def test_an_engine_that_cannot_start_shows_the_end_of_its_log(models, tmp_path):
         assert first.startswith("replica 3 (tp 1) at http://127.0.0.1:")
         assert f"before it was healthy; last lines of {tmp_path}/replica_3.log" in first
         assert any("nowhere" in line for line in rest)
-        assert made.ports.num_free() > 0
+        with closing(PortPool(CONFIG.ports)) as pool:  # its port is free again
+            pool.take_this(int(replica.client.base_url.rpartition(":")[2]))
 
     with asyncio.Runner() as runner:
         runner.run(work())

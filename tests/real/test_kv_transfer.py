@@ -9,7 +9,7 @@ pytest.importorskip("vllm")
 
 from executor.engines.command import Transfer, find_vllm
 from executor.engines.config import EnginesConfig
-from executor.engines.launch import LocalLauncher, ReplicaPlan
+from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
 from executor.engines.transport import new_session
@@ -21,6 +21,7 @@ from libra.core import events as ev
 from libra.core.ids import FailureKind, ReplicaId, TrajectoryId
 from tests.support.fake_parts import FakeStore, FakeWeights
 from tests.support.fake_rollout import Rollout
+from tests.support.fake_run import this_machine
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900), pytest.mark.filterwarnings("default")]
 
@@ -36,7 +37,8 @@ def two(tmp_path_factory):
     kv_folder = root / "kv"
     kv_folder.mkdir()
     model = make_tiny_model(root / "v0", seed=0)
-    launcher = LocalLauncher(
+    launcher = VllmLauncher(
+        this_machine(),
         find_vllm(CONFIG.python),
         CONFIG,
         ENGINE,

@@ -20,6 +20,7 @@ from executor.trainer.client import TrainerClient, weights_folder
 from executor.trainer.processes import TrainerProcesses
 from executor.trainer.spec import GrpoConfig, OptimizerConfig, TrainerConfig
 from libra.errors import UserError
+from tests.support.fake_run import this_machine
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900), pytest.mark.filterwarnings("default")]
 
@@ -190,7 +191,8 @@ def alive(process):
 
 async def running(config, model, folder, use, **more):
     """Start a trainer, hand its client and processes to `use`, and end it."""
-    processes = await TrainerProcesses.start(config, model, folder, timeout_s=300.0, **more)
+    nodes = {this_machine(): config.train_tp_size * config.train_pp_size * config.train_dp_size}
+    processes = await TrainerProcesses.start(config, model, folder, nodes, timeout_s=300.0, **more)
     try:
         async with TrainerClient(processes.base_url, processes.died) as client:
             assert await client.wait_ready(300.0) == more.get("start_version", 0)

@@ -14,15 +14,19 @@ from typing import Any
 
 import numpy as np
 
+from executor.assembly import RealWorld
 from executor.driver import ExecutorDriver
+from executor.engines.config import EnginesConfig
 from executor.engines.fake_engine import FakeConfig
 from executor.engines.fake_server import FakeServer
 from executor.environments.chat import ChatTokens
+from executor.launchers.base import Launcher
+from executor.launchers.local import LocalLauncher
 from executor.plan import RunPlan, make_plan, resolve_for_executor
 from executor.run import Host, Outcome, Parts, execute
 from executor.run_folder import RunFolder
 from executor.trainer.batch import Sample, TrainBatch
-from executor.trainer.client import StepResult, weights_folder
+from executor.trainer.client import StepResult, TrainerLost, weights_folder
 from libra.config.document import Document, apply_sets
 from libra.core.ids import EndReason
 from libra.errors import UserError
@@ -129,7 +133,7 @@ class FakeTrainer:
 
     async def watch(self) -> None:
         await self.death.wait()
-        raise UserError("trainer rank 1 ended with status 9: it said nothing")
+        raise TrainerLost("trainer rank 1 ended with status 9: it said nothing")
 
     async def step(self, batch: TrainBatch, version: int) -> StepResult:
         assert version == self.version + 1
@@ -180,6 +184,11 @@ class FakeTrainer:
         self.calls.append("stop")
 
 
+def this_machine() -> LocalLauncher:
+    """With the default address and ports."""
+    return LocalLauncher(EnginesConfig().host, EnginesConfig().ports)
+
+
 def document(folder: Path, *sets: str) -> Document:
     """The experiment below `folder`, which holds its model."""
     import yaml
@@ -204,6 +213,7 @@ class FakeRun:
     trainer: FakeTrainer
     servers: list[FakeServer]
     driver: ExecutorDriver | None = None
+    world: RealWorld | None = None
     said: list[str] = field(default_factory=list)
     outcome: Outcome | None = None
     root: Path = Path()
@@ -265,14 +275,14 @@ async def _attempt(
     beside: list[asyncio.Task[Any]] = []
 
     @contextlib.asynccontextmanager
-    async def trainer_of(plan: RunPlan, folder: RunFolder) -> AsyncIterator[Any]:
+    async def trainer_of(plan: RunPlan, folder: RunFolder, launcher: Launcher) -> AsyncIterator[Any]:
         if folder.checkpoint is not None:
             saved = json.loads((folder.checkpoint / "trainer" / "trainer.json").read_text())
             run.trainer.version = saved["version"]
         yield run.trainer
 
-    def on_driver(driver: ExecutorDriver) -> None:
-        run.driver = driver
+    def on_world(world: RealWorld) -> None:
+        run.world, run.driver = world, world.driver
         first(run)
         if during is not None:
             beside.append(asyncio.get_running_loop().create_task(during(run)))
@@ -285,7 +295,13 @@ async def _attempt(
             on_servers(run.servers)
             run.plan = _with_addresses(run.plan, tuple(server.base_url for server in run.servers))
         run.outcome = await execute(
-            run.plan, folder, host_of(run.plan), run.said.append, on_driver, Parts(trainer_of, tokens_of)
+            run.plan,
+            folder,
+            this_machine(),
+            host_of(run.plan),
+            run.said.append,
+            on_world,
+            Parts(trainer_of, tokens_of),
         )
         for task in beside:
             await task

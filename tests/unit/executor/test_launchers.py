@@ -11,29 +11,14 @@ import pytest
 
 from executor.launchers.local import ManagedProcess
 from libra.errors import UserError
+from tests.support.launcher_contract import STUBBORN, is_running, until
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[3]
 
-# Leaves a grandchild in a session of its own, says who it is, and waits.
-STUBBORN = "trap '' TERM; setsid sleep 300 & echo $! $$; while true; do sleep 1; done"
-
-
-def is_running(pid):
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] != "Z"
-    except OSError:
-        return False
-
 
 async def start(log, *argv):
     return await ManagedProcess.start("example", argv, {"LIBRA_EXAMPLE": "yes"}, log)
-
-
-async def until(condition, deadline_s=20.0):
-    async with asyncio.timeout(deadline_s):
-        while not condition():
-            await asyncio.sleep(0.02)
 
 
 def test_output_environment_and_status(tmp_path):

@@ -7,7 +7,7 @@ import pytest
 
 from executor.engines.fake_engine import FakeConfig
 from executor.engines.fake_server import FakeServer
-from executor.preflight import check_machine, check_prompts, knock, look_at_environment
+from executor.preflight import check_inputs, check_prompts, knock, look_at_environment
 from executor.run import probe_tolerance
 from libra.errors import UserError
 from tests.support.fake_run import plan_of, run_fake, tokens_of
@@ -49,7 +49,7 @@ def test_an_engine_that_says_nothing_is_given_up(monkeypatch):
 def test_the_machine_is_refused_for_a_dead_engine(tmp_path, monkeypatch):
     monkeypatch.setattr("executor.preflight.load_tokens", lambda plan: None)
     with pytest.raises(UserError, match=r"endpoints: http://127\.0\.0\.1:1/health: "):
-        check_machine(plan_of(tmp_path))
+        check_inputs(plan_of(tmp_path))
 
 
 def test_a_prompt_that_never_fits_is_refused(tmp_path):
@@ -76,9 +76,9 @@ def test_the_machine_is_refused_for_such_a_prompt(tmp_path, monkeypatch):
     monkeypatch.setattr("executor.preflight.knock", well)
     monkeypatch.setattr("executor.preflight.load_tokens", lambda plan: tokens_of(plan.model_path))
     talk = "workload.environment={kind: 'tests.support.talk:Talk'}"
-    assert check_machine(plan_of(tmp_path, talk)) == []
+    check_inputs(plan_of(tmp_path, talk))
     with pytest.raises(UserError, match="max_model_len: 8 leaves no room"):
-        check_machine(plan_of(tmp_path, talk, "heterogeneous_rollout.max_model_len=8"))
+        check_inputs(plan_of(tmp_path, talk, "heterogeneous_rollout.max_model_len=8"))
 
 
 @pytest.mark.parametrize(

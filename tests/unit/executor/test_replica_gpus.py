@@ -11,7 +11,7 @@ from libra.core.ids import NodeId, ReplicaId
 from libra.errors import UserError
 
 
-def lives(*plans: tuple[int, ...], gpus=range(2, 8), launches_more=True) -> Lives:
+def lives(*plans: tuple[int, ...], gpus=(range(2, 8), range(8)), launches_more=True) -> Lives:
     """Replicas 0, 1, ... on these GPUs, up; the trainer has GPUs 0 and 1."""
     made = [ReplicaPlan(ReplicaId(i), len(plan), NodeId(0), plan) for i, plan in enumerate(plans)]
     found = Lives(made, gpus, 4, launches_more=launches_more)
@@ -28,7 +28,7 @@ def test_a_new_replica_gets_gpus_that_nobody_has():
     known = lives((2, 3), (4,))
     assert known.begin_start(start(7, 2)).plan.gpus == (5, 6)
     assert known.begin_start(start(8, 1)).plan.gpus == (7,)
-    with pytest.raises(UserError, match=r"^0 GPUs of this machine are free, and it takes 1$"):
+    with pytest.raises(UserError, match=r"^0 GPUs of node 0 are free, and it takes 1$"):
         known.begin_start(start(9, 1))
     assert ReplicaId(9) not in known
 
@@ -39,6 +39,10 @@ def test_a_replica_comes_back_to_its_gpus_unless_another_has_them():
     assert known.begin_start(start(1, 2)).plan.gpus == (4, 5)
     assert known.begin_start(start(7, 1)).plan.gpus == (2,)
     assert known.begin_start(start(0, 2)).plan.gpus == (3, 6)
+
+
+def test_gpus_of_the_same_index_on_another_node_are_others():
+    assert lives((2, 3)).begin_start(StartReplica(ReplicaId(7), 4, NodeId(1), "")).plan.gpus == (0, 1, 2, 3)
 
 
 def test_on_a_cpu_there_is_nothing_to_share():

@@ -1,9 +1,7 @@
 """What a person sees of a real run: the status line, and the last words of the command."""
 
-import asyncio
 import io
-import os
-import signal
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
@@ -11,6 +9,7 @@ import pytest
 from executor.cli import running
 from executor.run import Outcome
 from executor.status import Status
+from executor.supervisor import ending_of
 from executor.world.trainer import StepLog
 from libra.core import events as ev
 from libra.core.ids import EndReason, Place
@@ -89,12 +88,13 @@ def test_on_a_terminal_one_line_is_rewritten_at_most_once_a_second():
         ),
         (EndReason.INTERRUPTED, None, 130, "the same command goes on after the newest checkpoint"),
         (EndReason.STALLED, None, 1, "nothing is under way and no policy moves on what is left"),
-        (EndReason.TIME_LIMIT, None, 1, "cut off at executor.max_run_s"),
+        (EndReason.TIME_LIMIT, None, 75, "cut off at executor.max_run_s"),
     ],
 )
 def test_the_last_words_and_the_exit_status(capsys, reason, error, code, text):
     outcome = Outcome(reason, {"makespan_s": 2.0}, "attempt", error)
-    assert running._tell(outcome, SimpleNamespace(steps="steps.jsonl")) == code
+    assert ending_of(outcome).status == code
+    running._tell(ending_of(outcome), "", Path())
     out, err = capsys.readouterr()
     assert out.split() == ["makespan_s", "2"]
     assert text in err
@@ -103,34 +103,4 @@ def test_the_last_words_and_the_exit_status(capsys, reason, error, code, text):
 def test_a_defect_of_the_program_shows_its_traceback(capsys):
     outcome = Outcome(EndReason.FAILED, {}, "attempt", ValueError("a defect"))
     with pytest.raises(ValueError, match="a defect"):
-        running._tell(outcome, SimpleNamespace(steps="steps.jsonl"))
-
-
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-@pytest.mark.parametrize("when", ["starting", "running", "twice"])
-def test_a_signal_ends_a_run_in_order_and_a_second_one_at_once(monkeypatch, number, when):
-    told = []
-
-    async def execute(plan, folder, host, say, on_driver):
-        if when != "starting":
-            on_driver(SimpleNamespace(stop=told.append))
-        try:
-            os.kill(os.getpid(), number)
-            await asyncio.sleep(0)
-            await asyncio.sleep(0)
-            if when == "twice":
-                os.kill(os.getpid(), number)
-            await asyncio.sleep(0.05 if when == "running" else 30.0)
-        finally:
-            told.append("cleaned up")
-        return "outcome"
-
-    monkeypatch.setattr(running, "execute", execute)
-    monkeypatch.setattr(running, "_host", lambda plan: None)
-    if when == "running":
-        assert asyncio.run(running._main(None, None)) == "outcome"
-        assert told == [EndReason.INTERRUPTED, "cleaned up"]
-        return
-    with pytest.raises(KeyboardInterrupt):
-        asyncio.run(running._main(None, None))
-    assert told == [*([EndReason.INTERRUPTED] if when == "twice" else []), "cleaned up"]
+        ending_of(outcome)

@@ -15,7 +15,7 @@ from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import ActionId, FailureKind
 from libra.errors import UserError
-from tests.support.fake_run import FakeTrainer
+from tests.support.fake_run import FakeTrainer, this_machine
 from tests.support.virtual_time import VirtualLoop
 
 
@@ -156,7 +156,7 @@ class Weights:
         self.source = PublishedWeights(
             self.trainer, mode=mode, folder=self.folder, start_path=folder / "model", start_version=0,
             **{"keep_versions": 2, "num_probes": 0, **settings},
-            vocab_size=300, tolerance=1e-3,
+            vocab_size=300, tolerance=1e-3, master=this_machine(),
         )  # fmt: skip
 
     def publish(self, *versions):

@@ -1,0 +1,71 @@
+"""The batch job of a run: its script, who may use the run's folder, and going back into the queue."""
+
+import shlex
+import signal
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from executor.plan import RunPlan
+from executor.run_state import RunState
+from libra.errors import UserError
+from libra.slurm import commands, script
+from libra.slurm.jobs import Job, find_job
+
+_SHARES_NODES = ("--mem=", "--mem ", "--mem-per-", "--cpus-per-", "-c")
+"""Who says how much of a node the job needs, in `slurm.options`, does not get all of it."""
+
+
+def job_log(root: Path, job_id: str = "%j") -> Path:
+    """Where the driver of a submitted run writes."""
+    return root.resolve() / "logs" / f"slurm-{job_id}.log"
+
+
+def job_script(plan: RunPlan, experiment: Path, root: Path, sets: Sequence[str]) -> str:
+    """The job runs in the current folder, so relative paths keep their meaning."""
+    site, cluster = plan.slurm, plan.resolved.experiment.cluster
+    if isinstance(site.nodes, int) and site.nodes < cluster.num_nodes:
+        raise UserError(
+            f"slurm.nodes: {site.nodes} are fewer than cluster.num_nodes; give {cluster.num_nodes} or more"
+        )
+    if set("%\\'\n") & set(str(root.resolve())):
+        raise UserError(
+            f"--out: sbatch cannot write to {shlex.quote(str(root))}; take a path without %, \\ and '"
+        )
+    margin_s = min(site.checkpoint_margin_s, site.time_s // 4 or site.checkpoint_margin_s)
+    options = [
+        *([] if isinstance(site.nodes, int) else [f"--nodes={cluster.num_nodes}"]),
+        "--ntasks-per-node=1",
+        *([f"--gres=gpu:{cluster.gpus_per_node}"] if plan.layout.on_gpus else []),
+        *([] if any(own.startswith(_SHARES_NODES) for own in site.options) else ["--exclusive", "--mem=0"]),
+        "--no-kill",
+        "--requeue" if site.max_requeues else "--no-requeue",
+        f"--signal=B:USR1@{margin_s}",
+    ]
+    argv = [sys.executable, "-m", "executor", "run", str(experiment.resolve()), "--launcher", "slurm"]
+    argv += ["--out", str(root.resolve()), *(word for value in sets for word in ("--set", value))]
+    return script.render(site, plan.resolved.experiment.name, job_log(root), options, argv)
+
+
+def job_of(state: RunState) -> Job | None:
+    """What Slurm says of the run's job; None where it has none, or Slurm is elsewhere. Raises UserError."""
+    return find_job(state.job_id) if state.job_id and commands.is_here() else None
+
+
+def refuse_if_queued(root: Path, own_job_id: str = "") -> None:
+    """A job that waits holds no lock, and the folder is its own all the same."""
+    state = RunState.read(root)
+    job = None if state.job_id == own_job_id else job_of(state)
+    if job is not None and (
+        job.state == "PENDING" or (state.phase in ("submitted", "requeued") and not job.has_ended)
+    ):
+        raise UserError(
+            f"{root}: job {job.job_id} is {job.state} for this run; `python -m executor stop` it, or give another "
+            "--out"
+        )
+
+
+def requeue(job: Job) -> None:
+    """Put this process's own job back into the queue, for which Slurm ends it. Raises UserError."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # scontrol inherits that, and so lives to answer
+    commands.ask(["scontrol", "requeue", job.job_id])

@@ -1,0 +1,150 @@
+"""`submit`, `status` and `stop`: a run seen from a login node."""
+
+import argparse
+import dataclasses
+import json
+import time
+from pathlib import Path
+
+from executor.batch_job import job_log, job_of, job_script, refuse_if_queued
+from executor.checkpoints import version_reached
+from executor.cli.checking import notes_of, run_root, say
+from executor.cli.loading import load, show_config
+from executor.plan import make_plan
+from executor.preflight import check_disk, check_inputs, trainer_fit
+from executor.run_folder import CHECKPOINTS, RUN_FILE, RunFolder
+from executor.run_state import RunState, folder_of_job, request_stop
+from libra.errors import UserError
+from libra.slurm import commands, script
+from libra.slurm.jobs import Job, find_job
+
+_POLL_S = 1.0
+
+
+def submit(args: argparse.Namespace) -> int:
+    """Refuse what can be refused without nodes, then queue the run."""
+    resolved = load(args)
+    if args.show_config:
+        return show_config(resolved)
+    plan, root = make_plan(resolved), run_root(args, resolved)
+    text = job_script(plan, args.experiment, root, args.sets)
+    if args.dry_run:
+        print(text, end="")
+        return 0
+    script.check(plan.slurm, text)
+    refuse_if_queued(root)
+    RunFolder.check(root, resolved.tree(), resolved.policy_hashes(), fresh=args.fresh)
+    check_inputs(plan)
+    for note in notes_of(plan, [check_disk(plan, root), trainer_fit(plan)]):
+        say(note)
+    folder = RunFolder.open(root, resolved.tree(), resolved.policy_hashes(), fresh=args.fresh)
+    try:
+        folder.logs.mkdir(exist_ok=True)
+        path = folder.logs / "job.sbatch"
+        path.write_text(text, encoding="utf-8")
+        state = RunState.read(root)
+        state.begin(root, "submitted", script.submit(path), resolved.experiment.total_steps)
+        state.write(root)
+    finally:
+        folder.close()
+    print(f"job {state.job_id}\nlog {job_log(root, state.job_id)}")
+    say(f"follow it with: python -m executor status {state.job_id}")
+    return 0
+
+
+def status(args: argparse.Namespace) -> int:
+    """Print how a run is doing, its first error on top."""
+    root, job = _find(args.run)
+    state = RunState.read(root) if root else RunState("submitted", job_id=args.run)
+    phase = phase_of(state, job, time.time())
+    saved = version_reached(root / CHECKPOINTS) if root else 0
+    if args.json:
+        more = {
+            "phase": phase,
+            "folder": root and str(root),
+            "checkpoint": saved,
+            "job_state": job and job.state,
+        }
+        print(json.dumps(dataclasses.asdict(state) | more, indent=2))
+        return 0
+    reason = f" ({job.reason})" if job and job.reason != "None" else ""
+    overhead_s = state.launch_overhead_s
+    rows = [
+        ("first error", state.first_error),
+        ("run", root),
+        ("state", phase + ("" if state.exit_status is None else f" (exit status {state.exit_status})")),
+        (
+            "job",
+            f"{job.job_id} {job.state}{reason}, requeued {job.num_requeues} times" if job else state.job_id,
+        ),
+        ("log", job and job.log),
+        ("steps", root and f"{state.step} of {state.total_steps}, {saved} in the newest checkpoint"),
+        ("progress", state.progress),
+        (
+            "heartbeat",
+            state.has_driver and f"{time.time() - state.heartbeat_at:.0f} s ago, from {state.host}",
+        ),
+        ("GPU-hours", root and f"{state.gpu_hours:,.2f}"),
+        (
+            "launch",
+            overhead_s and f"{overhead_s:.1f} s to the first turn, beside the start of engines and trainer",
+        ),
+        *(("incident", line) for line in state.incidents),
+    ]
+    print("\n".join(f"{name:<12s} {text}" for name, text in rows if text))
+    return 0
+
+
+def phase_of(state: RunState, job: Job | None, now: float) -> str:
+    """What the driver wrote last, unless Slurm or its silence say that it is `queued` or `dead`."""
+    if job is not None and job.state == "PENDING":
+        return "queued"
+    if state.phase in ("submitted", "requeued"):
+        return "dead" if job is None or job.has_ended else "starting"
+    if state.has_driver and ((job is not None and job.has_ended) or state.driver_is_gone(now)):
+        return "dead"
+    return state.phase
+
+
+def stop(args: argparse.Namespace) -> int:
+    """End a run, with a checkpoint unless `--now`; it is not requeued."""
+    root, job = _find(args.run)
+    if root is None:
+        raise UserError(f"job {args.run}: no run of yours has begun in it; `scancel {args.run}` ends any job")
+    state = RunState.read(root)
+    phase = phase_of(state, job, time.time())
+    if state.has_driver and phase not in ("queued", "dead"):
+        request_stop(root, save=not args.now)
+        say(
+            f"{root}: asked to stop "
+            + ("now" if args.now else "after the train step under way, with a checkpoint")
+        )
+        while (
+            args.wait and (state := RunState.read(root)).has_driver and not state.driver_is_gone(time.time())
+        ):
+            time.sleep(_POLL_S)
+    elif job is not None and job.is_batch and not job.has_ended and phase in ("queued", "starting", "dead"):
+        commands.ask(["scancel", job.job_id])
+        state.phase = "stopped"
+        state.write(root)
+        say(f"{root}: job {job.job_id} is cancelled")
+    else:
+        say(f"{root}: is {phase}; there is nothing to stop")
+    return 0
+
+
+def _find(run: str) -> tuple[Path | None, Job | None]:
+    """Folder and newest job of a run, by either. A job straight from sbatch has no folder before it runs."""
+    root = Path(run)
+    if not (root / RUN_FILE).is_file():
+        if not run.isdecimal():
+            raise UserError(
+                f"{run}: holds no real run; name the folder that `run` or `submit` made, or a job's id"
+            )
+        try:
+            root = folder_of_job(run)
+        except UserError:
+            if commands.is_here() and (job := find_job(run)) is not None:
+                return None, job
+            raise
+    return root, job_of(RunState.read(root))

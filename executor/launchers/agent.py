@@ -1,0 +1,123 @@
+"""What can only be found out on a node itself: free ports, GPUs, files, the interface that has its address.
+
+On this machine the driver calls an `Agent` itself. On a Slurm node one runs as a step,
+`python -m executor.launchers.agent ADDRESS PORTS`, which answers a line of JSON, `[method, argument...]`, with a
+line of JSON, and ends with its input. It holds the locks of the node's ports, and its answers are the node's
+heartbeat.
+"""
+
+import contextlib
+import fcntl
+import ipaddress
+import json
+import os
+import socket
+import struct
+import subprocess
+import sys
+from collections.abc import Sequence
+from typing import Any, Final
+
+from executor.engines.port_pool import PortPool, can_bind
+from libra.errors import UserError
+
+_SIOCGIFADDR: Final = 0x8915
+"""Linux's request for the address of an interface (netdevice(7))."""
+_QUERY: Final = (
+    "nvidia-smi",
+    "--query-gpu=index,uuid,name,memory.total,memory.used",
+    "--format=csv,noheader,nounits",
+)
+
+
+class Agent:
+    """ports: as `executor.engines.ports`."""
+
+    def __init__(self, address: str, ports: str) -> None:
+        self._address = address
+        self._pool = PortPool(ports, address)
+
+    def ping(self) -> None:
+        """That it answers is all."""
+
+    def take_port(self) -> int:
+        """See `Node`."""
+        return self._pool.take()
+
+    def give_back(self, port: int) -> None:
+        """See `Node`."""
+        self._pool.give_back(port)
+
+    def any_port(self) -> int:
+        """See `Node`."""
+        with socket.create_server((self._address, 0)) as server:
+            return int(server.getsockname()[1])
+
+    def network_env(self) -> dict[str, str]:
+        """Variables that keep gloo on the node's address; by itself it takes what the host's name resolves to."""
+        interface = _interface_of(self._address)
+        names = ("GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
+        return {name: os.environ.get(name, interface) for name in names} if interface else {}
+
+    def look(self, paths: Sequence[str]) -> dict[str, Any]:
+        """listens: whether servers can, on its address. missing: those of `paths` that cannot be read here.
+        memory_gib: of the host. gpus: name, total_gib and used_gib of each of the run's, None without nvidia-smi."""
+        return {
+            "listens": can_bind(self._address, 0),
+            "missing": [path for path in paths if not os.access(path, os.R_OK)],
+            "memory_gib": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30,
+            "gpus": _gpus(),
+        }
+
+    def close(self) -> None:
+        """Give all ports back."""
+        self._pool.close()
+
+
+def _interface_of(address: str) -> str:
+    """Empty where none has it as its first address."""
+    wanted = ipaddress.IPv4Address(socket.gethostbyname(address))
+    if wanted.is_loopback:
+        return "lo"
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
+        for _, name in socket.if_nameindex():
+            with contextlib.suppress(OSError):  # it has no address
+                if (
+                    fcntl.ioctl(probe, _SIOCGIFADDR, struct.pack("40s", name.encode()))[20:24]
+                    == wanted.packed
+                ):
+                    return name
+    return ""
+
+
+def _gpus() -> list[dict[str, Any]] | None:
+    try:
+        table = subprocess.run(_QUERY, capture_output=True, text=True, timeout=30, check=True).stdout
+        return visible_gpus(table, os.environ.get("CUDA_VISIBLE_DEVICES"))
+    except (OSError, ValueError, subprocess.SubprocessError):
+        return None
+
+
+def visible_gpus(table: str, visible: str | None) -> list[dict[str, Any]]:
+    """Those of nvidia-smi's table that CUDA_VISIBLE_DEVICES names, by index or UUID, in its order."""
+    rows = [[cell.strip() for cell in line.split(",")] for line in table.splitlines()]
+    if visible is not None:
+        rows = [row for name in visible.split(",") for row in rows if name.strip() in row[:2]]
+    return [{"name": row[2], "total_gib": int(row[3]) / 1024, "used_gib": int(row[4]) / 1024} for row in rows]
+
+
+def main(address: str, ports: str) -> None:
+    """Answer until the driver is gone."""
+    agent = Agent(address, ports)
+    for line in sys.stdin:
+        method, *arguments = json.loads(line)
+        try:
+            answer = {"result": getattr(agent, method)(*arguments)}
+        except (UserError, OSError) as error:
+            answer = {"error": str(error)}
+        sys.stdout.write(json.dumps(answer) + "\n")
+        sys.stdout.flush()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

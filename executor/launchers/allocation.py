@@ -1,0 +1,86 @@
+"""The Slurm allocation that this process runs in: its nodes, what the job has of each, and where each is found."""
+
+import ipaddress
+import os
+import re
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from libra.errors import UserError
+from libra.slurm.commands import ask
+from libra.slurm.jobs import Job, find_job
+
+
+@dataclass(frozen=True, slots=True)
+class AllocatedNode:
+    """address: IPv4. num_cpus, num_gpus: the job's share."""
+
+    name: str
+    address: str
+    num_cpus: int
+    num_gpus: int
+
+
+@dataclass(frozen=True, slots=True)
+class Allocation:
+    """nodes: the batch node last. The driver and its tools run there and its loss ends the job, so it is the last
+    to be given programs, and then the trainer's, which has the plan's last nodes and is as vital."""
+
+    job: Job
+    nodes: tuple[AllocatedNode, ...]
+
+    @property
+    def num_gpus(self) -> int:
+        """All that the job is charged for."""
+        return sum(node.num_gpus for node in self.nodes)
+
+    def require(self, num_nodes: int, gpus_per_node: int) -> None:
+        """Raise UserError where it is smaller than this."""
+        if len(self.nodes) < num_nodes:
+            raise UserError(
+                f"cluster.num_nodes: {num_nodes}, and job {self.job.job_id} has {len(self.nodes)}; "
+                f"ask for --nodes={num_nodes}, or configure fewer"
+            )
+        for node in self.nodes:
+            if node.num_gpus < gpus_per_node:
+                raise UserError(
+                    f"cluster.gpus_per_node: {gpus_per_node}, and job {self.job.job_id} has {node.num_gpus} on "
+                    f"{node.name}; ask for --gres=gpu:{gpus_per_node}, or configure fewer"
+                )
+
+
+def current_allocation(addresses: Mapping[str, str]) -> Allocation | None:
+    """None outside of one. addresses: see `SlurmConfig`. Raises UserError where it is no longer there."""
+    job_id = os.environ.get("SLURM_JOB_ID")
+    if not job_id:
+        return None
+    job = find_job(job_id)
+    if job is None or job.state != "RUNNING":
+        raise UserError(
+            f"SLURM_JOB_ID: job {job_id} is {job.state if job else 'unknown to Slurm'}, so it has no nodes; "
+            "get a new allocation (salloc), or use `python -m executor submit`"
+        )
+    nodes = [
+        AllocatedNode(name, _resolved(name, addresses.get(name, address)), share.num_cpus, share.num_gpus)
+        for share in job.shares
+        for name, address in re.findall(
+            r"NodeName=(\S+).*? NodeAddr=(\S+)", ask(["scontrol", "--oneliner", "show", "node", share.nodes])
+        )
+    ]
+    hidden = [node for node in nodes if ipaddress.ip_address(node.address).is_loopback]
+    if 0 < len(hidden) < len(nodes):
+        raise UserError(
+            f"slurm.addresses: {hidden[0].name} resolves to {hidden[0].address}, where other nodes cannot reach it; "
+            "give its address here"
+        )
+    return Allocation(job, tuple(sorted(nodes, key=lambda node: node.name == job.batch_host)))
+
+
+def _resolved(name: str, address: str) -> str:
+    try:
+        return socket.gethostbyname(address)
+    except (OSError, UnicodeError):
+        raise UserError(
+            f"slurm.addresses: {address!r} of {name} does not resolve to an IPv4 address; give one here"
+        ) from None

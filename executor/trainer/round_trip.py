@@ -1,0 +1,45 @@
+"""Preflight's collective: `RANK=N python -m executor.trainer.round_trip ADDRESS PORT NUM_RANKS BACKEND TIMEOUT_S`.
+
+Ends with status 0 only where the sum is right and all ranks have the same torch and megatron-core.
+"""
+
+import os
+import sys
+import time
+from importlib.metadata import version
+from typing import Final
+
+import torch
+import torch.distributed as dist
+
+from executor.trainer.transfer import rendezvous_store
+
+_SIZE_MIB: Final = 16
+
+
+def main(address: str, port: str, num_ranks: str, backend: str, timeout_s: str) -> None:
+    """See the module."""
+    rank, size = int(os.environ["RANK"]), int(num_ranks)
+    store = rendezvous_store(address, int(port), size, float(timeout_s), listen=rank == 0)
+    dist.init_process_group(backend, store=store, rank=rank, world_size=size)
+    own = ", ".join(f"{name} {version(name)}" for name in ("torch", "megatron-core"))
+    versions = [own] * size
+    dist.all_gather_object(versions, own)  # and the connections are made before the clock starts
+    ones = torch.ones(_SIZE_MIB * 2**18, device="cuda" if backend == "nccl" else "cpu")
+    began_s = time.perf_counter()
+    dist.all_reduce(ones)
+    is_right = bool((ones == size).all())
+    took_ms = (time.perf_counter() - began_s) * 1e3
+    dist.barrier()
+    dist.destroy_process_group()
+    if own != versions[0]:
+        sys.exit(f"it has {own}, the first node {versions[0]}")
+    if not is_right:
+        sys.exit("the sum is wrong")
+    sys.stdout.write(
+        f"{backend} all-reduce of {_SIZE_MIB} MiB over {size} nodes in {took_ms:.0f} ms; {own} on all\n"
+    )
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,159 @@
+"""What follows a failure, a signal or a request to stop. Attempts are scripted; real ones are in tests/real/slurm."""
+
+import asyncio
+import signal
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from executor.assembly import Outcome
+from executor.heartbeat import unless_silent
+from executor.launchers.base import NodeLost
+from executor.run_state import Exit, RunState, request_stop
+from executor.supervisor import Supervisor
+from executor.trainer.client import TrainerLost
+from libra.core.ids import EndReason
+from libra.errors import PolicyError, UserError
+
+
+class Scene:
+    """Stands for launcher and world. told: what the world was asked to do."""
+
+    def __init__(self, root: Path) -> None:
+        self.root, self.nodes, self.told = root, ["a", "b", "c"], []
+        self.version, self.start_s = 0, 1795.0
+        self.driver = SimpleNamespace(stop=self.told.append)
+        self.clock = SimpleNamespace(now_s=lambda: 0.0)
+        self.status = SimpleNamespace(line=lambda now_s: "a line", first_turn_s=2.0)
+
+    async def roll_call(self) -> None:
+        pass
+
+    def save_and_stop(self, reason: EndReason) -> None:
+        self.told.append(("save", reason))
+
+    def reaches(self, step: int | None, error: Exception | None = None, *, loses_node: bool = False):
+        """An attempt. step: None where it does not begin."""
+
+        async def attempt(on_world) -> Outcome:
+            self.nodes = self.nodes[loses_node:]
+            if step is None:
+                raise error
+            on_world(self)
+            self.version = step
+            return Outcome(EndReason.FAILED if error else EndReason.STEPS_DONE, {}, self.root, error)
+
+        return attempt
+
+    def play(self, *attempts):
+        """All attempts are made, and no more. It began half an hour ago."""
+        left = list(attempts)
+        supervisor = Supervisor(self.root, print, began_at=time.time() - 1800, num_gpus=8, max_restarts=1)
+        ending = asyncio.run(
+            supervisor.run(lambda on_world: left.pop(0)(on_world), self, RunState(gpu_hours=1.0))
+        )
+        assert not left
+        state = RunState.read(self.root)
+        assert state.exit_status == ending.status
+        return ending, state
+
+
+@pytest.fixture
+def scene(tmp_path) -> Scene:
+    return Scene(tmp_path)
+
+
+def test_a_trainer_is_restarted_as_long_as_the_run_gets_further(scene):
+    ending, state = scene.play(
+        *(scene.reaches(step, TrainerLost("gone")) for step in (3, 5, 6)), scene.reaches(9)
+    )
+    assert (ending.status, state.phase, state.first_error, len(state.incidents)) == (Exit.DONE, "done", "", 3)
+    assert state.gpu_hours == pytest.approx(1.0 + 8 * 0.5, abs=0.05)
+    assert 7.0 <= state.launch_overhead_s < 30.0
+
+
+def test_a_trainer_that_gets_no_further_ends_the_run_with_its_first_error(scene):
+    ending, state = scene.play(
+        scene.reaches(3, TrainerLost("first")), scene.reaches(3, TrainerLost("second"))
+    )
+    assert (ending.status, ending.why, state.first_error) == (Exit.FAILED, "second", "first")
+
+
+@pytest.mark.parametrize(
+    ("step", "error", "loses_node", "status"),
+    [
+        (None, TrainerLost("no such weights"), False, Exit.REFUSED),
+        (2, UserError("nothing to learn"), False, Exit.FAILED),
+        (2, PolicyError("a defect"), True, Exit.FAILED),
+    ],
+)
+def test_what_would_fail_again_is_not_tried_again(scene, step, error, loses_node, status):
+    ending, state = scene.play(scene.reaches(step, error, loses_node=loses_node))
+    assert (ending.status, ending.wants_allocation, state.phase) == (status, False, "failed")
+
+
+def test_lost_nodes_are_replaced_until_another_allocation_is_needed(scene):
+    ending, _ = scene.play(
+        scene.reaches(None, UserError("an engine did not come up"), loses_node=True),
+        scene.reaches(0, TrainerLost("gone"), loses_node=True),
+        scene.reaches(None, NodeLost("no spare")),
+    )
+    assert (ending.status, ending.wants_allocation) == (Exit.CUT_OFF, True)
+
+
+INTERRUPTED, TIME_LIMIT = EndReason.INTERRUPTED, EndReason.TIME_LIMIT
+
+
+@pytest.mark.parametrize(
+    ("is_up", "asks", "told", "status"),
+    [
+        (True, [signal.SIGINT], [INTERRUPTED], Exit.STOPPED),
+        (True, [signal.SIGTERM], [INTERRUPTED], Exit.STOPPED),
+        (True, [signal.SIGINT, signal.SIGINT], [INTERRUPTED, "cancelled"], Exit.STOPPED),
+        (True, [signal.SIGTERM, signal.SIGTERM], [INTERRUPTED, "cancelled"], Exit.STOPPED),
+        (False, [signal.SIGINT], ["cancelled"], Exit.STOPPED),
+        (False, [signal.SIGTERM], ["cancelled"], Exit.STOPPED),
+        (True, [signal.SIGUSR1], [("save", TIME_LIMIT)], Exit.CUT_OFF),
+        (False, [signal.SIGUSR1], ["cancelled"], Exit.CUT_OFF),
+        (True, ["save", signal.SIGUSR1], [("save", INTERRUPTED)], Exit.STOPPED),
+        (True, [signal.SIGUSR1, "save"], [("save", TIME_LIMIT)], Exit.STOPPED),
+        (True, ["save", "now"], [("save", INTERRUPTED), INTERRUPTED], Exit.STOPPED),
+    ],
+)
+def test_signals_and_requests_end_a_run_in_order(scene, monkeypatch, is_up, asks, told, status):
+    """Also where the trainer dies meanwhile, as it does when Slurm signals all steps at once."""
+    monkeypatch.setattr("executor.supervisor.BEAT_S", 0.0)
+
+    async def attempt(on_world) -> Outcome:
+        if is_up:
+            on_world(scene)
+        try:
+            for asked in asks:
+                if isinstance(asked, str):
+                    request_stop(scene.root, save=asked == "save")
+                else:
+                    signal.raise_signal(asked)
+                for _ in range(6):
+                    await asyncio.sleep(0)
+        except asyncio.CancelledError:
+            scene.told.append("cancelled")
+            raise
+        return Outcome(EndReason.FAILED, {}, scene.root, TrainerLost("gone"))
+
+    ending, _ = scene.play(attempt)
+    assert (scene.told, ending.status, ending.wants_allocation) == (told, status, status is Exit.CUT_OFF)
+
+
+def test_a_driver_that_stood_still_does_not_take_others_for_silent(monkeypatch):
+    async def answer() -> str:
+        loop = asyncio.get_running_loop()
+        monkeypatch.setattr(loop, "time", lambda: time.monotonic() + 3600)
+        for _ in range(10):
+            await asyncio.sleep(0)
+        return "alive"
+
+    assert asyncio.run(unless_silent(answer(), 60.0)) == "alive"
+    with pytest.raises(TimeoutError):
+        asyncio.run(unless_silent(asyncio.Event().wait(), 1e-6))
