@@ -53,6 +53,11 @@ class SlurmCluster:
         self._failed.append(name)
         self.script("fail-node", name)
 
+    def mend_nodes(self) -> None:
+        """Those that have failed come back."""
+        while self._failed:
+            self.script("start-node", self._failed.pop())
+
     def steps(self, job_id: str) -> dict[str, str]:
         """Node of each step of the job that lives, by the step's name; the batch script is none."""
         rows = [row.split("|") for row in ask(["squeue", "-s", "-h", "-o", "%i|%j|%N"]).splitlines()]
@@ -61,8 +66,7 @@ class SlurmCluster:
     def reset(self) -> None:
         """No jobs, and all nodes idle."""
         ask(["scancel", "--quiet", "--partition=debug"])
-        while self._failed:
-            self.script("start-node", self._failed.pop())
+        self.mend_nodes()
         until(
             lambda: ask(["sinfo", "-h", "-N", "-o", "%T"]).split() == ["idle"] * len(NODES),
             why=lambda: ask(["sinfo", "-N", "-l"]),

@@ -1,7 +1,9 @@
 """One real Slurm for all tests of this folder, installed where it is absent."""
 
 import os
+import re
 import shutil
+import subprocess
 import tempfile
 from pathlib import Path
 
@@ -32,3 +34,23 @@ def slurm(slurm_cluster, monkeypatch, tmp_path):
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     yield slurm_cluster
     slurm_cluster.reset()
+
+
+@pytest.fixture(scope="session")
+def model(tmp_path_factory) -> Path:
+    from executor.tiny_model import make_tiny_model
+
+    return make_tiny_model(tmp_path_factory.mktemp("models") / "tiny", initializer_range=0.1)
+
+
+@pytest.fixture
+def allocated(slurm, monkeypatch) -> str:
+    """This process is in an allocation of two nodes, as under salloc. Another job has GPUs 0 to 3 there."""
+    for _ in range(2):
+        wanted = ["--nodelist=node[1-2]", "--gres=gpu:4", "--cpus-per-task=4", "--mem=8G", "--no-kill"]
+        said = subprocess.run(
+            ["salloc", "--no-shell", *wanted], capture_output=True, text=True, check=True
+        ).stderr
+    job_id = re.findall(r"Granted job allocation (\d+)", said)[0]
+    monkeypatch.setenv("SLURM_JOB_ID", job_id)
+    return job_id
