@@ -233,7 +233,9 @@ class RealWorld:
             self._weights.publish,
             max_empty_batches=plan.trainer.grpo.max_empty_batches,
         )
-        planner = RealPlanner(plan.solve, self.clock, self.driver.emit, self.driver.spawn)
+        applies = experiment.global_resource_planner.runtime_dynamic_reconfiguration_enabled
+        spawn = self.driver.spawn if applies else self.driver.spawn_awaited  # a dry run is made for its plans
+        planner = RealPlanner(plan.solve, self.clock, self.driver.emit, spawn)
         timers = WallClockPort(self.clock, self.driver.emit)
         return Ports(source, self.port, self.engines, trainer, planner, timers)
 

@@ -42,6 +42,7 @@ class ExecutorDriver:
         self._inbox: deque[ev.Event] = deque()
         self._wake = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
+        self._awaited: list[asyncio.Task[None]] = []
         self._end_reason: EndReason | None = None
         self._error: BaseException | None = None
         self._deciding = False  # left true where the controller raised
@@ -67,6 +68,10 @@ class ExecutorDriver:
         ):  # an engine that is still being stopped has ended a turn: nobody waits for what follows
             task.cancel()
         return task
+
+    def spawn_awaited(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        """`spawn`, of work whose event belongs in the record: a run that is done waits for it."""
+        self._awaited = [*(task for task in self._awaited if not task.done()), self.spawn(work, name)]
 
     def _task_done(self, task: asyncio.Task[Any]) -> None:
         self._tasks.discard(task)
@@ -151,6 +156,8 @@ class ExecutorDriver:
         reason = None
         if not self._inbox:
             reason = self._controller.end_reason()
+            if self._clock.now_s() < max_run_s and not all(task.done() for task in self._awaited):
+                return
             if reason is None and asked_again and self._controller.is_stalled():
                 reason = EndReason.STALLED
         if reason is None and self._clock.now_s() >= max_run_s:

@@ -16,7 +16,7 @@ from executor.environments.base import Environment
 from executor.environments.registry import find_environment
 from executor.episodes import SamplingConfig
 from executor.layout import RunLayout, lay_out
-from executor.planning import CPU, real_solver
+from executor.planning import CPU, real_solver, with_plans_as_applied
 from executor.shared_load import settings_of
 from executor.trainer.shape import ModelShape, read_shape
 from executor.trainer.spec import MemoryEstimate, TrainerConfig, check_trainer, estimate_memory
@@ -100,7 +100,7 @@ def resolve_for_executor(document: Document) -> Resolved:
     Where weight_sync.mode is `none`, engines keep their first weights, so no step may wait for newer ones: the
     staleness bound and the sync interval then lie beyond the run, whatever the file says.
     """
-    resolved = resolve(document, _BLOCKS)
+    resolved = with_plans_as_applied(resolve(document, _BLOCKS))
     config: ExecutorConfig = resolved.private["executor"]
     if config.weight_sync.mode != "none":
         return resolved
@@ -237,7 +237,7 @@ def _check_tokenizer(model_path: Path) -> None:
 def _model_path(resolved: Resolved, config: ExecutorConfig) -> Path:
     if not config.model_path:
         raise UserError(
-            "executor.model_path: is missing; name a folder of a Hugging Face model "
+            "executor.model_path: is missing; name a folder of a Hugging Face model there or in MODEL_PATH "
             "(`python -m executor.tiny_model FOLDER` makes a tiny one)"
         )
     folder = resolved.document.folder_of(("executor", "model_path"))

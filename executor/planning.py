@@ -8,7 +8,7 @@ from executor.engines.command import Device, Installed
 from executor.evaluating import SimulatorProcess
 from executor.trainer.shape import ModelShape
 from libra.config.planning import problem_of, solver_of
-from libra.config.resolve import Resolved
+from libra.config.resolve import Resolved, resolve
 from libra.cost.hardware import find_model
 from libra.errors import UserError
 from libra.planner.infeasible import require_plan
@@ -17,6 +17,32 @@ from libra.ports import Solve
 
 CPU = "CPU"
 """`hardware_config` of a machine without GPUs."""
+
+
+def with_plans_as_applied(resolved: Resolved) -> Resolved:
+    """The experiment, set to record plans only where a real run could apply none; so its record says what it did."""
+    planner = resolved.experiment.global_resource_planner
+    if not (planner.enabled and planner.runtime_dynamic_reconfiguration_enabled):
+        return resolved
+    if planner.runtime_reconfigure_training:
+        why = "runtime_reconfigure_training, which a real trainer cannot follow"
+    elif not planner.runtime_manage_rollout_processes:
+        why = "runtime_manage_rollout_processes false"
+    else:
+        return resolved
+    resolved.document.replace("global_resource_planner.runtime_dynamic_reconfiguration_enabled", False, why)
+    return resolve(resolved.document, {name: type(block) for name, block in resolved.private.items()})
+
+
+def _plans_other_trainers(resolved: Resolved) -> bool:
+    """Whether plans, which are only recorded then, may have another trainer than the one that runs."""
+    experiment = resolved.experiment
+    planner = experiment.global_resource_planner
+    if planner.runtime_dynamic_reconfiguration_enabled:
+        return False
+    if planner.runtime_reconfigure_training is not None:
+        return planner.runtime_reconfigure_training
+    return planner.constraints().train_gpus not in (0, experiment.train_gpus)
 
 
 def real_solver(
@@ -41,6 +67,8 @@ def real_solver(
         )
     _check_prices(resolved, shape, installed)
     abilities = TrainerAbilities(transformer_engine=False, uneven_batches=False, layout=layout)
+    if _plans_other_trainers(resolved):
+        abilities = TrainerAbilities(transformer_engine=False)
     require_plan(problem_of(resolved, abilities))
     return solver_of(resolved, abilities, SimulatorProcess(resolved.tree()))
 
@@ -67,6 +95,11 @@ def planning_note(resolved: Resolved) -> str:
     planner = resolved.experiment.global_resource_planner
     if not planner.enabled:
         return ""
+    if _plans_other_trainers(resolved):
+        return (
+            "only records plans, and applies none: they change the trainer (as a cluster swap does), and a real "
+            "trainer keeps its layout"
+        )
     does = "changes replicas" if planner.runtime_dynamic_reconfiguration_enabled else "only records plans"
     starts = ", and the run begins as configured" if planner.initial_allocation_strategy == "grp" else ""
     return f"{does}; the trainer keeps its layout{starts}"

@@ -18,7 +18,7 @@ from libra.cost.rollout import ReplicaCost
 from libra.cost.train import TrainCost
 from libra.cost.train_layout import check_layout
 from libra.cost.train_memory import feasibility
-from libra.cost.transitions import JoinTime, TransitionCost
+from libra.cost.transitions import JoinTime
 from libra.errors import UserError
 from libra.planner.evaluation import Evaluator
 from libra.planner.packing import adopt, first_fit
@@ -94,7 +94,7 @@ class _Replicas:
         self._costs = experiment.rollout_costs()
         self._made: dict[int, tuple[EngineSpec, CostTable, CostTable]] = {}
         self._sync = experiment.sync_cost()
-        self._transition = TransitionCost(self._sync, experiment.cost.transition)
+        self._transition = experiment.transition_cost()
 
     def plan(self, replica_id: ReplicaId, tp: int, node_id: NodeId) -> ReplicaPlan:
         """One of any TP degree. Raises UserError where there is none, or no cost of it."""
@@ -164,7 +164,7 @@ class _Trainers:
             find_model(experiment.model_arch_config),
         )
         self._sync = experiment.sync_cost()
-        self._transition = TransitionCost(self._sync, experiment.cost.transition)
+        self._transition = experiment.transition_cost()
 
     def plan(self, numbers: tuple[int, ...]) -> TrainerPlan:
         """See `Trainers`."""

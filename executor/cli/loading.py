@@ -1,21 +1,46 @@
-"""From the command line's arguments to a validated experiment."""
+"""From the command line's arguments and the environment to a validated experiment."""
 
 import argparse
+import sys
+from collections.abc import Iterator
+from typing import Final
 
 from executor.plan import resolve_for_executor
-from libra.config.document import apply_sets, load_document
+from libra.config.document import Document, load_document
+from libra.config.env import configure
+from libra.config.env_table import TASKS, VARIABLES
 from libra.config.resolve import Resolved
+from libra.config.unchecked import origin_at, value_at
+
+_ENDPOINTS: Final = "executor.engines.endpoints"
+_DATA: Final = f"{TASKS}.data_path"
 
 
 def load(args: argparse.Namespace) -> Resolved:
-    """The experiment with the command line's overrides. A `sweep:` block is left alone. Raises UserError."""
+    """The experiment with variables and overrides, of which stderr hears. A `sweep:` block is left alone.
+
+    Raises UserError.
+    """
     document = load_document(args.experiment)
-    sets = list(args.sets)
-    if args.launcher:
-        sets.append(f"executor.launcher={args.launcher}")
-    apply_sets(document, sets)
+    launcher = [f"executor.launcher={args.launcher}"] if args.launcher else []
+    # A launcher that starts engines has no use for those that a file or variable names for `static`.
+    own_engines = [f"{_ENDPOINTS}=[]"] if launcher and args.launcher != "static" else []
+    notes = configure(document, [*own_engines, *args.sets, *launcher], "executor")
+    if own_engines and not value_at(document, _ENDPOINTS):
+        document.replace(_ENDPOINTS, [], origin_at(document, "executor.launcher"))
     document.tree.pop("sweep", None)
-    return resolve_for_executor(document)
+    resolved = resolve_for_executor(document)
+    for line in (*notes, *_without_data(document)):
+        print(line, file=sys.stderr)
+    return resolved
+
+
+def _without_data(document: Document) -> Iterator[str]:
+    """Nobody should find out after a day on a cluster that the tasks were toys."""
+    kind = value_at(document, f"{TASKS}.kind")
+    for row in VARIABLES.values():
+        if (row.workload, row.keys) == (kind, _DATA) and not value_at(document, _DATA):
+            yield f"WARNING: no data set: {kind} runs on GENERATED TOY TASKS; export {row.name} to train on real ones"
 
 
 def show_config(resolved: Resolved) -> int:

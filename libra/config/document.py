@@ -21,6 +21,8 @@ KeyPath: TypeAlias = tuple[str | int, ...]
 Tree: TypeAlias = dict[str, Any]
 
 BASE_KEY = "base_config"
+OUTSIDE_FILES = ("--set", "$")
+"""How the origins of the command line and of environment variables begin."""
 
 _FILE_AND_LINE = re.compile(r"(.*?):\d+(?=:|$)")
 
@@ -48,10 +50,10 @@ class Document:
     def folder_of(self, path: KeyPath) -> Path:
         """What a relative file name at `path` is relative to: the folder of the file that gives it.
 
-        A name given on the command line is relative to the current folder.
+        A name given on the command line or by a variable is relative to the current folder.
         """
         origin = self.origin(path)
-        if origin.startswith("--set"):
+        if origin.startswith(OUTSIDE_FILES):
             return Path()
         at = _FILE_AND_LINE.match(origin)
         return Path(at[1]).parent if at else self.directory

@@ -38,6 +38,8 @@ def solver_of(
     experiment = resolved.experiment
     if not experiment.global_resource_planner.enabled:
         return None
+    if abilities is None and experiment.global_resource_planner.runtime_reconfigure_training is False:
+        abilities = TrainerAbilities(layout=experiment.train_layout().numbers)
     return partial(answer, problem_of(resolved, abilities), evaluation=_evaluation(experiment, evaluate))
 
 

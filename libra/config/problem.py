@@ -59,7 +59,7 @@ def planning_problem(
         longest_sequence_tokens=rollout.max_model_len,
         abilities=replace(abilities, transformer_engine=with_engine),
         routing=_routing(rollout.scheduling),
-        constraints=replace(limits, mixes=_mixes(router, [cost.tp for cost in replicas])),
+        constraints=replace(limits, mixes=_mixes(router, [cost.tp for cost in replicas], rollout.enabled)),
         whole_node_gpus=experiment.cluster.gpus_per_node,
     )
 
@@ -90,16 +90,17 @@ def _routing(scheduling: dict[str, Any]) -> Routing:
     return ROUTING.get(str(kind), "by_size")
 
 
-def _mixes(router: Any, degrees: Sequence[int]) -> tuple[tuple[int, ...], ...]:
-    """Degrees that replicas may have together, as the router's settings have it; empty where it takes any."""
+def _mixes(router: Any, degrees: Sequence[int], may_differ: bool) -> tuple[tuple[int, ...], ...]:
+    """Degrees that replicas may have together, as the settings of pool and router have it; empty for any."""
     check = getattr(router, "check_replicas", None)
-    if not callable(check):
-        return ()
     mixes = [mix for size in range(1, len(degrees) + 1) for mix in combinations(sorted(degrees), size)]
     taken: list[tuple[int, ...]] = []
     for mix in mixes:
+        if len(mix) > 1 and not may_differ:
+            continue
         try:
-            check(list(mix))
+            if callable(check):
+                check(list(mix))
         except ValueError:
             continue
         taken.append(mix)

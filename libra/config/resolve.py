@@ -19,7 +19,6 @@ from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
 from libra.config.validate import nearest_hint, take_private, validate
 from libra.controller import Controller, ControllerConfig
 from libra.core.streams import stream
-from libra.cost.transitions import TransitionCost
 from libra.errors import PolicyError, UserError
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE, SHARED_SETTINGS, Policy
 from libra.policies.failure import described
@@ -106,7 +105,7 @@ class Resolved:
             "kv_copies": experiment.migration_cost(),
         }
         if "planning" in self.policies:
-            transitions = TransitionCost(experiment.sync_cost(), experiment.cost.transition)
+            transitions = experiment.transition_cost()
             problem = planning_problem(experiment, self.policies["routing"].config)
             priced |= {
                 "transitions": transitions,

@@ -10,15 +10,15 @@ from typing import Annotated, Any, Final, Literal
 
 from pydantic import Field
 
+from libra.cost.config import CostConfig
 from libra.cost.hardware import find_gpu, find_model
-from libra.cost.migration import MigrationCost, MigrationCostConfig
+from libra.cost.migration import MigrationCost
 from libra.cost.rollout import ReplicaCost
-from libra.cost.sync import SyncCost, SyncCostConfig
+from libra.cost.sync import SyncCost
 from libra.cost.tables import RolloutCostConfig, rollout_costs
-from libra.cost.train import TrainCostConfig
 from libra.cost.train_choice import TrainerLayoutConfig, TrainerPool, choose_layout
 from libra.cost.train_layout import TrainLayout
-from libra.cost.transitions import TransitionCostConfig
+from libra.cost.transitions import TransitionCost
 from libra.errors import UserError
 from libra.planner.config import PlannerConfig
 from libra.policies.registry import kinds, may_set_priorities
@@ -98,19 +98,25 @@ class EngineConfig:
 
 @dataclass(frozen=True, slots=True)
 class HeterogeneousRolloutConfig:
-    """The rollout pool. `scheduling` is the routing policy: `scheduler_type` (default `load_balance`) and that
-    policy's own fields."""
+    """The rollout pool. scheduling: the router: `scheduler_type` (default `load_balance`) and its own fields.
+    enabled: replicas may differ in TP degree, at the start and in plans. instances: the replicas at the start.
+    max_model_len: longest trajectory in tokens. gpu_memory_utilization: share of a GPU that its engine takes."""
 
     instances: tuple[InstanceConfig, ...]
     max_model_len: int = 40960
     gpu_memory_utilization: float = 0.9
     engine: EngineConfig = field(default_factory=EngineConfig)
     scheduling: dict[str, Any] = field(default_factory=dict[str, Any])
+    enabled: bool = True
 
     def __post_init__(self) -> None:
         _at_least(self, 2, "max_model_len")
         if not self.instances:
             raise ValueError("instances must name at least one replica")
+        if not self.enabled and len({instance.tp for instance in self.instances}) > 1:
+            raise ValueError(
+                "enabled is false, and instances differ in tp; give one degree, or set it to true"
+            )
         if not 0 < self.gpu_memory_utilization <= 1:
             raise ValueError("gpu_memory_utilization must lie in (0, 1]")
         router = str(self.scheduling.get("scheduler_type", DEFAULT_KINDS["routing"]))
@@ -134,17 +140,6 @@ class PoliciesConfig:
     training: dict[str, Any] = field(default_factory=dict[str, Any])
     planning: dict[str, Any] = field(default_factory=dict[str, Any])
     recovery: dict[str, Any] = field(default_factory=dict[str, Any])
-
-
-@dataclass(frozen=True, slots=True)
-class CostConfig:
-    """What engine steps, training, publication and loading, changes of the cluster and copies of KV take."""
-
-    rollout: RolloutCostConfig = field(default_factory=RolloutCostConfig)
-    train: TrainCostConfig = field(default_factory=TrainCostConfig)
-    sync: SyncCostConfig = field(default_factory=SyncCostConfig)
-    transition: TransitionCostConfig = field(default_factory=TransitionCostConfig)
-    migration: MigrationCostConfig = field(default_factory=MigrationCostConfig)
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,6 +258,11 @@ class ExperimentConfig:
         """Cost of moving weights from the trainer to the engines. Raises UserError."""
         gpu, model = find_gpu(self.hardware_config), find_model(self.model_arch_config)
         return SyncCost(gpu, model, self.cost.sync, self.cluster.gpus_per_node)
+
+    def transition_cost(self) -> TransitionCost:
+        """Cost of changes of the cluster. Raises UserError."""
+        decoupled = self.global_resource_planner.decouple_communication_domains
+        return TransitionCost(self.sync_cost(), self.cost.transition, decoupled)
 
     def migration_cost(self) -> MigrationCost | None:
         """Cost of a `MigrateTrajectory`, for policies and for the simulated world; None where none is allowed."""

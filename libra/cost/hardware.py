@@ -188,6 +188,12 @@ def find_model(name: str) -> Model:
     return Model(name=name, **_entry("models", name, "; or give the path of a config.json"))
 
 
+def catalogue_name(model: Model) -> str | None:
+    """Of the catalogue's model with this shape; None where it has none."""
+    known = map(find_model, model_names())
+    return next((one.name for one in known if one == replace(model, name=one.name, source=one.source)), None)
+
+
 def require_tp(model: Model, tp: int) -> None:
     """`UserError` unless `tp` GPUs can share the model's heads evenly."""
     if tp < 1 or model.num_heads % tp != 0:

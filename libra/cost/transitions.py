@@ -98,10 +98,15 @@ class JoinTime:
 
 @dataclass(frozen=True, slots=True)
 class TransitionCost:
-    """Costs of changes, of the model and GPUs of `sync`."""
+    """Costs of changes, of the model and GPUs of `sync`.
+
+    decoupled: data-parallel replicas come and go beside the trainer's own process groups. Otherwise these have to be
+    made anew, which takes a restart.
+    """
 
     sync: SyncCost
     config: TransitionCostConfig = TransitionCostConfig()
+    decoupled: bool = True
 
     def start_s(self, tp: int, *, warm: bool) -> float:
         """Process start to ready of a replica of `tp` GPUs, its weights read from storage."""
@@ -153,6 +158,8 @@ class TransitionCost:
         With the distributed optimizer a replica's states are split over all; the joiner gets its share of the new
         split, and the weights.
         """
+        if not self.decoupled:
+            return self._restart()
         params = stage_params(self.sync.model, layout, first=True, last=layout.pp == 1).total
         shards = layout.dp + 1 if layout.use_distributed_optimizer else 1
         num_bytes = params * (BF16_BYTES + OPTIMIZER_BYTES / shards)
@@ -166,14 +173,16 @@ class TransitionCost:
         so some leave and some join. Anything else is another model on each GPU: all ranks start again, from a
         checkpoint.
         """
-        if replace(before, dp=after.dp) != after:
-            restart_s = self.checkpoint_save_s() + self.config.join_boot_s + self.checkpoint_load_s()
-            return JoinTime(0.0, restart_s)
+        if not self.decoupled or replace(before, dp=after.dp) != after:
+            return self._restart()
         if after.dp < before.dp:
             return JoinTime(0.0, self.config.leave_s)
         joining = self.join(before)
         leave_s = self.config.leave_s if after.dp == before.dp else 0.0
         return JoinTime(joining.boot_s, joining.stall_s + leave_s)
+
+    def _restart(self) -> JoinTime:
+        return JoinTime(0.0, self.checkpoint_save_s() + self.config.join_boot_s + self.checkpoint_load_s())
 
     def to_trainer_s(self, tp: int, layout: TrainLayout, *, sleep_level: Literal[1, 2] = 2) -> float:
         """A drained engine of `tp` GPUs goes to sleep and its GPUs join the trainer. What draining takes is apart."""

@@ -7,6 +7,7 @@ from typing import Final, Literal
 from libra.cost.train_layout import TrainLayout
 from libra.elastic.config import ElasticHybridConfig
 from libra.errors import UserError
+from libra.planner.plan import Plan
 from libra.planner.problem import Constraints
 from libra.planner.transition import Strategy, TransitionConfig
 
@@ -28,6 +29,7 @@ _NOT_NEGATIVE: Final = (
     "runtime_rejected_rollout_delta_threshold",
     "runtime_drift_threshold",
     "runtime_drain_timeout_s",
+    "runtime_training_pool_target_gpus",
 )
 
 
@@ -69,6 +71,13 @@ class PlannerConfig(ElasticHybridConfig):
     runtime_drain_timeout_s: after which a replica that is to leave stops with turns on it, at the latest: it does
         so before where moving them is cheaper than waiting.
     force_runtime_reconfigure: apply what is found whatever it gains; with forced sizes, for a try.
+    runtime_manage_rollout_processes: off: a plan that would start or stop replicas is only recorded.
+    runtime_reconfigure_training: whether a search may change the trainer's layout; null: if the trainer can follow,
+        as the simulated one does. runtime_training_pool_plan_only: a plan that would change it is only recorded.
+    runtime_training_pool_target_gpus: the trainer's GPUs in plans, where force_train_gpus gives none.
+    runtime_cluster_swap_enabled: plans are applied by `cluster_swap`, whatever strategy is named.
+    decouple_communication_domains: off: replicas join the trainer's own data-parallel group, so each change of its
+        size costs a restart from a checkpoint.
     """
 
     enabled: bool = False
@@ -106,10 +115,24 @@ class PlannerConfig(ElasticHybridConfig):
     runtime_drain_before_reconfigure: bool = True
     runtime_drain_timeout_s: float = 600.0
     force_runtime_reconfigure: bool = False
+    runtime_manage_rollout_processes: bool = True
+    runtime_reconfigure_training: bool | None = None
+    runtime_training_pool_plan_only: bool = False
+    runtime_training_pool_target_gpus: int = 0
+    runtime_cluster_swap_enabled: bool = False
+    decouple_communication_domains: bool = True
 
     def __post_init__(self) -> None:
         ElasticHybridConfig.__post_init__(self)
         self._check_replanning()
+        if self.elastic_hybrid_planning_enabled and not (
+            self._changes_trainer and self.runtime_manage_rollout_processes
+        ):
+            raise ValueError(
+                "elastic_hybrid_planning_enabled stops replicas and resizes the trainer; it needs "
+                "runtime_manage_rollout_processes and runtime_reconfigure_training on, and "
+                "runtime_training_pool_plan_only off"
+            )
         for name in ("allocation_granularity_gpus", "min_train_gpus", "min_rollout_gpus"):
             if getattr(self, name) < 1:
                 raise ValueError(f"{name} must be at least 1, not {getattr(self, name)}")
@@ -186,10 +209,24 @@ class PlannerConfig(ElasticHybridConfig):
         """Whether a run has anything for a planning policy to do."""
         return self.enabled or self.elastic_hybrid_planning_enabled
 
+    @property
+    def _changes_trainer(self) -> bool:
+        return self.runtime_reconfigure_training is not False and not self.runtime_training_pool_plan_only
+
+    def may_apply(self, before: Plan, after: Plan) -> bool:
+        """Whether a run may go from one plan to the other, and not only record it."""
+        return (
+            self.runtime_dynamic_reconfiguration_enabled
+            and (self.runtime_manage_rollout_processes or after.rollout_tp == before.rollout_tp)
+            and (self._changes_trainer or after.train == before.train)
+        )
+
     def transition(self) -> TransitionConfig:
         """How a plan is applied."""
         return TransitionConfig(
-            self.runtime_rollout_reconfigure_strategy,
+            "cluster_swap"
+            if self.runtime_cluster_swap_enabled
+            else self.runtime_rollout_reconfigure_strategy,
             self.runtime_prewarm_no_spare_fallback_strategy,
             self.runtime_drain_before_reconfigure,
         )
@@ -208,6 +245,6 @@ class PlannerConfig(ElasticHybridConfig):
             granularity_gpus=self.allocation_granularity_gpus,
             min_train_gpus=self.min_train_gpus,
             min_rollout_gpus=self.min_rollout_gpus,
-            train_gpus=self.force_train_gpus or fixed,
+            train_gpus=self.force_train_gpus or self.runtime_training_pool_target_gpus or fixed,
             rollout_tp_list=self.force_rollout_tp_list,
         )

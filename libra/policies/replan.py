@@ -155,7 +155,7 @@ class Replan:
         planner, before = self._planner, changes.lending.pool.placement
         plan = Plan(self._layout.with_numbers(event.train_layout), event.rollout_tp)
         self._borrower.planned_train_gpus = plan.train_gpus
-        if plan == before.plan or not planner.runtime_dynamic_reconfiguration_enabled:
+        if plan == before.plan or not planner.may_apply(before.plan, plan):
             return ()
         gain_s = event.current_step_s - event.step_s
         forced = planner.force_runtime_reconfigure

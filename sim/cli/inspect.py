@@ -7,7 +7,7 @@ from typing import cast
 
 from tqdm import tqdm
 
-from libra.config.schema import CostConfig
+from libra.cost.config import CostConfig
 from libra.cost.hardware import find_gpu, find_model, gpu_names, model_names
 from libra.cost.stamped import stamped_values
 from libra.policies.registry import BUILT_IN

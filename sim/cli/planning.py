@@ -20,7 +20,8 @@ from libra.planner.step_model import Prediction
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.recorded import RecordedSource
 from sim.attempts import last_attempt
-from sim.cli.running import load, show_config
+from sim.cli.loading import load
+from sim.cli.running import show_config
 from sim.cli.simulated_plans import MAX_PLAN, plan_content, simulate
 from sim.cli.writing import check_writable, write_whole
 from sim.config import SimConfig

@@ -9,13 +9,12 @@ from typing import Any, cast
 
 from tqdm import tqdm
 
-from libra import compiled
-from libra.config.document import Document, apply_sets, load_document
 from libra.config.resolve import Resolved, hash_tree, resolve, to_plain
 from libra.errors import UserError
 from libra.host import HostClock, cpu_count
 from libra.locks import is_in_use
 from libra.record.metrics import METRICS
+from sim.cli.loading import load
 from sim.cluster import build_world
 from sim.config import SimConfig
 from sim.endings import cells_cut_off, cut_off_message
@@ -23,16 +22,6 @@ from sim.provenance import provenance
 from sim.simulation import priced_by, simulate
 from sim.sweeps.execute import CELLS, SWEEP_FILE, CellResult, prepare, run_grid
 from sim.sweeps.grid import expand, hash_files, hash_with_policies
-
-
-def load(args: argparse.Namespace) -> Document:
-    """The experiment with the command line's overrides."""
-    if compiled.notice() and sys.stderr.isatty():  # a person waits
-        print(f"note: {compiled.notice()}", file=sys.stderr)
-    document = load_document(args.experiment)
-    mixed = ["cost.rollout.allow_mixed=true"] if args.allow_mixed else []
-    apply_sets(document, [*args.sets, *mixed])
-    return document
 
 
 def run(args: argparse.Namespace) -> int:

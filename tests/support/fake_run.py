@@ -66,13 +66,15 @@ executor:
 """
 
 
-def write_model(folder: Path, *, largest_token: int = 300, **config: object) -> Path:
+def write_model(
+    folder: Path, *, largest_token: int = 300, num_embeddings: int = VOCABULARY, **config: object
+) -> Path:
     """A model folder with the files that a plan reads."""
     folder.mkdir(parents=True, exist_ok=True)
     (folder / "config.json").write_text(json.dumps(MODEL | config))
     vocabulary = {"model": {"vocab": {"a": 0, "b": largest_token}}}
     (folder / "tokenizer.json").write_text(json.dumps(vocabulary))
-    shape = [VOCABULARY, config.get("hidden_size", 8)]
+    shape = [num_embeddings, config.get("hidden_size", 8)]
     table = {"model.embed_tokens.weight": {"dtype": "F32", "shape": shape, "data_offsets": [0, 0]}}
     header = json.dumps(table).encode()
     (folder / "model.safetensors").write_bytes(struct.pack("<Q", len(header)) + header)
@@ -84,7 +86,7 @@ class ByteTokenizer:
 
     eos_token_id = STOP
     all_special_ids = (STOP,)
-    chat_template = None
+    chat_template = "see apply_chat_template"
 
     def __len__(self) -> int:
         return STOP + 1
@@ -98,6 +100,12 @@ class ByteTokenizer:
 
     def decode(self, token_ids: Sequence[int], **_: object) -> str:
         return bytes(token for token in token_ids if token < 256).decode("latin-1")
+
+    def apply_chat_template(
+        self, messages: Sequence[Any], *, add_generation_prompt: bool, **_: object
+    ) -> str:
+        text = "".join(f"{message['role']}: {message['content']}\n" for message in messages)
+        return text + ("assistant: " if add_generation_prompt else "")
 
 
 def tokens_of(model_path: Path) -> ChatTokens:
@@ -241,16 +249,17 @@ def run_fake(
     fresh: bool = False,
     limit_s: float = 30.0,
     out: str = "run",
+    given: RunPlan | None = None,
 ) -> FakeRun:
     """One attempt at the experiment in `folder / out`, going on where the one before stopped.
 
     on_servers: called before anything is started. on_driver: called once there is a driver; during: a coroutine
-    function that runs beside it from then on.
+    function that runs beside it from then on. given: in place of the experiment of this module.
     """
 
     async def body() -> FakeRun:
         async with asyncio.timeout(limit_s):
-            plan = plan_of(folder, *sets)
+            plan = given or plan_of(folder, *sets)
             run = FakeRun(plan, trainer or FakeTrainer(), [], root=folder / out)
             run_folder = RunFolder.open(
                 run.root, plan.resolved.tree(), plan.resolved.policy_hashes(), fresh=fresh

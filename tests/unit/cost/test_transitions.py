@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from libra.config.document import Document
 from libra.config.resolve import resolve
-from libra.config.schema import CostConfig
+from libra.cost.config import CostConfig
 from libra.cost.hardware import GIB, find_gpu, find_model
 from libra.cost.stamped import stamp, stamped_values
 from libra.cost.sync import SyncCost, SyncCostConfig

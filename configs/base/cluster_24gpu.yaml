@@ -1,0 +1,34 @@
+# What the jobs of docs/cluster_manual.md share: three nodes of eight GPUs, two that train and one with three engines.
+# MODEL_PATH names the model; docs/environment.md lists the other variables that override this file.
+cluster: {num_nodes: 3, gpus_per_node: 8}
+train_gpus: 16
+trainer: {logits_chunk_tokens: 4096}
+total_steps: 100
+batch_size: 192
+n_samples: 8
+max_concurrent_rollouts: 384
+max_head_offpolicyness: 4
+heterogeneous_rollout:
+  enabled: true
+  instances: [{tp: 4}, {tp: 2, count: 2}]
+  max_model_len: 32768
+  scheduling:
+    scheduler_type: cmlfq
+    max_queue_length: 128 # a third of the rollouts: beyond it short ones spill over to TP 4
+    cmlfq_buckets: # `long` takes TP 2 too, so that a pool of 2:2 serves all lengths
+      - {name: short, tp: [2], max_tokens: 5000}
+      - {name: long, tp: [4, 2], max_tokens: 32768}
+global_resource_planner:
+  enabled: true
+  initial_allocation_strategy: configured
+  runtime_dynamic_reconfiguration_enabled: false # plans are recorded; GRP_DYNAMIC_RECONFIG_ENABLED=1 applies them
+  allowed_rollout_tp: [2, 4]
+  warmup_steps: 0 # a search after every step, so that short jobs record plans too
+  plan_interval: 1
+  min_history_size: 4
+policies:
+  recovery: {batch_collection_timeout_s: 1800}
+executor:
+  engines: {startup_timeout_s: 1800}
+  weight_sync: {mode: disk, deadline_s: 1200}
+  trainer: {max_seq_length_tokens: 32768}

@@ -1,0 +1,12 @@
+# Export MODEL_PATH, R2E_DATA_PATH and R2E_BACKEND. Without a data set the job repairs generated toy repositories.
+base_config: base/cluster_24gpu.yaml
+name: r2e_gym_cmlfq_qwen3_30b_a3b
+description: Repository repair (R2E-Gym) with C-MLFQ on 24 GPUs.
+hardware_config: H200
+model_arch_config: Qwen3-30B-A3B # follows MODEL_PATH
+workload:
+  kind: environment
+  environment: {kind: r2e_gym, max_turns: 30}
+executor:
+  sampling: {max_new_tokens: 2048}
+  trainer: {train_tp_size: 1, train_pp_size: 8} # the real trainer splits a mixture of experts by layers only

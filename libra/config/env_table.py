@@ -1,0 +1,212 @@
+"""The environment variables that set something, one row each; docs/environment.md is written from it."""
+
+from typing import Any, Final, get_args
+
+from libra.config.env_rows import (
+    FIRST_PORT,
+    FRACTION,
+    INSTANCES,
+    NUMBER,
+    PATH,
+    POSITIVE,
+    SWITCH,
+    TEXT,
+    TP_LIST,
+    URL,
+    URLS,
+    WHOLE,
+    Variable,
+    one_of,
+)
+from libra.planner.transition import Strategy
+
+PLANNER: Final = "global_resource_planner"
+ROLLOUT: Final = "heterogeneous_rollout"
+ROUTER: Final = f"{ROLLOUT}.scheduling"
+TASKS: Final = "workload.environment"
+
+
+def _both(key: str) -> str:
+    """Of the trainer: as it is priced, and as it runs."""
+    return f"trainer.{key} executor.trainer.{key}"
+
+
+_PLANS: Final[dict[str, Any]] = {f"{PLANNER}.enabled": True}
+_AS_CONFIGURED: Final[dict[str, Any]] = {f"{PLANNER}.initial_allocation_strategy": "configured"}
+_AT_ONCE: Final[dict[str, Any]] = {
+    f"{PLANNER}.warmup_steps": 0,
+    f"{PLANNER}.plan_interval": 1,
+    f"{PLANNER}.min_history_size": 1,
+}
+
+# fmt: off
+MODEL_PATH: Final = Variable("MODEL_PATH", "executor.model_path", PATH,
+    "Folder of the Hugging Face model. On GPUs `model_arch_config` follows it, in the simulator too.")
+INITIAL_TP_LIST: Final = Variable("GRP_INITIAL_ROLLOUT_TP_LIST", f"{ROLLOUT}.instances", INSTANCES,
+    "The engines that a run starts with.", _AS_CONFIGURED)
+FORCED_TP_LIST: Final = Variable("GRP_FORCE_ROLLOUT_TP_LIST", f"{PLANNER}.force_rollout_tp_list", TP_LIST,
+    "The engines of every plan.", _PLANS)
+SCHEDULER_TYPE: Final = Variable("SCHEDULER_TYPE", f"{ROUTER}.scheduler_type", TEXT,
+    "The router. Settings of the file's router that this one lacks are dropped.")
+CPU_SCALE: Final = Variable("LIBRA_CPU_SCALE", "", POSITIVE,
+    "Rehearse a real run on CPUs, with all TP degrees and GPU counts divided by this.")
+
+_RUN: Final = (
+    MODEL_PATH,
+    Variable("MODEL_ARCH_CONFIG", "model_arch_config", TEXT, "Catalogue name or `config.json` of the priced model."),
+    Variable("HARDWARE_CONFIG", "hardware_config", TEXT, "Catalogue name of the GPU."),
+    Variable("TOTAL_STEPS", "total_steps", POSITIVE, "Train steps."),
+    Variable("TRAIN_BATCH_SIZE", "batch_size", POSITIVE, "Trajectories per train step."),
+    Variable("N_SAMPLES", "n_samples", POSITIVE, "Trajectories per prompt."),
+    Variable("MAX_MODEL_LEN", f"{ROLLOUT}.max_model_len executor.trainer.max_seq_length_tokens", POSITIVE,
+        "Longest trajectory in tokens, prompt included."),
+    Variable("MAX_NEW_TOKENS", "executor.sampling.max_new_tokens", POSITIVE, "Longest turn in tokens."),
+    Variable("MAX_CONCURRENT_ROLLOUTS", "max_concurrent_rollouts", POSITIVE, "Trajectories in flight."),
+    CPU_SCALE,
+)
+
+_TRAINER: Final = (
+    Variable("TRAIN_GPUS", "train_gpus", POSITIVE, "GPUs of the trainer at the start."),
+    Variable("TRAIN_BACKEND", "", one_of("megatron_core"), "Checked only: there is one backend."),
+    Variable("TRAIN_TP_SIZE", _both("train_tp_size"), POSITIVE, "Tensor parallelism."),
+    Variable("TRAIN_PP_SIZE", _both("train_pp_size"), POSITIVE, "Pipeline stages."),
+    Variable("TRAIN_CP_SIZE", "trainer.train_cp_size", POSITIVE, "Context parallelism; real runs take 1."),
+    Variable("TRAIN_EP_SIZE", "trainer.train_ep_size", POSITIVE, "Expert parallelism; real runs take 1."),
+    Variable("EXPERT_TENSOR_PARALLEL_SIZE", "trainer.expert_tensor_parallel_size", POSITIVE,
+        "Tensor parallelism inside an expert, in the cost model."),
+    Variable("TRAIN_MICRO_BATCH_SIZE", "executor.trainer.micro_batch_size", POSITIVE,
+        "Trajectories per forward pass."),
+    Variable("USE_DISTRIBUTED_OPTIMIZER", _both("optimizer.use_distributed_optimizer"), SWITCH,
+        "Shard optimizer state over data-parallel ranks. Needs TransformerEngine."),
+    Variable("MEGATRON_USE_PRECISION_AWARE_OPTIMIZER", "executor.trainer.optimizer.use_precision_aware_optimizer",
+        SWITCH, "Megatron's precision-aware optimizer. Needs TransformerEngine."),
+    Variable("MEGATRON_OPTIMIZER_CPU_OFFLOAD", _both("optimizer.optimizer_cpu_offload"), SWITCH,
+        "Keep optimizer state in host memory. Needs TransformerEngine.",
+        {"executor.trainer.optimizer.optimizer_offload_fraction": 1.0}),
+    Variable("MEGATRON_OPTIMIZER_OFFLOAD_FRACTION", _both("optimizer.optimizer_offload_fraction"), FRACTION,
+        "Share of the state that is offloaded."),
+)
+
+_ENGINES: Final = (
+    INITIAL_TP_LIST,
+    Variable("GPU_MEMORY_UTILIZATION", f"{ROLLOUT}.gpu_memory_utilization", FRACTION,
+        "Share of a GPU's memory that its engine takes."),
+    Variable("VLLM_ENDPOINTS", "executor.engines.endpoints", URLS,
+        "Engines that are already running, one per replica.", {"executor.launcher": "static"}),
+    Variable("VLLM_BASE_PORT", "executor.engines.ports", FIRST_PORT, "First of 100 ports that the run may take."),
+    *(Variable(name, "executor.engines.startup_timeout_s", NUMBER, "Seconds that engines and trainer have to start.")
+        for name in ("MAX_WAIT", "VLLM_READY_TIMEOUT", "GRP_VLLM_READY_TIMEOUT_S")),
+    Variable("VLLM_READ_TIMEOUT", "executor.engines.request_timeout_s", NUMBER, "Seconds that a turn may take."),
+    Variable("ROLLOUT_WEIGHT_SYNC_MODE", "executor.weight_sync.mode",
+        one_of("none", "disk", "direct", restart="disk", nccl="direct"),
+        "How engines get new weights; `restart` means `disk`, `nccl` means `direct`."),
+    Variable("REQUIRE_ROLLOUT_WEIGHT_SYNC", "executor.weight_sync.required", SWITCH,
+        "A failed sync ends the run. Must be 0 with mode `none`."),
+    Variable("ROLLOUT_WEIGHT_RELOAD_STRATEGY", "rollout_weight_reload_strategy", one_of("parallel", "serial"),
+        "Whether engines load weights together or in turn."),
+    Variable("SYNC_INTERVAL", "sync_interval", POSITIVE, "Train steps between weight publications."),
+    Variable("GRP_BATCH_COLLECTION_TIMEOUT_S", "policies.recovery.batch_collection_timeout_s", NUMBER,
+        "Seconds without a batch until turns in flight are retried; 0 waits forever."),
+    Variable("GRP_BATCH_COLLECTION_MAX_RETRIES", "policies.recovery.batch_collection_max_retries", WHOLE,
+        "Retries before the late trajectories are dropped."),
+)
+
+_ROUTING: Final = (
+    SCHEDULER_TYPE,
+    Variable("QUEUE_SIZE", f"{ROUTER}.max_queue_length", POSITIVE, "Load at which a replica takes no more."),
+    Variable("CMLFQ_TREE_PATH", f"{ROUTER}.cmlfq_tree_path", PATH,
+        "Where tree files are written; a relative path lies below the run's `evidence/`."),
+    Variable("CMLFQ_WARM_START_TREE", f"{ROUTER}.cmlfq_warm_start_tree", PATH, "Tree file of an earlier run."),
+    Variable("CMLFQ_REBUILD_INTERVAL", f"{ROUTER}.cmlfq_rebuild_interval", POSITIVE,
+        "Completed trajectories between tree updates."),
+    Variable("CMLFQ_SHARED_LOAD_DIR", f"{ROUTER}.cmlfq_shared_load_dir", PATH,
+        "Where several routers share their load; a relative path lies below the run's `logs/`."),
+    Variable("CMLFQ_SHARED_LOAD_TTL", f"{ROUTER}.cmlfq_shared_load_ttl_s", NUMBER,
+        "Seconds until a silent router's load is forgotten."),
+    Variable("CMLFQ_SHARED_LOAD_HEARTBEAT", f"{ROUTER}.cmlfq_shared_load_heartbeat_s", NUMBER,
+        "Seconds between load reports."),
+)
+
+_PLANNING: Final = (
+    Variable("GRP_ENABLED", f"{PLANNER}.enabled", SWITCH, "Whether a run plans."),
+    Variable("GRP_DYNAMIC_RECONFIG_ENABLED", f"{PLANNER}.runtime_dynamic_reconfiguration_enabled", SWITCH,
+        "1 applies plans; 0 only records them.", _PLANS),
+    Variable("GRP_FORCE_RUNTIME_RECONFIGURE", f"{PLANNER}.force_runtime_reconfigure", SWITCH,
+        "Take a plan whatever it gains or costs.", _PLANS | _AS_CONFIGURED | _AT_ONCE),
+    Variable("GRP_FORCE_TRAIN_GPUS", f"{PLANNER}.force_train_gpus", WHOLE, "Train GPUs of every plan.", _PLANS),
+    FORCED_TP_LIST,
+    Variable("GRP_REQUIRE_HETEROGENEOUS_ROLLOUT_TP", f"{PLANNER}.require_heterogeneous_rollout_tp", SWITCH,
+        "Refuse pools whose engines all have one TP degree."),
+    Variable("GRP_INTERVAL", f"{PLANNER}.plan_interval", POSITIVE, "Train steps between searches."),
+    Variable("GRP_WARMUP_STEPS", f"{PLANNER}.warmup_steps", WHOLE, "Train steps before the first search."),
+    Variable("GRP_MIN_HISTORY", f"{PLANNER}.min_history_size", POSITIVE, "Trajectories that a search needs."),
+    *(Variable(name, f"{PLANNER}.min_gain_ratio", FRACTION, "Share of a step's time that a plan must save.")
+        for name in ("GRP_GAIN_THRESHOLD", "GRP_MIN_GAIN_RATIO")),
+    Variable("GRP_ONLINE_REPLANNING", f"{PLANNER}.runtime_online_replanning", SWITCH,
+        "Also search between intervals, when a threshold is crossed."),
+    Variable("GRP_REPLAN_COOLDOWN_STEPS", f"{PLANNER}.runtime_replan_cooldown_steps", POSITIVE,
+        "Train steps between such searches."),
+    Variable("GRP_QUEUE_PRESSURE_THRESHOLD", f"{PLANNER}.runtime_queue_pressure_threshold", NUMBER,
+        "Waiting turns per engine slot."),
+    Variable("GRP_ACTIVE_ROLLOUT_PRESSURE_THRESHOLD", f"{PLANNER}.runtime_active_rollout_pressure_threshold", NUMBER,
+        "Trajectories in flight, as a share of those allowed."),
+    Variable("GRP_REJECTED_ROLLOUT_DELTA_THRESHOLD", f"{PLANNER}.runtime_rejected_rollout_delta_threshold", WHOLE,
+        "Groups dropped since the last search."),
+    Variable("GRP_ROLLOUT_TRAIN_IMBALANCE_THRESHOLD", f"{PLANNER}.runtime_rollout_train_imbalance_threshold", NUMBER,
+        "Ratio of the slower side's time to the faster side's."),
+)
+
+_CHANGES: Final = (
+    Variable("GRP_MANAGE_ROLLOUT_PROCESSES", f"{PLANNER}.runtime_manage_rollout_processes", SWITCH,
+        "0: a plan that would start or stop engines is only recorded."),
+    Variable("GRP_RECONFIGURE_TRAINING", f"{PLANNER}.runtime_reconfigure_training", SWITCH,
+        "Whether plans may change the trainer. With 1 a real run only records plans."),
+    Variable("GRP_TRAINING_POOL_PLAN_ONLY", f"{PLANNER}.runtime_training_pool_plan_only", SWITCH,
+        "1: a plan that would change the trainer is only recorded."),
+    Variable("GRP_TRAINING_POOL_TARGET_GPUS", f"{PLANNER}.runtime_training_pool_target_gpus", WHOLE,
+        "Train GPUs of plans, unless `GRP_FORCE_TRAIN_GPUS` gives them."),
+    Variable("GRP_DECOUPLE_COMMUNICATION_DOMAINS", f"{PLANNER}.decouple_communication_domains", SWITCH,
+        "0: replicas join the trainer's own DP group, so each resize costs a restart."),
+    Variable("GRP_CLUSTER_SWAP_ENABLED", f"{PLANNER}.runtime_cluster_swap_enabled", SWITCH,
+        "1: apply plans by `cluster_swap`, whatever strategy is named."),
+    Variable("GRP_ROLLOUT_RECONFIGURE_STRATEGY", f"{PLANNER}.runtime_rollout_reconfigure_strategy",
+        one_of(*get_args(Strategy)), "Order in which engines stop and start."),
+    Variable("GRP_PREWARM_NO_SPARE_FALLBACK_STRATEGY", f"{PLANNER}.runtime_prewarm_no_spare_fallback_strategy",
+        one_of("diff", "restart_all", "cluster_swap"), "Replaces `prewarm` when no GPUs are spare."),
+    Variable("GRP_DRAIN_BEFORE_RECONFIGURE", f"{PLANNER}.runtime_drain_before_reconfigure", SWITCH,
+        "0: engines stop at once, and their turns continue elsewhere."),
+)
+
+_WORKLOADS: Final = (
+    Variable("R2E_DATA_PATH", f"{TASKS}.data_path", PATH, "The data set.", workload="r2e_gym"),
+    Variable("R2E_BACKEND", f"{TASKS}.backend", one_of("local", "apptainer", "docker"),
+        "Where commands run; the public data set needs containers.", workload="r2e_gym"),
+    Variable("R2E_MAX_TURNS", f"{TASKS}.max_turns", POSITIVE, "Turns per episode.", workload="r2e_gym"),
+    Variable("R2E_MAX_PROMPT_TOKENS", f"{TASKS}.max_prompt_tokens", WHOLE,
+        "An episode whose next prompt is longer is judged at once; 0 for no limit.", workload="r2e_gym"),
+    Variable("R2E_STOP_REWARD", f"{TASKS}.stop_reward", FRACTION,
+        "Reward that ends an episode early; 0 never does.", workload="r2e_gym"),
+    Variable("SEARCH_R1_DATA", f"{TASKS}.data_path", PATH, "The questions.", workload="search_r1"),
+    Variable("SEARCH_R1_CORPUS", f"{TASKS}.corpus_path", PATH, "Corpus or index for `fts5`.", workload="search_r1"),
+    Variable("SEARCH_BACKEND", f"{TASKS}.backend", one_of("fts5", "searxng"), "What answers searches.",
+        workload="search_r1"),
+    Variable("SEARXNG_URL", f"{TASKS}.searxng.url", URL, "The SearXNG server.", {f"{TASKS}.backend": "searxng"},
+        workload="search_r1"),
+    Variable("DAPO_MATH_PATH", f"{TASKS}.data_path", PATH, "The problems.", workload="dapo_math"),
+    Variable("DAPO_MAX_TURNS", f"{TASKS}.dialogue.max_turns", POSITIVE, "Turns per episode; a tool needs 2.",
+        workload="dapo_math"),
+)
+# fmt: on
+
+TABLE: Final[dict[str, tuple[Variable, ...]]] = {
+    "Model and sizes": _RUN,
+    "Trainer": _TRAINER,
+    "Engines, weight sync and batch collection": _ENGINES,
+    "Routing": _ROUTING,
+    "Planner": _PLANNING,
+    "Applying plans": _CHANGES,
+    "Workloads": _WORKLOADS,
+}
+"""By heading. Of two rows with the same key the later wins."""
+
+VARIABLES: Final = {row.name: row for rows in TABLE.values() for row in rows}

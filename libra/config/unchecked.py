@@ -1,0 +1,33 @@
+"""Looks into a document that is not validated yet. What is malformed counts as absent: validation names it later."""
+
+import dataclasses
+from typing import Any, cast
+
+from libra.config.document import Document, Tree
+from libra.config.env_table import ROUTER
+from libra.config.schema import DEFAULT_KINDS
+from libra.errors import UserError
+from libra.policies.registry import find_policy
+
+
+def value_at(document: Document, dotted: str) -> Any:
+    """The value itself, no copy; None where there is none."""
+    node: Any = document.tree
+    for key in dotted.split("."):
+        node = cast(Tree, node).get(key) if isinstance(node, dict) else None
+    return node
+
+
+def origin_at(document: Document, dotted: str) -> str:
+    """See `Document.origin`."""
+    return document.origin(tuple(dotted.split(".")))
+
+
+def router_defaults(document: Document) -> dict[str, Any]:
+    """The settings that the document's router has, with their defaults."""
+    kind = value_at(document, f"{ROUTER}.scheduler_type") or DEFAULT_KINDS["routing"]
+    try:
+        config = find_policy("routing", str(kind)).config
+    except UserError:
+        return {}
+    return {field.name: field.default for field in dataclasses.fields(config)}

@@ -1,0 +1,20 @@
+"""The section `cost` of an experiment."""
+
+from dataclasses import dataclass, field
+
+from libra.cost.migration import MigrationCostConfig
+from libra.cost.sync import SyncCostConfig
+from libra.cost.tables import RolloutCostConfig
+from libra.cost.train import TrainCostConfig
+from libra.cost.transitions import TransitionCostConfig
+
+
+@dataclass(frozen=True, slots=True)
+class CostConfig:
+    """What engine steps, training, publication and loading, changes of the cluster and copies of KV take."""
+
+    rollout: RolloutCostConfig = field(default_factory=RolloutCostConfig)
+    train: TrainCostConfig = field(default_factory=TrainCostConfig)
+    sync: SyncCostConfig = field(default_factory=SyncCostConfig)
+    transition: TransitionCostConfig = field(default_factory=TransitionCostConfig)
+    migration: MigrationCostConfig = field(default_factory=MigrationCostConfig)
