@@ -1,6 +1,6 @@
 """Search against a real server: Debian's `searx`, whose JSON API is SearXNG's, over a local file instead of the web.
 
-Skipped where the package is not installed (`apt-get install searx`).
+Skipped where the package is not installed (`apt-get install searx`), unless REQUIRE_SEARX is set, as in CI.
 """
 
 import asyncio
@@ -40,6 +40,7 @@ def address(tmp_path_factory):
         text=True,
     )
     if place.returncode:
+        assert not os.environ.get("REQUIRE_SEARX"), f"Debian's searx is not installed: {place.stderr}"
         pytest.skip("Debian's searx is not installed")
     build_index(
         (page_of(Row(row)) for row in samples.corpus_rows(COUNT, 0)), folder / "corpus.sqlite"

@@ -1,4 +1,4 @@
-"""Rewards for mathematical answers, graded by real graders: a table checked by hand, and answers that are a trap."""
+"""Rewards for mathematical answers, graded by real graders: a model-labelled table, and answers that are a trap."""
 
 import asyncio
 

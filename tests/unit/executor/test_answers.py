@@ -95,6 +95,45 @@ PARIS, OBAMA = ["Paris"], ["Barack Obama", "Barack Hussein Obama II"]
         ("yes", ["yes"], 1, 1),
         ("yes, it is", ["yes"], 0, 1 / 2),
         ("no", ["yes"], 0, 0),
+        # equivalent forms
+        ("Beatles", ["The Beatles"], 1, 1),
+        ("an apple", ["the apple"], 1, 1),
+        ("New\tYork\nCity", ["New York City"], 1, 1),
+        ("New\u00a0York", ["New York"], 1, 1),
+        ("**Paris**", PARIS, 1, 1),
+        ("OBrien", ["O'Brien"], 1, 1),
+        ("O\u2019Brien", ["O'Brien"], 0, 0),  # the rule knows ASCII punctuation only
+        ("Jean Paul Sartre", ["Jean-Paul Sartre"], 0, 2 / 5),
+        ("NYC", ["New York City", "NYC"], 1, 1),
+        ("New York", ["NYC", "New York City"], 0, 4 / 5),
+        # units
+        ("8,848 m", ["8848 m"], 1, 1),
+        ("8848 metres", ["8848 m"], 0, 1 / 2),
+        ("8848", ["8848 m"], 0, 2 / 3),
+        ("8848m", ["8848 m"], 0, 0),
+        ("$5 million", ["5 million"], 1, 1),
+        ("5 billion", ["5 million"], 0, 1 / 2),
+        ("71%", ["71 percent"], 0, 2 / 3),
+        ("100 °C", ["100 °F"], 0, 1 / 2),
+        # LaTeX is text like any other
+        ("$42$", ["42"], 1, 1),
+        (r"$\pi$", ["pi"], 1, 1),
+        ("H_{2}O", ["H2O"], 1, 1),
+        (r"\boxed{Paris}", PARIS, 0, 0),
+        (r"\frac{1}{2}", ["1/2"], 0, 0),
+        # wrong but near
+        ("1788", ["1789"], 0, 0),
+        ("Henry VII", ["Henry VIII"], 0, 1 / 2),
+        ("George H. W. Bush", ["George W. Bush"], 0, 6 / 7),
+        ("Austria", ["Australia"], 0, 0),
+        ("not Paris", PARIS, 0, 2 / 3),
+        ("Paris or London or Rome", PARIS, 0, 1 / 3),
+        ("ory", ["theory"], 0, 0),
+        # empty and huge
+        (" \n\t", PARIS, 0, 0),
+        ("", [""], 0, 0),
+        pytest.param("x" * 100_000, PARIS, 0, 0, id="one huge word"),
+        pytest.param("Paris" + "!" * 100_000, PARIS, 1, 1, id="huge punctuation"),
     ],
 )
 def test_short_answers_are_worth_what_their_words_are(said, golden, exact, f1):
