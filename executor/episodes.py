@@ -5,7 +5,7 @@ engines, never text that was tokenised again; and that for every generated token
 version that generated it are kept beside it. Trainer, engines and environment all read and write trajectories here.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
@@ -70,7 +70,10 @@ class TurnTokens:
 
 @dataclass(slots=True)
 class Episode:
-    """One trajectory. `state` is the environment's own; `turn_start` is where the turn under way begins."""
+    """One trajectory. `state` is the environment's own; `turn_start` is where the turn under way begins.
+
+    parsed_tools: those whose calls it takes from the engine's parser.
+    """
 
     trajectory_id: TrajectoryId
     group_id: GroupId
@@ -87,6 +90,7 @@ class Episode:
     reward: float = float("nan")
     finished: bool = False
     allowed_token_ids: tuple[int, ...] | None = None
+    parsed_tools: Sequence[Mapping[str, Any]] = ()
 
     def extend_prompt(self, token_ids: Sequence[int]) -> None:
         """Append tokens that the environment wrote; a turn begins after them."""

@@ -11,6 +11,7 @@ from typing import Any, Literal
 
 import aiohttp
 
+from executor.engines.call_parser import DERENDER, ParseRequest, derender_body, first_call
 from executor.engines.errors import EngineError, RequestRefused
 from executor.engines.features import Features, from_openapi
 from executor.engines.generation import Generation
@@ -26,6 +27,7 @@ from executor.engines.wire import (
     score_body,
     score_completions_body,
 )
+from executor.environments.base import ParsedCall
 
 _GENERATE = "/inference/v1/generate"
 _COMPLETIONS = "/v1/completions"
@@ -124,6 +126,11 @@ class EngineClient:
         await self._http.read(
             "POST", "/abort_requests", timeout_s=_CALL_TIMEOUT_S, body={"request_ids": [name]}
         )
+
+    async def parse_call(self, request: ParseRequest) -> ParsedCall | None:
+        """The first tool call that its parser finds; None also where it has no parser. Raises `EngineError`."""
+        await self._need("derender")
+        return first_call(await self._json("POST", DERENDER, derender_body(request)), self.base_url)
 
     async def score(self, token_ids: Sequence[int], request_id: str = "score") -> list[float]:
         """Log-prob of each token but the first, given those before it, under the weights that it serves now."""

@@ -167,6 +167,8 @@ def engine_command(
     argv += ["--stream-interval", str(config.stream_interval_tokens)]
     argv += ["--enable-prompt-tokens-details", "--enable-scale-out", "--disable-uvicorn-access-log"]
     argv += _memory_args(device, config, spec)
+    if config.tool_call_parser:
+        argv += ["--enable-auto-tool-choice", "--tool-call-parser", config.tool_call_parser]
     if engine.kv_transfer == "copy":
         connector = {
             "kv_connector": "LibraKvConnector",

@@ -22,7 +22,8 @@ class EnginesConfig:
     and then every so many; what lies between is lost when it dies. extra_args: appended to its command line, without
     flags that the driver sets. endpoints: addresses of engines that somebody else started, each once, in the order of
     replicas; for `launcher: static` only.
-    omp_threads: of each worker process on CPU.
+    omp_threads: of each worker process on CPU. tool_call_parser: vLLM's name of the parser for the model's tool
+    calls, such as `hermes`; without one, and where it finds no call, calls are read from the text.
     """
 
     python: str = sys.executable or ""
@@ -39,6 +40,7 @@ class EnginesConfig:
     lost_after_failures: int = 3
     stream_interval_tokens: int = 16
     omp_threads: int = 1
+    tool_call_parser: str = ""
 
     def __post_init__(self) -> None:
         for name in ("startup_timeout_s", "health_period_s", "request_timeout_s"):

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from executor.engines.call_parser import DERENDER
 from executor.engines.errors import FeatureMissing
 
 _DEV = "start it with VLLM_SERVER_DEV_MODE=1"
@@ -21,6 +22,7 @@ class Features:
     generate: token ids in and out (`/inference/v1/generate`), else `/v1/completions` serves. weight_versions: it
     tells which weights made each token. abort, abort_any: end one request early, by the paths of scale-out and dev
     mode. pause, reload (from disk), transfer (from the trainer), reset_cache: parts of an in-place refresh.
+    derender: it makes a chat response, with tool calls, of token ids.
     """
 
     generate: bool = False
@@ -32,6 +34,7 @@ class Features:
     reload: bool = False
     transfer: bool = False
     reset_cache: bool = False
+    derender: bool = False
 
     def missing(self, *names: str) -> list[str]:
         """One line for each of the named features that is absent: what is missing and the mend."""
@@ -54,6 +57,7 @@ _WHAT = {
     "reload": "/collective_rpc",
     "transfer": "weight transfer (/init_weight_transfer_engine, /update_weights)",
     "reset_cache": "/reset_prefix_cache",
+    "derender": DERENDER,
 }
 _MEND = {
     "generate": _SCALE_OUT,
@@ -65,6 +69,7 @@ _MEND = {
     "reload": _DEV,
     "transfer": _DEV,
     "reset_cache": _DEV,
+    "derender": f"{_NEWER}, and {_SCALE_OUT}",
 }
 _PATHS = {
     "generate": ("/inference/v1/generate",),
@@ -81,6 +86,7 @@ _PATHS = {
         "/finish_weight_update",
     ),
     "reset_cache": ("/reset_prefix_cache",),
+    "derender": (DERENDER,),
 }
 
 

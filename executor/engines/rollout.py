@@ -73,7 +73,7 @@ class VllmEngines:
             turns,
             around,
             self._tasks,
-            timeout_s=config.request_timeout_s,
+            config=config,
             by_priority=by_priority,
             after_end=self._check_drained,
         )

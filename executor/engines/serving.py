@@ -7,9 +7,10 @@ engine cannot be reached waits for the verdict on the replica, so that a loss is
 import asyncio
 import contextlib
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
+from executor.engines.config import EnginesConfig
 from executor.engines.errors import (
     EngineError,
     EngineTimeout,
@@ -21,7 +22,7 @@ from executor.engines.lives import Life
 from executor.engines.replica import RealReplica
 from executor.engines.tasks import Tasks
 from executor.engines.turns import Turn, TurnStore
-from executor.engines.wire import GenerateRequest
+from executor.engines.wire import GenerateRequest, GenerateResult
 from libra.core import actions as act
 from libra.core.ids import ActionId, FailureKind
 from libra.ports import Emit, turn_unserved
@@ -52,7 +53,7 @@ class TurnServer:
         around: Surroundings,
         tasks: Tasks,
         *,
-        timeout_s: float,
+        config: EnginesConfig,
         by_priority: bool,
         after_end: Callable[[Life], None],
     ) -> None:
@@ -61,8 +62,10 @@ class TurnServer:
         self._emit = around.emit
         self._note = around.note
         self._tasks = tasks
-        self._timeout_s = timeout_s
+        self._timeout_s = config.request_timeout_s
         self._by_priority = by_priority
+        self._parses_calls = bool(config.tool_call_parser)
+        self._failed_parsers: set[str] = set()
         self._after_end = after_end
         self._by_action: dict[ActionId, tuple[Life, Turn]] = {}
 
@@ -123,12 +126,30 @@ class TurnServer:
                 self._end_badly(life, turn, FailureKind.ABORTED if aborted else FailureKind.ENGINE_ERROR)
                 return
             result = turn.stamped(result)
+            if self._parses_calls:
+                result = await self._with_call(replica, turn, result)
             started_s = self._forget(life, turn)
             trajectory_id, number = turn.action.trajectory_id, turn.action.turn
             outcome = self._turns.on_turn_end(trajectory_id, number, result)
             self._emit(turn.finished_event(result, outcome, started_s))
             self._turns.after_turn(trajectory_id, number)
             self._after_end(life)
+
+    async def _with_call(self, replica: RealReplica, turn: Turn, result: GenerateResult) -> GenerateResult:
+        """The result with the call that the engine finds in it. A parser that fails costs no turn."""
+        request = self._turns.parse_request(turn.action.trajectory_id, result)
+        if request is None:
+            return result
+        turn.parsing = True
+        try:
+            return replace(result, call=await replica.client.parse_call(request))
+        except EngineError as error:
+            if isinstance(error, EngineUnreachable):
+                await replica.suspect()  # if it is lost, the turn ends on another one, which can parse it
+            if replica.name not in self._failed_parsers:
+                self._failed_parsers.add(replica.name)
+                self._note(f"{replica.name}: calls are read from the text when its parser fails: {error}")
+            return result
 
     async def _abort(self, life: Life, replica: RealReplica, turn: Turn) -> None:
         assert turn.task is not None
@@ -158,6 +179,8 @@ class TurnServer:
     def _report_failure(self, turn: Turn, kind: FailureKind) -> None:
         """Hand over what there is of it, then tell."""
         result = turn.stamped(turn.generation.so_far())
+        if turn.parsing:  # the next attempt must not go on after the token that ended the turn
+            result = result.without_last_token()
         self._turns.on_turn_failed(turn.action.trajectory_id, turn.action.turn, result)
         self._emit(turn.failed_event(result, kind, self._now()))
 

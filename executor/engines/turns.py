@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
+from executor.engines.call_parser import ParseRequest
 from executor.engines.generation import Generation
 from executor.engines.wire import GenerateResult, VersionSpan
 from executor.episodes import TurnPrompt
@@ -34,6 +35,10 @@ class TurnStore(Protocol):
         """Its tokens so far; the next turn's prompt begins with them."""
         ...
 
+    def parse_request(self, trajectory_id: TrajectoryId, result: GenerateResult) -> ParseRequest | None:
+        """What the engine's parser is to read of a turn that `result` completes; None for nothing. Keeps nothing."""
+        ...
+
     def on_turn_end(self, trajectory_id: TrajectoryId, turn: int, result: GenerateResult) -> TurnOutcome:
         """The whole turn; before its `TurnFinished`. Every token's weight version is filled in."""
         ...
@@ -58,7 +63,10 @@ class Mark:
 
 @dataclass(slots=True, eq=False)
 class Turn:
-    """A turn under way. version: that of the weights that served when it was sent."""
+    """A turn under way. version: that of the weights that served when it was sent.
+
+    parsing: all its tokens are here, and the engine's parser reads them.
+    """
 
     action_id: ActionId
     action: SubmitTurn
@@ -69,10 +77,12 @@ class Turn:
     task: "asyncio.Task[None] | None" = None
     marks: list[Mark] = field(default_factory=list)
     aborting: bool = False
+    parsing: bool = False
 
     def note_load(self, version: WeightVersion, recomputed: bool) -> None:
         """New weights come under it now; recomputed: its KV is computed again."""
-        self.marks.append(Mark(self.generation.num_messages, version, recomputed))
+        if not self.parsing:
+            self.marks.append(Mark(self.generation.num_messages, version, recomputed))
 
     def stamped(self, result: GenerateResult) -> GenerateResult:
         """The result with the weight version of each token, from the loads seen where the engine tells none.

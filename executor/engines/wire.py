@@ -6,10 +6,11 @@ or when the turn breaks off: parsing each as it comes would cost the driver seve
 
 import json
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 from executor.engines.errors import PromptTooLong, RequestRefused
+from executor.environments.base import ParsedCall
 
 UNKNOWN_VERSION: Final = -1
 _TOO_LONG = ("maximum model length", "maximum context length", "is longer than the maximum", "max_model_len")
@@ -53,7 +54,7 @@ class GenerateResult:
     finish_reason: stop, length, abort, error, or `broken` for a partial one. version_spans: empty where the engine
     does not tell. cached_tokens: prompt tokens found in its prefix cache, -1 if unknown. message_ends: number of
     tokens after each message of the stream. Times are on the caller's clock; nan where it never came to that.
-    queue_s: time in the engine's queue, none where it does not tell.
+    queue_s: time in the engine's queue, none where it does not tell. call: what its parser found in the turn.
     """
 
     token_ids: tuple[int, ...] = ()
@@ -66,6 +67,19 @@ class GenerateResult:
     first_token_at: float = float("nan")
     ended_at: float = float("nan")
     queue_s: float | None = None
+    call: ParsedCall | None = None
+
+    def without_last_token(self) -> "GenerateResult":
+        """As if it had broken off just before its end."""
+        end = max(0, len(self.token_ids) - 1)
+        spans = (replace(span, end=min(span.end, end)) for span in self.version_spans if span.start < end)
+        return replace(
+            self,
+            token_ids=self.token_ids[:end],
+            logprobs=self.logprobs[:end],
+            version_spans=tuple(spans),
+            finish_reason="broken",
+        )
 
     def versions(self, otherwise: int = UNKNOWN_VERSION) -> list[int]:
         """Weight version of each token; `otherwise` where the engine did not stamp one."""

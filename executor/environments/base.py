@@ -12,6 +12,7 @@
    one that starts something of its own has a `close` (`Closing`).
 7. Fields of its config whose names end in `_path` are file names: relative to the experiment file where the user
    writes them, and found from here where the environment gets them.
+8. An episode that can use a tool call as the engine's parser read it has a `step_parsed` too (`TakesParsedCalls`).
 """
 
 import asyncio
@@ -74,6 +75,14 @@ class TurnRules:
 
 
 @dataclass(frozen=True, slots=True)
+class ParsedCall:
+    """A tool call as an engine's parser read it, not yet checked. arguments: JSON text, as in OpenAI's API."""
+
+    name: str
+    arguments: str
+
+
+@dataclass(frozen=True, slots=True)
 class ToolCall:
     """The turn calls a tool. `call` keeps its own time limit."""
 
@@ -113,6 +122,15 @@ class EnvironmentEpisode(Protocol):
 
     def observe(self, result: ToolResult) -> Observation | End:
         """What the next turn sees of the tool's result; or the end, where the result decides that there is none."""
+        ...
+
+
+@runtime_checkable
+class TakesParsedCalls(Protocol):
+    """What an episode may have besides, if its first prompt offers tools."""
+
+    def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
+        """In the place of `step`, with the call that the engine found in the turn; None to read it from the text."""
         ...
 
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from executor.environments.base import Message, Observation
+from executor.environments.tool_calls import without_thoughts
 from libra.errors import UserError
 
 _NO_TEXT: Final = "\ufffd"
@@ -85,6 +86,18 @@ class ChatTokens:
                 self._tokenizer.decode(ids, skip_special_tokens=True) if known else _NO_TEXT * len(ids)
             )
         return "".join(pieces)
+
+    def without_stop(self, turn: list[int]) -> list[int]:
+        """A turn's tokens without the one that ended it."""
+        return turn[:-1] if turn and turn[-1] in self.stop_token_ids else turn
+
+    def after_thoughts(self, turn: list[int]) -> list[int]:
+        """A turn's tokens after its last `</think>`; none where a thought is open or its end no token boundary."""
+        mark = self.encode("</think>")
+        ends = (i for i, token in enumerate(turn, 1) if token == mark[-1] and turn[i - len(mark) : i] == mark)
+        rest = turn[max(ends, default=0) :]
+        text = self.decode(rest)
+        return rest if without_thoughts(text) == text else []
 
     def first_prompt(self, observation: Observation) -> list[int]:
         """Tokens of a trajectory's first prompt. Raises UserError for messages where there is no template."""

@@ -17,7 +17,16 @@ from typing import Final
 import numpy as np
 
 from executor.datasets.loading import load
-from executor.environments.base import End, Message, Observation, StepOutcome, Task, ToolCall, TurnRules
+from executor.environments.base import (
+    End,
+    Message,
+    Observation,
+    ParsedCall,
+    StepOutcome,
+    Task,
+    ToolCall,
+    TurnRules,
+)
 from executor.environments.tool_calls import (
     BadCall,
     Call,
@@ -156,9 +165,13 @@ class ProgramEpisode:
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
         """See `EnvironmentEpisode`."""
+        return self.step_parsed(turn_text, None)
+
+    def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
+        """See `TakesParsedCalls`."""
         self._num_turns += 1
         is_last = self._num_turns >= self._config.max_turns
-        call = read_call(turn_text, TOOLS)
+        call = read_call(turn_text, TOOLS, parsed)
         said = self._said_code(turn_text) if call is None else ""
         if isinstance(call, Call) and call.name == "submit":
             said = call.arguments["code"]

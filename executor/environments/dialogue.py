@@ -7,7 +7,7 @@ other turn, and the last one, is the answer and is scored as it stands.
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
-from executor.environments.base import End, Message, Observation, StepOutcome, ToolCall, TurnRules
+from executor.environments.base import End, Message, Observation, ParsedCall, StepOutcome, ToolCall, TurnRules
 from executor.environments.tool_calls import Call, Tool, tool_call
 from executor.tools.result import ToolResult
 
@@ -92,8 +92,12 @@ class Dialogue:
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
         """See `EnvironmentEpisode`."""
+        return self.step_parsed(turn_text, None)
+
+    def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
+        """See `TakesParsedCalls`."""
         self._num_turns += 1
-        if self.turns_left > 0 and (call := self._call_in(turn_text)):
+        if self.turns_left > 0 and (call := self._call_in(turn_text, parsed)):
             return call
         return End(score=lambda: self._score(self._config.turn_start + turn_text))
 
@@ -104,7 +108,7 @@ class Dialogue:
         tag = self._toolbox.result_tag
         return Observation(text=f"\n<{tag}>\n{result.payload.strip()}\n</{tag}>\n{self._config.turn_start}")
 
-    def _call_in(self, turn_text: str) -> ToolCall | None:
+    def _call_in(self, turn_text: str, parsed: ParsedCall | None) -> ToolCall | None:
         tools, run = self._toolbox.tools, self._toolbox.run
         if not tools or run is None:
             return None
@@ -113,4 +117,4 @@ class Dialogue:
             return ToolCall(
                 first.name, lambda: run(Call(first.name, {next(iter(first.parameters)): turn_text}))
             )
-        return tool_call(turn_text, tools, run)
+        return tool_call(turn_text, tools, run, parsed)

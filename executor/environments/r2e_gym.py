@@ -20,7 +20,16 @@ from typing import Final, Literal
 
 import numpy as np
 
-from executor.environments.base import End, Message, Observation, StepOutcome, Task, ToolCall, TurnRules
+from executor.environments.base import (
+    End,
+    Message,
+    Observation,
+    ParsedCall,
+    StepOutcome,
+    Task,
+    ToolCall,
+    TurnRules,
+)
 from executor.environments.tool_calls import BadCall, Call, Parameter, Tool, failed_call, read_call
 from executor.repos.containers import ContainerCommands, ContainerPlace, ContainerRuntime
 from executor.repos.outcomes import credit, read_outcomes
@@ -205,8 +214,12 @@ class RepairEpisode:
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
         """See `EnvironmentEpisode`."""
+        return self.step_parsed(turn_text, None)
+
+    def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
+        """See `TakesParsedCalls`."""
         self._num_turns += 1
-        call = read_call(turn_text, TOOLS)
+        call = read_call(turn_text, TOOLS, parsed)
         if call is None and self._config.bare_command and turn_text.strip():
             command = self._config.bare_command.replace("{text}", shlex.quote(turn_text))
             call = Call("shell", {"command": command})

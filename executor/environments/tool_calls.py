@@ -2,7 +2,7 @@
 call it.
 
 A tool is described to the model's chat template as OpenAI's API does (`Tool.schema`); the template tells the
-model how to write a call. Read are
+model how to write a call. One that the engine's parser has found is only checked here. Otherwise, read are
 
 - JSON in `<tool_call>` tags, with `name` and `arguments` or `parameters` (Qwen 2.5 and 3, Hermes);
 - `<function=name><parameter=key>value</parameter></function>`, with or without these tags (Qwen3-Coder, R2E-Gym);
@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Literal, TypeAlias
 
-from executor.environments.base import ToolCall
+from executor.environments.base import ParsedCall, ToolCall
 from executor.tools.result import ToolResult
 from libra.core.ids import ToolStatus
 
@@ -88,10 +88,12 @@ class BadCall:
 ReadCall: TypeAlias = Call | BadCall
 
 
-def read_call(turn_text: str, tools: Sequence[Tool]) -> ReadCall | None:
-    """The first call in a turn; None where the turn calls nothing."""
-    said = without_thoughts(turn_text)
+def read_call(turn_text: str, tools: Sequence[Tool], parsed: ParsedCall | None = None) -> ReadCall | None:
+    """The first call in a turn; None where the turn calls nothing. parsed: what the engine found in it."""
     known = {tool.name: tool for tool in tools}
+    if parsed is not None:
+        return _read_object({"name": parsed.name, "arguments": parsed.arguments or {}}, known)
+    said = without_thoughts(turn_text)
     found: list[tuple[int, Callable[[], ReadCall]]] = []
     if tagged := _TAGGED.search(said):
         found.append((tagged.start(), lambda: _read_tagged(tagged[1], known)))
@@ -108,10 +110,13 @@ def read_call(turn_text: str, tools: Sequence[Tool]) -> ReadCall | None:
 
 
 def tool_call(
-    turn_text: str, tools: Sequence[Tool], run: Callable[[Call], Awaitable[ToolResult]]
+    turn_text: str,
+    tools: Sequence[Tool],
+    run: Callable[[Call], Awaitable[ToolResult]],
+    parsed: ParsedCall | None = None,
 ) -> ToolCall | None:
     """What `EnvironmentEpisode.step` returns for a turn that calls a tool: `run` carries out a good call only."""
-    call = read_call(turn_text, tools)
+    call = read_call(turn_text, tools, parsed)
     if call is None:
         return None
     if isinstance(call, BadCall):
@@ -175,7 +180,7 @@ def _read_bare(said: str, known: Mapping[str, Tool]) -> ReadCall | None:
         call = json.loads(said)
     except (ValueError, RecursionError):
         return None
-    return _read_object(call, known) if isinstance(call, dict) and call.get("name") in known else None
+    return _read_object(call, known) if isinstance(call, dict) and str(call.get("name")) in known else None
 
 
 def _checked(name: str, arguments: Any, known: Mapping[str, Tool]) -> ReadCall:

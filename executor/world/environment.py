@@ -10,9 +10,10 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
 from executor.clock import WallClock
+from executor.engines.call_parser import ParseRequest
 from executor.engines.turns import TurnOutcome
 from executor.engines.wire import GenerateResult
-from executor.environments.base import End, Environment, StepOutcome, ToolCall, call_tool
+from executor.environments.base import End, Environment, StepOutcome, TakesParsedCalls, ToolCall, call_tool
 from executor.environments.chat import ChatTokens
 from executor.episodes import Episode, EpisodeStore, TurnPrompt, TurnTokens
 from executor.progress import Progress
@@ -65,7 +66,10 @@ class RealEnvironment:
         rng = stream(self._seed, "environment.episode", int(episode.trajectory_id))
         episode.state = self._environment.reset(episode.task, rng)
         episode.allowed_token_ids = self._allowed
-        episode.extend_prompt(self._tokens.first_prompt(episode.state.first_prompt))
+        prompt = episode.state.first_prompt
+        episode.extend_prompt(self._tokens.first_prompt(prompt))
+        if prompt.tools and isinstance(episode.state, TakesParsedCalls):
+            episode.parsed_tools = prompt.tools
 
     # -- port ---------------------------------------------------------------------------------------------
 
@@ -95,13 +99,25 @@ class RealEnvironment:
         """See `TurnStore`."""
         return tuple(self._store[trajectory_id].tokens)
 
+    def parse_request(self, trajectory_id: TrajectoryId, result: GenerateResult) -> ParseRequest | None:
+        """See `TurnStore`. Thoughts are left out: a parser would take a call in them for one that is meant."""
+        episode = self._store[trajectory_id]
+        if not episode.parsed_tools:
+            return None
+        turn = self._tokens.without_stop([*episode.turn_tokens, *result.token_ids])
+        said = self._tokens.after_thoughts(turn)
+        return ParseRequest(said, episode.parsed_tools) if said else None
+
     def on_turn_end(self, trajectory_id: TrajectoryId, turn: int, result: GenerateResult) -> TurnOutcome:
         """See `TurnStore`: keep the tokens, and decide what comes of the turn."""
         episode = self._store[trajectory_id]
         episode.extend_generated(_tokens_of(result))
         said = episode.turn_tokens
-        stopped = said and said[-1] in self._tokens.stop_token_ids
-        outcome = episode.state.step(self._tokens.decode(said[:-1] if stopped else said), said)
+        text = self._tokens.decode(self._tokens.without_stop(said))
+        if result.call is None:
+            outcome = episode.state.step(text, said)
+        else:
+            outcome = episode.state.step_parsed(text, result.call)
         self._outcomes[trajectory_id] = outcome
         if isinstance(outcome, End):
             return TurnOutcome(NextStep.END)

@@ -14,6 +14,7 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
+from executor.engines.call_parser import ParseRequest
 from executor.engines.command import Transfer, find_vllm
 from executor.engines.config import EnginesConfig
 from executor.engines.errors import EngineStartError, PromptTooLong, RequestRefused
@@ -25,6 +26,9 @@ from executor.engines.serving import Surroundings
 from executor.engines.transport import new_session
 from executor.engines.weights import BroadcastUpdate, DiskUpdate
 from executor.engines.wire import GenerateRequest, VersionSpan
+from executor.environments.chat import ChatTokens
+from executor.environments.r2e_gym import TOOLS
+from executor.environments.tool_calls import Call, read_call
 from executor.tiny_model import make_tiny_model
 from executor.trainer.transfer import DirectTransfer
 from libra.config.schema import EngineConfig
@@ -44,7 +48,7 @@ MAX_MODEL_LEN = 4000
 LONG = 3900
 """Tokens of a turn that is still under way when a test interferes; it makes some thousand a second."""
 PROMPT = tuple((7 * i + 3) % 256 for i in range(50))
-CONFIG = EnginesConfig(dtype="float32", kv_cache_memory_bytes=2**25)
+CONFIG = EnginesConfig(dtype="float32", kv_cache_memory_bytes=2**25, tool_call_parser="pythonic")
 ENGINE = EngineConfig(
     max_num_seqs=8, max_num_batched_tokens=1024, block_size=32, scheduling_policy="priority"
 )
@@ -161,6 +165,21 @@ def test_a_seeded_prompt_may_be_longer_than_a_step(served):
     prompt = [i * 11 % 256 for i in range(3 * ENGINE.max_num_batched_tokens)]
     result = served.run(served.client.generate(served.request(5, prompt, temperature=1.0, seed=5)))
     assert len(result.token_ids) == 5
+
+
+def test_its_parser_reads_a_call_in_a_format_that_ours_does_not_know(served):
+    tokens = ChatTokens.load(served.models.folders[0])
+
+    def parsed(token_ids):
+        return served.run(served.client.parse_call(ParseRequest(token_ids, [tool.schema for tool in TOOLS])))
+
+    text = "<think>[submit()]</think>[shell(command='ls Łódź'), submit()]"
+    assert read_call(text, TOOLS) is None
+    found = parsed(tokens.after_thoughts(tokens.encode(text)))
+    assert read_call(text, TOOLS, found) == Call("shell", {"command": "ls Łódź"})
+    assert parsed(tokens.encode("[shell(command=")) is None
+    noise = served.run(served.client.generate(served.request(60, temperature=1.0, seed=5)))
+    assert parsed(noise.token_ids) is None
 
 
 def test_tokens_and_logprobs_are_those_of_transformers(served):

@@ -3,6 +3,7 @@
 import asyncio
 from dataclasses import dataclass, field
 
+from executor.engines.call_parser import ParseRequest
 from executor.engines.fake_engine import FakeConfig
 from executor.engines.fake_server import FakeServer
 from executor.engines.launch import ReplicaPlan
@@ -137,6 +138,9 @@ class FakeStore:
 
     def context_of(self, trajectory_id: TrajectoryId) -> list[int]:
         return self.contexts.setdefault(trajectory_id, [trajectory_id + 1] * self.prompt)
+
+    def parse_request(self, trajectory_id: TrajectoryId, result: GenerateResult) -> ParseRequest:
+        return ParseRequest(result.token_ids, ())
 
     def on_turn_end(self, trajectory_id: TrajectoryId, turn: int, result: GenerateResult) -> TurnOutcome:
         self.order.append("end")

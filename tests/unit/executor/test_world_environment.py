@@ -7,8 +7,9 @@ import pytest
 
 from executor.engines.wire import GenerateResult, VersionSpan
 from executor.environments.arithmetic import Arithmetic, ArithmeticConfig
-from executor.environments.base import End, TurnRules
+from executor.environments.base import End, ParsedCall, TurnRules
 from executor.environments.chat import ChatTokens
+from executor.environments.search_r1 import SearchR1, SearchR1Config
 from executor.episodes import Episode, EpisodeStore, SamplingConfig
 from executor.progress import Progress
 from executor.world.environment import RealEnvironment
@@ -230,3 +231,51 @@ def test_a_tools_result_may_end_the_episode(make):
     place.run()
     assert place.events == [ev.TrajectoryFinished(4, 1, 1.0)]
     assert not place.errors
+
+
+@pytest.fixture
+def searching(make, monkeypatch):
+    """An episode that is offered a tool by a chat template, which this tokenizer lacks."""
+    monkeypatch.setattr(ChatTokens, "first_prompt", lambda self, observation: [1])
+    environment = SearchR1(SearchR1Config(num_tasks=1))
+    yield make(environment)
+    asyncio.run(environment.close())
+
+
+def generated(*tokens, call=None):
+    return GenerateResult(tokens, (-1.0,) * len(tokens), "stop", call=call)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "sent"),
+    [
+        (b"[sea", b"rch()]", b"[search()]"),
+        (b"<think>[a()]</th", b"ink>[b()]", b"[b()]"),
+        (b"[a()]</think>", b"[b()]", b"[b()]"),
+        (b"<think>", b"[a()]", None),
+        (b"", b"", None),
+    ],
+)
+def test_the_parser_gets_all_attempts_of_a_turn_without_thoughts_and_end(searching, before, after, sent):
+    searching.port.on_turn_failed(4, 0, generated(*before))
+    request = searching.port.parse_request(4, generated(*after, STOP))
+    assert (request and bytes(request.token_ids)) == sent
+    assert searching.episode.turn_tokens == list(before)
+
+
+def test_without_tools_the_parser_is_not_asked(make):
+    assert make().port.parse_request(4, generated(65)) is None
+
+
+@pytest.mark.parametrize(
+    ("text", "call", "tool"),
+    [
+        (b"[search(query='x')]", ParsedCall("search", '{"query": "x"}'), "search"),
+        (b"[search(query='x')]", None, ""),
+        (b"<search>x</search>", None, "search"),
+        (b"[rm()]", ParsedCall("rm", "{}"), "invalid"),
+    ],
+)
+def test_a_parsed_call_comes_before_the_text_and_changes_no_token(searching, text, call, tool):
+    assert searching.port.on_turn_end(4, 0, generated(*text, STOP, call=call)).tool_name == tool
+    assert searching.episode.tokens == [1, *text, STOP]
