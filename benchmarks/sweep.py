@@ -18,7 +18,7 @@ from typing import Any, Literal
 from libra.config.document import Document
 from libra.host import cpu_count
 from sim.simulation import Provenance
-from sim.sweeps.execute import prepare, run_grid
+from sim.sweeps.execute import LocalProcesses, Output, prepare, run_cells
 from sim.sweeps.grid import expand
 
 
@@ -54,14 +54,8 @@ def measure(preset: str, num_cells: int, jobs: int, level: Literal["full", "summ
         directory = Path(folder) / "sweep"
         prepare(directory, grid, doc, "benchmark")
         before, begin = os.times(), time.monotonic()
-        outcome = run_grid(
-            directory,
-            grid,
-            level=level,
-            jobs=jobs,
-            shard=(0, 1),
-            provenance=Provenance(),
-            on_result=lambda result: None,
+        outcome = run_cells(
+            Output(directory, level, Provenance()), grid.cells, LocalProcesses(jobs), lambda result: None
         )
         wall_s, after = time.monotonic() - begin, os.times()
     if outcome.num_done != num_cells:

@@ -44,7 +44,7 @@ from sim.endings import cells_cut_off, cut_off_message
 from sim.provenance import provenance
 from sim.results import RunResult, SweepResult
 from sim.simulation import simulate
-from sim.sweeps.execute import CELLS, CellResult, prepare, run_grid
+from sim.sweeps.execute import CELLS, CellResult, LocalProcesses, Output, prepare, run_cells
 from sim.sweeps.grid import expand, hash_files, hash_with_policies
 
 
@@ -152,9 +152,7 @@ def sweep(
             trace_hash=hash_files(resolved),
             level=record,
         )
-        outcome = run_grid(
-            directory, grid, level=record, jobs=jobs, shard=(0, 1), provenance=known, on_result=on_result
-        )
+        outcome = run_cells(Output(directory, record, known), grid.cells, LocalProcesses(jobs), on_result)
         if failed and outcome.num_failed == outcome.num_cells:
             raise UserError(f"every cell failed; the first: {failed[0].error}")
         result = SweepResult(directory)

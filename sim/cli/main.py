@@ -12,6 +12,7 @@ from libra.core.invariants import InvariantViolation
 from libra.errors import PolicyError, UserError, refused_by_file_system
 from libra.policies.failure import breach
 from sim.cli import accuracy, evaluating, fidelity, fleet, inspect, planning, running
+from sim.sweeps.slurm_array import DEFAULT_ELEMENTS
 
 EXPERIMENT_HELP = "experiment file (*.yaml)"
 
@@ -62,15 +63,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     run.set_defaults(verb=running.run)
 
-    sweep = verbs.add_parser("sweep", help="simulate a grid of experiments x seeds, then report")
-    _add_experiment(sweep)
-    sweep.add_argument("--out", type=Path, help="sweep directory (default: runs/NAME)")
-    _add_record(sweep)
-    sweep.add_argument("--jobs", type=int, default=0, help="processes (default: one per core)")
-    sweep.add_argument("--shard", default="0/1", help="i/n: run only every n-th cell, from cell i (0-based)")
-    sweep.add_argument("--fresh", action="store_true", help="replace an existing sweep directory")
-    sweep.add_argument("--no-report", action="store_true", help="do not write report.html")
-    sweep.set_defaults(verb=running.sweep)
+    _add_sweep(verbs)
 
     plan = verbs.add_parser(
         "plan", help="the best split of the GPUs between trainer and replicas, predicted and proved"
@@ -179,6 +172,30 @@ def _add_calibrate(verbs: Any) -> None:
     add("--hold-out-half", action="store_true", help="fit every other request of a log; errors on the rest")
     add("--date", help="of the stamp (default: today)")
     calibrate.set_defaults(verb=fidelity.calibrate_verb)
+
+
+def _add_sweep(verbs: Any) -> None:
+    sweep = verbs.add_parser("sweep", help="simulate a grid of experiments x seeds, then report")
+    _add_experiment(sweep)
+    sweep.add_argument("--out", type=Path, help="sweep directory (default: runs/NAME)")
+    _add_record(sweep)
+    sweep.add_argument(
+        "--jobs",
+        type=int,
+        default=0,
+        help=f"cells at a time (default: one per core; with --slurm {DEFAULT_ELEMENTS})",
+    )
+    where = sweep.add_mutually_exclusive_group()
+    where.add_argument(
+        "--slurm", action="store_true", help="as a job array, with the experiment's slurm: block"
+    )
+    where.add_argument(
+        "--ray", metavar="ADDRESS", help="as Ray tasks: HOST:PORT, auto, or local for a new instance"
+    )
+    sweep.add_argument("--shard", default="0/1", help="i/n: run only every n-th cell, from cell i (0-based)")
+    sweep.add_argument("--fresh", action="store_true", help="replace an existing sweep directory")
+    sweep.add_argument("--no-report", action="store_true", help="do not write report.html")
+    sweep.set_defaults(verb=running.sweep)
 
 
 def _add_validate(verbs: Any) -> None:

@@ -9,19 +9,35 @@ from typing import Any, cast
 
 from tqdm import tqdm
 
+from libra.config.document import Document
 from libra.config.resolve import Resolved, hash_tree, resolve, to_plain
+from libra.config.validate import validate
 from libra.errors import UserError
 from libra.host import HostClock, cpu_count
 from libra.locks import is_in_use
 from libra.record.metrics import METRICS
+from libra.slurm.config import SlurmConfig
 from sim.cli.loading import load
 from sim.cluster import build_world
 from sim.config import SimConfig
 from sim.endings import cells_cut_off, cut_off_message
 from sim.provenance import provenance
 from sim.simulation import priced_by, simulate
-from sim.sweeps.execute import CELLS, SWEEP_FILE, CellResult, prepare, run_grid
-from sim.sweeps.grid import expand, hash_files, hash_with_policies
+from sim.sweeps.execute import (
+    CELLS,
+    SWEEP_FILE,
+    Backend,
+    CellResult,
+    LocalProcesses,
+    Output,
+    SweepOutcome,
+    prepare,
+    run_cells,
+)
+from sim.sweeps.grid import Cell, expand, hash_files, hash_with_policies
+from sim.sweeps.inputs import Inputs
+from sim.sweeps.ray_tasks import RayTasks
+from sim.sweeps.slurm_array import SlurmArray, check_no_array
 
 
 def run(args: argparse.Namespace) -> int:
@@ -79,12 +95,15 @@ def sweep(args: argparse.Namespace) -> int:
     resolved = [cell.resolve() for cell in grid.cells]  # every mistake shows before the first cell runs
     if args.show_config:
         return show_config(resolved[0])
-    shard, jobs = _shard(args.shard), args.jobs or cpu_count()
-    if jobs < 1:
+    first, stride = _shard(args.shard)
+    cells = grid.cells[first::stride]
+    if args.jobs < 0:
         raise UserError(f"--jobs {args.jobs}: must be at least 1, or 0 for one per core")
     _check_worlds(resolved)
+    backend = _backend(args, document, resolved)
     directory = args.out or Path("runs") / resolved[0].experiment.name
     if args.fresh:
+        check_no_array(directory)
         make_room(directory, SWEEP_FILE)
     known = provenance()
     prepare(
@@ -95,10 +114,44 @@ def sweep(args: argparse.Namespace) -> int:
         trace_hash=hash_files(resolved),
         level=args.record,
     )
+    outcome, errors = _run_with_progress(Output(directory, args.record, known), cells, backend)
+    print(
+        f"{outcome.num_done} cells done, {outcome.num_skipped} were finished before, "
+        f"{outcome.num_failed} failed; {directory}",
+        file=sys.stderr,
+    )
+    if errors and outcome.num_failed == outcome.num_cells:
+        raise UserError(f"every cell failed; the first: {errors[0].error}")
+    if not args.no_report:
+        from sim.cli.inspect import write_and_print_report
+
+        write_and_print_report(directory, None)
+    mine = [directory / CELLS / cell.name for cell in cells]
+    cut_off = cells_cut_off(mine)
+    if cut_off:
+        print(f"unfinished: {cut_off_message(cut_off, len(mine))}", file=sys.stderr)
+    return 1 if outcome.num_failed or cut_off else 0
+
+
+def _backend(args: argparse.Namespace, document: Document, resolved: list[Resolved]) -> Backend:
+    """Where the cells are to run. Raises UserError where they cannot."""
+    if args.slurm:
+        site = validate(SlurmConfig, document.tree.get("slurm") or {}, document, ("slurm",))
+        return SlurmArray(
+            site, args.jobs, Inputs.of(resolved), lambda line: tqdm.write(line, file=sys.stderr)
+        )
+    if args.ray:
+        return RayTasks(args.ray, args.jobs, Inputs.of(resolved))
+    return LocalProcesses(args.jobs or cpu_count())
+
+
+def _run_with_progress(
+    output: Output, cells: list[Cell], backend: Backend
+) -> tuple[SweepOutcome, list[CellResult]]:
+    """The counts, and the cells that failed."""
     errors: list[CellResult] = []
-    with tqdm(
-        total=len(grid.cells[shard[0] :: shard[1]]), unit="cell", smoothing=0.1, file=sys.stderr
-    ) as bar:
+    num_finished = sum((output.directory / CELLS / cell.name).exists() for cell in cells)
+    with tqdm(total=len(cells), initial=num_finished, unit="cell", smoothing=0.1, file=sys.stderr) as bar:
 
         def on_result(result: CellResult) -> None:
             if result.error:
@@ -107,33 +160,7 @@ def sweep(args: argparse.Namespace) -> int:
                 bar.set_postfix(failed=len(errors))
             bar.update()
 
-        todo = [c for c in grid.cells[shard[0] :: shard[1]] if (directory / "cells" / c.name).exists()]
-        bar.update(len(todo))
-        outcome = run_grid(
-            directory,
-            grid,
-            level=args.record,
-            jobs=jobs,
-            shard=shard,
-            provenance=known,
-            on_result=on_result,
-        )
-    print(
-        f"{outcome.num_done} cells done, {outcome.num_skipped} were finished before, "
-        f"{outcome.num_failed} failed; {directory}",
-        file=sys.stderr,
-    )
-    if outcome.num_failed == outcome.num_cells:
-        raise UserError(f"every cell failed; the first: {errors[0].error}")
-    if not args.no_report:
-        from sim.cli.inspect import write_and_print_report
-
-        write_and_print_report(directory, None)
-    mine = [directory / CELLS / cell.name for cell in grid.cells[shard[0] :: shard[1]]]
-    cut_off = cells_cut_off(mine)
-    if cut_off:
-        print(f"unfinished: {cut_off_message(cut_off, len(mine))}", file=sys.stderr)
-    return 1 if outcome.num_failed or cut_off else 0
+        return run_cells(output, cells, backend, on_result), errors
 
 
 def _check_worlds(cells: list[Resolved]) -> None:

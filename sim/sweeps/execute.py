@@ -9,13 +9,13 @@ nothing left to do waits for the others' cells.
 
 import json
 import os
-from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import Future, as_completed
+from collections.abc import Callable, Generator, Iterable, Sequence
+from concurrent.futures import as_completed
 from concurrent.futures.process import BrokenProcessPool
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from libra.config.document import Document
 from libra.config.resolve import hash_tree
@@ -55,6 +55,48 @@ class SweepOutcome:
     num_failed: int
 
 
+@dataclass(frozen=True, slots=True)
+class Output:
+    """Where and how the cells of a sweep are recorded. directory: the sweep's own."""
+
+    directory: Path
+    level: Level
+    provenance: Provenance
+
+
+class Backend(Protocol):
+    """Where cells run: in local processes, in a Slurm job array, on Ray."""
+
+    def map(self, output: Output, cells: Sequence[Cell]) -> Generator[CellResult, None, None]:
+        """One result of `run_cell` for each cell, as they end. Closed or interrupted, it stops what still runs.
+
+        Raises UserError where the backend itself fails.
+        """
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class LocalProcesses:
+    """The `Backend` of this machine; with one job, of this process."""
+
+    jobs: int
+
+    def map(self, output: Output, cells: Sequence[Cell]) -> Generator[CellResult, None, None]:
+        """See `Backend`."""
+        if self.jobs == 1 or len(cells) < 2:
+            for cell in cells:
+                yield run_cell(output, cell)
+            return
+        with worker_pool(min(self.jobs, len(cells)), preload=__name__) as pool:
+            for future in as_completed([pool.submit(run_cell, output, cell) for cell in cells]):
+                try:
+                    yield future.result()
+                except BrokenProcessPool as error:
+                    raise UserError(
+                        "a worker process died (out of memory, or killed); finished cells are kept, start again"
+                    ) from error
+
+
 def prepare(
     directory: Path,
     grid: Grid,
@@ -75,7 +117,8 @@ def prepare(
         "seeds": grid.seeds,
         "baseline": dict(grid.baseline),
         "metric": grid.config.metric,
-        "experiment_hash": hash_tree(document.tree),
+        # Where cells run changes none of them: a sweep may go on with a longer time limit, or without Slurm.
+        "experiment_hash": hash_tree({key: value for key, value in document.tree.items() if key != "slurm"}),
         "code_hash": code_hash,
         "trace_hash": trace_hash,
         "level": level,
@@ -96,36 +139,31 @@ def prepare(
     _check_same(file, described)  # of two that begin in one folder at a time, the second joins or is refused
 
 
-def run_grid(
-    directory: Path,
-    grid: Grid,
-    *,
-    level: Level,
-    jobs: int,
-    shard: tuple[int, int],
-    provenance: Provenance,
-    on_result: Callable[[CellResult], None],
+def run_cells(
+    output: Output, cells: Sequence[Cell], backend: Backend, on_result: Callable[[CellResult], None]
 ) -> SweepOutcome:
-    """Run the cells of this shard that are not finished; `on_result` hears of each as it ends.
+    """Run those cells that are not finished; `on_result` hears of each as it ends.
 
     KeyboardInterrupt passes through after the workers have stopped; finished cells stay.
     """
-    mine = {cell.name: cell for cell in grid.cells[shard[0] :: shard[1]]}
+    directory = output.directory
+    mine = {cell.name: cell for cell in cells}
     todo = [cell for cell in mine.values() if not (directory / CELLS / cell.name).exists()]
     failed = done = 0
     with in_use(directory / SWEEP_FILE):
         while todo:
             busy: list[Cell] = []
-            for result in _results(directory, todo, level, jobs, provenance):
-                if result.is_busy:
-                    busy.append(mine[result.name])
-                    continue
-                if result.error:
-                    failed += 1
-                    _note_failure(directory, result, mine[result.name])
-                elif not result.by_others:
-                    done += 1
-                on_result(result)
+            with closing(backend.map(output, todo)) as results:
+                for result in results:
+                    if result.is_busy:
+                        busy.append(mine[result.name])
+                        continue
+                    if result.error:
+                        failed += 1
+                        _note_failure(directory, result, mine[result.name])
+                    elif not result.by_others:
+                        done += 1
+                    on_result(result)
             for cell in busy:
                 wait_for_writer(directory / CELLS / cell.name)
             todo = busy
@@ -133,15 +171,15 @@ def run_grid(
     return SweepOutcome(len(mine), len(mine) - done - failed, done, failed)
 
 
-def run_cell(directory: Path, cell: Cell, level: Level, provenance: Provenance) -> CellResult:
+def run_cell(output: Output, cell: Cell) -> CellResult:
     """One cell, in this process. A mistake in its experiment or a defect of its policy is its result."""
-    known = replace(provenance, cell={"point": dict(cell.point), "seed": cell.seed})
-    final = directory / CELLS / cell.name
+    known = replace(output.provenance, cell={"point": dict(cell.point), "seed": cell.seed})
+    final = output.directory / CELLS / cell.name
     try:
         simulate(
             cell.resolve(),
             final,
-            level=level,
+            level=output.level,
             provenance=known,
             keep_stalled=False,
         )
@@ -162,24 +200,23 @@ def run_cell(directory: Path, cell: Cell, level: Level, provenance: Provenance) 
     return CellResult(cell.name)
 
 
-def _results(
-    directory: Path, todo: list[Cell], level: Level, jobs: int, provenance: Provenance
-) -> Iterator[CellResult]:
-    if jobs == 1 or len(todo) < 2:
-        for cell in todo:
-            yield run_cell(directory, cell, level, provenance)
-        return
-    with worker_pool(min(jobs, len(todo)), preload="sim.sweeps.execute") as pool:
-        futures: dict[Future[CellResult], Cell] = {
-            pool.submit(run_cell, directory, cell, level, provenance): cell for cell in todo
-        }
-        for future in as_completed(futures):
-            try:
-                yield future.result()
-            except BrokenProcessPool as error:
-                raise UserError(
-                    "a worker process died (out of memory, or killed); finished cells are kept, start again"
-                ) from error
+def stored_results(directory: Path, names: Iterable[str]) -> list[CellResult]:
+    """The results of those of the named cells that have finished or failed, as the sweep's directory has them."""
+    finished = set(os.listdir(directory / CELLS))
+    failed = {path.stem: path for path in (directory / FAILED).glob("*.json")}
+    results: list[CellResult] = []
+    for name in names:
+        if name in finished:
+            results.append(CellResult(name))
+        elif name in failed:
+            with suppress(FileNotFoundError):  # another process tries it again
+                results.append(CellResult(name, json.loads(failed[name].read_bytes())["error"]))
+    return results
+
+
+def forget_failure(directory: Path, cell: Cell) -> None:
+    """Remove the note that the cell has failed, if there is one."""
+    (directory / FAILED / f"{cell.name}.json").unlink(missing_ok=True)
 
 
 def _note_failure(directory: Path, result: CellResult, cell: Cell) -> None:
@@ -196,7 +233,7 @@ def _forget_failures(directory: Path, cells: Iterable[Cell]) -> None:
     """Remove the notes of cells that have finished since, also of those that a killed or another process finished."""
     for cell in cells:
         if (directory / CELLS / cell.name).exists():
-            (directory / FAILED / f"{cell.name}.json").unlink(missing_ok=True)
+            forget_failure(directory, cell)
 
 
 def _is_foreign(path: Path) -> bool:

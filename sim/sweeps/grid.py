@@ -106,6 +106,12 @@ def hash_files(resolved: Iterable[Resolved]) -> str:
 
     Raises UserError for a file that cannot be read.
     """
+    digests = sorted(file_digests(resolved).values())
+    return hashlib.sha256("".join(digests).encode()).hexdigest() if digests else ""
+
+
+def file_digests(resolved: Iterable[Resolved]) -> dict[str, str]:
+    """SHA-256 of each file of `hash_files`, by path. Raises UserError."""
     paths: set[Path] = set()
     for one in resolved:
         paths.update(workload_files(one.experiment.workload, base_dir=one.workload_folder))
@@ -113,13 +119,13 @@ def hash_files(resolved: Iterable[Resolved]) -> str:
         evidence = one.evidence_paths()
         if evidence is not None and evidence.warm_start is not None:
             paths.update(evidence_files(evidence.warm_start))
-    digests: list[str] = []
+    digests: dict[str, str] = {}
     for path in sorted(paths):
         try:
-            digests.append(file_sha256(path))
+            digests[str(path)] = file_sha256(path)
         except OSError as error:
             raise UserError(f"{path}: cannot be read ({error.strerror}); check the path") from error
-    return hashlib.sha256("".join(sorted(digests)).encode()).hexdigest() if digests else ""
+    return digests
 
 
 def _points(axis: str, given: Any, document: Document) -> dict[str, dict[str, Any]]:

@@ -47,7 +47,9 @@ def write_sweep(folder: Path, num_prompts: int = 16, **changes: Any) -> Path:
     )
 
 
-def start(experiment: Path, out: Path, *options: str, hash_seed: int = 0) -> "subprocess.Popen[str]":
+def start(
+    experiment: Path, out: Path, *options: str, hash_seed: int = 0, **env: str
+) -> "subprocess.Popen[str]":
     """The sweep in a session of its own, so that all its processes can be found."""
     return subprocess.Popen(
         [sys.executable, "-m", "sim", "sweep", experiment, "--out", out, "--no-report", *options],
@@ -57,7 +59,7 @@ def start(experiment: Path, out: Path, *options: str, hash_seed: int = 0) -> "su
         text=True,
         start_new_session=True,
         preexec_fn=_hear_interrupts,
-        env={"PATH": "/usr/bin:/bin", "PYTHONHASHSEED": str(hash_seed)},
+        env={"PATH": "/usr/bin:/bin", "PYTHONHASHSEED": str(hash_seed), **env},
     )
 
 

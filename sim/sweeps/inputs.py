@@ -1,0 +1,37 @@
+"""What cells are made from beside their experiment: code, policies, files.
+
+A cell that runs hours later, or on another machine, may find other ones than the sweep began with. Its record would
+then carry the sweep's hashes and another code's results, so remote workers check first.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from libra.config.resolve import Resolved
+from libra.errors import UserError
+from libra.host import code_hash
+from sim.provenance import PACKAGES
+from sim.sweeps.grid import Cell, file_digests
+
+
+@dataclass(frozen=True, slots=True)
+class Inputs:
+    """digests: SHA-256 of each input, by the name that a message gives it."""
+
+    digests: Mapping[str, str]
+
+    @classmethod
+    def of(cls, resolved: Sequence[Resolved]) -> "Inputs":
+        """As they are here and now. Raises UserError for a file that cannot be read."""
+        policies = {
+            f"{role} policy {one.policies[role].entry.kind}": hashes[role]
+            for one, hashes in ((one, one.policy_hashes()) for one in resolved)
+            for role in one.policies
+        }
+        return cls({"Libra's code": code_hash(PACKAGES), **policies, **file_digests(resolved)})
+
+    def check_unchanged(self, cells: Sequence[Cell]) -> None:
+        """Raise UserError where this process would make the cells from anything else."""
+        for name, digest in Inputs.of([cell.resolve() for cell in cells]).digests.items():
+            if self.digests.get(name) != digest:
+                raise UserError(f"{name} is not what the sweep began with; restore it, or use --fresh")

@@ -1,0 +1,78 @@
+"""The cells of a sweep as Ray tasks, for users who have a Ray cluster with a shared file system.
+
+Ray is an extra, imported only when it is asked for. It runs a task again whose worker died, which a cell allows.
+"""
+
+import importlib
+import itertools
+import os
+from collections.abc import Generator, Sequence
+from pathlib import Path
+from typing import Any
+
+from libra.errors import UserError
+from sim.sweeps.execute import SWEEP_FILE, CellResult, Output, run_cell
+from sim.sweeps.grid import Cell
+from sim.sweeps.inputs import Inputs
+
+
+class RayTasks:
+    """The `Backend`. address: as `ray.init` takes it. jobs: tasks at a time; 0 for one per core of the cluster.
+
+    Raises UserError where Ray is not installed.
+    """
+
+    def __init__(self, address: str, jobs: int, inputs: Inputs) -> None:
+        try:
+            self._ray: Any = importlib.import_module("ray")
+        except ImportError as error:
+            raise UserError(f"--ray: {error}; install the extra: pip install -e '.[ray]'") from None
+        self._address = address
+        self._jobs = jobs
+        self._inputs = inputs
+
+    def map(self, output: Output, cells: Sequence[Cell]) -> Generator[CellResult, None, None]:
+        """See `Backend`."""
+        ray = self._ray
+        try:
+            self._connect()
+            task = ray.remote(num_cpus=1)(run_task)
+            unsent = ((task.remote(Path.cwd(), output, self._inputs, cell), cell) for cell in cells)
+            running = dict(itertools.islice(unsent, self._jobs or None))
+            while running:
+                (ended,), _ = ray.wait(list(running))
+                yield self._result(ended, running.pop(ended))
+                running.update(itertools.islice(unsent, 1))
+        finally:
+            ray.shutdown()  # ends this driver's tasks, and an instance only if it was started here
+
+    def _connect(self) -> None:
+        own = {"include_dashboard": False} if self._address == "local" else {}
+        try:
+            self._ray.init(self._address, logging_level="error", **own)
+        except (OSError, ValueError, RuntimeError) as error:
+            raise UserError(
+                f"--ray {self._address}: {' '.join(str(error).split())}; check the cluster with `ray status`"
+            ) from None
+
+    def _result(self, task: Any, cell: Cell) -> CellResult:
+        try:
+            return self._ray.get(task)
+        except self._ray.exceptions.RayError as error:
+            last_line = str(error).strip().rpartition("\n")[2]
+            return CellResult(cell.name, f"{type(error).__name__}: {last_line}")
+
+
+def run_task(working_directory: Path, output: Output, inputs: Inputs, cell: Cell) -> CellResult:
+    """One cell in a worker. working_directory: the submitter's, to which the experiment's paths are relative."""
+    if not (working_directory.is_dir() and (working_directory / output.directory / SWEEP_FILE).exists()):
+        return CellResult(
+            cell.name,
+            f"a Ray worker does not see {output.directory} from {working_directory}; use a shared file system",
+        )
+    os.chdir(working_directory)
+    try:
+        inputs.check_unchanged([cell])
+    except UserError as error:
+        return CellResult(cell.name, str(error))
+    return run_cell(output, cell)
