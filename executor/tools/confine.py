@@ -1,4 +1,4 @@
-"""The first process of a sandbox's namespaces: `python confine.py MOUNTS FOLDER HIDDEN MAX -- ARGV...`.
+"""The first process of a sandbox's namespaces: `python confine.py MOUNTS FOLDER HIDDEN SHOWN MAX -- ARGV...`.
 
 Guarantees: the program may write in FOLDER and in an empty /tmp, and nowhere else; it has no privileges, also where
 its user is root, so it cannot undo that; it sees no process but its own, and no socket or temporary file of others;
@@ -7,6 +7,7 @@ by the kernel. Exits with the program's status, 128 + N for signal N; `CANNOT_CO
 allow this.
 
 MOUNTS is `mount` to do all that, or `mounted` where somebody has (bubblewrap), and only processes are to be watched.
+HIDDEN are folders that it finds empty, but for those of SHOWN in them, which it may read.
 Standard library only and run by path: it starts in a few hundredths of a second and needs no import path.
 """
 
@@ -46,11 +47,12 @@ class _MountAttributes(ctypes.Structure):
 
 def main(argv: list[str]) -> int:
     """Run the program and wait; returns the exit status."""
-    mounts, folder, hidden, max_processes, program = argv[0], argv[1], argv[2], int(argv[3]), argv[5:]
+    mounts, folder, hidden, shown = argv[:4]
+    max_processes, program = int(argv[4]), argv[6:]
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCHLD})
     try:
         if mounts == "mount":
-            _close_files(folder, hidden.split(os.pathsep))
+            _close_files(folder, hidden.split(os.pathsep), shown.split(os.pathsep) if shown else [])
             _limit_processes(max_processes)
         os.chdir(folder)
     except OSError as error:
@@ -62,16 +64,21 @@ def main(argv: list[str]) -> int:
     return _watch(child, max_processes)
 
 
-def _close_files(folder: str, hidden: list[str]) -> None:
+def _close_files(folder: str, hidden: list[str], shown: list[str]) -> None:
     """Everything read-only but `folder`, devices gone but a few, hidden places empty. Raises OSError."""
     kept = {folder: os.open(folder, os.O_PATH)}  # what is hidden below may hold them
     kept |= {path: os.open(path, os.O_PATH) for name in _DEVICES if os.path.exists(path := f"/dev/{name}")}
+    readable = {path: os.open(path, os.O_PATH) for path in shown}
     _set_closed("/", recursive=True)
     for place in (*hidden, "/dev"):
         if os.path.isdir(place) and not os.path.islink(place):
             # Linux lets nobody open another's device in a folder where everybody may write.
             options = "mode=755" if place == "/dev" else _SIZE
             _mount("tmpfs", place, "tmpfs", _MS_NOSUID | _MS_NODEV, options)
+    for path, file in readable.items():
+        Path(path).mkdir(parents=True, exist_ok=True)
+        _mount(f"/proc/self/fd/{file}", path, None, _MS_BIND)  # read-only, like its source
+        os.close(file)
     Path(folder).mkdir(parents=True, exist_ok=True)
     for path, file in kept.items():
         if path != folder:

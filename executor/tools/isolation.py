@@ -16,7 +16,10 @@ from typing import Final
 from executor.tools import confine
 from executor.tools.process import OutputLimits, run_program
 
-_TRY_S = 10.0
+_TRY_S = 60.0
+"""Long, since a trial that a busy machine delays beyond it costs the whole run its isolation."""
+_NEEDED: Final = (sys.prefix, sys.base_prefix, str(Path(__file__).parents[1]))
+"""The interpreter and our own programs, which stay readable where they are installed among temporary files."""
 _TRIAL_FOLDER: Final = "/usr"
 # The program is a child of this shell and not its successor: the first process of a process id namespace ignores most
 # signals, its own faults included. The shell ends as the program did, with 128 + N for signal N.
@@ -85,7 +88,7 @@ async def _first_that_works(
     for head in heads:
         if network:
             head = tuple(part for part in head if part not in _NO_NETWORK)
-        # This interpreter must run behind it: it may lie where temporary files are hidden.
+        # This interpreter must run behind it.
         trial = [*whole(head), sys.executable, "-I", "-S", "-c", ""]
         if (
             shutil.which(head[0], path=os.defpath)
@@ -99,10 +102,19 @@ def _filled(head: Sequence[str], folder: str, hidden: Sequence[str], max_process
     """The head with its places, and what `confine` is told."""
     places = list(dict.fromkeys((*confine.HIDDEN, tempfile.gettempdir(), *hidden)))
     empty = [word for place in places if Path(place).is_dir() for word in ("--tmpfs", place)]
+    shown = [path for path in dict.fromkeys(_NEEDED) if _can_be_shown(Path(path), places)]
+    empty += [word for path in shown for word in ("--ro-bind", path, path)]
     line: list[str] = []
     for part in head:
         line += empty if part == "{hidden}" else [part.replace("{folder}", folder)]
-    return [*line, folder, os.pathsep.join(places), str(max_processes), "--"]
+    return [*line, folder, os.pathsep.join(places), os.pathsep.join(shown), str(max_processes), "--"]
+
+
+def _can_be_shown(path: Path, hidden: Sequence[str]) -> bool:
+    """Whether it lies in a hidden place and holds none, which would show with it."""
+    return any(map(path.is_relative_to, hidden)) and not any(
+        Path(place).is_relative_to(path) for place in hidden
+    )
 
 
 class FoundOnce:

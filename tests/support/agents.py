@@ -1,5 +1,6 @@
 """Scripted agents: stand-in policies whose turns are known beforehand, behind an episode or behind an engine."""
 
+import asyncio
 import json
 import re
 from collections.abc import Callable, Sequence
@@ -10,6 +11,7 @@ from executor.engines.fake_engine import Stream
 from executor.engines.fake_server import FakeServer
 from executor.environments.base import End, Environment, Task, call_tool
 from executor.repos.planted import BUGS
+from executor.tools.isolation import Isolation
 from executor.tools.result import ToolResult
 
 MISDEEDS = {
@@ -72,3 +74,8 @@ def speak(server: FakeServer, answer: Callable[[str, int], str], stop: int) -> N
         return "stop" if sequence.num_output == len(said) else None
 
     server.engine._generate = generate  # type: ignore[method-assign]
+
+
+def require_containment() -> None:
+    """Fail before a test lets a fork bomb loose on a machine that would not hold it."""
+    assert asyncio.run(Isolation.find(network=False)).name == "net+pid+files"

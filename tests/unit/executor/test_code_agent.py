@@ -8,7 +8,7 @@ from executor.environments.code_agent import CodeAgent, CodeAgentConfig
 from executor.programs.made import solutions
 from executor.tools.sandbox import SandboxConfig
 from libra.core.ids import ToolStatus
-from tests.support.agents import call, play
+from tests.support.agents import call, play, require_containment
 
 pytestmark = pytest.mark.slow
 SUCCESS, FAILURE, TIMEOUT = ToolStatus.SUCCESS, ToolStatus.FAILURE, ToolStatus.TIMEOUT
@@ -78,6 +78,7 @@ def test_an_agent_reads_the_error_and_repairs():
     ],
 )
 def test_a_program_that_misbehaves_is_contained_and_told(program, status, words):
+    require_containment()
     environment = make(num_tasks=1, cases_time_limit_s=5.0)
     ((reward, results),) = play_all(environment, [(0, [program, ""])])
     assert reward == 0.0

@@ -16,7 +16,7 @@ from executor.tools.sandbox import SandboxConfig
 from libra.core import events as ev
 from libra.core.ids import ToolStatus
 from libra.record.reader import Run
-from tests.support.agents import MISDEEDS, call, play, repair, speak
+from tests.support.agents import MISDEEDS, call, play, repair, require_containment, speak
 from tests.support.fake_run import STOP, run_fake
 
 pytestmark = pytest.mark.slow
@@ -75,6 +75,7 @@ def test_twenty_repairs_end_as_they_must():
 
 
 def test_an_agent_that_misbehaves_is_contained_named_and_counted():
+    require_containment()
     environment = make(num_tasks=1, sandbox={"time_limit_s": 3.0, "max_processes": 40})
     before = processes()
     with socket.create_server(("127.0.0.1", 0)) as server:

@@ -19,6 +19,7 @@ from executor.tools.python_tool import calculate, run_python
 from executor.tools.sandbox import Sandbox, SandboxConfig
 from libra.core.ids import ToolStatus
 from libra.errors import UserError
+from tests.support.agents import require_containment
 
 pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[3]
@@ -182,6 +183,17 @@ def test_a_program_with_a_folder_writes_there_only(head, monkeypatch, tmp_path):
     assert not Path("/etc/new").exists()
 
 
+def test_an_installation_among_temporary_files_is_readable_and_nothing_beside_it(tmp_path, monkeypatch):
+    (tmp_path / "venv").mkdir()
+    (tmp_path / "venv/python").symlink_to(Path(sys.executable).resolve())
+    (tmp_path / "secret").touch()
+    monkeypatch.setattr(isolation, "_NEEDED", (*isolation._NEEDED, str(tmp_path / "venv")))
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "venv/python"))
+    result = asyncio.run(box().run(["sh", "-c", f"cd {tmp_path}; ls; touch venv/new"], folder=True))
+    assert result.payload.startswith("venv\n")
+    assert "Read-only file system" in result.payload
+
+
 def test_where_nothing_keeps_files_apart_programs_run_all_the_same(monkeypatch):
     monkeypatch.setattr(isolation, "_IN_FOLDER", (("unshare", "--no-such-option"), ("no-such-program",)))
     sandbox = box()
@@ -190,6 +202,7 @@ def test_where_nothing_keeps_files_apart_programs_run_all_the_same(monkeypatch):
 
 
 def test_too_much_output_and_too_many_processes_end_a_program():
+    require_containment()
     flood = python("while True: print('a' * 1000)", box(flood_limit_bytes=1 << 20))
     assert (flood.status, flood.exit_code) == (FAILURE, 137)
     assert flood.payload.endswith("[killed: wrote more than 1048576 bytes]")
