@@ -1,14 +1,16 @@
-"""Measure a real vLLM engine with random weights, so that the simulator's step times can be fitted and checked.
+"""Measure a real vLLM engine and the trainer with random weights, to fit and check the simulator's step times.
 
     python -m benchmarks.gpu --model-shape qwen3-4b --tp 1 --out DIR --phases decode,mixed
     python -m benchmarks.gpu --model-shape qwen3-4b --out DIR --phases trace --trace FILE --concurrency 96
+    python -m benchmarks.gpu --model-shape qwen3-4b --out DIR --phases train
 
 Phases, in this order; each writes its table into DIR row by row:
+    train   train.csv, train.json: time, MFU and memory of train steps beside their predictions; needs no vLLM
     decode  grid.csv: prefills alone and together; batches 1 to 128 decoding at contexts of 128 to 8,192 tokens
     mixed   mixed.csv: single prefills of 16 to 2,048 tokens beside a decoding batch, alone, and after a warm prefix
     trace   trace_NAME_cN.csv: trajectories of --trace, N at once, each prompt its own past and new random tokens
 
-Beside them: steps.csv (every step of the engine as its scheduler saw it; benchmarks/gpu/step_log.py has the columns),
+Of an engine also: steps.csv (every step as its scheduler saw it; benchmarks/gpu/step_log.py has the columns),
 requests.csv (every request as this client saw it), facts.json (versions, KV capacity, CUDA graphs, start time).
 All times of both files are of one clock. `python -m benchmarks.gpu.check DIR` compares the two.
 """
@@ -31,8 +33,11 @@ from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.replay import Replay
 from benchmarks.gpu.shapes import MAX_MODEL_LEN, SHAPES
 from benchmarks.gpu.trace import Trajectory, random_ids, read_trace
+from benchmarks.gpu.train import add_train_options, run_train
 from libra.cost.points import TRACE_COLUMNS
 from libra.errors import UserError, refused_by_file_system
+
+Play = tuple[Path, list[Trajectory], int, float]
 
 
 def parser() -> argparse.ArgumentParser:
@@ -56,10 +61,11 @@ def parser() -> argparse.ArgumentParser:
     )
     made.add_argument("--limit", type=float, default=90.0, help="seconds for decode and for mixed, each")
     made.add_argument("--temperature", type=float, default=0.0, help="0: the most likely token")
+    add_train_options(made)
     return made
 
 
-def plays(args: argparse.Namespace) -> list[tuple[Path, list[Trajectory], int, float]]:
+def plays(args: argparse.Namespace) -> list[Play]:
     """(file, trajectories, concurrency, deadline) of each --trace; UserError before an engine is started."""
     files: list[Path] = args.trace
     if not files:
@@ -82,14 +88,24 @@ def _of(option: str, values: Sequence[float], index: int, files: Sequence[Path])
     return values[index] if len(values) > 1 else values[0]
 
 
-async def measure(args: argparse.Namespace) -> None:
-    """Start an engine, run the phases, stop it."""
+def measure(args: argparse.Namespace) -> None:
+    """Run the phases; the trainer has left the GPU before an engine starts."""
     phases = parse_phases(args.phases)
     traces = plays(args) if "trace" in phases else []
     plan = PLANS[args.plan or ("small" if args.model_shape == "tiny" else "full")]
     out: Path = args.out.resolve()
     out.mkdir(parents=True, exist_ok=True)
     progress = Progress()
+    if "train" in phases:
+        run_train(args, plan, out, progress)
+    if served := [phase for phase in phases if phase != "train"]:
+        asyncio.run(_measure_engine(args, served, traces, plan, out, progress))
+
+
+async def _measure_engine(
+    args: argparse.Namespace, phases: list[str], traces: list[Play], plan: Plan, out: Path, progress: Progress
+) -> None:
+    """Start an engine, run its phases, stop it."""
     progress.row("engine", f"{' '.join(installed_vllm())}, {args.model_shape}, TP {args.tp}: starting")
     engine, facts = await start(args.model_shape, args.tp, out)
     facts |= {"temperature": args.temperature, "phases_s": {}, "trace_mismatches": {}}
@@ -189,7 +205,7 @@ def main() -> int:
     """Command line; exit status."""
     args = parser().parse_args()
     try:
-        asyncio.run(measure(args))
+        measure(args)
     except UserError as error:
         print(error, file=sys.stderr)
         return 2

@@ -32,6 +32,30 @@ REQUEST_COLUMNS: Final = (
 """Every request of the run as the client saw it; times in seconds of the clock of the step log. ended: finished, or
 aborted by the client."""
 
+TRAIN_COLUMNS: Final = (
+    "attention",
+    "recompute",
+    "logits_chunk_tokens",
+    "micro_batch_size",
+    "sequence_tokens",
+    "micro_batches",
+    "status",
+    "step_s",
+    "step_spread_s",
+    "predicted_step_s",
+    "tokens_per_s",
+    "mfu",
+    "predicted_mfu",
+    "activations_gib",
+    "predicted_activations_gib",
+    "peak_gib",
+    "predicted_peak_gib",
+    "device_gib",
+    "predicted_device_gib",
+)
+"""step_s: median; its spread is the slowest less the fastest. peak_gib: of all tensors; activations_gib: of those
+that do not stay between steps; device_gib: in use on the GPU, with CUDA's context and the allocator's cache."""
+
 
 class Table:
     """A CSV file that is on disk row by row; a context manager."""

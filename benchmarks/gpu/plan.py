@@ -6,7 +6,7 @@ from typing import Final
 
 from libra.errors import UserError
 
-PHASES: Final = ("decode", "mixed", "trace")
+PHASES: Final = ("train", "decode", "mixed", "trace")
 WINDOW_TOKENS: Final = 2500
 """At most so many tokens come from each decoding request during one window of the phase `mixed`."""
 
@@ -27,6 +27,8 @@ class Plan:
     mixed_contexts: tuple[int, ...]
     mixed_lengths: tuple[int, ...]
     window_s: float
+    train_lengths: tuple[int, ...]
+    train_micro_batches: tuple[int, ...]
 
     def repeats(self, length: int) -> int:
         """How often a prefill of `length` tokens is measured."""
@@ -62,6 +64,8 @@ FULL: Final = Plan(
     mixed_contexts=(2048, 8192),
     mixed_lengths=(16, 64, 128, 192, 224, 256, 320, 512, 1024, 2048),
     window_s=0.6,
+    train_lengths=(1024, 2048, 4096, 8192, 16384),
+    train_micro_batches=(1, 2, 8),
 )
 SMALL: Final = Plan(
     prefill_lengths=(64, 512, 3072),
@@ -76,6 +80,8 @@ SMALL: Final = Plan(
     mixed_contexts=(256,),
     mixed_lengths=(16, 256),
     window_s=0.3,
+    train_lengths=(128, 512),
+    train_micro_batches=(1, 2),
 )
 PLANS: Final = {"full": FULL, "small": SMALL}
 

@@ -1,4 +1,4 @@
-"""`python -m benchmarks.gpu` on a real engine of a tiny model on the CPU."""
+"""`python -m benchmarks.gpu` on a real engine and a real trainer of a tiny model on the CPU."""
 
 import csv
 import json
@@ -8,6 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
+
+from benchmarks.gpu import train_step
 
 pytest.importorskip("vllm")
 
@@ -65,3 +67,26 @@ def test_what_the_engine_computed_is_what_was_asked_for(tmp_path):
     checked = run("benchmarks.gpu.check", str(out))
     assert checked.returncode == 0, checked.stdout
     assert checked.stdout.count(": equal\n") == 3
+
+
+def test_train_steps_stay_within_the_estimated_memory(tmp_path, monkeypatch):
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    cell = ("--sequence-tokens", "384", "--micro-batches", "1", "--recompute", "full")
+    done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "train", *cell)
+    assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
+
+    (row,) = json.loads((tmp_path / "train.json").read_text())["rows"]
+    assert row["step_s"] > 0
+    # Without recomputation it takes 1.6 times this estimate, with all scores at once more still.
+    assert 0.5 < row["activations_gib"] / row["predicted_activations_gib"] <= 1
+
+
+def test_only_lack_of_memory_is_a_result(monkeypatch):
+    import torch
+
+    cell = train_step.Cell(None, None, 8, 1)
+    monkeypatch.setattr(train_step, "_trainer", lambda *_: torch.empty(2**60, dtype=torch.int8))
+    assert train_step.measure(cell).status == "out_of_memory"
+    monkeypatch.setattr(train_step, "_trainer", lambda *_: torch.empty(-1))
+    with pytest.raises(RuntimeError, match="negative dimension"):
+        train_step.measure(cell)

@@ -1,0 +1,163 @@
+"""The phase `train`: steps of the executor's own trainer on one device, beside what the cost model predicts.
+
+Guarantees: every cell gets one row, on disk at once, also where memory ran out or the trainer died. Each trainer has
+a process of its own, so that none inherits memory from another. Loads no torch.
+"""
+
+import argparse
+import dataclasses
+import importlib.util
+import itertools
+import json
+import multiprocessing
+import statistics
+from collections.abc import Iterator, Sequence
+from concurrent.futures import BrokenExecutor, Executor, ProcessPoolExecutor
+from pathlib import Path
+from typing import Any, Final, get_args
+
+from benchmarks.gpu.forms import TRAIN_COLUMNS, Table
+from benchmarks.gpu.plan import Plan
+from benchmarks.gpu.progress import Progress
+from benchmarks.gpu.shapes import MAX_MODEL_LEN, model_config, shape_of
+from benchmarks.gpu.train_step import Cell, Device, Measured, end_with_parent, find_device, measure
+from executor.trainer.shape import shape_from
+from executor.trainer.spec import TrainerConfig, estimate_memory, running_layout
+from libra.cost.hardware import Gpu, catalogue, find_gpu
+from libra.cost.train import TrainCost, TrainCostConfig
+from libra.cost.train_layout import Attention, Recompute
+from libra.errors import UserError
+
+_COST: Final = TrainCostConfig(recompute_logprobs=False, fixed_s=0.0)
+"""The trainer takes old log-probs from its one forward pass, and no batch is gathered here."""
+
+
+def add_train_options(parser: argparse.ArgumentParser) -> None:
+    """The phase's part of the command line."""
+    add = parser.add_argument_group("train", "every combination of the lists is measured").add_argument
+    add("--sequence-tokens", type=int, nargs="+", help="lengths of trajectories; default: the plan's")
+    add("--micro-batches", type=int, nargs="+", help="of a step; default: the plan's")
+    add("--recompute", nargs="+", choices=get_args(Recompute), default=["full", "none"])
+    add("--attention", nargs="+", choices=get_args(Attention), default=["flash"])
+    add("--micro-batch-size", type=int, default=1, help="trajectories in one forward pass")
+    add("--logits-chunk-tokens", type=int, default=0, help="logits made at a time; 0: all")
+    add("--gpu", help="of the cost catalogue, for MFU and predicted time; default: by the device's name")
+
+
+def series_of(args: argparse.Namespace, plan: Plan) -> list[list[Cell]]:
+    """The cells of each trainer, ordered so that none needs less memory than the one before. Raises UserError."""
+    lengths = sorted(set(args.sequence_tokens or plan.train_lengths))
+    counts = sorted(set(args.micro_batches or plan.train_micro_batches))
+    if args.tp != 1:
+        raise UserError(f"--tp {args.tp}: the phase train measures one GPU; run it apart, with --tp 1")
+    if lengths[-1] > MAX_MODEL_LEN:
+        raise UserError(f"--sequence-tokens {lengths[-1]}: too large; give at most {MAX_MODEL_LEN}")
+    for option, value, least in (
+        ("--sequence-tokens", lengths[0], 2),
+        ("--micro-batches", counts[0], 1),
+        ("--micro-batch-size", args.micro_batch_size, 1),
+        ("--logits-chunk-tokens", args.logits_chunk_tokens, 0),
+    ):
+        if value < least:
+            raise UserError(f"{option} {value}: too small; give {least} or more")
+    shape = shape_from(model_config(shape_of(args.model_shape), "bfloat16"), Path(args.model_shape))
+    series = []
+    for attention, recompute in itertools.product(args.attention, args.recompute):
+        config = TrainerConfig(
+            train_dp_size=1,
+            micro_batch_size=args.micro_batch_size,
+            max_seq_length_tokens=lengths[-1],
+            recompute=recompute,
+            attention=attention,
+            logits_chunk_tokens=args.logits_chunk_tokens,
+        )
+        series.append([Cell(shape, config, length, count) for length in lengths for count in counts])
+    return series
+
+
+def run_train(args: argparse.Namespace, plan: Plan, out: Path, progress: Progress) -> None:
+    """Write train.csv and train.json into `out`. Raises UserError for bad options, and where no cell ran."""
+    series = series_of(args, plan)
+    named = find_gpu(args.gpu) if args.gpu else None
+    rows: list[dict[str, Any]] = []
+    _check_installed()
+    with Table(out / "train.csv", TRAIN_COLUMNS) as table:
+        for cells in series:
+            with _process() as process:
+                device = process.submit(find_device).result()
+                gpu = named or catalogue_gpu(device)
+                priced = f"priced as {gpu.name}" if gpu else "no MFU and no predicted time without --gpu"
+                progress.row("train", f"{args.model_shape} on {device.name}, {priced}: starting")
+                facts = {"model_shape": args.model_shape, "gpu": gpu and gpu.name, "device": device._asdict()}
+                for cell, found in _outcomes(process, cells):
+                    row = row_of(cell, found, device, gpu)
+                    rows.append(row)
+                    table.add(*row.values())
+                    partial = out / ".train.json.partial"
+                    partial.write_text(json.dumps(facts | {"rows": rows}, indent=2) + "\n")
+                    partial.replace(out / "train.json")
+                    progress.row("train", ", ".join(f"{k} {v}" for k, v in row.items() if v is not None))
+    if all(row["status"] != "ok" for row in rows):
+        raise UserError(f"no train step ran, see {out / 'train.csv'}; take a smaller --model-shape")
+
+
+def _check_installed() -> None:
+    if importlib.util.find_spec("megatron") is None:
+        raise UserError("--phases train: megatron-core is not installed in this Python; install it")
+
+
+def _process() -> Executor:
+    return ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), end_with_parent)
+
+
+def _outcomes(process: Executor, cells: Sequence[Cell]) -> Iterator[tuple[Cell, Measured]]:
+    """After a failure the larger cells are skipped: they would fail too."""
+    failed = False
+    for cell in cells:
+        try:
+            found = Measured("skipped") if failed else process.submit(measure, cell).result()
+        except BrokenExecutor:
+            found = Measured("died")
+        failed = found.status != "ok"
+        yield cell, found
+
+
+def catalogue_gpu(device: Device) -> Gpu | None:
+    """The GPU whose name is in the device's; none for PCIe and NVL boards, whose peaks are not the catalogue's."""
+    name = device.name.upper().replace(" ", "")
+    if not device.is_gpu or "PCIE" in name or "NVL" in name:
+        return None
+    return next((find_gpu(known) for known in catalogue("gpus") if known in name), None)
+
+
+def row_of(cell: Cell, found: Measured, device: Device, gpu: Gpu | None) -> dict[str, Any]:
+    """`TRAIN_COLUMNS` in their order, None for what is unknown."""
+    length, num_tokens = cell.sequence_tokens, cell.num_trajectories * cell.sequence_tokens
+    config = dataclasses.replace(cell.config, max_seq_length_tokens=length)
+    memory = estimate_memory(config, cell.shape, on_gpu=device.is_gpu)
+    row: dict[str, Any] = dict.fromkeys(TRAIN_COLUMNS) | {
+        "attention": config.attention,
+        "recompute": config.recompute,
+        "logits_chunk_tokens": config.logits_chunk_tokens,
+        "micro_batch_size": config.micro_batch_size,
+        "sequence_tokens": length,
+        "micro_batches": cell.micro_batches,
+        "status": found.status,
+        "activations_gib": found.activations_gib,
+        "predicted_activations_gib": memory.activations_gib,
+        "peak_gib": found.peak_gib,
+        "predicted_peak_gib": memory.total_gib - memory.workspace_gib,
+        "device_gib": found.device_gib,
+        "predicted_device_gib": memory.total_gib,
+    }
+    if found.steps_s:
+        step_s = statistics.median(found.steps_s)
+        spread_s = max(found.steps_s) - min(found.steps_s)
+        row |= {"step_s": step_s, "step_spread_s": spread_s, "tokens_per_s": num_tokens / step_s}
+    if gpu is not None:
+        cost = TrainCost(gpu, cell.shape.priced, running_layout(config, on_gpu=device.is_gpu), _COST)
+        row["predicted_step_s"] = cost.step_s(num_tokens, length)
+        row["predicted_mfu"] = cost.mfu(num_tokens, length)
+        if found.steps_s:
+            row["mfu"] = cost.flops_per_token(length) * row["tokens_per_s"] / gpu.peak_bf16_flops
+    return {name: float(f"{value:.5g}") if isinstance(value, float) else value for name, value in row.items()}

@@ -1,0 +1,159 @@
+"""What runs in a trainer's process during the phase `train`: whole GRPO steps on random tokens, timed and weighed.
+
+torch and Megatron are imported when something is measured, not before.
+"""
+
+# pyright: reportMissingImports=false
+
+import functools
+import importlib.metadata
+import itertools
+import multiprocessing
+import os
+import threading
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final, Literal, NamedTuple
+
+import numpy as np
+
+from benchmarks.gpu.step_log import now_s
+from executor.trainer.batch import Sample, TrainBatch
+from executor.trainer.shape import ModelShape
+from executor.trainer.spec import TrainerConfig, TrainerSpec
+from libra.cost.hardware import GIB
+
+_TIMED_STEPS: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Cell:
+    """One step to measure."""
+
+    shape: ModelShape
+    config: TrainerConfig
+    sequence_tokens: int
+    micro_batches: int
+
+    @property
+    def num_trajectories(self) -> int:
+        """Trained in the step."""
+        return self.micro_batches * self.config.micro_batch_size
+
+
+@dataclass(frozen=True, slots=True)
+class Measured:
+    """See `benchmarks.gpu.forms.TRAIN_COLUMNS`; None for what was not measured."""
+
+    status: Literal["ok", "out_of_memory", "died", "skipped"]
+    steps_s: tuple[float, ...] = ()
+    activations_gib: float | None = None
+    peak_gib: float | None = None
+    device_gib: float | None = None
+
+
+class Device(NamedTuple):
+    """What the trainer computes on, and with which packages."""
+
+    name: str
+    is_gpu: bool
+    versions: dict[str, str]
+
+
+def end_with_parent() -> None:
+    """A pool's worker would outlive a parent that is killed, and keep the GPU's memory."""
+
+    def watch(parent: Any) -> None:
+        parent.join()
+        os._exit(1)
+
+    threading.Thread(target=watch, args=(multiprocessing.parent_process(),), daemon=True).start()
+
+
+def find_device() -> Device:
+    """The first visible GPU, or the CPU."""
+    import torch
+
+    is_gpu = torch.cuda.is_available()
+    versions = {name: importlib.metadata.version(name) for name in ("torch", "megatron-core")}
+    return Device(torch.cuda.get_device_name() if is_gpu else "CPU", is_gpu, versions)
+
+
+def batch_of(cell: Cell) -> TrainBatch:
+    """One group in which every token after the first is trained."""
+    length, vocabulary = cell.sequence_tokens, cell.shape.vocab_size
+    # One more member, with another reward and no token to train, gives even a single trajectory an advantage.
+    rows = np.random.default_rng(0).integers(0, vocabulary, (1 + cell.num_trajectories, length), np.int32)
+    logprobs = np.full(length, -np.log(vocabulary), np.float32)
+    mask = np.arange(length) > 0
+    return TrainBatch(
+        tuple(Sample(i, 0, row, mask & (i > 0), logprobs, float(i > 0)) for i, row in enumerate(rows))
+    )
+
+
+def measure(cell: Cell) -> Measured:
+    """One step to warm up, then the timed ones. All cells of a process must have the same shape and config."""
+    import torch
+
+    try:
+        step = functools.partial(_step_s, _trainer(cell.shape, cell.config), batch_of(cell))
+        return _on_gpu(step) if torch.cuda.is_available() else _on_cpu(step)
+    except RuntimeError as error:
+        # torch's allocator has a class for it; CUDA itself, cuBLAS and the CPU's allocator have only words.
+        if not any(words in str(error) for words in ("out of memory", "ALLOC_FAILED", "allocate memory")):
+            raise
+        return Measured("out_of_memory")
+
+
+@functools.cache
+def _trainer(shape: ModelShape, config: TrainerConfig) -> Any:
+    import torch
+    import torch.distributed as dist
+
+    from executor.trainer import megatron_cpu
+    from executor.trainer.model import init_ranks
+    from executor.trainer.training import Trainer
+
+    for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
+        os.environ.setdefault(name, "lo")
+    backend = "gloo" if megatron_cpu.install() else "cpu:gloo,cuda:nccl"
+    torch.manual_seed(config.seed)
+    store = dist.HashStore()  # pyright: ignore[reportPrivateImportUsage]
+    dist.init_process_group(backend, store=store, rank=0, world_size=1)
+    spec = TrainerSpec(config, model_path="", master_port=0, control_port=0)
+    return Trainer(spec, init_ranks(config, spec.timeout_s), random_shape=shape)
+
+
+def _step_s(trainer: Any, batch: TrainBatch) -> float:
+    import torch
+
+    start_s = now_s()
+    trainer.step(batch, trainer.version + 1)
+    torch.cuda.synchronize()
+    return now_s() - start_s
+
+
+def _on_gpu(step: Callable[[], float]) -> Measured:
+    from torch import cuda
+
+    cuda.empty_cache()  # what the cell before left would count as this one's
+    step()
+    cuda.reset_peak_memory_stats()
+    resident = cuda.memory_allocated()
+    steps_s = tuple(step() for _ in range(_TIMED_STEPS))
+    peak, (free, total) = cuda.max_memory_allocated(), cuda.mem_get_info()
+    return Measured("ok", steps_s, (peak - resident) / GIB, peak / GIB, (total - free) / GIB)
+
+
+def _on_cpu(step: Callable[[], float]) -> Measured:
+    """The CPU's allocator keeps no peak, so the profiler follows one more step, which is not timed."""
+    from torch.autograd.profiler import profile
+
+    step()
+    steps_s = tuple(step() for _ in range(_TIMED_STEPS))
+    profiler: Any = profile(profile_memory=True)
+    with profiler:
+        step()
+    events = profiler.kineto_results.events()
+    changes = sorted((event.start_ns(), event.nbytes()) for event in events if event.name() == "[memory]")
+    return Measured("ok", steps_s, max(itertools.accumulate(change for _, change in changes)) / GIB)
