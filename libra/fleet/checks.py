@@ -11,6 +11,7 @@ from libra.fleet.events import GpusReleased, GpusRequested
 from libra.fleet.gpus import GpuSet, gpu_ids
 from libra.fleet.names import Priority, Role, cluster_id
 from libra.fleet.plan import FleetPlan, Move, PlanRefused
+from libra.fleet.state import REVOCABLE
 from libra.fleet.view import FleetView, GangState, RankState, RankView
 
 
@@ -23,7 +24,7 @@ def check_plan(ledger: FleetView, plan: FleetPlan) -> None:
     available = (ledger.free | ledger.draining) & ~ledger.promised
     for move in plan.sleep:
         rank = _rank(ledger, move)
-        if rank.state not in (RankState.ACTIVE, RankState.PROMISED):
+        if rank.state not in REVOCABLE:
             raise PlanRefused(3, f"{move} is {rank.state} and cannot go to sleep")
         available |= rank.gpus
     for grant in plan.grant:

@@ -9,7 +9,7 @@ sent it, and has changed nothing. A pipeline that fails is quarantined with its 
 that does not answer in time. One that is silent for `lease_s` is closed. With `strict` one failure ends all.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from math import inf
 from typing import Protocol, TypeAlias
@@ -19,6 +19,7 @@ from libra.errors import UserError
 from libra.fleet import events as ev
 from libra.fleet.commands import Command, StopPipeline
 from libra.fleet.demand import DEMAND_UNIT, Demand
+from libra.fleet.dues import Rates
 from libra.fleet.gpus import gpu_ids
 from libra.fleet.ledger import Ledger
 from libra.fleet.pipeline import PipelineSpec
@@ -85,6 +86,11 @@ class FleetController:
         """Read-only, for drivers, metrics and tests."""
         return self._ledger
 
+    @property
+    def changed_rates(self) -> Mapping[str, Rates]:
+        """For metrics: what pipelines have and are due, of those for which the last event has changed it."""
+        return self._ledger.arrears.rates.changed
+
     def handle(self, now: float, event: ev.FleetEvent) -> FleetStep:
         """Take in one event at `now` seconds. Raises PlanRefused for an allocator's defect."""
         ledger = self._ledger
@@ -100,13 +106,13 @@ class FleetController:
             refused = str(error)
         else:
             commands += ledger.keep_promises()
-            ledger.news += type(event) not in ev.QUIET | ev.ANSWERS
+            ledger.news += type(event) not in ev.QUIET and type(event) not in ev.ANSWERS
             ledger.revision += not leaves_all_as_it_is
             self._asked_to_look_s = inf
             for plan in self._policy.on_event(now, event, ledger):
-                commands += ledger.apply(plan)
                 self._asked_to_look_s = min(self._asked_to_look_s, plan.look_again_s)
                 if plan:
+                    commands += ledger.apply(plan)
                     plans.append(plan)
         ledger.arrears.observe(now, event, commands)
         if self._config.debug:
@@ -251,6 +257,6 @@ class FleetController:
 
     def _look_again_s(self) -> float:
         lease_s = self._config.lease_s
-        pipelines = self._ledger.pipelines.values() if lease_s else ()
-        expiry_s = min((pipeline.seen_s + lease_s for pipeline in pipelines), default=inf)
+        pipelines = self._ledger.pipelines.values()
+        expiry_s = min([pipeline.seen_s for pipeline in pipelines], default=inf) + lease_s if lease_s else inf
         return min(self._asked_to_look_s, self._ledger.next_deadline_s, expiry_s)

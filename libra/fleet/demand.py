@@ -22,6 +22,9 @@ class DemandState(Word):
     CLOSED = "closed"
 
 
+_OPEN: Final = DemandState.OPEN  # see `Word`
+
+
 @dataclass(slots=True)
 class Demand:
     """Of one pipeline.
@@ -65,12 +68,12 @@ class Demand:
     @property
     def is_open(self) -> bool:
         """Somebody waits for trajectories."""
-        return self.state is DemandState.OPEN
+        return self.state is _OPEN
 
     @property
     def remaining(self) -> int:
         """Trajectories that are still to come; 0 unless it is open."""
-        return max(0, self.target - self.completed) if self.is_open else 0
+        return self.target - self.completed if self.state is _OPEN and self.target > self.completed else 0
 
     @property
     def remaining_gpu_s(self) -> float:

@@ -6,20 +6,19 @@ it leaves is due to nobody. What a pipeline has are the GPUs of its ranks that w
 count only while its demand is open, and are exact from change to change.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping, Sequence
+from math import exp
 from typing import Final
 
 import numpy as np
 
+from libra.core.value import value
 from libra.fleet import events as ev
-from libra.fleet.commands import Command, GrantGpus, StopPipeline
+from libra.fleet.commands import Command, GrantGpus
 from libra.fleet.gpus import NO_GPUS, GpuSet, gpu_ids
 from libra.fleet.pipeline import PipelineSpec
 from libra.fleet.view import FleetView, GangState
-from libra.workloads.table import Floats, Ints
-
-OPEN, UNSERVED, HAD, DUE = range(4)
-"""Rows of `DueRates.rates`: demand is open; and no rank serves; GPUs that it has; that are its due."""
+from libra.workloads.table import Floats
 
 MEMORY_S: Final = 3600.0
 """What was owed so long ago counts for 1 / e: fairness is asked of an hour."""
@@ -33,61 +32,105 @@ def next_told_s(now_s: float) -> float:
     return (now_s // TOLD_EVERY_S + 1.0) * TOLD_EVERY_S
 
 
+@value
+class Rates:
+    """Of one pipeline just now. is_open: its demand. is_unserved: it is, and no rank serves."""
+
+    is_open: bool = False
+    is_unserved: bool = False
+    had_gpus: int = 0
+    due_gpus: float = 0.0
+
+
+CLOSED: Final = Rates()
+
+
 class DueRates:
-    """Of some pipelines, as they are now. rates: [4, pipelines]."""
+    """Of the pipelines of a pool. changed: the rates that the last event has changed; `CLOSED` for who has gone."""
 
-    def __init__(self, view: FleetView, specs: Iterable[PipelineSpec]) -> None:
-        specs = list(specs)
-        self.names = [spec.pipeline_id for spec in specs]
-        self.rates = np.zeros((4, len(specs)))
+    def __init__(self, view: FleetView) -> None:
+        self.changed: dict[str, Rates] = {}
         self._view = view
-        self._index = {name: i for i, name in enumerate(self.names)}
-        self._groups, self._weights = _groups(specs)
-        self._due = np.zeros(len(specs))  # before what a pipeline has a use for
-        self._useful = np.zeros(len(specs))
+        self._rates: dict[str, Rates] = {}
+        self._regroup()
 
-    def observe(self, event: ev.FleetEvent, commands: Iterable[Command]) -> None:
+    def _regroup(self) -> None:
+        pipelines = self._view.pipelines
+        self._names = list(pipelines)
+        self._index = {name: index for index, name in enumerate(pipelines)}
+        self._groups, self._weights = _groups([one.spec for one in pipelines.values()])
+        self._held = NO_GPUS
+        self._unheld = np.array([gpus.bit_count() for gpus in self._groups], dtype=np.float64)
+        self._due: Floats = np.zeros(len(pipelines))  # before what a pipeline has a use for
+        self._wanted = self._weights * [one.demand.is_open for one in pipelines.values()]
+        self._add_up_wanted()
+
+    def _add_up_wanted(self) -> None:
+        total = self._wanted.sum(axis=1)
+        self._total = np.where(total > 0.0, total, np.inf)
+
+    def observe(self, event: ev.FleetEvent, commands: Sequence[Command]) -> None:
         """The ledger has taken in an event, and what came of it."""
-        names = {command.pipeline_id for command in commands}
-        names.add(getattr(event, "pipeline_id", ""))
-        is_changed = isinstance(event, (ev.GpusReleased, ev.RequestCancelled, ev.PipelineStopped)) or any(
-            isinstance(command, (GrantGpus, StopPipeline)) for command in commands
-        )
-        self.look(names, is_changed=is_changed)
+        self.changed = {}
+        if type(event) in ev.QUIET:
+            return
+        name: str = getattr(event, "pipeline_id", "")
+        names, pipelines = [name] if name in self._index else [], self._view.pipelines
+        dues_differ = isinstance(event, (ev.GpusReleased, ev.RequestCancelled))
+        for command in commands:
+            names.append(command.pipeline_id)
+            dues_differ |= isinstance(command, GrantGpus)
+        if len(pipelines) != len(self._names):  # no event lets one come and another go
+            names, dues_differ = [*self._names, *pipelines], True
+            self._regroup()
+        elif name in pipelines and (is_open := pipelines[name].demand.is_open) != self._rates[name].is_open:
+            self._wanted[:, self._index[name]] = self._weights[:, self._index[name]] * is_open
+            self._add_up_wanted()
+            dues_differ = True
+        if dues_differ:
+            names += self._share_out()
+        for each in names:
+            self._look(each)
 
-    def look(self, names: Iterable[str], *, is_changed: bool = True) -> None:
-        """At these pipelines again. is_changed: also at who holds GPUs for something else."""
-        for name in names:
-            is_changed |= self._look(name)
-        if is_changed:
-            self._due = self._share_out()
-        np.minimum(self._due, self._useful, out=self.rates[DUE])
+    def _look(self, name: str) -> None:
+        pipeline, rates = self._view.pipelines.get(name), CLOSED
+        if pipeline is None:
+            del self._rates[name]
+            self.changed[name] = CLOSED
+            return
+        if pipeline.demand.is_open:
+            had = (pipeline.active | pipeline.loading | pipeline.draining).bit_count() * pipeline.tp
+            useful = min(len(pipeline.ranks), pipeline.demand.remaining) * pipeline.tp
+            rates = Rates(True, not pipeline.active, had, min(self._due.item(self._index[name]), useful))
+        if rates != self._rates.get(name):
+            self._rates[name] = self.changed[name] = rates
 
-    def _look(self, name: str) -> bool:
-        """What it has now; whether its demand has opened or closed."""
-        index = self._index.get(name)
-        if index is None:
-            return False
-        pipeline = self._view.pipelines.get(name)
-        was_open = self.rates[OPEN, index]
-        if pipeline is None or not pipeline.demand.is_open:
-            self.rates[:, index] = self._useful[index] = 0.0
-            return bool(was_open)
-        ranks = (pipeline.active | pipeline.loading | pipeline.draining).bit_count()
-        self.rates[:DUE, index] = 1.0, not pipeline.active, ranks * pipeline.tp
-        self._useful[index] = min(len(pipeline.ranks), pipeline.demand.remaining) * pipeline.tp
-        return not was_open
-
-    def _share_out(self) -> Floats:
-        """GPUs that are due to each pipeline now."""
-        held = NO_GPUS
+    def _share_out(self) -> list[str]:
+        """Work out the GPUs that are due to each pipeline; returns those for which that is news."""
+        held, is_held = NO_GPUS, GangState.HELD
         for gang in self._view.gangs.values():
-            if gang.state is GangState.HELD:
+            if gang.state is is_held:
                 held |= gang.gpus
-        free = np.array([(gpus & ~held).bit_count() for gpus in self._groups], dtype=np.float64)
-        wanted = self._weights * self.rates[OPEN]
-        total = wanted.sum(axis=1)
-        return (free / np.where(total > 0.0, total, np.inf)) @ wanted
+        changed, self._held = held ^ self._held, held
+        for group, gpus in enumerate(self._groups) if changed else ():
+            if gpus & changed:
+                self._unheld[group] = (gpus & ~held).bit_count()
+        before, self._due = self._due, (self._unheld / self._total) @ self._wanted
+        return [self._names[index] for index in np.flatnonzero(self._due != before)]
+
+
+@value
+class _Debt:
+    """So much was owed at since_s, and so many GPUs of its due has it lacked from then on."""
+
+    since_s: float = 0.0
+    owed_gpu_s: float = 0.0
+    lacks_gpus: float = 0.0
+
+    def at(self, now_s: float) -> float:
+        """GPU-seconds that are owed then."""
+        kept = exp((self.since_s - now_s) / MEMORY_S)
+        return kept * self.owed_gpu_s + (1.0 - kept) * MEMORY_S * self.lacks_gpus
 
 
 class Arrears:
@@ -98,56 +141,31 @@ class Arrears:
     """
 
     def __init__(self, view: FleetView) -> None:
+        self.rates = DueRates(view)
         self._view = view
-        self._now = DueRates(view, ())
-        self._rates: Floats = np.zeros(0)
-        self._owed: Floats = np.zeros(0)
-        self._since_s: Floats = np.zeros(0)
+        self._debts: dict[str, _Debt] = {}
         self._told: Mapping[str, float] = {}
-        self._told_s = 0.0
+        self._next_told_s = TOLD_EVERY_S
 
     def owed_gpu_s(self, now_s: float) -> Mapping[str, float]:
         """By pipeline; below 0 where it has had more than its due. Without those who have come since."""
-        told_s = next_told_s(now_s) - TOLD_EVERY_S
-        if told_s > self._told_s:
-            self._told_s = told_s
-            owed = self._until(told_s, np.arange(len(self._owed)))
-            self._told = dict(zip(self._now.names, owed.tolist(), strict=True))
+        if now_s >= self._next_told_s:
+            self._next_told_s = next_told_s(now_s)
+            self._told = {
+                name: debt.at(self._next_told_s - TOLD_EVERY_S) for name, debt in self._debts.items()
+            }
         return self._told
 
-    def _until(self, now_s: float, which: Ints) -> Floats:
-        """What these are owed then, if nothing has changed since."""
-        kept = np.exp((self._since_s[which] - now_s) / MEMORY_S)
-        return kept * self._owed[which] + (1.0 - kept) * MEMORY_S * self._rates[which]
-
-    def observe(self, now_s: float, event: ev.FleetEvent, commands: Iterable[Command]) -> None:
+    def observe(self, now_s: float, event: ev.FleetEvent, commands: Sequence[Command]) -> None:
         """See `DueRates`."""
-        if type(event) in ev.QUIET:
-            return
         self.owed_gpu_s(now_s)
-        pipelines = self._view.pipelines
-        if list(pipelines) == self._now.names:
-            self._now.observe(event, commands)
-        else:
-            self._come_and_go(now_s)
-        rates = self._now.rates[DUE] - self._now.rates[HAD]
-        changed = np.flatnonzero(rates != self._rates)
-        if len(changed):
-            self._owed[changed] = self._until(now_s, changed)
-            self._since_s[changed] = now_s
-            self._rates = rates
-
-    def _come_and_go(self, now_s: float) -> None:
-        """Other pipelines than before; those that stay keep what they are owed."""
-        pipelines = self._view.pipelines
-        before = {
-            name: each
-            for name, *each in zip(self._now.names, self._rates, self._owed, self._since_s, strict=True)
-        }
-        self._now = DueRates(self._view, [pipeline.spec for pipeline in pipelines.values()])
-        self._now.look(pipelines)
-        kept = np.array([before.get(name, (0.0, 0.0, now_s)) for name in pipelines]).reshape(-1, 3)
-        self._rates, self._owed, self._since_s = kept.T.copy()
+        self.rates.observe(event, commands)
+        for name, rates in self.rates.changed.items():
+            debt, lacks_gpus = self._debts.get(name) or _Debt(), rates.due_gpus - rates.had_gpus
+            if name not in self._view.pipelines:
+                self._debts.pop(name, None)
+            elif lacks_gpus != debt.lacks_gpus:
+                self._debts[name] = _Debt(now_s, debt.at(now_s), lacks_gpus)
 
 
 def _groups(specs: list[PipelineSpec]) -> tuple[list[GpuSet], Floats]:

@@ -36,6 +36,7 @@ class Ledger:
         self.free: GpuSet = self.all_gpus
         self.draining: GpuSet = NO_GPUS
         self.promised: GpuSet = NO_GPUS
+        self.stopping: GpuSet = NO_GPUS
         self.pipelines: dict[str, Pipeline] = {}
         self.gangs: dict[str, Gang] = {}
         self.leaving: dict[str, GpuSet] = {}  # what those still have that were told to stop
@@ -82,8 +83,8 @@ class Ledger:
     def keep_promises(self) -> Commands:
         """Hand over what is free by now, to whom it was promised."""
         commands: Commands = []
-        for key, taker in list(self._promises.items()) if self._promises else ():
-            if taker.gpus & ~self.free:
+        for key, taker in list(self._promises.items()) if self.promised & self.free else ():
+            if taker.gpus & self.free != taker.gpus:
                 continue
             del self._promises[key]
             self.free &= ~taker.gpus
@@ -151,7 +152,8 @@ class Ledger:
     @property
     def next_deadline_s(self) -> float:
         """Of a rank that has been told something; infinite where none has."""
-        return min((rank.deadline_s for rank in self._moving.values()), default=inf)
+        # All have equally long, so the one that was told first is due first.
+        return next(iter(self._moving.values())).deadline_s if self._moving else inf
 
     # Gangs
 
@@ -210,13 +212,16 @@ class Ledger:
             del self._moving[key]
         self.draining &= ~gpus
         self.leaving[pipeline_id] = gpus
+        self.stopping |= gpus
         for key, taker in list(self._promises.items()):
             if taker.gpus & gpus:
                 self._take_back(key, taker)
 
     def left(self, pipeline_id: str) -> None:
         """All of its GPUs are free. No effect where nobody of that name was leaving."""
-        self.free |= self.leaving.pop(pipeline_id, NO_GPUS)
+        gpus = self.leaving.pop(pipeline_id, NO_GPUS)
+        self.free |= gpus
+        self.stopping &= ~gpus
 
     # Checks
 
@@ -238,6 +243,7 @@ class Ledger:
             f"nobody has GPUs {gpu_ids(self.all_gpus & ~seen)}, and they are not free"
         )
         assert not self.promised & ~(self.free | self.draining), "promised GPUs are neither free nor draining"
+        assert self.stopping == sum(self.leaving.values()), "GPUs of those that stop are counted wrongly"
         promised = NO_GPUS
         for taker in self._promises.values():
             assert not promised & taker.gpus, f"GPUs {gpu_ids(promised & taker.gpus)} are promised twice"

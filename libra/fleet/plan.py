@@ -4,6 +4,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
+from libra.core.value import value
+
 
 @dataclass(frozen=True, slots=True)
 class Move:
@@ -22,7 +24,7 @@ class Grant:
     reason: str = ""
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class FleetPlan:
     """What wakes or is granted gets its GPUs as soon as all are free: those that are free now, those of ranks on
     their way to sleep, and those that `sleep` gives back.

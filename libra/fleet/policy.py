@@ -46,4 +46,4 @@ def _is_waited_for(event: ev.RankAwake, view: FleetView) -> bool:
     """Whether a gang could have been served but for this rank, which had to wake before it can sleep."""
     pipeline = view.pipelines.get(event.pipeline_id)
     gpus = pipeline.ranks[event.rank].gpus if pipeline is not None else NO_GPUS
-    return any(gang.state is GangState.WAITING and gang.gpus & gpus for gang in view.gangs.values())
+    return any(gang.state is GangState.WAITING for gang in view.gangs.values() if gang.gpus & gpus)

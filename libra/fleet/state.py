@@ -10,8 +10,12 @@ from libra.fleet.names import Priority, Role, cluster_id
 from libra.fleet.pipeline import PipelineSpec
 from libra.fleet.view import GangState, RankState
 
+_ACTIVE: Final = RankState.ACTIVE  # see `Word`
+
 WITH_MEMORY: Final = (RankState.LOADING, RankState.ACTIVE, RankState.DRAINING)
 """States of a rank that has its GPUs."""
+REVOCABLE: Final = (RankState.ACTIVE, RankState.PROMISED)
+"""States of a rank that a plan may put to sleep."""
 
 
 @dataclass(slots=True)
@@ -66,7 +70,10 @@ class Pipeline:
     active: int = 0
     draining: int = 0
     serving_gpus: GpuSet = NO_GPUS
+    revocable_gpus: GpuSet = NO_GPUS
     unserved_since_s: float = inf
+    num_moves: int = 0
+    revision: int = 0
 
     @classmethod
     def of(cls, spec: PipelineSpec, now_s: float) -> "Pipeline":
@@ -92,16 +99,18 @@ class Pipeline:
         before = rank.state
         rank.state, rank.since_s = state, now_s
         self.changed_s = now_s
+        self.num_moves += 1
         setattr(self, before, getattr(self, before) ^ bit)
         setattr(self, state, getattr(self, state) | bit)
-        if state is RankState.ACTIVE:
-            self.serving_gpus |= rank.gpus
-        elif before is RankState.ACTIVE:
-            self.serving_gpus &= ~rank.gpus
+        if before is _ACTIVE or state is _ACTIVE:
+            self.serving_gpus ^= rank.gpus
+        if (before in REVOCABLE) != (state in REVOCABLE):
+            self.revocable_gpus ^= rank.gpus
         self.note_service(now_s)
 
     def note_service(self, now_s: float) -> None:
-        """Keep `unserved_since_s` and `demand.served` true after a change of ranks or demand."""
+        """Keep `unserved_since_s`, `demand.served` and `revision` true after a change of ranks or demand."""
+        self.revision += 1
         if self.active:
             self.demand.served = True
         if self.active or not self.demand.is_open:
@@ -118,6 +127,8 @@ class Pipeline:
             gpu for rank in self.ranks if rank.state is RankState.ACTIVE for gpu in gpu_ids(rank.gpus)
         )
         assert serving_gpus == self.serving_gpus, f"{self.spec.pipeline_id}: GPUs of active ranks"
+        revocable_gpus = sum(rank.gpus for rank in self.ranks if rank.state in REVOCABLE)
+        assert revocable_gpus == self.revocable_gpus, f"{self.spec.pipeline_id}: GPUs that a plan may take"
 
     @property
     def gpus_with_memory(self) -> GpuSet:

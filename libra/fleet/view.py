@@ -74,9 +74,10 @@ class PipelineView(Protocol):
     """One pipeline that is admitted and not on its way out.
 
     is_built: its engines exist, so that its ranks can wake. asleep .. draining: ranks in that state, as bits.
-    serving_gpus: of active ranks. gpus: of all ranks, whatever their state. gang_gpus: of its other clusters.
-    changed_s: when a rank of it was last in another state. unserved_since_s: since then it has had open demand and no
-    active rank; infinite where that is not so.
+    serving_gpus: of active ranks. revocable_gpus: of active and promised ones, which a plan may put to sleep.
+    gpus: of all ranks, whatever their state. gang_gpus: of its other clusters. changed_s: when a rank of it was last
+    in another state; num_moves: how often so far. unserved_since_s: since then it has had open demand and no active
+    rank; infinite where that is not so. revision: rises with every event or plan that changes anything of it.
     """
 
     @property
@@ -102,6 +103,8 @@ class PipelineView(Protocol):
     @property
     def serving_gpus(self) -> GpuSet: ...
     @property
+    def revocable_gpus(self) -> GpuSet: ...
+    @property
     def gpus(self) -> GpuSet: ...
     @property
     def gang_gpus(self) -> GpuSet: ...
@@ -109,6 +112,10 @@ class PipelineView(Protocol):
     def changed_s(self) -> float: ...
     @property
     def unserved_since_s(self) -> float: ...
+    @property
+    def num_moves(self) -> int: ...
+    @property
+    def revision(self) -> int: ...
 
 
 class GangView(Protocol):
@@ -140,11 +147,13 @@ class FleetView(Protocol):
     """The pool.
 
     free: nobody has memory there. draining: of ranks on their way to sleep. promised: those of these two that a
-    plan has given to somebody already; another may take them only by putting that rank back to sleep. pipelines: in
-    order of registration. gangs: by cluster id, in order of request. owed_gpu_s: by pipeline, see
-    `libra.fleet.dues.Arrears`. news: events since the last plan that were not answers to it. revision: rises with
-    all that may change a decision, but time, a rank that has done as told and sleeps, and progress that leaves a
-    pipeline more to do than it has ranks awake.
+    plan has given to somebody already; another may take them only by putting that rank back to sleep.
+    stopping: of pipelines that were told to stop.
+
+    pipelines: in order of registration. gangs: by cluster id, in order of request. owed_gpu_s: by pipeline, see
+    `libra.fleet.dues.Arrears`; another mapping whenever it changes. news: events since the last plan that were not
+    answers to it. revision: rises with all that may change a decision, but time, a rank that has done as told and
+    sleeps, and progress that leaves a pipeline more to do than it has ranks awake.
     """
 
     @property
@@ -158,6 +167,8 @@ class FleetView(Protocol):
     @property
     def promised(self) -> GpuSet: ...
     @property
+    def stopping(self) -> GpuSet: ...
+    @property
     def pipelines(self) -> Mapping[str, PipelineView]: ...
     @property
     def gangs(self) -> Mapping[str, GangView]: ...
@@ -170,7 +181,7 @@ class FleetView(Protocol):
 
 
 class Allocator(Protocol):
-    """Decides who gets which GPUs. A pure function of what it sees."""
+    """Decides who gets which GPUs. The plan depends on the view alone; what is kept may only save work."""
 
     def decide(self, view: FleetView) -> FleetPlan:
         """What to change now; `NO_CHANGE` for nothing."""

@@ -132,7 +132,6 @@ class FleetDriver:
             self._end(EndReason.FAILED)
         self._is_handling = False
         self._set_tick()
-        self._check_end()
 
     def _is_signalled(self, event: ev.DemandOpened) -> bool:
         return self.config.signals_demand or event.rollout_id == min(self.seats[event.pipeline_id].steps)
@@ -151,6 +150,7 @@ class FleetDriver:
             self._obey(command)
         if isinstance(event, ev.PipelineStopped):
             self.seats[event.pipeline_id].has_left = True
+            self._check_end()
         if ended is not None:
             ended(UserError(step.refused) if step.refused else None)
 

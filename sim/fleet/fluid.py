@@ -84,7 +84,7 @@ class _Rollouts:
         """Seconds until the next of them is over, if nothing changes, and which."""
         if not self.ends or self.curve is None:
             return NEVER, -1
-        rollout = min(self.ends, key=lambda each: self.ends[each])
+        rollout = min(self.ends, key=self.ends.__getitem__)
         if self.position >= self.ends[rollout]:
             return 0.0, rollout  # together with one before, after which all ranks may have gone to sleep
         if not ranks:

@@ -33,7 +33,8 @@ class RolloutCurve:
         self._life_s, self._pace, self._rollouts = life_s, pace, rollouts
         self.num_trajectories = len(life_s)
         self._slots = slots
-        self._depth_s = np.diff(life_s, prepend=0.0)
+        self._depth_s = life_s.copy()
+        self._depth_s[1:] -= life_s[:-1]
         self._alive = np.arange(len(life_s), 0, -1, dtype=np.float64)
         self._load = np.cumsum(pace[::-1])[::-1] * self._depth_s
         self._seconds: dict[int, list[float]] = {}
@@ -91,6 +92,6 @@ class RolloutCurve:
         known = self._seconds.get(ranks)
         if known is None:
             rounds = np.maximum(1.0, self._alive / (self._slots * ranks))
-            known = [0.0, *np.cumsum(self._depth_s * rounds + self._load / ranks).tolist()]
+            known = [0.0, *(self._depth_s * rounds + self._load / ranks).cumsum().tolist()]
             self._seconds[ranks] = known
         return known

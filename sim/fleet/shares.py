@@ -2,13 +2,9 @@
 
 from dataclasses import dataclass
 
-import numpy as np
-
-from libra.fleet import events as ev
-from libra.fleet.controller import FleetStep
-from libra.fleet.dues import OPEN, DueRates
+from libra.fleet.controller import FleetController, FleetStep
+from libra.fleet.dues import CLOSED
 from libra.fleet.pipeline import PipelineSpec
-from libra.fleet.view import FleetView
 
 HOUR_S = 3600.0
 
@@ -33,44 +29,56 @@ class Share:
         return self.had_gpu_s / self.due_gpu_s if self.due_gpu_s else float("inf")
 
 
+class _Account:
+    """Sums of one pipeline in the window under way, up to since_s; rates: from then on."""
+
+    def __init__(self) -> None:
+        self.rates = CLOSED
+        self.since_s = self.open_s = self.unserved_s = self.had_gpu_s = self.due_gpu_s = 0.0
+
+    def add_until(self, now_s: float) -> None:
+        """Its rates have held until then."""
+        seconds, self.since_s, rates = now_s - self.since_s, now_s, self.rates
+        self.open_s += seconds * rates.is_open
+        self.unserved_s += seconds * rates.is_unserved
+        self.had_gpu_s += seconds * rates.had_gpus
+        self.due_gpu_s += seconds * rates.due_gpus
+
+
 class Shares:
     """See the module. windows: of `window_s` seconds each, from 0 on."""
 
-    def __init__(self, view: FleetView, specs: list[PipelineSpec], window_s: float = HOUR_S) -> None:
+    def __init__(
+        self, controller: FleetController, specs: list[PipelineSpec], window_s: float = HOUR_S
+    ) -> None:
         self.rows: list[Share] = []
         self._window_s = window_s
-        self._now = DueRates(view, specs)
-        self._sums = np.zeros((4, len(specs)))
-        self._now_s = 0.0
+        self._controller = controller
+        self._accounts = {spec.pipeline_id: _Account() for spec in specs}
         self._begin_s = 0.0
 
     def observe(self, step: FleetStep) -> None:
-        """Take in a step that the ledger has taken in."""
-        event = step.event
-        if isinstance(event, (ev.RanksSampled, ev.Heartbeat)):
-            return
+        """Take in the step that the controller has made last."""
         self._pass(step.now_s)
-        self._now.observe(event, step.commands)
+        for name, rates in self._controller.changed_rates.items():
+            account = self._accounts[name]
+            account.add_until(step.now_s)
+            account.rates = rates
 
     def close(self, now_s: float) -> None:
         """The run has ended: the last window is as long as it is."""
         self._pass(now_s)
-        if now_s > self._begin_s:
-            self._end_window()
+        self._end_window(now_s)
 
     def _pass(self, now_s: float) -> None:
         while now_s >= self._begin_s + self._window_s:
-            end_s = self._begin_s + self._window_s
-            self._sums += self._now.rates * (end_s - self._now_s)
-            self._now_s = end_s
-            self._end_window()
-            self._begin_s = end_s
-        if now_s > self._now_s:
-            self._sums += self._now.rates * (now_s - self._now_s)
-            self._now_s = now_s
+            self._end_window(self._begin_s + self._window_s)
 
-    def _end_window(self) -> None:
-        for name, sums in zip(self._now.names, self._sums.T.tolist(), strict=True):
-            if sums[OPEN]:
+    def _end_window(self, end_s: float) -> None:
+        for name, one in self._accounts.items():
+            one.add_until(end_s)
+            if one.open_s:
+                sums = one.open_s, one.unserved_s, one.had_gpu_s, one.due_gpu_s
                 self.rows.append(Share(self._begin_s, self._window_s, name, *sums))
-        self._sums[:] = 0.0
+            one.open_s = one.unserved_s = one.had_gpu_s = one.due_gpu_s = 0.0
+        self._begin_s = end_s

@@ -53,7 +53,7 @@ def simulate_fleet(
     config: FleetSimConfig = fleet.private["sim"]
     controller = make_controller(fleet)
     timeline = Timeline(controller.view)
-    shares = Shares(controller.view, list(fleet.specs), config.window_s)
+    shares = Shares(controller, list(fleet.specs), config.window_s)
 
     def observe(step: FleetStep) -> None:
         timeline.observe(step)

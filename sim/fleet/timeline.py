@@ -5,7 +5,7 @@ the time that has passed. Made of nothing but the controller's steps, so a recor
 """
 
 from dataclasses import dataclass
-from typing import Final
+from functools import cache
 
 from libra.core.ids import Word
 from libra.fleet import events as ev
@@ -26,10 +26,6 @@ class Use(Word):
     BUILDING = "building"
     STOPPING = "stopping"
     IDLE = "idle"
-
-
-STOPPED: Final = "all"
-"""Holder of the GPUs that a pipeline still has which was told to stop."""
 
 
 @dataclass(slots=True)
@@ -93,9 +89,9 @@ class Timeline:
             case ev.DemandOpened() | ev.ProgressReported() | ev.DemandClosed():
                 use = self._serving(event.pipeline_id)
                 own = self._open.get(event.pipeline_id, {})
-                for known in list(own.values()):
-                    if known.use in (Use.SERVING, Use.AWAKE) and known.use is not use:
-                        self._use(own, known, use, now_s)
+                other = Use.AWAKE if use is Use.SERVING else Use.SERVING
+                for known in [known for known in own.values() if known.use is other]:
+                    self._use(own, known, use, now_s)
             case ev.GpusReleased() | ev.RequestCancelled():
                 self._end(self._open.get(event.pipeline_id, {}), event.role, now_s)
             case ev.PipelineStopped():
@@ -149,5 +145,6 @@ class Timeline:
         self.gpu_s[key] = self.gpu_s.get(key, 0.0) + known.gpus.bit_count() * (now_s - known.begin_s)
 
 
+@cache
 def _rank(rank: int) -> str:
     return f"{Role.ACTOR_INFER} {rank}"

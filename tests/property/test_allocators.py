@@ -20,7 +20,7 @@ from libra.fleet.names import Role, cluster_id
 from libra.fleet.policy import SETTLE_S
 from libra.fleet.view import GangState
 from tests.support.fleet_pools import NUM_GPUS, pipelines
-from tests.support.fleet_world import FleetWorld
+from tests.support.fleet_world import CheckedFairShare, FleetWorld
 
 
 class AllocatorMachine(RuleBasedStateMachine):
@@ -32,7 +32,8 @@ class AllocatorMachine(RuleBasedStateMachine):
     @initialize(rng=st.randoms(use_true_random=False), data=st.data(), num=st.integers(1, 4))
     def begin(self, rng, data, num) -> None:
         delay = partial(rng.choice, [0.0, 0.0, 1.0, 7.0, 30.0])
-        self.world = FleetWorld(NUM_GPUS, make_allocator(self.kind), delay)
+        allocator = CheckedFairShare() if self.kind == "fair_share" else make_allocator(self.kind)
+        self.world = FleetWorld(NUM_GPUS, allocator, delay)
         self.num = self.checked = 0
         for _ in range(num):
             self.a_pipeline_comes(data)

@@ -3,6 +3,7 @@ matters. Pools are run by the real controller; engines take as long as they like
 """
 
 import dataclasses
+import random
 from collections.abc import Sequence
 
 import hypothesis.strategies as st
@@ -14,7 +15,7 @@ from libra.fleet.allocators.registry import make_allocator
 from libra.fleet.names import Role
 from libra.fleet.pipeline import ClusterSpec, PipelineSpec
 from tests.support.fleet_pools import NUM_GPUS, pipelines
-from tests.support.fleet_world import FleetWorld
+from tests.support.fleet_world import CheckedFairShare, FleetWorld
 
 LOTS = 10_000
 TURN_S = 225.0
@@ -195,3 +196,24 @@ def test_pools_that_share_nothing_do_not_notice_each_other(one, other, data) -> 
             some.run(pause_s)
         for name, pipeline in alone.view.pipelines.items():
             assert world.of(name).active == pipeline.active
+
+
+@given(st.tuples(*[pipelines(f"p{number}", num_gpus=24) for number in range(8)]), st.integers(0, 2**32))
+@settings(deadline=None, max_examples=8)
+def test_what_is_kept_between_decisions_changes_no_plan(specs, seed) -> None:
+    """On a crowded pool, where most refusals outlast a decision and a move withdraws some in mid round."""
+    rng = random.Random(seed)
+    world = FleetWorld(24, CheckedFairShare(), lambda: rng.choice([0.0, 1.0, 7.0]))
+    world.add(*specs)
+    for _ in range(80):
+        name = rng.choice(specs).pipeline_id
+        demand = world.of(name).demand
+        if not demand.is_open:
+            world.send(ev.DemandOpened(name, demand.rollout_id + 1, 40, rng.choice([0.5, 60.0])))
+        elif demand.remaining > 1:
+            world.send(ev.RanksSampled(name, tuple(rng.randrange(3) for _ in world.of(name).ranks)))
+            world.send(ev.ProgressReported(name, demand.rollout_id, rng.randrange(demand.completed, 40), 40))
+        elif f"{name}_actor_train" not in world.view.gangs:
+            world.send(ev.DemandClosed(name, demand.rollout_id))
+            world.train(name, 40.0, 40.0)
+        world.run(rng.choice([0.0, 5.0, 40.0]))

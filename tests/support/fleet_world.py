@@ -4,6 +4,7 @@ from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
 
 from libra.fleet import events as ev
+from libra.fleet.allocators.fair_share import FairShare
 from libra.fleet.commands import GrantGpus, SleepRank, StopPipeline, WakeRank
 from libra.fleet.controller import FleetConfig, FleetController, FleetStep
 from libra.fleet.names import Priority, Role
@@ -31,6 +32,16 @@ class Switch:
             plan, self.forced = self.forced, NO_CHANGE
             return plan
         return self.allocator.decide(view) if self.is_on else NO_CHANGE
+
+
+class CheckedFairShare(FairShare):
+    """Every plan is compared with that of an allocator that has kept nothing."""
+
+    def decide(self, view: FleetView) -> FleetPlan:
+        """What both say."""
+        plan = super().decide(view)
+        assert plan == FairShare().decide(view)
+        return plan
 
 
 class FleetWorld:

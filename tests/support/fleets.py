@@ -97,7 +97,7 @@ class Played:
         )
         specs = [guest.spec for guest in guests]
         own = FleetSimConfig(**{"poll_s": 5.0, "max_sim_s": 100_000.0, **(sim or {})})
-        timeline, shares = Timeline(fleet.view), Shares(fleet.view, specs, own.window_s)
+        timeline, shares = Timeline(fleet.view), Shares(fleet, specs, own.window_s)
         self.steps: list[FleetStep] = []
 
         def observe(step: FleetStep) -> None:

@@ -6,7 +6,6 @@ A draft cannot promise a GPU twice or wake a rank that it puts to sleep: `room` 
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator
-from functools import cached_property
 from math import inf
 
 from libra.fleet.gpus import NO_GPUS, GpuSet, gpu_ids
@@ -57,6 +56,7 @@ class Draft:
         self.room: GpuSet = (view.free | view.draining) & ~view.promised
         self.slept: dict[str, int] = defaultdict(int)
         """Ranks put to sleep, as bits, by pipeline."""
+        self._revoked = NO_GPUS
         self._sleep: list[Move] = []
         self._wake: list[Move] = []
         self._grant: list[Grant] = []
@@ -67,7 +67,7 @@ class Draft:
         self.slept[pipeline_id] |= 1 << rank
         gpus = self.view.pipelines[pipeline_id].ranks[rank].gpus
         self.room |= gpus
-        self._in_use[pipeline_id] &= ~gpus
+        self._revoked |= gpus
 
     def wake(self, pipeline_id: str, rank: int, reason: str) -> None:
         """A rank that slept before the draft gets its GPUs, all of them in `room`."""
@@ -82,22 +82,14 @@ class Draft:
     def in_the_way(self, gpus: GpuSet) -> list[tuple[str, int]]:
         """Active and promised ranks that touch these GPUs: pipeline and rank, in order of registration."""
         found: list[tuple[str, int]] = []
-        for name, in_use in self._in_use.items():
-            if in_use & gpus:
-                found += [(name, rank) for rank in ranks_on(self.view.pipelines[name], in_use & gpus)]
-                gpus &= ~in_use
+        gpus &= ~self._revoked
+        for name, pipeline in self.view.pipelines.items() if gpus else ():
+            if its := pipeline.revocable_gpus & gpus:
+                found += [(name, rank) for rank in ranks_on(pipeline, its)]
+                gpus ^= its
                 if not gpus:
                     break
         return found
-
-    @cached_property
-    def _in_use(self) -> dict[str, GpuSet]:
-        """GPUs of active and promised ranks, by pipeline. They are disjoint."""
-        return {
-            name: one.serving_gpus | gpus_of(one, one.promised)
-            for name, one in self.view.pipelines.items()
-            if one.active or one.promised
-        }
 
     def plan(self, look_again_s: float = inf) -> FleetPlan:
         """What has been written."""

@@ -20,6 +20,7 @@ from dataclasses import dataclass
 
 from libra.fleet.allocators.draft import Draft
 from libra.fleet.allocators.gangs import barred, serve_gangs
+from libra.fleet.allocators.holders import Holders
 from libra.fleet.allocators.rollout import Rollout
 from libra.fleet.plan import FleetPlan
 from libra.fleet.view import FleetView
@@ -57,6 +58,7 @@ class FairShare:
 
     def __init__(self, config: FairShareConfig | None = None) -> None:
         self._config = config or FairShareConfig()
+        self._holders: Holders | None = None
 
     def decide(self, view: FleetView) -> FleetPlan:
         """One plan for gangs and rollout."""
@@ -64,6 +66,8 @@ class FairShare:
         draft = Draft(view)
         reservations = serve_gangs(draft, config.priority_level_s)
         reserved, look_again_s = barred(view, reservations, config.min_hold_s)
-        rollout = Rollout(draft, reserved, config.min_hold_s, config.turn_s)
+        if self._holders is None or not self._holders.are_of(view):
+            self._holders = Holders(view, config.turn_s)
+        rollout = Rollout(draft, self._holders, reserved, config.min_hold_s)
         rollout.share_out()
         return draft.plan(min(look_again_s, rollout.look_again_s))

@@ -1,14 +1,12 @@
 """Rollout of pipelines that share GPUs: who gets the next rank, whose GPUs, and which. `fair_share` has the rule."""
 
-from collections.abc import Iterable
-from functools import cached_property
 from heapq import heapify, heappop, heappush
 from math import inf
 from typing import TypeAlias
 
-from libra.fleet.allocators.claims import Claims
 from libra.fleet.allocators.draft import Draft, ranks_on
-from libra.fleet.allocators.holder import Holder, find_holders
+from libra.fleet.allocators.holder import Holder, Place
+from libra.fleet.allocators.holders import Holders, Refusal
 from libra.fleet.dues import next_told_s
 from libra.fleet.gpus import GpuSet
 
@@ -17,23 +15,22 @@ Victims: TypeAlias = list[tuple[str, int]]
 
 
 class Rollout:
-    """One decision. barred: GPUs on which nobody may wake. min_hold_s, turn_s: see `FairShareConfig`.
+    """One decision. barred: GPUs on which nobody may wake. min_hold_s: see `FairShareConfig`.
 
     look_again_s: when somebody may get a rank that may not have it now.
     """
 
-    def __init__(self, draft: Draft, barred: GpuSet, min_hold_s: float, turn_s: float) -> None:
+    def __init__(self, draft: Draft, holders: Holders, barred: GpuSet, min_hold_s: float) -> None:
+        holders.read(draft)
+        holders.set_sources(draft.room, holders.spare, barred)
         self._draft = draft
         self._now_s = draft.view.now_s
-        self._holders, self._spare = find_holders(draft, turn_s)
-        self._open = ~barred
+        self._holders, self._spare, self._claims = holders, holders.spare, holders.claims
+        self._barred = barred
         self._min_hold_s = min_hold_s
-        self._offers: dict[tuple[str, str], list[int]] = {}
-        self.look_again_s = next_told_s(self._now_s) if len(self._holders) > 1 else inf
-
-    @cached_property
-    def _claims(self) -> Claims:
-        return Claims(self._draft.view)
+        self._offers: dict[str, dict[str, list[int]]] = {}  # of this round, by taker and giver
+        self._until_s = inf  # of the attempt under way: when it may end otherwise
+        self.look_again_s = next_told_s(self._now_s) if len(holders.wanting) > 1 else inf
 
     def share_out(self) -> None:
         """Give ranks, one by one, to whoever has least, until nobody can get one.
@@ -44,69 +41,96 @@ class Rollout:
             self._offers.clear()
 
     def _round(self) -> bool:
-        """Ask everybody who wants more; whether anybody got some."""
-        has_moved = False
-        self._queue = [(one.place, one.name) for one in self._holders.values()]
-        self._highest = self._by_level()
+        """Ask everybody who wants more and whose refusal does not hold; whether anybody got some."""
+        has_moved, wanting, refusals = False, self._holders.wanting, self._holders.refusals
+        self._holders.withdrawn.clear()
+        self._queue = [one.place for one in wanting.values() if one not in refusals and one.have < one.wants]
         heapify(self._queue)
+        furthest: Place | None = None
         while self._queue:
-            place, name = heappop(self._queue)
-            taker = self._holders[name]
-            if taker.have >= taker.wants or place != taker.place:
-                continue
-            if self._take(taker, taker.pipeline.gpus & self._open):
-                heappush(self._queue, (taker.place, name))
-                self._highest = self._by_level()
+            place = heappop(self._queue)
+            if furthest is None or place > furthest:  # who loses a rank queues again, further ahead
+                furthest = place
+            taker = wanting[place[-1]]
+            if taker.have < taker.wants and place == taker.place and self._ask(taker):
                 has_moved = True
+                self._queue_withdrawn(furthest)
+        self.look_again_s = min([self.look_again_s, *[one.until_s for one in refusals.values()]])
         return has_moved
 
-    def _by_level(self) -> list[Holder]:
-        return sorted(self._holders.values(), key=lambda one: (-one.level, one.changed_s, one.order))
+    def _queue_withdrawn(self, furthest: Place) -> None:
+        """After a move: who is still to come in this round is asked after all; the others count as asked in vain."""
+        while self._holders.withdrawn:
+            refusal = self._holders.withdrawn.pop()
+            if refusal.place > furthest:
+                heappush(self._queue, refusal.place)
+                continue
+            self.look_again_s = min(self.look_again_s, refusal.until_s)
+            if refusal.givers:
+                self._offers[refusal.place[-1]] = {giver: [] for giver in refusal.givers}
+
+    def _ask(self, taker: Holder) -> bool:
+        """Whether it got one more rank."""
+        is_afresh = taker.name not in self._offers  # else it overlooks what has changed since those were made
+        self._until_s = inf
+        has_got = self._take(taker, taker.gpus & ~self._barred)
+        self.look_again_s = min(self.look_again_s, self._until_s)
+        if has_got:
+            heappush(self._queue, taker.place)
+        elif is_afresh:
+            givers = tuple(self._offers.get(taker.name, ()))
+            self._holders.refusals[taker] = Refusal(taker.place, self._until_s, givers)
+        return has_got
 
     def _take(self, taker: Holder, reach: GpuSet) -> bool:
         """One more rank on GPUs of `reach`: free ones, else those of spare ranks, else of whoever has more."""
-        room = self._draft.room
-        for source in (room, room | self._spare):
-            if reach & source:
-                rank = self._claims.pick(taker.pipeline, reach & source)
+        room, spare = self._draft.room & reach, self._spare & reach
+        for source in (room, room | spare) if spare else (room,):
+            if source:
+                rank = self._claims.pick(taker.pipeline, source)
                 if rank is not None and self._move(taker, rank, taken=False):
                     return True
-        givers = list(self._givers(taker, reach))
-        source = room | self._spare
+        givers = self._givers(taker, reach)
+        if not givers:
+            return False
+        givers.sort(key=lambda one: (-one[0].level, one[0].changed_s, one[0].order))
+        source = room | spare
         for _, ripe in givers:
             source |= ripe
-        return any(self._take_from(giver, ripe, taker, reach & source) for giver, ripe in givers)
+        return any(self._take_from(giver, ripe, taker, source) for giver, ripe in givers)
 
-    def _givers(self, taker: Holder, reach: GpuSet) -> Iterable[tuple[Holder, GpuSet]]:
-        """Those above its level that may give to it now, the highest first, and GPUs that they can give."""
+    def _givers(self, taker: Holder, reach: GpuSet) -> list[tuple[Holder, GpuSet]]:
+        """Those above its level that may give to it now, and GPUs that they can give."""
         patience_s = taker.patience_s(taken=True) - taker.pipeline.spec.costs.wake_s
-        level_after = taker.level_with(1)
-        for giver in self._highest:
-            if giver.level <= taker.level:
-                return
-            # A quick no, for most: they take turns (`terms`), and the next one is later than somebody looks anyway.
-            if giver.level < level_after and taker.changed_s + giver.turn_s >= self.look_again_s:
+        level, level_up = taker.level, taker.level_up
+        found: list[tuple[Holder, GpuSet]] = []
+        for giver in self._holders.neighbours(taker):
+            if giver.level <= level or not giver.serving & reach:
                 continue
-            if giver.serving & reach and giver.pipeline.spec.costs.sleep_s <= patience_s:
+            # A quick no, for most: they take turns (`terms`), and the next one is later than it asks again anyway.
+            if giver.level_down < level_up and taker.changed_s + giver.turn_s >= self._until_s:
+                continue
+            if giver.pipeline.spec.costs.sleep_s <= patience_s:
                 from_s, hold_s = giver.terms(taker, self._min_hold_s)
-                if self._is_due(from_s):
+                if from_s < self._until_s and self._is_due(from_s):
                     ripe, more_s = giver.ripe(self._now_s, hold_s)
                     self._is_due(more_s)
                     if ripe & reach:
-                        yield giver, ripe & reach
+                        found.append((giver, ripe & reach))
+        return found
 
     def _is_due(self, at_s: float) -> bool:
         """Whether that time has come; if not, somebody looks again then."""
-        if at_s > self._now_s:
-            self.look_again_s = min(self.look_again_s, at_s)
+        if self._now_s < at_s < self._until_s:
+            self._until_s = at_s
         return at_s <= self._now_s
 
     def _take_from(self, giver: Holder, ripe: GpuSet, taker: Holder, source: GpuSet) -> bool:
         """The rank whose GPUs are least disturbed by others' gangs; of those, where fewest tokens are lost."""
-        key = taker.name, giver.name
-        if key not in self._offers:
-            self._offers[key] = self._rank_offers(giver, ripe, taker, source)
-        offers = self._offers[key]
+        by_giver = self._offers.setdefault(taker.name, {})
+        if giver.name not in by_giver:
+            by_giver[giver.name] = self._rank_offers(giver, ripe, taker, source)
+        offers = by_giver[giver.name]
         while offers:
             rank = offers.pop()
             if not taker.pipeline.ranks[rank].gpus & ~source and self._move(taker, rank, taken=True):
@@ -146,12 +170,15 @@ class Rollout:
         for name, victim in victims:
             draft.sleep(name, victim, f"{taker.name} has less" if taken else f"{taker.name} has a use for it")
             self._spare &= ~draft.view.pipelines[name].ranks[victim].gpus
-            loser = self._holders.get(name)
+            loser = self._holders.wanting.get(name)
             if loser is not None:
+                self._holders.has_changed(loser, loser.serving, loser.level)
                 loser.lose(victim, now_s)
-                heappush(self._queue, (loser.place, name))
+                heappush(self._queue, loser.place)
         draft.wake(taker.name, rank, f"has {taker.have} of {taker.wants} ranks")
         taker.gain(now_s)
+        self._holders.has_changed(taker, taker.serving, taker.level)
+        self._holders.set_sources(draft.room, self._spare, self._barred)
         return True
 
     def _may_go(self, taker: Holder, missing: GpuSet, victims: Victims) -> bool:
@@ -163,7 +190,7 @@ class Rollout:
             if gpus & ~self._spare:
                 taken.setdefault(name, []).append(gpus)
         for name, ranks in taken.items():
-            giver = self._holders[name]
+            giver = self._holders.wanting[name]
             if giver.level <= taker.level:
                 return False
             from_s, hold_s = giver.terms(taker, self._min_hold_s, len(ranks))

@@ -48,7 +48,7 @@ def test_dues_go_by_weight_and_only_to_who_reaches_a_gpu():
     specs = [spec("a", (0,), (0, 1, 2)), spec("b", (3,), (2, 3), weight=2.0)]
     script = Scripted()
     fleet = pool(4, script)
-    shares = Shares(fleet.view, specs, window_s=10.0)
+    shares = Shares(fleet, specs, window_s=10.0)
 
     def tell(now_s: float, event: ev.FleetEvent) -> None:
         shares.observe(fleet.handle(now_s, event))
