@@ -25,7 +25,7 @@ from libra.fleet.ledger import Ledger
 from libra.fleet.pipeline import PipelineSpec
 from libra.fleet.plan import FleetPlan
 from libra.fleet.state import Pipeline
-from libra.fleet.view import FleetView
+from libra.fleet.view import FleetView, rank_gpus
 
 Commands: TypeAlias = list[Command]
 
@@ -173,13 +173,12 @@ class FleetController:
 
     def _leaves_all_as_it_is(self, event: ev.FleetEvent) -> bool:
         """Whether it changes nothing that `FleetView.revision` counts; asked before it is taken in."""
-        if not isinstance(event, (ev.ProgressReported, ev.RankAsleep)):
+        if isinstance(event, ev.RankAsleep):
+            # If others have been promised all of its GPUs, nobody can wake there.
+            return not rank_gpus(self._ledger, event.pipeline_id, event.rank) & ~self._ledger.promised
+        if not isinstance(event, ev.ProgressReported):
             return type(event) in ev.QUIET
         pipeline = self._ledger.pipelines.get(event.pipeline_id)
-        if isinstance(
-            event, ev.RankAsleep
-        ):  # if others have been promised all of its GPUs, nobody can wake there
-            return pipeline is None or not pipeline.ranks[event.rank].gpus & ~self._ledger.promised
         if pipeline is None or event.rollout_id > pipeline.demand.rollout_id:
             return False
         to_come = event.target - max(event.completed, pipeline.demand.completed)

@@ -15,7 +15,7 @@ Guarantees.
 - New weights reach all active engines or the sync raises; engines that stood still for it go on in any case.
 """
 
-from collections.abc import Collection, Generator, Iterable
+from collections.abc import Collection, Generator, Iterable, Iterator
 from typing import Any, Final, TypeAlias
 
 from libra.core.ids import Word
@@ -54,12 +54,6 @@ TO_SLEEP: Final = (
     EngineWork.PAUSE,
     EngineWork.FREE_MEMORY,
     EngineWork.CONFIRM_FREE,
-)
-TO_WAKE: Final = (
-    EngineWork.TAKE_MEMORY,
-    EngineWork.LOAD_WEIGHTS,
-    EngineWork.RESUME,
-    EngineWork.OPEN_ROUTING,
 )
 
 
@@ -118,7 +112,7 @@ class Coordinator:
         if awake and self._ready_step is None:
             self._refuse(f"wake engines {awake}", "no weights are published yet")
         yield from self._change(asleep, TO_SLEEP, EngineState.DISABLING, EngineState.OFFLOADED)
-        yield from self._change(awake, TO_WAKE, EngineState.LOADING, EngineState.ACTIVE)
+        yield from self._change(awake, self._to_wake(), EngineState.LOADING, EngineState.ACTIVE)
 
     def sync_base_weights_to_active(self, step: int) -> EngineSteps:
         """Weights of `step` are published and go to all that are active; without any that is all."""
@@ -131,6 +125,19 @@ class Coordinator:
             yield OnEngines(EngineWork.LOAD_WEIGHTS, active, step)
         finally:
             yield OnEngines(EngineWork.RESUME, active, step)
+
+    def _to_wake(self) -> Iterator[EngineWork]:
+        """No sync reaches engines that are not active yet, so they load what is published meanwhile themselves."""
+        yield EngineWork.TAKE_MEMORY
+        loaded_step = self._ready_step
+        yield EngineWork.LOAD_WEIGHTS
+        for work in (EngineWork.RESUME, EngineWork.OPEN_ROUTING):
+            yield work
+            while loaded_step != self._ready_step:
+                yield EngineWork.PAUSE
+                loaded_step = self._ready_step
+                yield EngineWork.LOAD_WEIGHTS
+                yield EngineWork.RESUME
 
     def _change(
         self,

@@ -72,7 +72,7 @@ class DueRates:
     def observe(self, event: ev.FleetEvent, commands: Sequence[Command]) -> None:
         """The ledger has taken in an event, and what came of it."""
         self.changed = {}
-        if type(event) in ev.QUIET:
+        if type(event) in ev.QUIET and not commands:
             return
         name: str = getattr(event, "pipeline_id", "")
         names, pipelines = [name] if name in self._index else [], self._view.pipelines

@@ -198,7 +198,7 @@ class Ledger:
         """A pipeline was told to stop. What it has stays its own until `left`; what was promised of it is not."""
         pipeline = self.pipelines[pipeline_id]
         for key, taker in list(self._promises.items()):
-            if key[0] == pipeline_id:
+            if isinstance(taker, Rank) and key[0] == pipeline_id:
                 self._take_back(key, taker)
         gpus = pipeline.gpus_with_memory
         for gang in [gang for gang in self.gangs.values() if gang.pipeline_id == pipeline_id]:

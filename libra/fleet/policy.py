@@ -4,9 +4,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from libra.fleet import events as ev
-from libra.fleet.gpus import NO_GPUS
 from libra.fleet.plan import NO_CHANGE, FleetPlan
-from libra.fleet.view import Allocator, FleetView, GangState
+from libra.fleet.view import Allocator, FleetView, GangState, rank_gpus
 
 SETTLE_S: Final = 1.0
 """Ranks that wake within so long of each other are one reason to ask; a tenth of what wakes one, or less."""
@@ -44,6 +43,5 @@ class Allocation:
 
 def _is_waited_for(event: ev.RankAwake, view: FleetView) -> bool:
     """Whether a gang could have been served but for this rank, which had to wake before it can sleep."""
-    pipeline = view.pipelines.get(event.pipeline_id)
-    gpus = pipeline.ranks[event.rank].gpus if pipeline is not None else NO_GPUS
+    gpus = rank_gpus(view, event.pipeline_id, event.rank)
     return any(gang.state is GangState.WAITING for gang in view.gangs.values() if gang.gpus & gpus)

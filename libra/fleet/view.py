@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 from libra.core.ids import Word
-from libra.fleet.gpus import GpuSet
+from libra.fleet.gpus import NO_GPUS, GpuSet
 from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import PipelineSpec
 from libra.fleet.plan import FleetPlan
@@ -186,3 +186,9 @@ class Allocator(Protocol):
     def decide(self, view: FleetView) -> FleetPlan:
         """What to change now; `NO_CHANGE` for nothing."""
         ...
+
+
+def rank_gpus(view: FleetView, pipeline_id: str, rank: int) -> GpuSet:
+    """Of the rank that an answer names; none where that does not exist, as of a pipeline that has gone."""
+    pipeline = view.pipelines.get(pipeline_id)
+    return pipeline.ranks[rank].gpus if pipeline is not None and 0 <= rank < len(pipeline.ranks) else NO_GPUS

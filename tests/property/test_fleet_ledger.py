@@ -8,6 +8,7 @@ import copy
 from contextlib import suppress
 from itertools import combinations
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -15,15 +16,17 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from libra.fleet import events as ev
 from libra.fleet.commands import Command, GrantGpus, SleepRank, StopPipeline, WakeRank
 from libra.fleet.controller import FleetStep
+from libra.fleet.gpus import gpu_ids
 from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import ClusterSpec, PipelineSpec
 from libra.fleet.plan import NO_CHANGE, FleetPlan, Grant, Move, PlanRefused
 from libra.fleet.view import GangState, RankState
-from tests.unit.fleet.pools import Scripted, pool
+from tests.unit.fleet.pools import Scripted, content, pool
 
 NUM_GPUS = 6
 NAMES = ("a", "b", "c")
 SUBSETS = [gpus for size in (1, 2, 3, 4, 6) for gpus in combinations(range(NUM_GPUS), size)]
+IDEMPOTENT = (ev.PipelineRegistered, ev.PipelineAdmitted, ev.PipelineClosed, ev.GpusReleased, ev.DemandClosed)
 
 names = st.sampled_from(NAMES)
 shape = st.tuples(st.sampled_from(SUBSETS), st.sampled_from(SUBSETS), st.booleans())
@@ -41,13 +44,17 @@ class Pool(RuleBasedStateMachine):
         self.asked: list[Command] = []  # commands that nobody has answered
 
     def tell(self, event: ev.FleetEvent) -> FleetStep:
-        """One event; a refusal must have changed nothing."""
-        before = copy.deepcopy(_content(self.fleet.view))
+        """One event; a refusal must have changed nothing, nor does a repetition (P17)."""
+        before = copy.deepcopy(content(self.fleet.view))
         step = self.fleet.handle(self.now_s, event)
         if step.refused:
-            assert _content(self.fleet.view) == before, step.refused
+            assert content(self.fleet.view) == before, step.refused
             assert not step.commands
         self.asked += step.commands
+        if isinstance(event, IDEMPOTENT):
+            after = content(self.fleet.view)
+            assert not self.fleet.handle(self.now_s, event).commands
+            assert content(self.fleet.view) == after
         return step
 
     @rule(seconds=st.floats(0, 8))
@@ -110,7 +117,7 @@ class Pool(RuleBasedStateMachine):
 
     @rule(name=names, rollout_id=st.integers(0, 5), completed=st.integers(0, 9), wanted=st.integers(0, 6))
     def progress(self, name: str, rollout_id: int, completed: int, wanted: int) -> None:
-        """Late, repeated, beyond the target."""
+        """Late, repeated, beyond the target (P21)."""
         pipeline = self.fleet.view.pipelines.get(name)
         before = None if pipeline is None else copy.copy(pipeline.demand)
         self.tell(ev.ProgressReported(name, rollout_id, completed, wanted))
@@ -187,7 +194,7 @@ class Pool(RuleBasedStateMachine):
 
     @rule(data=st.data())
     def plan(self, data: st.DataObject) -> None:
-        """Any plan: what the ledger takes is whole, what it refuses has changed nothing."""
+        """Any plan: what the ledger takes is whole, what it refuses has changed nothing (P07)."""
         view = self.fleet.view
         moves = {state: [Move("nobody", 0)] for state in RankState}
         for name, pipeline in view.pipelines.items():
@@ -201,12 +208,32 @@ class Pool(RuleBasedStateMachine):
             wake=tuple(data.draw(st.lists(st.sampled_from(moves[RankState.ASLEEP][1:] or awake), **some))),
             grant=tuple(data.draw(st.lists(st.sampled_from(waiting), **some) if waiting else st.just([]))),
         )
-        before = copy.deepcopy(_content(view))
+        before = copy.deepcopy(content(view))
         try:
             self.tell(ev.Tick())
         except PlanRefused:
-            after = _content(view)
+            after = content(view)
             assert after == before
+
+    @rule(name=names, index=st.integers(0, 5), sleeps=st.booleans(), wakes=st.booleans())
+    def move_wrongly(self, name: str, index: int, sleeps: bool, wakes: bool) -> None:
+        """P06: both ways at once, or a way that its state does not allow."""
+        pipeline = self.fleet.view.pipelines.get(name)
+        if pipeline is None:
+            return
+        index %= len(pipeline.ranks)
+        state, moves = pipeline.ranks[index].state, (Move(name, index),)
+        if (sleeps and state not in ("active", "promised")) or (wakes and state != "asleep"):
+            self.script.next = FleetPlan(moves * sleeps, moves * wakes)
+            with pytest.raises(PlanRefused, match="F1" if sleeps and wakes else "F3"):
+                self.tell(ev.DemandClosed(name, -1))
+
+    @invariant()
+    def ranks_are_slices_of_the_mapping(self) -> None:
+        """P03."""
+        for one in self.fleet.view.pipelines.values():
+            assert sum((gpu_ids(rank.gpus) for rank in one.ranks), ()) == one.spec.rollout.gpu_ids
+            assert {rank.gpus.bit_count() for rank in one.ranks} == {one.tp}
 
     @invariant()
     def nobody_trains_where_a_rank_has_memory(self) -> None:
@@ -228,18 +255,6 @@ class Pool(RuleBasedStateMachine):
         assert view.free == view.all_gpus
         assert not view.gangs
         assert not view.promised
-
-
-def _content(view: object) -> tuple[object, ...]:
-    """What a refusal must not change. (When something was last heard of a pipeline is no such thing.)"""
-    ledger: object = view
-    pipelines = {
-        name: (each.spec, each.is_built, copy.copy(each.demand), [(r.state, r.epoch) for r in each.ranks])
-        for name, each in ledger.pipelines.items()  # type: ignore[attr-defined]
-    }
-    gangs = {name: (gang.state, gang.priority) for name, gang in ledger.gangs.items()}  # type: ignore[attr-defined]
-    sets = [getattr(ledger, name) for name in ("free", "draining", "promised", "leaving")]
-    return pipelines, gangs, copy.deepcopy(sets)
 
 
 TestPool = Pool.TestCase

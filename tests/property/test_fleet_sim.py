@@ -3,6 +3,8 @@
 The ledger is recounted after every event (P01, P02), so a run that ends at all has kept its guarantees.
 """
 
+from itertools import pairwise
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -15,7 +17,7 @@ from sim.fleet.codec import fields_text, read_event
 from sim.fleet.driver import Guest
 from sim.fleet.faults import Breakage, Fault
 from sim.fleet.seat import Standing
-from tests.support.fleets import Played, guest
+from tests.support.fleets import TRAIN_S, Played, costs, guest
 
 FAULTS = st.none() | st.builds(Fault, st.sampled_from(list(Breakage)), st.integers(0, 2))
 
@@ -43,6 +45,7 @@ def fleets(draw: st.DrawFn) -> tuple[int, dict[str, Fault], list[Guest]]:
 @settings(max_examples=60, deadline=None)
 @given(fleets(), st.sampled_from(["fair_share", "gap_ratio"]))
 def test_who_is_healthy_finishes_and_nothing_leaks(fleet, allocator):
+    """P08, P20, P22, P25."""
     num_gpus, faults, guests = fleet
     if allocator == "gap_ratio" and len(guests) > 2:
         allocator = "fair_share"  # with more pipelines than ranks the reference rule starves the last ones
@@ -52,6 +55,24 @@ def test_who_is_healthy_finishes_and_nothing_leaks(fleet, allocator):
         assert name in faults or seat.standing is Standing.FINISHED, f"{name}: {seat.reason}"
     assert played.driver.controller.view.free.bit_count() == num_gpus
     assert sum(played.run.timeline.gpu_s.values()) == pytest.approx(num_gpus * played.run.end_s)
+    for gpu in range(num_gpus):
+        slices = sorted((one.begin_s, one.end_s) for one in played.run.timeline.slices if one.gpus >> gpu & 1)
+        assert all(end_s <= begin_s for (_, end_s), (begin_s, _) in pairwise(slices))
+    for one in guests:
+        steps = played.seat(one.spec.pipeline_id).steps
+        for number, step in steps.items():
+            if number > one.loop.max_lag:
+                assert steps[number - one.loop.max_lag - 1].published_s <= step.demand_s
+
+
+@settings(max_examples=20, deadline=None)
+@given(st.integers(1, 4), st.sampled_from([1, 2]), st.floats(20, 200), st.floats(10, 50))
+def test_alone_a_pipeline_waits_for_nothing_but_its_own_moves(num_ranks, tp, life_s, work_s):
+    """P27: it trains on all of its GPUs, so each step is wake, rollout, sleep, training, publication."""
+    gpus, own = tuple(range(num_ranks * tp)), costs(8, life_s, work_s)
+    steps = Played([guest("a", gpus, gpus, tp=tp, own=own)], 8).seat("a").steps.values()
+    step_s = own.wake_s + life_s + 8 * work_s / num_ranks + own.sleep_s + TRAIN_S + own.publish_s
+    assert [step.ended_s - step.demand_s for step in steps] == pytest.approx([step_s] * 3)
 
 
 @settings(max_examples=20, deadline=None)
@@ -60,6 +81,7 @@ def test_recorded_events_lead_to_the_same_commands(fleet):
     """P23, P24: through the text that a run directory has."""
     num_gpus, _, guests = fleet
     played = Played(guests, num_gpus, lease_s=600.0, move_timeout_s=60.0)
+    assert Played(guests, num_gpus, lease_s=600.0, move_timeout_s=60.0).steps == played.steps
     again = FleetController(
         num_gpus, Allocation(make_allocator("fair_share")), FleetConfig(lease_s=600.0, move_timeout_s=60.0)
     )

@@ -134,6 +134,7 @@ WRONG = [
     ("fleet.allocator.kind=best", "fleet.allocator: no kind 'best'; known: fair_share"),
     ("fleet.allocator.kind=[1]", "fleet.allocator: no kind [1]"),
     ("fleet.allocator.min_hold=1", "fleet.allocator.min_hold: unknown key; did you mean min_hold_s?"),
+    ("fleet.pipelines.b.critic=3", "fleet.pipelines.b.critic: unknown key"),
     ("fleet.pipelines.b.weight=0", "fleet.pipelines.b.weight must be above 0, not 0"),
     ("fleet.pipelines.b.rollout_tp=-1", "fleet.pipelines.b.rollout_tp must be at least 0, not -1"),
     ("fleet.pipelines.b.rollout_tp=2", "fleet.pipelines.b.rollout: 3 GPUs do not make whole ranks of 2"),

@@ -1,5 +1,7 @@
 """Small pools for tests of the fleet: pipelines that are built and awake, without a driver."""
 
+import copy
+
 from libra.fleet import events as ev
 from libra.fleet.controller import FleetConfig, FleetController
 from libra.fleet.names import Priority, Role
@@ -37,4 +39,16 @@ def pool(num_gpus: int, allocator: object = None, **config: object) -> FleetCont
     return FleetController(num_gpus, policy, FleetConfig(debug=True, **config))  # type: ignore[arg-type]
 
 
-__all__ = ["MoveCosts", "Priority", "Role", "Scripted", "ev", "pool", "spec"]
+def content(view: object) -> tuple[object, ...]:
+    """What a refusal must not change. (When something was last heard of a pipeline is no such thing.)"""
+    ledger: object = view
+    pipelines = {
+        name: (each.spec, each.is_built, copy.copy(each.demand), [(r.state, r.epoch) for r in each.ranks])
+        for name, each in ledger.pipelines.items()  # type: ignore[attr-defined]
+    }
+    gangs = {name: (gang.state, gang.priority) for name, gang in ledger.gangs.items()}  # type: ignore[attr-defined]
+    sets = [getattr(ledger, name) for name in ("free", "draining", "promised", "leaving")]
+    return pipelines, gangs, copy.deepcopy(sets)
+
+
+__all__ = ["MoveCosts", "Priority", "Role", "Scripted", "content", "ev", "pool", "spec"]

@@ -95,7 +95,7 @@ def test_rollout_runs_beside_a_trainer(kind: str) -> None:
 
 @everyone
 def test_who_wakes_waits_for_who_sleeps(kind: str) -> None:
-    """A17: memory first."""
+    """Memory first."""
     world = _world(kind, spec("a", (0, 1), (0, 1)), spec("b", (), (0, 1)), num_gpus=2, delay_s=5.0)
     world.run(100)
     world.train("a", 10)

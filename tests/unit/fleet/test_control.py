@@ -61,3 +61,13 @@ def test_ids_are_never_given_twice() -> None:
     ids = [plane.allocate_pipeline_id("miles") for _ in range(50)]
     assert len(set(ids)) == 50
     assert all(len(each) == len("miles_") + 12 for each in ids)
+
+
+def test_the_pool_outlives_the_control_plane_that_registered_a_pipeline() -> None:
+    """A53: all that matters is in the ledger."""
+    fleet = pool(4, FairShare())
+    name = _registered(ControlPlane(Pool(1, 4), fleet, np.random.default_rng(0)), [0, 1])
+    other = ControlPlane(Pool(1, 4), fleet, np.random.default_rng(1))
+    other.admit_pipeline(1, name)
+    other.request_gpus(1, f"{name}_actor_train", Priority.ACTOR_TRAINING)
+    assert fleet.view.free == 0b1100

@@ -111,3 +111,15 @@ def test_who_is_silent_for_a_lease_is_closed() -> None:
     step = fleet.handle(5, ev.Tick())
     assert [command.pipeline_id for command in step.commands] == ["a"]
     assert step.look_again_s == 9
+
+
+def test_a_strict_failure_cancels_who_waits_for_its_gpus() -> None:
+    """A35, A36: nothing is granted afterwards, and the ledger is empty."""
+    fleet, script = _two(strict=True)
+    _wake(fleet, script, "a", 2)
+    script.next = FleetPlan(sleep=(Move("a", 2),), grant=(Grant("b_actor_train"),))
+    fleet.handle(2, ev.GpusRequested("b", Role.ACTOR_TRAIN, Priority.ACTOR_TRAINING))
+    stops = fleet.handle(3, ev.PipelineFailed("a", "broke")).commands
+    assert stops == (StopPipeline("a", "broke"), StopPipeline("b", "strict: a failed: broke"))
+    assert not any(fleet.handle(4, ev.PipelineStopped(name)).commands for name in "ab")
+    assert (fleet.view.free, fleet.view.promised, fleet.view.gangs) == (0b1111, 0, {})

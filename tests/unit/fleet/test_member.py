@@ -42,7 +42,7 @@ class World:
                     self._waiting.append((operation, ended))
                     return
         if self._fails(operation):
-            raise OSError("broken")
+            raise OSError(f"broken: {self.log[-1]}")
         ended(None)
 
     def run(self, *generators: Steps) -> None:
@@ -108,15 +108,15 @@ def test_a_failed_step_gives_its_gpus_back_once(work: Work) -> None:
 
 
 def test_a_request_that_is_refused_releases_nothing() -> None:
-    """There is nothing to release."""
+    """A39: there is nothing to release, and nothing is trained."""
     member = Member("a", LoopConfig(num_rollouts=1, trajectories=8))
     world = World(lambda operation: isinstance(operation, Get))
     world.run(member.rollouts(), member.training())
-    assert "GpusReleased" not in world.log
+    assert world.log[-1] == "get actor_train"
 
 
 def test_an_error_of_the_release_does_not_hide_the_first() -> None:
-    """It is the first that says what went wrong."""
+    """A37: it is the first that says what went wrong."""
     member = Member("a", LoopConfig(num_rollouts=1, trajectories=8))
 
     def fails(operation: Operation) -> bool:
@@ -125,7 +125,7 @@ def test_an_error_of_the_release_does_not_hide_the_first() -> None:
 
     world = World(fails)
     world.run(member.rollouts(), member.training())
-    assert [str(error) for error in world.errors if error] == ["broken"]
+    assert [str(error) for error in world.errors if error] == ["broken: train 0"]
     assert world.log.count("GpusReleased") == 1
     assert world.log[-1] == "GpusReleased"
 
