@@ -218,6 +218,7 @@ class FleetController:
 
     def _fail(self, name: str, reason: str) -> Commands:
         commands = self._stop(name, reason)
+        self._ledger.quarantine(name)
         if self._config.strict and commands:
             for other in list(self._ledger.pipelines):
                 commands += self._stop(other, f"strict: {name} failed: {reason}")
@@ -244,14 +245,14 @@ class FleetController:
         ledger = self._ledger
         commands: Commands = []
         for name, rank in list(ledger.overdue()):
-            if name in ledger.pipelines:  # two ranks of one may be late
-                commands += self._fail(
-                    name, f"rank {rank} has not answered for {self._config.move_timeout_s:g} s"
-                )
+            commands += self._fail(
+                name, f"rank {rank} has not answered for {self._config.move_timeout_s:g} s"
+            )
         if self._config.lease_s:
             for name, pipeline in list(ledger.pipelines.items()):
                 if pipeline.seen_s + self._config.lease_s <= ledger.now_s:
                     commands += self._stop(name, f"silent for {self._config.lease_s:g} s")
+                    ledger.quarantine(name)
         return commands
 
     def _look_again_s(self) -> float:

@@ -3,6 +3,7 @@
 Guarantees, each recounted by `recount` in tests and debug runs:
 
 1. Every GPU is free, or one has it: a rank that loads, serves or drains, a gang, or a pipeline on its way out.
+   It is unhealthy where that pipeline has failed.
 2. A rank has all of its GPUs or none; a gang exactly those that it asked for.
 3. What a plan gives away is promised to one, and goes to that one as soon as all of it is free. GPUs that drain are
    free only when their memory is confirmed.
@@ -37,6 +38,7 @@ class Ledger:
         self.draining: GpuSet = NO_GPUS
         self.promised: GpuSet = NO_GPUS
         self.stopping: GpuSet = NO_GPUS
+        self.unhealthy: GpuSet = NO_GPUS
         self.pipelines: dict[str, Pipeline] = {}
         self.gangs: dict[str, Gang] = {}
         self.leaving: dict[str, GpuSet] = {}  # what those still have that were told to stop
@@ -217,11 +219,16 @@ class Ledger:
             if taker.gpus & gpus:
                 self._take_back(key, taker)
 
+    def quarantine(self, pipeline_id: str) -> None:
+        """One that is leaving has failed: what it has is unhealthy until `left`."""
+        self.unhealthy |= self.leaving.get(pipeline_id, NO_GPUS)
+
     def left(self, pipeline_id: str) -> None:
         """All of its GPUs are free. No effect where nobody of that name was leaving."""
         gpus = self.leaving.pop(pipeline_id, NO_GPUS)
         self.free |= gpus
         self.stopping &= ~gpus
+        self.unhealthy &= ~gpus
 
     # Checks
 
@@ -244,6 +251,7 @@ class Ledger:
         )
         assert not self.promised & ~(self.free | self.draining), "promised GPUs are neither free nor draining"
         assert self.stopping == sum(self.leaving.values()), "GPUs of those that stop are counted wrongly"
+        assert not self.unhealthy & ~self.stopping, "GPUs are unhealthy that no failed pipeline has"
         promised = NO_GPUS
         for taker in self._promises.values():
             assert not promised & taker.gpus, f"GPUs {gpu_ids(promised & taker.gpus)} are promised twice"

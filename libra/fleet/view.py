@@ -148,7 +148,8 @@ class FleetView(Protocol):
 
     free: nobody has memory there. draining: of ranks on their way to sleep. promised: those of these two that a
     plan has given to somebody already; another may take them only by putting that rank back to sleep.
-    stopping: of pipelines that were told to stop.
+    stopping: of pipelines that were told to stop. unhealthy: those of these whose pipeline has failed or fallen
+    silent, and cannot be relied on to free them itself.
 
     pipelines: in order of registration. gangs: by cluster id, in order of request. owed_gpu_s: by pipeline, see
     `libra.fleet.dues.Arrears`; another mapping whenever it changes. news: events since the last plan that were not
@@ -168,6 +169,8 @@ class FleetView(Protocol):
     def promised(self) -> GpuSet: ...
     @property
     def stopping(self) -> GpuSet: ...
+    @property
+    def unhealthy(self) -> GpuSet: ...
     @property
     def pipelines(self) -> Mapping[str, PipelineView]: ...
     @property

@@ -17,7 +17,10 @@ from libra.fleet.view import FleetView
 
 
 class Use(Word):
-    """What GPUs are doing. AWAKE: engines that nobody has work for. MOVING: a rank wakes or goes to sleep."""
+    """What GPUs are doing. AWAKE: engines that nobody has work for. MOVING: a rank wakes or goes to sleep.
+
+    STOPPING, UNHEALTHY: of a pipeline that was told to stop, in good order or because it has failed.
+    """
 
     TRAINING = "training"
     SERVING = "serving"
@@ -25,6 +28,7 @@ class Use(Word):
     MOVING = "moving"
     BUILDING = "building"
     STOPPING = "stopping"
+    UNHEALTHY = "unhealthy"
     IDLE = "idle"
 
 
@@ -94,6 +98,8 @@ class Timeline:
                     self._use(own, known, use, now_s)
             case ev.GpusReleased() | ev.RequestCancelled():
                 self._end(self._open.get(event.pipeline_id, {}), event.role, now_s)
+            case ev.PipelineFailed():  # perhaps while it stops
+                self._stop(self._open.get(event.pipeline_id, {}), now_s)
             case ev.PipelineStopped():
                 own = self._open.get(event.pipeline_id, {})
                 for holder in list(own):
@@ -121,8 +127,11 @@ class Timeline:
                     use = Use.BUILDING if builds else Use.TRAINING
                     own[role] = Slice(name, role, use, command.gpus, now_s)
             case StopPipeline():
-                for known in list(own.values()):
-                    self._use(own, known, Use.STOPPING, now_s)
+                self._stop(own, now_s)
+
+    def _stop(self, own: dict[str, Slice], now_s: float) -> None:
+        for known in list(own.values()):
+            self._use(own, known, Use.UNHEALTHY if known.gpus & self._view.unhealthy else Use.STOPPING, now_s)
 
     def _serving(self, name: str) -> Use:
         pipeline = self._view.pipelines.get(name)

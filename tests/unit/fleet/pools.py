@@ -47,7 +47,7 @@ def content(view: object) -> tuple[object, ...]:
         for name, each in ledger.pipelines.items()  # type: ignore[attr-defined]
     }
     gangs = {name: (gang.state, gang.priority) for name, gang in ledger.gangs.items()}  # type: ignore[attr-defined]
-    sets = [getattr(ledger, name) for name in ("free", "draining", "promised", "leaving")]
+    sets = [getattr(ledger, name) for name in ("free", "draining", "promised", "leaving", "unhealthy")]
     return pipelines, gangs, copy.deepcopy(sets)
 
 

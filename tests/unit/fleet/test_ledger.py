@@ -123,3 +123,26 @@ def test_a_strict_failure_cancels_who_waits_for_its_gpus() -> None:
     assert stops == (StopPipeline("a", "broke"), StopPipeline("b", "strict: a failed: broke"))
     assert not any(fleet.handle(4, ev.PipelineStopped(name)).commands for name in "ab")
     assert (fleet.view.free, fleet.view.promised, fleet.view.gangs) == (0b1111, 0, {})
+
+
+@pytest.mark.parametrize(
+    ("config", "events", "stopping", "unhealthy"),
+    [
+        ({}, [ev.PipelineClosed("a")], 0b01, 0),
+        ({}, [ev.PipelineFailed("a", "broke")], 0b01, 0b01),
+        ({}, [ev.PipelineClosed("a"), ev.PipelineFailed("a", "killed")], 0b01, 0b01),
+        ({"lease_s": 5}, [ev.Heartbeat("b"), ev.Tick()], 0b01, 0b01),
+        ({"strict": True}, [ev.PipelineFailed("a", "broke")], 0b11, 0b01),
+    ],
+    ids=["closed", "failed", "killed while it stops", "silent", "strict"],
+)
+def test_only_gpus_of_a_failed_pipeline_are_unhealthy(config, events, stopping, unhealthy) -> None:
+    """Until their memory is confirmed free."""
+    fleet, script = _two(**config)
+    _wake(fleet, script, "a", 0)
+    _wake(fleet, script, "b", 1)
+    for event in events:
+        fleet.handle(9, event)
+    assert (fleet.view.stopping, fleet.view.unhealthy, fleet.view.free) == (stopping, unhealthy, 0b1100)
+    fleet.handle(10, ev.PipelineStopped("a"))
+    assert (fleet.view.unhealthy, fleet.view.free) == (0, 0b1101)

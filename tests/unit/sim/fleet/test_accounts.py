@@ -33,6 +33,7 @@ def test_slices_and_idle_time_add_up_to_wall_time(faults):
         busy_s += sum(end - begin for begin, end in slices)
     assert busy_s + run.timeline.gpu_s["", Use.IDLE] == pytest.approx(4 * run.end_s)
     assert sum(fleet_figures(run).uses.values()) == pytest.approx(1.0)
+    assert {name for name, use in run.timeline.gpu_s if use is Use.UNHEALTHY} == set(faults)
 
 
 def test_alone_it_has_all_gpus_and_more_than_its_due_at_the_end():
