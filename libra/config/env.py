@@ -82,6 +82,7 @@ def configure(
     if scale := values.get(CPU_SCALE.name):
         apply_overrides(document, ON_CPU, CPU_SCALE.origin)
     apply_sets(document, sets)
+    _keep_together(document, given)
     if MODEL_PATH.name in values:
         _follow_model(document, values[MODEL_PATH.name], program)
     _check_tp_lists(document)
@@ -152,6 +153,15 @@ def _apply(document: Document, values: Mapping[str, Any], readers: _Readers) -> 
         for key in filter(readers.read_key, row.implies if value else ()):
             if value_at(document, key) is None:
                 document.replace(key, row.implies[key], row.origin)
+
+
+def _keep_together(document: Document, rows: Sequence[Variable]) -> None:
+    """A `--set` of a variable's first key replaces it in its other keys too, which would contradict that one."""
+    for row in rows:
+        first, _, others = row.keys.partition(" ")
+        for key in others.split():
+            if origin_at(document, key) == row.origin and (value := value_at(document, first)) is not None:
+                document.replace(key, value, origin_at(document, first))
 
 
 def _follow_model(document: Document, path: str, program: Program) -> None:

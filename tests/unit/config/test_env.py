@@ -49,6 +49,11 @@ def test_a_variable_beats_the_file_and_set_beats_both():
     assert loaded(HOME="/root", RANK="0")[1] == []
 
 
+def test_set_beats_a_variable_in_all_its_keys():
+    values = shown("trainer.train_tp_size=2", TRAIN_TP_SIZE="8")
+    assert values["executor.trainer.train_tp_size"] == (2, "--set trainer.train_tp_size")
+
+
 EXAMPLES = {
     kinds.SWITCH: "1", kinds.WHOLE: "4", kinds.POSITIVE: "4", kinds.NUMBER: "25", kinds.FRACTION: "0.5",
     kinds.PATH: "x", kinds.URL: "http://a", kinds.URLS: "http://a,http://b", kinds.TP_LIST: "2:2",
