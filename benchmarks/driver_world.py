@@ -34,7 +34,7 @@ from executor.tools.result import ToolResult
 from executor.world.environment import RealEnvironment
 from executor.world.planner import RealPlanner
 from executor.world.source import TaskSource
-from libra.config.schema import EngineConfig
+from libra.config.engine import EngineConfig
 from libra.controller import Controller, ControllerConfig
 from libra.core import actions as act
 from libra.core.events import RunStarted

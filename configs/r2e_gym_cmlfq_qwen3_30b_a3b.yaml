@@ -9,4 +9,5 @@ workload:
   environment: {kind: r2e_gym, max_turns: 30}
 executor:
   sampling: {max_new_tokens: 2048}
-  trainer: {train_tp_size: 1, train_pp_size: 8} # the real trainer splits a mixture of experts by layers only
+  # The real trainer splits a mixture of experts by layers only; the simulator may also spread the experts.
+  trainer: {train_tp_size: 1, train_pp_size: 8}

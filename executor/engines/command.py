@@ -12,7 +12,7 @@ from enum import StrEnum
 
 from executor.engines.config import EnginesConfig
 from executor.launchers.base import import_path
-from libra.config.schema import EngineConfig
+from libra.config.engine import EngineConfig
 from libra.errors import UserError
 
 MODULE = "vllm.entrypoints.openai.api_server"

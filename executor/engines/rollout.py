@@ -23,7 +23,7 @@ from executor.engines.sync import VersionBringer
 from executor.engines.tasks import Tasks
 from executor.engines.turns import TurnStore
 from executor.engines.weights import WeightSource
-from libra.config.schema import EngineConfig
+from libra.config.engine import EngineConfig
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import NO_ACTION, ActionId, FailureKind, ReplicaId

@@ -92,9 +92,8 @@ def _ports(text: str) -> str:
     return f"{first}-{first + 99}"
 
 
-_SWITCH: Final[dict[str, bool]] = dict.fromkeys(("1", "true", "yes", "on"), True) | dict.fromkeys(
-    ("0", "false", "no", "off"), False
-)
+_ON: Final = ("1", "true", "yes", "on")
+_SWITCH: Final[dict[str, bool]] = {word: word in _ON for word in (*_ON, "0", "false", "no", "off")}
 
 SWITCH: Final = Kind("0 or 1", lambda text: _SWITCH[text.lower()])
 WHOLE: Final = Kind("a whole number", lambda text: _whole(text, 0))

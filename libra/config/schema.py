@@ -10,6 +10,8 @@ from typing import Annotated, Any, Final, Literal
 
 from pydantic import Field
 
+from libra.config.engine import EngineConfig
+from libra.config.validate import at_least
 from libra.cost.config import CostConfig
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.migration import MigrationCost
@@ -24,9 +26,6 @@ from libra.planner.config import PlannerConfig
 from libra.policies.registry import kinds, may_set_priorities
 from libra.workloads.opening import WorkloadConfig
 
-MAX_NUM_SEQS: Final = 65_536
-"""Cost tables hold an entry for each batch size up to `max_num_seqs`; engines run hundreds of sequences."""
-
 DEFAULT_KINDS: Final[dict[str, str]] = {
     "admission": "concurrency_and_staleness",
     "training": "async_grpo",
@@ -39,13 +38,16 @@ DEFAULT_KINDS: Final[dict[str, str]] = {
 
 @dataclass(frozen=True, slots=True)
 class ClusterConfig:
-    """Machines. GPUs of a replica lie on one node."""
+    """Machines. GPUs of a replica lie on one node.
+
+    num_nodes, gpus_per_node: what trainer and replicas share.
+    """
 
     num_nodes: int = 1
     gpus_per_node: int = 8
 
     def __post_init__(self) -> None:
-        _at_least(self, 1, "num_nodes", "gpus_per_node")
+        at_least(self, 1, "num_nodes", "gpus_per_node")
 
     @property
     def num_gpus(self) -> int:
@@ -55,45 +57,16 @@ class ClusterConfig:
 
 @dataclass(frozen=True, slots=True)
 class InstanceConfig:
-    """`count` replicas of `tp` GPUs each."""
+    """`count` replicas of `tp` GPUs each.
+
+    tp: tensor-parallel degree. count: replicas of it.
+    """
 
     tp: int
     count: int = 1
 
     def __post_init__(self) -> None:
-        _at_least(self, 1, "tp", "count")
-
-
-@dataclass(frozen=True, slots=True)
-class EngineConfig:
-    """Scheduler settings of the serving engines, with the names and defaults of vLLM.
-
-    scheduling_policy: `priority` serves the turns of lowest `SubmitTurn.priority` first; it takes a router that sets
-    priorities. enforce_eager: no CUDA graphs; every step is launched kernel by kernel.
-    kv_transfer: `copy` lets a policy copy a trajectory's KV to another replica (`MigrateTrajectory`); with `none`
-    that is refused, and a trajectory that changes its replica has its prefix computed again.
-    """
-
-    max_num_seqs: int = 256
-    max_num_batched_tokens: int = 2048
-    block_size: int = 16
-    enable_prefix_caching: bool = True
-    scheduling_policy: Literal["fcfs", "priority"] = "fcfs"
-    kv_watermark_fraction: float = 0.0
-    keep_prefix_cache_on_load: bool = False
-    enforce_eager: bool = False
-    kv_transfer: Literal["none", "copy"] = "none"
-
-    def __post_init__(self) -> None:
-        _at_least(self, 1, "max_num_seqs", "max_num_batched_tokens", "block_size")
-        if self.max_num_seqs > MAX_NUM_SEQS:
-            raise ValueError(f"max_num_seqs must be at most {MAX_NUM_SEQS}, not {self.max_num_seqs}")
-        if self.max_num_batched_tokens < self.max_num_seqs:
-            raise ValueError("max_num_batched_tokens must be at least max_num_seqs")
-        if not 0 <= self.kv_watermark_fraction < 1:
-            raise ValueError("kv_watermark_fraction must lie in [0, 1)")
-        if self.kv_transfer != "none" and not self.enable_prefix_caching:
-            raise ValueError("kv_transfer copies between prefix caches; set enable_prefix_caching or none")
+        at_least(self, 1, "tp", "count")
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +83,7 @@ class HeterogeneousRolloutConfig:
     enabled: bool = True
 
     def __post_init__(self) -> None:
-        _at_least(self, 2, "max_model_len")
+        at_least(self, 2, "max_model_len")
         if not self.instances:
             raise ValueError("instances must name at least one replica")
         if not self.enabled and len({instance.tp for instance in self.instances}) > 1:
@@ -134,7 +107,11 @@ class HeterogeneousRolloutConfig:
 
 @dataclass(frozen=True, slots=True)
 class PoliciesConfig:
-    """The policies beside the router: `kind` (see `DEFAULT_KINDS`) and that policy's own fields."""
+    """The policies beside the router: `kind` (see `DEFAULT_KINDS`) and that policy's own fields.
+
+    admission: when trajectories start. training: when the trainer steps and publishes. planning: when the split of
+    the GPUs changes. recovery: what follows a failure.
+    """
 
     admission: dict[str, Any] = field(default_factory=dict[str, Any])
     training: dict[str, Any] = field(default_factory=dict[str, Any])
@@ -153,6 +130,9 @@ class ExperimentConfig:
     step. n_samples: trajectories of a prompt (GRPO group). max_head_offpolicyness: staleness bound of every trained
     token, in trainer versions. sync_interval: train steps between weight publications. partial_rollout: turns in
     flight go on over a weight load.
+    name, description: of runs and reports. seed: of all random streams. workload: what is rolled out, by its `kind`.
+    total_steps: train steps. max_concurrent_rollouts: trajectories in flight. rollout_weight_reload_strategy: whether
+    replicas load weights together or in turn.
     """
 
     name: str
@@ -178,8 +158,8 @@ class ExperimentConfig:
     cost: CostConfig = field(default_factory=CostConfig)
 
     def __post_init__(self) -> None:
-        _at_least(self, 0, "seed", "train_gpus", "max_head_offpolicyness")
-        _at_least(
+        at_least(self, 0, "seed", "train_gpus", "max_head_offpolicyness")
+        at_least(
             self, 1, "total_steps", "batch_size", "n_samples", "max_concurrent_rollouts", "sync_interval"
         )
         self._check_gpus()
@@ -288,9 +268,3 @@ class ExperimentConfig:
     def kv_transfer(self) -> bool:
         """Whether a policy may ask for `MigrateTrajectory`."""
         return self.heterogeneous_rollout.engine.kv_transfer != "none"
-
-
-def _at_least(config: object, least: int, *names: str) -> None:
-    for name in names:
-        if getattr(config, name) < least:
-            raise ValueError(f"{name} must be at least {least}, not {getattr(config, name)}")

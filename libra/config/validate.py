@@ -187,3 +187,10 @@ def _dotted(path: KeyPath) -> str:
 def _short(value: Any) -> str:
     text = json.dumps(value, default=str)
     return text if len(text) <= 40 else text[:37] + "..."
+
+
+def at_least(config: object, least: int, *names: str) -> None:
+    """For a dataclass's own checks: raise ValueError where one of these fields is smaller."""
+    for name in names:
+        if getattr(config, name) < least:
+            raise ValueError(f"{name} must be at least {least}, not {getattr(config, name)}")

@@ -31,6 +31,7 @@ class CollectiveConfig:
     nvlink_reduce_efficiency: all-reduce, reduce-scatter, all-gather. nvlink_copy_efficiency: broadcast, all-to-all,
     point-to-point. latency_s, copy_latency_s: fixed, of the same two kinds. hop_s, network_hop_s: per step of a ring
     (2 (n-1) of an all-reduce), inside and between nodes. floor_s, copy_floor_s: least time of an operation.
+    pcie_efficiency, network_efficiency: of all operations over these links.
     """
 
     nvlink_reduce_efficiency: float = stamp(

@@ -20,6 +20,7 @@ class TrainerOptimizerConfig:
 
     optimizer_offload_fraction: share of the states that offloading keeps in host memory; counts with
     optimizer_cpu_offload only.
+    use_distributed_optimizer: data-parallel ranks split the states. optimizer_cpu_offload: states lie on the host.
     """
 
     use_distributed_optimizer: bool = True
@@ -41,6 +42,7 @@ class TrainerLayoutConfig:
     (heterogeneous_rollout.max_model_len), which a micro-batch holds in any case.
     sequence_parallel, recompute, attention, reference_model, logits_chunk_tokens: see
     `libra.cost.train_layout.TrainLayout`.
+    train_cp_size: GPUs that split a sequence. expert_tensor_parallel_size: GPUs that split an expert.
     """
 
     train_tp_size: int = 0

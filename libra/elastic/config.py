@@ -10,18 +10,20 @@ from libra.errors import UserError
 
 @dataclass(frozen=True, slots=True)
 class ElasticHybridConfig:
-    """Fields, without the `elastic_hybrid_` before each.
+    """When replicas are lent to the trainer, and how many.
 
-    planning_enabled: without it nothing is lent. rule: `paying`, ours, or `published` (`libra.elastic.signal`).
-    max_workers: most replicas of the trainer on loan at once; 0 for what live rollout capacity allows.
-    replica_size_gpus: of one such replica; 0 for the trainer's TP x PP x CP, which it has to be.
-    min_rollout_gpus: GPUs that go on serving in any case; one replica always does.
-    borrow_train_rollout_ratio, release_train_rollout_ratio: the published rule borrows from this ratio of train to
-    rollout time on, and releases down to that. max_rollout_pressure: share of the rollout's queue or slots in use
-    from which on it lends nothing.
-    min_gain_ratio: by which our rule has to expect shorter steps before it changes anything.
-    join_timeout_s: from a request until the replica trains. signal_ttl_steps: train steps after which a decision that
-    nobody has renewed ends, and all loans with it.
+    elastic_hybrid_planning_enabled: without it nothing is lent.
+    elastic_hybrid_rule: `paying`, ours, or `published` (`libra.elastic.signal`).
+    elastic_hybrid_max_workers: most replicas of the trainer on loan at once; 0 for what live rollout capacity allows.
+    elastic_hybrid_replica_size_gpus: of one such replica; 0 for the trainer's TP x PP x CP, which it has to be.
+    elastic_hybrid_min_rollout_gpus: GPUs that go on serving in any case; one replica always does.
+    elastic_hybrid_borrow_train_rollout_ratio, elastic_hybrid_release_train_rollout_ratio: the published rule borrows
+        from this ratio of train to rollout time on, and releases down to that.
+    elastic_hybrid_max_rollout_pressure: share of the rollout's queue or slots in use from which on it lends nothing.
+    elastic_hybrid_min_gain_ratio: by which our rule has to expect shorter steps before it changes anything.
+    elastic_hybrid_join_timeout_s: from a request until the replica trains.
+    elastic_hybrid_signal_ttl_steps: train steps after which a decision that nobody has renewed ends, and all loans
+        with it.
     """
 
     elastic_hybrid_planning_enabled: bool = False

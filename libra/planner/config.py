@@ -54,7 +54,7 @@ class PlannerConfig(ElasticHybridConfig):
     evaluate_turns: turns that simulating the best plans may take before one is chosen, all of a search together
         (`libra.planner.evaluation`); 0: the model of a step alone decides.
 
-    When plans are looked at again, and applied (`libra.policies.replan`), in train steps:
+    When plans are looked at again, and applied (`libra.policies.replan`), in train steps.
 
     plan_interval: between two looks. warmup_steps: before the first. min_history_size, max_history: finished
         trajectories that a look needs, and the most that it takes, evenly out of the last four times as many.
@@ -62,10 +62,12 @@ class PlannerConfig(ElasticHybridConfig):
     reconfiguration_cost_s: what a change is taken to cost; None for what its steps are expected to lose.
     runtime_dynamic_reconfiguration_enabled: off: plans are made and recorded, and none is applied.
     runtime_online_replanning: off: only every plan_interval steps, whatever happens.
-    runtime_replan_cooldown_steps: between looks that something else than the interval asks for: the share of engines'
-        places that wait (queue pressure), of rollouts that are under way (active pressure), groups given up since the
-        last look, how many times longer rollout takes than training or the other way round, and lengths that differ
-        from those of the last plan by so many standard errors (drift).
+    runtime_replan_cooldown_steps: between looks that something else than the interval asks for.
+    runtime_queue_pressure_threshold: share of engines' places that wait, from which a look is asked for.
+    runtime_active_rollout_pressure_threshold: likewise the share of allowed rollouts that are under way.
+    runtime_rejected_rollout_delta_threshold: likewise groups given up since the last look.
+    runtime_rollout_train_imbalance_threshold: likewise how many times longer rollout or training takes.
+    runtime_drift_threshold: likewise standard errors by which lengths differ from those of the last plan.
     runtime_rollout_reconfigure_strategy, runtime_prewarm_no_spare_fallback_strategy,
         runtime_drain_before_reconfigure: how a plan is applied (`libra.planner.transition`).
     runtime_drain_timeout_s: after which a replica that is to leave stops with turns on it, at the latest: it does

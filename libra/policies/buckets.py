@@ -19,7 +19,9 @@ LeastOf: TypeAlias = Callable[[int], tuple[ReplicaId, int] | None]
 @dataclass(frozen=True, slots=True)
 class Bucket:
     """tp: degrees that serve it. max_tokens: the longest that belongs to it, in output tokens; longer than the last
-    bucket's belongs to the last."""
+    bucket's belongs to the last.
+    name: in settings and records.
+    """
 
     name: str
     tp: tuple[int, ...]

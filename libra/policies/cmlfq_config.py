@@ -24,8 +24,8 @@ class CmlfqConfig:
     cmlfq_rebuild_interval: completed trajectories between two foldings into the tree.
     cmlfq_tree_path: where evidence is written, a stem of files (docs/routing.md). cmlfq_warm_start_tree: evidence of
     an earlier run to begin with. cmlfq_min_support: visits below which a node says nothing.
-    cmlfq_payload_small_tokens, cmlfq_payload_large_tokens (500, 5000), or in characters, four to a token: limits of
-    payload classes. cmlfq_use_*: what a causal state, and the path to it, tell apart.
+    cmlfq_payload_*: limits of payload classes, in tokens (500, 5000) or in characters, four to a token.
+    cmlfq_use_*: what a causal state, and the path to it, tell apart.
     cmlfq_shared_load_dir, cmlfq_shared_load_ttl_s, cmlfq_shared_load_heartbeat_s: how routers in several processes
     share their load; the executor reads them (docs/routing.md), at 60 and 10 s as the public artifact.
     cmlfq_level_tokens: tokens generated in a bucket from which a trajectory counts to the next level.

@@ -33,7 +33,10 @@ from libra.policies.placement import Placement
 
 @dataclass(frozen=True, slots=True)
 class RoutingRule:
-    """TP degrees of a category."""
+    """TP degrees of a category.
+
+    preferred_tp: tried first. fallback_tp: where those have no room.
+    """
 
     preferred_tp: tuple[int, ...]
     fallback_tp: tuple[int, ...] = ()
@@ -41,7 +44,10 @@ class RoutingRule:
 
 @dataclass(frozen=True, slots=True)
 class LengthThresholds:
-    """Longest of a category in tokens, of what `rule` says; longer than `long` is extra long."""
+    """Longest of a category in tokens, of what `rule` says; longer than `long` is extra long.
+
+    short, medium, long: rising limits.
+    """
 
     short: int = 5000
     medium: int = 10000
@@ -68,6 +74,8 @@ class LengthAwareConfig:
 
     rule: what a category follows from, see the module. max_queue_length: a replica with this many takes no more.
     cmlfq_tree_path, cmlfq_warm_start_tree: evidence written and begun with, as of `cmlfq`.
+    reroute: when a trajectory may change its replica. enable_fallback: other degrees serve where the preferred ones
+    have no room.
     """
 
     scheduler_type: Literal["length_aware"] = "length_aware"

@@ -26,6 +26,7 @@ class LoadBalanceConfig:
 
     max_queue_length: a replica with this many trajectories (turns, when not sticky) takes no further one.
     weights: relative capacity by TP degree, for `weighted`; degrees not named weigh their TP.
+    load_balance_strategy: least load, in turn, or least load for its weight. sticky: a trajectory keeps its replica.
     """
 
     scheduler_type: Literal["load_balance"] = "load_balance"

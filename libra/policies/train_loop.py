@@ -45,7 +45,11 @@ _TOO_OLD = "too old to train on"
 
 @dataclass(frozen=True, slots=True)
 class TrainLoopConfig:
-    """Config of `async_grpo`."""
+    """Config of `async_grpo`.
+
+    on_stale: a step waits for groups that it would make too old, or drops them. min_group_size: finished trajectories
+    below which a group is given up. sync_retry_s: pause before a failed weight sync is tried again.
+    """
 
     kind: Literal["async_grpo"] = "async_grpo"
     on_stale: Literal["wait", "drop"] = "wait"

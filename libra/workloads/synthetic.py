@@ -34,6 +34,7 @@ class Drift:
     """Mean output tokens of a trajectory at the first and at the last group; straight line between.
 
     The mean includes what the context cap takes off (with payloads at their mean, so a little approximate).
+    from_mean_tokens: at the first group. to_mean_tokens: at the last.
     """
 
     from_mean_tokens: float
@@ -56,6 +57,7 @@ class PresetWorkload:
     preset's median (1: as published, 0: no tail). drift: moves the mean over the run and therefore replaces
     `length_scale`. max_context_tokens, group_correlation, failure_lengthens, reward_probability: `None`
     keeps the preset's.
+    preset: its name (docs/workloads.md).
     """
 
     kind: Literal["preset"] = "preset"

@@ -24,7 +24,7 @@ from executor.world.environment import RealEnvironment
 from executor.world.planner import RealPlanner
 from executor.world.source import TaskOrder, TaskSource
 from executor.world.trainer import RealTrainer, TrainerHooks
-from libra.config.schema import EngineConfig
+from libra.config.engine import EngineConfig
 from libra.core import actions as act
 from libra.core.ids import ActionId, ReplicaId, Supply, ToolStatus
 from libra.ports import Ports, Solution, Solve

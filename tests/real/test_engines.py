@@ -31,7 +31,7 @@ from executor.environments.r2e_gym import TOOLS
 from executor.environments.tool_calls import Call, read_call
 from executor.tiny_model import make_tiny_model
 from executor.trainer.transfer import DirectTransfer
-from libra.config.schema import EngineConfig
+from libra.config.engine import EngineConfig
 from libra.core import events as ev
 from libra.core.ids import FailureKind, ReplicaId, WeightVersion
 from tests.support.fake_parts import FakeStore, FakeWeights

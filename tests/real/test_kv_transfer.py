@@ -15,7 +15,7 @@ from executor.engines.serving import Surroundings
 from executor.engines.transport import new_session
 from executor.engines.wire import GenerateRequest
 from executor.tiny_model import make_tiny_model
-from libra.config.schema import EngineConfig
+from libra.config.engine import EngineConfig
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind, ReplicaId, TrajectoryId

@@ -11,7 +11,7 @@ from executor.engines.launch import ReplicaPlan
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
 from executor.engines.transport import new_session
-from libra.config.schema import EngineConfig
+from libra.config.engine import EngineConfig
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import NO_ACTION, ActionId, ReplicaId, TrajectoryId, WeightVersion

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from executor.engines.fake_engine import FakeConfig, next_token
-from libra.config.schema import EngineConfig
+from libra.config.engine import EngineConfig
 from libra.core import events as ev
 from libra.core.ids import FailureKind, NextStep
 from tests.support.fake_rollout import FakeRollout, fake_rollout, run, spin

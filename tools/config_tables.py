@@ -1,0 +1,128 @@
+"""A config dataclass as Markdown tables. A field's meaning is what its class's docstring says after `field:`."""
+
+import dataclasses
+import fnmatch
+import re
+import sys
+from collections.abc import Collection, Iterable, Iterator
+from types import UnionType
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+
+import yaml
+
+from libra.config.resolve import to_plain
+
+_TYPES = {str: "text", int: "integer", float: "number", bool: "true or false", type(None): "null"}
+
+
+def table(heads: Collection[str], rows: Iterable[Iterable[str]]) -> Iterator[str]:
+    """Its lines, and an empty one."""
+    yield from (f"| {' | '.join(heads)} |", "|" + "---|" * len(heads))
+    for cells in rows:
+        yield "| " + " | ".join(cell.replace("|", "\\|") for cell in cells) + " |"
+    yield ""
+
+
+def block(
+    config: type[Any], path: str, remark: str = "", given: Any = None, without: Collection[str] = ()
+) -> Iterator[str]:
+    """A heading, the class's own sentence, a table; then the blocks inside it.
+
+    given: the values by default, where they are not the class's own. without: fields that are set elsewhere.
+    """
+    hints = get_type_hints(config)
+    about, meanings = _documentation(config)
+    yield from (f"## `{path}`{remark}" if path else "## Top level", "")
+    if about:
+        yield from (about, "")
+    rows: list[tuple[str, ...]] = []
+    inner: list[str] = []
+    for field in (each for each in dataclasses.fields(config) if each.name not in without):
+        kind, value = hints[field.name], getattr(given, field.name, default_of(field))
+        below = f"{path}.{field.name}".lstrip(".")
+        is_block = dataclasses.is_dataclass(kind)
+        rows.append(
+            (
+                f"`{field.name}`",
+                _type(kind),
+                "see below" if is_block else shown(value),
+                meanings.get(field.name, ""),
+            )
+        )
+        members = [
+            each
+            for each in (kind, *get_args(kind))
+            if isinstance(each, type) and dataclasses.is_dataclass(each)
+        ]
+        for member in members:
+            which = (
+                f" (`kind: {get_args(get_type_hints(member)['kind'])[0]}`)" if len(members) > 1 else remark
+            )
+            inner += block(
+                member,
+                f"{below}[]" if get_origin(kind) is tuple else below,
+                which,
+                value if is_block else None,
+            )
+    yield from table(("key", "type", "default", "meaning"), rows)
+    yield from inner
+
+
+def default_of(field: dataclasses.Field[Any]) -> Any:
+    """`dataclasses.MISSING` where it is required."""
+    return field.default if field.default_factory is dataclasses.MISSING else field.default_factory()
+
+
+def _documentation(config: type[Any]) -> tuple[str, dict[str, str]]:
+    """See `read_docstring`; a base class explains its own fields."""
+    names = [field.name for field in dataclasses.fields(config)]
+    found = [read_docstring(each.__doc__ or "", names) for each in config.__mro__[:-1]]
+    meanings = {name: meaning for _, own in reversed(found) for name, meaning in own.items()}
+    return found[0][0].removeprefix("See the module.").strip(), meanings
+
+
+def read_docstring(text: str, names: list[str]) -> tuple[str, dict[str, str]]:
+    """What it says of the class, and of each field: what follows `name:`, `name, other:`, `name_*:` or `name 0:`."""
+    text = " ".join(text.split())
+    one = rf"`?(?:{'|'.join(names)}|\w+_\*)`?"
+    heads = list(re.finditer(rf"(?:^|(?<=\. ))({one}(?:, {one})*)((?: \w+)?): ", text))
+    about = text[: heads[0].start()] if heads else text
+    meanings: dict[str, str] = {}
+    for head, following in zip(heads, [*heads[1:], None], strict=False):
+        meaning = text[head.end() : following.start() if following else len(text)].strip()
+        if head[2]:
+            meaning = f"{head[2].strip()}: {meaning}"
+        for pattern in re.findall(r"[\w*]+", head[1]):
+            meanings |= dict.fromkeys(fnmatch.filter(names, pattern), meaning)
+    return about.strip(), meanings
+
+
+def _type(kind: Any) -> str:
+    if get_origin(kind) is Literal:
+        return " or ".join(f"`{value}`" for value in get_args(kind))
+    if get_origin(kind) is tuple:
+        return f"list of {_type(get_args(kind)[0])}"
+    if get_origin(kind) is dict or dataclasses.is_dataclass(kind):
+        return "block"
+    if get_origin(kind) in (Union, UnionType):
+        return " or ".join(dict.fromkeys(map(_type, get_args(kind))))
+    return _TYPES[kind]
+
+
+def shown(value: Any) -> str:
+    """A default, as a file would give it; one that depends on the machine is told in words."""
+    if value is dataclasses.MISSING:
+        return "required"
+    if value == sys.executable:
+        return "the interpreter that runs"
+    if value in ("", (), [], {}):
+        return "empty"
+    if isinstance(value, dict | tuple | list):
+        return f"`{yaml.safe_dump(to_plain(value), default_flow_style=True, sort_keys=False, width=1000).strip()}`"
+    if value is None:
+        return "null"
+    if isinstance(value, bool):
+        return str(value).lower()
+    if isinstance(value, int):
+        return f"{value:_}" if value >= 1 << 20 else str(value)
+    return f"{value:g}" if isinstance(value, float) else f"`{value}`"

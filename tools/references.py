@@ -1,0 +1,125 @@
+"""Writes the reference pages from the config dataclasses and the table of variables: `python -m tools.references`.
+
+What stands above a page's marker is written by hand and kept.
+"""
+
+import dataclasses
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, get_type_hints
+
+from executor.config import ExecutorConfig
+from executor.environments.registry import BUILT_IN as ENVIRONMENTS
+from libra.config.env_refused import REFUSALS
+from libra.config.env_rows import Variable
+from libra.config.env_table import ROUTER, SCHEDULER_TYPE, TABLE, TASKS
+from libra.config.rehearsal import ON_CPU
+from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
+from libra.policies.base import SHARED_SETTINGS
+from libra.policies.cmlfq_config import CmlfqConfig
+from libra.policies.recovery import RecoveryConfig
+from libra.policies.registry import BUILT_IN as POLICIES
+from libra.slurm.config import SlurmConfig
+from libra.workloads.environment import EnvironmentWorkload
+from sim.config import SimConfig
+from sim.sweeps.config import SweepConfig
+from tools.config_tables import block, default_of, shown, table
+
+DOCS = Path(__file__).resolve().parents[1] / "docs"
+MARKER = "<!-- below: written by `python -m tools.references` -->"
+_TASKS = {kind: get_type_hints(each.__init__)["config"] for kind, each in ENVIRONMENTS.items()}
+
+
+def _executor() -> Iterator[str]:
+    yield from block(ExecutorConfig, "executor")
+    yield from block(EnvironmentWorkload, "workload")
+    for kind, config in _TASKS.items():
+        yield from block(config, TASKS, f" (`kind: {kind}`)")
+
+
+def _configuration() -> Iterator[str]:
+    yield from block(ExperimentConfig, "")
+    for (role, kind), entry in POLICIES.items():
+        path, key = (ROUTER, "scheduler_type") if role == "routing" else (f"policies.{role}", "kind")
+        yield from block(entry.config, path, f" (`{key}: {kind}`)", without=SHARED_SETTINGS)
+    for path, config in (("slurm", SlurmConfig), ("sim", SimConfig), ("sweep", SweepConfig)):
+        yield from block(config, path)
+
+
+def _environment() -> Iterator[str]:
+    for heading, rows in TABLE.items():
+        yield from (f"## {heading}", "")
+        cells = (
+            (f"`{row.name}`", _listed(row.keys), row.kind.wanted, _default(row), _meaning(row))
+            for row in rows
+        )
+        yield from table(("variable", "key", "type", "default", "meaning"), cells)
+    yield from ("## Rehearsal on CPUs", "")
+    yield from (
+        "`LIBRA_CPU_SCALE` divides sizes last, those of `--set` too. It also sets these, unless `--set` does:",
+        "",
+    )
+    yield from table(("key", "value"), ((f"`{key}`", shown(value)) for key, value in ON_CPU.items()))
+    yield from ("## Not supported", "", "The public Libra artifact reads these. Here they set nothing.", "")
+    refused = (
+        (
+            _listed(row.names),
+            ("warning" if row.is_shared else "error") + (row.workload and f" with `{row.workload}`"),
+            row.reason,
+        )
+        for row in REFUSALS
+    )
+    yield from table(("variables", "result", "reason"), refused)
+
+
+def _listed(names: str) -> str:
+    return ", ".join(f"`{name}`" for name in names.split())
+
+
+def _meaning(row: Variable) -> str:
+    implied = ", ".join(f"`{key.rpartition('.')[2]}` = {shown(value)}" for key, value in row.implies.items())
+    return row.meaning + (implied and f" Implies {implied}.") + (row.workload and f" Only `{row.workload}`.")
+
+
+def _default(row: Variable) -> str:
+    if row is SCHEDULER_TYPE:
+        return shown(DEFAULT_KINDS["routing"])
+    return (
+        ", ".join(dict.fromkeys(shown(_default_at(key, row.workload)) for key in row.keys.split())) or "unset"
+    )
+
+
+def _default_at(key: str, workload: str) -> Any:
+    sections: dict[str, Any] = {
+        "executor.": ExecutorConfig,
+        f"{ROUTER}.": CmlfqConfig,
+        f"{TASKS}.": _TASKS.get(workload),
+        "policies.recovery.": RecoveryConfig,
+        "": ExperimentConfig,
+    }
+    section = next(each for each in sections if key.startswith(each))
+    config, value = sections[section], None
+    for name in key.removeprefix(section).split("."):
+        field = next(each for each in dataclasses.fields(config) if each.name == name)
+        config, value = get_type_hints(config)[name], getattr(value, name, default_of(field))
+    return value
+
+
+PAGES = {
+    "executor.md": _executor,
+    "configuration_reference.md": _configuration,
+    "environment.md": _environment,
+}
+
+
+def page(name: str) -> str:
+    """The whole of one of `PAGES`, as the code is now."""
+    above, marker, _ = (DOCS / name).read_text(encoding="utf-8").partition(MARKER)
+    if not marker:
+        raise SystemExit(f"{DOCS / name}: has no line {MARKER!r}; put it where the reference begins")
+    return "\n".join([above.rstrip(), "", MARKER, "", *PAGES[name]()]).rstrip() + "\n"
+
+
+if __name__ == "__main__":
+    for each in PAGES:
+        (DOCS / each).write_text(page(each), encoding="utf-8")
