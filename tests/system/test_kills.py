@@ -46,9 +46,14 @@ def undisturbed(folder, experiment):
     return out
 
 
+def gets_to(stage) -> bool:
+    """Whether a sweep reaches the stage at which a test interferes; how soon is not under test."""
+    return wait_for(stage, 120.0)
+
+
 def at_some_moment(out, rng, process) -> None:
     """Once the sweep has begun, wait a part of the time that it takes."""
-    assert wait_for(lambda: (out / "sweep.json").exists()), process.communicate()
+    assert gets_to(lambda: (out / "sweep.json").exists()), process.communicate()
     time.sleep(float(rng.uniform(0.0, 2.0)))
 
 
@@ -94,10 +99,10 @@ def test_an_interrupt_does_not_wait_for_long_cells(folder):
     experiment = sweeping.write_sweep(folder / "long", 10_000)
     out = folder / "long" / "out"
     process = start(experiment, out, "--jobs", "2")
-    assert wait_for(lambda: len(members(process.pid)) >= 4), (
+    assert gets_to(lambda: len(members(process.pid)) >= 4), (
         "parent, resource tracker or fork server, two workers"
     )
-    assert wait_for(lambda: any((out / "cells").glob(".*.partial")))
+    assert gets_to(lambda: any((out / "cells").glob(".*.partial")))
     before = time.monotonic()
     os.kill(process.pid, signal.SIGINT)
     process.communicate(timeout=60)
@@ -110,7 +115,7 @@ def test_an_interrupt_does_not_wait_for_long_cells(folder):
 def test_a_worker_that_is_killed_is_told_of_and_the_rest_kept(folder, experiment, undisturbed):
     out = folder / "worker"
     process = start(experiment, out, "--jobs", "2")
-    assert wait_for(lambda: any((out / "cells").glob("[!.]*")))
+    assert gets_to(lambda: any((out / "cells").glob("[!.]*")))
     victim = max(members(process.pid))
     os.kill(victim, signal.SIGKILL)
     _, err = process.communicate(timeout=60)
@@ -128,7 +133,7 @@ def test_two_sweeps_in_one_folder_share_the_work(folder, experiment, undisturbed
     """Both end with the whole sweep, also where one of them is killed on the way."""
     out = folder / "shared"
     first, second, third = (start(experiment, out, "--jobs", "1", hash_seed=i) for i in range(3))
-    assert wait_for(lambda: out.exists() and any((out / "cells").glob("[!.]*")))
+    assert gets_to(lambda: out.exists() and any((out / "cells").glob("[!.]*")))
     third.kill()
     for process in (first, second, third):
         _, err = process.communicate(timeout=120)
