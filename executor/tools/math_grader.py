@@ -13,13 +13,13 @@ from libra.errors import UserError
 
 MAX_ANSWER_CHARACTERS: Final = 1000
 """Longer ones are no answers."""
-_GRACE_S: Final = 2.0
-"""The program ends itself at its limit; it is ended from here only where it cannot."""
+_WALL_PER_CPU: Final = 30
+"""The program ends itself at its limit of CPU time; it is ended from here only where it cannot."""
 
 
 @dataclass(frozen=True, slots=True)
 class GraderConfig:
-    """time_limit_s: of one answer, in whole seconds; a slower one is wrong. max_programs: graders at once."""
+    """time_limit_s: of one answer, in whole CPU seconds; a slower one is wrong. max_programs: graders at once."""
 
     time_limit_s: int = 5
     max_programs: int = 2
@@ -46,7 +46,7 @@ class MathGrader:
             str(Path(math_program.__file__).resolve()),
             str(config.time_limit_s),
         )
-        limit_s = config.time_limit_s + _GRACE_S
+        limit_s = config.time_limit_s * _WALL_PER_CPU
         self._programs = LinePrograms(argv, time_limit_s=limit_s, max_programs=config.max_programs)
 
     async def is_equal(self, said: str | None, meant: str) -> bool:

@@ -1,6 +1,6 @@
 """Whether two mathematical answers are equal, by math-verify: for each JSON line with `said` and `meant` 1 or 0.
 
-Guarantees that no answer keeps the program for longer than its argument says, in seconds: an alarm ends it, also in
+Guarantees that no answer keeps the program for more CPU seconds than its argument says: a timer ends it, also in
 the midst of a computation in C, and `executor.tools.line_programs` starts another. That is why it is not in the
 driver: `10^{10^{10}}` is an answer too. It is run by its path and uses nothing of this project.
 """
@@ -53,12 +53,12 @@ def main(time_limit_s: int) -> None:
     sys.stdout.flush()
     for line in sys.stdin:
         question = json.loads(line)
-        signal.alarm(time_limit_s)
+        signal.setitimer(signal.ITIMER_PROF, time_limit_s)  # CPU time: load must not change a reward
         try:
             equal = is_equal(question["said"], question["meant"])
         except Exception:  # whatever parsing such a text brings about: it is no answer
             equal = False
-        signal.alarm(0)
+        signal.setitimer(signal.ITIMER_PROF, 0)
         sys.stdout.write(f"{equal:d}\n")
         sys.stdout.flush()
 
