@@ -146,7 +146,7 @@ def _tell(ending: Ending, first_error: str, root: Path) -> None:
             if name in outcome.figures:
                 print(f"{name:32s} {outcome.figures[name]:16,.4g}", flush=True)
         say(f"{outcome.reason}; record in {outcome.attempt}, steps in {root / 'steps.jsonl'}")
-    if not ending.why.startswith(first_error):
+    if first_error not in ending.why:
         say(f"first error: {first_error}")
     if ending.why:
         say(f"error: {ending.why}" if ending.status in (Exit.FAILED, Exit.REFUSED) else ending.why)

@@ -56,6 +56,8 @@ async def _rank_zero(control: Path, spec: dict) -> None:
         name, given = request.match_info["name"], json.loads(request.headers["X-Arguments"])
         if name == "health":
             return web.json_response({"version": trainer.version, "notes": []})
+        if name == "publish":
+            given["folder"] = Path(given["folder"]).parent  # the client has added the version
         if name != "step":
             return web.json_response(await getattr(trainer, name)(**given))
         (control / f"step-{given['version']}").touch()
