@@ -143,6 +143,7 @@ class VllmEngines:
             try:
                 started_s = await self._bring_version(replica, action.version, on_paused)
             except LoadFailed as error:
+                await replica.suspect()  # an engine that died meanwhile is a loss, and no failed sync
                 self._note(str(error))
                 life.pending.discard(action_id)
                 if error.torn:  # it has no whole version, or not the one it should have: it must not serve

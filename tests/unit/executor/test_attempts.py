@@ -94,3 +94,16 @@ def test_a_run_whose_engines_are_all_given_up_does_not_wait_for_its_timers(tmp_p
 
     recovery = "policies.recovery={max_restarts: 0, batch_collection_timeout_s: 3600}"
     assert run_fake(tmp_path, recovery, during=lose_all).outcome.reason is EndReason.STALLED
+
+
+def test_an_engine_that_dies_before_a_load_is_a_loss_and_no_failed_sync(tmp_path):
+    servers = []
+
+    class Killing(FakeTrainer):
+        async def publish(self, version, mode, folder=None):
+            await servers[0].stop()
+            await super().publish(version, mode, folder)
+
+    unwatched = ("executor.engines.health_period_s=60", "policies.recovery.max_restarts=0")
+    run = run_fake(tmp_path, *unwatched, trainer=Killing(), on_servers=servers.extend)
+    assert (run.outcome.reason, run.outcome.error) == (EndReason.STEPS_DONE, None)
