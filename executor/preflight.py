@@ -18,7 +18,7 @@ from executor.engines.launch import StaticLauncher
 from executor.engines.port_pool import check_host
 from executor.engines.transport import EngineHttp, new_session
 from executor.environments.base import Closing, Environment, Prepared
-from executor.environments.chat import ChatTokens
+from executor.environments.chat import ChatTokens, import_tokenizers_only
 from executor.plan import RunPlan
 from executor.run_folder import CHECKPOINTS
 from libra.core.ids import NodeId
@@ -32,8 +32,8 @@ RANK_GIB = 0.5
 """Of a trainer rank beside its tensors: interpreter, torch and megatron-core."""
 HEALTH_TIMEOUT_S: Final = 3.0
 NUM_PROMPTS_LOOKED_AT: Final = 256
-_ESTIMATE_ERROR: Final = 0.2
-"""Of `MemoryEstimate`: within it a run that seems not to fit is warned, and not refused."""
+_ESTIMATE_ERROR: Final = 0.3
+"""Share of estimated activations and workspace by which a rank may exceed its GPU with only a warning."""
 
 
 class Verdict(NamedTuple):
@@ -47,14 +47,19 @@ class Verdict(NamedTuple):
         return f"{self.subject:<12s} {self.word}: {self.found}"
 
 
-def check_inputs(plan: RunPlan) -> None:
-    """Addresses that the experiment names, and its prompts. Raises UserError."""
+def check_inputs(plan: RunPlan, *, own_process: bool = False) -> None:
+    """Addresses that the experiment names, and its prompts. Raises UserError.
+
+    own_process: no other program runs in it, which might want models of transformers.
+    """
     config = plan.config.engines
     if not plan.on_slurm:
         check_host(config.host)
     if plan.installed is None:
         StaticLauncher(config.endpoints, len(plan.replicas))  # refuses too few or too many
         asyncio.run(knock(config.endpoints))
+    if own_process and ":" not in plan.environment_kind:  # a user's own may have a reward model
+        import_tokenizers_only()
     check_prompts(plan, load_tokens(plan))
 
 
@@ -151,7 +156,8 @@ def trainer_fit(plan: RunPlan, gpu_gib: float = 0.0) -> Verdict:
         return Verdict("memory fit", "ok", found)
     gpu_gib = gpu_gib or find_gpu(plan.resolved.experiment.hardware_config).memory_gib
     found += f" of a GPU's {gpu_gib:.1f}"
-    if plan.memory.total_gib > gpu_gib * (1 + _ESTIMATE_ERROR):
+    doubt_gib = _ESTIMATE_ERROR * (plan.memory.activations_gib + plan.memory.workspace_gib)
+    if plan.memory.total_gib - doubt_gib > gpu_gib:
         raise UserError(f"trainer: {found}; raise its TP or PP, or shorten the context (MAX_MODEL_LEN)")
     return Verdict("memory fit", "ok" if plan.memory.total_gib <= gpu_gib else "warning", found)
 

@@ -31,7 +31,7 @@ def check(args: argparse.Namespace) -> int:
     plan, root = make_plan(resolved), run_root(args, resolved)
     allocation = allocation_for(plan)
     about_tasks = look_at_environment(plan.environment)
-    check_inputs(plan)
+    check_inputs(plan, own_process=args.own_process)
     verdicts = [_versions(plan), check_disk(plan, root)]
     if plan.on_slurm and allocation is None:
         verdicts += [

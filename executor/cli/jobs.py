@@ -34,7 +34,7 @@ def submit(args: argparse.Namespace) -> int:
     script.check(plan.slurm, text)
     refuse_if_queued(root)
     RunFolder.check(root, resolved.tree(), resolved.policy_hashes(), fresh=args.fresh)
-    check_inputs(plan)
+    check_inputs(plan, own_process=args.own_process)
     for note in notes_of(plan, [check_disk(plan, root), trainer_fit(plan)]):
         say(note)
     folder = RunFolder.open(root, resolved.tree(), resolved.policy_hashes(), fresh=args.fresh)

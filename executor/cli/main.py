@@ -13,7 +13,7 @@ from libra.errors import PolicyError, UserError, refused_by_file_system
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a verb and return the exit status."""
-    args = _parser().parse_args(argv)
+    args = _parser().parse_args(argv, argparse.Namespace(own_process=argv is None))
     try:
         return args.verb(args)
     except UserError as error:

@@ -55,7 +55,7 @@ def run(args: argparse.Namespace) -> int:
     refuse_if_queued(root, job.job_id if job else "")
     RunFolder.check(root, resolved.tree(), resolved.policy_hashes(), fresh=fresh)
     look_at_environment(plan.environment)
-    check_inputs(plan)
+    check_inputs(plan, own_process=args.own_process)
     is_the_job = job is not None and os.environ.get("SLURM_TASK_PID") == str(os.getpid())
     supervisor = Supervisor(
         root,

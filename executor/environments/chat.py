@@ -7,7 +7,11 @@ are spelt out. A token without a text (a vocabulary may be larger than its token
 transformers is loaded when a tokenizer is, not when this module is.
 """
 
+import contextlib
+import importlib
 import json
+import logging
+import sys
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from itertools import groupby
@@ -22,6 +26,23 @@ _NO_TEXT: Final = "\ufffd"
 _PROBE: Final = "a 1"
 _PLACEHOLDER: Final = "\ue000{}\ue001"
 """Stands for a message's content while the template is rendered: characters of the private use area."""
+
+
+def import_tokenizers_only() -> None:
+    """Import transformers as if torch were not installed; this process can then load no model with it.
+
+    Otherwise it imports torch for a tokenizer too, which is half of what a driver's start takes.
+    """
+    if "torch" in sys.modules or "transformers" in sys.modules:
+        return
+    sys.modules["torch"] = None  # pyright: ignore[reportArgumentType]
+    logging.disable(logging.WARNING)  # it would advise to install torch
+    try:
+        with contextlib.suppress(ModuleNotFoundError):
+            importlib.import_module("transformers.models.auto.tokenization_auto")
+    finally:
+        logging.disable(logging.NOTSET)
+        del sys.modules["torch"]
 
 
 class ChatTokens:

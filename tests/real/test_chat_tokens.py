@@ -1,5 +1,8 @@
 """The tokens of a chat with a real tokenizer and chat template, those of the tiny model."""
 
+import subprocess
+import sys
+
 import pytest
 
 from executor.environments.arithmetic import Arithmetic, ArithmeticConfig
@@ -62,3 +65,18 @@ def test_texts_and_tokens(chat):
 def test_a_folder_without_a_tokenizer_is_refused(tmp_path):
     with pytest.raises(UserError, match="its tokenizer cannot be read"):
         ChatTokens.load(tmp_path)
+
+
+def test_a_driver_has_the_same_tokens_without_loading_torch(tmp_path):
+    model = make_tiny_model(tmp_path / "tiny")
+    code = f"""if True:
+        import sys
+        from executor.environments.base import Message, Observation
+        from executor.environments.chat import ChatTokens, import_tokenizers_only
+        import_tokenizers_only()
+        tokens = ChatTokens.load({str(model)!r})
+        print(tokens.first_prompt(Observation(messages=(Message("user", "a 1"),))), "torch" in sys.modules)
+    """
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    expected = ChatTokens.load(model).first_prompt(Observation(messages=(Message("user", "a 1"),)))
+    assert (done.stdout, done.stderr) == (f"{expected} False\n", "")
