@@ -87,9 +87,10 @@ class Supervisor:
         self._furthest_step = self._num_restarts = 0
 
     def report(self, trouble: str) -> None:
-        """Say it, and keep it for `status`."""
-        self._say(trouble)
-        self._keep(trouble)
+        """Say it, and keep it for `status`; not when all is being ended anyway."""
+        if not self._interrupted:
+            self._say(trouble)
+            self._keep(trouble)
 
     async def run(self, attempt: Attempt, launcher: Launcher, state: RunState) -> Ending:
         """Until nothing more can be done in this process. The caller holds the folder's lock."""

@@ -1,8 +1,8 @@
 """What can only be found out on a node itself: free ports, GPUs, files, the interface that has its address.
 
 On this machine the driver calls an `Agent` itself. On a Slurm node one runs as a step,
-`python -m executor.launchers.agent ADDRESS PORTS`, which answers a line of JSON, `[method, argument...]`, with a
-line of JSON, and ends with its input. It holds the locks of the node's ports, and its answers are the node's
+`python -m executor.launchers.agent ADDRESS PORTS BATCH_NODE`, which answers a line of JSON, `[method,
+argument...]`, with a line of JSON. It holds the locks of the node's ports, and its answers are the node's
 heartbeat.
 """
 
@@ -11,14 +11,17 @@ import fcntl
 import ipaddress
 import json
 import os
+import signal
 import socket
 import struct
 import subprocess
 import sys
+import threading
 from collections.abc import Sequence
 from typing import Any, Final
 
 from executor.engines.port_pool import PortPool, can_bind
+from executor.launchers.watchdog import Watchdog
 from libra.errors import UserError
 
 _SIOCGIFADDR: Final = 0x8915
@@ -106,17 +109,25 @@ def visible_gpus(table: str, visible: str | None) -> list[dict[str, Any]]:
     return [{"name": row[2], "total_gib": int(row[3]) / 1024, "used_gib": int(row[4]) / 1024} for row in rows]
 
 
-def main(address: str, ports: str) -> None:
-    """Answer until the driver is gone."""
+def main(address: str, ports: str, batch_node: str) -> None:
+    """Answer until told to close. batch_node: to be watched, also when the driver is gone; empty under salloc."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a job that is cancelled has lost no node
     agent = Agent(address, ports)
+    watchdog = Watchdog(os.environ["SLURM_JOB_ID"], batch_node, os.environ["SLURMD_NODENAME"])
+    watching = threading.Thread(target=watchdog.run if batch_node else None, daemon=True)
+    watching.start()
     for line in sys.stdin:
+        watchdog.heard = True
         method, *arguments = json.loads(line)
         try:
             answer = {"result": getattr(agent, method)(*arguments)}
         except (UserError, OSError) as error:
             answer = {"error": str(error)}
-        sys.stdout.write(json.dumps(answer) + "\n")
-        sys.stdout.flush()
+        if method == "close":
+            return
+        with contextlib.suppress(BrokenPipeError):
+            os.write(1, json.dumps(answer).encode() + b"\n")
+    watching.join()
 
 
 if __name__ == "__main__":

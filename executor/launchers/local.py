@@ -129,11 +129,6 @@ class ManagedProcess:
         assert self._process.stdout is not None
         return await self._process.stdout.readline()
 
-    def end_input(self) -> None:
-        """Nothing more will be written to a program that `talks`."""
-        assert self._process.stdin is not None
-        self._process.stdin.close()
-
     def terminate(self) -> None:
         """SIGTERM to the program, without waiting; harmless where it has ended."""
         self._send(signal.SIGTERM)

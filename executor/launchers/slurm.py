@@ -57,9 +57,9 @@ class SlurmNode:
         self._asking = asyncio.Lock()
         self._num_unanswered = 0
 
-    async def open(self) -> None:
-        """Start its agent. Raises NodeLost."""
-        argv = ["executor.launchers.agent", self.address, self._settings.ports]
+    async def open(self, batch_node: str) -> None:
+        """Start its agent, which watches that node. Raises NodeLost."""
+        argv = ["executor.launchers.agent", self.address, self._settings.ports, batch_node]
         log_path = self._settings.logs / f"agent_{self.name}.log"
         self._agent = await self._srun(f"agent {self.name}", argv, {}, log_path)
         self._env |= await self._ask("network_env", silence_s=_FIRST_ANSWER_S)
@@ -107,7 +107,7 @@ class SlurmNode:
             self._beating.cancel()
         await asyncio.gather(*(step.stop(0.0) for step in self._steps))
         if self._agent is not None:
-            self._agent.end_input()
+            self._agent.write_line(json.dumps(["close"]))
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._agent.wait(), _END_S)
             await self._agent.stop(_END_S)
@@ -191,11 +191,12 @@ async def slurm_launcher(
 ) -> AsyncIterator[SlurmLauncher]:
     """No step with the run's prefix is left afterwards, nor, at the start, one of a dead driver. Raises UserError."""
     job_id = allocation.job.job_id
+    batch_node = allocation.job.batch_host if allocation.job.is_batch else ""
     if left := await cancel_steps(job_id, settings.prefix):
         settings.report(f"cancelled steps that a dead driver of this run had left: {', '.join(left)}")
     nodes = [SlurmNode(job_id, share, settings) for share in allocation.nodes]
     try:
-        for error in await asyncio.gather(*(node.open() for node in nodes), return_exceptions=True):
+        for error in await asyncio.gather(*(node.open(batch_node) for node in nodes), return_exceptions=True):
             if isinstance(error, NodeLost):
                 raise UserError(
                     f"{error}; {sys.executable} must run on every node, or name this one in slurm.exclude"

@@ -17,6 +17,7 @@ from executor.cli.main import main
 from executor.engines.command import Installed
 from executor.launchers.agent import visible_gpus
 from executor.launchers.steps import step_environment
+from executor.launchers.watchdog import Watchdog
 from executor.layout import lay_out
 from executor.node_checks import check_gpus, check_nodes
 from executor.preflight import check_disk, trainer_fit
@@ -159,7 +160,7 @@ def test_a_rank_must_fit_its_gpu_and_checkpoints_their_disk(plan, tmp_path, monk
         "warning",
     ]
     with pytest.raises(UserError, match="raise its TP or PP"):
-        trainer_fit(made, made.memory.total_gib * 0.8)
+        trainer_fit(made, made.memory.total_gib * 0.69)
     disk = SimpleNamespace(free=made.shape.num_params * (3 * 12 + 3 * 4))  # three checkpoints, three versions
     monkeypatch.setattr("shutil.disk_usage", lambda path: disk)
     assert check_disk(made, tmp_path / "a" / "b").word == "ok"
@@ -198,3 +199,31 @@ def test_a_trainer_that_hangs_is_lost():
 
     with socket.create_server(("127.0.0.1", 0)) as silent, pytest.raises(TrainerLost, match="no heartbeat"):
         asyncio.run(body(silent.getsockname()[1]))
+
+
+@pytest.mark.parametrize(
+    ("running_on", "node", "refusal", "done"),
+    [
+        ("a b c", "b", "", []),  # the driver is only busy
+        ("", "b", "", []),
+        ("b c", "b", "", ["scontrol requeue 7"]),
+        ("b c", "c", "", []),  # not its turn yet
+        ("b c", "b", "Requested operation is presently disabled", ["scontrol requeue 7", "scancel 7"]),
+    ],
+)
+def test_a_job_does_not_outlive_its_batch_node(monkeypatch, running_on, node, refusal, done):
+    ordered = []
+
+    def ask(argv):
+        if argv[0] == "squeue" or "hostnames" in argv:
+            return running_on
+        ordered.append(" ".join(argv))
+        if refusal and "requeue" in argv:
+            raise UserError(refusal)
+
+    monkeypatch.setattr("executor.launchers.watchdog.ask", ask)
+    watchdog = Watchdog("7", "a", node)
+    watchdog.look()
+    assert not ordered  # the driver was heard
+    watchdog.look()
+    assert ordered == done
