@@ -82,7 +82,6 @@ def srun_command(job_id: str, node: AllocatedNode, name: str) -> list[str]:
         "--ntasks=1",
         "--overlap",
         f"--cpus-per-task={node.num_cpus}",
-        "--cpu-bind=none",
         "--mem=0",
         f"--gres=gpu:{node.num_gpus}" if node.num_gpus else "--gres=none",
         "--mpi=none",

@@ -74,7 +74,7 @@ class ClusterRows:
                 self._failed(cast(ev.ActionFailed, event), now_s)
         self._asked.pop(getattr(event, "closes", NO_ACTION), None)
         if self.plans.waits:
-            self.plans.changed(self._plan(), now_s)
+            self.plans.changed(self._plan(), now_s, just_found=isinstance(event, ev.PlanReady))
 
     def _failed(self, event: ev.ActionFailed, now_s: float) -> None:
         self.plans.failed(event, now_s)

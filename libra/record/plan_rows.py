@@ -76,11 +76,11 @@ class PlanRows:
         """Whether a plan may come into force."""
         return self._open is not None
 
-    def changed(self, current: Plan | None, now_s: float) -> None:
-        """What is in force now, None in the middle of a change."""
+    def changed(self, current: Plan | None, now_s: float, *, just_found: bool) -> None:
+        """What is in force now, None in the middle of a change. just_found: nothing was done for the plan yet."""
         if self._open is not None and self._open[1] == current:
             row, _ = self._open
-            row |= {"status": "kept" if row["ready_s"] == now_s else "applied", "applied_s": now_s}
+            row |= {"status": "kept" if just_found else "applied", "applied_s": now_s}
             self._open = None
 
     def rows(self) -> list[dict[str, Any]]:

@@ -192,11 +192,11 @@ def test_the_simulator_swaps_and_takes_longer_with_coupled_domains(tmp_path, exp
         (
             {
                 "GRP_RECONFIGURE_TRAINING": "0",
-                "GRP_FORCE_ROLLOUT_TP_LIST": "2:2:2",
+                "GRP_FORCE_ROLLOUT_TP_LIST": "2:2",
                 "GRP_FORCE_TRAIN_GPUS": "",
                 "GRP_TRAINING_POOL_TARGET_GPUS": "",
             },
-            (8, "2:2:2", "applied"),
+            (8, "2:2", "applied"),
         ),
     ],
 )
