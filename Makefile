@@ -50,8 +50,8 @@ test: lint types  ## lint, types, import contracts, all tests, notebooks, real e
 	$(PY) -m pytest --nbmake -q notebooks
 	$(MAKE) test-real
 
-test-real: $(STAMPS)/real  ## real engines and trainers on the CPU, one test after another
-	$(PY) -m pytest -rs -m real tests/real
+test-real: $(STAMPS)/real  ## real engines, trainers and Slurm on the CPU, two files at a time
+	$(PY) -m pytest -n 2 --dist loadfile -rs -m real tests/real
 
 test-compiled: $(STAMPS)/dev compiled  ## the same engines, stories, replays and bytes from compiled modules, and their speed
 	$(PY) -m pytest -n 2 -m "not slow and not real" tests/unit/core tests/unit/engine tests/unit/policies \

@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from executor.environments.base import Message, Observation
 from executor.environments.tool_calls import without_thoughts
+from executor.importing import lasting_imports
 from libra.errors import UserError
 
 _NO_TEXT: Final = "\ufffd"
@@ -38,7 +39,7 @@ def import_tokenizers_only() -> None:
     sys.modules["torch"] = None  # pyright: ignore[reportArgumentType]
     logging.disable(logging.WARNING)  # it would advise to install torch
     try:
-        with contextlib.suppress(ModuleNotFoundError):
+        with lasting_imports(), contextlib.suppress(ModuleNotFoundError):
             importlib.import_module("transformers.models.auto.tokenization_auto")
     finally:
         logging.disable(logging.NOTSET)

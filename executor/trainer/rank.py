@@ -14,6 +14,7 @@ from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any
 
+from executor.importing import lasting_imports
 from executor.trainer import megatron_cpu
 from executor.trainer.batch import TrainBatch, pack_arrays
 from executor.trainer.spec import TrainerSpec
@@ -39,12 +40,13 @@ def main(argv: list[str]) -> int:
 def _run(spec: TrainerSpec, rank: int) -> None:
     # Said once in the notes; in the log they would stand where a failure's last words belong.
     warnings.filterwarnings("ignore", message=".*(Apex|Transformer Engine|full scope is deprecated)")
-    import torch
-    import torch.distributed as dist
+    with lasting_imports():
+        import torch
+        import torch.distributed as dist
 
-    from executor.trainer.transfer import rendezvous_store
+        from executor.trainer.transfer import rendezvous_store
 
-    megatron_cpu.install()
+        megatron_cpu.install()
     torch.manual_seed(spec.config.seed)
     on_gpu = torch.cuda.is_available()
     if on_gpu:

@@ -29,6 +29,7 @@ from executor.engines.wire import GenerateRequest, VersionSpan
 from executor.environments.chat import ChatTokens
 from executor.environments.r2e_gym import TOOLS
 from executor.environments.tool_calls import Call, read_call
+from executor.launchers.local import LocalLauncher
 from executor.tiny_model import make_tiny_model
 from executor.trainer.transfer import DirectTransfer
 from libra.config.engine import EngineConfig
@@ -36,7 +37,6 @@ from libra.core import events as ev
 from libra.core.ids import FailureKind, ReplicaId, WeightVersion
 from tests.support.fake_parts import FakeStore, FakeWeights
 from tests.support.fake_rollout import Rollout
-from tests.support.fake_run import this_machine
 
 pytestmark = [
     pytest.mark.real,
@@ -48,7 +48,9 @@ MAX_MODEL_LEN = 4000
 LONG = 3900
 """Tokens of a turn that is still under way when a test interferes; it makes some thousand a second."""
 PROMPT = tuple((7 * i + 3) % 256 for i in range(50))
-CONFIG = EnginesConfig(dtype="float32", kv_cache_memory_bytes=2**25, tool_call_parser="pythonic")
+CONFIG = EnginesConfig(
+    ports="18500-18519", dtype="float32", kv_cache_memory_bytes=2**25, tool_call_parser="pythonic"
+)
 ENGINE = EngineConfig(
     max_num_seqs=8, max_num_batched_tokens=1024, block_size=32, scheduling_policy="priority"
 )
@@ -93,7 +95,7 @@ def models(tmp_path_factory) -> Models:
 
 def launcher(log_folder: Path, transfer: Transfer) -> VllmLauncher:
     return VllmLauncher(
-        this_machine(),
+        LocalLauncher(CONFIG.host, CONFIG.ports),
         find_vllm(CONFIG.python),
         CONFIG,
         ENGINE,

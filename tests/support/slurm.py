@@ -31,9 +31,10 @@ class SlurmCluster:
         self.conf = folder / "etc" / "slurm.conf"
         self._folder = folder
         self._failed: list[str] = []
+        worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
         self._port = next(
             first
-            for first in range(16817, 17817, 10)
+            for first in range(16817 + 100 * worker, 18000, 10)
             if all(can_bind("127.0.0.1", first + i) for i in range(1 + len(NODES)))
         )
 

@@ -37,7 +37,7 @@ def test_an_engine_and_then_a_trainer_rank_are_killed(slurm, tmp_path, model):
         "slurm.addresses={node1: 127.0.0.11, node2: 127.0.0.12, node3: 127.0.0.13}",
     )
     run.until(lambda: "| step 1/" in run.log())
-    kill(run, "vllm.entrypoints.openai.api_server")
+    kill(run, "executor.engines.cpu_server")
     run.until(lambda: "| step 8/" in run.log())
     kill(run, "executor.trainer.worker", rank="1")
     run.assert_done(STEPS, BATCH, num_attempts=2)

@@ -106,7 +106,7 @@ def test_the_command_of_a_cpu_engine():
     )
     command = engine_command(CPU, config, engine, replace(SPEC, transfer=Transfer.DIRECT))
     argv = command.argv
-    assert argv[:3] == ("py", "-m", "vllm.entrypoints.openai.api_server")
+    assert argv[:3] == ("py", "-m", "executor.engines.cpu_server")
     for flag, value in {
         "--model": "models/a",
         "--host": "127.0.0.1",
@@ -304,3 +304,9 @@ def test_kv_counts_once_its_note_is_there_and_is_removed_with_it(tmp_path):
     kv_files.remove(tmp_path, "m1")
     assert [path.name for path in tmp_path.iterdir()] == ["m11.0.json"]
     assert kv_files.digest([1, 2]) != note.digest
+
+
+@pytest.mark.parametrize(("installed", "threads"), [(CUDA, 1), (CPU, 2)])
+def test_only_cpu_workers_of_one_thread_are_forked(installed, threads):
+    command = engine_command(installed, EnginesConfig(omp_threads=threads), EngineConfig(), SPEC)
+    assert command.argv[2] == "vllm.entrypoints.openai.api_server"
