@@ -151,7 +151,11 @@ class _Degree:
         return work_s
 
     def _longest(self, company: _Company, steps_s: float) -> tuple[float, float]:
-        """Expected life of the longest trajectory, and its overlap."""
+        """Expected life of the longest trajectory, and its overlap.
+
+        Which one is the longest is decided in company. Alone on a fast replica it would be one that waits for tools,
+        which others hardly delay; among others it is one that generates much.
+        """
         sizes, cycle = self.sizes, self.problem.cycle
         life_s = self._life_s(company)
         overlap = company.overlap
@@ -160,7 +164,8 @@ class _Degree:
             rounds = cycle.num_queued / self.problem.max_concurrent_rollouts
             queue_s = (steps_s + float(sizes.waits_s.mean())) * rounds * company.queueing
             life_s, overlap = (life_s + queue_s).ravel(), np.tile(overlap, len(queue_s))
-        chance = chance_of_longest(life_s, cycle.num_beginning)
+        others_s = self._work_s() * cycle.num_trajectories * self.part
+        chance = chance_of_longest(life_s + overlap * others_s, cycle.num_beginning)
         return float(chance @ life_s), float(chance @ overlap)
 
     def _life_s(self, company: _Company) -> Floats:

@@ -1,5 +1,7 @@
 """The objective in numbers that can be worked out by hand, and what must hold for any plan."""
 
+from dataclasses import replace
+
 import numpy as np
 import pytest
 from hypothesis import given
@@ -32,6 +34,16 @@ def test_a_synchronous_batch_takes_its_steps_and_its_tokens():
     load_s = model().problem.sync.load_s(1)
     # 16 trajectories a replica: 1,000 steps of 20 ms, and 1 ms for each of 16,000 tokens and of the longest itself.
     assert found[CYCLE] == pytest.approx(load_s + 20.0 + 1.0 + 16.0, rel=1e-6)
+
+
+def test_the_longest_is_the_one_that_ends_last_among_the_others():
+    """Alone, 1,000 tokens take 21 s, less than the 30 s of the other's tools; in a full batch they take far more."""
+    sizes = history([10, TOKENS], payload=0, waits_s=0.0)
+    waiting = replace(sizes, waits_s=np.array([30.0, 0.0]))
+    settings = {"max_head_offpolicyness": 0, "batch_size": 256, "max_concurrent_rollouts": 256}
+    without_s, with_s = (rows(model(each, **settings), 4.0)[CYCLE] for each in (sizes, waiting))
+    assert with_s == pytest.approx(without_s)
+    assert with_s > 50.0
 
 
 def test_one_trajectory_at_a_time_takes_as_long_as_it_lives():
