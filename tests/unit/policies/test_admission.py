@@ -161,3 +161,15 @@ def test_pulled_arrivals_wait_for_the_end_of_the_fetch_pushed_ones_do_not():
 def test_settings_below_one_are_refused(name):
     with pytest.raises(ValueError, match=f"{name} must be at least 1"):
         AdmissionConfig(**{name: 0})
+
+
+@pytest.mark.parametrize(
+    ("beyond", "training", "groups"), [(True, True, 5), (False, True, 3), (False, False, 8)]
+)
+def test_groups_that_no_step_has_room_for_begin_only_where_they_shall(beyond, training, groups):
+    board = exhausted(Board())
+    policy = gate(max_head_offpolicyness=4, total_steps=3, beyond_last_step=beyond, training=training)
+    for group in range(8):
+        board.arrive(group, 2)
+    assert named(board.ask(policy), act.StartTrajectory) == list(range(2 * groups))
+    assert board.ask(policy) == []
