@@ -82,7 +82,7 @@ def choose(
     chosen = (
         best[0],
         found.choice(0.0),
-        found.choice(resolved.experiment.global_resource_planner.min_gain_ratio),
+        found.choice(resolved.experiment.global_resource_planner.evaluate_min_gain_ratio),
     )
     for plan in dict.fromkeys(chosen):
         played[plan] = simulated_step_s(_with(resolved, plan, seed + OTHER_SEED))

@@ -1,5 +1,6 @@
 # Does it pay to look at the split of the GPUs again while lengths drift? Against splits that stay as they are, the one
-# that is best in hindsight among them (docs/planner.md). About 10 minutes on 2 cores with `make compiled`.
+# that is best in hindsight among them (docs/planner.md). A run takes 3 to 4 CPU minutes, most of it the router's
+# at each poll; 75 s with `--set sim.metrics_period_s=60`.
 base_config: base/qwen3_14b_a800_48gpu.yaml
 name: planner_drift
 description: Replanning against static splits, 100 GRPO steps on 48 A800 while lengths grow from 2.5K to 11.5K tokens.
@@ -8,6 +9,7 @@ max_head_offpolicyness: 8 # AReaL's for mathematics (arXiv 2505.24298); at 4 the
 max_concurrent_rollouts: 1024
 heterogeneous_rollout: {scheduling: {scheduler_type: cmlfq_cost}}
 workload: {kind: preset, preset: r2e_gym, num_prompts: 1680, drift: {from_mean_tokens: 2500, to_mean_tokens: 11500}}
+policies: {admission: {beyond_last_step: false}} # under every split: nothing begins that no step will train on
 global_resource_planner: {enabled: true}
 sweep:
   seeds: 5
@@ -19,11 +21,7 @@ sweep:
         global_resource_planner.force_train_gpus: 20
         global_resource_planner.force_rollout_tp_list: [4, 4, 4, 4, 4, 4, 4]
         global_resource_planner.runtime_dynamic_reconfiguration_enabled: false
-      second: # the next best
-        global_resource_planner.force_train_gpus: 20
-        global_resource_planner.force_rollout_tp_list: [8, 8, 8, 4]
-        global_resource_planner.runtime_dynamic_reconfiguration_enabled: false
-      start: # the planner's for the first lengths, and never again
+      start: # the planner's for the first lengths (20 train, 3 x TP 8 and TP 4), and never again
         global_resource_planner.runtime_dynamic_reconfiguration_enabled: false
       uniform: # half and half, replicas of one degree
         global_resource_planner.force_train_gpus: 24
@@ -32,4 +30,6 @@ sweep:
       greedy: # whatever is better by the model, at once, whatever it costs
         global_resource_planner.min_gain_ratio: 0.0
         global_resource_planner.reconfiguration_cost_s: 0.0
-      replan: {} # as it comes
+      plans_only: {} # as it comes
+      replan: # the same with the elastic pool
+        global_resource_planner.elastic_hybrid_planning_enabled: true

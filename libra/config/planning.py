@@ -55,7 +55,7 @@ def with_initial_plan(resolved: Resolved, evaluate: Evaluator | None = None) -> 
         return resolved
     evaluation = _evaluation(resolved.experiment, evaluate)
     found, simulated = solve_and_simulate(problem_of(resolved), workload_sizes(resolved), None, evaluation)
-    plan = found.plan if simulated is None else simulated.choice(planner.min_gain_ratio)
+    plan = found.plan if simulated is None else simulated.choice(planner.evaluate_min_gain_ratio)
     section = "global_resource_planner"
     settings = plan_settings(plan) | {
         f"{section}.initial_allocation_strategy": "configured",
@@ -91,7 +91,7 @@ def _evaluation(experiment: ExperimentConfig, evaluate: Evaluator | None) -> Eva
     planner = experiment.global_resource_planner
     if evaluate is None or not planner.evaluate_turns:
         return None
-    return Evaluation(evaluate, planner.evaluate_turns, planner.min_gain_ratio)
+    return Evaluation(evaluate, planner.evaluate_turns, planner.evaluate_min_gain_ratio)
 
 
 def configured_plan(experiment: ExperimentConfig) -> Plan | None:

@@ -52,13 +52,14 @@ class PlannerConfig(ElasticHybridConfig):
     force_train_gpus, force_rollout_tp_list: exactly these, whatever the planner finds better. The list may leave GPUs
         idle.
     evaluate_turns: turns that simulating the best plans may take before one is chosen, all of a search together
-        (`libra.planner.evaluation`); 0: the model of a step alone decides.
+        (`libra.planner.evaluation`); 0: the model of a step alone decides. evaluate_min_gain_ratio: by which a
+        simulated plan has to beat the one that the model finds best; short simulations are noisy.
 
     When plans are looked at again, and applied (`libra.policies.replan`), in train steps.
 
     plan_interval: between two looks. warmup_steps: before the first. min_history_size, max_history: finished
         trajectories that a look needs, and the most that it takes, evenly out of the last four times as many.
-    min_gain_ratio: least gain of a step's time; also that of a simulated plan over the one that the model finds best.
+    min_gain_ratio: least gain of a step's time.
     reconfiguration_cost_s: what a change is taken to cost; None for what its steps are expected to lose.
     runtime_dynamic_reconfiguration_enabled: off: plans are made and recorded, and none is applied.
     runtime_online_replanning: off: only every plan_interval steps, whatever happens.
@@ -98,11 +99,12 @@ class PlannerConfig(ElasticHybridConfig):
     force_train_gpus: int = 0
     force_rollout_tp_list: tuple[int, ...] = ()
     evaluate_turns: int = 0
+    evaluate_min_gain_ratio: float = 0.05
     plan_interval: int = 10
     warmup_steps: int = 5
     min_history_size: int = 64
     max_history: int = 4096
-    min_gain_ratio: float = 0.05
+    min_gain_ratio: float = 0.02
     reconfiguration_cost_s: float | None = None
     runtime_dynamic_reconfiguration_enabled: bool = True
     runtime_online_replanning: bool = True
@@ -161,8 +163,9 @@ class PlannerConfig(ElasticHybridConfig):
             raise ValueError(
                 f"max_history ({self.max_history}) must be at least min_history_size ({self.min_history_size})"
             )
-        if not 0 <= self.min_gain_ratio < 1:
-            raise ValueError("min_gain_ratio must lie in [0, 1)")
+        for name in ("min_gain_ratio", "evaluate_min_gain_ratio"):
+            if not 0 <= getattr(self, name) < 1:
+                raise ValueError(f"{name} must lie in [0, 1)")
         for name in _NOT_NEGATIVE:
             if (getattr(self, name) or 0) < 0:
                 raise ValueError(f"{name} must not be negative, and is {getattr(self, name)}")

@@ -15,6 +15,9 @@ from libra.workloads.table import Floats, Ints, WorkloadSource
 MAX_HISTORY: Final = 4096
 """Trajectories that a plan is made from, as many as the planner of Libra's public artifact remembers."""
 
+GOLDEN: Final = 0.6180339887498949
+"""For samples without chance: its multiples fall evenly between whole numbers, and in step with no size of groups."""
+
 
 @dataclass(frozen=True, slots=True, eq=False)
 class TrajectorySizes:

@@ -7,17 +7,24 @@ measured while it waits for the trainer.
 
 The cost of a change, there and back: GPUs that move do nothing for a train step, until the trainer can take them in,
 and while their engines start again; all others of the trainer stand still while replicas join and leave it.
+
+When nothing more will begin, our rule goes by the time until the run ends instead (`libra.planner.last_steps`).
 """
 
-from libra.core.ids import ReplicaId, ReplicaStatus
+from typing import Final
+
+from libra.core.ids import Place, ReplicaId, ReplicaStatus
 from libra.core.views import ClusterView
 from libra.cost.transitions import TransitionCost
 from libra.elastic.pool import HybridPool
 from libra.elastic.signal import BorrowSignal, PoolSituation, borrow_signal
 from libra.planner.config import PlannerConfig
 from libra.planner.history import TrajectorySizes
+from libra.planner.last_steps import LastSteps
 from libra.planner.problem import Problem
 from libra.planner.step_model import Prediction, StepModel
+
+_OVER: Final = (Place.FINISHED, Place.TRAINING)
 
 
 class Borrower:
@@ -55,6 +62,15 @@ class Borrower:
             num_planned=max(0, self.planned_train_gpus - core.num_gpus) // pool.replica_gpus,
         )
 
+        if batches := self.last_batches(view):
+            last = LastSteps(model, sizes, batches)
+
+            def mean_step_s(num: int) -> float:
+                change_s = 0.0 if num == pool.num_lent else self._transitions.join(core).total_s
+                return last.remaining_s(pool.outlook(num, live), now.train_s + change_s) / len(batches)
+
+            return borrow_signal(self._config, situation, mean_step_s, lambda _: 0.0), live
+
         # The rule reckons with as many steps as a signal lasts. Where fewer are left after the next one, during which
         # replicas are on their way, a change costs more of each.
         ttl_steps = self._config.elastic_hybrid_signal_ttl_steps
@@ -64,6 +80,26 @@ class Borrower:
             return self._change_s(num, pool, now.train_s) / max(left, 1e-9)
 
         return borrow_signal(self._config, situation, lambda num: predict(num).step_s, change_s), live
+
+    def last_batches(self, view: ClusterView) -> list[list[int]]:
+        """`batches` of `LastSteps`, after a train step; none while further trajectories may begin.
+
+        None will where no more has begun than the remaining steps take, though the gates would have let it.
+        """
+        problem, steps_left = self._problem, self._total_steps - view.trainer.version
+        batches_allowed = view.serving_version + 1 + problem.max_head_offpolicyness
+        if batches_allowed <= self._total_steps or view.num_active >= problem.max_concurrent_rollouts:
+            return []
+        begun = [group for group in view.groups.values() if group.num_started]  # oldest first
+        if sum(group.size for group in begun) != steps_left * problem.batch_size:
+            return []
+        batches: list[list[int]] = [[] for _ in range(steps_left)]
+        before = 0
+        for group in begun:
+            unfinished = (each for each in group.members() if each.place not in _OVER)
+            batches[before // problem.batch_size] += [each.output_tokens for each in unfinished]
+            before += group.size
+        return batches
 
     def lendable(self, view: ClusterView) -> list[ReplicaId]:
         """Replicas that serve, those that are missed the least first: small ones, then those with little to do.

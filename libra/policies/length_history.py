@@ -1,15 +1,18 @@
 """What trajectories are like, for the planner: those that have finished lately, carried on by their trend.
 
-Of those that begin together the short ones finish first. So a run's history is `is_settled` when all are over that it
-began with, and only groups trained on from then on count for the trend of lengths from train step to train step.
-Each length is taken as it would be while the next plan is in force. So a long history does no harm where lengths
-drift, and where they do not it keeps a few hard prompts from looking like a change. A trend that noise could explain
-counts less, or not at all.
+Of those that begin together the short ones finish first, so what has just finished is no fair sample. Groups are
+therefore counted in the order in which they began, up to the first that is still under way; a group's *position* is
+the number of batches begun before it. A run's history `is_settled` when all are over that it began with.
+
+Each length is taken as it would be for those that begin while the next plan is in force. So a long history does no
+harm where lengths drift, and where they do not it keeps a few hard prompts from looking like a change. A trend that
+noise could explain counts less, or not at all.
 
 Memory: the last `_LOOK_BACK` x `most` trajectories, and a sum for each group under way.
 """
 
 from collections import deque
+from dataclasses import dataclass
 from math import exp, log
 from typing import Final, NamedTuple, TypeAlias
 
@@ -18,7 +21,7 @@ import numpy as np
 from libra.core import events as ev
 from libra.core.ids import GroupId, TrajectoryId
 from libra.core.views import ClusterView
-from libra.planner.history import TrajectorySizes
+from libra.planner.history import GOLDEN, TrajectorySizes
 
 History: TypeAlias = tuple[
     tuple[int, ...], tuple[int, ...], tuple[int, ...], tuple[int, ...], tuple[float, ...]
@@ -29,11 +32,10 @@ _MEMORY: Final = 64.0
 """Train steps over which a trend fades."""
 _LOOK_BACK: Final = 4
 """Trajectories remembered for each that the planner is given."""
-_GOLDEN: Final = 0.6180339887498949
-"""Its multiples fall evenly between whole numbers, and in step with no size of groups."""
-_CLEAR: Final = 4.0
-"""Standard errors by which a trend has to differ from none. Fewer made changes of plans out of noise: groups that are
-trained on together are alike, so there is less evidence than it seems."""
+_CLEAR: Final = 3.0
+"""Standard errors by which a trend has to differ from none: noise gets there in three looks of a thousand."""
+_AT_LIMIT: Final = 3
+"""Trajectories that end at the very same longest context, from which on that is no chance."""
 _USUAL_SLOPE: Final = 0.015
 """Of log lengths, a train step: 2.5K to 11.5K tokens in about a hundred (arXiv 2606.03077)."""
 
@@ -44,6 +46,15 @@ class _Finished(NamedTuple):
     output_tokens: int
     num_turns: int
     waits_s: float
+
+
+@dataclass(slots=True)
+class _Group:
+    """position: see the module. log_outputs: their sum, over the members that have finished."""
+
+    position: float
+    log_outputs: float = 0.0
+    num_finished: int = 0
 
 
 class Trend:
@@ -90,18 +101,18 @@ class Trend:
 
 
 class LengthHistory:
-    """See the module. most: trajectories that the planner is given. ahead_steps: train steps from now on for which
-    lengths are expected."""
+    """See the module. most: trajectories that the planner is given. ahead_steps: batches beyond the newest for which
+    lengths are expected. batch_size: trajectories of a train step."""
 
-    def __init__(self, most: int, ahead_steps: float) -> None:
+    def __init__(self, most: int, ahead_steps: float, batch_size: int) -> None:
+        self._batch_size = batch_size
         self._most = most
         self._ahead_steps = ahead_steps
         self._live: dict[TrajectoryId, list[float]] = {}  # first prompt's tokens, waits so far
-        self._groups: dict[GroupId, list[float]] = {}  # of finished members: sum of log outputs, number
-        # With the train step under way.
-        self._recent: deque[tuple[int, _Finished]] = deque(maxlen=_LOOK_BACK * most)
+        self._groups: dict[GroupId, _Group] = {}  # in the order in which they began; not counted yet
+        self._recent: deque[tuple[float, _Finished]] = deque(maxlen=_LOOK_BACK * most)  # with positions
         self._trend = Trend()
-        self._step = 0
+        self._position = 0.0  # of the next group
         # Of the groups that had begun when the first step ended, those that are not over.
         self._first: set[GroupId] | None = None
 
@@ -120,7 +131,7 @@ class LengthHistory:
         return sum(done.output_tokens for _, done in self._recent) / turns if turns else 0.0
 
     def on_event(self, event: ev.Event, view: ClusterView) -> list[float]:
-        """Follow trajectories; to be called with every event. Returns the mean log outputs of groups trained on."""
+        """Follow trajectories; to be called with every event. Returns mean log outputs of groups newly counted."""
         match event:
             case ev.ToolReturned():
                 live = self._live.get(event.trajectory_id)
@@ -130,10 +141,13 @@ class LengthHistory:
                 trajectory = view.trajectories.get(event.trajectory_id)
                 if trajectory is not None:
                     self._live[event.trajectory_id] = [trajectory.prompt_tokens, trajectory.start_latency_s]
+                    if trajectory.group_id not in self._groups:
+                        self._groups[trajectory.group_id] = _Group(self._position)
+                        self._position += view.groups[trajectory.group_id].size / self._batch_size
             case ev.TrajectoryFinished():
                 self._finished(event, view)
             case ev.TrainStepFinished():
-                return self._after_step(event.version, view)
+                return self._after_step(view)
             case _:
                 pass
         return []
@@ -146,39 +160,46 @@ class LengthHistory:
         if live is None or trajectory is None or trajectory.output_tokens < 1:
             return
         sizes = (trajectory.prompt_tokens, trajectory.output_tokens, event.num_turns)
-        self._recent.append((self._step + 1, _Finished(int(live[0]), *sizes, live[1])))
-        group = self._groups.setdefault(trajectory.group_id, [0.0, 0.0])
-        group[0] += log(trajectory.output_tokens)
-        group[1] += 1.0
+        group = self._groups[trajectory.group_id]
+        self._recent.append((group.position, _Finished(int(live[0]), *sizes, live[1])))
+        group.log_outputs += log(trajectory.output_tokens)
+        group.num_finished += 1
 
-    def _after_step(self, step: int, view: ClusterView) -> list[float]:
+    def _after_step(self, view: ClusterView) -> list[float]:
         for gone in [known for known in self._live if known not in view.trajectories]:
             del self._live[gone]
         begun = self._first if self._first is not None else view.groups
         self._first = {each for each in begun if each in view.groups and view.groups[each].num_started}
-        self._step = step
         self._trend.fade()
         means: list[float] = []
-        for group_id in [known for known in self._groups if known not in view.groups]:
-            total, num = self._groups.pop(group_id)
-            means.append(total / num)
-            if self.is_settled:
-                self._trend.add(step, means[-1])
+        for group_id, group in list(self._groups.items()):
+            if group_id in view.groups and group_id not in view.complete_groups:
+                break
+            del self._groups[group_id]
+            if group.num_finished:
+                means.append(group.log_outputs / group.num_finished)
+                self._trend.add(group.position, means[-1])
         return means
 
+    def _fair_sample(self) -> list[tuple[float, _Finished]]:
+        """Of groups that are counted; of all while these are the smaller part, since few say less than short ones."""
+        until = next((group.position for group in self._groups.values()), self._position)
+        counted = [each for each in self._recent if each[0] < until]
+        known = counted if 2 * len(counted) >= len(self._recent) else self._recent
+        share = self._most / len(known)
+        return [each for number, each in enumerate(known) if number * GOLDEN % 1.0 < share]
+
     def expected(self, view: ClusterView) -> History:
-        """One entry a trajectory, as `SolvePlan` has them; no context is longer than every replica takes."""
-        share = self._most / len(self._recent)
-        chosen = [each for number, each in enumerate(self._recent) if number * _GOLDEN % 1.0 < share]
-        steps, finished = zip(*chosen, strict=True)
+        """One entry a trajectory, as `SolvePlan` has them; no context is longer than the limit."""
+        positions, finished = zip(*self._fair_sample(), strict=True)
         prompts, contexts, outputs, turns, waits_s = zip(*finished, strict=True)
-        until = self._step + self._ahead_steps
-        factors = {step: exp(self._trend.change(until - step)) for step in set(steps)}
-        longest = min((r.max_model_len for r in view.replicas.values() if r.max_model_len), default=0)
+        until = self._position + self._ahead_steps
+        factors = {position: exp(self._trend.change(until - position)) for position in set(positions)}
+        longest = _context_limit(contexts, view)
         grown: list[int] = []
-        for step, output, context in zip(steps, outputs, contexts, strict=True):
+        for position, output, context in zip(positions, outputs, contexts, strict=True):
             room = max(0, longest - context) if longest else output
-            grown.append(max(1, min(round(output * factors[step]), output + room)))
+            grown.append(max(1, min(round(output * factors[position]), output + room)))
         longer = [
             context + now - before for context, now, before in zip(contexts, grown, outputs, strict=True)
         ]
@@ -187,3 +208,11 @@ class LengthHistory:
     def sizes(self, view: ClusterView) -> TrajectorySizes:
         """The same for the model of a step. Raises UserError for lengths that none can have."""
         return TrajectorySizes(*(np.array(column) for column in self.expected(view)))
+
+
+def _context_limit(contexts: tuple[int, ...], view: ClusterView) -> int:
+    """Tokens at which the environment is seen to end episodes, else what every replica takes; 0 where unknown."""
+    longest = max(contexts)
+    if contexts.count(longest) >= _AT_LIMIT:
+        return longest
+    return min((r.max_model_len for r in view.replicas.values() if r.max_model_len), default=0)

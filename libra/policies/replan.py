@@ -52,6 +52,7 @@ class ReplanConfig:
     global_resource_planner: PlannerConfig = field(default_factory=PlannerConfig)
     training: bool = True
     total_steps: int = 100
+    batch_size: int = 32
     max_concurrent_rollouts: int = 64
 
 
@@ -83,7 +84,7 @@ class Replan:
         self._costs = costs
         self._transitions = transitions
         self._layout = train_layout
-        self._triggers = Triggers(config.global_resource_planner, config.max_concurrent_rollouts)
+        self._triggers = Triggers(self._planner, config.max_concurrent_rollouts, config.batch_size)
         self._borrower = Borrower(self._planner, problem, transitions, config.total_steps)
         self._changes: PlanChange | None = None  # from the first train step with all replicas up
 
@@ -126,9 +127,9 @@ class Replan:
     # Looking
 
     def _look(self, step: int, view: ClusterView) -> tuple[Action, ...]:
-        """Search for a better plan, if something asks for it."""
+        """Search for a better plan, if something asks for it. Not in the last steps, which are no steady state."""
         reason = self._triggers.asks(step, view) if self._planner.enabled else ""
-        if not reason:
+        if not reason or self._borrower.last_batches(view):
             return ()
         history = self._triggers.take_history(step, view)
         tp_list = sorted((r.tp for r in view.replicas.values() if r.wanted), reverse=True)
@@ -159,7 +160,8 @@ class Replan:
             return ()
         gain_s = event.current_step_s - event.step_s
         forced = planner.force_runtime_reconfigure
-        if not forced and gain_s < planner.min_gain_ratio * event.current_step_s:
+        noise = planner.evaluate_min_gain_ratio if event.modelled_layout else 0.0  # of simulated steps
+        if not forced and gain_s < max(planner.min_gain_ratio, noise) * event.current_step_s:
             return ()
         leaving = drains(
             view, self._costs, self._triggers.history.mean_turn_tokens, planner.runtime_drain_timeout_s

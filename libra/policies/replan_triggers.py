@@ -4,7 +4,7 @@ After a train step, in this order, the first that holds:
 
     interval     `plan_interval` steps since the last look
     given up     a replica was given up for good: its GPUs are idle
-    drift        the mean log length of groups trained on since differs from that of the last look by more than
+    drift        the mean log length of groups completed since differs from that of the last look by more than
                  `runtime_drift_threshold` standard errors; the samples of a prompt are alike, so a group counts once
     imbalance    rollout or training takes `runtime_rollout_train_imbalance_threshold` times as long as the other: the
                  trainer waited that long for its batch, or so many batches lie ready
@@ -53,10 +53,10 @@ class _Mean:
 class Triggers:
     """See the module."""
 
-    def __init__(self, config: PlannerConfig, max_concurrent_rollouts: int) -> None:
+    def __init__(self, config: PlannerConfig, max_concurrent_rollouts: int, batch_size: int) -> None:
         self._config = config
         self._max_concurrent_rollouts = max_concurrent_rollouts
-        self.history = LengthHistory(config.max_history, ahead_steps=config.plan_interval / 2)
+        self.history = LengthHistory(config.max_history, config.plan_interval / 2, batch_size)
         # Log outputs of groups since the last look, and those that it had.
         self._since, self._before = _Mean(), _Mean()
         self._looked_at = -1  # train step
@@ -68,13 +68,13 @@ class Triggers:
 
     def on_event(self, event: ev.Event, view: ClusterView) -> None:
         """Follow lengths and step times; to be called with every event."""
-        trained = self.history.on_event(event, view)
+        counted = self.history.on_event(event, view)
         if isinstance(event, ev.TrainStepFinished):
             self._train_s = event.finished_s - event.started_s
             self._step_s = event.finished_s - self._last_s
             self._last_s = event.finished_s
             self._batch_trajectories = event.num_trajectories
-            for mean in trained:
+            for mean in counted:
                 self._since.add(mean)
 
     def knows_enough(self, step: int, view: ClusterView) -> bool:

@@ -34,7 +34,7 @@ def simulate(
     cpu_s = time.process_time() - began_s
     model = StepModel(problem, sizes)
     predicted_s = [model.predict(plan).step_s for plan in found.plans]
-    ratio = resolved.experiment.global_resource_planner.min_gain_ratio
+    ratio = resolved.experiment.global_resource_planner.evaluate_min_gain_ratio
     choice = found.plans.index(found.choice(ratio))
     order = sorted(range(len(found.plans)), key=found.step_s.__getitem__)
     rows = [[str(found.plans[i]), f"{found.step_s[i]:,.1f}", f"{predicted_s[i]:,.1f}"] for i in order]
@@ -44,7 +44,7 @@ def simulate(
     if choice:
         print(f"simulation takes another plan: {found.plans[choice]}")
     else:
-        print(f"the best plan stands: none simulates more than {ratio:.0%} faster (min_gain_ratio)")
+        print(f"the best plan stands: none simulates more than {ratio:.0%} faster (evaluate_min_gain_ratio)")
     print(
         f"{len(found.plans)} plans simulated for {NUM_STEPS} train steps in {cpu_s:.1f} CPU s",
         file=sys.stderr,

@@ -45,6 +45,9 @@ class Told:
         live = [r.replica_id for r in sorted(ready, key=lambda r: (r.tp, r.replica_id))]
         return BorrowSignal(step, self.wants, f"{self.wants} are wanted"), live
 
+    def last_batches(self, view):
+        return []
+
 
 def planning(total_steps: int = 100, **settings) -> Replan:
     """Lends after every train step, and looks for plans only where `enabled` is set."""

@@ -67,6 +67,23 @@ def published(tmp_path_factory) -> Run:
     return run_of(tmp_path_factory.mktemp("published"), PLANNER | PUBLISHED)
 
 
+def test_replicas_that_run_empty_train_in_the_last_steps(tmp_path):
+    """The split is balanced, so nothing is lent while rollouts go on beginning."""
+    balanced = {
+        "hardware_config": "A800",  # steps that take longer than joining the trainer
+        "train_gpus": 8,
+        "heterogeneous_rollout": {"instances": [{"tp": 4, "count": 2}]},
+        "max_head_offpolicyness": 10,
+        "max_concurrent_rollouts": 704,
+        "policies": {"admission": {"beyond_last_step": False}},
+    }
+    planner = PLANNER | {"warmup_steps": 11}  # until the long trajectories of the first batches are known
+    static, lent = run_of(tmp_path / "a", {}, **balanced), run_of(tmp_path / "b", planner, **balanced)
+    assert len(resizes(lent)) == 1
+    assert lent.summary["makespan_s"] < 0.97 * static.summary["makespan_s"]
+    assert resizes(run_of(tmp_path / "c", planner, **balanced | {"policies": {}})) == []
+
+
 def test_a_loan_shortens_steps(alone, paying):
     """By 36 % over a run of 20 steps when this was written; the first ones are alike."""
     assert len(resizes(paying)) == 1

@@ -26,7 +26,7 @@ def train(board: Board, history: LengthHistory, step: int) -> None:
 
 
 def test_what_has_finished_is_what_is_expected_while_there_is_no_trend():
-    board, history = Board((1,)), LengthHistory(3, ahead_steps=50)
+    board, history = Board((1,)), LengthHistory(3, ahead_steps=50, batch_size=1)
     finish(board, history, 1, 20, 50, 70)
     train(board, history, 1)
     assert history.expected(board.state)[2] == (20, 50, 70)
@@ -34,7 +34,7 @@ def test_what_has_finished_is_what_is_expected_while_there_is_no_trend():
 
 
 def test_of_a_long_history_the_planner_gets_a_fair_share():
-    board, history = Board((1,), bound=100), LengthHistory(64, ahead_steps=0)
+    board, history = Board((1,), bound=100), LengthHistory(64, ahead_steps=0, batch_size=1)
     for group in range(16):  # in each the short ones finish first
         finish(board, history, group, *range(10, 170, 10))
     outputs = history.expected(board.state)[2]
@@ -43,7 +43,7 @@ def test_of_a_long_history_the_planner_gets_a_fair_share():
 
 
 def test_the_start_of_an_environment_is_waited_for_as_tools_are():
-    board, history = Board((1,)), LengthHistory(3, ahead_steps=0)
+    board, history = Board((1,)), LengthHistory(3, ahead_steps=0, batch_size=1)
     (trajectory,) = board.arrive(1)
     board.state.now = 100.0
     asked = board.does(act.StartTrajectory(trajectory, ""))
@@ -56,7 +56,7 @@ def test_the_start_of_an_environment_is_waited_for_as_tools_are():
 
 
 def test_it_is_settled_when_those_are_through_that_the_run_began_with():
-    board, history = Board((1,)), LengthHistory(100, ahead_steps=0)
+    board, history = Board((1,)), LengthHistory(100, ahead_steps=0, batch_size=1)
     (slow,) = board.arrive(1)
     board.arrive(7)  # waits in the backlog
     history.on_event(board.begin(slow), board.state)
@@ -74,7 +74,7 @@ def test_it_is_settled_when_those_are_through_that_the_run_began_with():
 
 
 def test_lengths_that_grow_are_carried_on():
-    board, history = Board((1,), bound=100), LengthHistory(40, ahead_steps=10)
+    board, history = Board((1,), bound=100), LengthHistory(40, ahead_steps=9, batch_size=3)
     for step in range(1, 41):
         finish(board, history, step, *[round(100 * 1.02**step * spread) for spread in (0.9, 1.0, 1.1)])
         train(board, history, step)
@@ -86,12 +86,30 @@ def test_lengths_that_grow_are_carried_on():
 
 
 def test_no_context_grows_beyond_what_replicas_take():
-    board, history = Board((1,), bound=100), LengthHistory(40, ahead_steps=100)
+    board, history = Board((1,), bound=100), LengthHistory(40, ahead_steps=100, batch_size=1)
     longest = board.state.replicas[0].max_model_len
     for step in range(1, 30):
         finish(board, history, step, round(longest / 4 * 1.02**step))
         train(board, history, step)
     assert max(history.expected(board.state)[1]) == longest
+
+
+def test_no_context_grows_beyond_where_episodes_are_seen_to_end():
+    board, history = Board((1,), bound=100), LengthHistory(100, ahead_steps=20, batch_size=2)
+    for step in range(1, 30):
+        finish(board, history, step, round(100 * 1.04**step), 500)
+        train(board, history, step)
+    outputs = history.expected(board.state)[2]
+    assert 200 < min(outputs) < max(outputs) == 500
+
+
+def test_those_that_overtake_a_group_under_way_do_not_count_yet():
+    board, history = Board((1,)), LengthHistory(100, ahead_steps=0, batch_size=2)
+    finish(board, history, 1, 20, 900)
+    finish(board, history, 2, 10, size=2)
+    finish(board, history, 3, 30)
+    train(board, history, 1)
+    assert history.expected(board.state)[2] == (20, 900)
 
 
 def test_noise_is_no_trend():

@@ -16,7 +16,7 @@ def triggers(board: Board, **settings) -> Triggers:
         "min_history_size": 2,
         "runtime_replan_cooldown_steps": 1,
     }
-    return Triggers(PlannerConfig(**given | settings), max_concurrent_rollouts=1000)
+    return Triggers(PlannerConfig(**given | settings), max_concurrent_rollouts=1000, batch_size=16)
 
 
 def finish(board: Board, triggers: Triggers, *output_tokens: int) -> None:
