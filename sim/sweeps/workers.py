@@ -15,7 +15,7 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from multiprocessing import forkserver, get_context, parent_process, resource_tracker
 from multiprocessing.connection import wait
-from typing import Any
+from typing import Any, cast
 
 _START_TIMEOUT_S = 120.0
 _MANAGER_TIMEOUT_S = 5.0
@@ -26,8 +26,8 @@ def worker_pool(num_workers: int, preload: str) -> Iterator[ProcessPoolExecutor]
     """A pool whose workers are up, each having imported the module `preload` once for all."""
     context = get_context("forkserver")
     context.set_forkserver_preload([preload])
+    _start_fork_server()
     with _interrupts_noted():
-        forkserver.ensure_running()
         barrier = context.Barrier(num_workers)
         pool = ProcessPoolExecutor(
             num_workers, mp_context=context, initializer=_start_worker, initargs=(barrier,)
@@ -49,6 +49,20 @@ def worker_pool(num_workers: int, preload: str) -> Iterator[ProcessPoolExecutor]
             manager.join(_MANAGER_TIMEOUT_S)
         raise
     pool.shutdown()
+
+
+def _start_fork_server() -> None:
+    """Its imports take seconds, for which Ctrl-C does not wait: it has no workers yet."""
+    try:
+        with _interrupts_noted():
+            forkserver.ensure_running()
+        first = get_context("forkserver").Process()
+        first.start()  # returns when the imports are done
+        first.join()
+    except KeyboardInterrupt:
+        if pid := cast(Any, forkserver)._forkserver._forkserver_pid:
+            os.kill(pid, signal.SIGKILL)
+        raise
 
 
 @contextmanager
