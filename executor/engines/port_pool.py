@@ -1,17 +1,14 @@
 """Ports for servers on this machine, each given out once and only where it is free.
 
-Guarantees: a port that was given out can be bound, is given to nobody else by this pool, and to no other run of
-the same user (a lock file per port, `libra.locks`): an engine listens only long
-after it was given its port.
+Guarantees: a port that was given out can be bound, and is given to no other run on this machine, although an engine
+listens only long after it got its port. The lock is a socket in Linux's abstract namespace (unix(7)): unlike a
+file it is seen by other users and by jobs with a /tmp of their own, and it goes with its process.
 """
 
 import os
 import socket
-import tempfile
-from pathlib import Path
 
 from libra.errors import UserError
-from libra.locks import HeldLock, take_lock
 
 _MEND = "give `18100-18199`, or ports with commas"
 
@@ -37,12 +34,11 @@ def parse_ports(text: str) -> tuple[int, ...]:
 class PortPool:
     """Gives out the ports of a text such as `18100-18199`, lowest first."""
 
-    def __init__(self, ports: str, host: str = "127.0.0.1", lock_folder: Path | None = None) -> None:
+    def __init__(self, ports: str, host: str = "127.0.0.1") -> None:
         self._text = ports
         self._host = host
         self._ports = parse_ports(ports)
-        self._locks: dict[int, HeldLock] = {}  # by port
-        self._folder = lock_folder or Path(tempfile.gettempdir()) / f"libra-ports-{os.getuid()}"
+        self._locks: dict[int, int] = {}  # file descriptors, by port
 
     def take(self) -> int:
         """A free port; a busy one is skipped. UserError if none is left, naming the one that was asked for."""
@@ -68,7 +64,7 @@ class PortPool:
         """The server on it is gone. Harmless where it was not taken."""
         lock = self._locks.pop(port, None)
         if lock is not None:
-            lock.let_go()
+            os.close(lock)
 
     def close(self) -> None:
         """Give all back."""
@@ -80,15 +76,14 @@ class PortPool:
         return sum(port not in self._locks and can_bind(self._host, port) for port in self._ports)
 
     def _lock(self, port: int) -> bool:
-        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        lock = take_lock(self._folder / f"{port}.lock", 0o600)
-        if lock is None:
-            return False
-        if not can_bind(self._host, port):
-            lock.let_go()
-            return False
-        self._locks[port] = lock
-        return True
+        with socket.socket(socket.AF_UNIX) as lock:
+            try:
+                lock.bind(f"\0libra-port-{port}")
+            except OSError:
+                return False
+            if can_bind(self._host, port):
+                self._locks[port] = lock.detach()
+        return port in self._locks
 
 
 def check_host(host: str) -> None:

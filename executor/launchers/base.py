@@ -6,7 +6,7 @@ L1. A program's status is its own, 128 + N for signal N. One whose end nobody sa
 L2. When `wait` or `stop` returns, nothing that the program started is left; nor when the driver dies.
 L3. A program sees the GPUs that it was given, and no others. They are numbered from 0 among those that the run has
     on that node, whatever their numbers are there: who has which is the run's own business.
-L4. A port that a node gives out is free there, and goes to nobody else, of any run of this user, until it is back.
+L4. A port that a node gives out is free there, and goes to nobody else, of any run, until it is back.
 """
 
 import os

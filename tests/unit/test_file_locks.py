@@ -87,7 +87,6 @@ def test_what_else_goes_wrong_is_told_and_leaves_no_file_open(tmp_path, monkeypa
 
 def test_a_run_folder_without_locks_and_one_that_cannot_be_locked(tmp_path, monkeypatch):
     """Both programs go without where there are none; before, the executor took it for another at work."""
-    from executor.engines.port_pool import PortPool
     from executor.run_folder import RunFolder
 
     def fails_with(number):
@@ -98,9 +97,6 @@ def test_a_run_folder_without_locks_and_one_that_cannot_be_locked(tmp_path, monk
 
     monkeypatch.setattr(locks.fcntl, "flock", fails_with(errno.ENOLCK))
     RunFolder.open(tmp_path / "run", {}, {}, fresh=False).close()
-    pool = PortPool("18100-18199", lock_folder=tmp_path / "ports")
-    assert 18100 <= pool.take() <= 18199
-    pool.close()
     monkeypatch.setattr(locks.fcntl, "flock", fails_with(errno.EIO))
     with pytest.raises(
         UserError, match=r"other: cannot be made \(Input/output error\); give a writable --out"

@@ -57,12 +57,12 @@ def test_what_is_no_port_is_refused_in_one_line(text):
 def test_a_busy_port_is_skipped_or_refused_where_it_was_named(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as server:
         busy = server.getsockname()[1]
-        pool = PortPool(f"{busy},{busy + 1}" if busy < 65535 else f"{busy},{busy - 1}", lock_folder=tmp_path)
+        pool = PortPool(f"{busy},{busy + 1}" if busy < 65535 else f"{busy},{busy - 1}")
         assert pool.take() != busy
         with pytest.raises(UserError, match=rf"all 2 of {busy}.*are busy"):
             pool.take()
         with pytest.raises(UserError, match=f"ports: {busy} on 127.0.0.1 is busy"):
-            PortPool(str(busy), lock_folder=tmp_path).take()
+            PortPool(str(busy)).take()
         with pytest.raises(UserError, match=f"ports: {busy} on 127.0.0.1 is busy"):
             pool.take_this(busy)
         pool.close()
@@ -71,7 +71,7 @@ def test_a_busy_port_is_skipped_or_refused_where_it_was_named(tmp_path):
 def test_a_port_is_given_to_one_pool_at_a_time_even_before_anybody_listens(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-    first, second = PortPool(str(port), lock_folder=tmp_path), PortPool(str(port), lock_folder=tmp_path)
+    first, second = PortPool(str(port)), PortPool(str(port))
     assert (first.num_free(), first.take()) == (1, port)
     assert first.num_free() == 0
     with pytest.raises(UserError, match="is busy"):
