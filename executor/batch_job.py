@@ -1,13 +1,18 @@
 """The batch job of a run: its script, who may use the run's folder, and going back into the queue."""
 
+import math
+import os
 import shlex
 import signal
 import sys
-from collections.abc import Sequence
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
 from executor.plan import RunPlan
-from executor.run_state import RunState
+from executor.run_state import Exit, RunState
 from libra.errors import UserError
 from libra.slurm import commands, script
 from libra.slurm.jobs import Job, find_job
@@ -52,17 +57,53 @@ def job_of(state: RunState) -> Job | None:
     return find_job(state.job_id) if state.job_id and commands.is_here() else None
 
 
-def refuse_if_queued(root: Path, own_job_id: str = "") -> None:
-    """A job that waits holds no lock, and the folder is its own all the same."""
+def phase_of(state: RunState, job: Job | None, now: float) -> str:
+    """What the driver wrote last, unless Slurm or its silence say that it is `queued` or `dead`."""
+    if job is not None and job.state == "PENDING":
+        return "queued"
+    if state.phase in ("submitted", "requeued"):
+        return "dead" if job is None or job.has_ended else "starting"
+    if state.has_driver and ((job is not None and job.has_ended) or state.driver_is_gone(now)):
+        return "dead"
+    return state.phase
+
+
+def refuse_if_taken(root: Path, own_job_id: str = "") -> None:
+    """Beside the folder's lock: a job that waits holds none, and on many file systems other hosts miss it."""
     state = RunState.read(root)
-    job = None if state.job_id == own_job_id else job_of(state)
-    if job is not None and (
-        job.state == "PENDING" or (state.phase in ("submitted", "requeued") and not job.has_ended)
-    ):
-        raise UserError(
-            f"{root}: job {job.job_id} is {job.state} for this run; `python -m executor stop` it, or give another "
-            "--out"
-        )
+    if own_job_id and state.job_id == own_job_id:
+        return
+    job = job_of(state)
+    if phase_of(state, job, time.time()) in ("queued", "starting", "running", "saving"):
+        who = f"job {job.job_id} is {job.state}" if job else f"a driver on {state.host} is at work"
+        raise UserError(f"{root}: {who} for this run; `python -m executor stop` it, or give another --out")
+
+
+@contextmanager
+def refusals_kept(root: Path | None) -> Iterator[None]:
+    """What refuses a submitted run inside its job, before it has a supervisor, is for `status` too."""
+    try:
+        yield
+    except UserError as error:
+        state = RunState.read(root) if root else RunState()
+        if (
+            root
+            and state.job_id == os.environ.get("SLURM_JOB_ID")
+            and state.phase in ("submitted", "requeued")
+        ):
+            with suppress(OSError):
+                replace(state, phase="failed", exit_status=int(Exit.REFUSED), first_error=str(error)).write(
+                    root
+                )
+        raise
+
+
+def time_left_s(job: Job | None) -> float:
+    """Until the job's time limit, as that is now; infinite where there is none, or Slurm does not say."""
+    with suppress(UserError):
+        if (job := job and find_job(job.job_id)) and job.ends_at:
+            return job.ends_at - time.time()
+    return math.inf
 
 
 def requeue(job: Job) -> None:

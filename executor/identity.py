@@ -11,6 +11,12 @@ from typing import Any, Final
 _OPERATIONAL: Final = (
     ("total_steps",),
     ("slurm",),
+    # What is changed to get a failed run going again: patience, and memory traded for time.
+    *(("executor", "weight_sync", key) for key in ("deadline_s", "keep_versions")),
+    *(("policies", "recovery", key) for key in ("max_restarts", "restart_delay_s")),
+    *(("trainer", key) for key in ("recompute", "logits_chunk_tokens")),
+    ("executor", "trainer", "grpo", "max_empty_batches"),
+    ("heterogeneous_rollout", "gpu_memory_utilization"),
     *(("executor", key) for key in ("trainer_python", "max_trainer_restarts", "heartbeat_timeout_s")),
     *(
         ("executor", key)

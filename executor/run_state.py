@@ -38,10 +38,10 @@ class Exit(IntEnum):
 class RunState:
     """Over all attempts and jobs.
 
-    job_ids: in which it ran, the newest last. job_id: the one of now, empty without Slurm. heartbeat_at: seconds
-    since the epoch. gpu_hours: allocated, idle ones included. launch_overhead_s: from the allocation to the first
-    turn, without the start of engines and trainer. first_error: since the last progress. incidents: the latest
-    troubles, survived ones included.
+    job_ids: in which it ran, the newest last. job_id: the one of now, empty without Slurm. log: its output.
+    heartbeat_at: seconds since the epoch. gpu_hours: allocated, idle ones included. launch_overhead_s: from the
+    allocation to the first turn, without the start of engines and trainer. first_error: since the last progress.
+    incidents: the latest troubles, survived ones included.
     """
 
     phase: Phase = "new"
@@ -50,6 +50,7 @@ class RunState:
     progress: str = ""
     job_id: str = ""
     job_ids: list[str] = field(default_factory=list)
+    log: str = ""
     host: str = ""
     pid: int = 0
     heartbeat_at: float = 0.0

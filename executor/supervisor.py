@@ -33,6 +33,8 @@ Attempt: TypeAlias = Callable[[Callable[[RealWorld], None]], Awaitable[Outcome]]
 """`executor.run.execute` with all but `on_world` filled in."""
 
 BEAT_S: Final = 2.0
+_REQUEUE_S: Final = 60.0
+"""Kept of an allocation to close the record, stop all programs and requeue."""
 GOES_ON: Final = "the same command goes on after the newest checkpoint"
 _STALLED: Final = (
     "nothing is under way and no policy moves on what is left; are all engines lost? See the logs"
@@ -70,15 +72,26 @@ def ending_of(outcome: Outcome) -> Ending:
 
 
 class Supervisor:
-    """See the module. root: the run's folder. began_at: when `num_gpus` GPUs became this run's, in epoch seconds."""
+    """See the module. root: the run's folder. began_at: when `num_gpus` GPUs became this run's, in epoch seconds.
+
+    time_left_s: of the allocation; may block.
+    """
 
     def __init__(
-        self, root: Path, say: Callable[[str], None], *, began_at: float, num_gpus: int, max_restarts: int
+        self,
+        root: Path,
+        say: Callable[[str], None],
+        *,
+        began_at: float,
+        num_gpus: int,
+        max_restarts: int,
+        time_left_s: Callable[[], float],
     ) -> None:
         self.state = RunState()
         self._root, self._say = root, say
         self._began_at = self._charged_until = began_at
         self._num_gpus, self._max_restarts = num_gpus, max_restarts
+        self._time_left_s = time_left_s
         self._world: RealWorld | None = None
         self._attempt: asyncio.Future[Outcome] | None = None
         self._asked: EndReason | None = None
@@ -128,6 +141,7 @@ class Supervisor:
         if isinstance(error, NodeLost) and len(launcher.nodes) == num_alive:
             return Ending(Exit.CUT_OFF, str(error), outcome, wants_allocation=True)
         if len(launcher.nodes) < num_alive and _may_be_a_node(outcome):
+            self.report(ending.why)
             return None  # bounded, as nodes become fewer
         if outcome is None or not isinstance(error, TrainerLost) or self._num_restarts >= self._max_restarts:
             return ending
@@ -178,10 +192,18 @@ class Supervisor:
             self._say("finishing the train step under way, then writing a checkpoint")
             self.state.phase = "saving"
             self._world.save_and_stop(reason)
+            self._world.driver.spawn(self._in_time(self._world, reason), "watch of the time limit")
         elif self._asked is None and self._attempt is not None:
             self._attempt.cancel()  # nothing has been learnt yet
         if self._asked is not EndReason.INTERRUPTED:  # a person's wish wins over the time limit's requeue
             self._asked = reason
+
+    async def _in_time(self, world: RealWorld, reason: EndReason) -> None:
+        """Slurm does not requeue a job that it ends at its limit, so that is not waited for."""
+        while (spare_s := await asyncio.to_thread(self._time_left_s) - _REQUEUE_S) > 0:
+            await asyncio.sleep(min(spare_s, _REQUEUE_S))
+        self.report("no time is left for the train step and a checkpoint; raise slurm.checkpoint_margin_s")
+        world.driver.stop(reason)
 
     # -- heartbeat ----------------------------------------------------------------------------------------
 

@@ -28,6 +28,7 @@ global_resource_planner:
   min_history_size: 4
 policies:
   recovery: {batch_collection_timeout_s: 1800}
+slurm: {time: "24:00:00"}
 executor:
   engines: {startup_timeout_s: 1800}
   weight_sync: {mode: disk, deadline_s: 1200}

@@ -6,12 +6,12 @@ import json
 import time
 from pathlib import Path
 
-from executor.batch_job import job_log, job_of, job_script, refuse_if_queued
+from executor.batch_job import job_log, job_of, job_script, phase_of, refuse_if_taken
 from executor.checkpoints import version_reached
 from executor.cli.checking import notes_of, run_root, say
 from executor.cli.loading import load, show_config
 from executor.plan import make_plan
-from executor.preflight import check_disk, check_inputs, trainer_fit
+from executor.preflight import check_disk, check_inputs, look_at_environment, trainer_fit
 from executor.run_folder import CHECKPOINTS, RUN_FILE, RunFolder
 from executor.run_state import RunState, folder_of_job, request_stop
 from libra.errors import UserError
@@ -32,9 +32,13 @@ def submit(args: argparse.Namespace) -> int:
         print(text, end="")
         return 0
     script.check(plan.slurm, text)
-    refuse_if_queued(root)
+    refuse_if_taken(root)
     RunFolder.check(root, resolved.tree(), resolved.policy_hashes(), fresh=args.fresh)
     check_inputs(plan, own_process=args.own_process)
+    try:
+        look_at_environment(plan.environment)
+    except UserError as error:  # a login node may lack the network or the container runtime of the others
+        say(f"warning: the job will be refused if this holds on its nodes too: {error}")
     for note in notes_of(plan, [check_disk(plan, root), trainer_fit(plan)]):
         say(note)
     folder = RunFolder.open(root, resolved.tree(), resolved.policy_hashes(), fresh=args.fresh)
@@ -44,10 +48,11 @@ def submit(args: argparse.Namespace) -> int:
         path.write_text(text, encoding="utf-8")
         state = RunState.read(root)
         state.begin(root, "submitted", script.submit(path), resolved.experiment.total_steps)
+        state.log = str(job_log(root, state.job_id))
         state.write(root)
     finally:
         folder.close()
-    print(f"job {state.job_id}\nlog {job_log(root, state.job_id)}")
+    print(f"job {state.job_id}\nlog {state.log}")
     say(f"follow it with: python -m executor status {state.job_id}")
     return 0
 
@@ -77,7 +82,7 @@ def status(args: argparse.Namespace) -> int:
             "job",
             f"{job.job_id} {job.state}{reason}, requeued {job.num_requeues} times" if job else state.job_id,
         ),
-        ("log", job and job.log),
+        ("log", job.log if job else state.log),
         ("steps", root and f"{state.step} of {state.total_steps}, {saved} in the newest checkpoint"),
         ("progress", state.progress),
         (
@@ -93,17 +98,6 @@ def status(args: argparse.Namespace) -> int:
     ]
     print("\n".join(f"{name:<12s} {text}" for name, text in rows if text))
     return 0
-
-
-def phase_of(state: RunState, job: Job | None, now: float) -> str:
-    """What the driver wrote last, unless Slurm or its silence say that it is `queued` or `dead`."""
-    if job is not None and job.state == "PENDING":
-        return "queued"
-    if state.phase in ("submitted", "requeued"):
-        return "dead" if job is None or job.has_ended else "starting"
-    if state.has_driver and ((job is not None and job.has_ended) or state.driver_is_gone(now)):
-        return "dead"
-    return state.phase
 
 
 def stop(args: argparse.Namespace) -> int:

@@ -9,7 +9,7 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-from executor.batch_job import refuse_if_queued, requeue
+from executor.batch_job import refusals_kept, refuse_if_taken, requeue, time_left_s
 from executor.cli.checking import PACKAGES, notes_of, run_root, say
 from executor.cli.loading import load, show_config
 from executor.launchers.allocation import Allocation
@@ -35,6 +35,11 @@ _FIGURES = ("makespan_s", "num_train_steps", "train_tokens_per_s", "output_token
 
 def run(args: argparse.Namespace) -> int:
     """Run, or go on with, an experiment; an `Exit`."""
+    with refusals_kept(args.out):
+        return _run(args)
+
+
+def _run(args: argparse.Namespace) -> int:
     began_at = time.time()
     signal.signal(signal.SIGUSR1, _no_time)  # until the supervisor takes it
     resolved = load(args)
@@ -52,7 +57,7 @@ def run(args: argparse.Namespace) -> int:
             f"slurm.max_requeues: job {job.job_id} was requeued {job.num_requeues} times; submit it anew"
         )
     fresh = args.fresh and not (job and job.num_requeues)  # a requeued job has the same command line
-    refuse_if_queued(root, job.job_id if job else "")
+    refuse_if_taken(root, job.job_id if job else "")
     RunFolder.check(root, resolved.tree(), resolved.policy_hashes(), fresh=fresh)
     look_at_environment(plan.environment)
     check_inputs(plan, own_process=args.own_process)
@@ -65,6 +70,7 @@ def run(args: argparse.Namespace) -> int:
         if allocation
         else resolved.experiment.cluster.num_gpus * plan.layout.on_gpus,
         max_restarts=plan.config.max_trainer_restarts,
+        time_left_s=lambda: time_left_s(job),
     )
     ending = asyncio.run(_supervised(plan, allocation, root, supervisor, fresh=fresh))
     _tell(ending, supervisor.state.first_error, root)
@@ -95,6 +101,7 @@ async def _supervised(
             state.begin(
                 root, "starting", allocation.job.job_id if allocation else "", resolved.experiment.total_steps
             )
+            state.log = allocation.job.log if allocation else ""
             return await supervisor.run(
                 lambda on_world: execute(plan, folder, launcher, _host(plan), say, on_world), launcher, state
             )

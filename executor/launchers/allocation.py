@@ -14,11 +14,10 @@ from libra.slurm.jobs import Job, find_job
 
 @dataclass(frozen=True, slots=True)
 class AllocatedNode:
-    """address: IPv4. num_cpus, num_gpus: the job's share."""
+    """address: IPv4. num_gpus: the job's share."""
 
     name: str
     address: str
-    num_cpus: int
     num_gpus: int
 
 
@@ -62,7 +61,7 @@ def current_allocation(addresses: Mapping[str, str]) -> Allocation | None:
             "get a new allocation (salloc), or use `python -m executor submit`"
         )
     nodes = [
-        AllocatedNode(name, _resolved(name, addresses.get(name, address)), share.num_cpus, share.num_gpus)
+        AllocatedNode(name, _resolved(name, addresses.get(name, address)), share.num_gpus)
         for share in job.shares
         for name, address in re.findall(
             r"NodeName=(\S+).*? NodeAddr=(\S+)", ask(["scontrol", "--oneliner", "show", "node", share.nodes])

@@ -122,6 +122,7 @@ class SlurmNode:
     async def _beat(self) -> None:
         while await self.is_alive():
             await asyncio.sleep(_BEAT_S)
+        await cancel_steps(self._job_id, self._settings.prefix, self.name)  # it may only have been silent
 
     async def _ask(self, *call: object, silence_s: float = 0.0) -> Any:
         silence_s = silence_s or self._settings.silence_s
@@ -206,5 +207,4 @@ async def slurm_launcher(
         yield SlurmLauncher(nodes, used)
     finally:
         await asyncio.gather(*(node.close() for node in nodes))
-        with contextlib.suppress(UserError):  # the job itself may be over
-            await cancel_steps(job_id, settings.prefix)
+        await cancel_steps(job_id, settings.prefix)

@@ -81,7 +81,7 @@ def srun_command(job_id: str, node: AllocatedNode, name: str) -> list[str]:
         "--nodes=1",
         "--ntasks=1",
         "--overlap",
-        f"--cpus-per-task={node.num_cpus}",
+        "--whole",  # and no number of CPUs: Slurm lists threads that --hint=nomultithread forbids to ask for
         "--mem=0",
         f"--gres=gpu:{node.num_gpus}" if node.num_gpus else "--gres=none",
         "--mpi=none",
@@ -91,13 +91,16 @@ def srun_command(job_id: str, node: AllocatedNode, name: str) -> list[str]:
     ]
 
 
-async def cancel_steps(job_id: str, prefix: str) -> list[str]:
-    """Kill the job's steps whose names begin so; their ids. Raises UserError."""
-    listed = await asyncio.to_thread(
-        ask, ["squeue", "--steps", "--noheader", f"--jobs={job_id}", "--format=%i %j"]
-    )
-    rows = (line.partition(" ") for line in listed.splitlines())
-    steps = [step for step, _, name in rows if name.startswith(prefix)]
+async def cancel_steps(job_id: str, prefix: str, node: str = "") -> list[str]:
+    """Kill the job's steps whose names begin so, on one node or on all; their ids, none where the job is over."""
+    try:
+        listed = await asyncio.to_thread(
+            ask, ["squeue", "--steps", "--noheader", f"--jobs={job_id}", "--format=%i|%N|%j"]
+        )
+    except UserError:
+        return []
+    rows = (line.split("|", 2) for line in listed.splitlines())
+    steps = [step for step, on, name in rows if name.startswith(prefix) and node in ("", on)]
     if steps:
         await _scancel(*steps)
     return steps

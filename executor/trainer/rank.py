@@ -34,6 +34,9 @@ def main(argv: list[str]) -> int:
     except UserError as error:
         sys.stderr.write(f"{error}\n")
         return 2
+    except Exception:
+        traceback.print_exc()
+        return 1
     return 0
 
 
@@ -61,10 +64,8 @@ def _run(spec: TrainerSpec, rank: int) -> None:
         world_size=spec.world_size,
         timeout=timeout,
     )
-    try:
-        _serve(spec)
-    finally:
-        dist.destroy_process_group()
+    _serve(spec)
+    dist.destroy_process_group()  # not after an error: it may wait for ranks that wait for this one
 
 
 def _serve(spec: TrainerSpec) -> None:
@@ -98,7 +99,6 @@ def _serve(spec: TrainerSpec) -> None:
         except UserError as error:
             answer.set_exception(error)
         except Exception as error:
-            traceback.print_exc()
             answer.set_exception(error)
             raise
         if command.name == "stop":

@@ -4,9 +4,12 @@ Guarantees: importing it costs nothing and starts nothing. Megatron's checkpoint
 import the main module anew: they must not become trainers, nor load torch for seconds before they help.
 """
 
+import os
 import sys
 
 if __name__ == "__main__":
     from executor.trainer.rank import main
 
-    sys.exit(main(sys.argv[1:]))
+    if status := main(sys.argv[1:]):
+        sys.stderr.flush()
+        os._exit(status)  # an orderly end would tear down groups in which the others still wait

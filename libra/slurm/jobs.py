@@ -12,7 +12,7 @@ _ENDED: Final = frozenset(
     "BOOT_FAIL CANCELLED COMPLETED DEADLINE FAILED NODE_FAIL OUT_OF_MEMORY PREEMPTED TIMEOUT".split()  # noqa: SIM905
 )
 """Final states (squeue's manual page, JOB STATE CODES)."""
-_SHARE = re.compile(r"^\s*Nodes=(\S+) CPU_IDs=(\S+) Mem=\d+ GRES(?:_IDX)?=(.*)$", re.MULTILINE)
+_SHARE = re.compile(r"^\s*Nodes=(\S+) CPU_IDs=\S+ Mem=\d+ GRES(?:_IDX)?=(.*)$", re.MULTILINE)
 _GPU_INDICES = re.compile(r"gpu[^(,]*\(IDX:([\d,-]+)\)")
 
 
@@ -21,14 +21,13 @@ class NodeShare:
     """What a job has of each of some nodes. nodes: as Slurm abbreviates them, `gpu[01-04]`."""
 
     nodes: str
-    num_cpus: int
     num_gpus: int
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """state, reason: Slurm's words. started_at: seconds since the epoch, 0 where unknown. is_batch: made by sbatch,
-    not by salloc. log: file of its output."""
+    """state, reason: Slurm's words. started_at, ends_at: seconds since the epoch, 0 where unknown. is_batch: made
+    by sbatch, not by salloc. log: file of its output."""
 
     job_id: str
     state: str
@@ -37,6 +36,7 @@ class Job:
     is_batch: bool
     batch_host: str
     started_at: float
+    ends_at: float
     log: str
     shares: tuple[NodeShare, ...]
 
@@ -73,10 +73,11 @@ def parse_job(text: str) -> Job:
         is_batch=field("BatchFlag") != "0",
         batch_host=field("BatchHost"),
         started_at=float(field("StartTime", r"\d+(?=\s)") or 0),
+        ends_at=float(field("EndTime", r"\d+(?=\s)") or 0),
         log=field("StdOut", ".*"),
         shares=tuple(
-            NodeShare(nodes, _count(cpus), sum(map(_count, _GPU_INDICES.findall(gres))))
-            for nodes, cpus, gres in _SHARE.findall(text)
+            NodeShare(nodes, sum(map(_count, _GPU_INDICES.findall(gres))))
+            for nodes, gres in _SHARE.findall(text)
         ),
     )
 

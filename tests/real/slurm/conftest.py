@@ -48,6 +48,7 @@ def allocated(slurm, monkeypatch) -> str:
     """This process is in an allocation of two nodes, as under salloc. Another job has GPUs 0 to 3 there."""
     for _ in range(2):
         wanted = ["--nodelist=node[1-2]", "--gres=gpu:4", "--cpus-per-task=4", "--mem=8G", "--no-kill"]
+        wanted += ["--hint=nomultithread"]  # Slurm then lists twice the CPUs that a step may ask for
         said = subprocess.run(
             ["salloc", "--no-shell", *wanted], capture_output=True, text=True, check=True
         ).stderr

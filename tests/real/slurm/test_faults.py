@@ -173,7 +173,7 @@ def test_before_the_time_limit_it_saves_and_requeues_until_the_cap(run):
     run.allow(6)
     run.until_in_step(7)
     assert run.job.num_requeues == 1
-    ask(["scancel", "--batch", "--signal=USR1", run.job_id])
+    ask(["scontrol", "update", f"JobId={run.job_id}", "TimeLimit=14"])
     run.until(lambda: run.state.phase == "saving")
     run.allow()
     run.assert_ends("FAILED", 75)

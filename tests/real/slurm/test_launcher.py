@@ -60,6 +60,7 @@ class TestOnSlurm(LauncherContract):
                 assert await step.wait() == 137
                 assert on.reported == [f"node {node.name} is lost: no heartbeat for 3 s"]
                 assert "down" not in ask(["sinfo", "-h", "-o", "%T"])
+                await until(lambda: node.name not in slurm.steps(allocated).values())
             await until(lambda: not slurm.steps(allocated))
 
         asyncio.run(body())

@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import os
 import socket
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -11,8 +12,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from executor.batch_job import job_script
-from executor.cli.jobs import phase_of
+from executor.batch_job import job_script, phase_of, refuse_if_taken
 from executor.cli.main import main
 from executor.engines.command import Installed
 from executor.launchers.agent import visible_gpus
@@ -31,7 +31,7 @@ from libra.slurm.jobs import Job, NodeShare, parse_job
 from tests.support.fake_run import plan_of, this_machine
 
 GOLDEN = Path(__file__).resolve().parents[2] / "golden" / "scripts"
-JOB = Job("7", "RUNNING", "None", 2, True, "gpu01", 1798155665.0, "/my runs/log", ())
+JOB = Job("7", "RUNNING", "None", 2, True, "gpu01", 1798155665.0, 1798159265.0, "/my runs/log", ())
 
 
 @pytest.fixture
@@ -103,13 +103,13 @@ def test_a_job_with_unequal_nodes_is_read():
     text = """JobId=7 ArrayJobId=5 JobName=a b
    JobState=RUNNING Reason=None Dependency=(null)
    Requeue=1 Restarts=2 BatchFlag=1 Reboot=0 ExitCode=0:0
-   StartTime=1798155665 EndTime=Unknown
+   StartTime=1798155665 EndTime=1798159265
    BatchHost=gpu01
      Nodes=gpu[01-02] CPU_IDs=0-3,8 Mem=0 GRES=gpu:a100:3(IDX:0,2-3),nic:1(IDX:0)
      Nodes=cpu1 CPU_IDs=5 Mem=1024 GRES=
    StdOut=/my runs/log
 """
-    shares = (NodeShare("gpu[01-02]", 5, 3), NodeShare("cpu1", 1, 0))
+    shares = (NodeShare("gpu[01-02]", 3), NodeShare("cpu1", 0))
     assert parse_job(text) == dataclasses.replace(JOB, shares=shares)
 
 
@@ -135,6 +135,23 @@ def test_status_believes_slurm_and_silence_before_the_last_words(written, job_st
 def test_what_is_no_run_is_refused(capsys, tmp_path, verb):
     assert main([verb, str(tmp_path)]) == 2
     assert "holds no real run; name the folder" in capsys.readouterr().err
+
+
+def test_a_run_on_another_host_is_left_alone_though_its_lock_is_not_seen(tmp_path):
+    RunState("running", host="elsewhere", heartbeat_at=time.time()).write(tmp_path)
+    with pytest.raises(UserError, match="a driver on elsewhere is at work"):
+        refuse_if_taken(tmp_path)
+    RunState("running", host="elsewhere", heartbeat_at=time.time() - 999).write(tmp_path)
+    refuse_if_taken(tmp_path)
+
+
+@pytest.mark.parametrize(("job_id", "phase"), [("7", "failed"), ("8", "submitted")])
+def test_a_refusal_inside_its_own_job_becomes_the_runs_first_error(tmp_path, monkeypatch, job_id, phase):
+    RunState("submitted", job_id="7").write(tmp_path)
+    monkeypatch.setenv("SLURM_JOB_ID", job_id)
+    assert main(["run", "gone.yaml", "--out", str(tmp_path)]) == 2
+    state = RunState.read(tmp_path)
+    assert (state.phase, "gone.yaml" in state.first_error) == (phase, phase == "failed")
 
 
 def test_gpus_must_be_there_and_free(plan):

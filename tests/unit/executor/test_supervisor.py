@@ -24,12 +24,16 @@ class Scene:
     def __init__(self, root: Path) -> None:
         self.root, self.nodes, self.told = root, ["a", "b", "c"], []
         self.version, self.start_s = 0, 1795.0
-        self.driver = SimpleNamespace(stop=self.told.append)
+        self.driver = SimpleNamespace(stop=self.told.append, spawn=self.spawn)
+        self.time_left_s = 900.0
         self.clock = SimpleNamespace(now_s=lambda: 0.0)
         self.status = SimpleNamespace(line=lambda now_s: "a line", first_turn_s=2.0)
 
     async def roll_call(self) -> None:
         pass
+
+    def spawn(self, work, name: str) -> None:
+        self.spawned = asyncio.ensure_future(work)
 
     def save_and_stop(self, reason: EndReason) -> None:
         self.told.append(("save", reason))
@@ -50,7 +54,14 @@ class Scene:
     def play(self, *attempts):
         """All attempts are made, and no more. It began half an hour ago."""
         left = list(attempts)
-        supervisor = Supervisor(self.root, print, began_at=time.time() - 1800, num_gpus=8, max_restarts=1)
+        supervisor = Supervisor(
+            self.root,
+            print,
+            began_at=time.time() - 1800,
+            num_gpus=8,
+            max_restarts=1,
+            time_left_s=lambda: self.time_left_s,
+        )
         ending = asyncio.run(
             supervisor.run(lambda on_world: left.pop(0)(on_world), self, RunState(gpu_hours=1.0))
         )
@@ -95,12 +106,13 @@ def test_what_would_fail_again_is_not_tried_again(scene, step, error, loses_node
 
 
 def test_lost_nodes_are_replaced_until_another_allocation_is_needed(scene):
-    ending, _ = scene.play(
+    ending, state = scene.play(
         scene.reaches(None, UserError("an engine did not come up"), loses_node=True),
         scene.reaches(0, TrainerLost("gone"), loses_node=True),
         scene.reaches(None, NodeLost("no spare")),
     )
     assert (ending.status, ending.wants_allocation) == (Exit.CUT_OFF, True)
+    assert (state.first_error, len(state.incidents)) == ("an engine did not come up", 2)
 
 
 INTERRUPTED, TIME_LIMIT = EndReason.INTERRUPTED, EndReason.TIME_LIMIT
@@ -144,6 +156,22 @@ def test_signals_and_requests_end_a_run_in_order(scene, monkeypatch, is_up, asks
 
     ending, _ = scene.play(attempt)
     assert (scene.told, ending.status, ending.wants_allocation) == (told, status, status is Exit.CUT_OFF)
+
+
+def test_a_step_that_outlasts_the_allocation_is_given_up_in_time_to_requeue(scene):
+    scene.time_left_s = 59.0
+
+    async def attempt(on_world) -> Outcome:
+        on_world(scene)
+        signal.raise_signal(signal.SIGUSR1)
+        while not scene.told:
+            await asyncio.sleep(0)
+        await scene.spawned
+        return Outcome(scene.told[1], {}, scene.root)
+
+    ending, state = scene.play(attempt)
+    assert (ending.outcome.reason, ending.wants_allocation) == (TIME_LIMIT, True)
+    assert state.first_error.endswith("raise slurm.checkpoint_margin_s")
 
 
 def test_a_driver_that_stood_still_does_not_take_others_for_silent(monkeypatch):
