@@ -265,9 +265,7 @@ class VllmEngines:
 
     async def sample(self) -> None:
         """Poll every replica that is up; ends as one `MetricsSampled` of those that answered."""
-        up = [
-            (life.plan.replica_id, life.replica) for life in self._lives.values() if life.replica is not None
-        ]
+        up = [(replica_id, life.replica) for replica_id, life in self._lives.items() if life.replica]
         answers = await asyncio.gather(
             *(replica.client.metrics() for _, replica in up), return_exceptions=True
         )
