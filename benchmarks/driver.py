@@ -7,7 +7,7 @@ generates 100 tokens a second for each stream, whatever their number. Once throu
 port, environment and record; once by 64 workers that do nothing but post and read. Both sides make the same requests
 and get the same tokens, which is checked in every pair; within a pair they take turns in being first.
 
-`--gate` demands three things. A turn costs the driver at most 2 ms of CPU: the process's own time in its best run,
+`--gate` demands three things. A turn costs the driver at most twice the bare side's CPU time, each in its best run,
 since other work on the machine only ever adds to it. The median pair's ratio of wall times is at most 1.10. And a
 turn costs no more function calls than when the bound was set, which shows a slow change long before a time does.
 Pairs are added, up to three times as many, until the first two hold.
@@ -26,7 +26,8 @@ from benchmarks.calls import counted
 from benchmarks.driver_load import Load, Measured, endpoints, run_bare
 from benchmarks.driver_world import run_driver
 
-MAX_CPU_MS_PER_TURN = 2.0
+MAX_CPU_RATIO = 2.0
+"""1.6 when the bound was set. Milliseconds are only reported: they differ threefold between machines."""
 MAX_WALL_RATIO = 1.10
 MAX_CALLS_PER_TURN = 1900.0
 """Python and C functions called per turn; 1,555 to 1,585 when the bound was set (CPython 3.11, aiohttp 3.14)."""
@@ -111,9 +112,14 @@ def wall_ratios(pairs: Sequence[Pair]) -> list[float]:
     return sorted(driver.wall_s / bare.wall_s for bare, driver in pairs)
 
 
+def cpu_ratio(pairs: Sequence[Pair]) -> float:
+    """Driver over bare, of the best run of each."""
+    bare, driver = (cpu_ms_per_turn(runs)[0] for runs in zip(*pairs, strict=True))
+    return driver / bare
+
+
 def _times_hold(pairs: Sequence[Pair]) -> bool:
-    cpu_ms = cpu_ms_per_turn([driver for _, driver in pairs])[0]
-    return cpu_ms <= MAX_CPU_MS_PER_TURN and statistics.median(wall_ratios(pairs)) <= MAX_WALL_RATIO
+    return cpu_ratio(pairs) <= MAX_CPU_RATIO and statistics.median(wall_ratios(pairs)) <= MAX_WALL_RATIO
 
 
 def table(load: Load, pairs: Sequence[Pair]) -> list[str]:
@@ -140,7 +146,7 @@ def _verdicts(pairs: Sequence[Pair], calls: float) -> list[str]:
     cpu_ms = cpu_ms_per_turn([driver for _, driver in pairs])[0]
     ratios = wall_ratios(pairs)
     return [
-        f"driver: {cpu_ms:.2f} ms of CPU a turn (gate {MAX_CPU_MS_PER_TURN:g})",
+        f"driver: {cpu_ms:.2f} ms of CPU a turn, {cpu_ratio(pairs):.2f} times bare (gate {MAX_CPU_RATIO:g})",
         f"driver over bare, wall time: median {statistics.median(ratios):.3f}, {ratios[0]:.3f} to {ratios[-1]:.3f} "
         f"(gate {MAX_WALL_RATIO:g})",
         f"driver: {calls:,.0f} function calls a turn (gate {MAX_CALLS_PER_TURN:,.0f})",

@@ -46,7 +46,7 @@ def test_other_requests_show_in_the_answers(tmp_path):
     ("cpu_s", "wall_s", "holds"), [(0.019, 1.09, True), (0.021, 1.0, False), (0.01, 1.2, False)]
 )
 def test_the_gate_takes_the_best_cpu_time_and_the_median_ratio(cpu_s, wall_s, holds):
-    bare = Measured(wall_s=1.0, num_turns=10)
+    bare = Measured(wall_s=1.0, cpu_s=0.01, num_turns=10)
     slow = Measured(wall_s=3.0, cpu_s=0.2, num_turns=10)
     pairs = [(bare, Measured(wall_s=wall_s, cpu_s=cpu_s, num_turns=10))] * 2 + [(bare, slow)]
     assert bench._times_hold(pairs) is holds
