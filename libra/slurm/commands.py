@@ -4,9 +4,10 @@ Guarantees: a program that is missing, refuses or hangs is one UserError with it
 long as an engine, are not run here (the executor's launchers do).
 """
 
+import os
 import shutil
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from libra.errors import UserError
 
@@ -22,11 +23,10 @@ def is_here() -> bool:
 def ask(
     argv: Sequence[str],
     *,
-    env: Mapping[str, str] | None = None,
     stdin: str = "",
     timeout_s: float = TIMEOUT_S,
 ) -> str:
-    """What the program prints, without the last line end. env: instead of this process's own.
+    """What the program prints, without the last line end.
 
     Raises UserError where it is not installed, ends with another status than 0, or takes longer than `timeout_s`.
     """
@@ -37,7 +37,7 @@ def ask(
             text=True,
             timeout=timeout_s,
             check=False,
-            env=env,
+            env=_environment(argv[0]),
             input=stdin,
         )
     except FileNotFoundError:
@@ -51,3 +51,14 @@ def ask(
         said = words[0].removeprefix(f"{argv[0]}: ").removeprefix("error: ") if words else "it said nothing"
         raise UserError(f"{argv[0]} ended with status {done.returncode}: {said}")
     return done.stdout.rstrip("\n")
+
+
+def _environment(program: str) -> dict[str, str] | None:
+    """Without a user's filters, which would hide jobs and steps, and with times in seconds since the epoch."""
+    if program == "sbatch":  # hands its environment on to the job
+        return None
+    own = os.environ  # noqa: TID251
+    kept = {
+        name: value for name, value in own.items() if not name.startswith(("SQUEUE_", "SCANCEL_", "SINFO_"))
+    }
+    return kept | {"SLURM_TIME_FORMAT": "%s"}

@@ -1,6 +1,5 @@
 """What Slurm knows of a job, from `scontrol show job`: its JSON changes between versions, and sacct may be absent."""
 
-import os
 import re
 from dataclasses import dataclass
 from typing import Final
@@ -49,8 +48,7 @@ class Job:
 def find_job(job_id: str) -> Job | None:
     """None where Slurm has never known it, or has forgotten it. Raises UserError where Slurm does not answer."""
     try:
-        env = {**os.environ, "SLURM_TIME_FORMAT": "%s"}  # noqa: TID251
-        return parse_job(ask(["scontrol", "--details", "show", "job", job_id], env=env))
+        return parse_job(ask(["scontrol", "--details", "show", "job", job_id]))
     except UserError as error:
         if "Invalid job id" in str(error):
             return None

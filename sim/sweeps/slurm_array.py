@@ -5,7 +5,6 @@ needed. A sweep knows its elements by the path of their script, not by a stored 
 next one finds what it has queued and follows that.
 """
 
-import os
 import re
 import sys
 import tempfile
@@ -176,10 +175,9 @@ def _array_limits() -> list[int]:
 
 def _queue(directory: Path) -> dict[Element, Status]:
     """This user's elements in the sweep's directory, also those that ended in the last minutes."""
-    unfiltered = {name: value for name, value in os.environ.items() if not name.startswith("SQUEUE_")}
     options = ["--me", "--all", "--array", "--states=all", "--noheader", "--format=%F|%K|%T|%r|%o"]
     found: dict[Element, Status] = {}
-    for line in ask(["squeue", *options], env=unfiltered).splitlines():
+    for line in ask(["squeue", *options]).splitlines():
         if row := re.fullmatch(r"(\d+)\|(\d+)\|(\w+)\|([^|]*)\|(.+)", line):
             job_id, index, state, reason, file = row.groups()
             folder = Path(file).parent

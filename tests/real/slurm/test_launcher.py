@@ -34,6 +34,10 @@ class TestOnSlurm(LauncherContract):
 
         asyncio.run(body())
 
+    def test_a_users_filters_hide_no_job(self, kind, monkeypatch):
+        monkeypatch.setenv("SQUEUE_NAMES", "no-such-job")
+        assert ask(["squeue", "--noheader", "--format=%i"])
+
     def test_a_program_on_a_dead_node_has_not_succeeded(self, on, slurm):
         async def body():
             async with on.open() as node:
