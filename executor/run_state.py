@@ -73,9 +73,9 @@ class RunState:
         del self.incidents[:-_INCIDENTS_KEPT]
         write_json(root / STATE_FILE, dataclasses.asdict(self))
 
-    def begin(self, root: Path, phase: Phase, job_id: str, total_steps: int) -> None:
+    def begin(self, root: Path, phase: Phase, job_id: str, total_steps: int, log: str = "") -> None:
         """A submission, or a driver, takes the run over. What was asked of the one before is void."""
-        self.phase, self.job_id, self.total_steps = phase, job_id, total_steps
+        self.phase, self.job_id, self.total_steps, self.log = phase, job_id, total_steps, log
         self.exit_status, self.launch_overhead_s, self.first_error, self.progress = None, None, "", ""
         self.host, self.pid = socket.gethostname(), os.getpid()
         (root / STOP_FILE).unlink(missing_ok=True)

@@ -47,8 +47,8 @@ def submit(args: argparse.Namespace) -> int:
         path = folder.logs / "job.sbatch"
         path.write_text(text, encoding="utf-8")
         state = RunState.read(root)
-        state.begin(root, "submitted", script.submit(path), resolved.experiment.total_steps)
-        state.log = str(job_log(root, state.job_id))
+        job_id = script.submit(path)
+        state.begin(root, "submitted", job_id, resolved.experiment.total_steps, str(job_log(root, job_id)))
         state.write(root)
     finally:
         folder.close()

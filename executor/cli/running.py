@@ -98,10 +98,8 @@ async def _supervised(
             say(str(line))
         with closing(RunFolder.open(root, resolved.tree(), resolved.policy_hashes(), fresh=fresh)) as folder:
             state = RunState.read(root)
-            state.begin(
-                root, "starting", allocation.job.job_id if allocation else "", resolved.experiment.total_steps
-            )
-            state.log = allocation.job.log if allocation else ""
+            job_id, log = (allocation.job.job_id, allocation.job.log) if allocation else ("", "")
+            state.begin(root, "starting", job_id, resolved.experiment.total_steps, log)
             return await supervisor.run(
                 lambda on_world: execute(plan, folder, launcher, _host(plan), say, on_world), launcher, state
             )
