@@ -43,7 +43,8 @@ class CmlfqCostConfig:
     cmlfq_use_*: parts of the evidence, to measure what each is worth. cmlfq_cost_use_unfinished: that of siblings
     and others which have not finished yet. cmlfq_cost_quantile: plan with this quantile of the rest, not its mean.
     cmlfq_cost_care, cmlfq_cost_min_gain: `care` and `min_gain` of `libra.policies.finish_time`.
-    cmlfq_cost_turn_moves: trajectories in mid-turn that one poll may move at most, 0 for none.
+    cmlfq_cost_turn_moves: trajectories in mid-turn that one poll may move at most; a replica that comes up may take
+    its share of all. 0: none moves.
     cmlfq_cost_turn_min_gain: the least gain of such a move, as a share of what staying costs.
     cmlfq_tree_path, cmlfq_warm_start_tree, cmlfq_shared_load_*: as of `cmlfq`.
     """

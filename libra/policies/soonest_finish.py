@@ -2,14 +2,15 @@
 
 `cmlfq_cost` and `oracle` are this with estimated and with true lengths, so what lies between them is foresight alone.
 On a poll a few trajectories in mid-turn are moved as well; where engines copy caches, moves go ahead as tools begin.
+A replica that comes up may take its whole share at once: while it was away the others took all turns, and queue them.
 """
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
 from libra.core.actions import AbortTurn, Action, MigrateTrajectory
-from libra.core.events import Event, MetricsSampled, TurnFinished
-from libra.core.ids import ReplicaId
+from libra.core.events import Event, MetricsSampled, ReplicaReady, TurnFinished
+from libra.core.ids import Place, ReplicaId
 from libra.core.views import ClusterView, TrajectoryView
 from libra.policies.cache_moves import CacheMoves
 from libra.policies.finish_time import Chosen, FinishTimes, RestOf
@@ -55,8 +56,8 @@ class SoonestFinish:
             self.moves.on_event(now, event, view)
             if isinstance(event, TurnFinished):
                 return self._on_turn_finished(self.moves, event, view)
-        if isinstance(event, MetricsSampled):
-            return self._on_poll(event, view)
+        if isinstance(event, (MetricsSampled, ReplicaReady)):
+            return self._move_turns(event, view)
         return self._placement.on_event(event, view)
 
     def _on_turn_finished(
@@ -65,10 +66,13 @@ class SoonestFinish:
         yield from moves.as_tool_begins(event, view)
         yield from self._placement.on_event(event, view)
 
-    def _on_poll(self, event: MetricsSampled, view: ClusterView) -> Iterator[Action]:
+    def _move_turns(self, event: MetricsSampled | ReplicaReady, view: ClusterView) -> Iterator[Action]:
         """A turn that moves ends, keeps its tokens, and is placed anew."""
         yield from self._placement.on_event(event, view)
         limit, min_gain = self._turn_moves.limit, self._turn_moves.min_gain
+        if limit and isinstance(event, ReplicaReady):
+            num_gpus = sum(replica.tp for replica in view.replicas.values() if replica.wanted)
+            limit = view.count(Place.GENERATING) * event.tp // max(event.tp, num_gpus)
         for trajectory, replica_id, gain in self.finish.moves(
             self._now, view, self._rest_of, min_gain, limit
         ):

@@ -64,7 +64,7 @@ ROUTERS = {
     "la_mlfq": lambda cap: LaMlfq(LaMlfqConfig(la_mlfq_buckets=BUCKETS, max_queue_length=cap), rng()),
     "id_turn": lambda cap: IdTurn(IdTurnConfig(id_turn_buckets=BUCKETS, max_queue_length=cap), rng()),
     "cmlfq_cost": lambda cap: CmlfqCost(
-        CmlfqCostConfig(),
+        CmlfqCostConfig(cmlfq_cost_turn_moves=0),  # its story is of moves between turns
         rng(),
         costs={tp: round_cost(tp=tp, decode_base_s=4e-3 / tp, prefill_per_token_s=1e-3) for tp in (1, 4)},
         evidence=(),

@@ -80,6 +80,19 @@ def test_a_turn_that_outgrows_its_estimate_moves_once_something_better_is_there(
     assert [(a.trajectory_id, a.replica_id) for a in again if isinstance(a, act.SubmitTurn)] == [(0, 2)]
 
 
+@pytest.mark.parametrize(("turn_moves", "num_moved"), [(4, 30), (0, 0)])
+def test_a_replica_that_comes_up_takes_its_share_of_the_turns_at_once(turn_moves, num_moved):
+    board, policy = (
+        Board((1,)),
+        router(*finished(1, 4000), cmlfq_cost_turn_moves=turn_moves, cmlfq_cost_turn_min_gain=0.0),
+    )
+    for _ in range(61):
+        place(board, policy, 1)
+    for abort in board.ask(policy, board.happens(ready(1, 1))):
+        board.ask(policy, board.fail_turn(abort.trajectory_id, FailureKind.ABORTED))
+    assert [replica.num_turns for replica in board.state.replicas.values()] == [61 - num_moved, num_moved]
+
+
 def test_moves_in_mid_turn_can_be_switched_off():
     board, policy = Board((1, 1)), router(*finished(1, 4000), cmlfq_cost_turn_moves=0)
     place(board, policy, 1)
