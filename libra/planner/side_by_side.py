@@ -22,8 +22,8 @@ class SideBySide:
         """What one replica of each degree finishes in so many seconds, [d]."""
         return np.maximum(seconds - self.base_s, 0.0) / self.work_s
 
-    def seconds(self, counts: Floats, num: float) -> Floats:
-        """Until so many are finished, [n]; infinite without replicas."""
+    def seconds(self, counts: Floats, num: Floats | float) -> Floats:
+        """Until so many (a number, or [n, 1]) are finished, [n]; infinite without replicas."""
         speed, lost = self.running_sums(counts)
         with np.errstate(divide="ignore", invalid="ignore"):
             return np.where(speed > 0, (num + lost) / speed, np.inf).min(axis=1)

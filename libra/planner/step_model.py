@@ -100,7 +100,14 @@ class StepModel:
         """Seconds by row, [3, n]: the CYCLE; a batch as far as trajectories UNDER_WAY allow, and as FULL engines
         do."""
         full_s = self.full.seconds(counts, self.problem.batch_size)
-        return np.stack([self._cycle_s(counts), self._under_way_s(counts), full_s])
+        num = self.problem.max_concurrent_rollouts
+        under_way_s = self.problem.batch_size * self._unqueued_life_s(counts, num) / num
+        return np.stack([self._cycle_s(counts), under_way_s, full_s])
+
+    def life_s(self, counts: Floats, num_under_way: Floats) -> Floats:
+        """Of a mean trajectory among so many, [n], on one set of replicas, [d]: decoding, waits and queueing."""
+        counts, num = counts[None], num_under_way[:, None]
+        return np.maximum(self._unqueued_life_s(counts, num), self.full.seconds(counts, num))
 
     def step_s(self, rollout: Floats, train_s: Floats | float) -> Floats:
         """Seconds of a step, [n], from the rows of `rollout`."""
@@ -145,16 +152,16 @@ class StepModel:
         life_s = self.cycle.base_s + self.cycle.work_s * self.shares * each[:, None]
         return np.where(counts > 0, life_s, 0.0).max(axis=1)
 
-    def _under_way_s(self, counts: Floats) -> Floats:
+    def _unqueued_life_s(self, counts: Floats, num: Floats | float) -> Floats:
         """Y = decoding time of a mean trajectory: `speed * Y - lost` of them are decoded at once, and by Little's law
-        that is Y / (Y + waits) of all under way."""
+        that is Y / (Y + waits) of all `num` under way."""
         speed, lost = self.decoding.running_sums(counts)
-        num, waits_s = self.problem.max_concurrent_rollouts, self.waits_s
+        waits_s = self.waits_s
         half = (speed * waits_s - num - lost) / 2
         with np.errstate(divide="ignore", invalid="ignore"):
             root = (np.sqrt(half * half + speed * lost * waits_s) - half) / speed
             decoding_s = np.where(speed > 0, root, np.inf).min(axis=1)
-        return self.problem.batch_size * (decoding_s + waits_s) / num
+        return decoding_s + waits_s
 
 
 def predict(problem: Problem, plan: Plan, sizes: TrajectorySizes) -> Prediction:

@@ -8,9 +8,12 @@ measured while it waits for the trainer.
 The cost of a change, there and back: GPUs that move do nothing for a train step, until the trainer can take them in,
 and while their engines start again; all others of the trainer stand still while replicas join and leave it.
 
-When nothing more will begin, our rule goes by the time until the run ends instead (`libra.planner.last_steps`).
+The first and last steps of a run are no steady state. At first only short trajectories are known and rollout seems
+faster than it is, so our rule lends for a large gain only. When nothing more will begin, it goes by the time until
+the run ends instead (`libra.planner.last_steps`).
 """
 
+from math import inf
 from typing import Final
 
 from libra.core.ids import Place, ReplicaId, ReplicaStatus
@@ -25,6 +28,9 @@ from libra.planner.problem import Problem
 from libra.planner.step_model import Prediction, StepModel
 
 _OVER: Final = (Place.FINISHED, Place.TRAINING)
+_EARLY_GAIN_RATIO: Final = 0.25
+"""Least gain of a loan while only short trajectories are known. They promise 16 % where the split is balanced
+(experiments/planner_drift.yaml); a trainer that is too small gains 40 % (experiments/elastic_pool.yaml)."""
 
 
 class Borrower:
@@ -40,13 +46,23 @@ class Borrower:
         self.planned_train_gpus = 0  # of the last plan that was found
 
     def signal(
-        self, step: int, pool: HybridPool, sizes: TrajectorySizes, pressure: float, view: ClusterView
+        self,
+        step: int,
+        pool: HybridPool,
+        sizes: TrajectorySizes,
+        pressure: float,
+        view: ClusterView,
+        *,
+        settled: bool = True,
     ) -> tuple[BorrowSignal, list[ReplicaId]]:
         """What the configured rule wants after this train step, and `live` for `HybridPool.follow`.
 
-        pressure: see `PoolSituation`. Raises UserError where a step cannot be predicted.
+        pressure: see `PoolSituation`. settled: see `LengthHistory.is_settled`.
+        Raises UserError where a step cannot be predicted.
         """
         model, live = StepModel(self._problem, sizes), self.lendable(view)
+        if self.counts_down(view):
+            return self._last_signal(step, pool, live, LastSteps(model, sizes, self.last_batches(view))), live
 
         def predict(num_lent: int) -> Prediction:
             return model.predict(pool.outlook(num_lent, live))
@@ -62,15 +78,6 @@ class Borrower:
             num_planned=max(0, self.planned_train_gpus - core.num_gpus) // pool.replica_gpus,
         )
 
-        if batches := self.last_batches(view):
-            last = LastSteps(model, sizes, batches)
-
-            def mean_step_s(num: int) -> float:
-                change_s = 0.0 if num == pool.num_lent else self._transitions.join(core).total_s
-                return last.remaining_s(pool.outlook(num, live), now.train_s + change_s) / len(batches)
-
-            return borrow_signal(self._config, situation, mean_step_s, lambda _: 0.0), live
-
         # The rule reckons with as many steps as a signal lasts. Where fewer are left after the next one, during which
         # replicas are on their way, a change costs more of each.
         ttl_steps = self._config.elastic_hybrid_signal_ttl_steps
@@ -79,7 +86,28 @@ class Borrower:
         def change_s(num: int) -> float:
             return self._change_s(num, pool, now.train_s) / max(left, 1e-9)
 
-        return borrow_signal(self._config, situation, lambda num: predict(num).step_s, change_s), live
+        def step_s(num: int) -> float:
+            then_s = predict(num).step_s
+            doubtful = not settled and num > pool.num_lent and then_s > (1 - _EARLY_GAIN_RATIO) * now.step_s
+            return inf if doubtful else then_s
+
+        return borrow_signal(self._config, situation, step_s, change_s), live
+
+    def _last_signal(
+        self, step: int, pool: HybridPool, live: list[ReplicaId], last: LastSteps
+    ) -> BorrowSignal:
+        """No least gain is asked for: loans only grow from here, so they cannot flap."""
+        plans = [pool.outlook(num, live) for num in range(pool.num_lent, pool.capacity(live) + 1)]
+        remaining_s = last.remaining_s(plans, self._transitions.join(pool.placement.layout))
+        more = int(remaining_s.argmin())
+        reason = (
+            f"the run ends in {remaining_s[more]:.0f} s with {more} more, in {remaining_s[0]:.0f} s without"
+        )
+        return BorrowSignal(step, pool.num_lent + more, reason)
+
+    def counts_down(self, view: ClusterView) -> bool:
+        """Whether loans go by the time until the run ends."""
+        return self._config.elastic_hybrid_rule == "paying" and bool(self.last_batches(view))
 
     def last_batches(self, view: ClusterView) -> list[list[int]]:
         """`batches` of `LastSteps`, after a train step; none while further trajectories may begin.

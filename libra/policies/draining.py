@@ -15,10 +15,12 @@ from libra.cost.transitions import worthwhile_drain_s
 
 
 class Waits(NamedTuple):
-    """until_s: how long to wait for turns. turns_s: how long each of them is expected to be waited for."""
+    """until_s: how long to wait for turns. turns_s: how long each of them is expected to be waited for.
+    prefill_gpu_s: what it takes to compute their contexts again elsewhere, for this turn or the next."""
 
     until_s: float
     turns_s: list[float]
+    prefill_gpu_s: float
 
 
 Drains: TypeAlias = Mapping[ReplicaId, Waits]
@@ -41,7 +43,8 @@ def drains(
         remaining_s = _remaining_s(replica.num_turns, 2.0 * turn_tokens * cost.decode_base_s)
         prefill_s = cost.prefill_per_token_s * contexts[replica_id] / max(1, replica.num_turns)
         until_s = min(most_s, worthwhile_drain_s(remaining_s, cost.prefill_base_s + prefill_s))
-        found[replica_id] = Waits(until_s, [min(until_s, each) for each in remaining_s])
+        turns_s = [min(until_s, each) for each in remaining_s]
+        found[replica_id] = Waits(until_s, turns_s, cost.tp * prefill_s * replica.num_turns)
     return found
 
 

@@ -7,7 +7,8 @@ next change than it costs:
     (step time now - step time then) * steps until the next change  >  what the change costs
 
 What has lasted n steps is expected to last n more, at least `plan_interval`, and at most to the end of the run. The
-cost is what the transition's own steps are expected to lose, spread over all GPUs.
+cost is what the transition's own steps are expected to lose, and the contexts of replicas that leave, which others
+have to compute again; spread over all GPUs.
 
 `libra.policies.plan_change` applies it; meanwhile no other plan is looked for, nor while a replica is down that shall
 come back. One that was given up leaves the plan, and its GPUs are there for the next.
@@ -38,7 +39,7 @@ from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.transition import Transition, plan_transition
 from libra.policies.borrowing import Borrower
-from libra.policies.draining import drains
+from libra.policies.draining import Drains, drains
 from libra.policies.lending import Lending
 from libra.policies.plan_change import PlanChange, all_serve
 from libra.policies.replan_triggers import Triggers
@@ -119,6 +120,9 @@ class Replan:
                 if step >= self._config.total_steps:
                     return ()
                 return self._look(step, view) or self._lend(now, step, view, changes.lending)
+            case ev.TrainerResized() if changes.lending.is_at_rest and self._borrower.counts_down(view):
+                # Loans join just after a step has ended, so that step's end found them on their way.
+                return self._lend(now, view.trainer.version, view, changes.lending) if all_serve(view) else ()
             case ev.PlanReady() if all_serve(view):
                 return self._on_plan(now, event, view, changes)
             case _:
@@ -143,7 +147,12 @@ class Replan:
         pressure = max(triggers.queue_pressure(view), triggers.active_pressure(view))
         try:
             signal, live = self._borrower.signal(
-                step, lending.pool, triggers.history.sizes(view), pressure, view
+                step,
+                lending.pool,
+                triggers.history.sizes(view),
+                pressure,
+                view,
+                settled=triggers.history.is_settled,
             )
         except UserError:  # lengths that no trajectory has, or a replica without a price
             return ()
@@ -172,7 +181,7 @@ class Replan:
         except UserError:  # no room for it as the replicas lie, or as the strategy wants it
             return ()
         steps = self._steps_to_gain(view, changes.applied_at)
-        if not forced and gain_s * steps <= self._cost_s(transition):
+        if not forced and gain_s * steps <= self._cost_s(transition, leaving):
             return ()
         return changes.begin(now, transition, leaving, view)
 
@@ -180,9 +189,13 @@ class Replan:
         lasted = max(self._planner.plan_interval, view.trainer.version - changed_at)
         return min(lasted, self._config.total_steps - view.trainer.version)
 
-    def _cost_s(self, change: Transition) -> float:
-        cost_s = self._planner.reconfiguration_cost_s
-        return change.lost_gpu_s / change.before.num_gpus if cost_s is None else cost_s
+    def _cost_s(self, change: Transition, leaving: Drains) -> float:
+        if self._planner.reconfiguration_cost_s is not None:
+            return self._planner.reconfiguration_cost_s
+        prefill_gpu_s = sum(
+            waits.prefill_gpu_s for replica, waits in leaving.items() if replica in change.touched
+        )
+        return (change.lost_gpu_s + prefill_gpu_s) / change.before.num_gpus
 
     def _placement(self, view: ClusterView) -> Placement:
         cluster = _Cluster(len(view.free_gpus), view.gpus_per_node)

@@ -39,11 +39,15 @@ class Told:
 
     wants: int = 0
     planned_train_gpus: int = 0
+    in_last_steps: bool = False
 
-    def signal(self, step, pool, sizes, pressure, view):
+    def signal(self, step, pool, sizes, pressure, view, *, settled):
         ready = [r for r in view.replicas.values() if r.status is ReplicaStatus.READY]
         live = [r.replica_id for r in sorted(ready, key=lambda r: (r.tp, r.replica_id))]
         return BorrowSignal(step, self.wants, f"{self.wants} are wanted"), live
+
+    def counts_down(self, view):
+        return self.in_last_steps
 
     def last_batches(self, view):
         return []

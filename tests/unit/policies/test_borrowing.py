@@ -24,13 +24,13 @@ def borrower(total_steps: int = 100, mixes=(), **settings) -> Borrower:
     return Borrower(config, asked, COSTS, total_steps)
 
 
-def situation(*degrees: int) -> tuple[Board, HybridPool]:
-    """These replicas on one node, and a trainer of one GPU on another."""
-    board = Board(degrees, node_gpus=(0, 1))
+def situation(*degrees: int, train_gpus: int = 1, **settings) -> tuple[Board, HybridPool]:
+    """These replicas on one node, and a trainer on another."""
+    board = Board(degrees, node_gpus=(0, train_gpus))
     replicas = [(r.replica_id, r.tp, r.node_id) for r in board.state.replicas.values()]
     cluster = type("Cluster", (), {"num_nodes": 2, "gpus_per_node": 8})
-    placement = adopt(TrainLayout(), cluster, replicas)
-    return board, HybridPool(placement, PlannerConfig(elastic_hybrid_planning_enabled=True))
+    placement = adopt(TrainLayout(dp=train_gpus), cluster, replicas)
+    return board, HybridPool(placement, PlannerConfig(elastic_hybrid_planning_enabled=True, **settings))
 
 
 def test_it_borrows_what_pays_and_the_published_rule_all_there_is():
@@ -55,6 +55,16 @@ def test_nothing_is_borrowed_for_the_last_step(step, borrows):
     board, pool = situation(1, 1, 1, 1, 1, 1)
     signal, _ = borrower().signal(step, pool, SIZES, 0.0, board.state)
     assert (signal.num_replicas > 0) == borrows
+
+
+@pytest.mark.parametrize(("train_gpus", "lends_early"), [(1, True), (4, False)])
+def test_while_only_short_trajectories_are_known_a_loan_needs_a_large_gain(train_gpus, lends_early):
+    """One more GPU halves the steps of a trainer of one, and takes a fifth off those of four."""
+    board, pool = situation(1, 4, train_gpus=train_gpus, elastic_hybrid_max_workers=1)
+    early, settled = (
+        borrower().signal(10, pool, SIZES, 0.0, board.state, settled=each)[0] for each in (False, True)
+    )
+    assert (early.num_replicas, settled.num_replicas) == (lends_early, 1)
 
 
 def test_small_and_idle_replicas_go_first():

@@ -68,6 +68,18 @@ def test_a_replica_drains_stops_trains_and_comes_back():
     all_end_well(world)
 
 
+@pytest.mark.parametrize("in_last_steps", [True, False])
+def test_in_the_last_steps_the_next_loan_need_not_wait_for_another_step(in_last_steps):
+    world = lending_world()
+    until(world, "fetching_state")
+    world.planner._borrower.in_last_steps = in_last_steps
+    world.want(4)
+    world.train()
+    assert world.states == ["fetching_state"]
+    world.end(world.one(act.ResizeTrainer))
+    assert world.states == (["active", "requested"] if in_last_steps else ["active"])
+
+
 def test_loans_that_are_asked_for_together_join_together():
     world = lending_world(4)
     for first in (True, False):
