@@ -41,7 +41,7 @@ from libra.core import events as ev
 from libra.core.ids import Place, ReplicaId, ReplicaStatus
 from libra.core.views import ClusterView, TrajectoryView
 from libra.cost.rollout import ReplicaCost
-from libra.policies.replica_loads import Floats, Load, ReplicaLoads
+from libra.policies.replica_loads import Floats, Ints, Load, ReplicaLoads
 
 Bools: TypeAlias = npt.NDArray[np.bool_]
 RestOf: TypeAlias = Callable[[TrajectoryView, float], float]
@@ -49,6 +49,8 @@ RestOf: TypeAlias = Callable[[TrajectoryView, float], float]
 
 _LEAST_TOKENS: Final = 1.0
 """A trajectory that is not over has this much left at least."""
+_SHORTLIST: Final = 1024
+"""Trajectories that are still looked at after the first of several moves: those that had most to gain."""
 
 
 class CopyPrices(NamedTuple):
@@ -202,7 +204,8 @@ class FinishTimes:
     ) -> Iterator[tuple[TrajectoryView, ReplicaId, float]]:
         """Trajectories in mid-turn to place anew, where, and the share gained: at most `limit`, best first.
 
-        Brings what is booked for those in mid-turn up to date first. Linear in trajectories times replicas.
+        Brings what is booked for those in mid-turn up to date first. Linear in trajectories times replicas;
+        each further move in `_SHORTLIST` times replicas.
         """
         loads = self._loads
         turning = self._turning(view) if limit else []
@@ -216,21 +219,32 @@ class FinishTimes:
         for trajectory, tokens in zip(turning, done.tolist(), strict=True):
             self._rebook(trajectory, tokens, max(_LEAST_TOKENS, rest_of(trajectory, tokens)))
         prompt = np.array([t.prompt_tokens for t in turning]) + done
-        gone = np.zeros(len(turning), dtype=bool)
-        for _ in range(limit):
-            stay, go = self._growths(turning, prompt)
+        yield from self._best_moves(now, turning, prompt, min_gain, limit)
+
+    def _best_moves(
+        self, now: float, turning: list[TrajectoryView], prompt_tokens: Floats, min_gain: float, limit: int
+    ) -> Iterator[tuple[TrajectoryView, ReplicaId, float]]:
+        """One after another, since each changes the loads."""
+        loads = self._loads
+        known = [loads.by_trajectory[t.trajectory_id] for t in turning]
+        at = np.array([load.index for load in known])
+        rest = np.array([load.rest_tokens for load in known])
+        context = np.array([load.context_tokens for load in known])
+        rows = np.arange(len(turning))  # those that may still move
+        for _ in range(min(limit, len(turning), _SHORTLIST)):
+            stay, go = self._growths(at[rows], rest[rows], context[rows], prompt_tokens[rows])
             gain = np.where(go < stay[:, None] * (1.0 - min_gain), stay[:, None] - go, 0.0)
-            gain[gone] = 0.0
             which, to = divmod(int(gain.argmax()), len(loads.ids))
             if not gain[which, to] > 0.0:
                 return
-            share = float(gain[which, to] / stay[which])
-            gone[which] = True
-            trajectory = turning[which]
-            old = loads.by_trajectory[trajectory.trajectory_id]
+            row = int(rows[which])
+            trajectory, old = turning[row], known[row]
             loads.forget(trajectory.trajectory_id)
             loads.book(trajectory.trajectory_id, Load(to, old.rest_tokens, old.context_tokens, now))
-            yield trajectory, loads.ids[to], share
+            yield trajectory, loads.ids[to], float(gain[which, to] / stay[which])
+            if len(rows) > _SHORTLIST:
+                rows = np.sort(rows[np.argsort(-gain.max(axis=1), kind="stable")[:_SHORTLIST]])
+            rows = rows[rows != row]
 
     def _turning(self, view: ClusterView) -> list[TrajectoryView]:
         """Booked trajectories in mid-turn on a replica that is open."""
@@ -254,13 +268,11 @@ class FinishTimes:
             Load(old.index, rest_tokens, context_tokens, old.since_s),
         )
 
-    def _growths(self, turning: list[TrajectoryView], prompt_tokens: Floats) -> tuple[Floats, Floats]:
+    def _growths(
+        self, at: Ints, rest: Floats, context: Floats, prompt_tokens: Floats
+    ) -> tuple[Floats, Floats]:
         """What F owes to each being where it is, [trajectories], and would elsewhere, [trajectories, replicas]."""
         loads = self._loads
-        known = [loads.by_trajectory[t.trajectory_id] for t in turning]
-        at = np.array([load.index for load in known])
-        rest = np.array([load.rest_tokens for load in known])
-        context = np.array([load.context_tokens for load in known])
         own, num, now_s = rest**loads.power, loads.num, loads.now_s()
         without_s = loads.step_s_at(at, num[at] - 1.0, loads.context_tokens[at] - context)
         beside = np.minimum(loads.weight[at] - own, (num[at] - 1.0) * own)

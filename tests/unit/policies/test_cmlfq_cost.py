@@ -93,6 +93,15 @@ def test_a_replica_that_comes_up_takes_its_share_of_the_turns_at_once(turn_moves
     assert [replica.num_turns for replica in board.state.replicas.values()] == [61 - num_moved, num_moved]
 
 
+def test_of_very_many_turns_those_with_most_to_gain_move(monkeypatch):
+    monkeypatch.setattr("libra.policies.finish_time._SHORTLIST", 3)
+    board, policy = Board((1,)), router(*[*finished(1, 5000), *finished(2, 200)] * 3)
+    for prompt in [2] * 10 + [1] * 3:
+        place(board, policy, prompt)
+    aborts = board.ask(policy, board.happens(ready(1, 4)))
+    assert sorted(abort.trajectory_id for abort in aborts) == [10, 11, 12]
+
+
 def test_moves_in_mid_turn_can_be_switched_off():
     board, policy = Board((1, 1)), router(*finished(1, 4000), cmlfq_cost_turn_moves=0)
     place(board, policy, 1)
