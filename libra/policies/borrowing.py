@@ -16,6 +16,8 @@ the run ends instead (`libra.planner.last_steps`).
 from math import inf
 from typing import Final
 
+import numpy as np
+
 from libra.core.ids import Place, ReplicaId, ReplicaStatus
 from libra.core.views import ClusterView
 from libra.cost.transitions import TransitionCost
@@ -24,10 +26,13 @@ from libra.elastic.signal import BorrowSignal, PoolSituation, borrow_signal
 from libra.planner.config import PlannerConfig
 from libra.planner.history import TrajectorySizes
 from libra.planner.last_steps import LastSteps
+from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.step_model import Prediction, StepModel
 
 _OVER: Final = (Place.FINISHED, Place.TRAINING)
+_MAX_CHOICES: Final = 17
+"""Numbers of loans that are weighed in the last steps: routing waits meanwhile, by the square of this."""
 _EARLY_GAIN_RATIO: Final = 0.25
 """Least gain of a loan while only short trajectories are known. They promise 16 % where the split is balanced
 (experiments/planner_drift.yaml); a trainer that is too small gains 40 % (experiments/elastic_pool.yaml)."""
@@ -62,7 +67,9 @@ class Borrower:
         """
         model, live = StepModel(self._problem, sizes), self.lendable(view)
         if self.counts_down(view):
-            return self._last_signal(step, pool, live, LastSteps(model, sizes, self.last_batches(view))), live
+            # Loans only grow from here and cannot flap, so any gain will do once lengths are known.
+            last = LastSteps(model, sizes, self.last_batches(view))
+            return self._last_signal(step, pool, live, last, 0.0 if settled else _EARLY_GAIN_RATIO), live
 
         def predict(num_lent: int) -> Prediction:
             return model.predict(pool.outlook(num_lent, live))
@@ -94,16 +101,19 @@ class Borrower:
         return borrow_signal(self._config, situation, step_s, change_s), live
 
     def _last_signal(
-        self, step: int, pool: HybridPool, live: list[ReplicaId], last: LastSteps
+        self, step: int, pool: HybridPool, live: list[ReplicaId], last: LastSteps, min_gain_ratio: float
     ) -> BorrowSignal:
-        """No least gain is asked for: loans only grow from here, so they cannot flap."""
-        plans = [pool.outlook(num, live) for num in range(pool.num_lent, pool.capacity(live) + 1)]
-        remaining_s = last.remaining_s(plans, self._transitions.join(pool.placement.layout))
-        more = int(remaining_s.argmin())
-        reason = (
-            f"the run ends in {remaining_s[more]:.0f} s with {more} more, in {remaining_s[0]:.0f} s without"
-        )
-        return BorrowSignal(step, pool.num_lent + more, reason)
+        """How many to have on loan from now, given that more can follow."""
+        numbers: dict[Plan, int] = {}
+        for num in np.linspace(pool.num_lent, pool.capacity(live), _MAX_CHOICES).round().astype(int).tolist():
+            numbers.setdefault(pool.outlook(num, live), num)
+        remaining_s = last.remaining_s(list(numbers), self._transitions.join(pool.placement.layout))
+        pays = remaining_s.min() < (1 - min_gain_ratio) * remaining_s[0]
+        best = int(remaining_s.argmin()) if pays else 0
+        num = list(numbers.values())[best]
+        then_s, now_s = remaining_s[best], remaining_s[0]
+        reason = f"{then_s:.0f} s to the end with {num} borrowed, {now_s:.0f} s with {pool.num_lent}"
+        return BorrowSignal(step, num, reason)
 
     def counts_down(self, view: ClusterView) -> bool:
         """Whether loans go by the time until the run ends."""

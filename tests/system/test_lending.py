@@ -84,6 +84,21 @@ def test_replicas_that_run_empty_train_in_the_last_steps(tmp_path):
     assert resizes(run_of(tmp_path / "c", planner, **balanced | {"policies": {}})) == []
 
 
+def test_a_run_whose_first_steps_are_its_last_lends_nothing_for_a_small_gain(tmp_path):
+    """Only short trajectories are known when they promise 3 %; that loan would cost 7 %."""
+    short = {
+        "train_gpus": 8,
+        "heterogeneous_rollout": {"instances": [{"tp": 2, "count": 4}]},
+        "batch_size": 32,
+        "total_steps": 8,
+        "max_head_offpolicyness": 8,
+        "max_concurrent_rollouts": 400,
+        "policies": {"admission": {"beyond_last_step": False}},
+        "workload": {"kind": "preset", "preset": "dapo_math", "num_prompts": 64},
+    }
+    assert resizes(run_of(tmp_path, PLANNER, **short)) == []
+
+
 def test_a_loan_shortens_steps(alone, paying):
     """By 36 % over a run of 20 steps when this was written; the first ones are alike."""
     assert len(resizes(paying)) == 1
