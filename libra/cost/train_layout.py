@@ -7,6 +7,7 @@ Ranks are numbered as Megatron-Core numbers them: TP fastest, then CP, DP, PP. E
 one pipeline stage (`expert parallel folding`): `tp * cp * dp = ep * etp * expert data parallel`.
 """
 
+import math
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
@@ -79,6 +80,11 @@ class TrainLayout:
     def num_gpus(self) -> int:
         """GPUs of the trainer."""
         return self.tp * self.pp * self.cp * self.dp
+
+    @property
+    def copy_gpus(self) -> int:
+        """GPUs of a whole copy of the model: TP x PP x CP, or several of these where experts are spread over them."""
+        return self.pp * math.lcm(self.tp * self.cp, self.ep * self.etp)
 
     @property
     def model_gpus(self) -> int:

@@ -1,6 +1,5 @@
 """Settings of the elastic hybrid pool, with the names of the cluster manual (section `global_resource_planner`)."""
 
-import math
 from dataclasses import dataclass
 from typing import Literal
 
@@ -16,6 +15,7 @@ class ElasticHybridConfig:
     elastic_hybrid_rule: `paying`, ours, or `published` (`libra.elastic.signal`).
     elastic_hybrid_max_workers: most replicas of the trainer on loan at once; 0 for what live rollout capacity allows.
     elastic_hybrid_replica_size_gpus: of one such replica; 0 for the trainer's TP x PP x CP, which it has to be.
+        Plans keep to a size that is set.
     elastic_hybrid_min_rollout_gpus: GPUs that go on serving in any case; one replica always does.
     elastic_hybrid_borrow_train_rollout_ratio, elastic_hybrid_release_train_rollout_ratio: the published rule borrows
         from this ratio of train to rollout time on, and releases down to that.
@@ -59,10 +59,9 @@ class ElasticHybridConfig:
     def replica_gpus(self, layout: TrainLayout) -> int:
         """GPUs of the smallest part of the trainer that can come and go: a whole copy of the model.
 
-        That is TP x PP x CP; where experts are spread over several such replicas, all of these together.
         Raises UserError where replicas shall be lent and another size is set.
         """
-        size = layout.pp * math.lcm(layout.tp * layout.cp, layout.ep * layout.etp)
+        size = layout.copy_gpus
         if self.elastic_hybrid_planning_enabled and self.elastic_hybrid_replica_size_gpus not in (0, size):
             experts = f" with EP {layout.ep}" if size != layout.model_gpus else ""
             raise UserError(

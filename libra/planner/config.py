@@ -252,4 +252,5 @@ class PlannerConfig(ElasticHybridConfig):
             min_rollout_gpus=self.min_rollout_gpus,
             train_gpus=self.force_train_gpus or self.runtime_training_pool_target_gpus or fixed,
             rollout_tp_list=self.force_rollout_tp_list,
+            copy_gpus=self.elastic_hybrid_replica_size_gpus if self.elastic_hybrid_planning_enabled else 0,
         )

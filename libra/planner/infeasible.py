@@ -52,7 +52,8 @@ def why_not(problem: Problem) -> UserError:
     larger = _larger(problem)
     if larger is not None:
         return UserError(
-            f"{start}: the fewest that would do are {larger.num_gpus}, in nodes of {larger.gpus_per_node}"
+            f"{start}: {_least_needs(larger)}; "
+            f"the fewest that would do are {larger.num_gpus}, in nodes of {larger.gpus_per_node}"
         )
     return _what_lacks(problem, start)
 
@@ -72,6 +73,13 @@ def _larger(problem: Problem) -> Problem | None:
     ]
     fewest = bisect_left(sizes, True, key=lambda larger: bool(_splits(larger)))
     return sizes[fewest] if fewest < len(sizes) else None
+
+
+def _least_needs(problem: Problem) -> str:
+    """What takes the GPUs of a problem that has plans."""
+    sets = ReplicaSets.of(problem)
+    why = "memory" if problem.constraints == Constraints() else "memory and constraints"
+    return f"by {why} the trainer needs {_splits(problem)[0]} and a replica {sets.tp[sets.allowed[0]]}"
 
 
 def _shown(value: Any) -> str:
@@ -166,6 +174,7 @@ _NAMED: Final[dict[str, tuple[str, Nearest]]] = {
     "heterogeneous": ("require_heterogeneous_rollout_tp", lambda problem, splits, value: "false would do"),
     "node_pattern": ("rollout_node_tp_pattern", _instead_of_list),
     "rollout_tp": ("allowed_rollout_tp", _instead_of_degrees),
+    "copy_gpus": ("elastic_hybrid_replica_size_gpus", _least("copy_gpus")),
     "train_tp": ("allowed_train_tp", _least("tp")),
     "train_pp": ("allowed_train_pp", _least("pp")),
     "train_cp": ("allowed_train_cp", _least("cp")),

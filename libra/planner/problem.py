@@ -33,6 +33,7 @@ class Constraints:
     node_pattern: TP degrees of the replicas of one node; all replicas come in such sets. heterogeneous: at least two
     different degrees among the replicas. granularity_gpus: the trainer gets a multiple of it. min_train_gpus,
     min_rollout_gpus: at least so many are used for either. train_gpus, rollout_tp_list: exactly these.
+    copy_gpus: of a whole copy of the model in the trainer, which is what loans are made of.
     """
 
     rollout_tp: tuple[int, ...] = ()
@@ -48,6 +49,7 @@ class Constraints:
     min_rollout_gpus: int = 1
     train_gpus: int = 0
     rollout_tp_list: tuple[int, ...] = ()
+    copy_gpus: int = 0
 
     @property
     def named_tp(self) -> tuple[int, ...]:

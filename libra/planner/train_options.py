@@ -63,6 +63,8 @@ def train_layouts(problem: Problem, most_gpus: int) -> Iterator[TrainLayout]:
                     check_layout(problem.model, layout)
                 except UserError:
                     continue
+                if problem.constraints.copy_gpus not in (0, layout.copy_gpus):
+                    break
                 # More replicas split the optimizer further, so what fits once fits from there on.
                 fits = fits or _fits(problem, layout)
                 if fits and problem.abilities.layout in ((), layout.numbers):

@@ -47,6 +47,18 @@ def planner(**settings):
     return resolved(**{f"global_resource_planner.{name}": value for name, value in settings.items()})
 
 
+def test_plans_keep_to_the_size_that_is_set_for_loans():
+    def planned(size: int):
+        experiment = planner(
+            enabled=True, elastic_hybrid_planning_enabled=True, elastic_hybrid_replica_size_gpus=size
+        )
+        return solve(problem_of(experiment), workload_sizes(experiment)).plan
+
+    assert [planned(size).train.model_gpus for size in (2, 4)] == [2, 4]
+    with pytest.raises(UserError, match=r"elastic_hybrid_replica_size_gpus is 5; \d would do"):
+        planned(5)
+
+
 def test_the_settings_of_a_plan_make_an_experiment_with_that_plan():
     start = resolved()
     found = solve(problem_of(start), workload_sizes(start)).plan

@@ -110,7 +110,9 @@ def test_a_pattern_that_no_node_holds_is_refused():
 
 def test_too_few_gpus_are_told_how_many_would_do():
     with pytest.raises(
-        UserError, match=r"^no plan for 8 GPUs: the fewest that would do are 16, in nodes of 8$"
+        UserError,
+        match=r"^no plan for 8 GPUs: by memory the trainer needs 8 and a replica 1; "
+        r"the fewest that would do are 16, in nodes of 8$",
     ):
         solve(problem(1, model="Qwen3-32B"), SIZES)
 
