@@ -17,7 +17,7 @@ is ever less to serve. The least time until the end follows by backward inductio
 """
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, cast
 
 import numpy as np
 
@@ -77,7 +77,7 @@ def _least_s(reached_s: Floats, complete_s: Floats, train_s: Floats, join: JoinT
             # Rows: the plan in force, whose trainer still makes this step. Columns: x.
             step_s = np.maximum(batch_s[asked] - at_s, 0.0) + train_s[: asked + 1, None]
             step_s[:asked] = np.maximum(step_s[:asked], join.boot_s) + join.stall_s
-            total_s = step_s + np.interp(at_s + step_s, at_s, later_s[asked])
+            total_s = step_s + cast("Floats", np.interp(at_s + step_s, at_s, later_s[asked]))
             left_s[: asked + 1] = np.minimum(left_s[: asked + 1], total_s)
             from_now_s[asked] = total_s[0, 0]
     return from_now_s
