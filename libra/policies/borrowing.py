@@ -35,7 +35,7 @@ _MAX_CHOICES: Final = 17
 """Numbers of loans that are weighed in the last steps: routing waits meanwhile, by the square of this."""
 _EARLY_GAIN_RATIO: Final = 0.25
 """Least gain of a loan while only short trajectories are known. They promise 16 % where the split is balanced
-(experiments/planner_drift.yaml); a trainer that is too small gains 40 % (experiments/elastic_pool.yaml)."""
+(experiments/planner_drift.yaml); a trainer that is too small promises 40 % (experiments/elastic_pool.yaml)."""
 
 
 class Borrower:
