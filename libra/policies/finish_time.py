@@ -241,7 +241,8 @@ class FinishTimes:
             trajectory, old = turning[row], known[row]
             loads.forget(trajectory.trajectory_id)
             loads.book(trajectory.trajectory_id, Load(to, old.rest_tokens, old.context_tokens, now))
-            yield trajectory, loads.ids[to], float(gain[which, to] / stay[which])
+            if loads.ids[old.index] == trajectory.replica_id:  # else its abort is under way already
+                yield trajectory, loads.ids[to], float(gain[which, to] / stay[which])
             if len(rows) > _SHORTLIST:
                 rows = np.sort(rows[np.argsort(-gain.max(axis=1), kind="stable")[:_SHORTLIST]])
             rows = rows[rows != row]

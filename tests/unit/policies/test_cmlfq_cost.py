@@ -93,6 +93,21 @@ def test_a_replica_that_comes_up_takes_its_share_of_the_turns_at_once(turn_moves
     assert [replica.num_turns for replica in board.state.replicas.values()] == [61 - num_moved, num_moved]
 
 
+def test_replicas_that_come_up_together_take_different_turns():
+    board, policy = Board((1,)), router(*finished(1, 4000), cmlfq_cost_turn_min_gain=0.0)
+    for _ in range(60):
+        place(board, policy, 1)
+    aborted = [
+        abort.trajectory_id
+        for replica in (1, 2, 3)
+        for abort in board.ask(policy, board.happens(ready(replica, 1)))
+    ]
+    assert len(aborted) == len(set(aborted))
+    for trajectory_id in aborted:
+        board.ask(policy, board.fail_turn(trajectory_id, FailureKind.ABORTED))
+    assert [replica.num_turns for replica in board.state.replicas.values()] == pytest.approx([15] * 4, abs=1)
+
+
 def test_of_very_many_turns_those_with_most_to_gain_move(monkeypatch):
     monkeypatch.setattr("libra.policies.finish_time._SHORTLIST", 3)
     board, policy = Board((1,)), router(*[*finished(1, 5000), *finished(2, 200)] * 3)
