@@ -106,8 +106,12 @@ class ReferenceAdmission(EngineShell):
             chunks.setdefault(self._partial, 0)
         for seq, chunk in chunks.items():
             if seq.computed + chunk < seq.known and seq.generation == self._generation:
-                for own, _, end in seq.segments:
-                    if own == chain and end is not None and seq.num_hits < end <= seq.private_from:
+                for own, start, end in seq.segments:
+                    if (
+                        own == chain
+                        and end is not None
+                        and max(start, seq.num_hits) < end <= seq.private_from
+                    ):
                         return True
         return False
 

@@ -87,6 +87,14 @@ def test_nothing_is_added_to_a_chain_that_a_running_request_adds_to(bench: Any) 
     assert engine.cached_blocks(PATH) == 11
 
 
+def test_a_request_that_takes_no_block_of_a_chain_leaves_it_to_others(bench: Any) -> None:
+    engine = bench.engine(max_num_batched_tokens=8)
+    bench.submit(0, 1, 40, 5, ((GROUP, 2), (OWN, 0), (OTHER, 0)))  # five chunks
+    bench.at(80, lambda: engine.install(PATH, 2, 6))
+    bench.run()
+    assert engine.cached_blocks(PATH) == 6
+
+
 def test_another_continuation_is_forgotten(bench: Any) -> None:
     engine = bench.engine()
     bench.submit(0, 1, 25, 1, ((OWN, 0),))  # the same chain after nothing
