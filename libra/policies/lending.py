@@ -14,9 +14,9 @@ change: whoever joins has no part in what leaves. A replica that is lost before 
 not grow, sends the whole loan back; when the last serving replica is lost, all loans end. A world that refuses to
 change its trainer is not asked again.
 
-Two limits on time. Draining ends when half of `elastic_hybrid_join_timeout_s` is over, and turns that are left are
-taken up elsewhere. What is late after all of it goes back, unless the trainer is changing: that ends by itself, and
-waits for a train step that may take longer.
+Two limits on time. Draining ends when waiting no longer pays (`libra.policies.draining`), after half of
+`elastic_hybrid_join_timeout_s` at the latest, and turns that are left are taken up elsewhere. What is late after all
+of it goes back, unless the trainer is changing: that ends by itself, and waits for a train step that may take longer.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -43,6 +43,7 @@ from libra.elastic.signal import BorrowSignal
 from libra.planner.config import PlannerConfig
 from libra.planner.placement import PlacedReplica, Placement
 from libra.planner.transition import Transition
+from libra.policies.draining import Drains
 
 _TIMER: Final = "loans"
 _EARLY_S: Final = 1e-3
@@ -70,6 +71,7 @@ class Lending:
         self._training = _NOBODY  # loans (generations) whose GPUs the trainer has
         self._next: frozenset[int] | None = None  # the same when the change under way is over
         self._why: dict[int, str] = {}  # of each loan, what it was made or called back for
+        self._drains_until_s: dict[int, float] = {}  # of each loan
         self._wakes_s = inf  # the last timer that was set
         self._refused = False
 
@@ -81,14 +83,16 @@ class Lending:
     # What the planner says
 
     def follow(
-        self, now: float, signal: BorrowSignal, live: Sequence[ReplicaId], view: ClusterView
+        self, now: float, signal: BorrowSignal, live: Sequence[ReplicaId], leaving: Drains, view: ClusterView
     ) -> Iterator[Action]:
         """Lend or call back as the signal says; `live` as for `HybridPool.follow`."""
         if self._refused:
             return
         for order in self._noted(self.pool.follow(now, self._token, signal, live)):
             if order.state is LoanState.REQUESTED:
-                leaves = DrainReplica if self._config.runtime_drain_before_reconfigure else StopReplica
+                drain_s = self._drain_s(order, leaving)
+                self._drains_until_s[order.generation] = now + drain_s
+                leaves = DrainReplica if drain_s > _EARLY_S else StopReplica
                 for replica in order.replicas:
                     yield leaves(replica.replica_id, self._reason(order.generation))
         yield from self._go_on(now, view)
@@ -189,7 +193,7 @@ class Lending:
         if all(replica.status is ReplicaStatus.STOPPED for replica in replicas):
             self.pool.report(now, Report(loan.generation, loan.state, loan.gpus))
             return
-        yield from self._stop(replicas, loan, late=now + _EARLY_S >= self._drains_until_s(loan))
+        yield from self._stop(replicas, loan, late=now + _EARLY_S >= self._drains_until_s[loan.generation])
 
     def _give_back(self, now: float, loan: Loan, view: ClusterView) -> Iterator[Action]:
         """When nobody has their GPUs any more, replicas start again. What serves already is left alone."""
@@ -202,7 +206,7 @@ class Lending:
             return
         self.pool.report(now, Report(loan.generation, loan.state, loan.gpus))
         reason = self._reason(loan.generation)
-        del self._why[loan.generation]
+        del self._why[loan.generation], self._drains_until_s[loan.generation]
         for replica in gone:
             yield StartReplica(replica.replica_id, replica.tp, replica.node_id, reason)
 
@@ -239,12 +243,16 @@ class Lending:
 
     # Times and reasons
 
-    def _drains_until_s(self, loan: Loan) -> float:
-        return loan.deadline_s - self._config.elastic_hybrid_join_timeout_s / 2
+    def _drain_s(self, order: Order, leaving: Drains) -> float:
+        """A loan joins as a whole, so its members may drain as long as the slowest."""
+        if not self._config.runtime_drain_before_reconfigure:
+            return 0.0
+        worthwhile_s = max(leaving[replica.replica_id].until_s for replica in order.replicas)
+        return min(worthwhile_s, self._config.elastic_hybrid_join_timeout_s / 2)
 
     def _due_s(self, now: float, loan: Loan) -> float:
         """When somebody has to look after this loan if nothing happens."""
-        drains_until_s = self._drains_until_s(loan)
+        drains_until_s = self._drains_until_s[loan.generation]
         drains = loan.state is LoanState.REQUESTED and now + _EARLY_S < drains_until_s
         return drains_until_s if drains else loan.deadline_s
 

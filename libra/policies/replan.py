@@ -156,7 +156,7 @@ class Replan:
             )
         except UserError:  # lengths that no trajectory has, or a replica without a price
             return ()
-        return lending.follow(now, signal, live, view)
+        return lending.follow(now, signal, live, self._drains(view), view)
 
     def _on_plan(
         self, now: float, event: ev.PlanReady, view: ClusterView, changes: PlanChange
@@ -172,9 +172,7 @@ class Replan:
         noise = planner.evaluate_min_gain_ratio if event.modelled_layout else 0.0  # of simulated steps
         if not forced and gain_s < max(planner.min_gain_ratio, noise) * event.current_step_s:
             return ()
-        leaving = drains(
-            view, self._costs, self._triggers.history.mean_turn_tokens, planner.runtime_drain_timeout_s
-        )
+        leaving = self._drains(view)
         turns_s = {replica_id: waits.turns_s for replica_id, waits in leaving.items()}
         try:
             transition = plan_transition(before, plan, self._transitions, planner.transition(), turns_s)
@@ -184,6 +182,10 @@ class Replan:
         if not forced and gain_s * steps <= self._cost_s(transition, leaving):
             return ()
         return changes.begin(now, transition, leaving, view)
+
+    def _drains(self, view: ClusterView) -> Drains:
+        turn_tokens = self._triggers.history.mean_turn_tokens
+        return drains(view, self._costs, turn_tokens, self._planner.runtime_drain_timeout_s)
 
     def _steps_to_gain(self, view: ClusterView, changed_at: int) -> int:
         lasted = max(self._planner.plan_interval, view.trainer.version - changed_at)

@@ -21,13 +21,15 @@ class LendingMachine(RuleBasedStateMachine):
     @initialize(
         enabled=st.booleans(),
         drain=st.booleans(),
+        drain_s=st.sampled_from([100.0, 1.0, 0.0]),
         tp=st.sampled_from([1, 2, 4]),
         strategy=st.sampled_from(["diff", "restart_all", "cluster_swap"]),
         ttl=st.integers(1, 4),
     )
-    def begin(self, enabled, drain, tp, strategy, ttl) -> None:
+    def begin(self, enabled, drain, drain_s, tp, strategy, ttl) -> None:
         self.tp = tp
         planner = planning(
+            drain_s=drain_s,
             enabled=enabled,
             plan_interval=2,
             reconfiguration_cost_s=0.0,

@@ -53,8 +53,11 @@ class Told:
         return []
 
 
-def planning(total_steps: int = 100, **settings) -> Replan:
-    """Lends after every train step, and looks for plans only where `enabled` is set."""
+def planning(total_steps: int = 100, drain_s: float = 100.0, **settings) -> Replan:
+    """Lends after every train step, and looks for plans only where `enabled` is set.
+
+    drain_s: for so long it pays to wait for the turns of any replica.
+    """
     config = PlannerConfig(
         **{"elastic_hybrid_planning_enabled": True, "warmup_steps": 0, "min_history_size": 1} | settings
     )
@@ -67,6 +70,8 @@ def planning(total_steps: int = 100, **settings) -> Replan:
         problem=None,
     )
     replan._borrower = Told()
+    drains = replan._drains
+    replan._drains = lambda view: {r: waits._replace(until_s=drain_s) for r, waits in drains(view).items()}
     return replan
 
 

@@ -118,7 +118,7 @@ def test_the_published_rule_goes_to_and_fro(paying, published):
     """All that can be lent, nothing, all again; ours is content with one."""
     lent = [len(each) for each in resizes(published)]
     assert len(lent) >= 3
-    assert lent == [2, 0, 2, 0, 2, 0][: len(lent)]
+    assert lent == ([2, 0] * len(lent))[: len(lent)]
     assert published.summary["makespan_s"] > 1.2 * paying.summary["makespan_s"]
 
 

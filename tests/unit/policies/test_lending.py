@@ -105,8 +105,9 @@ def test_one_comes_back_while_another_trains_on():
     all_end_well(world)
 
 
-def test_without_draining_a_replica_stops_at_once():
-    world = lending_world(runtime_drain_before_reconfigure=False)
+@pytest.mark.parametrize("settings", [{"runtime_drain_before_reconfigure": False}, {"drain_s": 0.0}])
+def test_without_draining_a_replica_stops_at_once(settings):
+    world = lending_world(**settings)
     assert asked(world, *CHANGES) == [act.StopReplica(1, "loan 1: 2 are wanted")]
     all_end_well(world)
 
@@ -155,10 +156,11 @@ def test_a_drain_that_fails_leaves_the_replica_serving():
     all_end_well(world)
 
 
-def test_turns_that_take_too_long_are_taken_up_elsewhere():
-    world = lending_world(elastic_hybrid_join_timeout_s=60.0)
+@pytest.mark.parametrize(("worthwhile_s", "until_s"), [(100.0, 30.0), (7.0, 7.0)])
+def test_turns_that_take_too_long_are_taken_up_elsewhere(worthwhile_s, until_s):
+    world = lending_world(drain_s=worthwhile_s, elastic_hybrid_join_timeout_s=60.0)
     (timer,) = asked(world, act.SetTimer)
-    assert timer.at_s == 30.0
+    assert timer.at_s == until_s
     world.end(world.one(act.SetTimer))
     assert asked(world, act.StopReplica) == [act.StopReplica(1, "loan 1: 2 are wanted")]
     all_end_well(world)
