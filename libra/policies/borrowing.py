@@ -9,8 +9,8 @@ The cost of a change, there and back: GPUs that move do nothing for a train step
 and while their engines start again; all others of the trainer stand still while replicas join and leave it.
 
 The first and last steps of a run are no steady state. At first only short trajectories are known and rollout seems
-faster than it is, so our rule lends for a large gain only. When nothing more will begin, it goes by the time until
-the run ends instead (`libra.planner.last_steps`).
+faster than it is, so our rule lends for a large gain only, and one that the lag bound would leave. When nothing more
+will begin, it goes by the time until the run ends instead (`libra.planner.last_steps`).
 """
 
 from math import inf
@@ -95,10 +95,19 @@ class Borrower:
 
         def step_s(num: int) -> float:
             then_s = predict(num).step_s
-            doubtful = not settled and num > pool.num_lent and then_s > (1 - _EARLY_GAIN_RATIO) * now.step_s
-            return inf if doubtful else then_s
+            if settled or num <= pool.num_lent:
+                return then_s
+            return then_s if self._pays_early(then_s / now.step_s, step - view.first_version) else inf
 
         return borrow_signal(self._config, situation, step_s, change_s), live
+
+    def _pays_early(self, step_ratio: float, age_steps: int) -> bool:
+        """Whether to believe in steps so much shorter, while trajectories of this age are still under way.
+
+        They are expected to last as long again, and only max_head_offpolicyness + 1 steps can end in their life.
+        """
+        least_ratio = 2 * age_steps / (self._problem.max_head_offpolicyness + 1)
+        return max(step_ratio, least_ratio) <= 1 - _EARLY_GAIN_RATIO
 
     def _last_signal(
         self, step: int, pool: HybridPool, live: list[ReplicaId], last: LastSteps, min_gain_ratio: float

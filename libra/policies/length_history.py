@@ -169,11 +169,11 @@ class LengthHistory:
         for gone in [known for known in self._live if known not in view.trajectories]:
             del self._live[gone]
         begun = self._first if self._first is not None else view.groups
-        self._first = {each for each in begun if each in view.groups and view.groups[each].num_started}
+        self._first = {each for each in begun if _is_open(each, view) and view.groups[each].num_started}
         self._trend.fade()
         means: list[float] = []
         for group_id, group in list(self._groups.items()):
-            if group_id in view.groups and group_id not in view.complete_groups:
+            if _is_open(group_id, view):
                 break
             del self._groups[group_id]
             if group.num_finished:
@@ -208,6 +208,11 @@ class LengthHistory:
     def sizes(self, view: ClusterView) -> TrajectorySizes:
         """The same for the model of a step. Raises UserError for lengths that none can have."""
         return TrajectorySizes(*(np.array(column) for column in self.expected(view)))
+
+
+def _is_open(group_id: GroupId, view: ClusterView) -> bool:
+    """Whether some of its lengths are still to come. Those of a group that awaits the trainer are not."""
+    return group_id in view.groups and group_id not in view.complete_groups
 
 
 def _context_limit(contexts: tuple[int, ...], view: ClusterView) -> int:

@@ -67,6 +67,14 @@ def test_while_only_short_trajectories_are_known_a_loan_needs_a_large_gain(train
     assert (early.num_replicas, settled.num_replicas) == (lends_early, 1)
 
 
+@pytest.mark.parametrize(("step", "settled", "num_lent"), [(19, False, 1), (20, False, 0), (20, True, 1)])
+def test_no_early_loan_where_stragglers_would_take_its_gain(step, settled, num_lent):
+    """A life of twice 20 steps leaves 51 steps less than a quarter to gain."""
+    board, pool = situation(1, 4, elastic_hybrid_max_workers=1)
+    signal, _ = borrower().signal(step, pool, SIZES, 0.0, board.state, settled=settled)
+    assert signal.num_replicas == num_lent
+
+
 def test_small_and_idle_replicas_go_first():
     board, _ = situation(2, 1, 1, 4)
     (trajectory,) = board.arrive(0)

@@ -73,6 +73,16 @@ def test_it_is_settled_when_those_are_through_that_the_run_began_with():
     assert history.is_settled
 
 
+def test_groups_that_only_await_the_trainer_keep_nobody_waiting():
+    board, history = Board((1,)), LengthHistory(100, ahead_steps=0, batch_size=1)
+    finish(board, history, 1, 50)
+    board.train(1)
+    finish(board, history, 2, 50)
+    history.on_event(ev.TrainStepFinished(0, WeightVersion(1), 1, 1, 0.0, 0.0), board.state)
+    assert board.state.complete_groups
+    assert history.is_settled
+
+
 def test_lengths_that_grow_are_carried_on():
     board, history = Board((1,), bound=100), LengthHistory(40, ahead_steps=9, batch_size=3)
     for step in range(1, 41):
