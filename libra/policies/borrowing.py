@@ -9,8 +9,8 @@ The cost of a change, there and back: GPUs that move do nothing for a train step
 and while their engines start again; all others of the trainer stand still while replicas join and leave it.
 
 The first and last steps of a run are no steady state. At first only short trajectories are known and rollout seems
-faster than it is, so our rule lends for a large gain only, and one that the lag bound would leave. When nothing more
-will begin, it goes by the time until the run ends instead (`libra.planner.last_steps`).
+faster than it is, so our rule lends for a large gain only. When nothing more will begin, it goes by the time until
+the run ends instead (`libra.planner.last_steps`).
 """
 
 from math import inf
@@ -33,9 +33,10 @@ from libra.planner.step_model import Prediction, StepModel
 _OVER: Final = (Place.FINISHED, Place.TRAINING)
 _MAX_CHOICES: Final = 17
 """Numbers of loans that are weighed in the last steps: routing waits meanwhile, by the square of this."""
-_EARLY_GAIN_RATIO: Final = 0.25
-"""Least gain of a loan while only short trajectories are known. They promise 16 % where the split is balanced
-(experiments/planner_drift.yaml); a trainer that is too small promises 40 % (experiments/elastic_pool.yaml)."""
+_EARLY_GAIN_RATIO: Final = 1 / 3
+"""Least gain of a loan while only short trajectories are known. Chosen between what they promise where the split is
+balanced, up to 29 % (experiments/elastic_short_steps.yaml), and where the trainer is too small, about 40 %
+(experiments/elastic_pool.yaml)."""
 
 
 class Borrower:
@@ -95,19 +96,10 @@ class Borrower:
 
         def step_s(num: int) -> float:
             then_s = predict(num).step_s
-            if settled or num <= pool.num_lent:
-                return then_s
-            return then_s if self._pays_early(then_s / now.step_s, step - view.first_version) else inf
+            doubtful = not settled and num > pool.num_lent and then_s > (1 - _EARLY_GAIN_RATIO) * now.step_s
+            return inf if doubtful else then_s
 
         return borrow_signal(self._config, situation, step_s, change_s), live
-
-    def _pays_early(self, step_ratio: float, age_steps: int) -> bool:
-        """Whether to believe in steps so much shorter, while trajectories of this age are still under way.
-
-        They are expected to last as long again, and only max_head_offpolicyness + 1 steps can end in their life.
-        """
-        least_ratio = 2 * age_steps / (self._problem.max_head_offpolicyness + 1)
-        return max(step_ratio, least_ratio) <= 1 - _EARLY_GAIN_RATIO
 
     def _last_signal(
         self, step: int, pool: HybridPool, live: list[ReplicaId], last: LastSteps, min_gain_ratio: float

@@ -114,6 +114,14 @@ def test_a_loan_shortens_steps(alone, paying):
     assert per_token[first:].mean() < 0.6 * alone_per_token.mean()
 
 
+def test_a_trainer_that_is_too_small_does_not_wait_for_the_first_stragglers(tmp_path):
+    changes = {"hardware_config": "A800", "batch_size": 32, "total_steps": 12, "max_head_offpolicyness": 8}
+    changes["heterogeneous_rollout"] = {"instances": [{"tp": 2, "count": 6}]}
+    run = run_of(tmp_path, {"elastic_hybrid_planning_enabled": True}, **changes)
+    lent_s = run.actions.loc[run.actions["type"] == "ResizeTrainer", "t_s"].min()
+    assert lent_s < run.train_steps["finished_s"].iloc[5]
+
+
 def test_the_published_rule_goes_to_and_fro(paying, published):
     """All that can be lent, nothing, all again; ours is content with one."""
     lent = [len(each) for each in resizes(published)]

@@ -57,22 +57,14 @@ def test_nothing_is_borrowed_for_the_last_step(step, borrows):
     assert (signal.num_replicas > 0) == borrows
 
 
-@pytest.mark.parametrize(("train_gpus", "lends_early"), [(1, True), (4, False)])
+@pytest.mark.parametrize(("train_gpus", "lends_early"), [(1, True), (2, False), (4, False)])
 def test_while_only_short_trajectories_are_known_a_loan_needs_a_large_gain(train_gpus, lends_early):
-    """One more GPU halves the steps of a trainer of one, and takes a fifth off those of four."""
+    """One more GPU halves the steps of a trainer of one, takes just under a third off two, a fifth off four."""
     board, pool = situation(1, 4, train_gpus=train_gpus, elastic_hybrid_max_workers=1)
     early, settled = (
         borrower().signal(10, pool, SIZES, 0.0, board.state, settled=each)[0] for each in (False, True)
     )
     assert (early.num_replicas, settled.num_replicas) == (lends_early, 1)
-
-
-@pytest.mark.parametrize(("step", "settled", "num_lent"), [(19, False, 1), (20, False, 0), (20, True, 1)])
-def test_no_early_loan_where_stragglers_would_take_its_gain(step, settled, num_lent):
-    """A life of twice 20 steps leaves 51 steps less than a quarter to gain."""
-    board, pool = situation(1, 4, elastic_hybrid_max_workers=1)
-    signal, _ = borrower().signal(step, pool, SIZES, 0.0, board.state, settled=settled)
-    assert signal.num_replicas == num_lent
 
 
 def test_small_and_idle_replicas_go_first():

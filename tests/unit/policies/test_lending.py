@@ -5,6 +5,7 @@ import pytest
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind, ReplicaStatus
+from libra.policies.draining import Waits
 from tests.support.lending import CHANGES, REPLICAS, TRAINER, LendingWorld, layout, planning
 
 
@@ -164,6 +165,14 @@ def test_turns_that_take_too_long_are_taken_up_elsewhere(worthwhile_s, until_s):
     world.end(world.one(act.SetTimer))
     assert asked(world, act.StopReplica) == [act.StopReplica(1, "loan 1: 2 are wanted")]
     all_end_well(world)
+
+
+def test_members_of_a_loan_drain_as_long_as_the_slowest():
+    world = LendingWorld.begin(planning(), tp=4)
+    world.planner._drains = lambda view: {1: Waits(3.0, [], 0.0), 2: Waits(7.0, [], 0.0)}
+    world.want(1)
+    world.train()
+    assert [timer.at_s for timer in asked(world, act.SetTimer)] == [7.0]
 
 
 def test_a_loan_that_takes_too_long_goes_back():
