@@ -131,20 +131,27 @@ def _instead_of_list(problem: Problem, splits: Sequence[int], value: Any) -> str
 
 
 def _instead_of_degrees(problem: Problem, splits: Sequence[int], value: Any) -> str:
-    """The fewest and smallest degrees that do."""
+    """The fewest degrees that do, and of those the nearest."""
     sets = ReplicaSets.of(problem)
     mixes = [tuple(sets.tp[list(mix)].tolist()) for mix in sets.mixes]
+    mixes.sort(key=lambda mix: (len(mix), sum(_distance(degree, value) for degree in mix)))
     limits = problem.constraints
     able = (mix for mix in mixes if _splits(replace(problem, constraints=replace(limits, rollout_tp=mix))))
     return f"{' and '.join(map(str, next(able)))} would do"
 
 
-def _least(name: str) -> Nearest:
-    """The smallest degree that a possible trainer has."""
+def _distance(degree: int, asked: Sequence[int]) -> int:
+    return min(abs(degree - each) for each in asked)
+
+
+def _nearest(name: str) -> Nearest:
+    """Of the degrees that possible trainers have, the nearest to one that was asked for; the smaller of two."""
 
     def nearest(problem: Problem, splits: Sequence[int], value: Any) -> str:
         layouts = train_layouts(problem, problem.num_gpus - 1)
-        return f"{min(getattr(layout, name) for layout in layouts if layout.num_gpus in splits)} would do"
+        able = {getattr(layout, name) for layout in layouts if layout.num_gpus in splits}
+        asked: Sequence[int] = (value,) if isinstance(value, int) else value
+        return f"{min(sorted(able), key=lambda degree: _distance(degree, asked))} would do"
 
     return nearest
 
@@ -174,10 +181,10 @@ _NAMED: Final[dict[str, tuple[str, Nearest]]] = {
     "heterogeneous": ("require_heterogeneous_rollout_tp", lambda problem, splits, value: "false would do"),
     "node_pattern": ("rollout_node_tp_pattern", _instead_of_list),
     "rollout_tp": ("allowed_rollout_tp", _instead_of_degrees),
-    "copy_gpus": ("elastic_hybrid_replica_size_gpus", _least("copy_gpus")),
-    "train_tp": ("allowed_train_tp", _least("tp")),
-    "train_pp": ("allowed_train_pp", _least("pp")),
-    "train_cp": ("allowed_train_cp", _least("cp")),
+    "copy_gpus": ("elastic_hybrid_replica_size_gpus", _nearest("copy_gpus")),
+    "train_tp": ("allowed_train_tp", _nearest("tp")),
+    "train_pp": ("allowed_train_pp", _nearest("pp")),
+    "train_cp": ("allowed_train_cp", _nearest("cp")),
     "micro_batch_tokens": (
         "micro_batch_tokens",
         lambda problem, splits, value: (

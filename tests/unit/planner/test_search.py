@@ -90,8 +90,8 @@ def test_large_pools_are_solved_by_integer_programming_within_the_gap_that_is_st
             {"rollout_tp_list": (8, 8)},
             r"force_rollout_tp_list is \[8, 8\]; beside the smallest trainer 14 GPUs can",
         ),
-        ({"rollout_tp": (16,)}, r"allowed_rollout_tp is \[16\]; 1 would do"),
-        ({"train_tp": (3,)}, r"allowed_train_tp is \[3\]; 1 would do"),
+        ({"rollout_tp": (16,)}, r"allowed_rollout_tp is \[16\]; 8 would do"),
+        ({"train_tp": (3,)}, r"allowed_train_tp is \[3\]; 2 would do"),
         (
             {"micro_batch_tokens": (1_000_000,)},
             r"micro_batch_tokens is \[1000000\]; the longest trajectory's 8,192 would",
