@@ -16,6 +16,7 @@ from typing import Protocol, TypeAlias, assert_never
 from libra.core.actions import (
     AbortTurn,
     Action,
+    DeclinePlan,
     DrainReplica,
     DropTrajectory,
     FetchPrompts,
@@ -245,6 +246,8 @@ def dispatch(ports: Ports, action_id: ActionId, action: Action) -> None:  # noqa
             ports.planner.solve(action_id, action)
         case SetTimer():
             ports.clock.set_timer(action_id, action)
+        case DeclinePlan():
+            pass
         case _:
             assert_never(action)
 

@@ -191,6 +191,13 @@ class SolvePlan:
 
 
 @value
+class DeclinePlan:
+    """Leave the plan that was just found unapplied. Nothing happens in the world: the record keeps the reason."""
+
+    reason: str
+
+
+@value
 class SetTimer:
     """Wake the policies at `at_s` seconds since the start of the run."""
 
@@ -214,6 +221,7 @@ Action: TypeAlias = (
     | StopReplica
     | ResizeTrainer
     | SolvePlan
+    | DeclinePlan
     | SetTimer
 )
 
@@ -232,6 +240,7 @@ CLOSING_EVENTS: Final[dict[type[Action], tuple[type, ...]]] = {
     StopReplica: (ReplicaStopped, ActionFailed),
     ResizeTrainer: (TrainerResized, ActionFailed),
     SolvePlan: (PlanReady, ActionFailed),
+    DeclinePlan: (),  # at once
     SetTimer: (TimerFired, ActionFailed),
 }
 """Closing events of each action: success first, then failure; timeouts are failures of kind `timeout`."""

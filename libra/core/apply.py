@@ -68,6 +68,9 @@ def apply(state: ClusterState, action_id: ActionId, action: act.Action) -> None:
             resize_trainer(state, action)
         case act.SolvePlan():
             require(_is_table(action), action)
+        case act.DeclinePlan():
+            require(isinstance(state.closed, act.SolvePlan), action)
+            return
         case act.SetTimer():
             if action.at_s < state.now:
                 raise InvariantViolation(3, f"{action}: it is {state.now} s already")

@@ -218,13 +218,16 @@ class PlannerConfig(ElasticHybridConfig):
     def _changes_trainer(self) -> bool:
         return self.runtime_reconfigure_training is not False and not self.runtime_training_pool_plan_only
 
-    def may_apply(self, before: Plan, after: Plan) -> bool:
-        """Whether a run may go from one plan to the other, and not only record it."""
-        return (
-            self.runtime_dynamic_reconfiguration_enabled
-            and (self.runtime_manage_rollout_processes or after.rollout_tp == before.rollout_tp)
-            and (self._changes_trainer or after.train == before.train)
-        )
+    def forbidden_by(self, before: Plan, after: Plan) -> str:
+        """The setting by which a run may only record this change of plans; empty where it may make it."""
+        if not self.runtime_dynamic_reconfiguration_enabled:
+            return "runtime_dynamic_reconfiguration_enabled"
+        if after.rollout_tp != before.rollout_tp and not self.runtime_manage_rollout_processes:
+            return "runtime_manage_rollout_processes"
+        if after.train != before.train and not self._changes_trainer:
+            plan_only = self.runtime_training_pool_plan_only
+            return "runtime_training_pool_plan_only" if plan_only else "runtime_reconfigure_training"
+        return ""
 
     def transition(self) -> TransitionConfig:
         """How a plan is applied."""

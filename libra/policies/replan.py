@@ -25,7 +25,7 @@ from typing import Literal
 import numpy as np
 
 from libra.core import events as ev
-from libra.core.actions import Action, SolvePlan
+from libra.core.actions import Action, DeclinePlan, SolvePlan
 from libra.core.ids import ReplicaId
 from libra.core.views import ClusterView
 from libra.cost.rollout import ReplicaCost
@@ -125,6 +125,8 @@ class Replan:
                 return self._lend(now, view.trainer.version, view, changes.lending) if all_serve(view) else ()
             case ev.PlanReady() if all_serve(view):
                 return self._on_plan(now, event, view, changes)
+            case ev.PlanReady():
+                return (DeclinePlan("a replica is down"),)
             case _:
                 return ()
 
@@ -161,26 +163,32 @@ class Replan:
     def _on_plan(
         self, now: float, event: ev.PlanReady, view: ClusterView, changes: PlanChange
     ) -> Iterable[Action]:
-        """Apply it, if it is another one and worth it."""
+        """Apply it, if it is another one and worth it; else say why not."""
         planner, before = self._planner, changes.lending.pool.placement
         plan = Plan(self._layout.with_numbers(event.train_layout), event.rollout_tp)
         self._borrower.planned_train_gpus = plan.train_gpus
-        if plan == before.plan or not planner.may_apply(before.plan, plan):
+        if plan == before.plan:
             return ()
+        if setting := planner.forbidden_by(before.plan, plan):
+            return (DeclinePlan(f"{setting} rules it out"),)
         gain_s = event.current_step_s - event.step_s
         forced = planner.force_runtime_reconfigure
         noise = planner.evaluate_min_gain_ratio if event.modelled_layout else 0.0  # of simulated steps
-        if not forced and gain_s < max(planner.min_gain_ratio, noise) * event.current_step_s:
-            return ()
+        least_s = max(planner.min_gain_ratio, noise) * event.current_step_s
+        if not forced and gain_s < least_s:
+            return (DeclinePlan(f"it gains {gain_s:.1f} s a step, and the least gain is {least_s:.1f} s"),)
         leaving = self._drains(view)
         turns_s = {replica_id: waits.turns_s for replica_id, waits in leaving.items()}
         try:
             transition = plan_transition(before, plan, self._transitions, planner.transition(), turns_s)
-        except UserError:  # no room for it as the replicas lie, or as the strategy wants it
-            return ()
+        except UserError as error:  # no room for it as the replicas lie, or as the strategy wants it
+            return (DeclinePlan(str(error)),)
         steps = self._steps_to_gain(view, changes.applied_at)
-        if not forced and gain_s * steps <= self._cost_s(transition, leaving):
-            return ()
+        cost_s = self._cost_s(transition, leaving)
+        if not forced and gain_s * steps <= cost_s:
+            return (
+                DeclinePlan(f"it gains {gain_s * steps:.1f} s in {steps} steps, and costs {cost_s:.1f} s"),
+            )
         return changes.begin(now, transition, leaving, view)
 
     def _drains(self, view: ClusterView) -> Drains:

@@ -18,7 +18,7 @@ EVENTS: Final = (
     ev.PlanReady,
 )
 """What only this is about; `RunStarted` and `ActionFailed` are others' as well."""
-ACTIONS: Final = (ac.StartReplica, ac.StopReplica, ac.ResizeTrainer, ac.SolvePlan)
+ACTIONS: Final = (ac.StartReplica, ac.StopReplica, ac.ResizeTrainer, ac.SolvePlan, ac.DeclinePlan)
 
 
 class ClusterRows:
@@ -90,6 +90,9 @@ class ClusterRows:
 
     def on_action(self, action_id: int, action: Any, now_s: float) -> None:
         """One of `ACTIONS`."""
+        if isinstance(action, ac.DeclinePlan):
+            self.plans.decline(action.reason)
+            return
         self._asked[action_id] = action
         match action:
             case ac.StartReplica():

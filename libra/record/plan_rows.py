@@ -47,7 +47,7 @@ class PlanRows:
     def _add(self, reason: str, now_s: float) -> dict[str, Any]:
         row: dict[str, Any] = {"plan_id": len(self._rows), "reason": reason, "status": "dropped"}
         row |= {"asked_s": now_s, "ready_s": nan, "applied_s": nan} | dict.fromkeys(_PREDICTED, nan)
-        self._rows.append(row | _columns(None) | _MODELLED)
+        self._rows.append(row | _columns(None) | _MODELLED | {"declined": None})
         return self._rows[-1]
 
     def failed(self, event: ActionFailed, now_s: float) -> None:
@@ -70,6 +70,12 @@ class PlanRows:
             self._open = None
         else:
             self._open = row, plan
+
+    def decline(self, reason: str) -> None:
+        """Why the plan that was just found is not applied."""
+        if self._open is not None:
+            self._open[0]["declined"] = reason
+            self._open = None
 
     @property
     def waits(self) -> bool:

@@ -20,7 +20,7 @@ from libra.core.actions import Action
 from libra.core.events import Event
 from libra.core.plan_events import LAYOUT
 
-SCHEMA_VERSION: Final = 7
+SCHEMA_VERSION: Final = 8
 
 EVENT_TYPES: Final[tuple[type, ...]] = get_args(Event)
 ACTION_TYPES: Final[tuple[type, ...]] = get_args(Action)
@@ -218,13 +218,14 @@ PLANS: Final = (
     *_columns("endogenous", int, "modelled_train_gpus", nullable=True),
     *_columns("endogenous", str, "modelled_rollout_tp", nullable=True),
     *_columns("endogenous", float, "modelled_plan_s"),
+    *_columns("endogenous", str, "declined", nullable=True),
 )
 """One row per search for a plan, in the order in which they were asked for, after one for the plan that the run
 began with. rollout_tp: TP degree of each replica, largest first, as `4:2:2`. reason: why it was asked for. status:
 `applied` once trainer and replicas were as it says, at applied_s; `kept`, if they were so already; `dropped`, if they
 never were; else why there is no plan. step_s to lower_bound_s: predicted, see `PlanReady`. modelled_*: where plans
 were simulated, the one that the model alone would have chosen, and its simulated step, of which step_s is what
-simulating left."""
+simulating left. declined: why a plan that is dropped was not even begun."""
 
 POOLS: Final = (
     *_columns("endogenous", float, "t_s"),

@@ -16,6 +16,7 @@ from libra.errors import UserError
 from libra.host import HostClock, cpu_count
 from libra.locks import is_in_use
 from libra.record.metrics import METRICS
+from libra.record.reader import Run
 from libra.slurm.config import SlurmConfig
 from sim.cli.loading import load
 from sim.cluster import build_world
@@ -77,6 +78,8 @@ def run(args: argparse.Namespace) -> int:
             on_problem=problems.append,
             on_note=lambda note: print(f"note: {note}", file=sys.stderr),
         )
+    if experiment.global_resource_planner.enabled and args.record == "full":
+        _note_declined_plans(directory)
     for name, value in figures.items():
         metric = METRICS.get(name)
         print(f"{name:32s} {value:16,.4g} {metric.unit if metric else ''}")
@@ -86,6 +89,12 @@ def run(args: argparse.Namespace) -> int:
     for problem in problems:
         print(f"unfinished: {problem}", file=sys.stderr)
     return 1 if problems else 0
+
+
+def _note_declined_plans(directory: Path) -> None:
+    reasons = Run.open(directory).plans["declined"].dropna().tolist()
+    if reasons:
+        print(f"note: plans declined: {len(reasons)} (table plans); the last: {reasons[-1]}", file=sys.stderr)
 
 
 def sweep(args: argparse.Namespace) -> int:

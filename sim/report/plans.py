@@ -26,7 +26,7 @@ _HEAD: Final = (
 
 
 def plan_sections(run: RunResult) -> Iterator[str]:
-    """Changes of the plan, and what simulating plans was good for; nothing where there was neither."""
+    """Changes of the plan, plans declined, and what simulating was good for; nothing where there was none of it."""
     changes, plans = changes_of_plan(run.record), run.plans.set_index("plan_id")
     notes: list[str] = []
     if len(changes):
@@ -35,6 +35,10 @@ def plan_sections(run: RunResult) -> Iterator[str]:
             "Before and after are means of up to ten steps on either side; lengths that drift are part of the "
             f"difference. GPUs that were on their way meanwhile are {number(100 * lost)} % of the run's GPU time."
         )
+    declined = plans[plans["declined"].notna()]
+    notes += [
+        f"Declined at {number(plan['ready_s'])} s: {plan['declined']}." for _, plan in declined.iterrows()
+    ]
     simulated = plans[plans["modelled_plan_s"].notna()]
     if len(simulated):
         notes.append(_gain_of_simulating(simulated))

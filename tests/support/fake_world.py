@@ -96,7 +96,7 @@ class FakeWorld:
             if isinstance(action, act.DropTrajectory):
                 self.in_tool.pop(action.trajectory_id, None)
                 self.dropped.append(action.trajectory_id)
-            elif not isinstance(action, act.AbortTurn):
+            elif act.CLOSING_EVENTS[type(action)]:
                 self.pending[ActionId(action_id)] = action
                 if isinstance(
                     action, act.StartReplica

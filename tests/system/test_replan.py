@@ -1,5 +1,6 @@
 """Runs that plan for themselves: a bad split is mended, a good one is left alone, and replays are exact."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -9,8 +10,11 @@ from libra.config.resolve import resolve
 from libra.core.ids import EndReason
 from libra.errors import UserError
 from libra.record.reader import Run
+from sim.cli.main import main
 from sim.config import SimConfig
 from sim.replay import replay
+from sim.report.plans import plan_sections
+from sim.results import RunResult
 from sim.simulation import simulate
 
 PLANNER = {
@@ -64,6 +68,21 @@ def test_a_bad_split_is_mended_once_and_steps_are_shorter_then(mended, left_alon
     assert mended.plans["rollout_gpus"].iloc[-1] > 1
     last, last_alone = (run.train_steps["finished_s"].diff().iloc[-3:].mean() for run in (mended, left_alone))
     assert last < 0.9 * last_alone
+
+
+def test_the_record_says_why_a_plan_was_declined(mended, left_alone):
+    assert set(left_alone.plans["declined"][1:]) == {"runtime_dynamic_reconfiguration_enabled rules it out"}
+    assert mended.plans["declined"].notna().equals(mended.plans["status"] == "dropped")
+
+
+def test_run_and_report_say_why_a_forced_plan_was_not_applied(tmp_path, capsys):
+    forced = {"force_rollout_tp_list": [8], "runtime_rollout_reconfigure_strategy": "blue_green"}
+    experiment, out = tmp_path / "forced.yaml", tmp_path / "run"
+    planner = PLANNER | forced | {"force_train_gpus": 8, "force_runtime_reconfigure": True}
+    experiment.write_text(json.dumps(TREE | {"global_resource_planner": planner}))
+    assert main(["run", str(experiment), "--out", str(out)]) == 0
+    assert "blue_green needs spare GPUs" in capsys.readouterr().err
+    assert "blue_green needs spare GPUs" in "".join(plan_sections(RunResult(out)))
 
 
 def test_a_dry_run_records_plans_and_changes_nothing(left_alone):

@@ -1,4 +1,6 @@
-"""A replica that is given up for good: what planning and lending make of it."""
+"""What planning and lending make of a replica that is given up for good, and why plans are declined."""
+
+import pytest
 
 from libra.core import actions as act
 from libra.core import events as ev
@@ -40,6 +42,27 @@ def test_the_next_plan_may_use_its_gpus():
     assert start == act.StartReplica(len(REPLICAS), REPLICAS[GIVEN_UP], 0, "plan 1")
     world.end(world.one(act.StartReplica))
     assert sum(world.controller.view.free_gpus) == sum(TRAINER)
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({"min_gain_ratio": 0.6}, "it gains 1.0 s a step, and the least gain is 1.2 s"),
+        (
+            {"reconfiguration_cost_s": 99.0, "plan_interval": 20},
+            "it gains 20.0 s in 20 steps, and costs 99.0 s",
+        ),
+        ({"runtime_manage_rollout_processes": False}, "runtime_manage_rollout_processes rules it out"),
+        ({"runtime_rollout_reconfigure_strategy": "blue_green"}, "blue_green needs spare GPUs"),
+    ],
+)
+def test_a_plan_is_declined_with_its_reason_and_nothing_else_happens(settings, reason):
+    world = world_without_one(enabled=True, elastic_hybrid_planning_enabled=False, **settings)
+    world.train()
+    times = (1.0, 1.0, 0.5, 2.0, 0.5, 0.1)
+    (declined,) = world.send(ev.PlanReady(world.one(act.SolvePlan), layout(sum(TRAINER)), (8,), *times))
+    assert isinstance(declined, act.DeclinePlan)
+    assert reason in declined.reason
 
 
 def test_replicas_are_lent_as_before():
