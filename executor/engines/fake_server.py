@@ -9,20 +9,17 @@ import asyncio
 import contextlib
 import json
 import re
-import socket
 import sys
 from types import TracebackType
-from typing import Any, Final
+from typing import Any
 
 from aiohttp import web
 
 from executor.engines.fake_engine import FakeConfig, FakeEngine, Faults, Stream, logprob_of
 from executor.engines.fake_handover import hand_over
+from executor.engines.fake_listener import listening
 
 _NAME = "fake"
-
-_SHUTDOWN_S: Final = 1e-3
-"""Requests under way get no longer. (aiohttp takes 0 for no limit, and waits for the slowest for ever.)"""
 
 
 class FakeServer:
@@ -36,26 +33,16 @@ class FakeServer:
         self.base_url = ""
         self._config = config
         self._host, self._port = host, port
-        self._runner: web.AppRunner | None = None
+        self._stack = contextlib.AsyncExitStack()
 
     async def start(self) -> str:
         """Listen; the address."""
-        listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind((self._host, self._port))
-        self._runner = web.AppRunner(
-            self._app(), shutdown_timeout=_SHUTDOWN_S, access_log=None, handler_cancellation=True
-        )
-        await self._runner.setup()
-        await web.SockSite(self._runner, listener, backlog=1024).start()
-        self.base_url = f"http://{self._host}:{listener.getsockname()[1]}"
+        self.base_url = await self._stack.enter_async_context(listening(self._app(), self._host, self._port))
         return self.base_url
 
     async def stop(self) -> None:
         """Break all connections and listen no more."""
-        if self._runner is not None:
-            runner, self._runner = self._runner, None
-            await runner.cleanup()
+        await self._stack.aclose()
 
     async def __aenter__(self) -> "FakeServer":
         await self.start()

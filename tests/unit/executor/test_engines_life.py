@@ -1,6 +1,7 @@
 """`VllmEngines` over stand-in servers: weight loads, and the life of a replica."""
 
 import asyncio
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -313,7 +314,9 @@ def test_a_boot_that_fails_leaves_nothing_behind(tmp_path):
         with pytest.raises(EngineStartError, match="before it was healthy"):
             await world.rollout.engines.boot()
         assert world.rollout.events == []
-        assert all(running.server._runner is None for _, _, running in world.launcher.launched)
+        for _, _, running in world.launcher.launched:
+            with pytest.raises(ConnectionRefusedError):
+                await asyncio.open_connection("127.0.0.1", urlsplit(running.server.base_url).port)
 
     with_rollout(tmp_path, test, boot=False)
 
