@@ -1,7 +1,7 @@
 """What the driver holds of replicas over their lives: the engine of the moment, what it is about, and its GPUs."""
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -11,7 +11,7 @@ from executor.engines.replica import RealReplica
 from executor.engines.turns import SlotLedger, Turn
 from libra.core import events as ev
 from libra.core.actions import StartReplica
-from libra.core.ids import ActionId, ReplicaId
+from libra.core.ids import ActionId, NodeId, ReplicaId
 from libra.errors import UserError
 
 
@@ -92,14 +92,15 @@ class Life:
 class Lives(dict[ReplicaId, Life]):
     """All replicas by id, also those that are gone.
 
-    gpus: by node, indices of the GPUs that replicas may have; empty on a CPU. launches_more: see `EngineLauncher`.
+    gpus: by node, indices of the GPUs that replicas may have; empty on a CPU. `allowed` holds them, and follows the
+    trainer's changes (`executor.swap.gpus`). launches_more: see `EngineLauncher`.
     """
 
     def __init__(
         self, plans: Iterable[ReplicaPlan], gpus: Sequence[range], max_num_seqs: int, *, launches_more: bool
     ) -> None:
         super().__init__((plan.replica_id, Life(plan, max_num_seqs)) for plan in plans)
-        self._gpus = gpus
+        self.allowed = [set(each) for each in gpus]
         self._max_num_seqs = max_num_seqs
         self._launches_more = launches_more
 
@@ -118,25 +119,32 @@ class Lives(dict[ReplicaId, Life]):
 
     def _gpus_for(self, life: Life) -> tuple[int, ...]:
         """Those that it had, if they are free."""
-        if not self._gpus:
+        if not self.allowed:
             return ()
-        taken = {
-            gpu for other in self._beside(life) if other.replica or other.starting for gpu in other.plan.gpus
-        }
-        if life.plan.gpus and taken.isdisjoint(life.plan.gpus):
+        free = self.free_gpus(life.plan.node_id)
+        if life.plan.gpus and set(life.plan.gpus).issubset(free):
             return life.plan.gpus
-        free = [gpu for gpu in self._gpus[life.plan.node_id] if gpu not in taken]
         if len(free) < life.plan.tp:
             raise UserError(
                 f"{len(free)} GPUs of node {life.plan.node_id} are free, and the replica needs {life.plan.tp}"
             )
         return tuple(free[: life.plan.tp])
 
-    def _beside(self, life: Life) -> list[Life]:
-        return [other for other in self.values() if other.plan.node_id == life.plan.node_id]
+    def free_gpus(self, node_id: NodeId) -> list[int]:
+        """Those that neither the trainer nor a running or starting replica has, ascending."""
+        taken = {gpu for life in self._on(node_id) if life.replica or life.starting for gpu in life.plan.gpus}
+        return sorted(self.allowed[node_id] - taken)
+
+    def _on(self, node_id: NodeId) -> list[Life]:
+        return [life for life in self.values() if life.plan.node_id == node_id]
 
     async def wait_room(self, life: Life) -> None:
         """Until nothing is left of engines that were on its GPUs, or of its own before."""
-        for other in self._beside(life):
-            if other is life or not set(life.plan.gpus).isdisjoint(other.plan.gpus):
-                await other.wait_gone()
+        await life.wait_gone()
+        await self.wait_vacated(life.plan.node_id, life.plan.gpus)
+
+    async def wait_vacated(self, node_id: NodeId, gpus: Collection[int]) -> None:
+        """Until nothing is left of engines that were on these GPUs."""
+        for life in self._on(node_id):
+            if not set(gpus).isdisjoint(life.plan.gpus):
+                await life.wait_gone()

@@ -99,6 +99,11 @@ class VllmEngines:
         for life, (replica, model) in zip(lives, models, strict=True):
             self._serve(life, replica, model, NO_ACTION)
 
+    @property
+    def lives(self) -> Lives:
+        """All replicas, with their GPUs."""
+        return self._lives
+
     def client(self, replica_id: ReplicaId) -> EngineClient | None:
         """The client of a replica that is up; None while it is down."""
         replica = self._lives[replica_id].replica

@@ -33,11 +33,12 @@ from executor.startup.plan import RunPlan
 from executor.store.checkpoints import Checkpoints, Progress
 from executor.store.journal import JournaledRecord
 from executor.store.run_folder import RunFolder
+from executor.swap.gpus import GpuLedger
 from executor.trainer.client import TrainerClient
 from executor.world.environment import RealEnvironment
 from executor.world.planner import RealPlanner
 from executor.world.source import TaskOrder, TaskSource
-from executor.world.trainer import RealTrainer, StepLog, TrainerHooks
+from executor.world.trainer import RealTrainer, Resizer, StepLog, TrainerHooks
 from executor.world.weights import PublishedWeights
 from libra.controller import Controller
 from libra.core import events as ev
@@ -142,6 +143,7 @@ class RealWorld:
             gpus=plan.layout.replica_gpus,
             before_launch=weights.release,
         )
+        self.gpus = GpuLedger(self.engines.lives, plan.layout.gpus_per_node)
         self._log = RunLog(folder.root, config, self.version, tokens, dashboards)
         self._evaluator = self._evaluator_of(held_out, tokens) if held_out else None
         self._finishing = False
@@ -327,12 +329,18 @@ class RealWorld:
             temperature=plan.config.sampling.temperature,
             turn=lambda: self._weights.turns.step(self._loads_begun),
             overlong=plan.config.overlong,
+            resizer=self._resizer(),
+            settle=self._loads_begun,
         )
         applies = experiment.global_resource_planner.runtime_dynamic_reconfiguration_enabled
         spawn = self.driver.spawn if applies else self.driver.spawn_awaited  # a dry run is made for its plans
         planner = RealPlanner(plan.solve, self.clock, self.driver.emit, spawn)
         timers = WallClockPort(self.clock, self.driver.emit)
         return Ports(source, self.port, self.engines, trainer, planner, timers)
+
+    def _resizer(self) -> Resizer | None:
+        """What carries out `ResizeTrainer`."""
+        return None
 
     async def _poll(self) -> None:
         while True:

@@ -7,10 +7,10 @@ steps, and the prompts that led to it are known exactly (`executor.store.checkpo
 
 import asyncio
 import dataclasses
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import AbstractAsyncContextManager, nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias
 
 import numpy as np
 
@@ -37,6 +37,29 @@ class Trainer(Protocol):
     """What this port needs of the trainer's client."""
 
     async def step(self, batch: TrainBatch, version: int) -> StepFigures: ...
+
+
+BetweenSteps: TypeAlias = Callable[[], AbstractAsyncContextManager[float]]
+"""See `RealTrainer.between_steps`."""
+
+
+class ResizeFailed(UserError):
+    """The trainer works on under its old layout."""
+
+    def __init__(self, message: str, kind: FailureKind = FailureKind.ENGINE_ERROR) -> None:
+        super().__init__(message)
+        self.kind = kind
+
+
+class Resizer(Protocol):
+    """Carries out `ResizeTrainer`, one at a time."""
+
+    async def resize(self, action: ResizeTrainer, between_steps: BetweenSteps) -> float:
+        """Return when the trainer stopped training for the change, as `between_steps` gave it.
+
+        Raises ResizeFailed where the old layout stands. Any other exception ends the attempt.
+        """
+        ...
 
 
 @dataclass
@@ -80,6 +103,7 @@ class RealTrainer:
 
     max_empty_batches: steps without any signal (all rewards of each group equal) in a row that are borne.
     before_step: waits until the GPUs of a colocated trainer are free. turn: held during each step.
+    resizer: None where the trainer keeps its layout. settle: returns when what the controller has decided has begun.
     """
 
     def __init__(
@@ -98,6 +122,8 @@ class RealTrainer:
         temperature: float = 1.0,
         turn: Callable[[], AbstractAsyncContextManager[None]] = nullcontext,
         overlong: OverlongConfig | None = None,
+        resizer: Resizer | None = None,
+        settle: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0),
     ) -> None:
         self._trainer = trainer
         self._store = store
@@ -112,8 +138,11 @@ class RealTrainer:
         self._overlong = overlong or OverlongConfig()
         self._before_step = before_step
         self._turn = turn
+        self._resizer = resizer
+        self._settle = settle
         self._num_empty = 0
         self._stepping = asyncio.Lock()
+        self._publishing = asyncio.Lock()
         self._version = progress.version
 
     def start_step(self, action_id: ActionId, action: StartTrainStep) -> None:
@@ -191,13 +220,40 @@ class RealTrainer:
 
     def resize(self, action_id: ActionId, action: ResizeTrainer) -> None:
         """See `TrainerPort`."""
-        message = "the trainer's processes keep the layout that they were started with"
-        self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, message))
+        if self._resizer is None:
+            message = "the trainer's processes keep the layout that they were started with"
+            self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, message))
+        else:
+            self._spawn(self._resize(self._resizer, action_id, action), "change of the trainer")
+
+    async def _resize(self, resizer: Resizer, action_id: ActionId, action: ResizeTrainer) -> None:
+        try:
+            started_s = await resizer.resize(action, self.between_steps)
+        except ResizeFailed as error:
+            self._emit(ev.ActionFailed(action_id, error.kind, str(error)))
+            return
+        now_s = self._clock.now_s()
+        self._emit(ev.TrainerResized(action_id, action.train_layout, action.node_gpus, started_s, now_s))
+
+    @asynccontextmanager
+    async def between_steps(self) -> AsyncIterator[float]:
+        """Keep the trainer idle, and give the time from which it is.
+
+        The step in flight ends first, then its publication, then the direct transfers that have asked for their turn.
+        Later steps, publications and transfers wait for the end of the block.
+        """
+        async with self._stepping:
+            await self._settle()
+            async with self._publishing:
+                pass
+            async with self._turn(), self._publishing:
+                yield self._clock.now_s()
 
     async def _publish(self, action_id: ActionId, version: WeightVersion) -> None:
-        started_s = self._clock.now_s()
         try:
-            await self._make_loadable(int(version))
+            async with self._publishing:
+                started_s = self._clock.now_s()
+                await self._make_loadable(int(version))
         except UserError as error:
             self._emit(ev.ActionFailed(action_id, FailureKind.ENGINE_ERROR, str(error)))
             return
