@@ -17,9 +17,9 @@ from libra.config.document import Document
 from libra.config.fleet import ResolvedFleet, resolve_fleet
 from libra.fleet import events as ev
 from libra.fleet.controller import FleetController, FleetStep
+from libra.fleet_runs.figures import fleet_figures
 from sim.config import SimConfig
 from sim.fleet.config import FleetSimConfig
-from sim.fleet.figures import fleet_figures
 from sim.fleet.simulation import simulate_fleet
 
 PRESETS: Final = ("search_r1", "tau_dialogue", "r2e_gym")

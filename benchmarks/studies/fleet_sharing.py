@@ -28,9 +28,9 @@ from libra.config.fleet import ResolvedFleet, resolve_fleet
 from libra.errors import UserError
 from libra.fleet.names import Role
 from libra.fleet.pipeline import ClusterSpec
+from libra.fleet_runs.figures import FleetFigures, fleet_figures
 from sim.config import SimConfig
 from sim.fleet.config import FleetSimConfig
-from sim.fleet.figures import FleetFigures, fleet_figures
 from sim.fleet.simulation import simulate_fleet
 from sim.results.text import columns_of_text
 

@@ -8,6 +8,7 @@ import dataclasses
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TextIO
 
 import aiohttp
 
@@ -75,7 +76,13 @@ class Host:
 
 
 class RealWorld:
-    """Everything behind the ports, and the driver. start_s: what engines and trainer took to come up."""
+    """Everything behind the ports, and the driver. start_s: what engines and trainer took to come up.
+
+    `executor.fleet.world` extends it for a run on shared GPUs.
+    """
+
+    engines_type: type[VllmEngines] = VllmEngines
+    status_out: TextIO | None = None
 
     def __init__(
         self,
@@ -106,7 +113,7 @@ class RealWorld:
         self._learn = evidence.observer(self.controller.view)
         self.driver = ExecutorDriver(self.controller, self.clock, self._record, self._on_step)
         self._giving_up = GivingUp(max(64, 4 * experiment.batch_size))
-        self.status = Status(self.controller.view, experiment.total_steps)
+        self.status = Status(self.controller.view, experiment.total_steps, self.status_out)
         self._tally = RolloutTally(self.status.say)
         environment = plan.environment
         rules = environment.turn_rules
@@ -127,7 +134,7 @@ class RealWorld:
             seed=experiment.seed,
             tool_timeout_s=config.tool_timeout_s,
         )
-        self.engines = VllmEngines(
+        self.engines = self.engines_type(
             plan.replicas,
             engine_launcher(plan, launcher, folder),
             weights,
@@ -265,8 +272,11 @@ class RealWorld:
             return
         if self._weights.published_version() < version:
             await self._weights.publish(version)
-        if not await self._evaluator.finish(list(view.replicas), version):
+        if not await self._evaluate_last(self._evaluator, version):
             raise UserError(f"step {version} was saved but not evaluated; run the same command to try again")
+
+    async def _evaluate_last(self, evaluator: Evaluator, version: int) -> bool:
+        return await evaluator.finish(list(self.controller.view.replicas), version)
 
     def _evaluator_of(self, held_out: HeldOut, tokens: ChatTokens) -> Evaluator:
         experiment, config = self._plan.resolved.experiment, self._plan.config
@@ -294,6 +304,11 @@ class RealWorld:
         elif self._evaluator and isinstance(event, ev.ReplicaReady) and event.closes != NO_ACTION:
             self._evaluator.on_loaded(event.replica_id, event.weight_version)
         self.driver.emit(event)
+
+    async def _before_step(self) -> None:
+        """Wait until the trainer's GPUs are free."""
+        if self._plan.layout.colocated:
+            await self.engines.wait_vacated()
 
     async def _after_step(self, version: int, progress: Progress) -> None:
         """Wait for the evaluation, or the trainer would prune weights that the held engines have yet to load."""
@@ -325,7 +340,7 @@ class RealWorld:
             TrainerHooks(self._after_step, self._logged, self._log.add_batch),
             self._weights.publish,
             max_empty_batches=plan.trainer.grpo.max_empty_batches,
-            before_step=self.engines.wait_vacated if plan.layout.colocated else None,
+            before_step=self._before_step,
             temperature=plan.config.sampling.temperature,
             turn=lambda: self._weights.turns.step(self._loads_begun),
             overlong=plan.config.overlong,

@@ -77,6 +77,7 @@ class Parts:
         launched_trainer
     )
     tokens: Callable[[Path], ChatTokens] = ChatTokens.load
+    world: Callable[..., RealWorld] = RealWorld
 
 
 async def execute(
@@ -121,7 +122,7 @@ async def execute(
             stack.push_async_callback(close_environment, held_out.environment)
         weights = _weights(plan, folder, trainer, nodes[min(plan.layout.ranks)], say)
         tokens = parts.tokens(plan.model_path).with_options(config.chat_template_kwargs)
-        world = RealWorld(
+        world = parts.world(
             plan,
             folder,
             launcher,

@@ -17,14 +17,15 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
 from libra.config.document import Document, KeyPath, Tree, apply_sets, load_document
+from libra.config.job.priced_model import default_to_hub_model
 from libra.config.resolve import Resolved, flatten, resolve, to_plain
 from libra.config.schema import ExperimentConfig, HeterogeneousRolloutConfig
 from libra.config.validate import take_private, validate
 from libra.core.streams import stream
 from libra.cost.transitions import TransitionCost
 from libra.errors import UserError
-from libra.fleet.allocators.registry import ALLOCATORS, DEFAULT_ALLOCATOR
-from libra.fleet.controller import FleetConfig
+from libra.fleet.allocators.registry import ALLOCATORS, DEFAULT_ALLOCATOR, make_allocator
+from libra.fleet.controller import Allocation, FleetConfig, FleetController
 from libra.fleet.names import Role
 from libra.fleet.pipeline import MoveCosts, PipelineSpec
 from libra.fleet.registration import Pool, RegistrationRefused, register
@@ -105,7 +106,7 @@ class FleetSection:
     lease_s: float = 0.0
     move_timeout_s: float = 180.0
     strict: bool = False
-    spare_rank: SpareRank = "own"
+    spare_rank: SpareRank = "none"
     drain_s: float = 0.0
     pipelines: dict[str, PipelineSection] = field(default_factory=dict[str, PipelineSection])
     dual: DualSection | None = None
@@ -189,6 +190,7 @@ def resolve_pipeline(
         _register(name, section, share, pool, {"actor_infer": rollout_tp, "actor_train": 1})
         fleet_seed = int(stream(config.seed, f"pipeline.{name}").integers(2**31))
         _Fitting(experiment, own, document, place).fit(share, rollout_tp, pool.gpus_per_node, fleet_seed)
+        default_to_hub_model(experiment)
         resolved = resolve(experiment, blocks)
         _check_shared(resolved)
         train_tp = resolved.experiment.train_layout().tp if share.train else 1
@@ -221,6 +223,7 @@ def experiment_document(document: Document, place: KeyPath, given: Experiment) -
     """
     at = (*place, "experiment")
     own = document.section(at)
+    own.merge(_shared_blocks(document))
     own.merge(document.section((*place, "set")))
     if not isinstance(given, str):
         return own.copy(), own
@@ -230,6 +233,13 @@ def experiment_document(document: Document, place: KeyPath, given: Experiment) -
     experiment = load_document(path)
     experiment.merge(own)
     return experiment, own
+
+
+def _shared_blocks(document: Document) -> Document:
+    """`executor:` and `slurm:` at the top of a fleet file, which hold for all of its pipelines."""
+    shared = document.copy()
+    shared.tree = {key: shared.tree[key] for key in ("executor", "slurm") if shared.tree.get(key) is not None}
+    return shared
 
 
 def engines_of(experiment: Document) -> list[int]:
@@ -289,9 +299,10 @@ def _check_shared(resolved: Resolved) -> None:
             "false"
         )
     if experiment.cost.sync.mode == "direct":
+        others = "disk" if experiment.trainer.implementation == "libra" else "host or disk"
         raise UserError(
             f"{resolved.document.origin(('cost', 'sync', 'mode'))}: cost.sync.mode: direct takes weights from "
-            "the trainer's GPUs, which another pipeline may hold when an engine wakes; use host or disk"
+            f"the trainer's GPUs, which another pipeline may hold when an engine wakes; use {others}"
         )
 
 
@@ -412,6 +423,13 @@ class ResolvedFleet:
         del tree["fleet"]["dual"]  # its pipelines are there
         tree["fleet"]["pipelines"] = {name: pipeline.tree() for name, pipeline in self.pipelines.items()}
         return tree | {name: to_plain(block) for name, block in self.private.items()}
+
+    def build_controller(self, *, debug: bool = False) -> FleetController:
+        """A fresh controller with a fresh allocator: for a run, or to replay one. Raises UserError."""
+        options = dict(self.config.fleet.allocator)
+        allocator = make_allocator(str(options.pop("kind", DEFAULT_ALLOCATOR)), **options)
+        config = self.config.fleet.controller(debug=debug)
+        return FleetController(self.pool.num_gpus, Allocation(allocator), config)
 
     def config_hash(self) -> str:
         """SHA-256 of the resolved values."""

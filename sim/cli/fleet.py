@@ -10,10 +10,10 @@ from tqdm import tqdm
 from libra.config.document import Document, apply_overrides, apply_sets, load_document
 from libra.config.fleet import ResolvedFleet, resolve_fleet
 from libra.errors import UserError
+from libra.fleet_runs.figures import FleetFigures, fleet_figures
 from libra.host import HostClock
 from sim.config import SimConfig
 from sim.fleet.config import FleetSimConfig
-from sim.fleet.figures import FleetFigures, fleet_figures
 from sim.fleet.record import FleetRecord
 from sim.fleet.seat import Standing
 from sim.fleet.simulation import simulate_fleet

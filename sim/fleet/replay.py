@@ -12,11 +12,11 @@ import pyarrow.parquet as pq
 from libra.config.document import Document
 from libra.config.fleet import resolve_fleet
 from libra.errors import UserError
+from libra.fleet_runs.record import FLEET_VERSION, KIND, OLDEST_FLEET_VERSION, read_command, read_event
 from libra.record.directory import first_change, read_json
 from libra.record.versions import stored_version
 from sim.config import SimConfig
 from sim.fleet.config import FleetSimConfig
-from sim.fleet.record import FLEET_VERSION, KIND, OLDEST_FLEET_VERSION, read_command, read_event
 from sim.fleet.simulation import make_controller
 from sim.replay import ReplayResult, version_note
 

@@ -5,9 +5,9 @@ from math import isnan
 
 import numpy as np
 
-from sim.fleet.figures import FleetFigures
+from libra.fleet_runs.figures import FleetFigures
+from libra.fleet_runs.timeline import Use
 from sim.fleet.simulation import FleetRun
-from sim.fleet.timeline import Use
 from sim.plots.fleet import plot_gpus
 from sim.plots.style import png_bytes
 from sim.report.page import figure, lead, notes, page, scroll, section

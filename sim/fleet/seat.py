@@ -5,48 +5,20 @@ raises is told to the pool as the pipeline's failure; what happens to its GPUs i
 """
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
-from math import nan
+from dataclasses import replace
 from typing import TypeAlias
 
-from libra.core.ids import Word
 from libra.fleet import events as ev
 from libra.fleet.events import GrantGpus
 from libra.fleet.member import Do, Ended, Get, LoopConfig, Member, Operation, Running, Tell, Until, Work
 from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import PipelineSpec
+from libra.fleet_runs.outcome import Standing as Standing  # released under this module
+from libra.fleet_runs.outcome import StepTimes as StepTimes
 from sim.fleet.tenant import Tenant
 
 Emit: TypeAlias = Callable[[ev.FleetEvent, Ended | None], None]
 """Tell the pool something; the second argument hears whether that was refused."""
-
-
-class Standing(Word):
-    """How far a pipeline is, and at last how it ended."""
-
-    BUILDING = "building"
-    RUNNING = "running"
-    FINISHED = "finished"
-    FAILED = "failed"
-
-
-@dataclass(slots=True)
-class StepTimes:
-    """When a step's rollout and training got on, in s; nan where they did not.
-
-    demand_s: its rollout was wanted. rolled_out_s: all trajectories were there. asked_s, granted_s: the trainer's
-    GPUs. trained_s, published_s, ended_s: the train step, the weights in host memory, the GPUs given back.
-    """
-
-    step: int
-    num_trajectories: int
-    demand_s: float = nan
-    rolled_out_s: float = nan
-    asked_s: float = nan
-    granted_s: float = nan
-    trained_s: float = nan
-    published_s: float = nan
-    ended_s: float = nan
 
 
 _ENDS = {Work.ROLLOUT: "rolled_out_s", Work.TRAIN: "trained_s", Work.PUBLISH: "published_s"}

@@ -1,38 +1,23 @@
 """One simulated run of a fleet: from its document to what became of it."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import closing
-from dataclasses import dataclass, replace
-from typing import Any
+from dataclasses import replace
 
 from libra.config.fleet import ResolvedFleet, ResolvedPipeline
 from libra.core.ids import EndReason
 from libra.errors import UserError
-from libra.fleet.allocators.registry import DEFAULT_ALLOCATOR, make_allocator
-from libra.fleet.controller import Allocation, FleetController, FleetStep
+from libra.fleet.controller import FleetController, FleetStep
 from libra.fleet.member import LoopConfig
+from libra.fleet_runs.outcome import FleetRun as FleetRun  # released under this module
+from libra.fleet_runs.timeline import Shares, Timeline
 from sim.clock import Clock
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.driver import FleetDriver, Guest
 from sim.fleet.faults import Fault, FaultyTenant, draw_faults
 from sim.fleet.fluid import FluidTenant, fluid_costs
-from sim.fleet.seat import Seat
 from sim.fleet.tenant import Tenant
-from sim.fleet.timeline import Share, Shares, Timeline
 from sim.fleet.turns import TurnPipeline, TurnTenant, turn_pipeline
-
-
-@dataclass(frozen=True, slots=True)
-class FleetRun:
-    """What came of it. problem: why it did not come to its end, in one line; empty where it did."""
-
-    reason: EndReason
-    end_s: float
-    num_gpus: int
-    seats: Mapping[str, Seat]
-    timeline: Timeline
-    shares: tuple[Share, ...]
-    problem: str = ""
 
 
 def simulate_fleet(
@@ -74,11 +59,7 @@ def simulate_fleet(
 
 def make_controller(fleet: ResolvedFleet) -> FleetController:
     """A fresh one with a fresh allocator: for a run, or to replay one. Raises UserError."""
-    section, config = fleet.config.fleet, fleet.private["sim"]
-    options: dict[str, Any] = dict(section.allocator)
-    kind = str(options.pop("kind", DEFAULT_ALLOCATOR))
-    allocator = make_allocator(kind, **options)
-    return FleetController(fleet.pool.num_gpus, Allocation(allocator), section.controller(debug=config.debug))
+    return fleet.build_controller(debug=fleet.private["sim"].debug)
 
 
 def make_guests(fleet: ResolvedFleet) -> list[Guest]:

@@ -11,7 +11,7 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
 from libra.fleet.gpus import gpu_ids
-from sim.fleet.timeline import Slice, Use
+from libra.fleet_runs.timeline import Slice, Use
 from sim.plots.fonts import legible
 from sim.plots.style import IDLE, PALETTE, empty, legend_below, note, place, styled
 

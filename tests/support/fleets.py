@@ -11,6 +11,7 @@ from libra.fleet.controller import Allocation, FleetConfig, FleetController, Fle
 from libra.fleet.member import LoopConfig
 from libra.fleet.names import Role
 from libra.fleet.pipeline import ClusterSpec, MoveCosts, PipelineSpec
+from libra.fleet_runs.timeline import Shares, Timeline
 from libra.planner.step_model import TrajectoryLoads
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.driver import FleetDriver, Guest
@@ -18,7 +19,6 @@ from sim.fleet.faults import NO_FAULTS, Fault, FaultyTenant
 from sim.fleet.fluid import FluidCosts, FluidTenant
 from sim.fleet.seat import Seat, Standing
 from sim.fleet.simulation import FleetRun
-from sim.fleet.timeline import Shares, Timeline
 
 TRAIN_S = 30.0
 MOVES = MoveCosts(sleep_s=1.0, wake_s=3.0)

@@ -7,8 +7,8 @@ import pandas as pd
 import pytest
 import yaml
 
+from libra.fleet_runs.figures import fleet_figures
 from sim.cli.main import main
-from sim.fleet.figures import fleet_figures
 from sim.fleet.seat import Standing
 from tests.system.tiny import write_experiment
 

@@ -14,9 +14,9 @@ import pytest
 
 from libra.config.document import apply_overrides, load_document
 from libra.config.fleet import resolve_fleet
+from libra.fleet_runs.figures import FleetFigures, fleet_figures
 from sim.config import SimConfig
 from sim.fleet.config import FleetSimConfig
-from sim.fleet.figures import FleetFigures, fleet_figures
 from sim.fleet.simulation import simulate_fleet
 
 FLEET = Path(__file__).parents[2] / "experiments" / "fleet" / "two_pipelines.yaml"

@@ -161,7 +161,7 @@ WRONG = [
 @pytest.mark.parametrize(("change", "problem"), WRONG, ids=[change for change, _ in WRONG])
 def test_wrong_values_are_named_with_their_place(folder: Path, change: str, problem: str) -> None:
     with pytest.raises(UserError) as caught:
-        _load(folder, change)
+        _load(folder, "fleet.spare_rank=own", change)
     assert problem in str(caught.value)
     assert "\n" not in str(caught.value)
 
@@ -197,9 +197,11 @@ def test_without_variables_each_pipeline_has_a_half(folder: Path) -> None:
 
 
 def test_halves_are_as_large_as_the_experiment_has_them(folder: Path) -> None:
-    """Its two GPUs of rollout, and its two of training, which leave none."""
+    """Its two GPUs of rollout, and its two of training, which leave no replica awake during a step."""
+    halves = ("fleet.dual.rollout_gpus=0", "fleet.dual.train_gpus=0")
+    assert _gpus(_load(folder, *halves, name="dual")) == [((0, 1), (0, 1)), ((2, 3), (2, 3))]
     with pytest.raises(UserError, match=r"dual.yaml:5: fleet.pipelines.mp1.rollout: its own trainer"):
-        _load(folder, "fleet.dual.rollout_gpus=0", "fleet.dual.train_gpus=0", name="dual")
+        _load(folder, *halves, "fleet.spare_rank=own", name="dual")
 
 
 def test_variables_name_the_gpus_of_each(folder: Path) -> None:

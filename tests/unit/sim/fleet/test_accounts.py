@@ -6,9 +6,9 @@ import pytest
 
 from libra.fleet.gpus import gpu_ids
 from libra.fleet.view import FleetPlan, Grant
+from libra.fleet_runs.figures import fleet_figures
+from libra.fleet_runs.timeline import Shares, Use
 from sim.fleet.faults import Breakage, Fault
-from sim.fleet.figures import fleet_figures
-from sim.fleet.timeline import Shares, Use
 from tests.support.fleets import Played, cross_overlap, guest
 from tests.unit.fleet.pools import Priority, Role, Scripted, ev, pool, spec
 

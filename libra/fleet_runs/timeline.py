@@ -70,6 +70,10 @@ class Timeline:
             self._count_free(step.now_s)
             self._free = free
 
+    def current(self) -> list[Slice]:
+        """The slices that have not ended: who holds which GPUs now."""
+        return [each for own in self._open.values() for each in own.values()]
+
     def close(self, now_s: float) -> None:
         """The run has ended."""
         for own in self._open.values():

@@ -7,9 +7,8 @@ from typing import Final
 
 import numpy as np
 
-from sim.fleet.seat import Seat, Standing, StepTimes
-from sim.fleet.simulation import FleetRun
-from sim.fleet.timeline import Share, Use
+from libra.fleet_runs.outcome import FleetRun, PipelineRun, Standing, StepTimes
+from libra.fleet_runs.timeline import Share, Use
 
 LEAST_OPEN: Final = 0.5
 """Share of a window in which demand must have been open for the window to say something of fairness."""
@@ -19,8 +18,7 @@ LEAST_OPEN: Final = 0.5
 class PipelineFigures:
     """step_s: from the first demand to the last step's end, over steps. rollout_s, train_s: of a step, on average;
     the latter without its wait. wait_s: for the trainer's GPUs, a step. unserved_s: with open demand and no rank, a
-    step. gpu_h: all GPU time that it had. share: of what was its due for rollout (`sim.fleet.timeline`); worst_share:
-    in the worst window.
+    step. gpu_h: all GPU time that it had. share: of what was its due for rollout; worst_share: in the worst window.
     """
 
     pipeline_id: str
@@ -80,7 +78,7 @@ def fleet_figures(run: FleetRun) -> FleetFigures:
     )
 
 
-def _pipeline(run: FleetRun, seat: Seat) -> PipelineFigures:
+def _pipeline(run: FleetRun, seat: PipelineRun) -> PipelineFigures:
     steps = _trained(seat)
     shares = [share for share in run.shares if share.pipeline_id == seat.name]
     due = sum(share.due_gpu_s for share in shares)
@@ -110,7 +108,7 @@ def worst_share(shares: Iterable[Share]) -> float:
     return min(told, default=nan)
 
 
-def _together(seats: Iterable[Seat]) -> tuple[float, float]:
+def _together(seats: Iterable[PipelineRun]) -> tuple[float, float]:
     """When all had begun, and when the first one had trained its last step; equal where they never were."""
     ends = [_ends(seat) for seat in seats]
     if not all(ends):
@@ -119,20 +117,20 @@ def _together(seats: Iterable[Seat]) -> tuple[float, float]:
     return begin_s, max(begin_s, end_s)
 
 
-def _steps_between(seat: Seat, begin_s: float, end_s: float) -> float:
+def _steps_between(seat: PipelineRun, begin_s: float, end_s: float) -> float:
     """Steps, the parts at both ends included."""
     ends = _ends(seat)
     first, last = np.interp([begin_s, end_s], ends, np.arange(len(ends))) if ends else (0.0, 0.0)
     return float(last - first)
 
 
-def _ends(seat: Seat) -> list[float]:
+def _ends(seat: PipelineRun) -> list[float]:
     """Its first demand, and the end of each step; nothing where none has ended."""
     steps = _trained(seat)
     return [steps[0].demand_s, *(step.ended_s for step in steps)] if steps else []
 
 
-def _trained(seat: Seat) -> list[StepTimes]:
+def _trained(seat: PipelineRun) -> list[StepTimes]:
     return [step for step in seat.steps.values() if not isnan(step.published_s)]
 
 
