@@ -411,6 +411,9 @@ class _Weights:
 
 
 class _NoTrainer:
+    def accumulate(self, action_id: ActionId, action: act.AccumulateGradients) -> None:
+        raise AssertionError("rollout only")
+
     def start_step(self, action_id: ActionId, action: act.StartTrainStep) -> None:
         raise AssertionError("rollout only")
 

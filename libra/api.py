@@ -31,12 +31,12 @@ PUBLIC: Final = {
             "Event RunStarted PlanReady TrainerResized TrajectoryArrived PromptsFetched SourceExhausted "
             "TrajectoryStarted TurnFinished TurnFailed TrajectoryMigrated ToolReturned TrajectoryFinished "
             "TrainStepFinished WeightsPublished WeightsLoaded ReplicaReady ReplicaDrained ReplicaStopped "
-            "ReplicaLost MetricsSampled PeerLoadsSampled TimerFired ActionFailed RunEnding"
+            "ReplicaLost MetricsSampled PeerLoadsSampled TimerFired ActionFailed RunEnding GradientsAccumulated"
         ),
         "libra.core.actions": (
             "Action CLOSING_EVENTS FetchPrompts StartTrajectory SubmitTurn AbortTurn MigrateTrajectory "
             "DropTrajectory StartTrainStep PublishWeights LoadWeights StartReplica DrainReplica StopReplica "
-            "SleepReplica WakeReplica ResizeTrainer SolvePlan DeclinePlan StopRun SetTimer"
+            "SleepReplica WakeReplica ResizeTrainer SolvePlan DeclinePlan StopRun SetTimer AccumulateGradients"
         ),
         "libra.core.views": "SampledMetrics ReplicaView TrainerView TrajectoryView GroupView ClusterView",
         "libra.core.ids": (

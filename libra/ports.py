@@ -15,6 +15,7 @@ from typing import Protocol, TypeAlias, assert_never
 
 from libra.core.actions import (
     AbortTurn,
+    AccumulateGradients,
     Action,
     DeclinePlan,
     DrainReplica,
@@ -131,6 +132,10 @@ class TrainerPort(Protocol):
         """Ends as `TrainStepFinished` or `ActionFailed`."""
         ...
 
+    def accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
+        """Ends as `GradientsAccumulated` or `ActionFailed`. A step computes again what a resize has lost."""
+        ...
+
     def publish(self, action_id: ActionId, action: PublishWeights) -> None:
         """Ends as `WeightsPublished` or `ActionFailed`."""
         ...
@@ -244,6 +249,8 @@ def dispatch(ports: Ports, action_id: ActionId, action: Action) -> None:  # noqa
             ports.environment.drop(action)
         case StartTrainStep():
             ports.trainer.start_step(action_id, action)
+        case AccumulateGradients():
+            ports.trainer.accumulate(action_id, action)
         case PublishWeights():
             ports.trainer.publish(action_id, action)
         case LoadWeights():

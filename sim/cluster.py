@@ -18,6 +18,7 @@ from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.training.layout import check_layout
 from libra.cost.training.memory import feasibility
 from libra.cost.training.step_time import TrainCost
+from libra.cost.training.streaming import part_s
 from libra.cost.transitions import JoinTime
 from libra.errors import UserError
 from libra.planner.evaluation import Evaluator
@@ -66,6 +67,8 @@ def build_world(
         cluster=_cluster(experiment, plans, replicas, trainers),
         solve=solver_of(resolved, evaluate=evaluate),
         colocated=experiment.colocate,
+        dedicated_replicas=experiment.dedicated_replicas,
+        train_part_s=trainer.part_s,
     )
 
 
@@ -93,20 +96,23 @@ class _Replicas:
         self._experiment = experiment
         self._slowdown = slowdown
         self._costs = experiment.rollout_costs()
-        self._made: dict[int, tuple[EngineSpec, CostTable, CostTable]] = {}
+        self._dedicated = frozenset(experiment.dedicated_replicas)
+        self._made: dict[tuple[int, bool], tuple[EngineSpec, CostTable, CostTable]] = {}
         self._sync = experiment.sync_cost()
         self._transition = experiment.transition_cost()
         self._colocation = experiment.colocation_cost()
 
     def plan(self, replica_id: ReplicaId, tp: int, node_id: NodeId) -> ReplicaPlan:
         """One of any TP degree. Raises UserError where there is none, or no cost of it."""
-        if tp not in self._made:
-            self._made[tp] = self._parts(self._cost(tp))
+        dedicated = replica_id in self._dedicated
+        if (tp, dedicated) not in self._made:
+            cost = self._experiment.rollout_costs(dedicated=True)[tp] if dedicated else self._cost(tp)
+            self._made[tp, dedicated] = self._parts(cost)
         return ReplicaPlan(
             replica_id,
             tp,
             node_id,
-            *self._made[tp],
+            *self._made[tp, dedicated],
             load_t=to_ticks(self._sync.load_s(tp)),
             start_t=to_ticks(self._transition.start_s(tp, warm=True)),
             sleep_t=to_ticks(self._transition.sleep_s(tp, 2)),
@@ -186,9 +192,11 @@ class _Trainers:
             mean = num_tokens / num_trajectories if num_trajectories else 0.0
             return train.step_s(num_tokens, mean) + offload_s
 
-        return TrainerPlan(
-            step_s, colocation.publish_s() if colocation else self._sync.publish_s(layout.num_gpus)
-        )
+        def streamed_s(trajectory_tokens: Sequence[int], last: bool) -> float:
+            return part_s(train, trajectory_tokens, last=last) + offload_s * last
+
+        publish_s = colocation.publish_s() if colocation else self._sync.publish_s(layout.num_gpus)
+        return TrainerPlan(step_s, publish_s, streamed_s)
 
     def resize(self, before: tuple[int, ...], after: tuple[int, ...], *, moves: bool) -> JoinTime:
         """See `Trainers`. The size of a micro-batch is a setting: nothing starts again for it."""

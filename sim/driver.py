@@ -4,13 +4,13 @@ Events pass through `sim.event_loop`.
 """
 
 import gc
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
 from libra.controller import Controller
 from libra.core import events as ev
-from libra.core.ids import EndReason
+from libra.core.ids import EndReason, ReplicaId
 from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.ports import Ports, Solve
@@ -50,7 +50,8 @@ class World:
     """What the simulated cluster is made of.
 
     cluster: None where nothing is known of it but its parts; then these stay as they are. solve: finds plans; None
-    where nobody does. colocated: the trainer uses the replicas' GPUs.
+    where nobody does. colocated: the trainer uses the GPUs of all replicas but `dedicated_replicas`. train_part_s:
+    see `TrainerPlan`.
     """
 
     replicas: list[ReplicaPlan]
@@ -62,6 +63,8 @@ class World:
     cluster: Cluster | None = None
     solve: Solve | None = None
     colocated: bool = False
+    dedicated_replicas: tuple[ReplicaId, ...] = ()
+    train_part_s: Callable[[Sequence[int], bool], float] | None = None
 
 
 class SimDriver:
@@ -89,8 +92,8 @@ class SimDriver:
         episodes = {} if episodes is None else episodes
         self._environment = SimEnvironment(clock, episodes, config.tool_timeout_s, emit)
         self._cluster = world.cluster
-        self._colocated = world.colocated
-        trainer = TrainerPlan(world.train_step_s, world.publish_s)
+        self._colocated, self._dedicated = world.colocated, world.dedicated_replicas
+        trainer = TrainerPlan(world.train_step_s, world.publish_s, world.train_part_s)
         self._trainer = SimTrainer(clock, trainer, emit, world.cluster)
         self.engines = SimEngines(
             clock,
@@ -138,7 +141,8 @@ class SimDriver:
         """What the run got done; call after its end."""
         counters = [engine.counters for r in self.engines.replicas.values() for _, _, engine in r.totals]
         num_resumed = self.engines.num_cut_short + sum([c.num_preemptions for c in counters])
-        return Done(self._environment.num_finished, tuple(self._trainer.steps), num_resumed)
+        steps, streamed_s = tuple(self._trainer.steps), tuple(self._trainer.streamed_s)
+        return Done(self._environment.num_finished, steps, num_resumed, streamed_s)
 
     def _begin(self) -> None:
         # Replicas are there when the run begins: their events come before what the first one leads to.
@@ -152,7 +156,9 @@ class SimDriver:
     def _run_started(self) -> ev.RunStarted:
         cluster = self._cluster
         if cluster is None:
-            return ev.RunStarted(self._source.supply, colocated=self._colocated)
+            return ev.RunStarted(
+                self._source.supply, colocated=self._colocated, dedicated_replicas=self._dedicated
+            )
         return ev.RunStarted(
             self._source.supply,
             self._trainer.published_version,
@@ -161,6 +167,7 @@ class SimDriver:
             cluster.train_layout,
             cluster.node_gpus,
             self._colocated,
+            self._dedicated,
         )
 
     def _check_end(self, event: ev.Event) -> None:

@@ -20,7 +20,7 @@ from executor.overlong import OverlongConfig
 from executor.store.checkpoints import Progress
 from executor.trainer.batch import Sample, Softmax, TrainBatch
 from libra.core import events as ev
-from libra.core.actions import PublishWeights, ResizeTrainer, StartTrainStep
+from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTrainer, StartTrainStep
 from libra.core.ids import ActionId, FailureKind, GroupId, WeightVersion
 from libra.errors import UserError
 from libra.ports import Emit
@@ -148,6 +148,11 @@ class RealTrainer:
     def start_step(self, action_id: ActionId, action: StartTrainStep) -> None:
         """See `TrainerPort`."""
         self._spawn(self._step(action_id, action.group_ids), f"train step {self._version + 1}")
+
+    def accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
+        """See `TrainerPort`."""
+        now_s = self._clock.now_s()  # the step computes every gradient that the trainer does not hold
+        self._emit(ev.GradientsAccumulated(action_id, now_s, now_s))
 
     async def hold(self) -> None:
         """Wait for the end of the step under way; no other will begin."""

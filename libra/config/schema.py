@@ -6,11 +6,13 @@ several components.
 """
 
 from dataclasses import dataclass, field, replace
+from itertools import accumulate
 from typing import Annotated, Any, Final, Literal
 
 from pydantic import Field
 
 from libra.config.validate import at_least
+from libra.core.ids import ReplicaId
 from libra.cost.colocation import ColocationCost, share_beside_trainer
 from libra.cost.config import CostConfig
 from libra.cost.hardware import find_gpu, find_model
@@ -213,7 +215,10 @@ class ExperimentConfig:
     policies: PoliciesConfig = field(default_factory=PoliciesConfig)
     cost: CostConfig = field(default_factory=CostConfig)
     colocate: bool = False
-    """The trainer and the replicas take turns on the same GPUs, so `train_gpus` equals the replicas' GPUs."""
+    """The trainer takes turns with the first replicas on their GPUs, `train_gpus` in all; any others are dedicated to
+    rollout."""
+    stream_training: bool = False
+    """Accumulate gradients as groups complete, instead of waiting for the whole batch; the update is the same."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "name", " ".join(self.name.strip("\n").splitlines()))  # as of `name: >`
@@ -222,6 +227,7 @@ class ExperimentConfig:
             self, 1, "total_steps", "batch_size", "n_samples", "max_concurrent_rollouts", "sync_interval"
         )
         self._check_gpus()
+        self._check_streaming()
         self._check_catalogue()
         self.global_resource_planner.check_replicas(self.heterogeneous_rollout.tp_list())
         if self.train_gpus == 0:
@@ -264,10 +270,12 @@ class ExperimentConfig:
             )
 
     def _check_colocation(self, rollout_gpus: int) -> None:
-        if self.train_gpus != rollout_gpus:
+        sizes = list(accumulate(self.heterogeneous_rollout.tp_list()))
+        if self.train_gpus not in sizes:
+            nearest = min(sizes, key=lambda size: abs(size - self.train_gpus))
             raise ValueError(
-                f"train_gpus: {self.train_gpus}, but with colocate the trainer uses the replicas' {rollout_gpus} "
-                f"GPUs; set train_gpus: {rollout_gpus}, or change heterogeneous_rollout.instances"
+                f"train_gpus: {self.train_gpus}, but with colocate the trainer uses all the GPUs of the first "
+                f"replicas; set train_gpus: {nearest}, or change heterogeneous_rollout.instances"
             )
         if rollout_gpus > self.cluster.num_gpus:
             raise ValueError(
@@ -300,6 +308,28 @@ class ExperimentConfig:
                 "global_resource_planner.enabled and elastic_hybrid_planning_enabled"
             )
 
+    def _check_streaming(self) -> None:
+        lends = self.stream_training and self.colocate
+        if self.policies.training.get("take_back_at") is not None and not lends:
+            raise ValueError(
+                "policies.training.take_back_at: has no effect unless colocate and stream_training are true; set "
+                "both, or remove it"
+            )
+        if self.stream_training and not self.training:
+            raise ValueError(
+                "stream_training: true, but train_gpus is 0; give the trainer GPUs, or set it to false"
+            )
+        if self.stream_training and self.trainer.mini_batches > 1:
+            raise ValueError(
+                f"stream_training: true, but trainer.mini_batches is {self.trainer.mini_batches}, and mini-batches "
+                "are cut from the whole batch; set mini_batches to 1, or stream_training to false"
+            )
+        if lends and not self.dedicated_replicas:
+            raise ValueError(
+                "stream_training: true, but the colocated trainer uses every replica's GPUs, so none could finish "
+                "the batch while it computes; lower train_gpus, or set stream_training to false"
+            )
+
     def _check_catalogue(self) -> None:
         """GPU and model are known, and the model fits on every TP degree."""
         rollout = self.heterogeneous_rollout
@@ -322,15 +352,20 @@ class ExperimentConfig:
                 )
 
     def rollout_costs(
-        self, config: RolloutCostConfig | None = None, further: tuple[int, ...] = ()
+        self,
+        config: RolloutCostConfig | None = None,
+        further: tuple[int, ...] = (),
+        *,
+        dedicated: bool = False,
     ) -> dict[int, ReplicaCost]:
         """Cost of a replica by TP degree, from what `config` names in place of `cost.rollout`. Raises UserError.
 
         further: TP degrees beside those that the run begins with; one source then has to price all of them.
+        dedicated: in a colocated run, of replicas that leave no memory to the trainer.
         """
         rollout = self.heterogeneous_rollout
         utilization = rollout.gpu_memory_utilization
-        if (colocation := self.colocation_cost()) is not None:
+        if not dedicated and (colocation := self.colocation_cost()) is not None:
             gpu_gib = find_gpu(self.hardware_config).memory_gib
             utilization = share_beside_trainer(utilization, gpu_gib, colocation.resident_gib)
         costs = rollout_costs(
@@ -357,8 +392,15 @@ class ExperimentConfig:
         """Cost of taking turns on the GPUs; None without `colocate`. Raises UserError."""
         if not self.colocate:
             return None
-        min_tp = min(self.heterogeneous_rollout.tp_list())
-        return ColocationCost(self.transition_cost(), self.train_layout(), min_tp)
+        dedicated = self.dedicated_replicas
+        min_tp = min(tp for i, tp in enumerate(self.heterogeneous_rollout.tp_list()) if i not in dedicated)
+        return ColocationCost(self.transition_cost(), self.train_layout(), min_tp, bool(dedicated))
+
+    @property
+    def dedicated_replicas(self) -> tuple[ReplicaId, ...]:
+        """The replicas of a colocated run that are not on the trainer's GPUs."""
+        ends = accumulate(self.heterogeneous_rollout.tp_list()) if self.colocate else ()
+        return tuple(ReplicaId(i) for i, end in enumerate(ends) if end > self.train_gpus)
 
     def migration_cost(self) -> MigrationCost | None:
         """Cost of a `MigrateTrajectory`, for policies and for the simulated world; None where none is allowed."""

@@ -15,6 +15,7 @@ from typing import Final, TypeAlias
 
 from libra.core.events import (
     ActionFailed,
+    GradientsAccumulated,
     PlanReady,
     PromptsFetched,
     ReplicaDrained,
@@ -101,11 +102,30 @@ class DropTrajectory:
 
 @value
 class StartTrainStep:
-    """Train on complete groups. Sizes are those of the finished trajectories in them."""
+    """Train on complete groups. Sizes are those of the finished trajectories in them.
+
+    All accumulated groups must be among them. If there are any, trajectory_tokens has the length of each trajectory
+    of the other groups.
+    """
 
     group_ids: tuple[GroupId, ...]
     num_trajectories: int
     num_tokens: int
+    reason: str
+    trajectory_tokens: tuple[int, ...] = ()
+
+
+@value
+class AccumulateGradients:
+    """Compute the gradients of complete groups ahead of the next train step, whose update stays the same.
+
+    The groups belong to that step from now on and cannot be dropped. Without groups, this discards what was
+    accumulated and frees those groups; so does a failure, of this action or of the step. trajectory_tokens: the
+    length of each trajectory.
+    """
+
+    group_ids: tuple[GroupId, ...]
+    trajectory_tokens: tuple[int, ...]
     reason: str
 
 
@@ -255,6 +275,7 @@ Action: TypeAlias = (
     | SleepReplica
     | WakeReplica
     | StopRun
+    | AccumulateGradients
 )
 
 CLOSING_EVENTS: Final[dict[type[Action], tuple[type, ...]]] = {
@@ -265,6 +286,7 @@ CLOSING_EVENTS: Final[dict[type[Action], tuple[type, ...]]] = {
     MigrateTrajectory: (TrajectoryMigrated, ActionFailed),
     DropTrajectory: (),  # at once
     StartTrainStep: (TrainStepFinished, ActionFailed),
+    AccumulateGradients: (GradientsAccumulated, ActionFailed),
     PublishWeights: (WeightsPublished, ActionFailed),
     LoadWeights: (WeightsLoaded, ActionFailed),
     StartReplica: (ReplicaReady, ActionFailed),

@@ -7,8 +7,8 @@ that the policies after this one, in the same step, already see it.
 from typing import Final, assert_never
 
 from libra.core import actions as act
-from libra.core.entities import Trajectory
-from libra.core.ids import ActionId, Place, ReplicaStatus, TrajectoryId
+from libra.core.entities import Group, Trajectory
+from libra.core.ids import ActionId, GroupId, Place, ReplicaStatus, TrajectoryId
 from libra.core.invariants import InvariantViolation, require
 from libra.core.resources import (
     drain_replica,
@@ -49,6 +49,8 @@ def apply(state: ClusterState, action_id: ActionId, action: act.Action) -> None:
             return
         case act.StartTrainStep():
             _start_train_step(state, action)
+        case act.AccumulateGradients():
+            _accumulate_gradients(state, action)
         case act.PublishWeights():
             trainer = state.trainer
             require(not trainer.publishing, action)
@@ -182,20 +184,54 @@ def _drop_trajectory(state: ClusterState, action: act.DropTrajectory) -> None:
 def _start_train_step(state: ClusterState, action: act.StartTrainStep) -> None:
     trainer = state.trainer
     require(state.training and not trainer.stepping and len(action.group_ids) > 0, action)
+    held = trainer.accumulated
+    require(not trainer.accumulating and set(held) <= set(action.group_ids), action)
     if trainer.colocated:
         require_vacant_gpus(state)
     num_trajectories = num_tokens = 0
+    rest: list[int] = []
     for group_id in action.group_ids:
-        group = state.complete_groups.pop(group_id, None)
-        if group is None:
-            raise InvariantViolation(6, f"{action}: group {group_id} is not complete")
-        if 0 <= group.version_min < trainer.version - state.max_head_offpolicyness:
-            raise InvariantViolation(
-                5, f"group {group_id} has a token of version {group.version_min} at version {trainer.version}"
-            )
-        for trajectory in group.live.values():
-            state.move(trajectory, Place.TRAINING)
+        group = _trainable(state, group_id, action)
+        del state.complete_groups[group_id]
+        if group_id not in held:
+            rest += _begin_training(state, group)
         num_trajectories += group.num_finished
         num_tokens += group.num_tokens
     require((num_trajectories, num_tokens) == (action.num_trajectories, action.num_tokens), action)
-    trainer.stepping = True
+    require(not held or sorted(rest) == sorted(action.trajectory_tokens), action)
+    trainer.stepping, trainer.accumulated = True, ()
+
+
+def _accumulate_gradients(state: ClusterState, action: act.AccumulateGradients) -> None:
+    trainer = state.trainer
+    require(state.training and not trainer.stepping and not trainer.accumulating, action)
+    if trainer.colocated:
+        require_vacant_gpus(state)
+    if not action.group_ids:
+        state.release_accumulated()
+    lengths: list[int] = []
+    for group_id in action.group_ids:
+        lengths += _begin_training(state, _trainable(state, group_id, action))
+    require(sorted(lengths) == sorted(action.trajectory_tokens), action)
+    trainer.accumulating = True
+    trainer.accumulated += action.group_ids
+
+
+def _trainable(state: ClusterState, group_id: GroupId, action: act.Action) -> Group:
+    group, version = state.complete_groups.get(group_id), state.trainer.version
+    if group is None:
+        raise InvariantViolation(6, f"{action}: group {group_id} is not complete")
+    if 0 <= group.version_min < version - state.max_head_offpolicyness:
+        raise InvariantViolation(
+            5, f"group {group_id} has a token of version {group.version_min} at version {version}"
+        )
+    return group
+
+
+def _begin_training(state: ClusterState, group: Group) -> list[int]:
+    """Returns the lengths of its trajectories."""
+    lengths: list[int] = []
+    for trajectory in group.live.values():
+        state.move(trajectory, Place.TRAINING)
+        lengths += (trajectory.prompt_tokens,)
+    return lengths

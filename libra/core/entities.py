@@ -172,7 +172,10 @@ class Trainer:
     """See `TrainerView`."""
 
     __slots__ = (
+        "accumulated",
+        "accumulating",
         "colocated",
+        "dedicated_replicas",
         "layout",
         "node_gpus",
         "published_version",
@@ -191,8 +194,12 @@ class Trainer:
         self.layout: tuple[int, ...] = ()
         self.node_gpus: tuple[int, ...] = ()
         self.colocated = False
+        self.dedicated_replicas: tuple[ReplicaId, ...] = ()
+        self.accumulating = False
+        self.accumulated: tuple[GroupId, ...] = ()
 
     @property
     def blocks_replicas(self) -> bool:
         """See `TrainerView`."""
-        return self.colocated and (self.stepping or self.published_version < self.version)
+        has_gradients = self.stepping or self.accumulating or bool(self.accumulated)
+        return self.colocated and (has_gradients or self.published_version < self.version)

@@ -43,6 +43,7 @@ class RunStarted:
     version: of the weights that trainer and replicas begin with; not 0 where a run goes on from a checkpoint.
     num_nodes, gpus_per_node: the cluster; 0 where the world does not tell, and then nobody counts GPUs (I11).
     train_layout, node_gpus: the trainer's. colocated: those GPUs are the replicas' too, and they take turns.
+    dedicated_replicas: those of a colocated run that are not on the trainer's GPUs.
     """
 
     supply: Supply
@@ -52,6 +53,7 @@ class RunStarted:
     train_layout: tuple[int, ...] = ()
     node_gpus: tuple[int, ...] = ()
     colocated: bool = False
+    dedicated_replicas: tuple[ReplicaId, ...] = ()
 
 
 @value
@@ -238,6 +240,15 @@ class TrainStepFinished:
 
 
 @value
+class GradientsAccumulated:
+    """The trainer has added the gradients of some groups to those of its next step, or has discarded them."""
+
+    closes: ActionId
+    started_s: float
+    finished_s: float
+
+
+@value
 class WeightsPublished:
     """The weights of `version` can be loaded by replicas. Without an action: the pipeline's own loop trains."""
 
@@ -357,5 +368,5 @@ Event: TypeAlias = (
     | PromptsFetched | SourceExhausted | TurnFailed | TrajectoryMigrated | MetricsSampled | PeerLoadsSampled
     | TrainStepFinished | WeightsPublished | WeightsLoaded
     | ReplicaReady | ReplicaDrained | ReplicaStopped | ReplicaLost
-    | PlanReady | TrainerResized | TimerFired | ActionFailed | RunStarted | RunEnding
+    | PlanReady | TrainerResized | TimerFired | ActionFailed | RunStarted | RunEnding | GradientsAccumulated
 )  # fmt: skip

@@ -17,6 +17,7 @@ from typing import Final, assert_never
 from libra.core import events as ev
 from libra.core.actions import (
     CLOSING_EVENTS,
+    AccumulateGradients,
     Action,
     DrainReplica,
     FetchPrompts,
@@ -217,6 +218,9 @@ def reduce(state: ClusterState, now: float, event: ev.Event) -> None:  # noqa: C
             state.set_peer_loads(event.replica_ids, event.peer_resident, event.peer_turns)
         case ev.TrainStepFinished():
             _train_step_finished(state, event)
+        case ev.GradientsAccumulated():
+            close(state, event.closes, ev.GradientsAccumulated)
+            state.trainer.accumulating = False
         case ev.WeightsPublished():
             weights_published(state, event)
         case ev.WeightsLoaded():
@@ -369,6 +373,9 @@ def _action_failed(state: ClusterState, event: ev.ActionFailed) -> None:
                 for trajectory in group.live.values():
                     state.move(trajectory, Place.FINISHED)
                 state.complete_groups[group.group_id] = group
+        case AccumulateGradients():
+            state.trainer.accumulating = False
+            state.release_accumulated()
         case PublishWeights():
             state.trainer.publishing = False
         case LoadWeights():

@@ -70,7 +70,8 @@ def stop_replica(state: ClusterState, action: StopReplica) -> None:
 def sleep_replica(state: ClusterState, action: SleepReplica) -> None:
     """It takes no more turns, and stays wanted: if it is lost meanwhile, it is restarted."""
     replica = known_replica(state, action.replica_id, action)
-    require(state.trainer.colocated and replica.status is ReplicaStatus.READY, action)
+    shared = state.trainer.colocated and action.replica_id not in state.trainer.dedicated_replicas
+    require(shared and replica.status is ReplicaStatus.READY, action)
     state.set_status(replica, ReplicaStatus.STOPPING)
 
 
@@ -82,15 +83,15 @@ def wake_replica(state: ClusterState, action: WakeReplica) -> None:
     state.set_status(replica, ReplicaStatus.STARTING)
 
 
-def _require_idle_trainer(state: ClusterState, action: Action) -> None:
-    if state.trainer.blocks_replicas:
+def _require_idle_trainer(state: ClusterState, action: StartReplica | WakeReplica) -> None:
+    if state.trainer.blocks_replicas and action.replica_id not in state.trainer.dedicated_replicas:
         raise InvariantViolation(11, f"{action} comes before the colocated trainer has published its step")
 
 
 def require_vacant_gpus(state: ClusterState) -> None:
-    """Refuse a colocated train step while a replica is awake."""
+    """Refuse a colocated train step while a replica on its GPUs is awake."""
     for replica in state.replicas.values():
-        if replica.status not in VACANT:
+        if replica.status not in VACANT and replica.replica_id not in state.trainer.dedicated_replicas:
             raise InvariantViolation(
                 11,
                 f"a colocated train step starts while replica {replica.replica_id} is {replica.status}; "

@@ -171,7 +171,7 @@ class ClusterState:
         self.first_version = trainer.version = trainer.published_version = version
         trainer.layout, trainer.node_gpus = event.train_layout, event.node_gpus
         self.gpus.begin(event.num_nodes, event.gpus_per_node)
-        trainer.colocated = event.colocated
+        trainer.colocated, trainer.dedicated_replicas = event.colocated, event.dedicated_replicas
         for node_id, count in enumerate(self._trainer_gpus()):
             self.gpus.take(node_id, count, "the trainer")
 
@@ -266,6 +266,13 @@ class ClusterState:
             self.close_group(group)
         else:
             self.complete_groups[group.group_id] = group
+
+    def release_accumulated(self) -> None:
+        """The accumulated gradients are gone, and their groups wait like other complete ones."""
+        for group_id in self.trainer.accumulated:
+            for trajectory in self.groups[group_id].live.values():
+                self.move(trajectory, Place.FINISHED)
+        self.trainer.accumulated = ()
 
     # -- checks -------------------------------------------------------------------------------------------
 

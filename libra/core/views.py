@@ -122,12 +122,27 @@ class TrainerView(Protocol):
 
     @property
     def colocated(self) -> bool:
-        """It shares the replicas' GPUs, and steps only while all of them are asleep or down (I11)."""
+        """It shares the replicas' GPUs, and computes only while these replicas are asleep or down (I11)."""
+        ...
+
+    @property
+    def dedicated_replicas(self) -> tuple[ReplicaId, ...]:
+        """The replicas of a colocated run that have GPUs of their own, and serve while it computes."""
+        ...
+
+    @property
+    def accumulating(self) -> bool:
+        """An `AccumulateGradients` is pending."""
+        ...
+
+    @property
+    def accumulated(self) -> tuple[GroupId, ...]:
+        """The groups that `AccumulateGradients` has put into the next step. They stay in `complete_groups`."""
         ...
 
     @property
     def blocks_replicas(self) -> bool:
-        """No replica may start or wake: it is colocated, and has begun a step that is not published yet."""
+        """Only dedicated replicas may start: it is colocated, and has gradients or an unpublished step."""
         ...
 
 

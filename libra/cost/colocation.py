@@ -22,11 +22,15 @@ def share_beside_trainer(utilization: float, gpu_gib: float, resident_gib: float
 
 @dataclass(frozen=True)
 class ColocationCost:
-    """Costs of one cycle. min_tp: the smallest TP size among the replicas, whose GPUs hold the largest shard."""
+    """Costs of one cycle. min_tp: the smallest TP size among the shared replicas, whose GPUs hold the largest shard.
+
+    dedicated: there are also replicas on other GPUs, which load weights as in a split cluster.
+    """
 
     transitions: TransitionCost
     layout: TrainLayout
     min_tp: int
+    dedicated: bool = False
 
     @cached_property
     def _memory(self) -> TrainMemory:
@@ -55,6 +59,12 @@ class ColocationCost:
         return sum(moved_gib / sync.host_copy_gib_per_s(rate) for rate in rates)
 
     def publish_s(self) -> float:
+        """For all replicas; a folder on the disk serves both kinds."""
+        sync = self.transitions.sync
+        twice = self.dedicated and sync.config.mode != "disk"
+        return self._share_s() + (sync.publish_s(self.layout.num_gpus) if twice else 0.0)
+
+    def _share_s(self) -> float:
         """Every rank gathers the whole model from the ranks that hold its other shards."""
         sync = self.transitions.sync
         if not self.uses_ipc:

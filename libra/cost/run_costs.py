@@ -100,6 +100,7 @@ def fit_run_costs(turns: Columns, loads: Columns, train_steps: Columns) -> RunCo
     }
     publish_s = _numbers(train_steps["publish_finished_s"]) - _numbers(train_steps["publish_started_s"])
     seconds = _numbers(train_steps["finished_s"]) - _numbers(train_steps["started_s"])
+    seconds += np.nan_to_num(_numbers(train_steps.get("streamed_s", 0.0)))
     return RunCosts(
         steps={degree: fit_steps(turns, loads, degree) for degree in degrees},
         train=fit_train(_numbers(train_steps["num_tokens"]), seconds) if len(seconds) else None,

@@ -170,14 +170,15 @@ def train_gpus_at_start(
     *,
     colocate: bool,
 ) -> tuple[int, ...]:
-    """The trainer's GPUs on each node: beside the replicas, or the replicas' own. Raises UserError."""
+    """The trainer's GPUs on each node: beside the replicas, or those of the first ones. Raises UserError."""
     if not colocate:
         return adopt(layout, cluster, replicas).train_gpus_by_node
     by_node = [0] * cluster.num_nodes
     for replica_id, tp, node in replicas:
         if node >= cluster.num_nodes:
             raise UserError(f"replica {replica_id} of TP {tp} does not fit on any node beside the others")
-        by_node[node] += tp
+        if sum(by_node) < layout.num_gpus:
+            by_node[node] += tp
     return tuple(by_node)
 
 

@@ -35,6 +35,7 @@ SHARED_SETTINGS: Final = frozenset(
         "n_samples",
         "partial_rollout",
         "rollout_weight_reload_strategy",
+        "stream_training",
         "sync_interval",
         "total_steps",
         "training",

@@ -169,9 +169,10 @@ class Recovery:
                     case _:
                         return ()
             case ev.TimerFired() if event.key.startswith(_RESTART_KEY):
-                if view.trainer.blocks_replicas:
+                replica_id = ReplicaId(int(event.key.removeprefix(_RESTART_KEY)))
+                if view.trainer.blocks_replicas and replica_id not in view.trainer.dedicated_replicas:
                     return (SetTimer(event.key, now + _TRAINER_POLL_S, "the trainer has its GPUs"),)
-                return _restart(view.replicas[ReplicaId(int(event.key.removeprefix(_RESTART_KEY)))], view)
+                return _restart(view.replicas[replica_id], view)
             case _:
                 return ()
 

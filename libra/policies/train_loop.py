@@ -21,7 +21,10 @@ weights; without it loading waits until no trajectory is under way, so that none
 that fails is tried again after `sync_retry_s`.
 
 A colocated trainer puts the replicas to sleep once it has a batch, and wakes them when it has none left. Without
-`partial_rollout` it first waits until no trajectory is in flight.
+`partial_rollout` it first waits until no trajectory is in flight, unless dedicated replicas can finish them.
+
+With `stream_training` an idle trainer accumulates the gradients of complete groups (`libra.policies.streaming`). A
+colocated one takes its GPUs back for that as the tail drains, and keeps them until the step is published.
 """
 
 from collections.abc import Iterable, Iterator
@@ -33,6 +36,7 @@ import numpy as np
 from libra.core import events as ev
 from libra.core.actions import (
     AbortTurn,
+    AccumulateGradients,
     Action,
     DropTrajectory,
     LoadWeights,
@@ -42,8 +46,15 @@ from libra.core.actions import (
 )
 from libra.core.ids import DropReason, FailureKind, GroupId, Place, ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView, GroupView
-from libra.policies.colocation import sleep_replicas, trainer_may_step, wake_replicas
+from libra.policies.colocation import (
+    TakeBack,
+    shared_replicas,
+    sleep_replicas,
+    trainer_may_step,
+    wake_replicas,
+)
 from libra.policies.dynamic_sampling import DynamicSampling
+from libra.policies.streaming import accumulate, next_chunk, trajectory_tokens
 
 _RETRY_SYNC = "retry-sync"
 _TOO_OLD = "too old to train on"
@@ -73,8 +84,14 @@ class TrainLoopConfig:
     max_filtered_groups: int | None = None
     """Stop the run when dynamic sampling drops this many groups in a row; null means ten batches, and at least
     200."""
+    stream_training: bool = False
+    take_back_at: float | None = None
+    """A colocated streaming trainer takes its GPUs back once this share of a batch has finished; null learns the
+    share from earlier steps."""
 
     def __post_init__(self) -> None:
+        if self.take_back_at is not None and not self.take_back_at >= 0:
+            raise ValueError(f"take_back_at must be 0 or more, or null, got {self.take_back_at}")
         if self.min_group_size < 1:
             raise ValueError(f"min_group_size must be at least 1, got {self.min_group_size}")
         if self.sync_retry_s <= 0:
@@ -109,11 +126,14 @@ class TrainLoop:
         self._failed_publication = False
         limit = config.max_filtered_groups or max(200, 10 * self._groups_per_step)
         self._sampling = DynamicSampling(limit) if config.dynamic_sampling else None
+        self._take_back = TakeBack(config.batch_size, config.take_back_at) if config.stream_training else None
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
         """Drive steps, publications and loads; drop what has become too old."""
         if not self._config.training:
             return ()
+        if self._take_back is not None and view.trainer.colocated:
+            self._take_back.note(now, event, view)
         match event:
             case ev.ToolReturned() | ev.TurnFailed():
                 if self._doomed or isinstance(event, ev.TurnFailed):
@@ -149,7 +169,13 @@ class TrainLoop:
         if self._sampling is not None:
             self._sampling.note(event, view)
         trajectory = view.trajectories.get(event.trajectory_id)
-        if trajectory is None or trajectory.group_id in view.complete_groups or self._awaits_silence(view):
+        lent = self._take_back is not None and view.trainer.colocated and not view.trainer.blocks_replicas
+        if (
+            lent
+            or trajectory is None
+            or trajectory.group_id in view.complete_groups
+            or self._awaits_silence(view)
+        ):
             yield from self._advance(view)
 
     def _awaits_silence(self, view: ClusterView) -> bool:
@@ -178,28 +204,67 @@ class TrainLoop:
 
     def _advance(self, view: ClusterView) -> Iterator[Action]:
         yield from self._publication(view)
-        yield from self._loads(view)
-        yield from self._drop_useless(view)
         trainer = view.trainer
+        if not (trainer.dedicated_replicas and self._awaits_wake(view)):
+            yield from self._loads(view)
+        yield from self._drop_useless(view)
         if self._sampling is not None and trainer.version + trainer.stepping < self._config.total_steps:
             yield from self._sampling.filter(view)
-        busy = trainer.stepping or trainer.publishing or self._failed_publication
+        busy = trainer.stepping or trainer.accumulating or trainer.publishing or self._failed_publication
         if busy or trainer.version >= self._config.total_steps:
             return
         batch = self._batch(view)
-        if not batch:
+        chunk = self._chunk(view, self._take_back) if self._take_back is not None and not batch else []
+        if not batch and not chunk:
             if trainer.colocated:
-                yield from wake_replicas(view)
+                yield from self._lend(view)
         elif not trainer_may_step(view):
-            if self._config.partial_rollout or not self._has_partial_trajectories(view):
+            resumable = self._config.partial_rollout or trainer.dedicated_replicas
+            if resumable or not self._has_partial_trajectories(view):
                 yield from sleep_replicas(view)
         else:
-            yield StartTrainStep(
-                tuple(group.group_id for group in batch),
-                sum(group.num_finished for group in batch),
-                sum(group.num_tokens for group in batch),
-                f"step {trainer.version + 1}",
-            )
+            if trainer.dedicated_replicas:
+                yield from self._loads(view)
+            yield self._step(batch, view) if batch else accumulate(chunk, view)
+
+    def _step(self, batch: list[GroupView], view: ClusterView) -> StartTrainStep:
+        held = view.trainer.accumulated
+        if self._take_back is not None:
+            self._take_back.note_batch(batch)
+        return StartTrainStep(
+            tuple(group.group_id for group in batch),
+            sum(group.num_finished for group in batch),
+            sum(group.num_tokens for group in batch),
+            f"step {view.trainer.version + 1}",
+            trajectory_tokens(group for group in batch if group.group_id not in held) if held else (),
+        )
+
+    def _chunk(self, view: ClusterView, take_back: TakeBack) -> list[GroupView]:
+        """The groups to accumulate now. A resize would discard their gradients."""
+        if view.trainer.resizing or (view.trainer.colocated and not take_back.is_due(view)):
+            return []
+        bound = self._config.max_head_offpolicyness if self._config.on_stale == "wait" else None
+        return next_chunk(view, self._groups_per_step, bound)
+
+    def _lend(self, view: ClusterView) -> Iterator[Action]:
+        """Give an idle trainer's GPUs to rollout, unless they hold gradients or a trajectory could mix versions."""
+        trainer = view.trainer
+        if trainer.accumulated:
+            if not any(view.replicas[each].wanted for each in trainer.dedicated_replicas):
+                yield AccumulateGradients((), (), "no dedicated replica is left to complete the batch")
+        elif not trainer.dedicated_replicas or not self._would_mix_versions(view):
+            yield from wake_replicas(view)
+
+    def _would_mix_versions(self, view: ClusterView) -> bool:
+        behind = view.serving_version < view.trainer.published_version
+        return not self._config.partial_rollout and behind and view.num_active > 0
+
+    def _awaits_wake(self, view: ClusterView) -> bool:
+        """Loads admit the next batch, which must not crowd the dedicated replicas just before the others are up."""
+        waking = (ReplicaStatus.ASLEEP, ReplicaStatus.STARTING)
+        return not view.trainer.blocks_replicas and any(
+            each.status in waking for each in shared_replicas(view)
+        )
 
     def _has_partial_trajectories(self, view: ClusterView) -> bool:
         """Whether an unfinished trajectory has tokens, or is generating its first."""
@@ -223,10 +288,13 @@ class TrainLoop:
         if len(complete) < self._groups_per_step:
             over = view.source_exhausted and not view.backlog and not view.num_active and not view.fetching
             return list(complete.values()) if over else []
-        waits = self._config.on_stale == "wait"
+        held = view.trainer.accumulated
+        waits = self._config.on_stale == "wait" and len(held) < self._groups_per_step
         if waits and self._awaits_old(view):
             return []
-        oldest_first = sorted(complete.values(), key=lambda group: group.version_min)
+        oldest_first = sorted(
+            complete.values(), key=lambda group: (group.group_id not in held, group.version_min)
+        )
         batch = oldest_first[: self._groups_per_step]
         if waits and not self._rest_stays_fresh(batch, view):
             return []

@@ -119,14 +119,14 @@ def step_times(tables: Tables) -> pd.DataFrame:
     for version, group in consumed.groupby("train_step"):
         finished = group["finished_s"].to_numpy(dtype=np.float64)
         tails[int(version)] = tail_share(finished, float(group["started_s"].min()))
-    resize_s = steps["resize_s"]
+    resize_s, streamed_s = steps["resize_s"], steps["streamed_s"].fillna(0.0)
     return pd.DataFrame(
         {
             "step_s": steps["finished_s"].diff().fillna(steps["finished_s"]),
-            "rollout_wait_s": steps["rollout_wait_s"] - publish_s - resize_s,
+            "rollout_wait_s": steps["rollout_wait_s"] - streamed_s - publish_s - resize_s,
             "publish_s": publish_s,
             **({"resize_s": resize_s} if resize_s.any() else {}),
-            "train_s": steps["finished_s"] - steps["started_s"],
+            "train_s": steps["finished_s"] - steps["started_s"] + streamed_s,
             "sync_s": steps["load_last_s"] - steps["publish_started_s"],
             "num_tokens": steps["num_tokens"],
             "staleness_mean": steps["staleness_mean"],

@@ -19,7 +19,7 @@ from libra.core.ids import FailureKind
 from libra.cost.hardware import GIB
 from libra.record.derived.cluster import ROLES
 from libra.record.derived.columns import FINISHED_PLACES, SUMMARY_FIELDS, Columns
-from libra.record.derived.gpu_time import gpu_time
+from libra.record.derived.gpu_time import gpu_time, streamed_s
 from libra.record.figures import BOUNDS, METRICS, OF_MIGRATIONS, OF_STEPS, RANKS, TP_DEGREES
 
 NEAR_STEPS: Final = 10
@@ -246,14 +246,15 @@ class SummaryBuilder:
         out |= dict.fromkeys(OF_STEPS, nan)
         if self._steps and len(self._steps["version"]):
             steps = self._steps
-            train_s = steps["finished_s"] - steps["started_s"]
+            train_s = steps["finished_s"] - steps["started_s"] + streamed_s(steps)
             sync_s = steps["load_last_s"] - steps["publish_started_s"]
             busy = _share(float(train_s.sum()), makespan)
             out["num_train_steps"] = float(len(train_s))
             out["train_tokens_per_s"] = _share(float(steps["num_tokens"].sum()), makespan)
             out["step_s"] = _mean(np.diff(steps["finished_s"], prepend=0.0))
             publish_s = publication_s(steps)
-            out["step_rollout_wait_s"] = _mean(steps["rollout_wait_s"] - publish_s - steps["resize_s"])
+            wait_s = steps["rollout_wait_s"] - streamed_s(steps)
+            out["step_rollout_wait_s"] = _mean(wait_s - publish_s - steps["resize_s"])
             out["step_resize_s"] = _mean(steps["resize_s"])
             out["step_publish_s"] = _mean(publish_s)
             out["step_train_s"] = _mean(train_s)

@@ -172,11 +172,11 @@ TRAIN_STEPS: Final = (
     *_columns("endogenous", float, "requested_s started_s finished_s rollout_wait_s resize_s"),
     *_columns("endogenous", float, "publish_started_s publish_finished_s load_first_s load_last_s"),
     *_columns("endogenous", int, "num_loads"),
-    *_columns("endogenous", float, "staleness_min staleness_mean staleness_max"),
+    *_columns("endogenous", float, "staleness_min staleness_mean staleness_max streamed_s"),
 )
 """One row per optimizer step. rollout_wait_s: from the end of the step before (or the run's start) to this
 one's start, the publication in between included (`libra.record.metrics.publication_s` tells it apart), and resize_s,
-in which the trainer stood still to get another layout.
+in which the trainer stood still to get another layout, and streamed_s, in which it accumulated this step's gradients.
 load_first_s: first start, load_last_s: last finish of loads of this version."""
 
 REPLICAS: Final = (

@@ -101,6 +101,12 @@ def _resizes(events: Frame) -> Iterator[Entry]:
         yield from _span("another layout", TRAINER_PID, 1, row.started_s, row.finished_s, args)
 
 
+def _accumulations(events: Frame) -> Iterator[Entry]:
+    parts = events[events["type"] == "GradientsAccumulated"]
+    for row in parts[["started_s", "finished_s"]].itertuples(index=False):
+        yield from _span("accumulate", TRAINER_PID, 1, row.started_s, row.finished_s, {})
+
+
 def _pools(pools: Frame) -> Iterator[Entry]:
     for row in pools.to_dict("records"):
         args = {name.removesuffix("_gpus"): int(count) for name, count in row.items() if name != "t_s"}
@@ -127,6 +133,7 @@ def trace(tables: Tables, events: Frame) -> dict[str, Any]:
         entries += _name(pid, f"replica {row.replica_id} (TP {row.tp}, node {row.node_id})", pid)
     entries += _trainer(tables.train_steps)
     entries += _resizes(events)
+    entries += _accumulations(events)
     entries += _pools(tables.pools)
     entries += _loads(events)
     entries += _turns(tables.turns)

@@ -39,11 +39,13 @@ class Done:
 
     num_finished: trajectories whose episode finished. steps: (trajectories consumed, seconds) of each train step, in
     order; empty without a trainer, and then all that finished counts. num_resumed: turns taken up again with tokens.
+    streamed_s: seconds in which each step accumulated gradients before it began; empty for none.
     """
 
     num_finished: int
     steps: Sequence[tuple[int, float]] = ()
     num_resumed: int = 0
+    streamed_s: Sequence[float] = ()
 
     @property
     def num_consumed(self) -> int:
@@ -106,7 +108,8 @@ def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done)
         ends_s = first_s + float(served.last_tool_s.min()) - lost_s
         by_count_s = np.maximum(alone_s - lost_alone_s, np.cumsum(np.sort(values.sum(axis=0))) + ends_s)
         sizes, seconds = (np.array(column) for column in zip(*done.steps, strict=True))
-        from_here_s = np.cumsum(seconds[::-1])[::-1]
+        streamed_s = np.array(done.streamed_s or [0.0] * len(seconds))
+        from_here_s = np.cumsum((seconds + streamed_s)[::-1])[::-1] - streamed_s
         train_s = max(0.0, float((by_count_s[np.cumsum(sizes) - 1] + from_here_s).max()))
     parts = [bound_s * ROUNDING for bound_s in (longest_s, work_s, train_s)]
     return dict(zip(names, [float(np.fmax.reduce(parts)), *parts], strict=True))

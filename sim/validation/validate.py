@@ -97,7 +97,7 @@ def validate(
     resolved = experiment_of(run)
     world = recorded_world(run, resolved, costs, earlier.directory, calibrations)
     if resolved.experiment.colocate:
-        world = _colocated(world, earlier)
+        world = replace(_colocated(world, earlier), dedicated_replicas=resolved.experiment.dedicated_replicas)
     notes = _notes(run, earlier, world)
     with TemporaryDirectory() as scratch:
         target = (Path(scratch) if out is None else out) / "simulated"

@@ -1,6 +1,6 @@
 """What the simulated cluster is made of, and what it could be made of while a run goes on."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -46,10 +46,21 @@ class ReplicaPlan:
 
 @dataclass(frozen=True, slots=True)
 class TrainerPlan:
-    """What a trainer is made of: seconds of `step_s(num_tokens, num_trajectories)` and of a publication."""
+    """What a trainer is made of: seconds of `step_s(num_tokens, num_trajectories)` and of a publication.
+
+    part_s(trajectory_tokens, last): seconds of a part of a streamed step; None derives them from `step_s`.
+    """
 
     step_s: Callable[[int, int], float]
     publish_s: float
+    part_s: Callable[[Sequence[int], bool], float] | None = None
+
+    def streamed_part_s(self, trajectory_tokens: Sequence[int], *, last: bool) -> float:
+        """Seconds of a part of a streamed step. The last part includes the update."""
+        if self.part_s is not None:
+            return self.part_s(trajectory_tokens, last)
+        whole_s = self.step_s(sum(trajectory_tokens), len(trajectory_tokens))
+        return whole_s if last else whole_s - self.step_s(0, 0)
 
 
 class Trainers(Protocol):

@@ -1,13 +1,14 @@
 """The trainer: one step at a time, then a publication. The `TrainerPort` of the simulator.
 
 A change of its layout waits until nothing is under way. Steps asked for meanwhile begin after it; a publication that
-is asked for before it has begun goes first, since it is short and replicas wait for it.
+is asked for before it has begun goes first, since it is short and replicas wait for it. Accumulated gradients are
+lost in the change, so their step computes them again.
 """
 
 from collections.abc import Callable
 
 from libra.core import events as ev
-from libra.core.actions import PublishWeights, ResizeTrainer, StartTrainStep
+from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTrainer, StartTrainStep
 from libra.core.ids import ActionId, FailureKind, WeightVersion
 from libra.errors import UserError
 from libra.ports import Emit
@@ -30,7 +31,33 @@ class SimTrainer:
         self._changing = False
         self._held: list[Callable[[], None]] = []  # asked for, and waiting for the change
         self.steps: list[tuple[int, float]] = []  # (trajectories, seconds) of those that ended
+        self.streamed_s: list[float] = []  # seconds of accumulation before each of them
+        self._accumulated: list[int] = []  # lengths of the trajectories in the next step so far
+        self._num_lost = 0  # the first of them have lost their gradients
+        self._accumulated_s = 0.0
         self.published_version = WeightVersion(0)
+
+    def accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
+        """See `TrainerPort`."""
+        if self._changing or self._change is not None:
+            self._held.append(lambda: self._accumulate(action_id, action))
+        else:
+            self._accumulate(action_id, action)
+
+    def _accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
+        start_t = self._clock.now
+
+        def done() -> None:
+            self._accumulated_s += to_seconds(self._clock.now - start_t)
+            self._ended(ev.GradientsAccumulated(action_id, to_seconds(start_t), to_seconds(self._clock.now)))
+
+        self._num_running += 1
+        if action.group_ids:
+            self._accumulated += action.trajectory_tokens
+            seconds = self._plan.streamed_part_s(action.trajectory_tokens, last=False)
+        else:
+            self._accumulated, self._num_lost, seconds = [], 0, 0.0
+        self._clock.call_later(max(1, to_ticks(seconds)), done)
 
     def start_step(self, action_id: ActionId, action: StartTrainStep) -> None:
         """See `TrainerPort`."""
@@ -45,6 +72,8 @@ class SimTrainer:
         def done() -> None:
             self._version += 1
             self.steps.append((action.num_trajectories, to_seconds(self._clock.now - start_t)))
+            self.streamed_s.append(self._accumulated_s)
+            self._accumulated, self._num_lost, self._accumulated_s = [], 0, 0.0
             self._ended(
                 ev.TrainStepFinished(
                     action_id,
@@ -57,7 +86,11 @@ class SimTrainer:
             )
 
         self._num_running += 1
-        step_s = self._plan.step_s(action.num_tokens, action.num_trajectories)
+        if self._num_lost < len(self._accumulated):
+            rest = [*self._accumulated[: self._num_lost], *action.trajectory_tokens]
+            step_s = self._plan.streamed_part_s(rest, last=True)
+        else:
+            step_s = self._plan.step_s(action.num_tokens, action.num_trajectories)
         self._clock.call_later(max(1, to_ticks(step_s)), done)
 
     def publish(self, action_id: ActionId, action: PublishWeights) -> None:
@@ -120,7 +153,7 @@ class SimTrainer:
 
         def done() -> None:
             self._plan, self._has = plan, (action.train_layout, action.node_gpus)
-            self._changing = False
+            self._changing, self._num_lost = False, len(self._accumulated)
             held, self._held = self._held, []
             for begin in held:
                 begin()

@@ -55,7 +55,7 @@ class Deriver:
         self._lives: dict[int, Life] = {}
         self._groups: dict[int, list[Life]] = {}
         self._asked: dict[int, tuple[ac.StartTrainStep, float]] = {}
-        self._last_step_end_s = 0.0
+        self._last_step_end_s = self._streamed_s = 0.0
         self._on_event: dict[type, Callable[[Any], None]] = {
             ev.TurnFinished: self._turn_finished,
             ev.ToolReturned: self._tool_returned,
@@ -64,6 +64,7 @@ class Deriver:
             ev.TrajectoryFinished: self._finished,
             ev.TurnFailed: self._turn_failed,
             ev.TrainStepFinished: self._step_finished,
+            ev.GradientsAccumulated: self._accumulated,
             ev.WeightsPublished: self._published,
             ev.WeightsLoaded: self._loaded,
             ev.ActionFailed: self._action_failed,
@@ -290,11 +291,15 @@ class Deriver:
             life.set_trained(event.version)
         resize_s = self.cluster.take_resize_s()
         step = StepLife.of(event, len(action.group_ids), requested_s, self._last_step_end_s, resize_s)
+        step.streamed_s, self._streamed_s = self._streamed_s, 0.0
         self.steps[event.version] = step
         self._last_step_end_s = event.finished_s
         step.consume(consumed)
         for life in consumed:
             self._leave(life)
+
+    def _accumulated(self, event: ev.GradientsAccumulated) -> None:
+        self._streamed_s += event.finished_s - event.started_s
 
     def _published(self, event: ev.WeightsPublished) -> None:
         step = self.steps.get(event.version)

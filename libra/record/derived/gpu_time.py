@@ -27,6 +27,11 @@ _PARTS: Final = (
 )
 
 
+def streamed_s(steps: Mapping[str, Any]) -> Any:
+    """Seconds in which each train step accumulated gradients before it began; older records have none."""
+    return np.nan_to_num(np.asarray(steps.get("streamed_s", 0.0), np.float64))
+
+
 def gpu_time(
     pools: Mapping[str, Any], steps: Mapping[str, Any], replicas: Mapping[str, Any], end_s: float
 ) -> dict[str, float]:
@@ -39,7 +44,8 @@ def gpu_time(
         total_s = sum(held_s.values())
         gpu_s |= {role: held_s[role] for role in ("idle", "transition", "lent")}
         gpu_s |= _engines(replicas)
-        gpu_s["training"] = _trainer_gpu_s(pools, end_s, steps["started_s"], steps["finished_s"])
+        began_s = steps["started_s"] - streamed_s(steps)  # as if it had accumulated without a pause
+        gpu_s["training"] = _trainer_gpu_s(pools, end_s, began_s, steps["finished_s"])
         # A publication that overlaps the next step counts as training.
         until_s = np.minimum(steps["publish_finished_s"], np.append(steps["started_s"][1:], end_s))
         since_s = np.maximum(steps["publish_started_s"], steps["finished_s"])

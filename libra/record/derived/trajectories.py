@@ -169,6 +169,7 @@ class StepLife:
     load_first_s: float = nan
     load_last_s: float = nan
     num_loads: int = 0
+    streamed_s: float = 0.0
 
     @classmethod
     def of(

@@ -185,7 +185,7 @@ def test_engines_leave_room_for_the_idle_trainer_and_sync_in_memory_by_default(t
 @pytest.mark.parametrize(
     ("setting", "message"),
     [
-        ("train_gpus=1", "set train_gpus: 2"),
+        ("train_gpus=3", "set train_gpus: 2"),
         ("cluster.gpus_per_node=1", "2 colocated GPUs exceed its 1"),
         ("sync_interval=2", "sync_interval: 2"),
         ("rollout_weight_reload_strategy=serial", "wake together"),

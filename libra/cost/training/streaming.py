@@ -1,0 +1,26 @@
+"""The duration of the parts of a streamed train step.
+
+A part lasts as long as its busiest data-parallel rank: trajectories are not cut, so a few of them leave ranks idle.
+Every part pays the fixed overhead and its own pipeline bubble. Only the last one sums the gradients over the ranks
+and steps the optimizer.
+"""
+
+from collections.abc import Sequence
+from heapq import heapreplace
+
+from libra.cost.training.step_time import TrainCost
+
+
+def part_s(cost: TrainCost, trajectory_tokens: Sequence[int], *, last: bool) -> float:
+    """Seconds of forward and backward passes over trajectories of these lengths, and of the update if `last`."""
+    tokens, count = _busiest_rank(trajectory_tokens or (1,), cost.layout.dp)
+    time = cost.step(tokens * cost.layout.dp, tokens / count)
+    return time.total_s if last else time.total_s - time.dp_comm_s - time.optimizer_s
+
+
+def _busiest_rank(lengths: Sequence[int], num_ranks: int) -> tuple[int, int]:
+    """Its tokens and trajectories, when each trajectory goes to the emptiest rank, longest first."""
+    ranks = [(0, 0)] * num_ranks
+    for length in sorted(lengths, reverse=True):
+        heapreplace(ranks, (ranks[0][0] + length, ranks[0][1] + 1))
+    return max(ranks)

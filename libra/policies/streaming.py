@@ -1,0 +1,50 @@
+"""Streaming training (`stream_training: true`): which complete groups may join a step before its batch is whole.
+
+A group whose gradients are accumulated cannot leave its step. So places are kept for older groups that are still in
+flight and that no later step could take within the staleness bound.
+"""
+
+from collections.abc import Iterable
+
+from libra.core.actions import AccumulateGradients
+from libra.core.views import ClusterView, GroupView
+
+
+def next_chunk(view: ClusterView, groups_per_step: int, max_staleness: int | None) -> list[GroupView]:
+    """Complete groups to accumulate now, oldest first. max_staleness: None keeps no places."""
+    held, complete = view.trainer.accumulated, view.complete_groups
+    if len(complete) == len(held):
+        return []
+    serving = view.serving_version
+    begun: list[tuple[int, bool, GroupView]] = []
+    for group_id, group in view.groups.items():
+        if group_id in complete:
+            if group_id not in held:
+                begun.append((group.version_min, False, group))
+        elif group.num_started:  # it may yet get tokens from the replica that lags most
+            begun.append(
+                (min(group.version_min, serving) if group.version_min >= 0 else serving, True, group)
+            )
+    chunk: list[GroupView] = []
+    num_in_flight = num_kept = 0
+    for version, in_flight, group in sorted(begun, key=lambda each: each[:2]):
+        if not in_flight:
+            if len(held) + len(chunk) + num_kept >= groups_per_step:
+                break
+            chunk.append(group)
+        elif max_staleness is not None:
+            num_in_flight += 1
+            later_steps = max(0, version + max_staleness - view.trainer.version)
+            num_kept = max(num_kept, num_in_flight - later_steps * groups_per_step)
+    return chunk
+
+
+def trajectory_tokens(groups: Iterable[GroupView]) -> tuple[int, ...]:
+    """The length of each trajectory of complete groups."""
+    return tuple(member.prompt_tokens for group in groups for member in group.members())
+
+
+def accumulate(chunk: list[GroupView], view: ClusterView) -> AccumulateGradients:
+    """The action that adds these groups to the next step."""
+    group_ids = tuple(group.group_id for group in chunk)
+    return AccumulateGradients(group_ids, trajectory_tokens(chunk), f"step {view.trainer.version + 1}")
