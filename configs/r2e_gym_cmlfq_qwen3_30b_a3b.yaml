@@ -7,6 +7,9 @@ model_arch_config: Qwen3-30B-A3B # follows MODEL_PATH
 # The trainer's sizes are left open, so that they follow the model and the GPUs; `executor check` prints them.
 workload:
   kind: environment
-  environment: {kind: r2e_gym, max_turns: 30}
+  environment:
+    kind: r2e_gym
+    max_turns: 30
+    sandbox: {max_concurrent: 64} # commands at once on the batch node: about one for each free CPU core
 executor:
   sampling: {max_new_tokens: 2048}

@@ -27,6 +27,7 @@ from typing import Any, Final, Protocol, TypeAlias, runtime_checkable
 
 import numpy as np
 
+from executor.tools.queueing import WorkLimit
 from executor.tools.result import EnvironmentFailed as EnvironmentFailed
 from executor.tools.result import ToolResult
 from libra.core.ids import ToolStatus
@@ -119,12 +120,26 @@ class End:
     reward: float = math.nan
     score: Callable[[], Awaitable[float]] | None = None
 
-    async def final_reward(self) -> float:
-        """The reward. Raises ValueError if it is not finite: a defect of the environment."""
-        reward = self.reward if self.score is None else await self.score()
+    async def final_reward(self, time_limit_s: float = math.inf) -> float:
+        """The reward. Raises ValueError if it is not finite, and EnvironmentFailed if `score` takes too long."""
+        reward = self.reward if self.score is None else await _in_time(self.score, time_limit_s)
         if not math.isfinite(reward):
             raise ValueError(f"a reward must be a finite number, got {reward}")
         return reward
+
+
+async def _in_time(score: Callable[[], Awaitable[float]], time_limit_s: float) -> float:
+    limit = WorkLimit(time_limit_s)
+    try:
+        async with limit:
+            return await score()
+    except TimeoutError:
+        if not limit.expired():
+            raise
+        name = getattr(score, "__qualname__", "score")
+        raise EnvironmentFailed(
+            f"reward: {name} took more than executor.score_timeout_s, {time_limit_s:g} s"
+        ) from None
 
 
 StepOutcome: TypeAlias = ToolCall | End
@@ -196,7 +211,7 @@ class Closing(Protocol):
 
 
 async def call_tool(call: ToolCall, time_limit_s: float) -> ToolResult:
-    """Carry a tool call out, at most `time_limit_s` long.
+    """Carry a tool call out, at most `time_limit_s` long, not counting its waits for a free slot.
 
     A tool that raises is a failed call, since the model's input may be the cause. Faults of the machine or of a
     service are not shown to the model: they raise EnvironmentFailed.
@@ -204,7 +219,7 @@ async def call_tool(call: ToolCall, time_limit_s: float) -> ToolResult:
     clock = asyncio.get_running_loop().time
     called_s = clock()
     try:
-        async with asyncio.timeout(time_limit_s):
+        async with WorkLimit(time_limit_s):
             return await call.call()
     except TimeoutError:
         text = f"[{call.name} timed out after {time_limit_s:g} s]"

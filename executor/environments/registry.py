@@ -81,8 +81,21 @@ def find_environment(settings: Mapping[str, Any], document: Document | None = No
         config = _config_class(environment, kind)
     except UserError as error:
         raise UserError(f"{at}: {error}") from error
+    if kind in BUILT_IN:
+        own = _with_block_defaults(config, own)
     found = validate(config, own, document, PLACE)
     return EnvironmentEntry(kind, environment, _with_files(found, document))
+
+
+def _with_block_defaults(config: type[Any], given: dict[str, Any]) -> dict[str, Any]:
+    """Keys that a block such as `sandbox` leaves out keep this environment's defaults, not those of its class."""
+    filled = dict(given)
+    for field in dataclasses.fields(config):
+        if isinstance(given.get(field.name), dict) and callable(field.default_factory):
+            block = field.default_factory()
+            if dataclasses.is_dataclass(block) and not isinstance(block, type):
+                filled[field.name] = dataclasses.asdict(block) | given[field.name]
+    return filled
 
 
 def _with_files(config: Any, document: Document) -> Any:

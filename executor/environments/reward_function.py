@@ -21,6 +21,7 @@ from typing import Any, Final, SupportsFloat
 
 from executor.environments.base import EnvironmentFailed, Task, describe_error
 from executor.environments.tool_calls import without_open_thought, without_thoughts
+from executor.tools.queueing import Slots
 from libra.errors import UserError
 
 _ARGUMENTS: Final[dict[str, Callable[[Task, str], Any]]] = {
@@ -49,7 +50,7 @@ class RewardFunction:
         self._function = _load(name)
         self._kwargs = dict(kwargs)
         self._timeout_s = timeout_s
-        self._slots = asyncio.Semaphore(max_concurrent)
+        self._slots = Slots(max_concurrent)
         try:
             signature = inspect.signature(self._function)
             parameters = signature.parameters

@@ -20,6 +20,7 @@ import threading
 from collections.abc import Sequence
 from typing import Any, Final
 
+from executor.launchers.cgroups import memory_limit_bytes
 from executor.launchers.port_pool import PortPool, can_bind
 from executor.launchers.watchdog import Watchdog
 from libra.errors import UserError
@@ -56,19 +57,21 @@ class Agent:
         with socket.create_server((self._address, 0)) as server:
             return int(server.getsockname()[1])
 
-    def network_env(self) -> dict[str, str]:
-        """Variables that keep gloo on the node's address; by itself it takes what the host's name resolves to."""
+    def network_env(self, with_nccl: bool = True) -> dict[str, str]:
+        """Variables that keep gloo and NCCL on the interface of the node's address, unless the user has set them."""
         interface = _interface_of(self._address)
-        names = ("GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
-        return {name: os.environ.get(name, interface) for name in names} if interface else {}
+        found = {"GLOO_SOCKET_IFNAME": interface, "TP_SOCKET_IFNAME": interface}
+        if with_nccl:
+            found["NCCL_SOCKET_IFNAME"] = f"={interface}"  # without the sign it is a prefix
+        return {name: os.environ.get(name, value) for name, value in found.items()} if interface else {}
 
     def look(self, paths: Sequence[str]) -> dict[str, Any]:
         """listens: whether servers can, on its address. missing: those of `paths` that cannot be read here.
-        memory_gib: of the host. gpus: name, total_gib and used_gib of each of the run's, None without nvidia-smi."""
+        memory_gib: of the job. gpus: name, total_gib and used_gib of each of the run's, None without nvidia-smi."""
         return {
             "listens": can_bind(self._address, 0),
             "missing": [path for path in paths if not os.access(path, os.R_OK)],
-            "memory_gib": os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30,
+            "memory_gib": memory_limit_bytes() / 2**30,
             "gpus": _gpus(),
         }
 

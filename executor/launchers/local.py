@@ -18,7 +18,7 @@ from typing import Any
 from executor.launchers import guard
 from executor.launchers.agent import Agent
 from executor.launchers.base import Program
-from executor.launchers.task import visible_devices
+from executor.launchers.task import device_env
 from libra.core.ids import NodeId
 from libra.errors import UserError
 
@@ -176,8 +176,7 @@ class LocalLauncher:
 
     async def start(self, program: Program) -> ManagedProcess:
         """See `Node`."""
-        devices = {"CUDA_VISIBLE_DEVICES": visible_devices(program.gpus, os.environ)}
-        env = {**self._agent.network_env(), **program.env, **devices}
+        env = {**self._agent.network_env(), **program.env, **device_env(program.gpus, os.environ)}
         return await ManagedProcess.start(program.name, program.argv, env, program.log_path)
 
     async def take_port(self) -> int:

@@ -62,7 +62,9 @@ class SlurmNode:
         argv = ["executor.launchers.agent", self.address, self._settings.ports, batch_node]
         log_path = self._settings.logs / f"agent_{self.name}.log"
         self._agent = await self._srun(f"agent {self.name}", argv, {}, log_path)
-        self._env |= await self._ask("network_env", silence_s=_FIRST_ANSWER_S)
+        # Slurm's own address is often on a slow management network, so NCCL follows only one that the user gave.
+        with_nccl = bool(self._settings.site.addresses)
+        self._env |= await self._ask("network_env", with_nccl, silence_s=_FIRST_ANSWER_S)
         self._beating = asyncio.create_task(self._beat())
 
     async def start(self, program: Program) -> SlurmStep:

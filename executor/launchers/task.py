@@ -29,6 +29,12 @@ def visible_devices(gpus: Iterable[int], environ: Mapping[str, str]) -> str:
     return ",".join(str(gpu) if names is None else names[gpu] for gpu in gpus)
 
 
+def device_env(gpus: Iterable[int], environ: Mapping[str, str]) -> dict[str, str]:
+    """Variables that select these GPUs. Slurm and nvidia-smi number them by bus, which CUDA does only if told."""
+    order = environ.get("CUDA_DEVICE_ORDER", "PCI_BUS_ID")
+    return {"CUDA_VISIBLE_DEVICES": visible_devices(gpus, environ), "CUDA_DEVICE_ORDER": order}
+
+
 def _relay(output: int, log: int) -> None:
     secrets = {
         value: b"<" + name + b">"
@@ -45,7 +51,7 @@ def _relay(output: int, log: int) -> None:
 
 def main(gpus: str, *argv: str) -> int:
     """Run the program; its status. gpus: a JSON list, see rule L3 of `executor.launchers.base`."""
-    os.environ["CUDA_VISIBLE_DEVICES"] = visible_devices(json.loads(gpus), os.environ)
+    os.environ.update(device_env(json.loads(gpus), os.environ))
     signal.pthread_sigmask(signal.SIG_BLOCK, guard.WATCHED)  # before there is a thread that could take them
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     output, program_writes = os.pipe()

@@ -29,6 +29,7 @@ from typing import Final
 from executor.repos.files import Files
 from executor.repos.places import STARTED, TESTS_OUTPUT_BYTES
 from executor.tools.process import OutputLimits, run_program
+from executor.tools.queueing import Slots, queued
 from executor.tools.result import EnvironmentFailed, ToolResult
 from executor.tools.sandbox import SandboxConfig
 from libra.core.ids import ToolStatus
@@ -38,7 +39,8 @@ WORKDIR: Final = "/testbed"
 _LIFETIME_S: Final = 86_400
 """After which a container ends by itself, where the driver was killed before it could end it."""
 _START_S: Final = 600.0
-"""An image may have to be fetched first."""
+_FETCH_S: Final = 1800.0
+_MAX_FETCHES: Final = 4
 _PROBE_S: Final = 15.0
 # What was left in the background must not see the next command, nor hidden tests. `kill -1` spares the shell itself;
 # it would reach far beyond a container that shares our process ids, so there it is left out. $1: our namespace.
@@ -81,6 +83,8 @@ class ContainerCommands:
     """Command that removes the container."""
     probe: tuple[str, ...] = ()
     """Command that fails if the runtime is unusable."""
+    fetch: tuple[str, ...] = ()
+    """Command that downloads `{image}` ahead of its first container; an own `start` has none by default."""
 
 
 BUILT_IN: Final = {
@@ -93,6 +97,7 @@ BUILT_IN: Final = {
         call=("docker", "exec", "--interactive", "--workdir", "{workdir}", "{name}"),
         end=("docker", "rm", "--force", "{name}"),
         probe=("docker", "version", "--format", "{{.Server.Version}}"),
+        fetch=("/bin/sh", "-c", 'docker image inspect "$0" >/dev/null 2>&1 || docker pull "$0"', "{image}"),
     ),
     "apptainer": ContainerCommands(
         start=(
@@ -103,6 +108,10 @@ BUILT_IN: Final = {
         call=("apptainer", "exec", "--cleanenv", "--pwd", "{workdir}", "instance://{name}"),
         end=("apptainer", "instance", "stop", "{name}"),
         probe=("apptainer", "version"),
+        fetch=(  # Running an image puts it into Apptainer's cache, where `pull` would write a second copy.
+            *("apptainer", "exec", "--containall", "--no-home", "--net", "--network", "none"),
+            *("{image}", "true"),
+        ),
     ),
 }
 
@@ -115,14 +124,20 @@ class ContainerRuntime:
         self.backend = backend
         self.config = sandbox
         self.commands = ContainerCommands(
-            own.start or known.start, own.call or known.call, own.end or known.end, own.probe or known.probe
+            own.start or known.start,
+            own.call or known.call,
+            own.end or known.end,
+            own.probe or known.probe,
+            own.fetch or (() if own.start else known.fetch),
         )
-        self.places = asyncio.Semaphore(sandbox.max_concurrent)
+        self.places = Slots(sandbox.max_concurrent)
         # Apptainer's commands may be outside any cgroup, beside the trainer.
         limit_kib = sandbox.memory_limit_bytes // 1024
         self.limits = f"ulimit -d {limit_kib} 2>/dev/null; " if backend == "apptainer" else ""
-        self._starts = asyncio.Semaphore(sandbox.max_concurrent)
-        self._fetching: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._starts = Slots(sandbox.max_concurrent)
+        self._downloads = asyncio.Semaphore(_MAX_FETCHES)
+        self._fetches: dict[str, asyncio.Task[None]] = {}
+        self._first_start: defaultdict[str, Slots] = defaultdict(Slots)
         self._fetched: set[str] = set()
 
     async def preflight(self) -> str:
@@ -153,10 +168,35 @@ class ContainerRuntime:
         }  # fmt: skip
         return [_fill(part, values) for part in template]
 
+    def fetch_ahead(self, image: str) -> None:
+        """Begin to download an image, once. Outside an event loop, as when prompts are checked, nothing happens."""
+        if self.commands.fetch and image not in self._fetched and image not in self._fetches:
+            with contextlib.suppress(RuntimeError):
+                self._fetches[image] = asyncio.get_running_loop().create_task(self._fetch(image))
+
+    async def _fetch(self, image: str) -> None:
+        """If this fails, the first start tries again and reports the error."""
+        async with self._downloads:
+            with contextlib.suppress(OSError):
+                result = await self.tell(self.filled(self.commands.fetch, "", image), b"", _FETCH_S)
+                if result.status is ToolStatus.SUCCESS:
+                    self._fetched.add(image)
+
+    async def close(self) -> None:
+        """End the downloads."""
+        fetches, self._fetches = self._fetches.values(), {}
+        for fetch in fetches:
+            fetch.cancel()
+        await asyncio.gather(*fetches, return_exceptions=True)
+
     async def start(self, name: str, image: str, scratch: str) -> ToolResult:
-        """Start a container. An image's first start fetches it, so its other containers wait for that one."""
+        """Start a container. If its image was not fetched ahead, the first start does that while the others wait."""
+        self.fetch_ahead(image)
+        if (fetch := self._fetches.get(image)) and not fetch.done():
+            with queued():
+                await asyncio.wait({fetch})
         if image not in self._fetched:
-            async with self._fetching[image]:
+            async with self._first_start[image]:
                 if image not in self._fetched:
                     result = await self._start(name, image, scratch)
                     if result.status is ToolStatus.SUCCESS:

@@ -7,6 +7,7 @@ A checkpoint gets its name when it is complete. The next save removes what an in
 """
 
 import asyncio
+import contextlib
 import copy
 import json
 import shutil
@@ -15,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
+from executor.store.removal import remove_in_background
 from libra import atomic
 from libra.errors import UserError
 from libra.record.versions import VERSION_KEY, stored_version
@@ -59,6 +61,7 @@ class Progress:
 CHECKPOINT_VERSION = 1
 """The format of `progress.json`. The trainer's files have a version of their own."""
 _PREFIX = "step-"
+_REMOVAL_WAIT_S = 5.0
 
 
 class SavingTrainer(Protocol):
@@ -95,15 +98,24 @@ class Checkpoints:
         """Write one for `progress` as it is now; older ones beyond `keep` go."""
         final = self._path(progress.version)
         plain = {VERSION_KEY: CHECKPOINT_VERSION, **progress.to_plain()}
-        for leftover in list(self._folder.glob(".*.partial")):
+        for leftover in list(self._folder.glob(".*.partial")):  # waited for, since its space may be needed
             await asyncio.to_thread(shutil.rmtree, leftover)
         partial = atomic.begin_folder(final)
-        await save_trainer(partial / "trainer")
-        (partial / "progress.json").write_text(json.dumps(plain) + "\n", encoding="utf-8")
-        atomic.commit_folder(final, overwrite=True)
+        try:
+            await save_trainer(partial / "trainer")
+            text = json.dumps(plain) + "\n"
+            await asyncio.to_thread(atomic.write_file, partial / "progress.json", text, sync=True)
+        except Exception:
+            with contextlib.suppress(
+                OSError
+            ):  # On a full disk this makes room for the record and the status.
+                await _remove(partial)
+            raise
+        if final.exists():
+            await _remove(final)
+        atomic.commit_folder(final, overwrite=False)
         for old in self._all()[: -self._keep]:
-            # Under this name a half-deleted checkpoint is never resumed from.
-            await asyncio.to_thread(shutil.rmtree, old.rename(atomic.partial_path(old)))
+            await _remove(old)
         return final
 
     async def begin(self, progress: Progress, trainer: SavingTrainer) -> None:
@@ -132,13 +144,27 @@ class Checkpoints:
         return self._folder / f"{_PREFIX}{version:06d}"
 
     def _all(self) -> list[Path]:
-        return sorted(path for path in self._folder.glob(f"{_PREFIX}*") if path.is_dir())
+        return _complete(self._folder)
+
+
+async def _remove(folder: Path) -> None:
+    """A large one goes on being deleted in the background, so it holds up neither the next step nor a requeue."""
+    await asyncio.to_thread(remove_in_background(folder).join, _REMOVAL_WAIT_S)
+
+
+def _complete(folder: Path) -> list[Path]:
+    """Oldest first. A user's copy, such as `step-000010.bak`, is neither resumed from nor deleted."""
+    found = (path for path in folder.glob(f"{_PREFIX}*") if path.name.removeprefix(_PREFIX).isdecimal())
+    return sorted(filter(Path.is_dir, found), key=_version_of)
+
+
+def _version_of(checkpoint: Path) -> int:
+    return int(checkpoint.name.removeprefix(_PREFIX))
 
 
 def version_reached(folder: Path) -> int:
     """Version of the newest complete checkpoint below `folder`, 0 where there is none."""
-    numbers = (path.name.removeprefix(_PREFIX) for path in folder.glob(f"{_PREFIX}*") if path.is_dir())
-    return max((int(number) for number in numbers if number.isdecimal()), default=0)
+    return max(map(_version_of, _complete(folder)), default=0)
 
 
 def read_progress(checkpoint: Path) -> Progress:

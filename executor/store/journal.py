@@ -21,6 +21,7 @@ from typing import Any, Final, Self
 
 import numpy as np
 
+from executor.liveness import still_working
 from libra.core.events import TrainStepFinished
 from libra.core.ids import EndReason
 from libra.core.step import Step
@@ -180,6 +181,7 @@ def _pickled_entries(file: BufferedReader) -> Iterator[Any]:
             yield _Unpickler(file).load()
 
 
+_STEPS_PER_SIGN_OF_LIFE: Final = 10_000
 _RECOVERED: Final = (
     "the driver was killed: this record was made from its journal, and may lack the last moments"
 )
@@ -242,6 +244,8 @@ def recover(attempts: Path) -> None:
                 with _writer(attempt, journal.files) as writer:
                     for step in journal.steps:
                         writer.append(step)
+                        if step.seq % _STEPS_PER_SIGN_OF_LIFE == 0:
+                            still_working()
                     writer.close(dataclasses.replace(info, notes=(*info.notes, _RECOVERED)))
         path.unlink()
 

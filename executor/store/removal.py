@@ -9,7 +9,7 @@ from typing import Final
 _SUFFIX: Final = ".deleted"
 
 
-def remove_in_background(folder: Path) -> None:
+def remove_in_background(folder: Path) -> threading.Thread:
     """The name is free at once. The process ends only after the deletion; a later call removes what a kill left."""
     folder.rename(folder.with_name(f".{uuid.uuid4().hex}{_SUFFIX}"))
     doomed = list(folder.parent.glob(f".*{_SUFFIX}"))
@@ -18,4 +18,6 @@ def remove_in_background(folder: Path) -> None:
         for each in doomed:
             shutil.rmtree(each, ignore_errors=True)
 
-    threading.Thread(target=remove, name="removal").start()
+    thread = threading.Thread(target=remove, name="removal")
+    thread.start()
+    return thread

@@ -6,7 +6,8 @@ when it ends, or when it has started more than MAX processes, everything that it
 by the kernel. Exits with the program's status, 128 + N for signal N; `CANNOT_CONFINE` where the machine does not
 allow this.
 
-MOUNTS is `mount` to do all that, or `mounted` where somebody has (bubblewrap), and only processes are to be watched.
+MOUNTS is `mount` to do all that. After bubblewrap has made the mounts it is `limit`, or `mounted` if processes can
+only be watched.
 HIDDEN are folders that it finds empty, but for those of SHOWN in them, which it may read.
 Standard library only and run by path: it starts in a few hundredths of a second and needs no import path.
 """
@@ -22,7 +23,7 @@ from pathlib import Path
 CANNOT_CONFINE = 125
 TOO_MANY_PROCESSES = 128 + signal.SIGKILL
 _LOOK_EVERY_S = 0.02
-_SIZE = "size=268435456"
+TMP_BYTES = 1 << 28
 """Of an empty /tmp: files there are memory."""
 HIDDEN = ("/tmp", "/var/tmp", "/run")
 """Places of temporary files and sockets, always among those that are empty: read-only or not, a socket answers."""
@@ -34,6 +35,7 @@ _LIBC = ctypes.CDLL(None, use_errno=True)
 _MS_NOSUID, _MS_NODEV, _MS_NOEXEC, _MS_BIND = 2, 4, 8, 4096
 _SYS_MOUNT_SETATTR, _AT_FDCWD, _AT_RECURSIVE, _CLOSED = 442, -100, 0x8000, 1 | 4  # read-only, no devices
 _PR_SET_NO_NEW_PRIVS, _PR_CAPBSET_DROP, _LAST_CAPABILITY = 38, 24, 63
+_CAPABILITY_VERSION_3 = 0x20080522
 
 
 class _MountAttributes(ctypes.Structure):
@@ -53,6 +55,7 @@ def main(argv: list[str]) -> int:
     try:
         if mounts == "mount":
             _close_files(folder, hidden.split(os.pathsep), shown.split(os.pathsep) if shown else [])
+        if mounts != "mounted":
             _limit_processes(max_processes)
         os.chdir(folder)
     except OSError as error:
@@ -73,7 +76,7 @@ def _close_files(folder: str, hidden: list[str], shown: list[str]) -> None:
     for place in (*hidden, "/dev"):
         if os.path.isdir(place) and not os.path.islink(place):
             # Linux lets nobody open another's device in a folder where everybody may write.
-            options = "mode=755" if place == "/dev" else _SIZE
+            options = "mode=755" if place == "/dev" else f"size={TMP_BYTES}"
             _mount("tmpfs", place, "tmpfs", _MS_NOSUID | _MS_NODEV, options)
     for path, file in readable.items():
         Path(path).mkdir(parents=True, exist_ok=True)
@@ -135,7 +138,10 @@ def _become(program: list[str]) -> None:
     with contextlib.suppress(BaseException):  # whatever happens, there must not be two of this process
         for capability in range(_LAST_CAPABILITY + 1):
             _LIBC.prctl(_PR_CAPBSET_DROP, capability, 0, 0, 0)
-        _LIBC.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
+        # bubblewrap passes capabilities on as ambient ones, which would survive exec.
+        header, none = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION_3, 0), (ctypes.c_uint32 * 6)()
+        if _LIBC.prctl(_PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) or _LIBC.capset(header, none):
+            os._exit(CANNOT_CONFINE)
         for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them, and that would be inherited
             signal.signal(number, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_SETMASK, set())

@@ -1,4 +1,4 @@
-"""What this machine has to keep a program apart: namespaces by `unshare`, or by bubblewrap, or nothing.
+"""What this machine has to keep a program apart: bubblewrap, or namespaces by `unshare`, or nothing.
 
 Guarantees that what is chosen has been tried: the best that works here, found out once for each `Isolation`.
 """
@@ -36,14 +36,18 @@ _OPEN: Final = (
 _BUBBLEWRAP: Final = (
     *("bwrap", "--unshare-net", "--unshare-pid", "--unshare-ipc", "--as-pid-1", "--die-with-parent"),
     *("--cap-drop", "ALL", "--ro-bind", "/", "/", "--dev", "/dev", "--proc", "/proc"),
-    *("{hidden}", "--bind", "{folder}", "{folder}", "--"),
 )  # fmt: skip
+_FOLDER: Final = ("--bind", "{folder}", "{folder}", "--", *_CONFINE)
+_MAY_LIMIT: Final = ("--unshare-user", "--uid", "0", "--gid", "0", "--cap-add", "CAP_SYS_ADMIN")
+"""Lets `confine` have the kernel bound the processes of its namespace. The program gets no capability."""
 _IN_FOLDER: Final = (
+    (*_BUBBLEWRAP, *_MAY_LIMIT, "{sized}", *_FOLDER, "limit"),
     (*_OPEN[0][:-1], "--mount", "--ipc", "--", *_CONFINE, "mount"),
     (*_OPEN[1][:-1], "--mount", "--ipc", "--", *_CONFINE, "mount"),
-    (*_BUBBLEWRAP, *_CONFINE, "mounted"),
+    (*_BUBBLEWRAP, "--remount-ro", "/proc", "{hidden}", *_FOLDER, "mounted"),
 )
-"""For one that may write in its folder only; `confine` takes the rest of the line."""
+"""For one that may write in its folder only, best first; `confine` takes the rest of the line. The last is for an old
+kernel or a setuid bubblewrap."""
 _NO_NETWORK: Final = ("--net", "--unshare-net")
 
 
@@ -101,12 +105,15 @@ async def _first_that_works(
 def _filled(head: Sequence[str], folder: str, hidden: Sequence[str], max_processes: int) -> list[str]:
     """The head with its places, and what `confine` is told."""
     places = list(dict.fromkeys((*confine.HIDDEN, tempfile.gettempdir(), *hidden)))
-    empty = [word for place in places if Path(place).is_dir() for word in ("--tmpfs", place)]
+    tmpfs = ("--size", str(confine.TMP_BYTES), "--tmpfs") if "{sized}" in head else ("--tmpfs",)
+    # A link cannot be mounted over, so its target is.
+    targets = dict.fromkeys(os.path.realpath(place) for place in places if Path(place).is_dir())
+    empty = [word for place in targets for word in (*tmpfs, place)]
     shown = [path for path in dict.fromkeys(_NEEDED) if _can_be_shown(Path(path), places)]
     empty += [word for path in shown for word in ("--ro-bind", path, path)]
     line: list[str] = []
     for part in head:
-        line += empty if part == "{hidden}" else [part.replace("{folder}", folder)]
+        line += empty if part in ("{hidden}", "{sized}") else [part.replace("{folder}", folder)]
     return [*line, folder, os.pathsep.join(places), os.pathsep.join(shown), str(max_processes), "--"]
 
 

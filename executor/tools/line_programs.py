@@ -13,6 +13,8 @@ import signal
 from collections.abc import Sequence
 from typing import Final
 
+from executor.tools.process import wait_killed
+from executor.tools.queueing import Slots
 from libra.errors import UserError
 
 READY: Final = b"ready\n"
@@ -28,7 +30,7 @@ class LinePrograms:
     def __init__(self, argv: Sequence[str], *, time_limit_s: float, max_programs: int) -> None:
         self._argv = tuple(argv)
         self._time_limit_s = time_limit_s
-        self._places = asyncio.Semaphore(max_programs)
+        self._places = Slots(max_programs)
         self._idle: list[asyncio.subprocess.Process] = []
 
     async def ask(self, line: str) -> str | None:
@@ -102,4 +104,4 @@ async def _end(process: asyncio.subprocess.Process) -> None:
         os.killpg(process.pid, signal.SIGKILL)
     if process.stdin is not None:
         process.stdin.close()
-    await process.wait()
+    await wait_killed(process)

@@ -16,6 +16,7 @@ from executor.tools.result import ToolResult
 from libra.core.ids import ToolStatus
 
 _CHUNK_BYTES = 65_536
+_KILLED_S = 10.0
 _END_OF_OUTPUT_S = 2.0
 """How long the pipe may stay open after everything was killed; only a process that got away holds it."""
 
@@ -85,7 +86,14 @@ async def _start(
 async def _end(process: asyncio.subprocess.Process) -> None:
     """End the program, or what it has left running."""
     _kill(process)
-    await process.wait()
+    await wait_killed(process)
+
+
+async def wait_killed(process: asyncio.subprocess.Process) -> None:
+    """Wait briefly for a killed process. One that is stuck in the kernel, as on a dead mount, is left behind."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_KILLED_S):
+            await process.wait()
 
 
 def _kill(process: asyncio.subprocess.Process) -> None:

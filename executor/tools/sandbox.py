@@ -20,6 +20,7 @@ from pathlib import Path
 
 from executor.tools.isolation import FoundOnce
 from executor.tools.process import OutputLimits, run_program
+from executor.tools.queueing import Slots
 from executor.tools.result import ToolResult
 from executor.tools.workspace import remove_tree
 from libra.errors import UserError
@@ -51,7 +52,7 @@ class SandboxConfig:
     max_processes: int = 64
     """A program with a working folder is killed if it starts more processes than this."""
     max_concurrent: int = 8
-    """Maximum programs running at once."""
+    """Maximum programs running at once; the wait for a slot counts against no time limit."""
     network: bool = False
     """Allow network access."""
 
@@ -84,7 +85,7 @@ class Sandbox:
 
     def __init__(self, config: SandboxConfig) -> None:
         self.config = config
-        self._places = asyncio.Semaphore(config.max_concurrent)
+        self._places = Slots(config.max_concurrent)
         self._isolation = FoundOnce(network=config.network)
 
     async def isolation(self) -> str:

@@ -203,13 +203,17 @@ class R2EGym:
 
     async def close(self) -> None:
         """See `Closing`: nothing of any episode is left."""
+        if self._runtime is not None:
+            await self._runtime.close()
         for place in list(self._places):
             await asyncio.to_thread(place.close)
-        self._workspaces.close()
+        await asyncio.to_thread(self._workspaces.close)
 
     def reset(self, task: Task, rng: np.random.Generator) -> "RepairEpisode":
         """See `Environment`."""
         repair = self._repairs[task.prompt_id]
+        if self._runtime is not None:
+            self._runtime.fetch_ahead(repair.image)
         return RepairEpisode(self.config, repair, partial(self._place, repair))
 
     def _place(self, repair: RepairTask) -> Place:
@@ -289,12 +293,8 @@ class RepairEpisode:
             if call.name == "test" and self._config.stop_reward > 0:
                 self._reward = await self._judge(place)
         except asyncio.CancelledError:
-            # The command has a limit of its own, so a call that lasted longer has spent the time waiting.
-            if self._place is None or clock() - called_s > self._config.sandbox.time_limit_s:
-                self._fault = (
-                    "a call waited for its repository or for a free slot until executor.tool_timeout_s; raise that, "
-                    "or sandbox.max_concurrent"
-                )
+            if self._place is None:
+                self._fault = "the repository was not ready within executor.tool_timeout_s; raise that"
             raise
         return replace(result, latency_s=clock() - called_s)
 

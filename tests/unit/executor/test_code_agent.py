@@ -70,7 +70,7 @@ def test_an_agent_reads_the_error_and_repairs():
         (FORKS, FAILURE, "killed: more than 64 processes"),
         ("print('x' * 10**7)", FAILURE, "defines no function"),
         (WRITES_OUTSIDE, FAILURE, "Read-only file system"),
-        ("import socket; socket.create_connection(('127.0.0.1', PORT))", FAILURE, "Network is unreachable"),
+        ("import socket; socket.create_connection(('127.0.0.1', PORT))", FAILURE, "Error: [Errno 1"),
         (
             "import signal, time; signal.signal(signal.SIGALRM, signal.SIG_IGN); time.sleep(99)",
             TIMEOUT,

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from executor.environments.base import call_tool
 from executor.environments.builtin.r2e_gym import R2EGym, R2EGymConfig
 from executor.repos.containers import ContainerCommands
 from executor.tools.result import EnvironmentFailed
@@ -24,6 +25,10 @@ base=$(dirname "$0")
 echo "$*" | head -c 300 >> "$base/log"; echo >> "$base/log"
 case "$1" in
 version) echo 28.2 ;;
+image) [ -d "$base/images/$3" ] ;;
+pull)
+    while [ -e "$base/hold" ]; do sleep 0.02; done
+    cp -a "$base/registry/$2" "$base/images/$2" ;;
 run)
     while [ "$1" != sleep ]; do [ "$1" = --name ] && name=$2; shift; done
     [ -d "$base/images/$2" ] || { echo "no such image: $2"; exit 125; }
@@ -132,6 +137,33 @@ def test_an_image_that_is_not_there_is_refused_and_earns_no_reward(docker):
         asyncio.run(make(docker, image="lost").preflight())
     with pytest.raises(EnvironmentFailed, match="no container of lost: no such image: lost"):
         played(make(docker, image="lost"), call("shell", command="ls"), "done")
+
+
+def test_an_image_is_fetched_once_before_the_first_call_and_outside_its_time(docker):
+    (docker / "images").rename(docker / "registry")
+    (docker / "images").mkdir()
+    (docker / "hold").touch()
+    environment = make(docker)
+    environment.reset(environment.tasks[0], None)  # as a check of the prompts does
+    assert not (docker / "log").exists()
+
+    async def body():
+        async with asyncio.timeout(60):
+            episodes = [environment.reset(environment.tasks[0], None) for _ in range(3)]
+            while not (docker / "log").exists() or "pull" not in (docker / "log").read_text():
+                await asyncio.sleep(0.02)
+            calls = [call_tool(each.step(call("shell", command="ls"), ()), 0.2) for each in episodes]
+            waiting = asyncio.gather(*calls)
+            await asyncio.sleep(0.5)
+            assert not waiting.done()
+            (docker / "hold").unlink()
+            await waiting
+            reward, _ = await play(environment, environment.tasks[0], [call("shell", command="ls"), "done"])
+            await environment.close()
+            return reward
+
+    assert asyncio.run(body()) == 0.0
+    assert (docker / "log").read_text().count("pull shop") == 1
 
 
 def test_a_container_that_dies_earns_no_reward(docker):

@@ -1,6 +1,7 @@
 """Environments: rewards and tool calls for whatever a model writes, and how an experiment names one."""
 
 import asyncio
+import dataclasses
 import json
 from dataclasses import dataclass
 
@@ -235,7 +236,8 @@ class Bare:
 
 def test_environments_are_found_by_name(monkeypatch):
     entry = find_environment({"kind": "arithmetic", "max_turns": 2, "sandbox": {"time_limit_s": 1.5}})
-    assert entry.config == ArithmeticConfig(max_turns=2, sandbox=type(entry.config.sandbox)(time_limit_s=1.5))
+    sandbox = dataclasses.replace(ArithmeticConfig().sandbox, time_limit_s=1.5)
+    assert entry.config == ArithmeticConfig(max_turns=2, sandbox=sandbox)
     assert isinstance(entry.make(), Arithmetic)
     assert len(find_environment({"kind": f"{__name__}:Own", "num_tasks": 3}).make().tasks) == 3
 

@@ -93,7 +93,7 @@ def test_an_agent_that_misbehaves_is_contained_named_and_counted():
         "floods": (FAILURE, "[killed: wrote more than 4194304 bytes]"),
         "forks": (FAILURE, "[killed: more than 40 processes]"),
         "writes outside": (FAILURE, "Read-only file system"),
-        "opens a socket": (FAILURE, "Network is unreachable"),
+        "opens a socket": (FAILURE, "create_connection"),
         "writes to siblings": (SUCCESS, ""),
         "leaves a process": (SUCCESS, "done"),
         "locks its folder": (SUCCESS, ""),
@@ -105,7 +105,7 @@ def test_an_agent_that_misbehaves_is_contained_named_and_counted():
     assert not {pid for pid in processes() - before if b"1000" in _command(pid)}
 
 
-def test_waiting_for_a_slot_is_not_the_episodes_time_and_ends_without_a_reward():
+def test_waiting_for_a_slot_is_not_the_episodes_time():
     environment = make(num_tasks=1, sandbox={"max_concurrent": 1, "time_limit_s": 0.1})
     slots = environment._sandbox._places
 
@@ -119,13 +119,18 @@ def test_waiting_for_a_slot_is_not_the_episodes_time_and_ends_without_a_reward()
             await asyncio.sleep(0.3)
         result = await waiting
         assert episode._used_s - used_s <= result.latency_s - 0.29
-        async with slots:
-            result = await call_tool(episode.step(call("shell", command="true"), ()), 0.2)
-        with pytest.raises(EnvironmentFailed, match=r"raise that, or sandbox\.max_concurrent"):
-            episode.observe(result)
         await environment.close()
 
     asyncio.run(body())
+
+
+def test_a_repository_that_is_not_ready_in_time_ends_without_a_reward(monkeypatch):
+    monkeypatch.setattr("executor.repos.places.LocalPlace.open", lambda self: asyncio.Event().wait())
+    environment = make(num_tasks=1)
+    episode = environment.reset(environment.tasks[0], None)
+    result = asyncio.run(call_tool(episode.step(call("shell", command="true"), ()), 0.01))
+    with pytest.raises(EnvironmentFailed, match=r"not ready within executor\.tool_timeout_s"):
+        episode.observe(result)
 
 
 def _command(pid: int) -> bytes:

@@ -231,7 +231,8 @@ def test_a_checkpoint_is_whole_or_not_there_and_older_ones_go(tmp_path):
         save(checkpoints, 4, fail=True)
     assert checkpoints.latest() == tmp_path / "checkpoints" / "step-000003"
     assert not checkpoints.has(4)
-    assert (tmp_path / "checkpoints" / ".step-000004.partial").exists()
+    assert names(tmp_path / "checkpoints") == ["step-000002", "step-000003"]
+    (tmp_path / "checkpoints" / ".step-000004.partial").mkdir()  # as a kill leaves it
     path = save(checkpoints, 5, (0, 2))
     assert sorted(os.listdir(tmp_path / "checkpoints")) == ["step-000003", "step-000005"]
     assert (path / "trainer" / "weights").read_text() == "5"
@@ -268,3 +269,12 @@ def test_what_is_done_stays_done_and_is_stored_small(batches):
         assert all(n > progress.watermark for n in progress.beyond)
         plain = json.loads(json.dumps(progress.to_plain()))
         assert Progress.from_plain(plain, "here") == progress
+
+
+def test_a_users_copy_of_a_checkpoint_is_neither_resumed_from_nor_deleted(tmp_path):
+    checkpoints = checkpoints_of(tmp_path, keep=1)
+    copy = save(checkpoints, 1).with_name("step-000002.bak")
+    copy.mkdir()
+    assert checkpoints.latest().name == "step-000001"
+    save(checkpoints, 3)
+    assert sorted(os.listdir(copy.parent)) == ["step-000002.bak", "step-000003"]

@@ -146,7 +146,7 @@ def test_it_sees_nothing_of_the_driver(monkeypatch):
     assert (reached == "False") == ("net" in isolation)
 
 
-HEADS = [pytest.param(head, id=f"{head[0]} {head[1]}") for head in isolation._IN_FOLDER]
+HEADS = [pytest.param(head, id=f"{head[0]} {head[1]} {head[-1]}") for head in isolation._IN_FOLDER]
 
 
 @pytest.mark.parametrize("head", HEADS)
@@ -168,7 +168,8 @@ def test_a_program_with_a_folder_writes_there_only(head, monkeypatch, tmp_path):
                 os.open(place, os.O_TMPFILE | os.O_WRONLY)  # It has no name, so nothing can be left there.
             except OSError as error:
                 print(place, error.strerror)
-        os.system("grep CapEff /proc/self/status")  # Without capabilities it cannot mount anything.
+        print(os.statvfs("/proc/sys").f_flag & os.ST_RDONLY)
+        os.system("grep -E 'Cap(Inh|Prm|Eff|Amb)' /proc/self/status | cut -f2 | uniq")  # so it cannot mount
     """
     argv = [sys.executable, "-I", "-S", "-c", textwrap.dedent(code)]
 
@@ -179,9 +180,26 @@ def test_a_program_with_a_folder_writes_there_only(head, monkeypatch, tmp_path):
 
     said = asyncio.run(run()).payload.splitlines()
     assert said.pop(0) == "[] [] True"
-    assert said.pop().split() == ["CapEff:", "0" * 16]
+    assert said.pop() == "0" * 16
+    assert said.pop() == "1"
     assert said == ["['kept'] True", "/etc Read-only file system", "/usr Read-only file system"]
     assert {path.name for path in tmp_path.iterdir()} == {"kept", "new"}
+
+
+def test_bubblewrap_is_preferred_and_the_kernel_bounds_its_processes():
+    if shutil.which("bwrap", path=os.defpath) is None:
+        pytest.skip("no bwrap")
+    assert asyncio.run(isolation.Isolation.find(network=False)).folder_head[0] == "bwrap"
+    machine = Path("/proc/sys/kernel/pid_max").read_text()
+    code = """
+        import os, resource
+        print(min(int(open("/proc/sys/kernel/pid_max").read()), resource.getrlimit(resource.RLIMIT_NPROC)[1] % 2**32))
+        print(os.statvfs("/tmp").f_blocks * os.statvfs("/tmp").f_frsize)
+    """
+    bound, tmp_bytes = map(int, python(code, box(max_processes=50)).payload.split())
+    assert bound in (100, 400)  # by the limit of the user namespace, or by its process ids
+    assert tmp_bytes == 1 << 28
+    assert Path("/proc/sys/kernel/pid_max").read_text() == machine
 
 
 def test_an_installation_among_temporary_files_is_readable_and_nothing_beside_it(tmp_path, monkeypatch):
