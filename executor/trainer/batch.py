@@ -291,6 +291,7 @@ class StepResult:
     lr: the learning rate of this step. updated: whether it changed a weight (not at lr 0 or without any signal).
     offload_s: the part of train_s in which a colocated trainer restored and freed its gradients and reference model.
     peak_memory_gib: the most that tensors of rank 0 have taken on its GPU since it started; 0 on a CPU.
+    num_joiners: lent replicas that trained to the step's end. num_repeated_passes: because one was lost in them.
     """
 
     version: int
@@ -310,3 +311,5 @@ class StepResult:
     updated: bool = True
     offload_s: float = 0.0
     peak_memory_gib: float = 0.0
+    num_joiners: int = 0
+    num_repeated_passes: int = 0

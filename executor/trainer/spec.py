@@ -196,6 +196,7 @@ class TrainerSpec:
     master_port, control_port: ports on `master_address`, of the ranks' rendezvous and of rank 0's HTTP server.
     timeout_s: how long a rank waits for the others in one collective operation.
     colocated: engines use its GPUs between steps. writable: folders below which it may write; empty for anywhere.
+    joiner: the ranks are a copy of the model that trains for another trainer (`executor.hybrid`).
     """
 
     config: TrainerConfig
@@ -208,6 +209,7 @@ class TrainerSpec:
     timeout_s: float = 1800.0
     colocated: bool = False
     writable: tuple[str, ...] = ()
+    joiner: bool = False
 
     def check_writable(self, folder: str) -> None:
         """Raises UserError unless `folder`, which is about to be replaced, lies below one of `writable`."""

@@ -1,7 +1,7 @@
 """The GRPO loss, token log-probs over a tensor-parallel vocabulary, and the passes that compute them.
 
-After `train_pass` the gradients are those of one loss over the whole batch, however it was split. Logits are computed
-only for trained tokens and exist once, in the model's dtype.
+After any number of `accumulate_pass` and one `reduce_gradients`, the gradients are those of one loss over the whole
+batch, however it was split. Logits are computed only for trained tokens and exist once, in the model's dtype.
 """
 
 from collections.abc import Callable, Sequence
@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 from megatron.core import parallel_state
+from megatron.core.distributed import finalize_model_grads
 from megatron.core.pipeline_parallel import get_forward_backward_func
 from megatron.core.tensor_parallel import checkpoint, gather_from_sequence_parallel_region
 from numpy.typing import NDArray
@@ -137,12 +138,33 @@ def train_pass(
     softmax: Softmax = RAW,
     before: Sequence[Tensor] | None = None,
 ) -> dict[str, Tensor]:
-    """Forward and backward over this rank's micro-batches; gradients are ready afterwards, on all ranks.
+    """`accumulate_pass` and `reduce_gradients` in one."""
+    sums = accumulate_pass(model, micro_batches, references, config, place.dp_size, softmax, before)
+    reduce_gradients(model)
+    return sums
 
+
+def reduce_gradients(model: Any) -> None:
+    """Sum what all ranks have accumulated, once per optimizer step; each rank then has its shard's whole gradient."""
+    finalize_model_grads([model])
+
+
+def accumulate_pass(
+    model: Any,
+    micro_batches: Sequence[Packed | MicroBatch],
+    references: Sequence[Tensor] | None,
+    config: GrpoConfig,
+    dp_size: int,
+    softmax: Softmax = RAW,
+    before: Sequence[Tensor] | None = None,
+) -> dict[str, Tensor]:
+    """Forward and backward over this rank's micro-batches, added to its `main_grad` and not yet reduced.
+
+    dp_size: of the ranks that will reduce them.
     references, before: what `logprob_pass` gave for them; see `grpo_loss`. Returns this rank's sums of figures, empty
     where no logits are computed.
     """
-    scale = len(micro_batches) * place.dp_size  # undoes the means that Megatron takes over both
+    scale = len(micro_batches) * dp_size  # undoes the means that Megatron takes over both
 
     def loss_of(batch: Packed, index: int, tokens: Tokens) -> tuple[Tensor, dict[str, Tensor]]:
         rollout, advantages, weights = map(_tensor, (batch.rollout_logprobs, batch.advantages, batch.weights))
@@ -152,6 +174,7 @@ def train_pass(
         sums["entropy"] = (tokens.entropies * (weights > 0)).sum()
         return loss * scale, sums
 
+    unwrapped(model).config.finalize_model_grads_func = None  # the schedule would reduce at its end
     found = _run(model, _packed(micro_batches), loss_of, softmax, forward_only=False)
     if not found:
         return {}

@@ -10,8 +10,10 @@ import dataclasses
 import json
 import os
 import sys
+import time
 import traceback
 import warnings
+from collections.abc import Callable
 from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any
@@ -67,15 +69,14 @@ def _run(spec: TrainerSpec, rank: int) -> None:
         world_size=spec.world_size,
         timeout=timeout,
     )
-    _serve(spec)
+    (_serve_joiner if spec.joiner else _serve)(spec)
     dist.destroy_process_group()  # not after an error: it may wait for ranks that wait for this one
 
 
 def _serve(spec: TrainerSpec) -> None:
-    from executor.trainer.backend.exchange import broadcast_bytes
     from executor.trainer.backend.model import init_ranks
     from executor.trainer.backend.publishing import Publisher
-    from executor.trainer.backend.server import Command, Server
+    from executor.trainer.backend.server import Server
     from executor.trainer.backend.training import Trainer
     from executor.trainer.backend.transfer import DirectTransfer
 
@@ -99,16 +100,58 @@ def _serve(spec: TrainerSpec) -> None:
             health,
             trainer.finish_save,
             os.environ.get(SECRET_VARIABLE, ""),
+            trainer.members.status,
         )
+
+    def obey(command: Any) -> Any:
+        result = _obey(trainer, publisher, command)
+        trainer.vacate()
+        return result
+
+    _take_commands(server, place.control, obey)
+
+
+def _serve_joiner(spec: TrainerSpec) -> None:
+    """`fetch` begins a loan. The core then gives the orders, and `rest` is answered once the GPUs are free again."""
+    from executor.hybrid.joiner import Joiner
+    from executor.hybrid.link import Address
+    from executor.trainer.backend.model import init_ranks
+    from executor.trainer.backend.server import Server
+    from executor.trainer.backend.transfer import DirectTransfer
+
+    place = init_ranks(spec.config, spec.timeout_s)
+    joiner = Joiner(spec, place)
+    server: Server | None = None
+    if place.rank == 0:
+        health = {"version": -1, "notes": [], "world_size": spec.world_size}
+        secret = os.environ.get(SECRET_VARIABLE, "")
+        server = Server(spec.master_address, spec.control_port, DirectTransfer(), health.copy, secret=secret)
+
+    def obey(command: Any) -> Any:
+        given = command.arguments
+        if command.name == "fetch":
+            return {"version": joiner.fetch(Address(**given["address"]), given["timeout_s"])}
+        if command.name not in ("rest", "idle", "stop"):
+            raise UserError(f"joiner: no command {command.name!r}")
+        return {"resident_bytes": joiner.resident_bytes}
+
+    _take_commands(server, place.control, obey, lambda: joiner.follow() if joiner.link else None)
+
+
+def _take_commands(
+    server: Any, control: Any, obey: Callable[[Any], Any], afterwards: Callable[[], None] = lambda: None
+) -> None:
+    """Until `stop`. server: None but on rank 0. afterwards: runs once a command is answered."""
+    from executor.trainer.backend.exchange import broadcast_bytes
+    from executor.trainer.backend.server import Command
+
     while True:
         taken = server.next(_IDLE_S) if server else None
         command, answer = taken or (Command("idle", {}, b""), Future())
-        order = json.loads(broadcast_bytes(json.dumps(command[:2]).encode(), place.control))
-        command = Command(order[0], order[1], broadcast_bytes(command.body, place.control))
+        order = json.loads(broadcast_bytes(json.dumps(command[:2]).encode(), control))
+        command = Command(order[0], order[1], broadcast_bytes(command.body, control))
         try:
-            result = _obey(trainer, publisher, command)
-            trainer.vacate()
-            answer.set_result(result)
+            answer.set_result(obey(command))
         except UserError as error:
             answer.set_exception(error)
         except Exception as error:
@@ -118,6 +161,7 @@ def _serve(spec: TrainerSpec) -> None:
             if server:
                 server.close()
             return
+        afterwards()
 
 
 def _obey(trainer: Any, publisher: Any, command: Any) -> Any:
@@ -131,11 +175,18 @@ def _obey(trainer: Any, publisher: Any, command: Any) -> Any:
         return publisher.push(given["replica_id"], given["version"], trainer.version)
     if command.name == "weight_info":
         return publisher.info()
+    if command.name in ("invite", "admit", "dismiss"):
+        start_s = time.perf_counter()
+        version = {"version": trainer.version} if command.name == "invite" else {}
+        getattr(trainer.members, command.name)(**given, **version)
+        return {"pause_s": time.perf_counter() - start_s, "version": trainer.version}
     if command.name in ("save", "begin_save"):
         getattr(trainer, command.name)(given["folder"])
     elif command.name == "stop":
         with contextlib.suppress(UserError):  # whoever began that checkpoint hears of it
             trainer.finish_save()
+    elif command.name == "write_kept":
+        trainer.write_weights(given["folder"], publisher.kept(given["version"]))
     elif command.name == "unshare":
         trainer.unshare(given["ranks"])
     elif command.name in ("publish", "share"):

@@ -23,12 +23,18 @@ COLLECTIVE = (
     "publish",
     "share",
     "unshare",
+    "write_kept",
     "save",
     "begin_save",
     "push",
     "weight_info",
     "logprobs",
     "stop",
+    "invite",
+    "admit",
+    "dismiss",
+    "fetch",
+    "rest",
 )
 _MAX_BODY_BYTES = 16 * 1024**3
 
@@ -42,7 +48,10 @@ class Command(NamedTuple):
 
 
 class Server:
-    """See the module. health() tells what `GET /health` answers. secret: what other requests must carry."""
+    """See the module. health() tells what `GET /health` answers. secret: what other requests must carry.
+
+    members() tells which joiners train (`executor.hybrid`).
+    """
 
     def __init__(
         self,
@@ -52,12 +61,14 @@ class Server:
         health: Callable[[], dict[str, Any]],
         finish_save: Callable[[], None] = lambda: None,
         secret: str = "",
+        members: Callable[[], dict[str, Any]] = dict,
     ) -> None:
         self._queue: queue.Queue[tuple[Command, Future[Any]]] = queue.Queue()
         self._transfer = transfer
         self._health = health
         self.secret = secret
         self._finish_save = finish_save
+        self._members = members
         server = self
 
         class Handler(_Handler):
@@ -88,6 +99,8 @@ class Server:
             return future.result()
         if name == "health":
             return self._health()
+        if name == "members":
+            return self._members()
         if name == "finish_save":
             self._finish_save()
             return {}

@@ -6,7 +6,7 @@ UserError it is refused on all ranks, so that they stay in step.
 
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from dataclasses import replace
@@ -22,11 +22,12 @@ from torch import Tensor
 
 from executor.colocation.offload import Offloader
 from executor.colocation.snapshot import Snapshot
+from executor.hybrid.members import Members
+from executor.hybrid.share import ShareWorker, Work
 from executor.trainer.backend import checkpoint, export, grpo, optimizer
-from executor.trainer.backend.model import Place, build_model, for_training
+from executor.trainer.backend.model import Place
 from executor.trainer.batch import Sample, Softmax, StepPlan, StepResult, TrainBatch, mini_batches, plan_step
 from executor.trainer.hf_folder import stream_hf
-from executor.trainer.packing import packer_of
 from executor.trainer.shape import ModelShape, read_shape
 from executor.trainer.spec import TrainerSpec, decide
 from libra.cost.hardware import GIB
@@ -46,13 +47,14 @@ class Trainer:
         self._config = spec.config
         self._shape = random_shape or read_shape(spec.model_path)
         folder = None if random_shape else spec.model_path
-        self.packer = packer_of(spec.config, self._shape)
         self.notes: tuple[str, ...] = ()
-        self._reference: Any = None
-        if spec.config.grpo.kl_coef > 0:
-            self._reference = build_model(self._shape, spec.config, place, folder)
-            self._reference.requires_grad_(False).eval()
-        self._model = for_training(build_model(self._shape, spec.config, place, folder))
+        self._worker = ShareWorker(self._shape, spec.config, place, folder, folder)
+        self._model, self._reference, self.packer = (
+            self._worker.model,
+            self._worker.reference,
+            self._worker.packer,
+        )
+        self.members = Members(spec, self._worker)
         wanted = spec.config.optimizer
         if spec.colocated:
             wanted = replace(wanted, optimizer_cpu_offload=True, optimizer_offload_fraction=1.0)
@@ -103,7 +105,7 @@ class Trainer:
         """Train on `batch`, which makes `version`; nothing moves where no group has any spread of rewards."""
         if version != self.version + 1:
             raise UserError(f"trainer: step to version {version} asked for at version {self.version}")
-        start_s = time.perf_counter()
+        start_s, repeated = time.perf_counter(), self.members.num_repeated
         settings = self._config.grpo
         plan = plan_step(
             batch,
@@ -139,41 +141,40 @@ class Trainer:
             offload_s=offload_s,
             peak_memory_gib=torch.cuda.max_memory_allocated() / GIB if torch.cuda.is_available() else 0.0,
             updated=lr > 0 and bool(plan.samples),
+            num_joiners=len(self.members),
+            num_repeated_passes=self.members.num_repeated - repeated,
         )
 
     def _update(self, plan: StepPlan, softmax: Softmax) -> tuple[dict[str, float], float]:
         """An optimizer step for each mini-batch; the figures over all of them and all ranks, and the mean norm."""
-        settings, model, place = self._config.grpo, self._model, self.place
-        parts = [
-            self.packer.pack(part.samples, place.dp_rank, place.cp_rank, part.advantages, part.weights)
-            for part in mini_batches(plan, settings.mini_batches)
-        ]
+        first, *later = (Work(part, softmax) for part in mini_batches(plan, self._config.grpo.mini_batches))
         # The first optimizer step still has the weights that the batch began with.
-        befores = [None, *(grpo.logprob_pass(model, part, softmax=softmax) for part in parts[1:])]
+        parts = [first, *(replace(part, before=self.members.logprobs(part)) for part in later)]
         totals, norms = list[dict[str, float]](), list[float]()
-        for part, before in zip(parts, befores, strict=True):
-            references: list[Tensor] | None = None
-            if self._reference is not None:
-                references = grpo.logprob_pass(self._reference, part, softmax=softmax)
-            model.zero_grad_buffer()
-            sums = grpo.train_pass(model, part, references, settings, place, softmax, before)
-            if self._writing is not None and self.optimizer.is_offloaded:
-                wait([self._writing])  # which reads the offloaded state itself
-            succeeded, norm, _ = self.optimizer.step()
-            if not succeeded:
-                raise RuntimeError("a gradient is infinite or not a number; resume from the last checkpoint")
-            totals.append(self._total(sums))
-            norms.append(norm)
+        for part in parts:
+            totals.append(self._total(self.members.gradients(part)))
+            norms.append(self._apply())
         figures = {name: sum(total[name] for total in totals) for name in grpo.SUMS}
         figures |= {name: figures[name] / len(parts) for name in ("loss", "kl")}
         figures["logprob_diff_max"] = max(total["logprob_diff_max"] for total in totals)
         return figures, sum(norms) / len(parts)
 
-    def _total(self, sums: dict[str, Tensor]) -> dict[str, float]:
+    def _apply(self) -> float:
+        """Reduce the accumulated gradients and update the weights, the joiners' too; the gradient's norm."""
+        grpo.reduce_gradients(self._model)
+        if self._writing is not None and self.optimizer.is_offloaded:
+            wait([self._writing])  # which reads the offloaded state itself
+        succeeded, norm, _ = self.optimizer.step()
+        if not succeeded:
+            raise RuntimeError("a gradient is infinite or not a number; resume from the last checkpoint")
+        self.members.updated()
+        return norm
+
+    def _total(self, sums: dict[str, float]) -> dict[str, float]:
         """Figures over all DP and CP ranks; each set is counted once, not once per tensor-parallel rank."""
         counts = bool(sums) and self.place.tp_rank == 0
-        added = [float(sums[name]) if counts else 0.0 for name in grpo.SUMS]
-        largest = [float(sums["logprob_diff_max"]) if counts else 0.0]
+        added = [sums[name] if counts else 0.0 for name in grpo.SUMS]
+        largest = [sums["logprob_diff_max"] if counts else 0.0]
         total, peak = torch.tensor(added, dtype=torch.float64), torch.tensor(largest, dtype=torch.float64)
         dist.all_reduce(total, group=self.place.control)
         dist.all_reduce(peak, dist.ReduceOp.MAX, group=self.place.control)
@@ -184,17 +185,12 @@ class Trainer:
         if not samples:
             return []
         micro_batches = self.packer.pack(samples, self.place.dp_rank, self.place.cp_rank)
-        model = self._model
-        model.eval()
-        try:
-            rows = grpo.logprob_pass(model, micro_batches)
-        finally:
-            model.train()
         ends = np.cumsum([len(sample.tokens) for sample in samples])
-        flat = torch.zeros(int(ends[-1]), device="cpu")
-        if self.place.is_last_stage and self.place.tp_rank == 0:
-            for batch, found in zip(micro_batches, rows, strict=True):
-                flat[torch.from_numpy(batch.places)] = found.cpu()
+        self._model.eval()
+        try:
+            flat = self._worker.scatter(micro_batches, int(ends[-1]))
+        finally:
+            self._model.train()
         dist.all_reduce(flat, group=self.place.control)
         return np.split(flat.numpy(), ends[:-1]) if self.place.rank == 0 else []
 
@@ -202,10 +198,10 @@ class Trainer:
         """Hugging Face weights on rank 0, {} elsewhere."""
         return export.gather_hf(self._model, self._shape, self.place)
 
-    def write_weights(self, folder: str) -> None:
-        """Export to `folder`."""
+    def write_weights(self, folder: str, copies: Mapping[Any, Tensor] | None = None) -> None:
+        """Export to `folder`. copies: see `WeightStream.read`."""
         self.spec.check_writable(folder)
-        tensors = (tensor for _, tensor in self.weights.read())
+        tensors = (tensor for _, tensor in self.weights.read(copies))
 
         def write() -> None:
             try:
