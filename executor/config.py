@@ -261,11 +261,8 @@ def with_plans_as_applied(resolved: Resolved) -> Resolved:
     planner = resolved.experiment.global_resource_planner
     if not (planner.enabled and planner.runtime_dynamic_reconfiguration_enabled):
         return resolved
-    if planner.runtime_reconfigure_training:
-        why = "runtime_reconfigure_training, which a real trainer cannot follow"
-    elif not planner.runtime_manage_rollout_processes:
-        why = "runtime_manage_rollout_processes false"
-    else:
+    if planner.runtime_reconfigure_training or planner.runtime_manage_rollout_processes:
         return resolved
+    why = "runtime_manage_rollout_processes false"
     resolved.document.replace("global_resource_planner.runtime_dynamic_reconfiguration_enabled", False, why)
     return resolve(resolved.document, {name: type(block) for name, block in resolved.private.items()})

@@ -109,6 +109,9 @@ def _layout(plan: RunPlan) -> list[str]:
         lines.append(f"colocated    the replicas sleep during train steps{share}")
     if note := planning_note(plan.resolved):
         lines.append(f"planner      {note}")
+    if (forced := plan.as_forced()) is not None:
+        sizes = ":".join(map(str, forced.split.rollout_tp))
+        lines.append(f"forced plan  {forced.split.train_gpus} GPUs train, and replicas have TP {sizes}")
     for i, replica in enumerate(plan.replicas):
         if plan.installed is None:
             where = f"at {config.engines.endpoints[i]}, started externally"

@@ -13,6 +13,7 @@ from executor.startup.memory import host_fit, trainer_fit
 from executor.startup.plan import make_plan
 from executor.startup.preflight import check_disk, check_inputs, look_at_environment
 from executor.store.checkpoints import version_reached
+from executor.store.plan_file import PlanFile
 from executor.store.run_folder import CHECKPOINTS, RUN_FILE, RunFolder
 from executor.store.run_state import RunState, folder_of_job, request_stop
 from libra.errors import UserError
@@ -20,6 +21,7 @@ from libra.slurm import commands, script
 from libra.slurm.jobs import Job, find_job
 
 _POLL_S = 1.0
+_ENTRIES_SHOWN = 5
 
 
 def submit(args: argparse.Namespace) -> int:
@@ -68,12 +70,15 @@ def status(args: argparse.Namespace) -> int:
     state = RunState.read(root) if root else RunState("submitted", job_id=args.run)
     phase = phase_of(state, job, time.time())
     saved = version_reached(root / CHECKPOINTS) if root else 0
+    plans, plan_rows = _plans(root)
     if args.json:
         more = {
             "phase": phase,
             "folder": root and str(root),
             "checkpoint": saved,
             "job_state": job and job.state,
+            "plan": plans.in_force and dataclasses.asdict(plans.in_force),
+            "plan_history": [dataclasses.asdict(entry) for entry in plans.entries],
         }
         print(json.dumps(dataclasses.asdict(state) | more, indent=2))
         return 0
@@ -99,10 +104,24 @@ def status(args: argparse.Namespace) -> int:
             "launch",
             overhead_s and f"{overhead_s:.1f} s to the first turn, beside the start of engines and trainer",
         ),
+        *plan_rows,
         *(("incident", line) for line in state.incidents),
     ]
     print("\n".join(f"{name:<12s} {text}" for name, text in rows if text))
     return 0
+
+
+def _plans(root: Path | None) -> tuple[PlanFile, list[tuple[str, str]]]:
+    """With rows for the plan in force and the newest entries of each kind."""
+    try:
+        plans = PlanFile.read(root) if root else PlanFile()
+        rows = [("plan", str(plans.in_force or ""))]
+    except UserError as error:
+        return PlanFile(), [("plan", str(error))]
+    for i, entry in enumerate(plans.entries):
+        if sum(later.kind == entry.kind for later in plans.entries[i:]) <= _ENTRIES_SHOWN:
+            rows.append((entry.kind, str(entry)))
+    return plans, rows
 
 
 def stop(args: argparse.Namespace) -> int:

@@ -168,6 +168,7 @@ class RealReplica:
         self._suspected = asyncio.Event()
         self._acquitted: list[asyncio.Future[None]] = []
         self._joined = False
+        self._sender = 0
         self.asleep = False
         self.version = WeightVersion(-1)
 
@@ -302,6 +303,8 @@ class RealReplica:
         afterwards; unless `keep_prefix_cache`, their KV is computed again under the new weights.
         Raises LoadFailed.
         """
+        if isinstance(update, BroadcastUpdate) and update.sender != self._sender:
+            self._joined, self._sender = False, update.sender
         refresh = Refresh(self.client, update, version, keep_prefix_cache, self._joined, self.asleep)
         paused_s = self._now()
         try:

@@ -40,8 +40,8 @@ class BroadcastUpdate:
     """Take them from the trainer, rank 0 of a group that it shares with this replica's workers.
 
     join, send: the trainer's side of the rendezvous and of the broadcast; each runs while the engine does its own.
-    join is called once in an engine's life. dtypes: names of torch types. Tensors go in this order.
-    done: called when the load has ended, however it did.
+    join is called once for each `sender`, which counts the trainer's restarts. dtypes: names of torch types.
+    Tensors go in this order. done: called when the load has ended, however it did.
     """
 
     master_address: str
@@ -55,6 +55,7 @@ class BroadcastUpdate:
     rank_offset: int = 1
     packing: Packing = UNPACKED
     done: Callable[[], None] = lambda: None
+    sender: int = 0
 
 
 @dataclass(frozen=True, slots=True)

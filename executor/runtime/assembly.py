@@ -30,12 +30,15 @@ from executor.runtime.giving_up import GivingUp, nothing_trained
 from executor.runtime.status import Status
 from executor.shared_load import LoadFiles, SharedLoad, settings_of
 from executor.startup.launching import empty_kv_folder, engine_launcher
-from executor.startup.plan import RunPlan
+from executor.startup.plan import RunPlan, train_layout
 from executor.store.checkpoints import Checkpoints, Progress
 from executor.store.journal import JournaledRecord
 from executor.store.run_folder import RunFolder
 from executor.swap.gpus import GpuLedger
-from executor.trainer.client import TrainerClient
+from executor.swap.history import PlanHistory
+from executor.swap.last_engine import bring_one_up
+from executor.swap.restart import RestartHooks, Restarts
+from executor.swap.trainer import LaunchedTrainer
 from executor.world.environment import RealEnvironment
 from executor.world.planner import RealPlanner
 from executor.world.source import TaskOrder, TaskSource
@@ -89,7 +92,7 @@ class RealWorld:
         plan: RunPlan,
         folder: RunFolder,
         launcher: Launcher,
-        trainer: TrainerClient,
+        trainer: LaunchedTrainer,
         weights: PublishedWeights,
         checkpoints: Checkpoints,
         session: aiohttp.ClientSession,
@@ -151,6 +154,8 @@ class RealWorld:
             before_launch=weights.release,
         )
         self.gpus = GpuLedger(self.engines.lives, plan.layout.gpus_per_node)
+        self.restarts = self._restarts_on(launcher)
+        self._history: PlanHistory | None = None
         self._log = RunLog(folder.root, config, self.version, tokens, dashboards)
         self._evaluator = self._evaluator_of(held_out, tokens) if held_out else None
         self._finishing = False
@@ -219,7 +224,8 @@ class RealWorld:
             self._writer = writer
             self.clock.restart()
             self.driver.spawn(self._poll(), "poll of the engines")
-            self.driver.spawn(self._trainer.watch(), "watch of the trainer")
+            self.restarts.watch()
+            self._history = self._plan_history()
             if self._loads is not None:
                 self.driver.spawn(self._share(self._loads), "load shared with other routers")
             try:
@@ -230,6 +236,8 @@ class RealWorld:
             except Exception as raised:
                 error, reason = raised, EndReason.FAILED
             finally:
+                if self._history is not None:
+                    self._history.close(str(error or ""))
                 self.status.close()
                 self._evidence.close()
                 if self._loads is not None:
@@ -276,6 +284,8 @@ class RealWorld:
             raise UserError(f"step {version} was saved but not evaluated; run the same command to try again")
 
     async def _evaluate_last(self, evaluator: Evaluator, version: int) -> bool:
+        if self._history is not None:
+            await bring_one_up(self.engines)
         return await evaluator.finish(list(self.controller.view.replicas), version)
 
     def _evaluator_of(self, held_out: HeldOut, tokens: ChatTokens) -> Evaluator:
@@ -303,6 +313,8 @@ class RealWorld:
             self._evaluator.on_loaded(event.replica_id, event.version)
         elif self._evaluator and isinstance(event, ev.ReplicaReady) and event.closes != NO_ACTION:
             self._evaluator.on_loaded(event.replica_id, event.weight_version)
+        if isinstance(event, ev.ReplicaStopped):
+            self._weights.forget(event.replica_id)
         self.driver.emit(event)
 
     async def _before_step(self) -> None:
@@ -355,13 +367,42 @@ class RealWorld:
 
     def _resizer(self) -> Resizer | None:
         """What carries out `ResizeTrainer`."""
-        return None
+        return None if self._plan.layout.colocated else self.restarts
+
+    def _restarts_on(self, launcher: Launcher) -> Restarts:
+        plan = self._plan
+        return Restarts(
+            self._trainer,
+            plan.trainer,
+            plan.layout.ranks,
+            launcher,
+            self.gpus,
+            self._weights,
+            self._checkpoints,
+            self._folder.progress,
+            RestartHooks(plan.trainer_under, self._sync_record, self.status.say, self.driver.spawn),
+            startup_timeout_s=plan.config.engines.startup_timeout_s,
+            last_step=plan.resolved.experiment.total_steps,
+        )
+
+    def _plan_history(self) -> PlanHistory | None:
+        plan = self._plan
+        if "planning" not in plan.resolved.policies:
+            return None
+        configured = train_layout(plan.trainer_under()).numbers
+        return PlanHistory(self._folder.root, self.controller.view, plan.split, configured, self.status.show)
+
+    def _sync_record(self) -> None:
+        assert self._writer is not None
+        self._writer.sync()
 
     async def _poll(self) -> None:
         while True:
             await self.engines.sample()
             await asyncio.sleep(self._plan.config.metrics_period_s)
             replicas = self.controller.view.replicas.values()
+            if self.controller.view.trainer.resizing:  # replicas may follow on the GPUs that it leaves
+                continue
             if replicas and all(each.status in GONE and not each.wanted for each in replicas):
                 self.driver.stop(EndReason.STALLED)  # timers alone would keep the GPUs for ever
 
@@ -377,8 +418,7 @@ class RealWorld:
             return
         await self._checkpoints.finish()
         if not self._checkpoints.has(version):
-            assert self._writer is not None
-            self._writer.sync()
+            self._sync_record()
             await self._checkpoints.begin(progress, self._trainer)
         if due or version == self._plan.resolved.experiment.total_steps:
             await self._checkpoints.finish()
@@ -410,6 +450,8 @@ class RealWorld:
                 self.status.say(f"no plan was found: {event.message}")
         if hopeless := self.controller.view.failure or self._giving_up.on_step(step):
             self.driver.fail(UserError(hopeless))
+        if self._history is not None:
+            self._history.on_step(step)
         if self._learn is not None:
             self._learn(step)
         self.status.on_step(step)

@@ -25,7 +25,9 @@ from executor.startup.plan import RunPlan
 from executor.startup.preflight import close_environment
 from executor.store.checkpoints import Checkpoints
 from executor.store.evidence import evidence_of
+from executor.store.plan_file import PlanFile
 from executor.store.run_folder import CHECKPOINTS, RunFolder
+from executor.swap.trainer import LaunchedTrainer, Ranks
 from executor.trainer.buckets import BUCKET_BYTES
 from executor.trainer.client import TrainerClient, TrainerLost
 from executor.trainer.processes import TrainerProcesses
@@ -45,35 +47,40 @@ _STOP_S = 5.0
 @asynccontextmanager
 async def launched_trainer(
     plan: RunPlan, folder: RunFolder, launcher: Launcher
-) -> AsyncIterator[TrainerClient]:
+) -> AsyncIterator[LaunchedTrainer]:
     """The trainer's ranks, and their client; both are gone afterwards."""
-    processes = await TrainerProcesses.start(
-        plan.trainer,
-        plan.model_path,
-        folder.logs,
-        {launcher.node(node_id): count for node_id, count in plan.layout.ranks.items()},
-        start_version=folder.progress.version,
-        checkpoint=folder.checkpoint / "trainer" if folder.checkpoint is not None else "",
-        on_gpus=plan.layout.on_gpus,
-        colocated=plan.layout.colocated,
-        python=plan.config.trainer_python,
-        secret=plan.secret,
-        writable=(folder.root, folder.weights, folder.root / CHECKPOINTS),
-    )
+
+    async def start(ranks: Ranks) -> TrainerProcesses:
+        return await TrainerProcesses.start(
+            ranks.config,
+            plan.model_path,
+            folder.logs,
+            ranks.nodes,
+            start_version=ranks.version,
+            checkpoint=ranks.checkpoint or "",
+            on_gpus=plan.layout.on_gpus,
+            colocated=plan.layout.colocated,
+            python=plan.config.trainer_python,
+            secret=plan.secret,
+            writable=(folder.root, folder.weights, folder.root / CHECKPOINTS),
+            gpus=ranks.gpus,
+        )
+
+    nodes = {launcher.node(node_id): count for node_id, count in plan.layout.ranks.items()}
+    checkpoint = folder.checkpoint and folder.checkpoint / "trainer"
+    trainer = LaunchedTrainer(start, plan.config.heartbeat_timeout_s, plan.secret)
     try:
-        async with TrainerClient(
-            processes.base_url, processes.died, plan.config.heartbeat_timeout_s, plan.secret
-        ) as client:
-            yield client
+        await trainer.launch(Ranks(plan.trainer, nodes, {}, folder.progress.version, checkpoint))
+        yield trainer
     finally:
-        await processes.stop()
+        await trainer.shut_down()
 
 
 @dataclass(frozen=True)
 class Parts:
     """What a run is built on, for tests to put something else in its place."""
 
-    trainer: Callable[[RunPlan, RunFolder, Launcher], AbstractAsyncContextManager[TrainerClient]] = (
+    trainer: Callable[[RunPlan, RunFolder, Launcher], AbstractAsyncContextManager[LaunchedTrainer]] = (
         launched_trainer
     )
     tokens: Callable[[Path], ChatTokens] = ChatTokens.load
@@ -93,6 +100,7 @@ async def execute(
 
     Raises UserError where the run could not begin; what breaks it later is `Outcome.error`, and its record is kept.
     """
+    plan = plan.as_in_force(folder.root)
     config = plan.config
     parts = parts or Parts()
     nodes = {node_id: launcher.node(node_id) for node_id in plan.layout.used_nodes}  # all, before any is used
@@ -154,6 +162,8 @@ def _resume(plan: RunPlan, folder: RunFolder, checkpoints: Checkpoints, say: Cal
         say(f"warning: {warning}")
     if folder.checkpoint is not None:
         say(f"going on after step {folder.progress.version}, from {folder.checkpoint}")
+    if any(entry.kind == "applied" for entry in PlanFile.read(folder.root).entries):
+        say(f"going on under the plan in force: {plan.split}")
     if (folder.root / FINAL).exists():
         say(f"{folder.root / FINAL} keeps its earlier weights until this run completes")
 

@@ -6,6 +6,7 @@ before any process starts.
 
 import dataclasses
 import os
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -23,8 +24,10 @@ from executor.episodes import SamplingConfig
 from executor.results.held_out import Splits, load_splits
 from executor.shared_load import settings_of
 from executor.startup.model_source import TOKENIZER_FILES, ModelSource, commit_of_run, find_source
-from executor.startup.planning import CPU, real_solver, with_initial_split
+from executor.startup.planning import CPU, forced_plan, real_solver, with_initial_split
 from executor.startup.trainer import resolve_trainer
+from executor.store.plan_file import PlanFile, StoredPlan
+from executor.store.run_folder import PLANS_FILE
 from executor.trainer.shape import ModelShape
 from executor.trainer.spec import MemoryEstimate, TrainerConfig, estimate_memory, running_layout
 from libra.config.resolve import Resolved
@@ -35,7 +38,9 @@ from libra.cost.colocation import share_beside_trainer
 from libra.cost.hardware import find_gpu, kv_capacity_tokens
 from libra.cost.training.layout import TrainLayout
 from libra.errors import UserError
-from libra.planner.placement import first_fit, train_gpus_at_start
+from libra.planner.placement import adopt, first_fit, train_gpus_at_start
+from libra.planner.plan import Plan
+from libra.planner.transition import plan_transition
 from libra.ports import Solve
 from libra.slurm.config import SlurmConfig
 from libra.workloads.environment import EnvironmentWorkload
@@ -165,9 +170,68 @@ class RunPlan:
         planner = self.resolved.experiment.global_resource_planner
         if self.installed is None:
             return []
-        if planner.enabled and planner.runtime_dynamic_reconfiguration_enabled:
-            return [1] * (self.layout.gpus_per_node - self.layout.train_gpus[node_id])
-        return [replica.tp for replica in self.replicas if replica.node_id == node_id]
+        here = [replica.tp for replica in self.replicas if replica.node_id == node_id]
+        if not (planner.enabled and planner.runtime_dynamic_reconfiguration_enabled):
+            return here
+        room = self.layout.gpus_per_node - self.layout.train_gpus[node_id]
+        new = Counter(planner.force_rollout_tp_list) - Counter(replica.tp for replica in self.replicas)
+        forced = [*here, *new.elements()]
+        return forced if planner.force_rollout_tp_list and sum(forced) <= room else [1] * room
+
+    @property
+    def split(self) -> StoredPlan:
+        """The trainer's layout and the replicas' TP sizes."""
+        sizes = sorted((replica.tp for replica in self.replicas), reverse=True)
+        return StoredPlan(train_layout(self.trainer).numbers, tuple(sizes))
+
+    def trainer_under(self, layout: tuple[int, ...] = (), num_gpus: int = 0) -> TrainerConfig:
+        """The trainer under a plan's layout or on so many GPUs; by default as configured. Raises UserError."""
+        return resolve_trainer(self.config.trainer, self.resolved.experiment, self.shape, layout, num_gpus)
+
+    def with_split(self, trainer: TrainerConfig, tp_list: Sequence[int]) -> "RunPlan":
+        """The same run with this trainer and these replicas; `resolved` stays as it is. Raises UserError."""
+        _check_engine_tp(tp_list, self.shape, self.model_path)
+        layout = _layout(self.resolved.experiment, self.config, trainer, self.installed, list(tp_list))
+        memory = estimate_memory(trainer, self.shape, on_gpu=layout.on_gpus, colocated=layout.colocated)
+        return dataclasses.replace(self, trainer=trainer, layout=layout, memory=memory)
+
+    def as_in_force(self, root: Path) -> "RunPlan":
+        """Under the plan that was last in force in the run in `root`. Raises UserError.
+
+        If the experiment states another layout than it did then, that counts, on the plan's GPUs.
+        """
+        stored = PlanFile.read(root)
+        if (split := stored.in_force) is None or not self.resolved.experiment.global_resource_planner.enabled:
+            return self
+        try:
+            is_edited = stored.configured_layout != train_layout(self.trainer_under()).numbers
+            trainer = self.trainer_under(() if is_edited else split.train_layout, split.train_gpus)
+            if self.installed is None or split.rollout_tp == self.split.rollout_tp:
+                return self.with_split(trainer, [replica.tp for replica in self.replicas])
+            return self.with_split(trainer, split.rollout_tp)
+        except UserError as error:
+            raise UserError(
+                f"{root / PLANS_FILE}: the plan in force does not fit this experiment ({error}); give another "
+                "--out, or remove this file to resume with the configured split"
+            ) from None
+
+    def as_forced(self) -> "RunPlan | None":
+        """Under the plan that is forced on it; None where there is none, or it is in force. Raises UserError."""
+        current = Plan(train_layout(self.trainer), self.split.rollout_tp)
+        forced = forced_plan(self.resolved, current)
+        if forced is None or StoredPlan(forced.train.numbers, forced.rollout_tp) == self.split:
+            return None
+        experiment, layout = self.resolved.experiment, self.layout
+        then = self.with_split(self.trainer_under(forced.train.numbers), forced.rollout_tp)
+        replicas = [(replica.replica_id, replica.tp, replica.node_id) for replica in self.replicas]
+        now = adopt(current.train, ClusterConfig(len(layout.train_gpus), layout.gpus_per_node), replicas)
+        try:
+            plan_transition(
+                now, forced, experiment.transition_cost(), experiment.global_resource_planner.transition()
+            )
+        except UserError as error:
+            raise UserError(f"global_resource_planner: the forced plan cannot be applied: {error}") from None
+        return then
 
     @property
     def engines(self) -> EnginesConfig:
@@ -196,8 +260,8 @@ def make_plan(resolved: Resolved, resumes: Path | None = None) -> RunPlan:
     """Find out and check everything. Raises UserError.
 
     resumes: the run's folder, whose checkpoints pin the snapshot of a hub model. The weights of such a model are
-    downloaded later, by `executor.startup.preflight.check_inputs`. The plan's `resolved` has the split that the
-    planner chose, now or when that run began.
+    downloaded later, by `executor.startup.preflight.check_inputs`. The plan's `resolved` has the split that the run
+    began with, and its trainer and replicas are those of the plan in force.
     """
     resolved = with_initial_split(resolved, resumes)
     experiment = resolved.experiment
@@ -226,11 +290,11 @@ def make_plan(resolved: Resolved, resumes: Path | None = None) -> RunPlan:
     installed = _find_engines(resolved, config)
     environment = find_environment(workload.environment, resolved.document)
     solve = real_solver(resolved, train_layout(trainer).numbers, shape, installed)
-    layout = _layout(experiment, config, trainer, installed)
+    layout = _layout(experiment, config, trainer, installed, rollout.tp_list())
     if layout.on_gpus and installed is not None:
         _check_engines_fit(experiment, shape)
     made = environment.make()
-    return RunPlan(
+    plan = RunPlan(
         resolved=resolved,
         config=config,
         workload=workload,
@@ -246,6 +310,9 @@ def make_plan(resolved: Resolved, resumes: Path | None = None) -> RunPlan:
         repo_id=source.repo_id,
         splits=load_splits(workload.environment, resolved.document, made, config.evaluation),
     )
+    plan = plan if resumes is None else plan.as_in_force(resumes)
+    plan.as_forced()
+    return plan
 
 
 def _find_engines(resolved: Resolved, config: ExecutorConfig) -> Installed | None:
@@ -335,7 +402,11 @@ def _find_model(resolved: Resolved, name: str, resumes: Path | None) -> tuple[Mo
 
 
 def _layout(
-    experiment: ExperimentConfig, config: ExecutorConfig, trainer: TrainerConfig, installed: Installed | None
+    experiment: ExperimentConfig,
+    config: ExecutorConfig,
+    trainer: TrainerConfig,
+    installed: Installed | None,
+    tp_list: list[int],
 ) -> RunLayout:
     """Without Slurm one machine has all of the cluster, or is said to."""
     cluster = (
@@ -351,7 +422,7 @@ def _layout(
         return lay_out(
             cluster,
             train_layout(trainer),
-            experiment.heterogeneous_rollout.tp_list(),
+            tp_list,
             on_gpus=on_gpus,
             colocate=experiment.colocate,
         )

@@ -1,4 +1,4 @@
-"""Sets up the resource planner for a real run, in which replicas may change and the trainer keeps its layout.
+"""Sets up the resource planner for a real run, whose trainer changes only with `runtime_reconfigure_training`.
 
 Settings that could never be applied, or would price another machine or model, are rejected at the start. The search
 (`executor.world.solving`) has candidate plans simulated by a `python -m sim evaluate` child process.
@@ -21,6 +21,7 @@ from executor.trainer.shape import ModelShape
 from libra.config.document import Document, Tree
 from libra.config.planning import (
     PLANNED,
+    PLANNED_BEFORE,
     preset_for_episodes,
     problem_of,
     request_of,
@@ -30,12 +31,14 @@ from libra.config.planning import (
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at, value_at
 from libra.cost.hardware import find_model
+from libra.cost.training.layout import TrainLayout
 from libra.cost.training.layout_search import TrainerLayoutConfig
 from libra.errors import UserError
 from libra.planner.history import TrajectorySizes
 from libra.planner.infeasible import require_plan
 from libra.planner.plan import Plan
 from libra.planner.problem import TrainerAbilities
+from libra.planner.train_options import train_layouts
 from libra.ports import Solve
 from libra.workloads.environment import EnvironmentWorkload
 
@@ -73,8 +76,8 @@ _SPLIT: Final = (
     _STRATEGY,
     "global_resource_planner.fixed_train_gpus",
 )
+_TRAIN_GPUS: Final = ("force_train_gpus", "runtime_training_pool_target_gpus", "fixed_train_gpus")
 _SIZES: Final = (*(f"train_{name}_size" for name in ("tp", "pp", "cp", "dp", "ep")), "micro_batch_tokens")
-_RESUMED: Final = "the split of the resumed run"
 
 
 def with_initial_split(resolved: Resolved, resumes: Path | None) -> Resolved:
@@ -112,19 +115,50 @@ def _with_stored_split(resolved: Resolved, stored: Document) -> Resolved:
     open_sizes = [f"trainer.{name}" for name in _SIZES if getattr(trainer, name) == getattr(unset, name)]
     for key in (*_SPLIT, *open_sizes):
         if (value := value_at(stored, key)) is not None:
-            document.replace(key, value, _RESUMED)
+            document.replace(key, value, PLANNED_BEFORE)
     return resolve_for_executor(document)
 
 
 def _plans_other_trainers(resolved: Resolved) -> bool:
-    """Whether plans, which are only recorded then, may have another trainer than the one that runs."""
+    """Whether plans may have another trainer than the one that runs, be it only for the record."""
     experiment = resolved.experiment
     planner = experiment.global_resource_planner
-    if planner.runtime_dynamic_reconfiguration_enabled:
-        return False
     if planner.runtime_reconfigure_training is not None:
         return planner.runtime_reconfigure_training
-    return planner.constraints().train_gpus not in (0, experiment.train_gpus)
+    if planner.runtime_training_pool_plan_only:
+        return True
+    is_forced = planner.constraints().train_gpus not in (0, experiment.train_gpus)
+    return is_forced and not planner.runtime_dynamic_reconfiguration_enabled
+
+
+def swaps_trainer(resolved: Resolved) -> bool:
+    """Whether a plan may restart the trainer under another layout."""
+    planner = resolved.experiment.global_resource_planner
+    applies = planner.enabled and planner.runtime_dynamic_reconfiguration_enabled
+    return (
+        applies and bool(planner.runtime_reconfigure_training) and not planner.runtime_training_pool_plan_only
+    )
+
+
+def forced_plan(resolved: Resolved, current: Plan) -> Plan | None:
+    """The plan that the `force_*` settings lead to, if they fix the size of the trainer and of the replicas.
+
+    Where the search has several layouts to choose from, this is the first. Call `real_solver` before.
+    """
+    planner = resolved.experiment.global_resource_planner
+    if not (
+        planner.enabled and planner.runtime_dynamic_reconfiguration_enabled and planner.force_rollout_tp_list
+    ):
+        return None
+    train: TrainLayout | None = current.train
+    if _plans_other_trainers(resolved):
+        num_gpus = planner.constraints().train_gpus
+        if num_gpus != current.train_gpus:
+            train = next(train_layouts(problem_of(resolved), num_gpus), None)
+    if train is None:
+        return None
+    plan = Plan(train, tuple(sorted(planner.force_rollout_tp_list, reverse=True)))
+    return None if planner.forbidden_by(current, plan) else plan
 
 
 def real_solver(
@@ -137,8 +171,8 @@ def real_solver(
     planner = resolved.experiment.global_resource_planner
     if planner.elastic_hybrid_planning_enabled:
         raise UserError(
-            "global_resource_planner.elastic_hybrid_planning_enabled: nothing can be lent to a real trainer, which "
-            "keeps its layout; set it to false"
+            "global_resource_planner.elastic_hybrid_planning_enabled: nothing can be lent to a real trainer; set it "
+            "to false"
         )
     if not planner.enabled:
         return None
@@ -149,8 +183,28 @@ def real_solver(
         )
     _check_prices(resolved, shape, installed)
     abilities = TrainerAbilities(layout=() if _plans_other_trainers(resolved) else layout)
-    require_plan(problem_of(resolved, abilities))
+    _require_plan(resolved, abilities)
     return solver_of(resolved, abilities, SimulatorProcess(resolved.tree()))
+
+
+def _require_plan(resolved: Resolved, abilities: TrainerAbilities) -> None:
+    """The refusal names the setting that gave the trainer's size, and what lets that size change."""
+    experiment = resolved.experiment
+    planner = experiment.global_resource_planner
+    try:
+        require_plan(problem_of(resolved, abilities))
+    except UserError as error:
+        message = str(error)
+        if "force_train_gpus" not in message:
+            raise
+        name = next(name for name in _TRAIN_GPUS if getattr(planner, name))
+        hint = "the trainer has whole replicas of TP x PP x CP GPUs, beside the engines"
+        if abilities.layout:
+            hint = (
+                "the trainer keeps its size without runtime_reconfigure_training (GRP_RECONFIGURE_TRAINING=1)"
+            )
+        origin = origin_at(resolved.document, f"global_resource_planner.{name}")
+        raise UserError(f"{origin}: {message.replace('force_train_gpus', name)}: {hint}") from None
 
 
 def _check_prices(resolved: Resolved, shape: ModelShape, installed: Installed | None) -> None:
@@ -175,10 +229,10 @@ def planning_note(resolved: Resolved) -> str:
     planner = resolved.experiment.global_resource_planner
     if not planner.enabled:
         return ""
-    if _plans_other_trainers(resolved):
+    if swaps_trainer(resolved):
+        replicas = "changes replicas, and " if planner.runtime_manage_rollout_processes else ""
         return (
-            "only records plans, and applies none: they change the trainer (as a cluster swap does), and a real "
-            f"trainer keeps its layout{_first_split(resolved)}"
+            f"{replicas}restarts the trainer from a checkpoint to change its layout{_first_split(resolved)}"
         )
     does = "changes replicas" if planner.runtime_dynamic_reconfiguration_enabled else "only records plans"
     return f"{does}; the trainer keeps its layout{_first_split(resolved)}"
@@ -186,8 +240,8 @@ def planning_note(resolved: Resolved) -> str:
 
 def _first_split(resolved: Resolved) -> str:
     experiment, origin = resolved.experiment, origin_at(resolved.document, _STRATEGY)
-    if origin == _RESUMED:
-        return ", and the run keeps the split that it began with"
+    if origin == PLANNED_BEFORE:
+        return ", and the first split is not planned again"
     if origin == PLANNED:
         preset = preset_for_episodes(experiment)
         lengths = f"the preset {preset.preset}" if preset else "workload.simulated"

@@ -32,6 +32,7 @@ from executor.startup.memory import RANK_GIB as RANK_GIB
 from executor.startup.memory import Verdict, check_host_memory, host_parts_gib, trainer_fit
 from executor.startup.model_source import ModelSource
 from executor.startup.plan import PROCESSED_LOGPROBS, RunPlan
+from executor.startup.planning import swaps_trainer
 from executor.startup.prompts import NUM_PROMPTS_LOOKED_AT as NUM_PROMPTS_LOOKED_AT
 from executor.startup.prompts import check_prompts
 from executor.store.run_folder import CHECKPOINTS
@@ -168,6 +169,7 @@ def check_disk(plan: RunPlan, out: Path) -> Verdict:
     # Bytes a parameter: Adam's two moments and the weights in float32, and these again where they are bfloat16.
     weight_bytes, saved_bytes = (4, 12) if plan.trainer.dtype == "float32" else (2, 14)
     interval, steps = config.checkpoint.interval_steps, plan.resolved.experiment.total_steps
+    interval = 1 if swaps_trainer(plan.resolved) else interval  # a restart writes one too
     num_saved = min(config.checkpoint.keep + 1, -(-steps // (interval or steps)))
     num_saved = max(1, num_saved - len(list((out / CHECKPOINTS).glob("step-*"))))
     num_published = config.weight_sync.keep_versions + 1 if config.weight_sync.mode == "disk" else 0
@@ -212,6 +214,8 @@ async def check_nodes(plan: RunPlan, launcher: Launcher, out: Path) -> list[Verd
         engines = plan.most_replicas(node_id)
         await _check_ports(plan, node, NUM_PORTS * (node_id == min(plan.layout.ranks)), len(engines))
         check_host_memory(plan, node_id, node.name, facts[node]["memory_gib"])
+    if (forced := plan.as_forced()) is not None:
+        _check_forced(forced, facts)
     host_gib = max(sum(host_parts_gib(plan, node_id).values()) for node_id in used)
     names = (f"{node.name} ({node.address}{'' if node in used.values() else ', spare'})" for node in nodes)
     return [
@@ -223,6 +227,16 @@ async def check_nodes(plan: RunPlan, launcher: Launcher, out: Path) -> list[Verd
         Verdict("host memory", "ok", f"the fullest node needs about {host_gib:.1f} GiB"),
         *check_gpus(plan, facts),
     ]
+
+
+def _check_forced(forced: RunPlan, facts: Facts) -> None:
+    """Which machines it will get is not known yet, so it must fit the smallest."""
+    node = min(facts, key=lambda node: facts[node]["memory_gib"])
+    try:
+        for node_id in forced.layout.used_nodes:
+            check_host_memory(forced, node_id, node.name, facts[node]["memory_gib"])
+    except UserError as error:
+        raise UserError(f"global_resource_planner: under the forced plan, {error}") from None
 
 
 async def _check_ports(plan: RunPlan, node: Node, num_trainer_ports: int, num_engines: int) -> None:

@@ -1,22 +1,39 @@
 """Turns the experiment's shared trainer settings into the configuration that the trainer's ranks run."""
 
 from dataclasses import replace
+from math import prod
 
 from executor.config import with_shared_settings
 from executor.trainer.shape import ModelShape
 from executor.trainer.spec import TrainerConfig, check_trainer
 from libra.config.schema import ExperimentConfig
+from libra.core.events import LAYOUT
 from libra.cost.training.layout_search import nearest_layout
 from libra.cost.training.memory import fit_recompute
 from libra.errors import UserError
 
+_KEYS = {"etp": "expert_tensor_parallel_size", "micro_batch_tokens": "micro_batch_tokens"}
 
-def resolve_trainer(own: TrainerConfig, experiment: ExperimentConfig, shape: ModelShape) -> TrainerConfig:
-    """Choose open sizes and `recompute: auto` as the simulator does, for the model that runs. Raises UserError."""
+
+def resolve_trainer(
+    own: TrainerConfig,
+    experiment: ExperimentConfig,
+    shape: ModelShape,
+    planned: tuple[int, ...] = (),
+    num_gpus: int = 0,
+) -> TrainerConfig:
+    """Choose open sizes and `recompute: auto` as the simulator does, for the model that runs. Raises UserError.
+
+    planned, num_gpus: a plan's layout (`libra.core.events.LAYOUT`), or only its size, in place of the experiment's.
+    """
     if own.seed not in (0, experiment.seed):
         raise UserError(f"executor.trainer.seed: {own.seed}, but seed is {experiment.seed}; give it once")
-    pool = experiment.trainer_pool
-    layout = nearest_layout(experiment.running_trainer, shape.priced, pool, "trainer")
+    shared = experiment.running_trainer
+    if planned:
+        num_gpus, sizes = prod(planned[:4]), dict(zip(LAYOUT, planned, strict=True))
+        shared = replace(shared, **{_KEYS.get(name, f"train_{name}_size"): sizes[name] for name in sizes})
+    pool = replace(experiment.trainer_pool, num_gpus=num_gpus or experiment.train_gpus)
+    layout = nearest_layout(shared, shape.priced, pool, "trainer")
     layout = fit_recompute(pool.gpu, shape.priced, layout)
     trainer = replace(
         with_shared_settings(own, experiment),
@@ -33,7 +50,7 @@ def resolve_trainer(own: TrainerConfig, experiment: ExperimentConfig, shape: Mod
     )
     check_trainer(
         trainer,
-        experiment.train_gpus,
+        pool.num_gpus,
         shape,
         num_trajectories=experiment.batch_size,
         group_size=experiment.n_samples,

@@ -9,6 +9,7 @@
     final/              the trained model as a Hugging Face folder
     eval.jsonl          held-out evaluations; samples/, tensorboard/ and wandb/ hold the other logs
     status.json, stop   `executor.store.run_state`
+    plans.json          `executor.store.plan_file`
     steps.jsonl         a line per train step: prompts, reward, loss, times; the steps that led to the weights of now
 
 One driver uses a folder at a time, and files that Libra did not write are never touched. Only the same experiment may
@@ -54,6 +55,7 @@ _OPERATIONAL: Final = (
     *(("policies", "recovery", key) for key in ("max_restarts", "restart_delay_s")),
     *(("policies", "recovery", key) for key in ("max_failure_rate", "failure_window")),
     ("policies", "training", "max_filtered_groups"),
+    ("global_resource_planner", "runtime_dynamic_reconfiguration_enabled"),
     # A checkpoint loads under any layout. What in `trainer` affects learning is stored under `executor` too.
     ("trainer",),
     *(tuple(alias.split(".")) for alias in ALIASES),
@@ -148,13 +150,14 @@ RUN_VERSION = 1
 SOURCES = WORLD_PACKAGES["executor"]
 RUN_FILE = "run.json"
 STATE_FILE = "status.json"
+PLANS_FILE = "plans.json"
 STOP_FILE = "stop"
 LOCK_FILE = ".lock"
 CHECKPOINTS = "checkpoints"
 _DONE = (EndReason.STEPS_DONE, EndReason.COMPLETED)
 _FOLDERS = ("attempts", CHECKPOINTS, "weights", "logs", EVIDENCE_FOLDER)
 _OUTPUTS = ("final", ".final.partial", "samples", "tensorboard", "wandb", "eval.jsonl", "eval.partial")
-_FILES = ("steps.jsonl", "steps.partial", STATE_FILE, STOP_FILE)
+_FILES = ("steps.jsonl", "steps.partial", STATE_FILE, STOP_FILE, PLANS_FILE)
 _FRESH = "--fresh, which deletes this run and its checkpoints"
 
 

@@ -48,11 +48,12 @@ class TrainerProcesses:
         timeout_s: float = 1800.0,
         secret: str = "",
         writable: Sequence[Path] = (),
+        gpus: Mapping[Node, tuple[int, ...]] | None = None,
     ) -> Self:
         """Start the ranks, with specification and logs in `folder`; they are not ready yet. Raises UserError.
 
-        config: with train_dp_size filled in. nodes: how many ranks each has, in their order; on its first GPUs.
-        secret: what commands must carry; empty admits all. writable: see `TrainerSpec`.
+        config: with train_dp_size filled in. nodes: how many ranks each has, in their order. gpus: theirs on each
+        node, by default its first. secret: what commands must carry; empty admits all. writable: see `TrainerSpec`.
         """
         if config.train_dp_size < 1:
             raise ValueError("train_dp_size must be filled in; see TrainerConfig.with_dp")
@@ -77,14 +78,12 @@ class TrainerProcesses:
         made = cls(spec, master)
         try:
             for rank, (node, local_rank) in enumerate(places):
-                gpus = tuple(range(nodes[node])) if on_gpus else ()
+                own = ((gpus or {}).get(node) or tuple(range(nodes[node]))) if on_gpus else ()
                 env, log_path = (
                     rank_environment(rank, local_rank, on_gpus) | {SECRET_VARIABLE: secret},
                     folder / f"trainer_rank{rank}.log",
                 )
-                made.ranks.append(
-                    await node.start(Program(f"trainer rank {rank}", argv, log_path, env, gpus))
-                )
+                made.ranks.append(await node.start(Program(f"trainer rank {rank}", argv, log_path, env, own)))
         except BaseException:
             await made.stop(0.0)
             raise

@@ -7,7 +7,7 @@ then brought up to date in place: a launch takes longer than a published folder 
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -110,6 +110,10 @@ class PublishedWeights:
         self._deadline_s = deadline_s
         self._told: dict[ReplicaId, int] = {}  # version of a replica's latest load
         self._packing = packing
+        self._num_restarts = 0
+        self._rescued: int | None = (
+            None  # the version that direct sync has on disk, from a trainer that is gone
+        )
         self.turns = TrainerTurns()
         self._info: list[tuple[str, str, list[int]]] = []
         self._probe_samples = _probe_samples(num_probes, vocab_size)
@@ -132,6 +136,21 @@ class PublishedWeights:
         self._published = version
         if self._mode == "disk":
             self._prune()
+        elif self._rescued is not None and self._rescued not in self._told.values():
+            remove_in_background(weights_folder(self._folder, self._rescued))
+            self._rescued = None
+
+    async def before_restart(self, version: int, write: Callable[[int, Path], Awaitable[None]]) -> None:
+        """The next trainer will only have `version`, so an older one that direct sync still serves goes to disk."""
+        if self._mode == "direct" and self._published not in (self._start_version, version, self._rescued):
+            await write(self._published, self._folder)
+            self._rescued = self._published
+
+    async def after_restart(self, version: int, master: Node) -> None:
+        """Other ranks hold `version` now, and engines have to join them anew. Raises UserError."""
+        self._master, self._num_restarts = master, self._num_restarts + 1
+        if self._mode == "direct" and self._published == version != self._start_version:
+            await self._trainer.publish(version, "direct")
 
     def _prune(self) -> None:
         """Newer folders are of an attempt that was interrupted after its last checkpoint."""
@@ -159,6 +178,23 @@ class PublishedWeights:
             return SnapshotUpdate(snapshot, partial(self.release, replica_id), self._fall_back)
         if self._mode == "disk":
             return await self._from_disk(int(version))
+        done = await self.turns.begin_transfer()  # the trainer may be restarted meanwhile
+        try:
+            if version != self._rescued:
+                return await self._broadcast(replica_id, version, tp, done)
+        except BaseException:
+            done()
+            raise
+        done()
+        return await self._from_disk(int(version))
+
+    def forget(self, replica_id: ReplicaId) -> None:
+        """The replica has stopped, and needs its last folder no more."""
+        self._told.pop(replica_id, None)
+
+    async def _broadcast(
+        self, replica_id: ReplicaId, version: WeightVersion, tp: int, done: Callable[[], None]
+    ) -> BroadcastUpdate:
         world_size = 1 + tp
         host, port = self._master.address, await self._master.any_port()
         names, dtypes, shapes = zip(*self._info, strict=True)
@@ -173,7 +209,8 @@ class PublishedWeights:
             dtypes=tuple(dtypes),
             shapes=tuple(tuple(shape) for shape in shapes),
             packing=self._packing,
-            done=await self.turns.begin_transfer(),
+            done=done,
+            sender=self._num_restarts,
         )
 
     async def _from_disk(self, version: int) -> DiskUpdate:

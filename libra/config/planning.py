@@ -25,6 +25,8 @@ from libra.workloads.synthetic import PresetWorkload
 
 PLANNED: Final = "planned"
 """Origin of settings that a plan has made."""
+PLANNED_BEFORE: Final = "the split of the resumed run"
+"""The same, where the plan was made when the run began."""
 
 
 def problem_of(resolved: Resolved, abilities: TrainerAbilities | None = None, num_gpus: int = 0) -> Problem:
@@ -89,7 +91,7 @@ def _is_own(name: str, resolved: Resolved) -> bool:
     """Whether the experiment itself gives this setting of the trainer, and does not leave it open."""
     trainer = resolved.experiment.trainer
     is_given = getattr(trainer, name) != getattr(TrainerLayoutConfig(), name)
-    return is_given and resolved.document.origin(("trainer", name)) != PLANNED
+    return is_given and resolved.document.origin(("trainer", name)) not in (PLANNED, PLANNED_BEFORE)
 
 
 def _evaluation(experiment: ExperimentConfig, evaluate: Evaluator | None) -> Evaluation | None:

@@ -184,6 +184,10 @@ class TransitionCost:
         leave_s = self.config.leave_s if after.dp == before.dp else 0.0
         return JoinTime(joining.boot_s, joining.stall_s + leave_s)
 
+    def resize_by_plan(self, before: TrainLayout, after: TrainLayout) -> JoinTime:
+        """As `resize`, for a change that is no loan. The executor's trainer restarts for each of these."""
+        return self._restart() if after.implementation == "libra" else self.resize(before, after)
+
     def _restart(self) -> JoinTime:
         return JoinTime(0.0, self.checkpoint_save_s() + self.config.join_boot_s + self.checkpoint_load_s())
 

@@ -34,6 +34,8 @@ from libra.planner.placement import PlacedReplica, Placement, place
 from libra.planner.plan import Plan
 
 NO_GPUS: Final[frozenset[int]] = frozenset()
+STEP_OF_PLAN: Final = "plan "
+"""With the plan's version, the `reason` of each action of a transition."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -263,7 +265,7 @@ class Schedule:
                 self._return(replica.gpus, begin_s + duration_s)
                 return duration_s
             case Resize(before, after):
-                resize = self._costs.resize(before.layout, after.layout)
+                resize = self._costs.resize_by_plan(before.layout, after.layout)
                 self._lost_gpu_s += resize.stall_s * len(before.gpus)
                 self._return(after.gpus, begin_s + resize.total_s)
                 self._leave(freed_by(change), begin_s + resize.total_s)

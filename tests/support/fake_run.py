@@ -140,6 +140,20 @@ class FakeTrainer:
             raise UserError(self.unready)
         return self.version
 
+    async def shut_down(self) -> None:
+        self.calls.append("shut down")
+        self.version = -1
+
+    async def launch(self, ranks: Any) -> None:
+        self.calls.append(f"launch {sum(ranks.nodes.values())}")
+        saved = ranks.checkpoint and json.loads((ranks.checkpoint / "trainer.json").read_text())
+        self.version = saved["version"] if saved else 0
+
+    async def write_kept(self, version: int, folder: Path) -> None:
+        self.calls.append(f"write kept {version}")
+        weights_folder(folder, version).mkdir(parents=True, exist_ok=True)
+        (weights_folder(folder, version) / "model.safetensors").touch()
+
     async def watch(self) -> None:
         await self.death.wait()
         raise TrainerLost("trainer rank 1 ended with status 9: it said nothing")

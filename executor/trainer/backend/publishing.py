@@ -42,14 +42,19 @@ class Publisher:
 
     def push(self, replica_id: int, version: int, current_version: int) -> dict[str, Any]:
         """Send `version` to one engine. Raises UserError on rank 0 where that fails, and training can go on."""
-        if version not in self._kept:
-            raise UserError(f"trainer: version {version} is not held, but {self._newest()}")
-        weights = self._stream.read(None if version == current_version else self._kept[version])
+        kept = self.kept(version)
+        weights = self._stream.read(None if version == current_version else kept)
         try:
             tensors = (tensor for _, tensor in weights)
             return {"bytes": self._transfer.send(replica_id, version, tensors) if self._rank == 0 else 0}
         finally:
             deque(weights, maxlen=0)  # all ranks gather to the end
+
+    def kept(self, version: int) -> dict[Shard, Tensor]:
+        """This rank's copies of a published version. Raises UserError."""
+        if version not in self._kept:
+            raise UserError(f"trainer: version {version} is not held, but {self._newest()}")
+        return self._kept[version]
 
     def _newest(self) -> int:
         if not self._kept:

@@ -47,7 +47,7 @@ class Borrower:
     ) -> None:
         self._config = config
         self._problem = problem
-        self._transitions = transitions
+        self.transitions = transitions
         self._total_steps = total_steps
         self.planned_train_gpus = 0  # of the last plan that was found
 
@@ -108,7 +108,7 @@ class Borrower:
         numbers: dict[Plan, int] = {}
         for num in np.linspace(pool.num_lent, pool.capacity(live), _MAX_CHOICES).round().astype(int).tolist():
             numbers.setdefault(pool.outlook(num, live), num)
-        remaining_s = last.remaining_s(list(numbers), self._transitions.join(pool.placement.layout))
+        remaining_s = last.remaining_s(list(numbers), self.transitions.join(pool.placement.layout))
         pays = remaining_s.min() < (1 - min_gain_ratio) * remaining_s[0]
         best = int(remaining_s.argmin()) if pays else 0
         num = list(numbers.values())[best]
@@ -154,7 +154,7 @@ class Borrower:
 
     def _change_s(self, num: int, pool: HybridPool, train_s: float) -> float:
         """See the module; in seconds of all GPUs."""
-        placement, costs = pool.placement, self._transitions
+        placement, costs = pool.placement, self.transitions
         largest = max(replica.tp for replica in placement.replicas)
         idle_s = max(train_s, costs.config.join_boot_s) + costs.start_s(largest, warm=True)
         stall_s = costs.join(placement.layout).stall_s + costs.config.leave_s

@@ -6,6 +6,7 @@ force again. Replicas that die on the way are not `give_up_or_restart`'s: they a
 the change is over.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeAlias
 
@@ -18,10 +19,11 @@ from libra.core.actions import (
     StartReplica,
     StopReplica,
 )
-from libra.core.ids import NodeId, ReplicaId, ReplicaStatus
+from libra.core.ids import FailureKind, NodeId, ReplicaId, ReplicaStatus
 from libra.core.views import ClusterView
 from libra.errors import UserError
 from libra.planner.transition import (
+    STEP_OF_PLAN,
     ActivePlan,
     Change,
     Drain,
@@ -42,13 +44,17 @@ _Asked: TypeAlias = tuple[type[Action], int]
 
 
 class PlanChange:
-    """See the module; one change after another. on_applied: called when another plan has come into force."""
+    """See the module; one change after another. on_applied: called when another plan has come into force.
+
+    failed_starts: by layout, how often a trainer did not come up under it.
+    """
 
     def __init__(self, lending: Lending, on_applied: Callable[[], None]) -> None:
         self.lending = lending
         self._drains: Drains = {}
         self._on_applied = on_applied
         self.applied_at = 0  # train step of the last change
+        self.failed_starts: Counter[tuple[int, ...]] = Counter()
         self._version = 0  # of the newest plan that anybody tried to apply
         self._waiting: Transition | None = None  # for loans in its way
         self._run: TransitionRun | None = None
@@ -101,7 +107,7 @@ class PlanChange:
         run = self._run
         assert run is not None
         for step in steps:
-            action = self._action(step.change, f"plan {self._version}", view)
+            action = self._action(step.change, f"{STEP_OF_PLAN}{self._version}", view)
             self._open[_asked(action)] = step
             yield action
             if isinstance(action, DrainReplica):
@@ -143,6 +149,8 @@ class PlanChange:
         if not isinstance(event, ev.ActionFailed):
             yield from self._ask(now, run.done(step), view)
             return
+        if isinstance(action, ResizeTrainer) and event.kind is FailureKind.ENGINE_ERROR:
+            self.failed_starts[action.train_layout] += 1
         if isinstance(action, StartReplica) and view.replicas[action.replica_id].wanted:
             yield StopReplica(action.replica_id, "did not come up")  # and nobody else shall try it again
         yield from self._ask(now, run.failed(step), view)

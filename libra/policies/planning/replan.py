@@ -14,7 +14,9 @@ is applied (`plan_change`) if it gains `min_gain_ratio` and
     (step time now - step time then) * steps until the next change  >  cost of the change
 
 A split that lasted n steps is expected to last n more, at least `plan_interval` and at most to the end of the run.
-The cost covers the transition and the recomputed contexts. No search starts during a change or a replica's restart.
+The cost covers the transition and the recomputed contexts. A real job prices the transition by the
+times that it has measured (`measured`). No search starts during a change, a replica's restart, or a search whose plan
+may be applied. A layout under which the trainer failed to start twice is not tried again.
 
 Between changes replicas may be lent to the trainer (`borrowing`, `lending`). A plan is compared with the current
 split including loans, and its transition starts from the split without them.
@@ -43,10 +45,12 @@ from libra.planner.transition import Transition, plan_transition
 from libra.policies.planning.borrowing import Borrower
 from libra.policies.planning.lending import Drains, Lending, drains
 from libra.policies.planning.length_history import History, LengthHistory
+from libra.policies.planning.measured import Measurements
 from libra.policies.planning.plan_change import PlanChange, all_serve
 
 _LEAST_FOR_DRIFT: Final = 16
 """Groups since the last look, below which a mean of them says nothing."""
+_MAX_FAILED_STARTS: Final = 2
 
 
 class _Mean:
@@ -220,6 +224,8 @@ class Replan:
         self._layout = train_layout
         self._triggers = Triggers(self._planner, config.max_concurrent_rollouts, config.batch_size)
         self._borrower = Borrower(self._planner, problem, transitions, config.total_steps)
+        self._measured = Measurements(transitions) if train_layout.implementation == "libra" else None
+        self._searching = False
         self._changes: PlanChange | None = None  # from the first train step with all replicas up
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
@@ -231,9 +237,17 @@ class Replan:
                 return ()
             lending = Lending(self._placement(view), self._planner)
             changes = self._changes = PlanChange(lending, self._triggers.changed)
+        closed, measured = view.closed, self._measured
+        if closed is not None:
+            self._searching &= type(closed) is not SolvePlan
+            if measured is not None:
+                measured.on_event(now, event, view, in_transition=changes.is_under_way)
+                self._transitions, self._borrower.transitions = measured.of_plans, measured.of_loans
         if changes.is_under_way or changes.lending.pool.loans:
-            return self._go_on(now, event, view, changes)
-        return self._answer(now, event, view, changes)
+            actions = self._go_on(now, event, view, changes)
+        else:
+            actions = self._answer(now, event, view, changes)
+        return measured.timed(now, actions) if actions and measured is not None else actions
 
     def _go_on(self, now: float, event: ev.Event, view: ClusterView, changes: PlanChange) -> Iterator[Action]:
         yield from changes.lending.on_event(now, event, view)
@@ -252,7 +266,7 @@ class Replan:
             case ev.TrainStepFinished(version=step) if changes.lending.is_at_rest and all_serve(view):
                 if step >= self._config.total_steps:
                     return ()
-                return self._look(step, view) or self._lend(now, step, view, changes.lending)
+                return self._search(step, view) or self._lend(now, step, view, changes.lending)
             case ev.TrainerResized() if changes.lending.is_at_rest and self._borrower.counts_down(view):
                 # Loans join just after a step has ended, so that step's end found them on their way.
                 return self._lend(now, view.trainer.version, view, changes.lending) if all_serve(view) else ()
@@ -264,6 +278,14 @@ class Replan:
                 return ()
 
     # Looking
+
+    def _search(self, step: int, view: ClusterView) -> tuple[Action, ...]:
+        """One at a time where plans are applied: a second would compare with a plan that the first replaces."""
+        if self._searching:
+            return ()
+        asked = self._look(step, view)
+        self._searching = bool(asked) and self._planner.runtime_dynamic_reconfiguration_enabled
+        return asked
 
     def _look(self, step: int, view: ClusterView) -> tuple[Action, ...]:
         """Search for a better plan, if something asks for it. Not in the last steps, which are no steady state."""
@@ -304,6 +326,8 @@ class Replan:
             return ()
         if setting := planner.forbidden_by(before.plan, plan):
             return (DeclinePlan(f"{setting} rules it out"),)
+        if plan.train != before.layout and changes.failed_starts[event.train_layout] >= _MAX_FAILED_STARTS:
+            return (DeclinePlan(f"the trainer failed {_MAX_FAILED_STARTS} times to start as {plan.train}"),)
         gain_s = event.current_step_s - event.step_s
         forced = planner.force_runtime_reconfigure
         noise = planner.evaluate_min_gain_ratio if event.modelled_layout else 0.0  # of simulated steps
@@ -316,6 +340,8 @@ class Replan:
             transition = plan_transition(before, plan, self._transitions, planner.transition(), turns_s)
         except UserError as error:  # no room for it as the replicas lie, or as the strategy wants it
             return (DeclinePlan(str(error)),)
+        if transition.touched and not planner.runtime_manage_rollout_processes:
+            return (DeclinePlan("runtime_manage_rollout_processes rules it out"),)
         steps = self._steps_to_gain(view, changes.applied_at)
         cost_s = self._cost_s(transition, leaving)
         if not forced and gain_s * steps <= cost_s:

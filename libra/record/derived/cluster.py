@@ -19,6 +19,8 @@ from libra.record.derived.replicas import ReplicaLives
 Plan: TypeAlias = tuple[tuple[int, ...], tuple[int, ...]]
 """The trainer's layout, and the TP degree of each replica, largest first."""
 
+ROLLED_BACK: Final = "rolled back: "
+"""How the column `declined` begins for a plan that failed on the way."""
 _PREDICTED: Final = ("step_s", "train_s", "rollout_s", "current_step_s", "lower_bound_s", "solve_s")
 _UNKNOWN: Final = -1
 _MODELLED: Final = {"modelled_train_gpus": _UNKNOWN, "modelled_rollout_tp": None, "modelled_plan_s": nan}
@@ -83,6 +85,11 @@ class PlanRows:
             self._open[0]["declined"] = reason
             self._open = None
 
+    def roll_back(self, reason: str) -> None:
+        """A start or a resize has failed, which ends the plan that is being applied."""
+        if self._open is not None and self._open[0]["declined"] is None:
+            self._open[0]["declined"] = f"{ROLLED_BACK}{reason}"
+
     @property
     def waits(self) -> bool:
         """Whether a plan may come into force."""
@@ -92,7 +99,7 @@ class PlanRows:
         """What is in force now, None in the middle of a change. just_found: nothing was done for the plan yet."""
         if self._open is not None and self._open[1] == current:
             row, _ = self._open
-            row |= {"status": "kept" if just_found else "applied", "applied_s": now_s}
+            row |= {"status": "kept" if just_found else "applied", "applied_s": now_s, "declined": None}
             self._open = None
 
     def rows(self) -> list[dict[str, Any]]:
@@ -290,10 +297,12 @@ class ClusterRows:
         match self._asked.get(event.closes):
             case ac.StartReplica(replica_id=replica_id):
                 self.pools.replica(replica_id, "idle", 0, now_s)
+                self.plans.roll_back(event.message)
             case ac.StopReplica(replica_id=replica_id) if self.pools.has(replica_id):
                 self.pools.replica(replica_id, "rollout", 0, now_s)
             case ac.ResizeTrainer():
                 self.pools.resize_failed(now_s)
+                self.plans.roll_back(event.message)
             case _:
                 pass
 
