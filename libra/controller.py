@@ -135,4 +135,5 @@ class Controller:
 
 def _policy_of(on_event: OnEvent) -> object:
     """The policy that a bound method belongs to; a plain function stands for itself."""
-    return getattr(on_event, "__self__", on_event)
+    policy = getattr(on_event, "__self__", on_event)
+    return getattr(policy, "wrapped_policy", policy)

@@ -25,6 +25,7 @@ from libra.core.streams import stream
 from libra.errors import PolicyError, UserError
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE, SHARED_SETTINGS, Policy
 from libra.policies.guard import described
+from libra.policies.kv_aware import KvAware
 from libra.policies.planning.replan import ReplanConfig
 from libra.policies.planning.splitter import Splitter
 from libra.policies.registry import PolicyEntry, Role, find_policy, source_of
@@ -118,7 +119,10 @@ class Resolved:
                 config = ReplanConfig(**{name: getattr(experiment, name) for name in shared})
                 priced["splitter"] = Splitter(config, **planning)
         known = {"evidence": (), **priced, **(given or {})}
-        return [self._build(role, chosen, known) for role, chosen in self.policies.items()]
+        built = {role: self._build(role, chosen, known) for role, chosen in self.policies.items()}
+        if isinstance(admission := built["admission"], KvAware):
+            built["routing"] = admission.gate(built["routing"])
+        return list(built.values())
 
     def check_policies(self, given: Collection[str] = ()) -> None:
         """Raise UserError where a policy asks for what a world has not. `given`: what it has, by name."""

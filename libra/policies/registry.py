@@ -14,6 +14,7 @@ from libra.errors import UserError
 from libra.policies.admission import Admission, AdmissionConfig
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE
 from libra.policies.guard import described
+from libra.policies.kv_aware import KvAware, KvAwareConfig
 from libra.policies.over_provision import OverProvision, OverProvisionConfig
 from libra.policies.planning.replan import Replan, ReplanConfig
 from libra.policies.recovery import Recovery, RecoveryConfig
@@ -82,6 +83,7 @@ def _asks(policy: type[Any]) -> frozenset[str]:
 BUILT_IN: dict[tuple[Role, str], PolicyEntry] = dict(
     [
         _entry("concurrency_and_staleness", "admission", Admission, AdmissionConfig),
+        _entry("kv_aware", "admission", KvAware, KvAwareConfig),
         _entry("over_provision", "admission", OverProvision, OverProvisionConfig),
         _entry("tail_batching", "admission", TailBatching, TailBatchingConfig),
         _entry("async_grpo", "training", TrainLoop, TrainLoopConfig),

@@ -29,6 +29,7 @@ BUCKETS = [{"name": "short", "tp": [1], "max_tokens": 40}, {"name": "long", "tp"
 ADMISSIONS: list[dict[str, Any]] = [
     {"kind": "concurrency_and_staleness"},
     {"kind": "over_provision", "surplus": "drop", "over_provision_factor": 2.0},
+    {"kind": "kv_aware"},
     {"kind": "tail_batching", "tail_quantile": 0.5},
     {"kind": "over_provision", "over_provision_factor": 1.5},  # last: it needs a bound of at least 1
 ]

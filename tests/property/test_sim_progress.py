@@ -40,6 +40,7 @@ def end_of(directory, preset, seed, bound, steps, router=None, **changes):
 ADMISSIONS = [
     {"kind": "concurrency_and_staleness"},
     {"kind": "over_provision", "surplus": "drop", "over_provision_factor": 1.5},
+    {"kind": "kv_aware", "kv_budget_fraction": 0.01},
     {"kind": "tail_batching", "tail_quantile": 0.6},
     {"kind": "over_provision", "over_provision_factor": 1.5},  # last: it needs a bound of at least 1
 ]
@@ -119,6 +120,14 @@ def test_a_trainer_that_waits_is_never_left_waiting(tmp_path_factory, preset, se
     router=FULL,
     admission=GATES,
     **LAGGING | {"on_stale": "wait", "reload": "serial"},
+)
+@example(  # A paused trajectory waited for one that had moved to another replica.
+    preset="r2e_gym",
+    seed=8,
+    loss_s=300.0,
+    router={"scheduler_type": "srpt", "order": "longest"},
+    admission=ADMISSIONS[2],
+    **LAGGING | {"bound": 1, "partial": True, "sync": 2, "concurrent": 96},
 )
 def test_no_setting_of_the_train_loop_stalls_a_run(
     tmp_path_factory,

@@ -1,0 +1,232 @@
+"""`kv_aware`: admission that keeps the contexts in flight within the replicas' KV caches.
+
+When contexts outgrow a cache, they evict each other between turns and every turn recomputes its whole prompt. This
+policy counts each replica's contexts. When they no longer fit, it pauses the newest trajectories: their next turn is
+withheld from the router until there is room. The oldest are never paused, so long trajectories cannot starve. No
+group starts while the paused contexts alone would fill the caches. While everything fits, and for trajectories of one
+turn, which the engine's own scheduler handles, it acts as `concurrency_and_staleness` does.
+"""
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+import numpy as np
+
+from libra.core import events as ev
+from libra.core.actions import Action
+from libra.core.ids import Place, ReplicaId, ReplicaStatus, TrajectoryId
+from libra.core.views import ClusterView, TrajectoryView
+from libra.policies.admission import Admission, AdmissionConfig
+from libra.policies.base import Policy
+from libra.policies.guard import ignored_by
+
+_RESUME_BELOW: Final = 0.9
+"""Share of the budget up to which trajectories resume. The rest is room for the running ones to grow."""
+_MEMORY_TURNS: Final = 2000
+"""The expected output is a mean over about this many turns."""
+
+
+@dataclass(frozen=True, slots=True)
+class KvAwareConfig(AdmissionConfig):
+    """Config of `kv_aware`."""
+
+    kind: Literal["kv_aware"] = "kv_aware"  # pyright: ignore[reportIncompatibleVariableOverride]
+    kv_budget_fraction: float = 1.0
+    """Share of a replica's KV cache that its trajectories' contexts may fill; above 1 overcommits it."""
+
+    def __post_init__(self) -> None:
+        AdmissionConfig.__post_init__(self)
+        if not 0 < self.kv_budget_fraction <= 100:
+            raise ValueError(f"kv_budget_fraction must lie in (0, 100], got {self.kv_budget_fraction}")
+
+
+@dataclass(slots=True)
+class _Account:
+    """Context tokens of one replica's trajectories. `tokens` and `paused_tokens` are the two sums."""
+
+    running: dict[TrajectoryId, int] = field(default_factory=dict[TrajectoryId, int])
+    paused: dict[TrajectoryId, int] = field(default_factory=dict[TrajectoryId, int])
+    tokens: int = 0
+    paused_tokens: int = 0
+
+    def pause(self, trajectory_id: TrajectoryId, tokens: int) -> None:
+        self.paused[trajectory_id] = tokens
+        self.paused_tokens += tokens
+
+    def run(self, trajectory_id: TrajectoryId, tokens: int) -> None:
+        self.running[trajectory_id] = tokens
+        self.tokens += tokens
+
+    def remove(self, trajectory_id: TrajectoryId) -> int:
+        running, paused = self.running.pop(trajectory_id, 0), self.paused.pop(trajectory_id, 0)
+        self.tokens -= running
+        self.paused_tokens -= paused
+        return running + paused
+
+
+class KvBudget:
+    """Which trajectories fit into which cache. Those without a replica are in the account of `NO_REPLICA`."""
+
+    def __init__(self, fraction: float) -> None:
+        self._fraction = fraction
+        self._accounts: dict[ReplicaId, _Account] = {}
+        self._homes: dict[TrajectoryId, ReplicaId] = {}
+        self._output = 0.0
+        self._num_turns = 0
+        self.resumed: list[TrajectoryId] = []
+
+    def is_paused(self, trajectory_id: TrajectoryId) -> bool:
+        """Whether its next turn has to wait."""
+        home = self._homes.get(trajectory_id)
+        return home is not None and trajectory_id in self._accounts[home].paused
+
+    def learn(self, turn: ev.TurnFinished) -> None:
+        """Update the tokens that a turn adds to its context, on average over its duration."""
+        self._num_turns += 1
+        self._output += (turn.output_tokens / 2 - self._output) / min(self._num_turns, _MEMORY_TURNS)
+
+    def count(self, trajectory: TrajectoryView, view: ClusterView) -> None:
+        """Enter a trajectory's present context and replica, and pause others if they no longer fit."""
+        trajectory_id, home = trajectory.trajectory_id, trajectory.replica_id
+        former = self._homes.get(trajectory_id, home)
+        was_paused = self._remove(trajectory_id)
+        account = self._accounts.get(home) or self._accounts.setdefault(home, _Account())
+        self._homes[trajectory_id] = home
+        tokens = trajectory.prompt_tokens + int(self._output)
+        if was_paused:
+            account.pause(trajectory_id, tokens)
+        else:
+            account.run(trajectory_id, tokens)
+        budget = self._budget(home, view)
+        while account.tokens > budget > 0 and len(account.running) > 1:
+            newest = max(account.running)
+            account.pause(newest, account.remove(newest))
+        if account.paused:
+            self._resume(home, view)
+        if former != home:
+            self._resume(former, view)
+
+    def rebalance(self, view: ClusterView) -> None:
+        """Forget what was dropped, follow what has lost its replica, and resume the oldest that fit."""
+        if len(self._homes) <= view.num_active and not any(each.paused for each in self._accounts.values()):
+            return
+        for trajectory_id, home in list(self._homes.items()):
+            trajectory = view.trajectories.get(trajectory_id)
+            if trajectory is None or trajectory.place in (Place.FINISHED, Place.TRAINING):
+                self._remove(trajectory_id)
+                self.resumed.append(trajectory_id)
+            elif trajectory.replica_id != home:
+                self.count(trajectory, view)
+        for home in list(self._accounts):
+            self._resume(home, view)
+
+    def finish(self, trajectory_id: TrajectoryId, view: ClusterView) -> None:
+        """Give its room to the oldest that are paused."""
+        if trajectory_id in self._homes:
+            self._remove(trajectory_id)
+            for home in self._accounts:  # Those without a replica wait for room anywhere.
+                self._resume(home, view)
+        if len(self._homes) > view.num_active:  # No event tells of a drop.
+            self.rebalance(view)
+
+    def is_overfull(self, view: ClusterView) -> bool:
+        """Whether the paused contexts alone would fill the caches."""
+        paused = sum(account.paused_tokens for account in self._accounts.values())
+        return paused > 0 and paused > self._pool(view)
+
+    def _remove(self, trajectory_id: TrajectoryId) -> bool:
+        """Whether it was paused."""
+        was_paused = self.is_paused(trajectory_id)
+        if (home := self._homes.pop(trajectory_id, None)) is not None:
+            self._accounts[home].remove(trajectory_id)
+        return was_paused
+
+    def _resume(self, home: ReplicaId, view: ClusterView) -> None:
+        account = self._accounts.get(home)
+        if account is None or not account.paused:
+            return
+        budget, used = self._budget(home, view), account.tokens
+        if not budget:  # The router will choose another replica for these.
+            budget, used = self._pool(view), sum(each.tokens for each in self._accounts.values())
+        while account.paused and (not used or used < _RESUME_BELOW * budget):
+            oldest = min(account.paused)
+            tokens = account.paused[oldest]
+            if used and used + tokens > _RESUME_BELOW * budget:
+                return
+            account.run(oldest, account.remove(oldest))
+            used += tokens
+            self.resumed.append(oldest)
+
+    def _budget(self, home: ReplicaId, view: ClusterView) -> float:
+        """0 unless the replica serves; unlimited for an engine that does not report its capacity."""
+        replica = view.replicas.get(home)
+        if replica is None or replica.status is not ReplicaStatus.READY:
+            return 0.0
+        return self._fraction * replica.kv_capacity_tokens if replica.kv_capacity_tokens > 0 else math.inf
+
+    def _pool(self, view: ClusterView) -> float:
+        return sum(self._budget(replica_id, view) for replica_id in view.replicas)
+
+
+class HeldRouting:
+    """A router that hears of a paused trajectory's tool result only when the trajectory resumes."""
+
+    def __init__(self, router: Policy, budget: KvBudget) -> None:
+        self.wrapped_policy = router
+        self._ignored = ignored_by(router)
+        self._budget = budget
+        self._held: dict[TrajectoryId, ev.ToolReturned] = {}
+
+    def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
+        """The router's answer to the event, and to the results that are no longer withheld."""
+        budget = self._budget
+        if isinstance(event, ev.ToolReturned):
+            trajectory = view.trajectories.get(event.trajectory_id)
+            if trajectory is not None and not trajectory.migrating:
+                budget.count(trajectory, view)
+                if budget.is_paused(event.trajectory_id):
+                    self._held[event.trajectory_id] = event
+                    return self._with_resumed(now, (), view)
+        elif isinstance(event, ev.TurnFinished):
+            budget.learn(event)
+        if budget.resumed:
+            return self._with_resumed(now, (event,), view)
+        return () if type(event) in self._ignored else self.wrapped_policy.on_event(now, event, view)
+
+    def _with_resumed(self, now: float, events: Sequence[ev.Event], view: ClusterView) -> Iterator[Action]:
+        is_paused = self._budget.is_paused
+        held = [self._held.pop(i) for i in self._budget.resumed if i in self._held and not is_paused(i)]
+        self._budget.resumed.clear()
+        for each in (*events, *held):
+            if type(each) not in self._ignored:
+                yield from self.wrapped_policy.on_event(now, each, view)
+
+
+class KvAware(Admission):
+    """Starts and pauses trajectories so that their contexts fit into the KV caches."""
+
+    def __init__(self, config: KvAwareConfig, rng: np.random.Generator) -> None:
+        super().__init__(config, rng)
+        self._budget = KvBudget(config.kv_budget_fraction)
+
+    def gate(self, router: Policy) -> Policy:
+        """The policy that takes the router's place."""
+        return HeldRouting(router, self._budget)
+
+    def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Sequence[Action]:
+        """Resume what fits, then start what fits."""
+        match event:
+            case ev.ToolReturned() if event.trajectory_id in view.trajectories:
+                return ()
+            case ev.TrajectoryFinished():
+                self._budget.finish(event.trajectory_id, view)
+            case ev.TrajectoryArrived():
+                pass
+            case _:
+                self._budget.rebalance(view)
+        return super().on_event(now, event, view)
+
+    def _new_groups(self, view: ClusterView) -> int:
+        return 0 if self._budget.is_overfull(view) else super()._new_groups(view)
