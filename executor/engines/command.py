@@ -94,7 +94,7 @@ class Installed:
 class EngineSpec:
     """One engine to launch. model_path: folder of a HF model. kv_folder:
     through which engines hand KV over, where they do. colocated: it sleeps while the trainer uses its GPUs.
-    secret: what requests must carry; empty admits all."""
+    secret: what requests must carry; empty admits all. lendable: it sleeps while its GPUs are on loan."""
 
     model_path: str
     tp: int
@@ -106,6 +106,7 @@ class EngineSpec:
     kv_folder: str = ""
     colocated: bool = False
     secret: str = field(default="", repr=False)
+    lendable: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -238,6 +239,8 @@ def engine_command(
         argv += ["--worker-extension-cls", _EXTENSION]
     elif spec.colocated:
         argv += ["--enable-sleep-mode", "--worker-extension-cls", _SNAPSHOT_LOADER]
+    elif spec.lendable:
+        argv += ["--enable-sleep-mode"]
     env = _env(device, config)
     if spec.secret:
         argv += ["--middleware", f"{access.__name__}.{access.RequireSecret.__name__}"]

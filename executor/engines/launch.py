@@ -125,6 +125,7 @@ class VllmLauncher:
         kv_folder: Path | None = None,
         colocated: bool = False,
         secret: str = "",
+        lendable: bool = False,
     ) -> None:
         self._installed = installed
         self._config = config
@@ -137,6 +138,7 @@ class VllmLauncher:
         self._kv_folder = kv_folder
         self._colocated = colocated
         self._secret = secret
+        self._lendable = lendable
         self._launcher = launcher
 
     async def launch(self, plan: ReplicaPlan, model_path: str) -> LaunchedEngine:
@@ -154,6 +156,7 @@ class VllmLauncher:
             kv_folder=str(self._kv_folder or ""),
             colocated=self._colocated,
             secret=self._secret,
+            lendable=self._lendable,
         )
         command = engine_command(
             self._installed, replace(self._config, host=node.address), self._engine, spec

@@ -133,7 +133,7 @@ class Members:
 
     def dismiss(self, numbers: Sequence[int]) -> None:
         """Let these joiners go, however far they have come. A later invitation of one is rejected."""
-        self._newest = max(self._newest, *numbers)
+        self._newest = max([self._newest, *numbers])
         leaving = [member for member in self._active if member.number in numbers]
         self._tell(leaving, "leave")
         self._each(leaving, lambda _, link: self._answer(link))

@@ -65,6 +65,7 @@ def engine_launcher(plan: RunPlan, launcher: Launcher, folder: RunFolder) -> Eng
         kv_folder=folder.logs / _KV,
         seed=plan.resolved.experiment.seed,
         secret=plan.secret,
+        lendable=plan.resolved.experiment.global_resource_planner.elastic_hybrid_planning_enabled,
     )
 
 

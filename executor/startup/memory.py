@@ -109,7 +109,18 @@ def host_parts_gib(plan: RunPlan, node_id: NodeId) -> dict[str, float]:
         weights_gib = plan.shape.num_params * footprint_of(_layout(plan)).number_bytes / GIB
         rank_gib = plan.memory.total_gib + RANK_GIB
         engines_gib = sum(weights_gib + tp * (kv_gib + ENGINE_GIB) for tp in engines)
-    return {f"{ranks} trainer ranks": ranks * rank_gib, "engines": engines_gib, **state}
+    parts = {f"{ranks} trainer ranks": ranks * rank_gib, "engines": engines_gib, **state}
+    if lent := lendable_gpus(plan, node_id):
+        parts["ranks on lent GPUs"] = lent * (rank_gib + plan.memory.reference_gib)
+    if plan.resolved.experiment.global_resource_planner.elastic_hybrid_planning_enabled:
+        parts["snapshots for joiners"] = ranks * plan.memory.weights_gib
+    return parts
+
+
+def lendable_gpus(plan: RunPlan, node_id: NodeId) -> int:
+    """How many of a node's GPUs may have a trainer's rank beside their engine."""
+    lends = plan.resolved.experiment.global_resource_planner.elastic_hybrid_planning_enabled
+    return sum(plan.most_replicas(node_id)) if lends else 0
 
 
 def _state_gib(plan: RunPlan, layout: TrainLayout, ranks: int, *, exports: bool) -> dict[str, float]:

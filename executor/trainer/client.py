@@ -168,6 +168,10 @@ class TrainerClient:
         """Log-prob of each token of each sample under the current weights; 0 for the first of each."""
         return unpack_arrays(await self._call("logprobs", {}, TrainBatch(tuple(samples)).to_bytes()))
 
+    async def ask(self, name: str, **arguments: Any) -> dict[str, Any]:
+        """A command of the hybrid pool (`executor.lending`), whose arguments and answer are JSON."""
+        return json.loads(await self._call(name, arguments))
+
     async def stop(self) -> None:
         """Let all ranks end; returns when they have been told."""
         await self._call("stop", {})

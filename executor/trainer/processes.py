@@ -49,11 +49,13 @@ class TrainerProcesses:
         secret: str = "",
         writable: Sequence[Path] = (),
         gpus: Mapping[Node, tuple[int, ...]] | None = None,
+        joiner: bool = False,
     ) -> Self:
         """Start the ranks, with specification and logs in `folder`; they are not ready yet. Raises UserError.
 
         config: with train_dp_size filled in. nodes: how many ranks each has, in their order. gpus: theirs on each
-        node, by default its first. secret: what commands must carry; empty admits all. writable: see `TrainerSpec`.
+        node, by default its first. secret: what commands must carry; empty admits all. writable, joiner: see
+        `TrainerSpec`.
         """
         if config.train_dp_size < 1:
             raise ValueError("train_dp_size must be filled in; see TrainerConfig.with_dp")
@@ -70,12 +72,13 @@ class TrainerProcesses:
             timeout_s=timeout_s,
             colocated=colocated,
             writable=tuple(str(path.resolve()) for path in writable),
+            joiner=joiner,
         )
         path = folder.resolve() / "trainer_spec.json"
         spec.write(path)
         argv = [python, "-m", "executor.trainer.worker", str(path)]
         places = [(node, local_rank) for node, count in nodes.items() for local_rank in range(count)]
-        made = cls(spec, master)
+        made, role = cls(spec, master), "joiner" if joiner else "trainer"
         try:
             for rank, (node, local_rank) in enumerate(places):
                 own = ((gpus or {}).get(node) or tuple(range(nodes[node]))) if on_gpus else ()
@@ -83,7 +86,7 @@ class TrainerProcesses:
                     rank_environment(rank, local_rank, on_gpus) | {SECRET_VARIABLE: secret},
                     folder / f"trainer_rank{rank}.log",
                 )
-                made.ranks.append(await node.start(Program(f"trainer rank {rank}", argv, log_path, env, own)))
+                made.ranks.append(await node.start(Program(f"{role} rank {rank}", argv, log_path, env, own)))
         except BaseException:
             await made.stop(0.0)
             raise

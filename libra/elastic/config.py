@@ -12,7 +12,7 @@ class ElasticHybridConfig:
     """Settings of the elastic hybrid pool."""
 
     elastic_hybrid_planning_enabled: bool = False
-    """Lend rollout replicas to the trainer, with or without `enabled`; simulation only."""
+    """Lend rollout replicas to the trainer, with or without `enabled`."""
     elastic_hybrid_rule: Literal["paying", "published"] = "paying"
     """Size loans by predicted step time (`paying`) or by the paper's thresholds (`published`)."""
     elastic_hybrid_max_workers: int = 0
@@ -30,7 +30,7 @@ class ElasticHybridConfig:
     elastic_hybrid_min_gain_ratio: float = 0.05
     """Share of the step time that the `paying` rule must expect to save."""
     elastic_hybrid_join_timeout_s: float = 180.0
-    """Time allowed from requesting a loan until it trains, including the drain."""
+    """Time allowed for a loan's engines to stop, and in real runs again for its ranks to start and fetch."""
     elastic_hybrid_signal_ttl_steps: int = 20
     """Train steps after which an unrenewed decision expires and all loans return."""
 

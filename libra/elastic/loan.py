@@ -5,11 +5,11 @@
 | state | each member (a GPU of the loan) | it ends when all members |
 |---|---|---|
 | `requested` | its engine gives it up, after its turns or at once; a trainer rank starts there | are up |
-| `fetching_state` | gets weights and optimizer states | have those of one version |
-| `zero_sync` | takes part in a train step with gradients of zero | have |
+| `fetching_state` | gets the trainer's weights | have those of one version |
+| `zero_sync` | sends gradients of zero, and catches up with the weights | have |
 | `activating` | waits for the others | are there |
 | `active` | trains | - |
-| `returning` | its rank ends, and its engine if that was still there | are free |
+| `returning` | its rank leaves, and its engine if that was still there | are free |
 | `returned` | its engine starts again: it belongs to rollout | - |
 
 Whatever fails on the way to `active` leads to `returning`, for all members together. GPUs of a loan belong to it from

@@ -179,7 +179,8 @@ def _obey(trainer: Any, publisher: Any, command: Any) -> Any:
         start_s = time.perf_counter()
         version = {"version": trainer.version} if command.name == "invite" else {}
         getattr(trainer.members, command.name)(**given, **version)
-        return {"pause_s": time.perf_counter() - start_s, "version": trainer.version}
+        rendezvous = {"host": trainer.spec.master_address, "port": trainer.spec.master_port}
+        return {"pause_s": time.perf_counter() - start_s, "version": trainer.version, **rendezvous}
     if command.name in ("save", "begin_save"):
         getattr(trainer, command.name)(given["folder"])
     elif command.name == "stop":

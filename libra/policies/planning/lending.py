@@ -9,8 +9,9 @@
 | `returned` | replicas start where they were, under their old ids | |
 
 Actions follow from the current state, so a late or missing answer leaves nothing half done. One resize either adds or
-removes whole data-parallel replicas. A loan returns if a member is lost before it trains or the trainer fails to
-grow. All loans end when the last serving replica is lost. A backend that refuses to resize is not asked again.
+removes whole data-parallel replicas. A loan returns if the trainer fails to grow or a member is lost, be it as an
+engine or as a trainer's rank. All loans end when the last serving replica is lost. A backend that refuses to resize
+is not asked again.
 
 Draining ends when waiting costs more than recomputing the remaining contexts (`worthwhile_drain_s`), at the latest
 after half of `elastic_hybrid_join_timeout_s`. After the whole timeout the loan returns, unless a resize is pending,
@@ -209,6 +210,8 @@ class Lending:
         for loan in tuple(pool.loans.values()):
             if loan.state is LoanState.REQUESTED:
                 yield from self._empty(now, loan, view)
+            elif loan.is_lent:
+                self._check_ranks(now, loan, view)
         for loan in tuple(pool.loans.values()):
             if loan.state is LoanState.RETURNING:
                 yield from self._give_back(now, loan, view)
@@ -258,6 +261,12 @@ class Lending:
                 yield StopReplica(replica.replica_id, self._reason(loan.generation))
 
     # The trainer
+
+    def _check_ranks(self, now: float, loan: Loan, view: ClusterView) -> None:
+        """A stopped replica is lost when a trainer's rank on its GPUs is."""
+        lost = [each for each in loan.replicas if view.replicas[each.replica_id].status is ReplicaStatus.LOST]
+        if lost:
+            self._noted(self.pool.rank_failed(now, loan.generation, lost[0].gpus[0]))
 
     def _resize(self, view: ClusterView) -> Iterator[Action]:
         """Give the trainer the GPUs of loans that are ready for it, or take those of loans that are over."""

@@ -107,6 +107,8 @@ class ReplicaLife:
         if self.num_running:
             self.busy_s += now_s - self.busy_since_s
             self.num_running = 0
+        if self.end_s == self.end_s:  # it was stopped, and is lost while on loan
+            self.down_s += now_s - self.end_s
         self.end_s = now_s
         self.lost = lost
 

@@ -236,6 +236,19 @@ def test_all_loans_end_when_the_last_serving_replica_is_lost():
     all_end_well(world)
 
 
+@pytest.mark.parametrize("state", ["fetching_state", "active"])
+def test_a_loan_returns_when_a_rank_on_its_gpus_is_lost(state):
+    world = lending_world()
+    until(world, state)
+    world.lose(1)
+    if state != "active":  # the trainer has grown just before
+        world.end(world.one(act.ResizeTrainer))
+    (shrink,) = asked(world, *CHANGES)
+    assert (shrink.node_gpus, shrink.lent) == (TRAINER, ())
+    assert shrink.reason.startswith("loan 1: the rank on GPU")
+    all_end_well(world)
+
+
 def test_a_loan_that_nobody_renews_ends():
     """No signal is formed while a replica is down."""
     world = lending_world(elastic_hybrid_signal_ttl_steps=2)
