@@ -1,8 +1,8 @@
 # Who routes best? All routers on all presets, one batch of trajectories to its end (a step of synchronous training).
-# About 20 minutes on 2 cores with `make compiled`. Read the regret and win tables of its report.
+# About half an hour on 2 cores with `make compiled`. Read the regret and win tables of its report.
 base_config: base/routing_rivals.yaml
 name: routing_rollout
-description: Eleven routers on 16 A800 (TP 4:2:2:4:2:2), five presets, a whole batch to its end, 20 paired seeds.
+description: Twelve routers and three controls on 16 A800 (TP 4:2:2:4:2:2), five presets, a whole batch to its end, 20 paired seeds.
 train_gpus: 0
 sweep:
   seeds: 20

@@ -2,7 +2,7 @@
 # Needs a file in data/: see "Public traces" in docs/workloads.md.
 base_config: base/routing_rivals.yaml
 name: routing_tables
-description: Eleven routers on 16 A800 (TP 4:2:2:4:2:2), two recorded agent tables in shuffled order, 20 paired seeds.
+description: Twelve routers and three controls on 16 A800 (TP 4:2:2:4:2:2), two recorded agent tables in shuffled order, 20 paired seeds.
 train_gpus: 0
 max_concurrent_rollouts: 256
 heterogeneous_rollout: {max_model_len: 131072}

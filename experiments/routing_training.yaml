@@ -1,7 +1,7 @@
 # The same routers under asynchronous GRPO: 32 GPUs train on what 16 roll out, six steps, at most four versions old.
 base_config: base/routing_rivals.yaml
 name: routing_training
-description: Eleven routers on 48 A800 (32 train, 16 roll out), three presets, six GRPO steps, 20 paired seeds.
+description: Twelve routers and three controls on 48 A800 (32 train, 16 roll out), three presets, six GRPO steps, 20 paired seeds.
 total_steps: 6
 sweep:
   seeds: 20

@@ -26,11 +26,22 @@ sweep:
       srpt_longest:
         heterogeneous_rollout.scheduling: {scheduler_type: srpt, order: longest, max_queue_length: 64}
       cmlfq:
-        heterogeneous_rollout.scheduling:
+        heterogeneous_rollout.scheduling: &cmlfq
           scheduler_type: cmlfq
           cmlfq_buckets: [{name: short, tp: [1, 2], max_tokens: 1000}, {name: long, tp: [4, 8], max_tokens: 50000}]
           max_queue_length: 64
+      cmlfq_published: # spills only from a full bucket
+        heterogeneous_rollout.scheduling: {<<: *cmlfq, cmlfq_spill_ratio: null}
       cmlfq_cost:
         heterogeneous_rollout.scheduling: {scheduler_type: cmlfq_cost}
       oracle:
         heterogeneous_rollout.scheduling: {scheduler_type: oracle}
+      # Controls: cmlfq_cost without its predictor, and load balancing on equal replicas.
+      constant_guess:
+        heterogeneous_rollout.scheduling: {scheduler_type: cmlfq_cost, cmlfq_cost_constant_tokens: 2000}
+      equal_tp4:
+        heterogeneous_rollout.scheduling: {scheduler_type: load_balance, max_queue_length: 512}
+        heterogeneous_rollout.instances: [{tp: 4, count: 4}]
+      equal_tp8:
+        heterogeneous_rollout.scheduling: {scheduler_type: load_balance, max_queue_length: 512}
+        heterogeneous_rollout.instances: [{tp: 8, count: 2}]

@@ -24,7 +24,7 @@ _UNBOUNDED_STALENESS: Final = 1000
 
 ROUTING: Final[dict[str, Routing]] = {"cmlfq_cost": "by_length", "oracle": "by_length", "cmlfq": "evenly"}
 """Routers that share trajectories otherwise than by size, as simulated steps tell (docs/planner.md). Of those with
-buckets, `cmlfq` lets most begin in the smallest."""
+buckets, `cmlfq` lets most begin in the smallest, unless it spills from crowded ones."""
 
 
 def planning_problem(
@@ -93,6 +93,9 @@ def _routing(scheduling: dict[str, Any]) -> Routing:
     kind = scheduling.get("scheduler_type", DEFAULT_KINDS["routing"])
     if kind == "load_balance":
         return "by_size" if scheduling.get("load_balance_strategy") == "weighted" else "evenly"
+    spills = scheduling.get("cmlfq_spill_ratio", 1) is not None and scheduling.get("enable_fallback", True)
+    if kind == "cmlfq" and spills:
+        return "by_size"
     return ROUTING.get(str(kind), "by_size")
 
 

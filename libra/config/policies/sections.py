@@ -92,7 +92,15 @@ def check_unused_planner(document: Document) -> None:
 
 
 def as_recorded(config: Tree, roles: Container[str]) -> Tree:
-    """Return a stored configuration without a planner that the run ignored, as the first release could."""
+    """Return a stored configuration as its run read it. The first release could ignore a planner, and its `cmlfq`
+    spilled only from a full bucket."""
+    router = value_at(Document(config), section_key("routing"))
+    if isinstance(router, dict) and cast(Tree, router).get("scheduler_type") == "cmlfq":
+        scheduling = {"cmlfq_spill_ratio": None, **cast(Tree, router)}
+        config = {
+            **config,
+            "heterogeneous_rollout": {**config["heterogeneous_rollout"], "scheduling": scheduling},
+        }
     if "planning" in roles or not isinstance(config.get("policies"), dict):
         return dict(config)
     return {**config, "policies": {**cast(Tree, config["policies"]), "planning": {}}}

@@ -7,8 +7,10 @@ bucket has room. Within a bucket a turn goes to the replica with its prefix, or 
 in flight.
 
 If its bucket is full, a trajectory spills to a bucket with spare capacity and no queue, and stays there until it
-moves again. If its bucket has no ready replica, it competes for all others. Waiting turns are served by level, then
-by time in the level. The level grows with the tokens generated in the bucket and is also the turn's engine priority.
+moves again. Beyond the paper's rule, a trajectory that needs a new replica also spills from a bucket that is crowded
+compared with another (`cmlfq_spill_ratio`), and none moves into such a bucket. If its bucket has no ready replica, it
+competes for all others. Waiting turns are served by level, then by time in the level. The level grows with the tokens
+generated in the bucket and is also the turn's engine priority.
 
 Waiting lowers the level by one every `cmlfq_ageing_s`, counted from when that was due. With L levels no later arrival
 overtakes a turn after (L - 1) * cmlfq_ageing_s. Queues inside engines do not age.
@@ -20,6 +22,7 @@ trees, one rebuild interval of finished trajectories, and those in flight.
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import heapify, heappop, heappush
+from sys import maxsize
 from typing import Final, TypeAlias
 
 import numpy as np
@@ -31,6 +34,7 @@ from libra.core import events as ev
 from libra.core.actions import Action, SubmitTurn
 from libra.core.ids import ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView, ReplicaView, TrajectoryView
+from libra.policies.routing.buckets import least_for_weight
 from libra.policies.routing.cmlfq_config import CmlfqConfig
 from libra.policies.routing.placement import became_ready, others_are_waking, wants_replica
 
@@ -44,6 +48,9 @@ IsWaiting: TypeAlias = Callable[[TrajectoryId], bool]
 
 _SWEEP_FROM: Final = 256
 """Entries below which sweeping is not worth its while."""
+
+_CROWDED_FROM: Final = 8
+"""Trajectories on a replica below which it is never crowded: so small a batch decodes nearly as fast as one."""
 
 
 class BucketQueues:
@@ -115,21 +122,21 @@ TpsOf: TypeAlias = Callable[[int, ClusterView], Sequence[int]]
 
 class _Job:
     """A trajectory under way. base: its output tokens when it entered the bucket. away: it is on a replica that
-    belongs to no bucket, and stays there until the next agreement."""
+    belongs to no bucket, and stays there until the next agreement. spilled: it is outside its predicted bucket."""
 
-    __slots__ = ("away", "base", "bucket", "states", "why")
+    __slots__ = ("away", "base", "bucket", "spilled", "states", "why")
 
     def __init__(self, bucket: int) -> None:
         self.bucket = bucket
         self.base = 0
-        self.away = False
+        self.away = self.spilled = False
         self.why = ""  # what was said when it began to wait
         self.states: list[CausalState] = []
 
     def enter(self, bucket: int, output_tokens: int) -> None:
         self.bucket = bucket
         self.base = output_tokens
-        self.away = False
+        self.away = self.spilled = False
 
 
 class Cmlfq:
@@ -149,6 +156,7 @@ class Cmlfq:
         self._start = config.start_bucket()
         self._cap = config.max_queue_length
         self._falls_back = config.enable_fallback
+        self._spill_ratio = config.cmlfq_spill_ratio if config.enable_fallback else None
         self._interval = config.cmlfq_rebuild_interval
         self._signals = Signals(config.signals())
         self._trees = PrefixTrees(config.trees(), self._signals)
@@ -225,12 +233,21 @@ class Cmlfq:
         target, why = self._agreed(job, trajectory)
         if target is None:
             return why
+        if target == job.bucket and not job.away:
+            return why
+        home = view.replicas.get(trajectory.replica_id)
+        if home is not None and self._has_room(home):
+            least = self._least(self._tps[target], view)
+            if least is None and target != job.bucket:
+                return f"{why}, {self._names[target]} is full"
+            if least is not None and self._spill_ratio is not None and home.tp not in self._tps[target]:
+                # One that has spilled returns only to less load, or it would move back and forth.
+                ratio = 1.0 if job.spilled else self._spill_ratio
+                if _is_crowded(view.replicas[least], home, ratio):
+                    return f"{why}, {self._names[target]} is crowded"
         if target == job.bucket:
             job.away = False
             return why
-        home = view.replicas.get(trajectory.replica_id)
-        if home is not None and self._has_room(home) and self._least(self._tps[target], view) is None:
-            return f"{why}, {self._names[target]} is full"
         job.enter(target, trajectory.output_tokens)
         return why
 
@@ -281,7 +298,16 @@ class Cmlfq:
         home = view.replicas.get(trajectory.replica_id)
         if home is not None and (job.away or home.tp in tps) and self._has_room(home):
             return home.replica_id
-        return self._least(tps, view)
+        least = self._least(tps, view)
+        if least is None or self._spill_ratio is None:
+            return least
+        own = view.replicas[least]
+        if own.num_resident + own.peer_resident < _CROWDED_FROM:
+            return least
+        idlest = least_for_weight(view, view.least_resident, maxsize)
+        other = own if idlest is None else view.replicas[idlest]
+        spills = self._has_room(other) and _is_crowded(own, other, self._spill_ratio)
+        return other.replica_id if spills else least
 
     def _submit(
         self, trajectory: TrajectoryView, level: int, replica_id: ReplicaId, why: str, view: ClusterView
@@ -297,6 +323,7 @@ class Cmlfq:
                 job.away = True
             else:
                 job.enter(nearest, trajectory.output_tokens)
+            job.spilled = True
         name = self._names[job.bucket]
         reason = f"{name} L{level}: {why}" if level else f"{name}: {why}"
         return SubmitTurn(
@@ -337,6 +364,12 @@ class Cmlfq:
         assert replica_id is not None  # `_next` has seen the room
         self._queues.pop(bucket, level)
         return self._submit(trajectory, level, replica_id, f"{job.why}, waited", view)
+
+
+def _is_crowded(replica: ReplicaView, other: ReplicaView, ratio: float) -> bool:
+    """Whether a replica has over `ratio` times the trajectories per GPU that the other would have with one more."""
+    load, other_load = (each.num_resident + each.peer_resident for each in (replica, other))
+    return load >= _CROWDED_FROM and load * other.tp > ratio * (other_load + 1) * replica.tp
 
 
 def _all_tps(bucket: int, view: ClusterView) -> Sequence[int]:

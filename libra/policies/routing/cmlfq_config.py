@@ -63,7 +63,10 @@ class CmlfqConfig:
     max_queue_length: int = 100
     """Maximum turns in flight per replica."""
     enable_fallback: bool = True
-    """Let trajectories spill to other buckets when their own is full."""
+    """Let trajectories spill to other buckets when their own is full or crowded."""
+    cmlfq_spill_ratio: float | None = 1.25
+    """A bucket is crowded at this many times another's trajectories per GPU; null is the paper's rule, which spills
+    only from a full bucket."""
 
     def __post_init__(self) -> None:
         check_buckets(self.cmlfq_buckets, "cmlfq_buckets")
@@ -83,6 +86,10 @@ class CmlfqConfig:
             raise ValueError(
                 f"cmlfq_ageing_s must be positive, got {self.cmlfq_ageing_s}; for one level only, set "
                 "cmlfq_level_tokens: []"
+            )
+        if self.cmlfq_spill_ratio is not None and not self.cmlfq_spill_ratio >= 1:
+            raise ValueError(
+                f"cmlfq_spill_ratio must be at least 1, or null for the paper's rule, got {self.cmlfq_spill_ratio}"
             )
         check_shared_load(self.cmlfq_shared_load_ttl_s, self.cmlfq_shared_load_heartbeat_s)
         self.signals()

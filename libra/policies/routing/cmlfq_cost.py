@@ -72,8 +72,19 @@ class CmlfqCostConfig:
     """Maximum mid-turn migrations per poll, except to a new replica; 0 disables all of them."""
     cmlfq_cost_turn_min_gain: float = 0.2
     """Minimum gain of a mid-turn migration, relative to the cost of staying."""
+    cmlfq_cost_constant_tokens: float | None = None
+    """Assume this remaining length for every trajectory instead of predicting it; a control for experiments."""
 
     def __post_init__(self) -> None:
+        if self.cmlfq_cost_constant_tokens is not None:
+            if not self.cmlfq_cost_constant_tokens >= 1:
+                raise ValueError(
+                    f"cmlfq_cost_constant_tokens must be at least 1, or null, got {self.cmlfq_cost_constant_tokens}"
+                )
+            if self.cmlfq_cost_quantile is not None:
+                raise ValueError(
+                    "cmlfq_cost_quantile has no effect beside cmlfq_cost_constant_tokens; remove one of them"
+                )
         if self.cmlfq_cost_quantile is not None and not 0 < self.cmlfq_cost_quantile < 1:
             raise ValueError(f"cmlfq_cost_quantile must lie in (0, 1), got {self.cmlfq_cost_quantile}")
         for name in ("cmlfq_cost_care", "cmlfq_cost_turn_moves"):
@@ -150,6 +161,8 @@ class CmlfqCost:
 
     def _rest_beyond(self, trajectory: TrajectoryView, output_tokens: int, done_tokens: float) -> float:
         """What is expected after `output_tokens`, at least the last return's, and `done_tokens` on top of them."""
+        if self._config.cmlfq_cost_constant_tokens is not None:
+            return self._config.cmlfq_cost_constant_tokens
         live = self._histories.of(trajectory.trajectory_id)
         prompt_tokens = trajectory.prompt_tokens if live is None else live.prompt_tokens
         returns = () if live is None else live.returns

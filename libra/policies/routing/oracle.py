@@ -1,6 +1,6 @@
 """`oracle`: the routing of `cmlfq_cost` by one who knows how long each trajectory will be. In the simulator only.
 
-It shows how much better foresight would do: what is lost to not knowing is the distance between the two. The lengths
+It shows what true lengths add to that heuristic, which is sometimes nothing: other routers can beat it. The lengths
 come through a port that the executor does not have. Once nobody waits to be started, the longest decide when all is
 over, and lengths that are known bear a power that weighs them more; before, what counts is how soon places get free.
 Arrivals, tools and replicas to come it does not look at, so it is a strong policy and no bound: for those see

@@ -73,12 +73,17 @@ def test_the_first_trajectories_of_the_workload_are_the_history():
     assert sizes.num_turns.max() == 5  # the preset's most
 
 
+CMLFQ = {"scheduler_type": "cmlfq", "cmlfq_buckets": [{"name": "all", "tp": [2], "max_tokens": 100}]}
+
+
 @pytest.mark.parametrize(
     ("scheduling", "routing"),
     [
         ({}, "evenly"),
         ({"scheduler_type": "load_balance", "load_balance_strategy": "weighted"}, "by_size"),
         ({"scheduler_type": "cmlfq_cost"}, "by_length"),
+        (CMLFQ, "by_size"),
+        ({**CMLFQ, "cmlfq_spill_ratio": None}, "evenly"),
         ({"scheduler_type": "length_aware"}, "by_size"),
     ],
 )

@@ -358,3 +358,31 @@ def test_what_a_state_tells_apart_can_be_switched_off(part):
         board, policy = Board((1, 4)), router(evidence, **{f"cmlfq_use_{part}": on})
         begin(board, policy, 1)
         assert turn(board, policy, 0)[0].reason == f"long: {why}"
+
+
+# -- idle buckets ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("settings", "on_large"), [({}, 37), ({"cmlfq_spill_ratio": None}, 0), ({"enable_fallback": False}, 0)]
+)
+def test_a_crowded_bucket_spills_to_an_idle_one_before_it_is_full(settings, on_large):
+    board, policy = Board((2, 4)), router(**settings)
+    replicas = [begin(board, policy).replica_id for _ in range(60)]
+    assert replicas[:8] == [0] * 8
+    assert replicas.count(1) == pytest.approx(on_large, abs=1)
+
+
+def test_one_that_has_spilled_returns_only_when_its_bucket_is_less_loaded():
+    board, policy = Board((1, 4)), router([ended(3, 90, 10, 20)])
+    for _ in range(8):
+        begin(board, policy, 3)
+    assert told(begin(board, policy, 3)) == (1, 0, "long: fallback from short")
+    assert told(turn(board, policy, 8)[0]) == (1, 0, "long: agree 80/80, short is crowded")
+    finish(board, policy, 0)
+    assert turn(board, policy, 8)[0].replica_id == 0
+
+
+def test_a_spill_ratio_below_one_is_refused():
+    with pytest.raises(ValueError, match="cmlfq_spill_ratio must be at least 1, or null"):
+        router(cmlfq_spill_ratio=0.5)

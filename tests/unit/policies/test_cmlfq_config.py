@@ -4,6 +4,7 @@ import pytest
 
 from libra.causal.signals import SignalConfig
 from libra.config.document import Document
+from libra.config.policies.sections import as_recorded
 from libra.config.resolve import resolve
 from libra.errors import UserError
 from libra.policies.registry import may_set_priorities
@@ -132,3 +133,15 @@ def test_priorities_are_for_routers_that_set_them():
         False,
         True,
     ]
+
+
+def test_a_record_of_the_first_release_replays_with_the_published_spill_rule():
+    def ratio(**scheduling):
+        stored = {"heterogeneous_rollout": {"scheduling": scheduling}}
+        return as_recorded(stored, ["routing"])["heterogeneous_rollout"]["scheduling"].get(
+            "cmlfq_spill_ratio", "absent"
+        )
+
+    assert ratio(scheduler_type="cmlfq") is None
+    assert ratio(scheduler_type="cmlfq", cmlfq_spill_ratio=2.0) == 2.0
+    assert ratio(scheduler_type="srpt") == "absent"

@@ -154,3 +154,14 @@ def test_the_oracle_does_the_same_without_evidence():
     board = Board((1, 4))
     policy = Oracle(OracleConfig(), rng(), costs=COSTS, foresight=_Knows())
     assert [place(board, policy, 1) for _ in range(3)] == [1, 0, 0]
+
+
+def test_a_constant_guess_ignores_what_is_known_of_a_prompt():
+    known = [*finished(1, 5000), *finished(2, 20)] * 3
+    board, policy = Board((1, 4)), router(*known, cmlfq_cost_constant_tokens=2000)
+    guesses = [policy._rest_tokens(board.state.trajectories[new(board, prompt)], 0.0) for prompt in (1, 2)]
+    assert guesses == [2000, 2000]
+    with pytest.raises(ValueError, match="cmlfq_cost_quantile has no effect beside"):
+        router(cmlfq_cost_constant_tokens=2000, cmlfq_cost_quantile=0.9)
+    with pytest.raises(ValueError, match="cmlfq_cost_constant_tokens must be at least 1"):
+        router(cmlfq_cost_constant_tokens=0)
