@@ -46,11 +46,14 @@ def draw_turns(
     payload_latent: Floats,
     failure_lengthens: float,
     max_context_tokens: int,
+    payload_factor: Floats | None = None,
+    latency_factor: Floats | None = None,
 ) -> Turns:
     """Turns of n trajectories; all arguments with a trajectory axis have shape [n].
 
     output: output tokens of the whole trajectory. payload_latent: standard normal, what a trajectory's
-    payloads have in common. The number and order of draws depend on `num_turns` only.
+    payloads have in common. payload_factor, latency_factor: on its tool calls. The number and order of draws depend
+    on `num_turns` only.
     """
     first = np.concatenate([[0], np.cumsum(num_turns)])
     owner = np.repeat(np.arange(len(num_turns)), num_turns)
@@ -70,6 +73,10 @@ def draw_turns(
         payload[rows] = np.rint(spec.payload_tokens.at(payload_z[rows]))
         timed_out = status[rows] == _TIMEOUT
         latency[rows] = np.where(timed_out, spec.timeout_s, spec.latency_s.at(latency_z[rows]))
+    if payload_factor is not None:
+        payload = np.rint(payload * payload_factor[owner]).astype(np.int64)
+    if latency_factor is not None:
+        latency *= latency_factor[owner]
     grown = np.cumsum(output_tokens + payload) - (output_tokens + payload)
     prompt = first_prompt[owner] + grown - grown[first[:-1]][owner]
     turns = Turns(first, prompt, output_tokens, prompt, tool, latency, status, payload)
@@ -173,20 +180,37 @@ _DRIFT_KNOTS = 257
 """Points of the run at which the drift's factor is solved; between them it is a straight line."""
 _LARGEST_MEAN = 0.9
 """Of the room for output: beyond it nearly every trajectory would be cut and a mean says little."""
+_LARGEST_FACTOR = 1000
 
 
 @dataclass(frozen=True)
 class Drift:
-    """A linear change of the mean output length, with an approximate allowance for the context limit."""
+    """Linear changes from the first group to the last. Means allow approximately for the context limit."""
 
-    from_mean_tokens: float
-    """Mean output tokens per trajectory in the first group."""
-    to_mean_tokens: float
+    from_mean_tokens: float | None = None
+    """Mean output tokens per trajectory in the first group; null keeps output lengths constant."""
+    to_mean_tokens: float | None = None
     """Mean output tokens per trajectory in the last group."""
+    payload_factor: float = 1.0
+    """Factor that tool outputs reach in the last group; longer ones add more to training than to rollout."""
+    tool_latency_factor: float = 1.0
+    """Factor that tool latencies reach in the last group; they add only to rollout."""
 
     def __post_init__(self) -> None:
-        """Raise `UserError` unless both means are at least 1."""
-        for name in ("from_mean_tokens", "to_mean_tokens"):
+        """Raise `UserError` for a value out of its domain, one mean without the other, or no change at all."""
+        for name in ("payload_factor", "tool_latency_factor"):
+            if not 0 <= getattr(self, name) <= _LARGEST_FACTOR:
+                raise UserError(
+                    f"workload.drift.{name}: must lie between 0 and {_LARGEST_FACTOR:,}, got {getattr(self, name)}"
+                )
+        means = ("from_mean_tokens", "to_mean_tokens")
+        missing = [name for name in means if getattr(self, name) is None]
+        if len(missing) == 1 or (missing and self.payload_factor == self.tool_latency_factor == 1.0):
+            raise UserError(
+                f"workload.drift.{missing[0]}: is missing; give both means, or only payload_factor or "
+                "tool_latency_factor"
+            )
+        for name in () if missing else means:
             if not 1 <= getattr(self, name) < math.inf:
                 raise UserError(
                     f"workload.drift.{name}: must be at least 1 token, got {getattr(self, name)}; give a mean "
@@ -210,7 +234,7 @@ class PresetWorkload:
     tail_weight: float = 1.0
     """Factor on the log distance of output lengths above the median; 0 removes the tail."""
     drift: Drift | None = None
-    """Change of the mean output length over the run; it replaces `length_scale`."""
+    """Change of output lengths, tool outputs or tool latencies over the run; its means replace `length_scale`."""
     max_context_tokens: int | None = None
     """Context length at which trajectories are truncated; null keeps the preset's."""
     group_correlation: float | None = None
@@ -236,7 +260,7 @@ class PresetWorkload:
                 raise UserError(f"workload.{name}: must lie between 0 and 1, got {value}")
         if self.failure_lengthens is not None and not -1 < self.failure_lengthens < math.inf:
             raise UserError(f"workload.failure_lengthens: must be above -1, got {self.failure_lengthens}")
-        if self.drift is not None and self.length_scale != 1.0:
+        if self.drift is not None and self.drift.to_mean_tokens is not None and self.length_scale != 1.0:
             raise UserError("workload.length_scale: has no effect beside workload.drift; remove one of them")
         largest = preset.first_prompt_tokens.maximum
         if self.max_context_tokens is not None and self.max_context_tokens <= largest:
@@ -357,6 +381,7 @@ class SyntheticSource:
         output_latent = c * latent[:, 1] + math.sqrt(1 - c * c) * latent[:, 2]
         output = preset.trajectory_output_tokens.tailed(output_latent, config.tail_weight)
         lengthens = config.failure_lengthens
+        drift, progress = config.drift, self._progress(group_id)
         return draw_turns(
             preset,
             stream(self._seed, "workload.turn", index),
@@ -366,22 +391,28 @@ class SyntheticSource:
             payload_latent=latent[:, 3],
             failure_lengthens=preset.failure_lengthens if lengthens is None else lengthens,
             max_context_tokens=config.max_context_tokens or preset.max_context_tokens,
+            payload_factor=None if drift is None else 1 + (drift.payload_factor - 1) * progress,
+            latency_factor=None if drift is None else 1 + (drift.tool_latency_factor - 1) * progress,
         )
+
+    def _progress(self, group_id: Ints) -> Floats:
+        """From 0 for the first group of the run to 1 for the last."""
+        return group_id / max(1, self._config.num_prompts * self._config.num_epochs - 1)
 
     def _scale(self, group_id: Ints) -> Floats:
         """Factor on output tokens for each trajectory."""
         if self._drift_scales is None:
             return np.full(len(group_id), self._config.length_scale)
-        last = max(1, self._config.num_prompts * self._config.num_epochs - 1)
-        return np.interp(group_id / last, np.linspace(0, 1, _DRIFT_KNOTS), self._drift_scales)
+        return np.interp(self._progress(group_id), np.linspace(0, 1, _DRIFT_KNOTS), self._drift_scales)
 
 
 def _drift_scales(config: PresetWorkload, preset: Preset) -> Floats | None:
     """Factor on output tokens at equally spaced points of the run, or `None` without drift."""
     drift = config.drift
-    if drift is None:
+    if drift is None or drift.from_mean_tokens is None or drift.to_mean_tokens is None:
         return None
     payload = sum(tool.mix * tool.payload_tokens.mean() for tool in preset.tools)
+    payload *= (1 + drift.payload_factor) / 2
     cap = config.max_context_tokens or preset.max_context_tokens
     room = cap - preset.first_prompt_tokens.median - (preset.turns.mean() - 1) * payload
     means = np.linspace(drift.from_mean_tokens, drift.to_mean_tokens, _DRIFT_KNOTS)

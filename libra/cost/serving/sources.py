@@ -14,7 +14,7 @@ Models are matched by shape and GPUs by speed, never by what a folder or file is
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache
 from importlib.resources import files
 from pathlib import Path
@@ -48,6 +48,15 @@ class RolloutCostConfig:
     """Files from `python -m sim calibrate`, relative to the experiment file; empty uses the built-in ones."""
     allow_mixed: bool = False
     """Allow calibrations of different engines, versions or GPUs, and estimates for uncalibrated TP sizes."""
+    step_time_factors: dict[int, float] = field(default_factory=dict[int, float])
+    """Factors on engine step times by TP size, such as `{4: 1.3}`, to test how a result depends on an estimate."""
+
+    def __post_init__(self) -> None:
+        for tp, factor in self.step_time_factors.items():
+            if tp < 1 or not 0.01 <= factor <= 100:
+                raise ValueError(
+                    f"step_time_factors needs TP sizes from 1 and factors from 0.01 to 100, got {tp}: {factor:g}"
+                )
 
 
 @cache
@@ -74,6 +83,20 @@ def rollout_costs(
     `UserError`: unknown GPU or model, a model that does not fit, calibrations that do not belong together.
     """
     config = config or RolloutCostConfig()
+    costs, factors = (
+        _from_one_source(gpu, model, degrees, gpu_memory_utilization, config),
+        config.step_time_factors,
+    )
+    return {tp: cost.slowed(factors[tp]) if tp in factors else cost for tp, cost in costs.items()}
+
+
+def _from_one_source(
+    gpu: str | Mapping[str, Any],
+    model: str,
+    degrees: Sequence[int],
+    gpu_memory_utilization: float,
+    config: RolloutCostConfig,
+) -> dict[int, ReplicaCost]:
     the_gpu, the_model = find_gpu(gpu), find_model(model)
     wanted = sorted(set(degrees))
     capacity = {tp: kv_capacity_tokens(the_gpu, the_model, tp, gpu_memory_utilization) for tp in wanted}

@@ -22,8 +22,8 @@ closed form); steps with prefill are simulated one by one.
 `ReplicaCost` holds seconds. The simulator quantises them to integer ticks once, when it loads them.
 """
 
-from dataclasses import dataclass, field, replace
-from typing import Literal, TypeAlias
+from dataclasses import dataclass, field, fields, replace
+from typing import Any, Literal, TypeAlias
 
 CostMethod: TypeAlias = Literal["measured", "transferred", "table", "analytic"]
 """Fitted to a real engine, scaled from such a fit on another GPU, from operator tables, or from datasheets."""
@@ -86,6 +86,15 @@ class ReplicaCost:
         if not self.capture_tokens:
             return self
         return replace(self, capture_tokens=0 if enforce_eager else captured_tokens(max_num_seqs))
+
+    def slowed(self, factor: float) -> "ReplicaCost":
+        """The cost with every engine step, on the GPU and on the host, taking `factor` times as long."""
+        times: dict[str, Any] = {
+            each.name: factor * getattr(self, each.name)
+            for each in fields(self)
+            if each.name.endswith("_s") and not each.name.startswith("admission")
+        }
+        return replace(self, source=f"{self.source}, times {factor:g}", **times)
 
     def padded(self, batch: int) -> int:
         """Sequences of the CUDA graph that runs a decode step of `batch`: vLLM captures 1, 2, 4, 8, 16, 24, ..."""

@@ -235,3 +235,32 @@ def test_drift_and_samples_refuse():
         Drift(100, 0)
     with pytest.raises(UserError, match="n_samples"):
         SyntheticSource(PresetWorkload(), seed=1, n_samples=0)
+
+
+def test_tool_outputs_and_latencies_drift_while_generated_lengths_stay():
+    def chunks(drift):
+        config = PresetWorkload(preset="tau_dialogue", num_prompts=129, max_context_tokens=10**6, drift=drift)
+        source = SyntheticSource(config, seed=3, n_samples=1)
+        return source.chunk(0), source.chunk(2)
+
+    first, last = chunks(None)
+    drifted_first, drifted_last = chunks(Drift(payload_factor=4, tool_latency_factor=0.5))
+    turns = slice(first.first_turn[1])
+    assert drifted_first.prompt_tokens[turns].tolist() == first.prompt_tokens[turns].tolist()
+    assert drifted_last.payload_tokens.tolist() == (4 * last.payload_tokens).tolist()
+    assert drifted_last.tool_latency_s == pytest.approx(last.tool_latency_s / 2)
+    assert drifted_last.output_tokens.tolist() == last.output_tokens.tolist()
+    assert drifted_last.prompt_tokens[-1] - last.prompt_tokens[-1] == 3 * last.payload_tokens[:-1].sum()
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({}, "from_mean_tokens: is missing"),
+        ({"from_mean_tokens": 5, "payload_factor": 2}, "to_mean_tokens: is missing"),
+        ({"tool_latency_factor": -1}, "tool_latency_factor: must lie between 0 and 1,000"),
+    ],
+)
+def test_a_drift_must_say_what_changes(settings, message):
+    with pytest.raises(UserError, match=message):
+        Drift(**settings)

@@ -1,0 +1,28 @@
+"""`cost.rollout.step_time_factors` scales the engine steps of some TP sizes."""
+
+import pytest
+
+from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
+
+
+def test_every_step_of_the_named_size_takes_longer_and_nothing_else_changes():
+    plain = rollout_costs("A800", "Qwen3-14B", [2, 4])
+    slow = rollout_costs("A800", "Qwen3-14B", [2, 4], config=RolloutCostConfig(step_time_factors={4: 1.3}))
+    assert slow[2] == plain[2]
+    for step_s in (
+        lambda cost: cost.decode_s(32, 100_000),
+        lambda cost: cost.prefill_gpu_s(8, 9000, 2048, 4e6),
+        lambda cost: cost.host_s(2048, 9),
+    ):
+        assert step_s(slow[4]) == pytest.approx(1.3 * step_s(plain[4]))
+    assert (slow[4].admission_s, slow[4].kv_capacity_tokens) == (
+        plain[4].admission_s,
+        plain[4].kv_capacity_tokens,
+    )
+    assert slow[4].source.endswith("times 1.3")
+
+
+@pytest.mark.parametrize("factors", [{4: 0}, {0: 1.3}, {4: 1e9}])
+def test_a_factor_out_of_range_is_refused(factors):
+    with pytest.raises(ValueError, match="step_time_factors needs TP sizes from 1"):
+        RolloutCostConfig(step_time_factors=factors)
