@@ -81,6 +81,7 @@ def _parser(chosen: str, prog: str) -> argparse.ArgumentParser:
     run.set_defaults(verb=_verb("running", "run"))
 
     _add_sweep(verbs)
+    _add_search(verbs, chosen)
 
     plan = verbs.add_parser("plan", help="find the best split of GPUs between training and rollout")
     _add_experiment(plan)
@@ -211,28 +212,40 @@ def _add_sweep(verbs: Any) -> None:
     _add_experiment(sweep)
     sweep.add_argument("--out", type=Path, help="sweep directory (default: runs/NAME)")
     _add_record(sweep)
-    sweep.add_argument(
+    _add_cell_options(sweep, "sweep")
+    sweep.add_argument("--shard", default="0/1", help="i/n: run only every n-th cell, from cell i (0-based)")
+    sweep.add_argument("--no-report", action="store_true", help="do not write report.html")
+    sweep.set_defaults(verb=_verb("running", "sweep"))
+
+
+def _add_search(verbs: Any, chosen: str) -> None:
+    search = verbs.add_parser("search", help="find the fastest setup by simulation, and write its experiment")
+    _add_experiment(search)
+    if chosen == "search":
+        import_module("sim.cli.searching").add_arguments(search)
+    _add_cell_options(search, "search")
+
+
+def _add_cell_options(parser: argparse.ArgumentParser, verb: str) -> None:
+    parser.add_argument(
         "--jobs",
         type=int,
         default=0,
         help=f"cells at a time (default: one per core; with --slurm {DEFAULT_ELEMENTS})",
     )
-    where = sweep.add_mutually_exclusive_group()
+    where = parser.add_mutually_exclusive_group()
     where.add_argument(
         "--slurm", action="store_true", help="run as a Slurm job array, with the experiment's slurm: block"
     )
     where.add_argument(
         "--ray", metavar="ADDRESS", help="run as Ray tasks: HOST:PORT, auto, or local for a new instance"
     )
-    sweep.add_argument("--shard", default="0/1", help="i/n: run only every n-th cell, from cell i (0-based)")
-    sweep.add_argument("--fresh", action="store_true", help="replace an existing sweep; other files stay")
-    sweep.add_argument(
+    parser.add_argument("--fresh", action="store_true", help=f"replace an existing {verb}; other files stay")
+    parser.add_argument(
         "--allow-code-change",
         action="store_true",
-        help="resume a sweep that another version of Libra or of a policy began",
+        help=f"resume a {verb} that another version of Libra or of a policy began",
     )
-    sweep.add_argument("--no-report", action="store_true", help="do not write report.html")
-    sweep.set_defaults(verb=_verb("running", "sweep"))
 
 
 def _add_validate(verbs: Any) -> None:

@@ -115,10 +115,8 @@ def sweep(args: argparse.Namespace) -> int:
         return show_config(resolved[0])
     first, stride = _shard(args.shard)
     cells = grid.cells[first::stride]
-    if args.jobs < 0:
-        raise UserError(f"--jobs {args.jobs}: must be at least 1, or 0 for one per core")
     notes = check_worlds(resolved)
-    backend = _backend(args, document, resolved)
+    backend = backend_for(args, document, Inputs.of(resolved) if args.slurm or args.ray else Inputs({}))
     directory = args.out or Path("runs") / resolved[0].experiment.name
     with opened_sweep(
         directory,
@@ -152,15 +150,15 @@ def sweep(args: argparse.Namespace) -> int:
     return 1 if outcome.num_failed or cut_off else 0
 
 
-def _backend(args: argparse.Namespace, document: Document, resolved: list[Resolved]) -> Backend:
-    """Where the cells are to run. Raises UserError where they cannot."""
+def backend_for(args: argparse.Namespace, document: Document, inputs: Inputs) -> Backend:
+    """Where the cells are to run. inputs: what remote workers check. Raises UserError where they cannot run."""
+    if args.jobs < 0:
+        raise UserError(f"--jobs {args.jobs}: must be at least 1, or 0 for one per core")
     if args.slurm:
         site = validate(SlurmConfig, document.tree.get("slurm") or {}, document, ("slurm",))
-        return SlurmArray(
-            site, args.jobs, Inputs.of(resolved), lambda line: tqdm.write(line, file=sys.stderr)
-        )
+        return SlurmArray(site, args.jobs, inputs, lambda line: tqdm.write(line, file=sys.stderr))
     if args.ray:
-        return RayTasks(args.ray, args.jobs, Inputs.of(resolved))
+        return RayTasks(args.ray, args.jobs, inputs)
     return LocalProcesses(args.jobs or cpu_count())
 
 

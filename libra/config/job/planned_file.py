@@ -20,7 +20,7 @@ _HEADER: Final = "# Written by `python -m sim plan`"
 
 
 def planned_experiment(document: Document, plan: Plan, settings: Mapping[str, Any]) -> str:
-    """The YAML of `document` with the plan's split and further `settings`. Raises UserError."""
+    """The YAML of `document` with the plan's split and then `settings`. Raises UserError."""
     document = ready_for_plan(document)
     document.tree.pop("sweep", None)
     locate_files(document.tree, document)
@@ -30,7 +30,7 @@ def planned_experiment(document: Document, plan: Plan, settings: Mapping[str, An
     ):  # the plan's engines are not those that are running
         del document.tree["executor"]["launcher"]
         document.replace("executor.engines.endpoints", [], "the plan")
-    apply_overrides(document, {**settings, **plan_settings(plan)}, "the plan")
+    apply_overrides(document, {**plan_settings(plan), **settings}, "the plan")
     if value_at(document, _PLANNER):
         if value_at(document, f"{_PLANNER}.initial_allocation_strategy") != "configured":
             value_at(document, _PLANNER).pop("fixed_train_gpus", None)  # it would count from now on

@@ -1,0 +1,220 @@
+"""The verb `search`: finds the fastest setup of an experiment, confirms it on fresh seeds, and writes it."""
+
+import argparse
+import json
+import sys
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+from tqdm import tqdm
+
+from libra.config.document import Document
+from libra.config.job.planned_file import planned_experiment
+from libra.cost.serving.sources import rollout_costs
+from libra.errors import UserError
+from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
+from sim.cli.loading import load_both
+from sim.cli.running import backend_for, show_config
+from sim.cli.writing import write_whole
+from sim.results.conditions import describe_costs
+from sim.results.text import columns_of_text
+from sim.search.halving import DEFAULT_CANDIDATES, DEFAULT_STEPS, Standings, fresh_seeds, rounds_of, search
+from sim.search.setups import KEEPABLE, Setup, same_trajectories
+from sim.search.space import Space
+from sim.search.trials import Measurement, Trial, opened_trials, throughput
+from sim.stats import difference_of_pairs
+from sim.sweeps.inputs import Inputs
+from sim.sweeps.opening import check_worlds
+
+BEST_FILE: Final = "best.yaml"
+RESULT_FILE: Final = "search.json"
+_HEADER: Final = "# Written by `python -m sim search`"
+_AS_GIVEN: Final = "as given"
+_SHOWN: Final = 8
+"""Setups in the printed ranking; `search.json` has all."""
+_MOST: Final = {"candidates": 10_000, "seeds": 1_000}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare what `search` takes beside an experiment and a backend."""
+    add = parser.add_argument
+    add("--out", type=Path, help="search directory (default: runs/NAME-search)")
+    add(
+        "--candidates",
+        type=int,
+        default=DEFAULT_CANDIDATES,
+        metavar="N",
+        help=f"setups in the first round, which sets the budget (default: {DEFAULT_CANDIDATES})",
+    )
+    add(
+        "--steps",
+        type=int,
+        metavar="N",
+        help=f"train steps of the longest simulations (default: total_steps, at most {DEFAULT_STEPS})",
+    )
+    add("--seeds", type=int, default=5, metavar="N", help="fresh seeds that confirm the winner (default: 5)")
+    add(
+        "--keep",
+        action="append",
+        default=[],
+        choices=list(KEEPABLE),
+        help="leave this as the experiment has it; may be repeated",
+    )
+    add("--static", action="store_true", help="search only placement, TP size and concurrency")
+    parser.set_defaults(verb=search_verb)
+
+
+def search_verb(args: argparse.Namespace) -> int:
+    """Search, confirm, print and write."""
+    original, document = load_both(args)
+    document.tree.pop("sweep", None)
+    _check_numbers(args)
+    space = Space(document, keep=args.keep, static=args.static)
+    if args.show_config:
+        return show_config(space.given)
+    experiment = space.given.experiment
+    directory = args.out or Path("runs") / f"{experiment.name}-search"
+    _check_outputs(directory, args.experiment)
+    num_steps = args.steps or min(experiment.total_steps, DEFAULT_STEPS)
+    rounds = rounds_of(args.candidates, num_steps, experiment.max_head_offpolicyness, experiment.seed)
+    seeds = fresh_seeds(rounds, args.seeds)
+    # Every mistake shows before anything is written.
+    notes = [f"workload: {note}" for note in check_worlds([space.given])]
+    space.first(1)
+    backend_for(args, document, Inputs.of([space.given]))
+    for note in (*notes, *_mixed_sources(space)):
+        print(f"note: {note}", file=sys.stderr)
+    total = sum(each.num_setups * each.num_steps for each in rounds) + 2 * len(seeds) * num_steps
+    with (
+        tqdm(total=total, unit="step", smoothing=0.1, file=sys.stderr) as bar,
+        opened_trials(
+            directory / "trials",
+            document,
+            space.given,
+            partial(backend_for, args, document),
+            fresh=args.fresh,
+            allow_code_change=args.allow_code_change,
+            on_trial=partial(_advance, bar),
+            warn=lambda warning: bar.write(f"warning: {warning}", file=sys.stderr),
+        ) as trials,
+    ):
+        standings = search(space, trials, rounds)
+        winner = standings.ranking()[0]
+        arms = {_AS_GIVEN: same_trajectories(space.given), str(winner): space.settings(winner)}
+        found = trials.run([Trial(*arm, num_steps, seed) for arm in arms.items() for seed in seeds])
+        bar.total = bar.n  # a small space has fewer setups than the budget allows
+    given, best = found[: len(seeds)], found[len(seeds) :]
+    if error := next((each.error for each in best if each.error), ""):
+        raise UserError(f"the winner ({winner}) failed on a fresh seed: {error}")
+    print(*_ranking_lines(standings), "", sep="\n")
+    confirmation = _confirm(winner, given, best, num_steps)
+    _write(directory, original, space, standings, {"seeds": seeds, "num_steps": num_steps, **confirmation})
+    return 0
+
+
+def _check_numbers(args: argparse.Namespace) -> None:
+    for name in ("candidates", "steps", "seeds"):
+        value = getattr(args, name)
+        if value is None:
+            continue
+        if value < 1:
+            raise UserError(f"--{name} {value}: must be at least 1")
+        if name in _MOST and value > _MOST[name]:
+            raise UserError(f"--{name} {value}: must be at most {_MOST[name]:,}")
+
+
+def _check_outputs(directory: Path, experiment: Path) -> None:
+    """Refuse to replace the input, or a file that no search wrote."""
+    if directory.exists() and not directory.is_dir():
+        raise UserError(f"{directory}: is not a folder; give another --out")
+    if (directory / BEST_FILE).resolve() == experiment.resolve():
+        raise UserError(f"{experiment}: the search would replace its own input; give another --out")
+    for name, mark in ((BEST_FILE, _HEADER), (RESULT_FILE, '"ranking"')):
+        path = directory / name
+        if path.exists() and not (path.is_file() and mark.encode() in path.read_bytes()):
+            raise UserError(f"{path}: exists and was not written by a search; move it, or give another --out")
+
+
+def _mixed_sources(space: Space) -> list[str]:
+    """A note if some TP sizes are calibrated and others are not, because each setup is priced by itself."""
+    experiment = space.given.experiment
+    degrees = sorted({plan.rollout_tp[0] for plan in (*space.splits, *space.colocations)})
+    priced = partial(
+        rollout_costs,
+        experiment.hardware_config,
+        experiment.model_arch_config,
+        gpu_memory_utilization=experiment.heterogeneous_rollout.gpu_memory_utilization,
+        config=experiment.cost.rollout,
+    )
+    methods = {tp: priced([tp])[tp].method for tp in degrees}
+    if len(set(methods.values())) < 2:
+        return []
+    sources = ", ".join(f"TP {tp} {method}" for tp, method in methods.items())
+    return [
+        f"step times come from different sources ({sources}), which may decide between TP sizes; "
+        "global_resource_planner.allowed_rollout_tp limits the search"
+    ]
+
+
+def _advance(bar: Any, trial: Trial, error: str) -> None:
+    if error:
+        bar.write(f"failed: {trial.label}: {error}", file=sys.stderr)
+    bar.update(trial.num_steps)
+
+
+def _ranking_lines(standings: Standings) -> list[str]:
+    rows = [["setup", "round 1", "round 2", "round 3"]]
+    for setup in standings.ranking()[:_SHOWN]:
+        rates = [f"{throughput([each]):,.0f}" for each in standings.measured[setup]]
+        rows.append([str(setup), *rates, *[""] * (3 - len(rates))])
+    title = f"trained tokens/s of the best of {len(standings.measured)} setups"
+    return [title, *columns_of_text(rows, left=1, max_cell=120)]
+
+
+def _confirm(
+    winner: Setup, given: Sequence[Measurement], best: Sequence[Measurement], num_steps: int
+) -> dict[str, Any]:
+    """Print how the winner compares with the experiment as given, and return that for the file."""
+    rates = np.array([throughput([each]) for each in best])
+    print(f"winner: {winner}")
+    print(f"{rates.mean():,.0f} trained tokens/s over {num_steps} steps on {len(best)} fresh seeds")
+    if (done := min(each.metrics["num_train_steps"] for each in best)) < num_steps:
+        print(f"warning: the prompts ran out at step {done:.0f}; give the workload more", file=sys.stderr)
+    content: dict[str, Any] = {"winner_tokens_per_s": rates.tolist(), "given_tokens_per_s": None}
+    if error := next((each.error for each in given if each.error), ""):
+        print(f"the experiment as given fails: {error}")
+        return content
+    before = np.array([throughput([each]) for each in given])
+    found = difference_of_pairs(before, rates, "higher")
+    low, high = found["low_percent"], found["high_percent"]
+    interval = f" (95 %: {low:+.1f} to {high:+.1f})" if np.isfinite(low) else ""
+    print(f"{found['relative_percent']:+.1f} %{interval} against the experiment as given: {found['verdict']}")
+    if found["verdict"] == "worse":
+        print("warning: keep the experiment as given, or search more with --candidates", file=sys.stderr)
+    return content | {"given_tokens_per_s": before.tolist(), "verdict": found["verdict"]}
+
+
+def _write(
+    directory: Path, original: Document, space: Space, standings: Standings, confirmation: dict[str, Any]
+) -> None:
+    ranking = standings.ranking()
+    winner = ranking[0]
+    body = planned_experiment(original, winner.plan, space.settings(winner)).partition("\n")[2]
+    write_whole(directory / BEST_FILE, f"{_HEADER}: {winner}.\n{body}")
+    rows = [
+        {
+            "setup": str(setup),
+            "settings": space.settings(setup),
+            "tokens_per_s": [throughput([each]) for each in standings.measured[setup]],
+            "error": standings.measured[setup][-1].error,
+        }
+        for setup in dict.fromkeys([*ranking, *standings.measured])
+    ]
+    content = {VERSION_KEY: OUTPUT_VERSION, "confirmation": confirmation, "ranking": rows}
+    write_whole(directory / RESULT_FILE, json.dumps(content, indent=2, allow_nan=False) + "\n")
+    costs = space.resolved(winner).experiment.rollout_costs()
+    print(describe_costs([(tp, cost.method) for tp, cost in costs.items()], training=True), file=sys.stderr)
+    print(f"experiment: {directory / BEST_FILE}", file=sys.stderr)

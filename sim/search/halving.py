@@ -1,0 +1,124 @@
+"""Successive halving: many setups run a few train steps, and the best of them run more, on a new seed each round.
+
+All setups of a round train on the same trajectories. Half of the first round comes from the step model. The other
+half is chosen in waves among the neighbours of the leaders, by the gain that the same change brought before. Waves
+do not depend on the number of workers, so every backend finds the same winner.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from math import ceil, sqrt
+from typing import Final
+
+from libra.errors import UserError
+from sim.search.setups import Setup
+from sim.search.space import Space
+from sim.search.trials import Measurement, Trial, Trials, throughput
+
+DEFAULT_CANDIDATES: Final = 32
+DEFAULT_STEPS: Final = 30
+_FEWEST_STEPS: Final = 6
+_NUM_WAVES: Final = 3
+_UNTRIED_GAIN: Final = 1.03
+"""The factor on throughput that is expected of a change that has not been tried."""
+_NEAR_LEADER: Final = 0.85
+"""Short runs favour colocation, which has no pipeline to fill. So the best split and the best colocated setup both
+advance while they reach this share of the leader's throughput."""
+
+
+@dataclass(frozen=True, slots=True)
+class Round:
+    """How many setups run, for how many train steps, on which seed."""
+
+    num_setups: int
+    num_steps: int
+    seed: int
+
+
+def rounds_of(num_candidates: int, num_steps: int, staleness: int, seed: int) -> list[Round]:
+    """The budget of a search. Even the first round lasts two cycles of the staleness bound."""
+    shortest = min(num_steps, max(_FEWEST_STEPS, 2 * (staleness + 1)))
+    return [
+        Round(num_candidates, shortest, seed),
+        Round(
+            min(num_candidates, max(2, ceil(num_candidates / 4))), round(sqrt(shortest * num_steps)), seed + 1
+        ),
+        Round(min(num_candidates, max(2, ceil(num_candidates / 12))), num_steps, seed + 2),
+    ]
+
+
+def fresh_seeds(rounds: Sequence[Round], count: int) -> list[int]:
+    """Seeds that no round uses."""
+    return [rounds[-1].seed + 1 + i for i in range(count)]
+
+
+@dataclass(slots=True)
+class Standings:
+    """The measurements of every setup that was tried, one for each round that it reached."""
+
+    measured: dict[Setup, list[Measurement]] = field(default_factory=dict[Setup, list[Measurement]])
+
+    def score(self, setup: Setup) -> float:
+        """Trained tokens per second in its last two rounds."""
+        return throughput(self.measured[setup][-2:])
+
+    def ranking(self) -> list[Setup]:
+        """Those that did not fail, by the round that they reached and then by score."""
+        working = [setup for setup in self.measured if self.score(setup)]
+        return sorted(working, key=lambda setup: (-len(self.measured[setup]), -self.score(setup)))
+
+    def advancing(self, count: int) -> list[Setup]:
+        """The best of the last round. Raises UserError if every setup has failed."""
+        ranking = self.ranking()
+        if not ranking:
+            setup, measurements = next(iter(self.measured.items()))
+            raise UserError(f"every setup failed; the first ({setup}): {measurements[-1].error}")
+        leader = ranking[0]
+        latest = [setup for setup in ranking if len(self.measured[setup]) == len(self.measured[leader])]
+        rival = next((setup for setup in latest if setup.colocated != leader.colocated), leader)
+        is_near = self.score(rival) >= _NEAR_LEADER * self.score(leader)
+        return list(dict.fromkeys([leader, rival if is_near else leader, *latest]))[:count]
+
+
+def search(space: Space, trials: Trials, rounds: Sequence[Round]) -> Standings:
+    """Run the rounds; the winner leads the ranking. Raises UserError if no setup can run."""
+    standings = Standings()
+
+    def run(setups: Sequence[Setup], this: Round) -> None:
+        batch = [Trial(str(setup), space.settings(setup), this.num_steps, this.seed) for setup in setups]
+        for setup, measurement in zip(setups, trials.run(batch), strict=True):
+            standings.measured.setdefault(setup, []).append(measurement)
+
+    first = rounds[0]
+    run(space.first(ceil(first.num_setups / 2)), first)
+    gains: dict[str, float] = {}
+    for waves_left in range(_NUM_WAVES, 0, -1):
+        size = ceil((first.num_setups - len(standings.measured)) / waves_left)
+        wave = _next_wave(space, standings, gains, size)
+        run(list(wave), first)
+        gains |= {
+            change: standings.score(setup) / standings.score(parent)
+            for setup, (change, parent) in wave.items()
+        }
+    for later in rounds[1:]:
+        run(standings.advancing(later.num_setups), later)
+    standings.advancing(1)
+    return standings
+
+
+def _next_wave(
+    space: Space, standings: Standings, gains: dict[str, float], size: int
+) -> dict[Setup, tuple[str, Setup]]:
+    """The most promising untried setups, each with the change that leads to it and the setup that it came from."""
+    options = [
+        (standings.score(parent) * gains.get(change, _UNTRIED_GAIN), change, parent, setup)
+        for parent in standings.ranking()
+        for change, setup in space.neighbours(parent)
+        if setup not in standings.measured
+    ]
+    wave: dict[Setup, tuple[str, Setup]] = {}
+    for _, change, parent, setup in sorted(options, key=lambda option: -option[0]):
+        is_new = setup not in wave and all(change != other for other, _ in wave.values())
+        if len(wave) < size and is_new and space.allows(setup):
+            wave[setup] = change, parent
+    return wave

@@ -1,0 +1,156 @@
+"""A candidate of the search, and the settings that turn an experiment into it."""
+
+from collections import Counter
+from collections.abc import Collection
+from dataclasses import dataclass, fields
+from itertools import groupby
+from typing import Any, Final
+
+from libra.config.document import Document, apply_overrides
+from libra.config.job.trainer_spec import ready_for_plan
+from libra.config.planning import plan_settings
+from libra.config.policies.sections import section_key
+from libra.config.resolve import Resolved
+from libra.config.schema import DEFAULT_KINDS
+from libra.config.unchecked import value_at
+from libra.planner.plan import Plan
+
+PLANNER: Final = "global_resource_planner"
+_ADMISSION: Final = section_key("admission")
+_ROUTER: Final = section_key("routing")
+
+
+@dataclass(frozen=True, slots=True)
+class Mechanism:
+    """Something that the search switches on and off.
+
+    name: in tables. key: its boolean setting, if it is one.
+    needs_split: a trainer on all GPUs cannot have it. is_simulated_only: the executor refuses it.
+    """
+
+    name: str
+    key: str = ""
+    needs_split: bool = False
+    is_simulated_only: bool = False
+
+
+KV_AWARE: Final = Mechanism("kv_aware")
+COST_ROUTER: Final = Mechanism("cmlfq_cost")
+POOL: Final = Mechanism(
+    "pool", f"{PLANNER}.elastic_hybrid_planning_enabled", needs_split=True, is_simulated_only=True
+)
+STREAMING: Final = Mechanism("streaming", "stream_training", needs_split=True)
+LENDING: Final = Mechanism("lending", needs_split=True)
+"""Replicas also serve on the trainer's GPUs, and sleep while it computes."""
+MECHANISMS: Final = (STREAMING, LENDING, KV_AWARE, COST_ROUTER, POOL)
+"""In the order in which the search tries them."""
+
+KEEPABLE: Final = {
+    "concurrency": None,
+    "admission": KV_AWARE,
+    "router": COST_ROUTER,
+    "streaming": STREAMING,
+    "colocate": LENDING,
+    "pool": POOL,
+}
+"""What a search can leave as the experiment has it, and the mechanism that is then not switched."""
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """One point of the search space.
+
+    colocated: the trainer has all GPUs. concurrency: `max_concurrent_rollouts`. lent_tp: with `LENDING`, the TP size
+    of each replica on the trainer's GPUs; the plan has the others.
+    """
+
+    plan: Plan
+    colocated: bool
+    concurrency: int
+    mechanisms: frozenset[Mechanism] = frozenset()
+    lent_tp: tuple[int, ...] = ()
+
+    @property
+    def rollout_tp(self) -> tuple[int, ...]:
+        """The TP size of every replica, those on the trainer's GPUs first."""
+        return (*self.lent_tp, *self.plan.rollout_tp)
+
+    def __str__(self) -> str:
+        """`16 train, 4 x TP 8, 512 in flight, kv_aware`."""
+        replicas = " + ".join(f"{num} x TP {tp}" for tp, num in Counter(self.plan.rollout_tp).items())
+        trainer = "colocated" if self.colocated else f"{self.plan.train_gpus} train"
+        names = [each.name for each in MECHANISMS if each in self.mechanisms]
+        return ", ".join([trainer, replicas, f"{self.concurrency} in flight", *names])
+
+
+def kept_settings(resolved: Resolved, asked: Collection[str]) -> frozenset[str]:
+    """What the search leaves alone: what was asked for, and an admission policy that selects trajectories itself."""
+    is_searchable = resolved.policies["admission"].entry.kind in (DEFAULT_KINDS["admission"], KV_AWARE.name)
+    return frozenset(asked if is_searchable else (*asked, "admission"))
+
+
+def settings_of(setup: Setup, given: Resolved, kept: Collection[str], *, static: bool) -> dict[str, Any]:
+    """Key paths and values that make the experiment this setup. static: its own planner is switched off."""
+    document = given.document
+    settings: dict[str, Any] = {
+        **plan_settings(setup.plan),
+        "heterogeneous_rollout.instances": [
+            {"tp": tp, "count": len(list(same))} for tp, same in groupby(setup.rollout_tp)
+        ],
+        "colocate": setup.colocated or LENDING in setup.mechanisms,
+        "max_concurrent_rollouts": setup.concurrency,
+    }
+    if "admission" in kept:
+        settings |= same_trajectories(given)
+    else:
+        kind = KV_AWARE.name if KV_AWARE in setup.mechanisms else DEFAULT_KINDS["admission"]
+        own = value_at(document, _ADMISSION) if given.policies["admission"].entry.kind == kind else None
+        settings[_ADMISSION] = {**(own or {}), "kind": kind, "beyond_last_step": False}
+    if "router" not in kept:
+        settings[_ROUTER] = _router(setup, given)
+    for each in MECHANISMS:
+        is_on = each in setup.mechanisms
+        if each.key and each.name not in kept and (is_on or value_at(document, each.key)):
+            settings[each.key] = is_on
+    return settings | _planner(given, is_off=static or settings["colocate"])
+
+
+def same_trajectories(given: Resolved) -> dict[str, Any]:
+    """The setting by which every setup trains on the same trajectories, where the admission policy has it."""
+    has_it = any(field.name == "beyond_last_step" for field in fields(given.policies["admission"].config))
+    return {f"{_ADMISSION}.beyond_last_step": False} if has_it else {}
+
+
+def _router(setup: Setup, given: Resolved) -> dict[str, Any]:
+    """The router's section. Load balancing gets no limit of its own, so that concurrency is the only one."""
+    kind = COST_ROUTER.name if COST_ROUTER in setup.mechanisms else DEFAULT_KINDS["routing"]
+    if kind == DEFAULT_KINDS["routing"]:
+        strategy = "weighted" if len(set(setup.rollout_tp)) > 1 else "least_connections"
+        return {
+            "scheduler_type": kind,
+            "load_balance_strategy": strategy,
+            "max_queue_length": setup.concurrency,
+        }
+    own = value_at(given.document, _ROUTER) if given.policies["routing"].entry.kind == kind else None
+    return {**(own or {}), "scheduler_type": kind}
+
+
+def _planner(given: Resolved, *, is_off: bool) -> dict[str, Any]:
+    """An experiment that replans starts from the setup's split."""
+    planner = given.experiment.global_resource_planner
+    if not planner.enabled:
+        return {}
+    if is_off:
+        return {f"{PLANNER}.enabled": False, "policies.planning": {}}
+    if planner.initial_allocation_strategy == "configured":
+        return {}
+    return {f"{PLANNER}.initial_allocation_strategy": "configured", f"{PLANNER}.fixed_train_gpus": 0}
+
+
+def with_settings(document: Document, settings: dict[str, Any]) -> Document:
+    """A copy of the experiment with these settings. Raises UserError."""
+    document = ready_for_plan(document)
+    if value_at(document, "executor.launcher") == "static":  # the setup starts engines of its own
+        del document.tree["executor"]["launcher"]
+    apply_overrides(document, settings, "the search")
+    return document

@@ -1,0 +1,190 @@
+"""The search space of one experiment: where a search begins, and which setups are next to another."""
+
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+from itertools import chain, zip_longest
+from typing import Any, Final
+
+from libra.config.document import Document
+from libra.config.job.trainer_spec import is_real_job
+from libra.config.planning import problem_of, workload_sizes
+from libra.config.resolve import Resolved, resolve
+from libra.errors import UserError
+from libra.planner.infeasible import why_not
+from libra.planner.plan import Plan
+from libra.planner.step_model import StepModel
+from sim.config import SimConfig
+from sim.search import placements
+from sim.search.setups import (
+    COST_ROUTER,
+    KEEPABLE,
+    KV_AWARE,
+    LENDING,
+    MECHANISMS,
+    STREAMING,
+    Mechanism,
+    Setup,
+    kept_settings,
+    settings_of,
+    with_settings,
+)
+
+_CONCURRENCY_MOVES: Final = {"fewer in flight": 0.7, "more in flight": 1.4}
+_RESHAPING: Final = ({STREAMING, LENDING}, {STREAMING})
+"""Sets of mechanisms under which other splits are best, so that each gets first candidates of its own."""
+
+
+class Space:
+    """The setups of an experiment that its constraints allow. Raises UserError where there is none.
+
+    keep: names of `KEEPABLE`. static: no mechanisms and no replanning, only placement and concurrency.
+    """
+
+    def __init__(self, document: Document, *, keep: Collection[str] = (), static: bool = False) -> None:
+        self.document = document
+        self.given = given = resolve(document, {"sim": SimConfig})
+        if not given.experiment.training:
+            raise UserError(
+                f"{document.origin(('train_gpus',))}: train_gpus: 0 trains nothing, so there is no setup to "
+                "search; give any number to start from"
+            )
+        self._kept = kept_settings(given, keep)
+        self._static = static
+        self._refusals: dict[Setup, str] = {}
+        unsearched = {KEEPABLE[name] for name in self._kept}
+        is_real = is_real_job(document)
+        self.mechanisms = [
+            each
+            for each in MECHANISMS
+            if not (static or each in unsearched or (is_real and each.is_simulated_only))
+        ]
+        problem = problem_of(given)
+        if "router" not in self._kept:  # the given router's buckets no longer count
+            mixes = [(cost.tp,) for cost in problem.replicas]
+            uniform = () if given.experiment.heterogeneous_rollout.enabled else tuple(mixes)
+            problem = replace(
+                problem, routing="by_size", constraints=replace(problem.constraints, mixes=uniform)
+            )
+        experiment = given.experiment
+        self._most = min(problem.cycle.num_steps, experiment.total_steps) * experiment.batch_size
+        if "concurrency" not in self._kept:
+            problem = replace(problem, max_concurrent_rollouts=self._most)
+        self._sizes = workload_sizes(given)
+        self.model = StepModel(problem, self._sizes)
+        self.splits = placements.splits(self.model)
+        self.colocations = placements.colocations(self.model)
+        self._always = frozenset[Mechanism]()
+        if "colocate" in self._kept:
+            self._keep_colocation()
+        if not (self.splits or self.colocations):
+            raise why_not(problem)
+
+    def _keep_colocation(self) -> None:
+        """Leave only the placements in which the trainer shares its GPUs as it does in the experiment."""
+        experiment = self.given.experiment
+        if experiment.colocate and experiment.train_gpus == sum(experiment.heterogeneous_rollout.tp_list()):
+            self.splits = []
+            if not self.colocations:
+                raise UserError(
+                    f"--keep colocate: no trainer and replicas on all {experiment.cluster.num_gpus} GPUs keep to the "
+                    "limits under trainer and global_resource_planner; relax them, or leave the option out"
+                )
+        else:
+            self.colocations = []
+            self._always = frozenset([LENDING] if experiment.colocate else [])
+
+    def settings(self, setup: Setup) -> dict[str, Any]:
+        """Key paths and values that make the experiment this setup."""
+        return settings_of(setup, self.given, self._kept, static=self._static)
+
+    def setup(self, plan: Plan, *, colocated: bool, mechanisms: Collection[Mechanism] = ()) -> Setup:
+        """The plan with as many trajectories in flight as staleness allows and its KV caches hold."""
+        limit = float(self._most)
+        lent_tp = placements.lent_replicas(plan, self.model) if LENDING in mechanisms else ()
+        if KV_AWARE not in mechanisms:
+            tokens = sum(
+                self.model.problem.replica(tp).kv_capacity_tokens for tp in (*lent_tp, *plan.rollout_tp)
+            )
+            limit = tokens / self._sizes.mean_context_tokens()
+        return Setup(plan, colocated, self._concurrency(limit), frozenset(mechanisms), lent_tp)
+
+    def first(self, count: int) -> list[Setup]:
+        """The model's best setups, taken in turn from colocation, plain splits and splits with mechanisms.
+
+        Raises UserError if the experiment refuses every one.
+        """
+        searched = set(self.mechanisms)
+        kinds = dict.fromkeys(frozenset(each & searched) for each in (*_RESHAPING, set[Mechanism]()))
+        families = [self._ranked_splits(mechanisms | self._always) for mechanisms in kinds]
+        families.append(self.setup(plan, colocated=True) for plan in self.colocations)
+        found: list[Setup] = []
+        for setup in chain.from_iterable(zip_longest(*families)):
+            if setup is not None and self.allows(setup):
+                found.append(setup)
+            if len(found) == count:
+                break
+        if not found:
+            setup, reason = next(iter(self._refusals.items()))
+            raise UserError(f"no setup fits the experiment; the first ({setup}) is refused: {reason}")
+        return found
+
+    def neighbours(self, setup: Setup) -> Iterator[tuple[str, Setup]]:
+        """Yield the setups that differ in one respect, each with the name of the change. Some may not be allowed."""
+        plan, colocated = setup.plan, setup.colocated
+        for each in self.mechanisms:
+            is_pointless = each is COST_ROUTER and len(setup.rollout_tp) == 1
+            if not (is_pointless or (colocated and each.needs_split)):
+                change = f"{'no ' if each in setup.mechanisms else ''}{each.name}"
+                yield change, self.switched(setup, each)
+        usual = self.setup(plan, colocated=colocated, mechanisms=setup.mechanisms).concurrency
+        for change, other in placements.adjacent(plan, self.colocations if colocated else self.splits):
+            moved = self.setup(other, colocated=colocated, mechanisms=setup.mechanisms)
+            limit = self._concurrency(moved.concurrency * setup.concurrency / usual)
+            yield change, replace(moved, concurrency=limit)
+        for change, factor in _CONCURRENCY_MOVES.items():
+            yield change, replace(setup, concurrency=self._concurrency(setup.concurrency * factor))
+
+    def switched(self, setup: Setup, mechanism: Mechanism) -> Setup:
+        """The setup with a mechanism switched on or off. Concurrency follows a change of the room in caches."""
+        mechanisms = setup.mechanisms ^ {mechanism}
+        if mechanism in (KV_AWARE, LENDING):
+            return self.setup(setup.plan, colocated=setup.colocated, mechanisms=mechanisms)
+        return replace(setup, mechanisms=mechanisms)
+
+    def allows(self, setup: Setup) -> bool:
+        """Whether the experiment is valid with this setup."""
+        if setup not in self._refusals:
+            try:
+                self.resolved(setup).experiment.require_trainer_fits()
+                self._refusals[setup] = ""
+            except UserError as error:
+                self._refusals[setup] = str(error)
+        return not self._refusals[setup]
+
+    def resolved(self, setup: Setup) -> Resolved:
+        """The experiment with this setup. Raises UserError."""
+        return resolve(with_settings(self.document, self.settings(setup)), {"sim": SimConfig})
+
+    def _ranked_splits(self, mechanisms: Collection[Mechanism]) -> Iterator[Setup]:
+        """Yield splits in the order of the step model for an experiment with these mechanisms."""
+        modelled = set(mechanisms) - {LENDING}
+        setups = (self.setup(plan, colocated=False, mechanisms=modelled) for plan in self.splits)
+        example = next(filter(self.allows, setups), None)
+        if example is None:
+            return
+        own = self.model.problem
+        problem = replace(
+            problem_of(self.resolved(example)),
+            replicas=own.replicas,
+            routing=own.routing,
+            max_concurrent_rollouts=own.max_concurrent_rollouts,
+        )
+        for plan in placements.ranked(self.splits, StepModel(problem, self._sizes)):
+            yield self.setup(plan, colocated=False, mechanisms=mechanisms)
+
+    def _concurrency(self, wanted: float) -> int:
+        """The nearest number of whole groups that staleness lets start."""
+        experiment = self.given.experiment
+        if "concurrency" in self._kept:
+            return experiment.max_concurrent_rollouts
+        return min(self._most, max(1, round(wanted / experiment.n_samples)) * experiment.n_samples)

@@ -1,0 +1,137 @@
+"""Runs the simulations of a search as cells of a sweep. A cell's name follows from its settings, steps and seed, so
+a search that is started again, even with a larger budget, finds what it has already simulated."""
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from math import ceil, nan
+from pathlib import Path
+from typing import Any
+
+from libra.config.document import Document
+from libra.config.resolve import Resolved, hash_tree
+from libra.record.directory import read_json
+from libra.workloads.synthetic import PresetWorkload
+from sim.endings import cells_cut_off
+from sim.provenance import provenance
+from sim.search.setups import with_settings
+from sim.sweeps.config import SweepConfig
+from sim.sweeps.execute import CELLS, Backend, CellResult, Output, is_finished, run_cells
+from sim.sweeps.grid import Cell, Grid
+from sim.sweeps.inputs import Inputs
+from sim.sweeps.opening import opened_sweep
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    """One simulation. label: the setup in words. settings: key paths and values."""
+
+    label: str
+    settings: dict[str, Any]
+    num_steps: int
+    seed: int
+
+    @property
+    def name(self) -> str:
+        """The folder of its cell."""
+        return f"setup={hash_tree(self.settings)[:12]},steps={self.num_steps},seed={self.seed}"
+
+
+@dataclass(frozen=True, slots=True)
+class Measurement:
+    """The metrics of a trial, or why it has none."""
+
+    metrics: dict[str, float]
+    error: str = ""
+
+
+def throughput(measurements: Sequence[Measurement]) -> float:
+    """Trained tokens per second over all these runs; 0 if one of them failed."""
+    if any(each.error for each in measurements):
+        return 0.0
+    tokens = sum(each.metrics["trained_output_tokens"] for each in measurements)
+    return tokens / sum(each.metrics["makespan_s"] for each in measurements)
+
+
+@dataclass(frozen=True, slots=True)
+class Trials:
+    """Runs trials of one experiment. on_trial: is called for each as it ends, or is found finished."""
+
+    document: Document
+    given: Resolved
+    output: Output
+    inputs: Inputs
+    backend: Callable[[Inputs], Backend]
+    on_trial: Callable[[Trial, str], None]
+
+    def run(self, trials: Sequence[Trial]) -> list[Measurement]:
+        """Simulate those that are not finished, and return the measurement of each. Raises UserError."""
+        by_name, directory = {trial.name: trial for trial in trials}, self.output.directory
+        errors: dict[str, str] = {}
+
+        def on_result(result: CellResult) -> None:
+            errors[result.name] = result.error
+            self.on_trial(by_name[result.name], result.error)
+
+        cells: list[Cell] = []
+        for name, trial in by_name.items():
+            if is_finished(directory, name):
+                self.on_trial(trial, "")
+            else:
+                cells.append(self.cell(trial))
+        if cells:
+            now = Inputs.of([cell.resolve() for cell in cells])
+            backend = self.backend(Inputs({**now.digests, **self.inputs.digests}))
+            run_cells(self.output, cells, backend, on_result)
+        return [self._measurement(trial.name, errors.get(trial.name, "")) for trial in trials]
+
+    def cell(self, trial: Trial) -> Cell:
+        """The trial's experiment. A shorter run gets fewer prompts, so that it still sees the whole of a drift."""
+        experiment = self.given.experiment
+        settings = {**trial.settings, "total_steps": trial.num_steps, "seed": trial.seed}
+        workload, key = experiment.workload, "workload"
+        if workload.kind == "environment":
+            workload, key = workload.simulated, "workload.simulated"
+        if isinstance(workload, PresetWorkload) and workload.drift is not None:
+            settings[f"{key}.num_prompts"] = ceil(
+                workload.num_prompts * trial.num_steps / experiment.total_steps
+            )
+        return Cell(trial.name, {"setup": trial.label}, trial.seed, with_settings(self.document, settings))
+
+    def _measurement(self, name: str, error: str) -> Measurement:
+        folder = self.output.directory / CELLS / name
+        if error:
+            return Measurement({}, error)
+        if cells_cut_off([folder]):
+            return Measurement({}, "the run was cut off at sim.max_sim_s; raise it")
+        summary = read_json(folder / "summary.json")
+        return Measurement({key: nan if value is None else float(value) for key, value in summary.items()})
+
+
+@contextmanager
+def opened_trials(
+    directory: Path,
+    document: Document,
+    given: Resolved,
+    backend: Callable[[Inputs], Backend],
+    *,
+    fresh: bool = False,
+    allow_code_change: bool = False,
+    on_trial: Callable[[Trial, str], None] = lambda trial, error: None,
+    warn: Callable[[str], None] = lambda warning: None,
+) -> Iterator[Trials]:
+    """Begin, resume or replace the trials in `directory`. Raises UserError."""
+    # The cells are not known in advance. One that never finishes keeps other code from resuming unasked.
+    grid = Grid(SweepConfig(), {}, [], {}, [Cell("next", {}, given.experiment.seed, document)])
+    with opened_sweep(
+        directory,
+        grid,
+        document,
+        [given],
+        provenance(),
+        level="summary",
+        fresh=fresh,
+        allow_code_change=allow_code_change,
+        warn=warn,
+    ) as output:
+        yield Trials(document, given, output, Inputs.of([given]), backend, on_trial)

@@ -1,0 +1,108 @@
+"""The search space, and the rounds of successive halving on made-up throughputs."""
+
+from pathlib import Path
+
+import pytest
+
+from libra.config.document import apply_sets, load_document
+from sim.search.halving import fresh_seeds, rounds_of, search
+from sim.search.setups import KV_AWARE, LENDING, STREAMING
+from sim.search.space import Space
+from sim.search.trials import Measurement, Trial, Trials
+
+RESULTS = Path(__file__).resolve().parents[3] / "experiments/results.yaml"
+
+
+def space_of(*sets, **options):
+    document = load_document(RESULTS)
+    apply_sets(document, ["sweep=null", "workload.num_prompts=60", *sets])
+    return Space(document, **options)
+
+
+class Scripted:
+    """Trials whose throughput is a function of their label and steps; None fails."""
+
+    def __init__(self, rate):
+        self.rate, self.seen = rate, []
+
+    def run(self, trials):
+        self.seen += trials
+        rates = [self.rate(trial) for trial in trials]
+        return [
+            Measurement({"trained_output_tokens": rate, "makespan_s": 1.0})
+            if rate
+            else Measurement({}, "broke")
+            for rate in rates
+        ]
+
+
+def test_placements_keep_to_the_planners_constraints():
+    space = space_of("global_resource_planner={allowed_rollout_tp: [2, 4], min_train_gpus: 8}")
+    for plan in space.splits:
+        assert set(plan.rollout_tp) <= {2, 4}
+        assert 8 <= plan.train_gpus < plan.num_gpus <= 16
+    assert {plan.rollout_tp[0] for plan in space.splits} == {2, 4}
+    assert {(plan.train_gpus, plan.rollout_tp) for plan in space.colocations} == {
+        (16, (4,) * 4),
+        (16, (2,) * 8),
+    }
+
+
+def test_a_cluster_too_small_for_a_split_is_searched_colocated():
+    one_gpu = [
+        "cluster={num_nodes: 1, gpus_per_node: 1}",
+        "train_gpus=1",
+        "heterogeneous_rollout.instances=[{tp: 1}]",
+    ]
+    space = space_of(
+        *one_gpu, "colocate=true", "model_arch_config=Qwen3-0.6B", "trainer.logits_chunk_tokens=1024"
+    )
+    assert [setup.colocated for setup in space.first(8)] == [True]
+
+
+def test_concurrency_starts_at_what_staleness_and_the_caches_allow():
+    space = space_of("batch_size=1024")
+    plan = next(plan for plan in space.splits if plan.rollout_tp == (4,))
+    assert 8 < space.setup(plan, colocated=False).concurrency < 256
+    assert space.setup(plan, colocated=False, mechanisms=[KV_AWARE]).concurrency == 2048
+
+
+def test_lending_puts_the_trainers_replicas_first():
+    space = space_of("cluster.num_nodes=3")
+    plan = next(plan for plan in space.splits if plan.rollout_tp == (8, 4))
+    experiment = space.resolved(
+        space.setup(plan, colocated=False, mechanisms=[STREAMING, LENDING])
+    ).experiment
+    assert experiment.heterogeneous_rollout.tp_list() == [8, 4, 8, 4]
+    assert experiment.dedicated_replicas == (2, 3)
+
+
+@pytest.mark.slow
+def test_the_search_combines_changes_that_pay_within_its_budget():
+    def rate(trial):
+        gains = {"streaming": 1.3, "kv_aware": 1.2, "lending": 0.7, "pool": 0.9, "cmlfq_cost": 0.0}
+        value = 100.0
+        for word, gain in gains.items():
+            value *= gain if word in trial.label else 1
+        return value
+
+    trials, rounds = Scripted(rate), rounds_of(24, 30, 1, 7)
+    winner = search(space_of(), trials, rounds).ranking()[0]
+    assert winner.mechanisms == {STREAMING, KV_AWARE}
+    assert [(t.num_steps, t.seed) for t in trials.seen] == [(6, 7)] * 24 + [(13, 8)] * 6 + [(30, 9)] * 2
+    assert len({trial.name for trial in trials.seen}) == 32
+    assert fresh_seeds(rounds, 2) == [10, 11]
+
+
+def test_a_split_that_only_long_runs_favour_still_wins():
+    def rate(trial):
+        return 100.0 if "colocated" in trial.label else {6: 90.0, 13: 99.0, 30: 110.0}[trial.num_steps]
+
+    assert not search(space_of(static=True), Scripted(rate), rounds_of(8, 30, 1, 0)).ranking()[0].colocated
+
+
+def test_a_short_trial_sees_the_whole_drift():
+    space = space_of("workload.drift={payload_factor: 2}")
+    trials = Trials(space.document, space.given, None, None, None, None)
+    experiment = trials.cell(Trial("", {}, 6, 3)).resolve().experiment
+    assert (experiment.total_steps, experiment.seed, experiment.workload.num_prompts) == (6, 3, 12)
