@@ -170,10 +170,18 @@ class ExecutorConfig:
     """Maximum consecutive restarts from a checkpoint without progress."""
     heartbeat_timeout_s: float = 60.0
     """Time after which a silent node or trainer counts as lost."""
+    hang_timeout_s: float = 600.0
+    """Time after which a driver whose event loop stands still is killed, and six times that while it starts."""
+    trainer_timeout_s: float = 7200.0
+    """Time limit of one trainer command, such as a step or a checkpoint, after which the trainer counts as lost."""
+    collective_timeout_s: float = 1800.0
+    """Time that a trainer rank waits for the others in one collective operation; at least 120."""
     rank: int = 0
     """Unique index of this process among the routers that share `cmlfq_shared_load_dir`."""
     tool_timeout_s: float = 600.0
-    """Time limit of any tool call, in addition to the environment's own."""
+    """Time limit of any tool call, in addition to the environment's own. Waits for a slot do not count."""
+    score_timeout_s: float = 3600.0
+    """Time limit of an episode's reward, after which the episode is dropped. Waits for a slot do not count."""
     metrics_period_s: float = 2.0
     """Interval between polls of the engines' metrics."""
     max_run_s: float = 0.0
@@ -199,6 +207,13 @@ class ExecutorConfig:
             )
         if self.heartbeat_timeout_s <= 0:
             raise ValueError(f"heartbeat_timeout_s must be positive, got {self.heartbeat_timeout_s}")
+        for name in ("trainer_timeout_s", "score_timeout_s"):
+            if (value := getattr(self, name)) <= 0:
+                raise ValueError(f"{name} must be positive, got {value}")
+        # The driver gives a sign of life every 2 s, and idle ranks hear from each other every 60 s.
+        for name, least in (("hang_timeout_s", 5), ("collective_timeout_s", 120)):
+            if (value := getattr(self, name)) < least:
+                raise ValueError(f"{name} must be at least {least}, got {value}")
         if self.max_trainer_restarts < 0:
             raise ValueError(f"max_trainer_restarts must be 0 or more, got {self.max_trainer_restarts}")
         if self.rank < 0:

@@ -22,18 +22,22 @@ from pathlib import Path
 from typing import Final
 
 _SLICES: Final = 10
+_START_FACTOR: Final = 6
+"""A start reads models and data from a cold file system, with the event loop blocked."""
 _DUMP: Final = signal.SIGUSR2
 _DUMP_S: Final = 1.0
 _REPORT_S: Final = 10.0
 """The file system on which the driver hangs may hold up the report too."""
 
 _watcher: "subprocess.Popen[bytes] | None" = None
+_limit_s = 0.0
 _last_line = b""
 
 
-def watch_this_process(status_file: Path, log: str) -> None:
+def watch_this_process(status_file: Path, log: str, limit_s: float) -> None:
     """Start the watcher, which lives as long as this process. It waits without limit for the first `expect`."""
-    global _watcher
+    global _watcher, _limit_s
+    _limit_s = limit_s
     faulthandler.register(_DUMP, file=2, all_threads=True)
     argv = [sys.executable, "-I", "-S", __file__, str(os.getpid()), str(status_file), log]
     _watcher = subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, bufsize=0)
@@ -41,10 +45,10 @@ def watch_this_process(status_file: Path, log: str) -> None:
     os.set_blocking(_watcher.stdin.fileno(), False)
 
 
-def expect(stage: str, limit_s: float) -> None:
-    """Promise another sign of life within `limit_s`. Has no effect in a process that is not watched."""
+def expect(stage: str, *, starting: bool = False) -> None:
+    """Promise another sign of life within the limit. Has no effect in a process that is not watched."""
     global _last_line
-    _last_line = json.dumps([stage, limit_s]).encode() + b"\n"
+    _last_line = json.dumps([stage, _limit_s * (_START_FACTOR if starting else 1)]).encode() + b"\n"
     still_working()
 
 

@@ -3,12 +3,14 @@
 import argparse
 import asyncio
 import os
+import resource
 import signal
 import time
 from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
+from executor import liveness
 from executor.cli.checking import PACKAGES, notes_of, run_root, say
 from executor.cli.loading import load, show_config
 from executor.launchers.allocation import Allocation
@@ -18,7 +20,7 @@ from executor.runtime.supervisor import GOES_ON, Ending, Supervisor
 from executor.startup.launching import allocation_for, open_launcher
 from executor.startup.plan import RunPlan, make_plan
 from executor.startup.preflight import check_disk, check_inputs, check_nodes, look_at_environment
-from executor.store.run_folder import SOURCES, RunFolder
+from executor.store.run_folder import SOURCES, STATE_FILE, RunFolder
 from executor.store.run_state import Exit, RunState
 from libra import compiled
 from libra.core.ids import EndReason
@@ -28,6 +30,7 @@ from libra.record.manifest import RECORDED_PACKAGES, RunInfo, package_versions
 from libra.slurm.jobs import Job, find_job
 
 _FIGURES = ("makespan_s", "num_train_steps", "train_tokens_per_s", "output_tokens_per_s", "staleness_mean")
+_OPEN_FILES = 65_536
 
 
 def run(args: argparse.Namespace) -> int:
@@ -54,6 +57,8 @@ def _run(args: argparse.Namespace) -> int:
         raise UserError(
             f"slurm.max_requeues: job {job.job_id} was requeued {job.num_requeues} times; submit it again"
         )
+    if args.own_process:
+        prepare_driver(root, job, plan.config.hang_timeout_s)
     fresh = args.fresh and not (job and job.num_requeues)  # a requeued job has the same command line
     refuse_if_taken(root, job.job_id if job else "")
     RunFolder.check(root, resolved.tree(), resolved.policy_hashes(), fresh=fresh)
@@ -75,6 +80,15 @@ def _run(args: argparse.Namespace) -> int:
     if ending.wants_allocation:
         _go_on(job, plan.slurm.max_requeues, supervisor.state, root)
     return ending.status
+
+
+def prepare_driver(root: Path, job: Job | None, hang_timeout_s: float) -> None:
+    """Allow a connection for each turn in flight, where shells allow 1,024, and have a hang end this process."""
+    allowed, most = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max(allowed, min(most, _OPEN_FILES)), most))
+    liveness.watch_this_process(root / STATE_FILE, job.log if job else "", hang_timeout_s)
+    if job:  # Without a job, a model may download for as long as it needs.
+        liveness.expect("the checks before the run", starting=True)
 
 
 def _no_time(*_: object) -> None:

@@ -78,7 +78,9 @@ class RewardFunction:
             deadline = asyncio.timeout(self._timeout_s)
             try:
                 async with deadline:
-                    value = await _in_thread(functools.partial(self._function, **arguments, **self._kwargs))
+                    value = await in_daemon_thread(
+                        functools.partial(self._function, **arguments, **self._kwargs)
+                    )
                     if inspect.isawaitable(value):
                         value = await value
                 score = value.get("score") if isinstance(value, Mapping) else value
@@ -95,7 +97,7 @@ class RewardFunction:
         return reward
 
 
-def _in_thread(call: Callable[[], Any]) -> asyncio.Future[Any]:
+def in_daemon_thread(call: Callable[[], Any]) -> asyncio.Future[Any]:
     """Use a daemon thread: with `asyncio.to_thread`, a call that hangs would keep the driver from exiting."""
     future: concurrent.futures.Future[Any] = concurrent.futures.Future()
 

@@ -7,16 +7,20 @@ a killed attempt lost therefore never show.
 import asyncio
 import importlib
 import importlib.util
+import logging
 import os
 import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from executor.config import LoggingConfig, WandbConfig
+from executor.environments.reward_function import in_daemon_thread
 from executor.importing import without_torch
 from libra.errors import UserError
+
+_UPLOAD_S: Final = 300.0
 
 
 class Dashboard(Protocol):
@@ -112,5 +116,15 @@ async def open_dashboards(
             stack.callback(board.close)
         if config.wandb.project:
             dashboards.append(run := await asyncio.to_thread(Wandb, config.wandb, root, experiment))
-            stack.push_async_callback(asyncio.to_thread, run.close)
+            stack.push_async_callback(_close, run, root)
         yield dashboards
+
+
+async def _close(run: Wandb, root: Path) -> None:
+    """W&B retries its last upload without end when the network is down."""
+    try:
+        await asyncio.wait_for(in_daemon_thread(run.close), _UPLOAD_S)
+    except TimeoutError:
+        logging.getLogger(__name__).warning(
+            "warning: W&B did not finish within %g s; upload %s with `wandb sync`", _UPLOAD_S, root / "wandb"
+        )

@@ -1,5 +1,6 @@
 """Writes `final/`, the Hugging Face folder of a completed run. A folder of that name is always complete."""
 
+import asyncio
 import shutil
 from pathlib import Path
 from typing import Final
@@ -15,7 +16,7 @@ STEP_FILE: Final = "STEP"
 async def write_final_model(trainer: TrainerClient, version: int, root: Path) -> None:
     """Export the trainer's weights, which are `version`, into the run folder `root`. Raises UserError."""
     final, staging = root / FINAL, root / f".{FINAL}.partial"
-    shutil.rmtree(staging, ignore_errors=True)
+    await asyncio.to_thread(shutil.rmtree, staging, ignore_errors=True)
     await trainer.publish(version, "disk", staging)
     written = weights_folder(staging, version)
     try:
@@ -25,4 +26,4 @@ async def write_final_model(trainer: TrainerClient, version: int, root: Path) ->
         written.rename(final)
     except OSError as error:
         raise UserError(f"{final}: cannot be written ({error.strerror}); fix that and run again") from error
-    shutil.rmtree(staging, ignore_errors=True)
+    await asyncio.to_thread(shutil.rmtree, staging, ignore_errors=True)

@@ -79,6 +79,7 @@ class EpisodePlayer:
             WallClock(),
             seed=seed,
             tool_timeout_s=self._config.tool_timeout_s,
+            score_timeout_s=self._config.score_timeout_s,
         )
         task, sample = divmod(index, self._config.evaluation.n_samples)
         episode = Episode(TrajectoryId(index), GroupId(task), sample, self._held_out.tasks[task])

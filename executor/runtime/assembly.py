@@ -118,25 +118,14 @@ class RealWorld:
         self._giving_up = GivingUp(max(64, 4 * experiment.batch_size))
         self.status = Status(self.controller.view, experiment.total_steps, self.status_out)
         self._tally = RolloutTally(self.status.say)
-        environment = plan.environment
-        rules = environment.turn_rules
+        rules = plan.environment.turn_rules
         self.store = EpisodeStore(
             config.sampling.bounded(rules.max_tokens, rules.stop),
             max_model_len=experiment.heterogeneous_rollout.max_model_len,
             seed=experiment.seed,
             stop_token_ids=tokens.stop_token_ids,
         )
-        self.port = RealEnvironment(
-            environment,
-            tokens,
-            self.store,
-            folder.progress,
-            self.driver.emit,
-            self.driver.spawn,
-            self.clock,
-            seed=experiment.seed,
-            tool_timeout_s=config.tool_timeout_s,
-        )
+        self.port = self._environment_port(tokens)
         self.engines = self.engines_type(
             plan.replicas,
             engine_launcher(plan, launcher, folder),
@@ -287,6 +276,20 @@ class RealWorld:
         if self._history is not None:
             await bring_one_up(self.engines)
         return await evaluator.finish(list(self.controller.view.replicas), version)
+
+    def _environment_port(self, tokens: ChatTokens) -> RealEnvironment:
+        return RealEnvironment(
+            self._plan.environment,
+            tokens,
+            self.store,
+            self._folder.progress,
+            self.driver.emit,
+            self.driver.spawn,
+            self.clock,
+            seed=self._plan.resolved.experiment.seed,
+            tool_timeout_s=self._plan.config.tool_timeout_s,
+            score_timeout_s=self._plan.config.score_timeout_s,
+        )
 
     def _evaluator_of(self, held_out: HeldOut, tokens: ChatTokens) -> Evaluator:
         experiment, config = self._plan.resolved.experiment, self._plan.config

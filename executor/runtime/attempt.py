@@ -61,6 +61,7 @@ async def launched_trainer(
             on_gpus=plan.layout.on_gpus,
             colocated=plan.layout.colocated,
             python=plan.config.trainer_python,
+            timeout_s=plan.config.collective_timeout_s,
             secret=plan.secret,
             writable=(folder.root, folder.weights, folder.root / CHECKPOINTS),
             gpus=ranks.gpus,
@@ -69,6 +70,7 @@ async def launched_trainer(
     nodes = {launcher.node(node_id): count for node_id, count in plan.layout.ranks.items()}
     checkpoint = folder.checkpoint and folder.checkpoint / "trainer"
     trainer = LaunchedTrainer(start, plan.config.heartbeat_timeout_s, plan.secret)
+    trainer.logs, trainer.command_limit_s = f"{folder.logs}/trainer_rank*.log", plan.config.trainer_timeout_s
     try:
         await trainer.launch(Ranks(plan.trainer, nodes, {}, folder.progress.version, checkpoint))
         yield trainer

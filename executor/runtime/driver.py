@@ -10,6 +10,7 @@ There is no branch on which world it is: `libra.ports.dispatch` carries out the 
 
 import asyncio
 import contextlib
+import logging
 from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
@@ -23,6 +24,8 @@ from libra.ports import Ports, dispatch
 
 STALL_CHECK_S: Final = 5.0
 """How often a run without events is looked at: it may be stuck, or past its time limit."""
+CANCEL_S: Final = 60.0
+"""How long a run that has ended waits for its cancelled tasks. A user's tool may ignore its cancellation."""
 
 
 class ExecutorDriver:
@@ -190,4 +193,8 @@ class ExecutorDriver:
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        if tasks and (late := (await asyncio.wait(tasks, timeout=CANCEL_S))[1]):
+            names = ", ".join(sorted(task.get_name() for task in late)[:5])
+            logging.getLogger(__name__).warning(
+                "warning: shutdown: %d tasks did not end within %g s: %s", len(late), CANCEL_S, names
+            )

@@ -4,6 +4,7 @@
     an engine or its node is lost    nothing here: policies place its turns anew and restart it
     a trainer rank is lost           another attempt from the last checkpoint, `max_trainer_restarts` times in a row
     nodes are lost, and no spare     the run is cut off, which asks for another allocation
+    the disk is full                 the run fails, and its newest checkpoint is whole
     SIGUSR1 (the time limit nears)   the train step under way ends, a checkpoint is written, the run is cut off
     `executor stop`                  the same, and the run is stopped
     SIGINT, SIGTERM, `stop --now`    the record is closed, the run is stopped; a second signal waits for nothing
@@ -13,6 +14,7 @@ An attempt restarts the engines too: they serve weights that are newer than the 
 
 import asyncio
 import contextlib
+import errno
 import signal
 import time
 from collections.abc import Awaitable, Callable
@@ -20,8 +22,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from executor import liveness
 from executor.launchers.base import Launcher, NodeLost
 from executor.runtime.assembly import Outcome, RealWorld
+from executor.store.checkpoints import version_reached
+from executor.store.run_folder import CHECKPOINTS
 from executor.store.run_state import Exit, Phase, RunState, stop_requested
 from executor.trainer.client import TrainerLost
 from libra.core.ids import EndReason
@@ -117,6 +122,7 @@ class Supervisor:
             ending = found
         finally:
             beating.cancel()
+            liveness.expect("the shutdown")
             if ending.status in (Exit.FAILED, Exit.REFUSED):
                 self._keep(ending.why)
             elif ending.status is not Exit.CUT_OFF:
@@ -151,15 +157,22 @@ class Supervisor:
 
     async def _until_over(self, attempt: Attempt) -> tuple[Ending, BaseException | None]:
         self.state.phase = "starting"
+        liveness.expect("the start of engines and trainer", starting=True)
         self._attempt = asyncio.ensure_future(attempt(self._on_world))
         try:
             outcome = await self._attempt
+            if isinstance(outcome.error, OSError):
+                raise outcome.error
         except asyncio.CancelledError:
             if self._asked is None:
                 raise
             return Ending(Exit.STOPPED), None
         except UserError as error:
             return Ending(Exit.REFUSED, str(error)), error
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            return Ending(Exit.FAILED, _disk_full(self._root, error)), error
         finally:
             self._look()
             self._world = None
@@ -209,6 +222,9 @@ class Supervisor:
 
     async def _beat(self) -> None:
         while True:
+            if self._world is not None:
+                liveness.expect(f"step {self._world.version + 1}")
+            liveness.still_working()
             self._write()
             await asyncio.sleep(BEAT_S)
             request = stop_requested(self._root)
@@ -243,6 +259,12 @@ class Supervisor:
             OSError
         ):  # no reason to end a run; what it cannot do without fails by itself
             self.state.write(self._root)
+
+
+def _disk_full(root: Path, error: OSError) -> str:
+    step = version_reached(root / CHECKPOINTS)
+    then = f"resumes from the checkpoint of step {step}" if step else "starts again"
+    return f"{error.filename or root}: {error.strerror}; free space, then the same command {then}"
 
 
 def _may_be_a_node(outcome: Outcome | None) -> bool:

@@ -7,6 +7,7 @@ tests files, ports, GPUs and a collective. `run` skips the collective, which the
 import asyncio
 import contextlib
 import importlib.util
+import logging
 import os
 import shutil
 import tempfile
@@ -42,6 +43,9 @@ from libra.core.ids import NodeId
 from libra.errors import UserError
 
 HEALTH_TIMEOUT_S: Final = 3.0
+PREFLIGHT_S: Final = 3000.0
+"""For an environment's own checks, which may download an image."""
+CLOSE_S: Final = 120.0
 
 
 def check_inputs(plan: RunPlan, *, own_process: bool = False) -> None:
@@ -96,8 +100,17 @@ def look_at_environment(environment: Environment) -> list[str]:
 
 
 async def _look(environment: Environment) -> list[str]:
+    deadline = asyncio.timeout(PREFLIGHT_S)
     try:
-        return list(await environment.preflight()) if isinstance(environment, Prepared) else []
+        async with deadline:
+            return list(await environment.preflight()) if isinstance(environment, Prepared) else []
+    except TimeoutError:
+        if not deadline.expired():
+            raise
+        raise UserError(
+            f"workload.environment: {type(environment).__name__}.preflight took more than {PREFLIGHT_S:g} s; "
+            "check the services and downloads that it waits for"
+        ) from None
     finally:
         await close_environment(environment)
 
@@ -105,7 +118,12 @@ async def _look(environment: Environment) -> list[str]:
 async def close_environment(environment: Environment) -> None:
     """End what it has started, if it starts anything (`Closing`)."""
     if isinstance(environment, Closing):
-        await environment.close()
+        try:
+            await asyncio.wait_for(environment.close(), CLOSE_S)
+        except TimeoutError:
+            logging.getLogger(__name__).warning(
+                "warning: shutdown: %s.close did not end within %g s", type(environment).__name__, CLOSE_S
+            )
 
 
 async def knock(endpoints: Sequence[str], key: str = "") -> None:
@@ -187,7 +205,7 @@ Facts: TypeAlias = Mapping[Node, Mapping[str, Any]]
 """What `Node.look` has found on each."""
 
 _BUSY_SHARE: Final = 0.1
-"""Of a GPU's memory in use by others: with more, vLLM's default of 0.9 refuses to start."""
+"""Of a GPU's memory in use by others. vLLM refuses to start unless its own share is free, which may allow less."""
 
 
 async def check_nodes(plan: RunPlan, launcher: Launcher, out: Path) -> list[Verdict]:
@@ -261,6 +279,7 @@ def check_gpus(plan: RunPlan, facts: Facts) -> list[Verdict]:
         return [Verdict("GPUs", "skipped", "this run computes on CPUs"), trainer_fit(plan)]
     needed = plan.layout.gpus_per_node if plan.installed else plan.resolved.experiment.train_gpus
     gpus: list[Mapping[str, Any]] = []
+    busy_share = min(_BUSY_SHARE, max(0.01, 1 - plan.engine_memory_share)) if plan.installed else _BUSY_SHARE
     for node, fact in facts.items():
         if fact["gpus"] is None:
             raise UserError(
@@ -272,7 +291,7 @@ def check_gpus(plan: RunPlan, facts: Facts) -> list[Verdict]:
                 f"cluster: needs {needed} GPUs of {node.name}, which has {len(fact['gpus'])}; use fewer"
             )
         for index, gpu in enumerate(fact["gpus"][:needed]):
-            if gpu["used_gib"] > _BUSY_SHARE * gpu["total_gib"]:
+            if gpu["used_gib"] > busy_share * gpu["total_gib"]:
                 raise UserError(
                     f"GPUs: {gpu['used_gib']:.1f} GiB of GPU {index} of {node.name} are in use; stop what "
                     "runs there, or use others (slurm.exclude, CUDA_VISIBLE_DEVICES)"
@@ -284,23 +303,24 @@ def check_gpus(plan: RunPlan, facts: Facts) -> list[Verdict]:
 
 
 async def check_collective(plan: RunPlan, launcher: Launcher) -> Verdict:
-    """An all-reduce with a rank on each node, in the trainer's interpreter, and the versions that it has there."""
+    """An all-reduce with a rank on each GPU or node, in the trainer's interpreter, and its versions there."""
     nodes, on_gpus = launcher.nodes, plan.layout.on_gpus
     if len(nodes) == 1:
         return Verdict("collective", "skipped", "there is one node")
     timeout_s = plan.config.engines.startup_timeout_s
     port = await nodes[0].take_port()
     argv = [plan.config.trainer_python, "-m", "executor.trainer.round_trip", nodes[0].address]
-    argv += map(str, (port, len(nodes), "nccl" if on_gpus else "gloo", timeout_s))
+    gpus = tuple(range(plan.layout.gpus_per_node)) if on_gpus else ()
+    places = [(node, local_rank) for node in nodes for local_rank in gpus or (0,)]
+    argv += map(str, (port, len(places), "nccl" if on_gpus else "gloo", timeout_s))
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(nodes[0].give_back, port)
         logs = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         ranks: list[Process] = []
-        for rank, node in enumerate(nodes):
-            env, gpus = rank_environment(rank, 0, on_gpus), (0,) if on_gpus else ()
-            ranks.append(
-                await node.start(Program(f"probe on {node.name}", argv, logs / node.name, env, gpus))
-            )
+        for rank, (node, local_rank) in enumerate(places):
+            name = f"probe on {node.name}" + (f" GPU {local_rank}" if on_gpus else "")
+            env = rank_environment(rank, local_rank, on_gpus)
+            ranks.append(await node.start(Program(name, argv, logs / str(rank), env, gpus)))
             stack.push_async_callback(ranks[-1].stop, 0.0)
         try:
             async with asyncio.timeout(timeout_s):

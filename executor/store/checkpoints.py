@@ -172,7 +172,7 @@ def read_progress(checkpoint: Path) -> Progress:
     path = checkpoint / "progress.json"
     try:
         plain = json.loads(path.read_bytes())
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, RecursionError) as error:
         raise UserError(
             f"{path}: cannot be read ({error}); remove {checkpoint} to resume from an older one"
         ) from error

@@ -112,13 +112,20 @@ def _steps(entries: Iterator[Any], place: str) -> Iterator[Step]:
             yield Step(entry["seq"], entry["now_s"], event, entry["first_action_id"], actions)
 
 
+class _Unreadable(UserError):
+    """A journal is damaged."""
+
+
 @contextlib.contextmanager
 def _errors_naming(place: str) -> Iterator[None]:
     try:
         yield
-    except (KeyError, TypeError, ValueError, UserError) as error:
-        raise UserError(
-            f"{place}: cannot be read ({error}); move it away to resume without the record of that attempt"
+    except (OSError, MemoryError, _Unreadable):
+        raise
+    except Exception as error:  # A damaged value shows only where the record's tables are derived from it.
+        reason = str(error).strip().partition("\n")[0][:200]
+        raise _Unreadable(
+            f"{place}: cannot be read ({reason}); move it away to resume without the record of that attempt"
         ) from error
 
 
@@ -241,7 +248,7 @@ def recover(attempts: Path) -> None:
         with path.open("rb") as file:
             if not attempt.exists() and (journal := read_journal(file)) is not None:
                 info = journal.info
-                with _writer(attempt, journal.files) as writer:
+                with _errors_naming(str(path)), _writer(attempt, journal.files) as writer:
                     for step in journal.steps:
                         writer.append(step)
                         if step.seq % _STEPS_PER_SIGN_OF_LIFE == 0:

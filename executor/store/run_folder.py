@@ -65,6 +65,7 @@ _OPERATIONAL: Final = (
     ("executor", "trainer", "grpo", "max_empty_batches"),
     ("heterogeneous_rollout", "gpu_memory_utilization"),
     *(("executor", key) for key in ("trainer_python", "max_trainer_restarts", "heartbeat_timeout_s")),
+    *(("executor", f"{key}_timeout_s") for key in ("hang", "trainer", "collective", "score")),
     *(
         ("executor", key)
         for key in ("max_run_s", "metrics_period_s", "debug", "tool_timeout_s", "checkpoint", "rank")
@@ -103,6 +104,10 @@ def identity(config: Mapping[str, Any]) -> dict[str, Any]:
         holder = _at(kept, path[:-1])
         if isinstance(holder, dict):
             holder.pop(path[-1], None)
+    environment = _at(kept, ("workload", "environment"))
+    for block in ("sandbox", "searxng"):  # stored as written, so an empty block must equal an absent one
+        if _at(environment, (block,)) == {}:
+            del environment[block]
     return kept
 
 

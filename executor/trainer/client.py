@@ -7,6 +7,7 @@ where the caller watches its processes (`TrainerProcesses.died`). No method retr
 import asyncio
 import io
 import json
+import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any, Literal, Self, TypeVar
@@ -56,6 +57,11 @@ class TrainerClient:
         self._session: aiohttp.ClientSession | None = None
         self.notes: tuple[str, ...] = ()
         """What runs otherwise than configured, one line each, for the manifest; known once ready."""
+        self.logs = "its logs"
+        """Where errors send the user."""
+        self.command_limit_s = math.inf
+        """Rank 0 answers heartbeats from a thread of its own, also while its GPU hangs. This limit finds that."""
+        self._stuck = ""
 
     async def __aenter__(self) -> Self:
         return self
@@ -65,6 +71,7 @@ class TrainerClient:
 
     async def close(self) -> None:
         """Let go of connections; the trainer goes on."""
+        self._stuck = ""
         if self._session is not None:
             await self._session.close()
             self._session = None
@@ -75,7 +82,7 @@ class TrainerClient:
             return await asyncio.wait_for(self._unless_dead(self._healthy()), timeout_s)
         except TimeoutError:
             raise UserError(
-                f"trainer: not ready after {timeout_s:g} s; see its logs, or allow it more"
+                f"trainer: not ready after {timeout_s:g} s; see {self.logs}, or allow it more"
             ) from None
 
     async def watch(self) -> None:
@@ -85,10 +92,12 @@ class TrainerClient:
                 await unless_silent(self._unless_dead(self._healthy()), self._silence_s)
                 await self._unless_dead(asyncio.sleep(_BEAT_S))
         except TimeoutError:
-            raise TrainerLost(f"trainer: no heartbeat for {self._silence_s:g} s; see its logs") from None
+            raise TrainerLost(f"trainer: no heartbeat for {self._silence_s:g} s; see {self.logs}") from None
 
     async def _healthy(self) -> int:
         while True:
+            if self._stuck:
+                raise TrainerLost(self._stuck)
             try:
                 health = json.loads(await self._send("health", {}))
             except aiohttp.ClientConnectionError:
@@ -178,15 +187,22 @@ class TrainerClient:
 
     async def _call(self, name: str, arguments: dict[str, Any], body: bytes = b"") -> bytes:
         try:
-            return await self._unless_dead(self._send(name, arguments, body))
+            return await unless_silent(
+                self._unless_dead(self._send(name, arguments, body)), self.command_limit_s
+            )
         except aiohttp.ClientError as error:
             raise UserError(
-                f"trainer: {name}: no connection to {self._url} ({error}); see its logs"
+                f"trainer: {name}: no connection to {self._url} ({error}); see {self.logs}"
             ) from error
+        except TimeoutError:
+            self._stuck = (
+                f"trainer: {name} took more than executor.trainer_timeout_s, {self.command_limit_s:g} s; "
+                f"see {self.logs}"
+            )
+            raise TrainerLost(self._stuck) from None
 
     async def _send(self, name: str, arguments: dict[str, Any], body: bytes = b"") -> bytes:
         if self._session is None:
-            # A step takes as long as it takes; that a rank hangs is found out by the ranks.
             self._session = aiohttp.ClientSession(
                 timeout=aiohttp.ClientTimeout(total=None, sock_connect=10.0)
             )
@@ -199,7 +215,7 @@ class TrainerClient:
             message = json.loads(data)["error"]
             if response.status in (400, 401):
                 raise UserError(message)
-            raise _CommandFailed(f"trainer: {name} failed: {message}; see its logs")
+            raise _CommandFailed(f"trainer: {name} failed: {message}; see {self.logs}")
         return data
 
     async def _unless_dead(self, work: Coroutine[Any, Any, _T]) -> _T:

@@ -20,6 +20,8 @@ _SIZE_MIB: Final = 16
 def main(address: str, port: str, num_ranks: str, backend: str, timeout_s: str) -> None:
     """See the module."""
     rank, size = int(os.environ["RANK"]), int(num_ranks)
+    if backend == "nccl":
+        torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", "0")))
     store = rendezvous_store(address, int(port), size, float(timeout_s), listen=rank == 0)
     dist.init_process_group(backend, store=store, rank=rank, world_size=size)
     own = ", ".join(f"{name} {version(name)}" for name in ("torch", "megatron-core"))
@@ -37,8 +39,9 @@ def main(address: str, port: str, num_ranks: str, backend: str, timeout_s: str) 
         sys.exit(f"it has {own}, the first node {first}")
     if not is_right:
         sys.exit("the sum is wrong")
+    unit = "GPUs" if backend == "nccl" else "nodes"
     sys.stdout.write(
-        f"{backend} all-reduce of {_SIZE_MIB} MiB over {size} nodes in {took_ms:.0f} ms; {own} on all\n"
+        f"{backend} all-reduce of {_SIZE_MIB} MiB over {size} {unit} in {took_ms:.0f} ms; {own} on all\n"
     )
 
 

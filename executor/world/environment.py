@@ -7,6 +7,7 @@ An exception in the environment's code ends only that episode, with an error in 
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
@@ -39,7 +40,7 @@ _PROMPT_END_TOKENS: Final = 16
 
 
 class RealEnvironment:
-    """See the module. tool_timeout_s: of one tool call, whatever the environment's own limit is."""
+    """See the module. tool_timeout_s, score_timeout_s: whatever the environment's own limits are."""
 
     def __init__(
         self,
@@ -53,6 +54,7 @@ class RealEnvironment:
         *,
         seed: int,
         tool_timeout_s: float,
+        score_timeout_s: float = math.inf,
     ) -> None:
         self._environment = environment
         self._tokens = tokens
@@ -63,6 +65,7 @@ class RealEnvironment:
         self._clock = clock
         self._seed = seed
         self._tool_timeout_s = tool_timeout_s
+        self._score_timeout_s = score_timeout_s
         rules = environment.turn_rules
         longest_tokens = store.max_model_len - MIN_ROOM_TOKENS
         self._longest_prompt_tokens = min(longest_tokens, rules.max_prompt_tokens or longest_tokens)
@@ -216,7 +219,7 @@ class RealEnvironment:
         episode = self._store[trajectory_id]
         if not episode.error:
             try:
-                episode.reward = float(await outcome.final_reward())
+                episode.reward = float(await outcome.final_reward(self._score_timeout_s))
             except Exception as error:
                 episode.error = describe_error(error)
         if trajectory_id in self._store:

@@ -57,8 +57,15 @@ def find_job(job_id: str) -> Job | None:
 
 def parse_job(text: str) -> Job:
     """Of what `scontrol --details show job` prints; the first, where that is several elements of an array."""
-    text = text.partition("\n\n")[0]
+    try:
+        return _parse_job(text.partition("\n\n")[0])
+    except ValueError as error:
+        raise UserError(
+            f"scontrol: its description of a job cannot be read ({str(error)[:200]}); check Slurm's version"
+        ) from error
 
+
+def _parse_job(text: str) -> Job:
     def field(name: str, value: str = r"\S*") -> str:
         found = re.search(rf"(?:^|\s){name}=({value})", text)
         return found[1] if found else ""

@@ -201,7 +201,7 @@ class TableFile:
                 source = pa.BufferReader(file.read())
         try:
             return pq.ParquetFile(source)
-        except (OSError, pa.ArrowException) as error:
+        except (OSError, UnicodeDecodeError, pa.ArrowException) as error:
             raise self._not_parquet(0, error) from error
 
     def _parquet_batches(self, columns: list[str] | None) -> Iterator[Any]:

@@ -5,9 +5,12 @@ from contextlib import closing
 
 import pytest
 
+from executor.engines.command import EngineSpec, Installed, engine_command
+from executor.engines.config import EnginesConfig
 from executor.launchers.agent import Agent
 from executor.launchers.base import Program
 from executor.launchers.cgroups import memory_limit_bytes
+from libra.config.schema import EngineConfig
 from tests.support.fake_run import this_machine
 
 MIB = 1 << 20
@@ -62,3 +65,20 @@ def test_nccl_follows_the_address_and_cuda_counts_like_nvidia_smi(tmp_path, monk
             return process.log_tail()
 
     assert asyncio.run(body()) == seen
+
+
+@pytest.mark.parametrize(
+    ("kv_transfer", "colocated", "is_off"),
+    [("copy", False, True), ("none", True, True), ("none", False, False)],
+)
+def test_expandable_segments_are_off_for_engines_that_refuse_them(
+    monkeypatch, kv_transfer, colocated, is_off
+):
+    monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "max_split_size_mb:64,expandable_segments:True")
+    spec = EngineSpec("model", 1, 1, 1, colocated=colocated)
+    env = engine_command(
+        Installed("vllm", "0.26.0"), EnginesConfig(), EngineConfig(kv_transfer=kv_transfer), spec
+    ).env
+    assert env.get("PYTORCH_CUDA_ALLOC_CONF") == (
+        "max_split_size_mb:64,expandable_segments:False" if is_off else None
+    )

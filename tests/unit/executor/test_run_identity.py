@@ -100,3 +100,10 @@ def test_a_finished_run_goes_on_with_more_steps_and_other_limits(tmp_path):
     assert [step["version"] for step in second.steps] == [1, 2, 3, 4, 5]
     assert len(second.prompts) == len(set(second.prompts)) == 10
     assert replay(second.outcome.attempt).difference == ""
+
+
+def test_time_limits_and_a_first_number_of_slots_may_be_set_before_resuming():
+    before = {"executor": {}, "workload": {"environment": {"kind": "r2e_gym"}}}
+    limits = {f"{name}_timeout_s": 9 for name in ("hang", "trainer", "collective", "score")}
+    slots = {"kind": "r2e_gym", "sandbox": {"max_concurrent": 64}}
+    assert identity(before) == identity({"executor": limits, "workload": {"environment": slots}})

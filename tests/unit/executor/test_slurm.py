@@ -167,6 +167,12 @@ def test_gpus_must_be_there_and_free(plan):
     ):
         with pytest.raises(UserError, match=text):
             verdict(gpus)
+    partly_used = [{"name": "A800", "total_gib": 80.0, "used_gib": 6.0}] * 4
+    assert "all free" in verdict(partly_used)
+    with pytest.raises(UserError, match=r"6\.0 GiB of GPU 0"):
+        check_gpus(
+            plan("heterogeneous_rollout.gpu_memory_utilization=0.95"), {this_machine(): {"gpus": partly_used}}
+        )
 
 
 def test_a_rank_must_fit_its_gpu_and_checkpoints_their_disk(plan, tmp_path, monkeypatch):
