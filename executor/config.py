@@ -186,6 +186,8 @@ class ExecutorConfig:
     """Interval between polls of the engines' metrics."""
     max_run_s: float = 0.0
     """Time limit of the run; 0 means none."""
+    playback: bool = False
+    """Play the simulator's workload in place of an environment, to check a prediction; nothing is learned."""
     debug: bool = False
     """Recount all totals after every event and detect policies that modify the view (slow)."""
     sampling: SamplingConfig = field(default_factory=SamplingConfig)

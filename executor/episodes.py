@@ -58,6 +58,7 @@ class TurnPrompt:
     stop_token_ids: tuple[int, ...] = ()
     allowed_token_ids: tuple[int, ...] | None = None
     stop: tuple[str, ...] = ()
+    ignore_eos: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +80,7 @@ class Episode:
     parsed_tools: those whose calls it takes from the engine's parser. finish_reasons: of each completed turn,
     `stop` or `length`. turn_spans: where their outputs start and end in `tokens`. out_of_context: it ended because
     a tool's result did not fit. error: why it ended without a reward; it is then not `finished`.
+    forced_tokens: the length that its next turn must have; 0 leaves it to the model.
     """
 
     trajectory_id: TrajectoryId
@@ -101,6 +103,7 @@ class Episode:
     turn_spans: list[tuple[int, int]] = field(default_factory=list)
     out_of_context: bool = False
     error: str = ""
+    forced_tokens: int = 0
 
     def extend_prompt(self, token_ids: Sequence[int]) -> None:
         """Append tokens that the environment wrote; a turn begins after them."""
@@ -171,7 +174,7 @@ class EpisodeStore:
 
     def room_tokens(self, episode: Episode) -> int:
         """Tokens that the turn under way may still generate: its own cap, and the end of the context."""
-        of_turn = self._sampling.max_new_tokens - len(episode.turn_tokens)
+        of_turn = (episode.forced_tokens or self._sampling.max_new_tokens) - len(episode.turn_tokens)
         return min(of_turn, self.max_model_len - len(episode.tokens))
 
     def prompt_of(self, trajectory_id: TrajectoryId) -> TurnPrompt:
@@ -186,7 +189,8 @@ class EpisodeStore:
             temperature=self._sampling.temperature,
             top_p=self._sampling.top_p,
             seed=seed,
-            stop_token_ids=self._stop_token_ids,
+            stop_token_ids=() if episode.forced_tokens else self._stop_token_ids,
             allowed_token_ids=episode.allowed_token_ids,
-            stop=self._sampling.stop,
+            stop=() if episode.forced_tokens else self._sampling.stop,
+            ignore_eos=bool(episode.forced_tokens),
         )

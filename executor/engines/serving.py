@@ -90,6 +90,7 @@ def request_for(prompt: TurnPrompt, request_id: str, priority: int = 0) -> Gener
         stop_token_ids=prompt.stop_token_ids,
         allowed_token_ids=prompt.allowed_token_ids,
         stop=prompt.stop,
+        ignore_eos=prompt.ignore_eos,
     )
 
 

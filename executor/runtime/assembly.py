@@ -334,7 +334,8 @@ class RealWorld:
     def _ports(self) -> Ports:
         plan, experiment = self._plan, self._plan.resolved.experiment
         tasks = plan.environment.tasks
-        order = TaskOrder(len(tasks), experiment.seed, plan.workload.max_prompts or None)
+        seed = None if plan.config.playback else experiment.seed
+        order = TaskOrder(len(tasks), seed, plan.workload.max_prompts or None)
         source = TaskSource(
             tasks,
             order,

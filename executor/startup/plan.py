@@ -19,12 +19,12 @@ from executor.engines.command import Device, Installed, check_engines, find_vllm
 from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan
 from executor.environments.base import Environment
-from executor.environments.registry import find_environment
 from executor.episodes import SamplingConfig
-from executor.results.held_out import Splits, load_splits
+from executor.results.held_out import Splits
 from executor.shared_load import settings_of
 from executor.startup.model_source import TOKENIZER_FILES, ModelSource, commit_of_run, find_source
 from executor.startup.planning import CPU, forced_plan, real_solver, with_initial_split
+from executor.startup.tasks import find_tasks
 from executor.startup.trainer import resolve_trainer
 from executor.store.plan_file import PlanFile, StoredPlan
 from executor.store.run_folder import PLANS_FILE
@@ -266,11 +266,10 @@ def make_plan(resolved: Resolved, resumes: Path | None = None) -> RunPlan:
     resolved = with_initial_split(resolved, resumes)
     experiment = resolved.experiment
     config: ExecutorConfig = resolved.private["executor"]
-    workload = experiment.workload
-    if not isinstance(workload, EnvironmentWorkload):
+    if not (config.playback or isinstance(experiment.workload, EnvironmentWorkload)):
         raise UserError(
-            f"workload.kind: {workload.kind} gives lengths without texts, which only the simulator plays; "
-            "for a real run take kind: environment"
+            f"workload.kind: {experiment.workload.kind} gives lengths without texts; to train, take kind: "
+            "environment, or set executor.playback: true to play these lengths"
         )
     if not experiment.training:
         raise UserError(
@@ -288,18 +287,18 @@ def make_plan(resolved: Resolved, resumes: Path | None = None) -> RunPlan:
         evidence.warm()
     settings_of(resolved)
     installed = _find_engines(resolved, config)
-    environment = find_environment(workload.environment, resolved.document)
+    make_tasks = find_tasks(resolved)
     solve = real_solver(resolved, train_layout(trainer).numbers, shape, installed)
     layout = _layout(experiment, config, trainer, installed, rollout.tp_list())
     if layout.on_gpus and installed is not None:
         _check_engines_fit(experiment, shape)
-    made = environment.make()
+    workload, made, kind, splits = make_tasks()
     plan = RunPlan(
         resolved=resolved,
         config=config,
         workload=workload,
         environment=made,
-        environment_kind=environment.kind,
+        environment_kind=kind,
         model_path=model_path,
         shape=shape,
         trainer=trainer,
@@ -308,7 +307,7 @@ def make_plan(resolved: Resolved, resumes: Path | None = None) -> RunPlan:
         installed=installed,
         solve=solve,
         repo_id=source.repo_id,
-        splits=load_splits(workload.environment, resolved.document, made, config.evaluation),
+        splits=splits,
     )
     plan = plan if resumes is None else plan.as_in_force(resumes)
     plan.as_forced()
@@ -324,6 +323,11 @@ def _find_engines(resolved: Resolved, config: ExecutorConfig) -> Installed | Non
         raise UserError(
             "executor.engines.api_key_variable: is for launcher: static, and these engines get the run's own secret; "
             "remove it"
+        )
+    if installed is None and rollout.engine.num_gpu_blocks_override:
+        raise UserError(
+            "heterogeneous_rollout.engine.num_gpu_blocks_override: Libra does not start these engines; remove it, "
+            "and give them --num-gpu-blocks-override yourself"
         )
     if installed is not None:
         check_engines(config.engines, rollout.engine, installed.device, colocated=experiment.colocate)

@@ -26,6 +26,7 @@ from executor.environments.base import (
     describe_error,
 )
 from executor.environments.chat import ChatTokens
+from executor.environments.playback import Playback, PlayedEpisode
 from executor.episodes import Episode, EpisodeStore, TurnPrompt, TurnTokens
 from executor.store.checkpoints import Progress
 from libra.core import events as ev
@@ -79,7 +80,10 @@ class RealEnvironment:
         rng = stream(self._seed, "environment.episode", int(episode.trajectory_id))
         episode.allowed_token_ids = self._allowed
         try:
-            episode.state = self._environment.reset(episode.task, rng)
+            if isinstance(self._environment, Playback):
+                episode.state = self._environment.reset(episode.task, rng, episode.sample_index)
+            else:
+                episode.state = self._environment.reset(episode.task, rng)
             prompt = episode.state.first_prompt
         except Exception as error:
             episode.error = describe_error(error)
@@ -91,12 +95,21 @@ class RealEnvironment:
     # -- port ---------------------------------------------------------------------------------------------
 
     def start(self, action_id: ActionId, action: StartTrajectory) -> None:
-        """See `EnvironmentPort`. Episodes are made when they arrive; there is nothing left to wait for."""
+        """See `EnvironmentPort`. Episodes are made when they arrive, so only a played one has to wait."""
         trajectory_id = action.trajectory_id
-        if trajectory_id in self._store and (error := self._store[trajectory_id].error):
+        started = ev.TrajectoryStarted(action_id, trajectory_id)
+        if trajectory_id not in self._store:
+            self._emit(started)
+        elif error := self._store[trajectory_id].error:
             self._emit(ev.ActionFailed(action_id, FailureKind.ENGINE_ERROR, error))
+        elif isinstance(state := self._store[trajectory_id].state, PlayedEpisode):
+            self._spawn(self._emit_after(state.start_latency_s, started), f"start of {trajectory_id}")
         else:
-            self._emit(ev.TrajectoryStarted(action_id, trajectory_id))
+            self._emit(started)
+
+    async def _emit_after(self, delay_s: float, event: ev.Event) -> None:
+        await asyncio.sleep(delay_s)
+        self._emit(event)
 
     def drop(self, action: DropTrajectory) -> None:
         """See `EnvironmentPort`."""
@@ -114,6 +127,9 @@ class RealEnvironment:
 
     def prompt_of(self, trajectory_id: TrajectoryId) -> TurnPrompt:
         """See `TurnStore`."""
+        episode = self._store[trajectory_id]
+        if isinstance(episode.state, PlayedEpisode):
+            episode.forced_tokens = episode.state.output_tokens
         return self._store.prompt_of(trajectory_id)
 
     def context_of(self, trajectory_id: TrajectoryId) -> Sequence[int]:
@@ -135,7 +151,7 @@ class RealEnvironment:
         """See `TurnStore`: keep the tokens, and decide what comes of the turn."""
         episode = self._store[trajectory_id]
         episode.extend_generated(_tokens_of(result))
-        episode.finish_reasons.append(result.finish_reason)
+        episode.finish_reasons.append("stop" if episode.forced_tokens else result.finish_reason)
         episode.turn_spans.append((episode.turn_start, len(episode.tokens)))
         said = episode.turn_tokens
         text = self._tokens.decode(self._tokens.without_stop(said))

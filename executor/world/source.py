@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from executor.environments.base import Task
+from executor.environments.playback import PlayedEpisode
 from executor.episodes import Episode, EpisodeStore
 from executor.store.checkpoints import Progress
 from libra.core import events as ev
@@ -30,9 +31,12 @@ def fingerprint(tasks: Sequence[Task]) -> dict[str, Any]:
 
 
 class TaskOrder:
-    """Which task is prompt n. max_prompts: where the run's supply ends; None for never."""
+    """Which task is prompt n. max_prompts: where the run's supply ends; None for never.
 
-    def __init__(self, num_tasks: int, seed: int, max_prompts: int | None = None) -> None:
+    seed: None keeps the tasks' own order.
+    """
+
+    def __init__(self, num_tasks: int, seed: int | None, max_prompts: int | None = None) -> None:
         self._num_tasks = num_tasks
         self._seed = seed
         self._max_prompts = max_prompts
@@ -44,6 +48,8 @@ class TaskOrder:
         if self._max_prompts is not None and number >= self._max_prompts:
             return None
         epoch, position = divmod(number, self._num_tasks)
+        if self._seed is None:
+            return position
         if epoch != self._epoch:
             order = stream(self._seed, "dataset.epoch", epoch).permutation(self._num_tasks)
             self._epoch, self._order = epoch, order.tolist()
@@ -109,7 +115,7 @@ class TaskSource:
                 ev.TrajectoryArrived(
                     episode.trajectory_id,
                     group_id,
-                    PromptId(index),
+                    PromptId(task.prompt_id if isinstance(episode.state, PlayedEpisode) else index),
                     episode.sample_index,
                     self._group_size,
                     len(episode.tokens),

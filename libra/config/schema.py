@@ -56,9 +56,13 @@ class EngineConfig:
     """Disable CUDA graphs."""
     kv_transfer: Literal["none", "copy"] = "none"
     """`copy` lets routers copy a KV cache between replicas; with `none` a migrated prefix is recomputed."""
+    num_gpu_blocks_override: int | None = None
+    """Give every replica a KV cache of this many blocks, to study a small one; null uses the free memory."""
 
     def __post_init__(self) -> None:
         at_least(self, 1, "max_num_seqs", "max_num_batched_tokens", "block_size")
+        if self.num_gpu_blocks_override is not None:
+            at_least(self, 2, "num_gpu_blocks_override")
         if self.max_num_seqs > MAX_NUM_SEQS:
             raise ValueError(f"max_num_seqs must be at most {MAX_NUM_SEQS}, not {self.max_num_seqs}")
         if self.max_num_batched_tokens < self.max_num_seqs:
@@ -72,6 +76,18 @@ class EngineConfig:
             raise ValueError(
                 "kv_transfer=copy needs prefix caching; set enable_prefix_caching=true or kv_transfer=none"
             )
+
+    def sized(self, costs: dict[int, ReplicaCost]) -> dict[int, ReplicaCost]:
+        """The costs with `num_gpu_blocks_override` applied. Raises UserError if that cache does not fit."""
+        if self.num_gpu_blocks_override is None:
+            return costs
+        for tp, cost in costs.items():
+            if self.num_gpu_blocks_override > (most := cost.kv_capacity_tokens // self.block_size):
+                raise UserError(
+                    f"a replica of tp {tp} has room for {most:,} KV blocks; lower engine.num_gpu_blocks_override"
+                )
+        tokens = self.num_gpu_blocks_override * self.block_size
+        return {tp: replace(cost, kv_capacity_tokens=tokens) for tp, cost in costs.items()}
 
 
 DEFAULT_KINDS: Final[dict[str, str]] = {
@@ -376,7 +392,10 @@ class ExperimentConfig:
             self.cost.rollout if config is None else config,
         )
         engine = rollout.engine
-        return {tp: cost.captured(engine.max_num_seqs, engine.enforce_eager) for tp, cost in costs.items()}
+        return {
+            tp: cost.captured(engine.max_num_seqs, engine.enforce_eager)
+            for tp, cost in engine.sized(costs).items()
+        }
 
     def sync_cost(self) -> SyncCost:
         """Cost of moving weights from the trainer to the engines. Raises UserError."""

@@ -109,3 +109,11 @@ def test_an_error_in_the_router_names_the_router():
 def test_a_budget_out_of_range_is_refused(fraction):
     with pytest.raises(UserError, match="kv_budget_fraction must lie in"):
         sim.run(PRESSED, set=KV_AWARE | {"policies.admission.kv_budget_fraction": fraction})
+
+
+@pytest.mark.slow
+def test_a_cache_can_be_given_a_size_in_blocks_if_that_fits():
+    key, few = "heterogeneous_rollout.engine.num_gpu_blocks_override", {"workload.num_prompts": 1}
+    assert sim.run(PRESSED, set=few | {key: 4000}).replicas["kv_capacity_tokens"].tolist() == [64000]
+    with pytest.raises(UserError, match=r"room for [\d,]+ KV blocks; lower engine.num_gpu_blocks_override"):
+        sim.run(PRESSED, set={key: 10**6})

@@ -1,0 +1,67 @@
+"""What a real run plays: the tasks of an environment, or the simulator's workload."""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from executor.config import ExecutorConfig
+from executor.environments.base import Environment
+from executor.environments.playback import Playback
+from executor.environments.registry import find_environment
+from executor.results.held_out import Splits, load_splits
+from libra.config.resolve import Resolved
+from libra.errors import UserError
+from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.opening import open_workload
+
+_FILTERED_SHARE: Final = 0.9
+"""A played workload is read far enough for dynamic sampling to drop this share. After that its groups repeat."""
+
+
+class Tasks(NamedTuple):
+    """kind: the environment's name for messages."""
+
+    workload: EnvironmentWorkload
+    environment: Environment
+    kind: str
+    splits: Splits
+
+
+def find_tasks(resolved: Resolved) -> Callable[[], Tasks]:
+    """Check the settings now, and return what loads the data, which can take minutes. Both raise UserError."""
+    config: ExecutorConfig = resolved.private["executor"]
+    workload = resolved.experiment.workload
+    if config.playback:
+        if config.evaluation.is_on:
+            raise UserError(
+                "executor.evaluation: executor.playback has no tasks to evaluate; set its enabled: false"
+            )
+        return lambda: _played(resolved)
+    assert isinstance(workload, EnvironmentWorkload)
+    entry = find_environment(workload.environment, resolved.document)
+
+    def load() -> Tasks:
+        made = entry.make()
+        splits = load_splits(workload.environment, resolved.document, made, config.evaluation)
+        return Tasks(workload, made, entry.kind, splits)
+
+    return load
+
+
+def _played(resolved: Resolved) -> Tasks:
+    experiment = resolved.experiment
+    workload, n_samples = experiment.workload, experiment.n_samples
+    if isinstance(workload, EnvironmentWorkload) and workload.simulated is None:
+        raise UserError("executor.playback: there are no lengths to play; name them in workload.simulated")
+    filters = bool(getattr(resolved.policies["training"].config, "dynamic_sampling", False))
+    steps = experiment.total_steps + experiment.max_head_offpolicyness + 1
+    wanted = (steps * experiment.batch_size + experiment.max_concurrent_rollouts) / n_samples
+    playback = Playback(
+        open_workload(workload, seed=experiment.seed, n_samples=n_samples, base_dir=resolved.workload_folder),
+        round(wanted / (1 - _FILTERED_SHARE * filters)),
+        n_samples=n_samples,
+        max_model_len=experiment.heterogeneous_rollout.max_model_len,
+        exact_rewards=filters,
+    )
+    supply = EnvironmentWorkload(max_prompts=len(playback.tasks) if playback.is_whole else 0)
+    note = "warning: executor.playback plays random prompts with forced lengths, so the model learns nothing"
+    return Tasks(supply, playback, "playback", Splits(None, (note,)))
