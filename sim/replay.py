@@ -61,13 +61,19 @@ def replay(directory: Path | str | Recorded, *, trust_code: bool = False) -> Rep
     """
     path = Path(directory) if isinstance(directory, (str, os.PathLike)) else directory.directory
     if not path.is_dir() or (path / "manifest.json").is_file():
-        return _replay_run(path, trust_code)
-    results = {run: _replay_run(run, trust_code) for run in runs_below(path)}
+        return _replay_any(path, trust_code)
+    results = {run: _replay_any(run, trust_code) for run in runs_below(path)}
     return ReplayResult(
         sum(each.num_events for each in results.values()),
         sum(each.num_actions for each in results.values()),
         next((f"{run}: {each.difference}" for run, each in results.items() if each.difference), ""),
     )
+
+
+def _replay_any(directory: Path, trust_code: bool) -> ReplayResult:
+    from sim.fleet.replay import is_fleet, replay_fleet  # which imports this module
+
+    return replay_fleet(directory) if is_fleet(directory) else _replay_run(directory, trust_code)
 
 
 def _recorded_document(run: Run, trust_code: bool) -> Document:
@@ -204,8 +210,9 @@ def runs_below(directory: Path) -> list[Path]:
     if (directory / "manifest.json").is_file():
         return [directory]
     attempts = attempts_of(directory)
-    if attempts:
-        return attempts
+    if attempts:  # and, of a real fleet, those of its pipelines
+        pipelines = directory.glob("pipelines/*/attempts/[!.]*/manifest.json")
+        return [*attempts, *sorted(path.parent for path in pipelines)]
     cells = ("cells/[!.]*", "[!.]*,seed=*")  # of a sweep; of a comparison by `sim fleet`
     found = sorted(path.parent for cell in cells for path in directory.glob(f"{cell}/manifest.json"))
     if not found:

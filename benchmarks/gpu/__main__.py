@@ -10,6 +10,7 @@ Phases, in this order; each writes its table into DIR row by row:
     e2e     e2e.json: whole colocated GRPO steps, stage by stage, beside the simulator's prediction
     trl     trl.json: the same steps under TRL's GRPO with colocated vLLM; needs trl and liger-kernel
     learn   learn.json: the experiment of `make train` (pretrained SmolLM2), killed once and resumed
+    fleet   fleet.json: two tool-using pipelines on one GPU against one after the other, beside the prediction
     decode  grid.csv: prefills alone and together; batches 1 to 128 decoding at contexts of 128 to 8,192 tokens
     mixed   mixed.csv: single prefills of 16 to 2,048 tokens beside a decoding batch, alone, and after a warm prefix
     trace   trace_NAME_cN.csv: trajectories of --trace, N at once, each prompt its own past and new random tokens
@@ -40,6 +41,7 @@ from benchmarks.gpu.trace import Trajectory, random_ids, read_trace
 from benchmarks.gpu.train import add_train_options, run_train
 from benchmarks.gpu.trainer.verify import run_verify
 from benchmarks.gpu.whole_run.e2e import run_e2e
+from benchmarks.gpu.whole_run.fleet import run_fleet
 from benchmarks.gpu.whole_run.learn import run_learn
 from benchmarks.gpu.whole_run.peer import run_trl
 from libra.cost.serving.fit import TRACE_COLUMNS
@@ -75,7 +77,7 @@ def parser() -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="KEY=VALUE",
-        help="in the experiment of e2e and learn",
+        help="in the experiment of e2e, learn and fleet",
     )
     made.add_argument("--trl-micro-batch-size", type=int, default=8, help="trajectories in one pass of TRL")
     add_train_options(made)
@@ -108,9 +110,9 @@ def _of(option: str, values: Sequence[float], index: int, files: Sequence[Path])
 def measure(args: argparse.Namespace) -> None:
     """Run the phases; the trainer has left the GPU before an engine starts."""
     phases = parse_phases(args.phases)
-    if args.sets and not {"e2e", "learn"} & set(phases):
+    if args.sets and not {"e2e", "learn", "fleet"} & set(phases):
         raise UserError(
-            f"--set {args.sets[0]}: only the phases e2e and learn have an experiment; leave it out"
+            f"--set {args.sets[0]}: only the phases e2e, learn and fleet have an experiment; leave it out"
         )
     traces = plays(args) if "trace" in phases else []
     plan = PLANS[args.plan or ("small" if args.model_shape == "tiny" else "full")]
@@ -127,6 +129,8 @@ def measure(args: argparse.Namespace) -> None:
         run_trl(args, plan.job, out, progress)
     if "learn" in phases:
         run_learn(args, out, progress)
+    if "fleet" in phases:
+        run_fleet(args, plan is PLANS["small"], out, progress)
     if served := [phase for phase in phases if phase in ENGINE_PHASES]:
         asyncio.run(_measure_engine(args, served, traces, plan, out, progress))
 

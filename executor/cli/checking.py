@@ -42,12 +42,12 @@ def check(args: argparse.Namespace) -> int:
     allocation = allocation_for(plan)
     about_tasks = look_at_environment(plan.environment)
     check_inputs(plan, own_process=args.own_process)
-    verdicts = [_versions(plan), check_disk(plan, root), *check_pricing(plan)]
+    verdicts = [versions(plan), check_disk(plan, root), *check_pricing(plan)]
     if plan.on_slurm and allocation is None:
         verdicts += [
             trainer_fit(plan),
             host_fit(plan),
-            *_before_allocation(plan, job_script(plan, args.experiment, root, args.sets)),
+            *before_allocation(plan, job_script(plan, args.experiment, root, args.sets)),
         ]
     else:
         verdicts += asyncio.run(_on_nodes(plan, allocation, root))
@@ -79,7 +79,8 @@ def notes_of(plan: RunPlan, verdicts: Iterable[Verdict]) -> list[str]:
     return [*notes, f"note: global_resource_planner {planning}"] if planning else notes
 
 
-def _before_allocation(plan: RunPlan, text: str) -> list[Verdict]:
+def before_allocation(plan: RunPlan, text: str) -> list[Verdict]:
+    """What can be said of the batch script `text` without nodes."""
     later = Verdict("nodes", "skipped", "for nodes, GPUs, ports and the collective, run this under salloc")
     if not commands.is_here():
         return [Verdict("job", "skipped", "Slurm's clients are not installed here"), later]
@@ -92,9 +93,10 @@ async def _on_nodes(plan: RunPlan, allocation: Allocation | None, root: Path) ->
         return [*await check_nodes(plan, launcher, root), await check_collective(plan, launcher)]
 
 
-def _layout(plan: RunPlan) -> list[str]:
+def described_job(plan: RunPlan) -> list[str]:
+    """What is trained and how, wherever it runs."""
     experiment, config = plan.resolved.experiment, plan.config
-    lines = [
+    return [
         f"experiment   {experiment.name} (configuration {plan.resolved.config_hash()[:12]})",
         f"model        {plan.model_path}: {plan.shape.num_params:,} parameters",
         f"task         {plan.environment_kind}; {experiment.batch_size // experiment.n_samples} prompts x "
@@ -104,6 +106,11 @@ def _layout(plan: RunPlan) -> list[str]:
         + ("a failed one ends the run" if config.weight_sync.required else "a failed one is reported"),
         "policies     " + ", ".join(f"{role}: {p.entry.kind}" for role, p in plan.resolved.policies.items()),
     ]
+
+
+def _layout(plan: RunPlan) -> list[str]:
+    experiment, config = plan.resolved.experiment, plan.config
+    lines = described_job(plan)
     if experiment.colocate:
         share = f"; engines take {plan.engine_memory_share:.0%} of each GPU" if plan.layout.on_gpus else ""
         lines.append(f"colocated    the replicas sleep during train steps{share}")
@@ -151,7 +158,8 @@ def _memory(plan: RunPlan) -> list[str]:
     return [f"memory       a trainer rank needs about {plan.memory.total_gib:.2f} GiB: {plan.memory.parts()}"]
 
 
-def _versions(plan: RunPlan) -> Verdict:
+def versions(plan: RunPlan) -> Verdict:
+    """Of the packages that the run needs."""
     found = package_versions(PACKAGES)
     listed = ", ".join(f"{name} {version}" for name, version in found.items())
     is_here = plan.config.trainer_python == sys.executable and not plan.slurm.container

@@ -4,10 +4,13 @@ import argparse
 import dataclasses
 import json
 import time
+from contextlib import closing
 from pathlib import Path
 
 from executor.cli.checking import notes_of, run_root, say
 from executor.cli.loading import load, show_config
+from executor.fleet.folder import fleet_root
+from executor.fleet.status import fleet_status
 from executor.runtime.batch_job import job_log, job_of, job_script, phase_of, refuse_if_taken
 from executor.startup.memory import host_fit, trainer_fit
 from executor.startup.plan import make_plan
@@ -49,19 +52,23 @@ def submit(args: argparse.Namespace) -> int:
     for note in notes_of(plan, [check_disk(plan, root), *fits]):
         say(note)
     folder = RunFolder.open(root, resolved.tree(), resolved.policy_hashes(), fresh=args.fresh)
-    try:
-        folder.logs.mkdir(exist_ok=True)
-        path = folder.logs / "job.sbatch"
-        path.write_text(text, encoding="utf-8")
-        state = RunState.read(root)
-        job_id = script.submit(path)
-        state.begin(root, "submitted", job_id, resolved.experiment.total_steps, str(job_log(root, job_id)))
-        state.write(root)
-    finally:
-        folder.close()
+    with closing(folder):
+        queue_job(folder, text, resolved.experiment.total_steps)
+    return 0
+
+
+def queue_job(folder: RunFolder, text: str, total_steps: int) -> None:
+    """Submit the batch script `text` for the run in `folder`, and print the job's id and log. Raises UserError."""
+    root = folder.root
+    folder.logs.mkdir(exist_ok=True)
+    path = folder.logs / "job.sbatch"
+    path.write_text(text, encoding="utf-8")
+    state = RunState.read(root)
+    job_id = script.submit(path)
+    state.begin(root, "submitted", job_id, total_steps, str(job_log(root, job_id)))
+    state.write(root)
     print(f"job {state.job_id}\nlog {state.log}")
     say(f"follow it with: python -m executor status {state.job_id}")
-    return 0
 
 
 def status(args: argparse.Namespace) -> int:
@@ -69,7 +76,8 @@ def status(args: argparse.Namespace) -> int:
     root, job = _find(args.run)
     state = RunState.read(root) if root else RunState("submitted", job_id=args.run)
     phase = phase_of(state, job, time.time())
-    saved = version_reached(root / CHECKPOINTS) if root else 0
+    fleet = root and fleet_status(root, phase)
+    saved = fleet.num_saved if fleet else version_reached(root / CHECKPOINTS) if root else 0
     plans, plan_rows = _plans(root)
     if args.json:
         more = {
@@ -80,7 +88,11 @@ def status(args: argparse.Namespace) -> int:
             "plan": plans.in_force and dataclasses.asdict(plans.in_force),
             "plan_history": [dataclasses.asdict(entry) for entry in plans.entries],
         }
-        print(json.dumps(dataclasses.asdict(state) | more, indent=2))
+        print(
+            json.dumps(
+                dataclasses.asdict(state) | more | (dataclasses.asdict(fleet) if fleet else {}), indent=2
+            )
+        )
         return 0
     reason = f" ({job.reason})" if job and job.reason != "None" else ""
     overhead_s = state.launch_overhead_s
@@ -95,6 +107,7 @@ def status(args: argparse.Namespace) -> int:
         ("log", job.log if job else state.log),
         ("steps", root and f"{state.step} of {state.total_steps}, {saved} in the newest checkpoint"),
         ("progress", state.progress),
+        *(fleet.rows() if fleet else ()),
         (
             "heartbeat",
             state.has_driver and f"{time.time() - state.heartbeat_at:.0f} s ago, from {state.host}",
@@ -153,11 +166,11 @@ def stop(args: argparse.Namespace) -> int:
 
 def _find(run: str) -> tuple[Path | None, Job | None]:
     """Folder and newest job of a run, by either. A job straight from sbatch has no folder before it runs."""
-    root = Path(run)
+    root = fleet_root(Path(run)) or Path(run)
     if not (root / RUN_FILE).is_file():
         if not run.isdecimal():
             raise UserError(
-                f"{run}: holds no real run; name the folder that `run` or `submit` made, or a job's id"
+                f"{root}: holds no real run; name the folder that `run` or `submit` made, or a job's id"
             )
         try:
             root = folder_of_job(run)

@@ -41,11 +41,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 def _dispatch(args: argparse.Namespace) -> int:
     module, function = args.verb
     with lasting_imports() if args.own_process else nullcontext():
+        from executor.fleet.folder import is_fleet_file
         from executor.runtime.supervisor import GOES_ON
         from executor.store.run_state import Exit
 
         verb = getattr(import_module(f"executor.cli.{module}"), function)
     try:
+        if "experiment" in args and is_fleet_file(args.experiment):
+            verb = getattr(import_module("executor.cli.fleet"), function)
         return verb(args)
     except UserError as error:
         print(f"error: {error}", file=sys.stderr)
@@ -102,7 +105,9 @@ def _parser() -> argparse.ArgumentParser:
     )
     stop.add_argument("--wait", action="store_true", help="wait until the run has ended")
     for verb in (status, stop):
-        verb.add_argument("run", metavar="RUN_OR_JOB", help="the run's folder, or the id of its Slurm job")
+        verb.add_argument(
+            "run", metavar="RUN_OR_JOB", help="the run's folder, the id of its Slurm job, or a fleet file"
+        )
 
     export = verbs.add_parser("export", help="write a checkpoint as a Hugging Face folder")
     export.set_defaults(verb=("exporting", "export"))
@@ -116,7 +121,9 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _add_experiment(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("experiment", type=Path, help="experiment file (*.yaml), or the name of an example")
+    parser.add_argument(
+        "experiment", type=Path, help="experiment or fleet file (*.yaml), or the name of an example"
+    )
     parser.add_argument(
         "--set",
         action="append",

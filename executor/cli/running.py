@@ -41,22 +41,14 @@ def run(args: argparse.Namespace) -> int:
 
 def _run(args: argparse.Namespace) -> int:
     began_at = time.time()
-    signal.signal(signal.SIGUSR1, _no_time)  # until the supervisor takes it
+    signal.signal(signal.SIGUSR1, no_time)  # until the supervisor takes it
     resolved = load(args)
     if args.show_config:
         return show_config(resolved)
     root = run_root(args, resolved)
     plan = make_plan(resolved, None if args.fresh else root)
     resolved, allocation = plan.resolved, allocation_for(plan)
-    if plan.on_slurm and allocation is None:
-        raise UserError(
-            "executor.launcher: slurm runs inside a job; use `python -m executor submit`, salloc, or --launcher local"
-        )
-    job = allocation.job if allocation else None
-    if job and job.num_requeues > plan.slurm.max_requeues:
-        raise UserError(
-            f"slurm.max_requeues: job {job.job_id} was requeued {job.num_requeues} times; submit it again"
-        )
+    job = job_to_run_in(plan, allocation)
     if args.own_process:
         prepare_driver(root, job, plan.config.hang_timeout_s)
     fresh = args.fresh and not (job and job.num_requeues)  # a requeued job has the same command line
@@ -78,7 +70,7 @@ def _run(args: argparse.Namespace) -> int:
     ending = asyncio.run(_supervised(plan, allocation, root, supervisor, fresh=fresh))
     _tell(ending, supervisor.state.first_error, root)
     if ending.wants_allocation:
-        _go_on(job, plan.slurm.max_requeues, supervisor.state, root)
+        go_on(job, plan.slurm.max_requeues, supervisor.state, root)
     return ending.status
 
 
@@ -91,7 +83,22 @@ def prepare_driver(root: Path, job: Job | None, hang_timeout_s: float) -> None:
         liveness.expect("the checks before the run", starting=True)
 
 
-def _no_time(*_: object) -> None:
+def job_to_run_in(plan: RunPlan, allocation: Allocation | None) -> Job | None:
+    """None without Slurm. Raises UserError outside of a job, and in one that was requeued too often."""
+    if plan.on_slurm and allocation is None:
+        raise UserError(
+            "executor.launcher: slurm runs inside a job; use `python -m executor submit`, salloc, or --launcher local"
+        )
+    job = allocation.job if allocation else None
+    if job and job.num_requeues > plan.slurm.max_requeues:
+        raise UserError(
+            f"slurm.max_requeues: job {job.job_id} was requeued {job.num_requeues} times; submit it again"
+        )
+    return job
+
+
+def no_time(*_: object) -> None:
+    """Handle SIGUSR1 before the run has begun."""
     raise UserError(
         "the job's time limit is near before the run began; give it more time than sbatch's --signal"
     )
@@ -115,13 +122,13 @@ async def _supervised(
             job_id, log = (allocation.job.job_id, allocation.job.log) if allocation else ("", "")
             state.begin(root, "starting", job_id, resolved.experiment.total_steps, log)
             return await supervisor.run(
-                lambda on_world: execute(plan, folder, launcher, _host(plan, folder), say, on_world),
+                lambda on_world: execute(plan, folder, launcher, host_of(plan, folder), say, on_world),
                 launcher,
                 state,
             )
 
 
-def _go_on(job: Job | None, max_requeues: int, state: RunState, root: Path) -> None:
+def go_on(job: Job | None, max_requeues: int, state: RunState, root: Path) -> None:
     """In another allocation, if this one is a batch job that has requeues left, and that nobody has cancelled."""
     job = job and find_job(job.job_id)
     if job is None or not job.is_batch or job.state != "RUNNING":
@@ -140,7 +147,8 @@ def _go_on(job: Job | None, max_requeues: int, state: RunState, root: Path) -> N
             say(f"not requeued: {error}; submit it again with --out {root} to resume")
 
 
-def _host(plan: RunPlan, folder: RunFolder) -> Host:
+def host_of(plan: RunPlan, folder: RunFolder) -> Host:
+    """What the manifest of an attempt says of this machine and this code."""
     clock = HostClock()
     commit, dirty = git_state(SOURCES)
     packages = package_versions((*RECORDED_PACKAGES, *PACKAGES))

@@ -193,7 +193,7 @@ class LocalLauncher:
 
     async def look(self, paths: Sequence[str]) -> dict[str, Any]:
         """See `Node`."""
-        return self._agent.look(paths)
+        return await asyncio.to_thread(self._agent.look, paths)  # nvidia-smi takes a while
 
     def close(self) -> None:
         """Give all ports back."""

@@ -78,6 +78,7 @@ class Wandb:
                 dir=str(root),
                 config=dict(experiment),
                 settings=settings,
+                reinit="create_new",  # a fleet has several runs in one process
             )
         except (wandb.Error, ValueError) as error:
             reason = str(error).strip().partition("\n")[0]

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from executor.startup.plan import RunPlan
 from executor.store.run_state import Exit, RunState
+from libra.config.schema import ClusterConfig
 from libra.errors import UserError
 from libra.slurm import commands, script
 from libra.slurm.jobs import Job, find_job
@@ -26,9 +27,17 @@ def job_log(root: Path, job_id: str = "%j") -> Path:
     return root.resolve() / "logs" / f"slurm-{job_id}.log"
 
 
-def job_script(plan: RunPlan, experiment: Path, root: Path, sets: Sequence[str]) -> str:
-    """The job runs in the current folder, so relative paths keep their meaning."""
-    site, cluster = plan.slurm, plan.resolved.experiment.cluster
+def job_script(
+    plan: RunPlan,
+    experiment: Path,
+    root: Path,
+    sets: Sequence[str],
+    *,
+    name: str = "",
+    cluster: ClusterConfig | None = None,
+) -> str:
+    """The job runs in the current folder, so relative paths keep their meaning. name, cluster: a fleet's."""
+    site, cluster = plan.slurm, cluster or plan.resolved.experiment.cluster
     if isinstance(site.nodes, int) and site.nodes < cluster.num_nodes:
         raise UserError(
             f"slurm.nodes: {site.nodes} are fewer than cluster.num_nodes; give {cluster.num_nodes} or more"
@@ -49,7 +58,7 @@ def job_script(plan: RunPlan, experiment: Path, root: Path, sets: Sequence[str])
     ]
     argv = [sys.executable, "-m", "executor", "run", str(experiment.resolve()), "--launcher", "slurm"]
     argv += ["--out", str(root.resolve()), *(word for value in sets for word in ("--set", value))]
-    return script.render(site, plan.resolved.experiment.name, job_log(root), options, argv)
+    return script.render(site, name or plan.resolved.experiment.name, job_log(root), options, argv)
 
 
 def job_of(state: RunState) -> Job | None:

@@ -89,7 +89,7 @@ def host_fit(plan: RunPlan) -> Verdict:
     node_id = max(plan.layout.used_nodes, key=lambda node: sum(host_parts_gib(plan, node).values()))
     parts = host_parts_gib(plan, node_id)
     found = f"the fullest node needs about {sum(parts.values()):.1f} GiB"
-    name, available_gib = _slurm_node_gib(plan)
+    name, available_gib = slurm_node_gib(plan)
     if not available_gib:
         return Verdict(
             "host memory", "skipped", f"{found} ({_listed(parts)}); the nodes' memory is unknown here"
@@ -140,7 +140,7 @@ def _state_gib(plan: RunPlan, layout: TrainLayout, ranks: int, *, exports: bool)
     }
 
 
-def _slurm_node_gib(plan: RunPlan) -> tuple[str, float]:
+def slurm_node_gib(plan: RunPlan) -> tuple[str, float]:
     """What limits a node's memory, and to how much: the job's `--mem`, or else the largest GPU node. 0 if unknown."""
     for option in reversed(plan.slurm.options):
         if (given := re.fullmatch(r"--mem[= ](\d+)([KMGT]?)B?", option, re.IGNORECASE)) and int(given[1]):

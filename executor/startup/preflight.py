@@ -64,11 +64,15 @@ def check_inputs(plan: RunPlan, *, own_process: bool = False) -> None:
     check_dashboards(plan.config.logging)
     if plan.splits.held_out:
         look_at_environment(plan.splits.held_out.environment)
-    runs_user_code = ":" in plan.environment_kind or plan.environment_kind == "dataset"
-    if own_process and not runs_user_code:  # which may load a reward model
+    if own_process and not runs_user_code(plan):
         import_tokenizers_only()
     check_prompts(plan, load_tokens(plan))
     download_model(plan)
+
+
+def runs_user_code(plan: RunPlan) -> bool:
+    """Whether the environment may be the user's own code, which may load a reward model."""
+    return ":" in plan.environment_kind or plan.environment_kind == "dataset"
 
 
 def download_model(plan: RunPlan) -> None:
@@ -181,9 +185,24 @@ def existing_parent(path: Path) -> Path:
 
 def check_disk(plan: RunPlan, out: Path) -> Verdict:
     """Room for final/, checkpoints and published weights: those that are kept, and one that is being written."""
-    place, config = existing_parent(out), plan.config
+    free_gib, needed_gib = free_disk_gib(out), disk_needed_gib(plan, out)
+    found = f"{free_gib:,.1f} GiB are free, and checkpoints and weights take about {needed_gib:,.1f}"
+    if needed_gib > free_gib:
+        raise UserError(f"{out}: {found}; give another --out, or lower executor.checkpoint.keep")
+    return Verdict("disk", "ok", found)
+
+
+def free_disk_gib(out: Path) -> float:
+    """Where the folder `out` is, or will be. Raises UserError if it cannot be made."""
+    place = existing_parent(out)
     if not (place.is_dir() and os.access(place, os.W_OK)):
         raise UserError(f"{out}: cannot be made in {place}; give a writable --out")
+    return shutil.disk_usage(place).free / 2**30
+
+
+def disk_needed_gib(plan: RunPlan, out: Path) -> float:
+    """What the run in `out` will add to it."""
+    config = plan.config
     # Bytes a parameter: Adam's two moments and the weights in float32, and these again where they are bfloat16.
     weight_bytes, saved_bytes = (4, 12) if plan.trainer.dtype == "float32" else (2, 14)
     interval, steps = config.checkpoint.interval_steps, plan.resolved.experiment.total_steps
@@ -191,14 +210,7 @@ def check_disk(plan: RunPlan, out: Path) -> Verdict:
     num_saved = min(config.checkpoint.keep + 1, -(-steps // (interval or steps)))
     num_saved = max(1, num_saved - len(list((out / CHECKPOINTS).glob("step-*"))))
     num_published = config.weight_sync.keep_versions + 1 if config.weight_sync.mode == "disk" else 0
-    needed_gib = (
-        plan.shape.num_params * (num_saved * saved_bytes + (num_published + 1) * weight_bytes) / 2**30
-    )
-    free_gib = shutil.disk_usage(place).free / 2**30
-    found = f"{free_gib:,.1f} GiB are free, and checkpoints and weights take about {needed_gib:,.1f}"
-    if needed_gib > free_gib:
-        raise UserError(f"{out}: {found}; give another --out, or lower executor.checkpoint.keep")
-    return Verdict("disk", "ok", found)
+    return plan.shape.num_params * (num_saved * saved_bytes + (num_published + 1) * weight_bytes) / 2**30
 
 
 Facts: TypeAlias = Mapping[Node, Mapping[str, Any]]

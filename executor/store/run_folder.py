@@ -166,6 +166,10 @@ _FILES = ("steps.jsonl", "steps.partial", STATE_FILE, STOP_FILE, PLANS_FILE)
 _FRESH = "--fresh, which deletes this run and its checkpoints"
 
 
+class RunFinished(UserError):
+    """The run in a folder has no steps left."""
+
+
 class RunFolder:
     """Make it with `open`. `progress`: where the run goes on; `checkpoint`: the folder it goes on from, if any.
 
@@ -278,7 +282,7 @@ class RunFolder:
                 if known.get("end_reason") == EndReason.COMPLETED
                 else f"raise total_steps to resume, give another --out, or {_FRESH}"
             )
-            raise UserError(f"{self.root}: this run is finished; {mend}")
+            raise RunFinished(f"{self.root}: this run is finished; {mend}")
         if steps < reached:
             raise UserError(
                 f"{self.root}: step {reached} is reached already, so total_steps cannot be {steps}; "

@@ -13,6 +13,7 @@ pass the registration and topology checks. A run records `ResolvedFleet.tree()`,
 import os
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from math import inf
 from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
@@ -97,7 +98,8 @@ class FleetSection:
 
     allocator: `kind` and that allocator's own fields. lease_s, move_timeout_s, strict: see
     `libra.fleet.controller.FleetConfig`. spare_rank: see `libra.fleet.topology.SpareRank`. drain_s: turns in flight
-    have so long to end before a rank goes to sleep; those left are served again elsewhere.
+    have so long to end before a rank goes to sleep; those left are served again elsewhere. yield_after_s:
+    others may take a pipeline's GPUs once all its trajectories have waited for tools for so long; None: never.
     """
 
     gpus_per_node: int
@@ -110,11 +112,14 @@ class FleetSection:
     drain_s: float = 0.0
     pipelines: dict[str, PipelineSection] = field(default_factory=dict[str, PipelineSection])
     dual: DualSection | None = None
+    yield_after_s: float | None = None
 
     def __post_init__(self) -> None:
         _ = self.pool, self.controller()  # which have checks of their own
         if not self.drain_s >= 0:
             raise ValueError(f"drain_s must be at least 0, not {self.drain_s:g}")
+        if self.yield_after_s is not None and not 0 <= self.yield_after_s < inf:
+            raise ValueError(f"yield_after_s must be at least 0, or null, not {self.yield_after_s:g}")
         if self.drain_s >= self.move_timeout_s:
             raise ValueError(
                 f"drain_s must be below move_timeout_s, {self.move_timeout_s:g}, and not {self.drain_s:g}: a "
@@ -297,6 +302,11 @@ def _check_shared(resolved: Resolved) -> None:
             f"{resolved.document.origin(('global_resource_planner',))}: global_resource_planner: would move "
             "GPUs, but in a fleet only the allocator may; set enabled and elastic_hybrid_planning_enabled to "
             "false"
+        )
+    if experiment.stream_training:
+        raise UserError(
+            f"{resolved.document.origin(('stream_training',))}: stream_training: trains during the rollout, but in "
+            "a fleet a trainer has its GPUs only for its steps; set it to false"
         )
     if experiment.cost.sync.mode == "direct":
         others = "disk" if experiment.trainer.implementation == "libra" else "host or disk"

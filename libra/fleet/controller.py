@@ -27,6 +27,9 @@ from libra.fleet.view import NO_CHANGE, Allocator, FleetPlan, FleetView, GangSta
 
 Commands: TypeAlias = list[Command]
 
+PEER_FAILED: Final = "strict: "
+"""How the reason of a `StopPipeline` begins that another pipeline's failure has caused."""
+
 
 @dataclass(frozen=True, slots=True)
 class FleetConfig:
@@ -145,6 +148,9 @@ class FleetController:
             case ev.DemandClosed():
                 self._hear_of(event.pipeline_id).demand.close(event.rollout_id)
                 self._hear_of(event.pipeline_id)
+            case ev.DemandPaused():
+                self._hear_of(event.pipeline_id).demand.pause(event.is_paused)
+                self._hear_of(event.pipeline_id)
             case ev.GpusRequested():
                 commands = ledger.request(event)
                 self._hear_of(event.pipeline_id)
@@ -219,7 +225,7 @@ class FleetController:
         self._ledger.quarantine(name)
         if self._config.strict and commands:
             for other in list(self._ledger.pipelines):
-                commands += self._stop(other, f"strict: {name} failed: {reason}")
+                commands += self._stop(other, f"{PEER_FAILED}{name} failed: {reason}")
         return commands
 
     def _hear_of(self, name: str) -> Pipeline:

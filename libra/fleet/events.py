@@ -116,6 +116,14 @@ class DemandClosed:
 
 
 @value
+class DemandPaused:
+    """All trajectories of an open rollout wait for tools, so it wants no GPUs; or, if not `is_paused`, again."""
+
+    pipeline_id: str
+    is_paused: bool = True
+
+
+@value
 class RanksSampled:
     """Tokens in flight on each rank, as polled: what would be lost if it went to sleep."""
 
@@ -165,6 +173,7 @@ FleetEvent: TypeAlias = (
     | DemandOpened
     | ProgressReported
     | DemandClosed
+    | DemandPaused
     | RanksSampled
     | Heartbeat
     | RankAsleep

@@ -13,6 +13,7 @@ import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, fields, is_dataclass
 from functools import cache
+from math import nan
 from pathlib import Path
 from typing import Any, Final, get_args
 
@@ -20,12 +21,14 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pydantic import TypeAdapter
 
+from libra.errors import UserError
 from libra.fleet.controller import FleetStep
 from libra.fleet.events import Command, FleetEvent
-from libra.fleet.gpus import GpuSet, gpu_ids
-from libra.fleet_runs.figures import fleet_figures
+from libra.fleet.gpus import GpuSet, gpu_ids, gpu_set
+from libra.fleet_runs.figures import FleetFigures, fleet_figures
 from libra.fleet_runs.outcome import FleetRun
-from libra.record.directory import RecordDraft
+from libra.fleet_runs.timeline import Slice, Use
+from libra.record.directory import RecordDraft, read_json
 from libra.record.manifest import HostInfo, RunInfo, manifest
 from libra.record.versions import VERSION_KEY
 
@@ -142,6 +145,42 @@ class FleetSteps:
             draft.commit({"kind": KIND, **written, VERSION_KEY: FLEET_VERSION}, host_info, summary)
         finally:
             draft.discard()
+
+
+def read_figures(directory: Path) -> FleetFigures:
+    """The summary of a record. Raises UserError."""
+    path = directory / "summary.json"
+    try:
+        return _adapter(FleetFigures).validate_python(_with_nan(read_json(path)))
+    except ValueError as error:
+        raise UserError(f"{path}: damaged ({str(error).splitlines()[0]}); run it again") from error
+
+
+def read_slices(directory: Path) -> list[Slice]:
+    """Who had which GPUs, from a record. Raises UserError."""
+    path = directory / "slices.parquet"
+    try:
+        return [
+            Slice(**row | {"use": Use(row["use"]), "gpus": _gpus_of_text(row["gpus"])})
+            for row in pq.read_table(path).to_pylist()
+        ]
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise UserError(f"{path}: damaged ({str(error).splitlines()[0]}); run it again") from error
+
+
+def _gpus_of_text(text: str) -> GpuSet:
+    spans = [part.split("-") for part in text.split(",")]
+    return gpu_set(gpu for span in spans for gpu in range(int(span[0]), int(span[-1]) + 1))
+
+
+def _with_nan(value: Any) -> Any:
+    match value:
+        case dict():
+            return {key: _with_nan(item) for key, item in value.items()}
+        case list():
+            return [_with_nan(item) for item in value]
+        case _:
+            return nan if value is None else value
 
 
 def _without_nan(value: Any) -> Any:

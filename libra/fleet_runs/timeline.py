@@ -96,7 +96,7 @@ class Timeline:
                     self._end(own, holder, now_s)
                 else:
                     self._use(own, known, self._serving(event.pipeline_id), now_s)
-            case ev.DemandOpened() | ev.ProgressReported() | ev.DemandClosed():
+            case ev.DemandOpened() | ev.ProgressReported() | ev.DemandClosed() | ev.DemandPaused():
                 use = self._serving(event.pipeline_id)
                 own = self._open.get(event.pipeline_id, {})
                 other = Use.AWAKE if use is Use.SERVING else Use.SERVING

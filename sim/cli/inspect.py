@@ -14,7 +14,7 @@ from libra.record.metrics import METRICS
 from sim.attempts import last_attempt
 from sim.cli.checking import check as check
 from sim.cli.examples import described_experiments
-from sim.fleet.replay import is_fleet, replay_fleet
+from sim.fleet.replay import is_fleet
 from sim.replay import replay as replay_run
 from sim.replay import runs_below
 
@@ -30,6 +30,13 @@ def write_and_print_report(directory: Path, out: Path | None) -> None:
     from sim.report import write_report
     from sim.results import open_result
 
+    if is_fleet(record := last_attempt(directory)):
+        from sim.fleet.report import report_record
+
+        lines, path = report_record(record, out or directory)
+        print(*lines, sep="\n")
+        print(f"report: {path}", file=sys.stderr)
+        return
     path = write_report(directory, out)
     print(open_result(directory).table())
     print(f"report: {path}", file=sys.stderr)
@@ -42,9 +49,7 @@ def replay(args: argparse.Namespace) -> int:
     num_events = num_actions = 0
     differing: list[str] = []
     for directory in tqdm(directories, unit="run", disable=len(directories) < 2, file=sys.stderr):
-        result = (
-            replay_fleet(directory) if is_fleet(directory) else replay_run(directory, trust_code=trust_code)
-        )
+        result = replay_run(directory, trust_code=trust_code)
         num_events += result.num_events
         num_actions += result.num_actions
         if result.difference:

@@ -2,14 +2,19 @@
 
 from collections.abc import Mapping, Sequence
 from math import isnan
+from pathlib import Path
 
 import numpy as np
 
+from libra.errors import UserError
 from libra.fleet_runs.figures import FleetFigures
-from libra.fleet_runs.timeline import Use
+from libra.fleet_runs.record import read_figures, read_slices
+from libra.fleet_runs.timeline import Slice, Use
+from libra.record.directory import read_json
 from sim.fleet.simulation import FleetRun
 from sim.plots.fleet import plot_gpus
 from sim.plots.style import png_bytes
+from sim.report.files import write_files
 from sim.report.page import figure, lead, notes, page, scroll, section
 from sim.results.text import columns_of_text, markup
 from sim.stats import mean_interval
@@ -91,11 +96,31 @@ def _interval(values: Sequence[float]) -> str:
 
 def write_page(name: str, run: FleetRun, figures: FleetFigures, costs: str = "") -> tuple[bytes, str]:
     """The timeline as PNG, and the page that shows it."""
-    png = png_bytes(plot_gpus(run.timeline.slices, run.num_gpus, run.end_s, title=name))
+    return _page(name, run.timeline.slices, figures, costs, [run.problem] if run.problem else [])
+
+
+def report_record(record: Path, out: Path) -> tuple[list[str], Path]:
+    """Write the page of a recorded fleet, real or simulated, into `out`. Returns its table and the page's path."""
+    manifest, figures = read_json(record / "manifest.json"), read_figures(record)
+    is_real = manifest.get("world") == "executor"
+    source = f"Measured in a real run, attempt {record.name}" if is_real else "Simulated"
+    name = str(manifest.get("config", {}).get("name", record.name))
+    png, html = _page(name, read_slices(record), figures, source, manifest.get("notes", []))
+    try:
+        write_files(out, {"timeline.png": png, "report.html": html.encode()})
+    except OSError as error:
+        raise UserError(f"{out}: cannot be written ({error.strerror}); give another --out") from error
+    return table(figures), out / "report.html"
+
+
+def _page(
+    name: str, slices: Sequence[Slice], figures: FleetFigures, costs: str, problems: Sequence[str]
+) -> tuple[bytes, str]:
+    png = png_bytes(plot_gpus(slices, figures.num_gpus, figures.end_s, title=name))
     parts = [
-        lead(f"{len(figures.pipelines)} pipelines on {run.num_gpus} GPUs"),
+        lead(f"{len(figures.pipelines)} pipelines on {figures.num_gpus} GPUs"),
         lead(costs),
-        notes([run.problem] if run.problem else []),
+        notes(problems),
         section("Pipelines", scroll(markup(HEAD, _rows(figures), left=2)), notes(pool_lines(figures))),
         section("Who had which GPU", figure(png, "A lane for each GPU.", 1100)),
     ]

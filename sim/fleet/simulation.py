@@ -3,11 +3,13 @@
 from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
+from typing import TypeAlias
 
 from libra.config.fleet import ResolvedFleet, ResolvedPipeline
 from libra.core.ids import EndReason
 from libra.errors import UserError
 from libra.fleet.controller import FleetController, FleetStep
+from libra.fleet.events import DemandPaused
 from libra.fleet.member import LoopConfig
 from libra.fleet_runs.outcome import FleetRun as FleetRun  # released under this module
 from libra.fleet_runs.timeline import Shares, Timeline
@@ -18,6 +20,8 @@ from sim.fleet.faults import Fault, FaultyTenant, draw_faults
 from sim.fleet.fluid import FluidTenant, fluid_costs
 from sim.fleet.tenant import Tenant
 from sim.fleet.turns import TurnPipeline, TurnTenant, turn_pipeline
+
+Tell: TypeAlias = Callable[[DemandPaused], None]
 
 
 def simulate_fleet(
@@ -40,7 +44,11 @@ def simulate_fleet(
         shares.observe(step)
         record(step)
 
-    driver = FleetDriver(controller, make_guests(fleet), config, observe, on_progress)
+    def tell(event: DemandPaused) -> None:
+        if driver.seats[event.pipeline_id].is_live:
+            driver.emit(event)
+
+    driver = FleetDriver(controller, make_guests(fleet, tell), config, observe, on_progress)
     with closing(driver):
         reason = driver.run()
     end_s = driver.now_s()
@@ -62,10 +70,10 @@ def make_controller(fleet: ResolvedFleet) -> FleetController:
     return fleet.build_controller(debug=fleet.private["sim"].debug)
 
 
-def make_guests(fleet: ResolvedFleet) -> list[Guest]:
-    """Its pipelines, those that break included. Raises UserError."""
+def make_guests(fleet: ResolvedFleet, tell: Tell = lambda event: None) -> list[Guest]:
+    """Its pipelines, those that break included. tell: how they pause their demand. Raises UserError."""
     faults = _faults(fleet)
-    return [_guest(fleet, pipeline, faults.get(name)) for name, pipeline in fleet.pipelines.items()]
+    return [_guest(fleet, pipeline, faults.get(name), tell) for name, pipeline in fleet.pipelines.items()]
 
 
 def _faults(fleet: ResolvedFleet) -> dict[str, Fault]:
@@ -85,7 +93,7 @@ def _faults(fleet: ResolvedFleet) -> dict[str, Fault]:
     return draw_faults(config.faults, steps, fleet.config.seed)
 
 
-def _guest(fleet: ResolvedFleet, pipeline: ResolvedPipeline, fault: Fault | None) -> Guest:
+def _guest(fleet: ResolvedFleet, pipeline: ResolvedPipeline, fault: Fault | None, tell: Tell) -> Guest:
     spec, experiment = pipeline.spec, pipeline.resolved.experiment
     if not experiment.training:
         raise UserError(
@@ -100,6 +108,10 @@ def _guest(fleet: ResolvedFleet, pipeline: ResolvedPipeline, fault: Fault | None
             tenant: Tenant = FluidTenant(clock, len(spec.rollout.ranks), costs)
         else:
             tenant = TurnTenant(clock, turns)
+            if (after_s := fleet.config.fleet.yield_after_s) is not None:
+                tenant.yield_in_tools(
+                    after_s, lambda is_paused: tell(DemandPaused(spec.pipeline_id, is_paused))
+                )
         return tenant if fault is None else FaultyTenant(tenant, fault)
 
     loop = LoopConfig(
@@ -114,6 +126,11 @@ def _guest(fleet: ResolvedFleet, pipeline: ResolvedPipeline, fault: Fault | None
 def _turns(fleet: ResolvedFleet, pipeline: ResolvedPipeline) -> TurnPipeline | None:
     """What a world of turns needs; None where rollouts are fluid."""
     if fleet.private["sim"].rollouts == "fluid":
+        if fleet.config.fleet.yield_after_s is not None:
+            at = fleet.document.origin(("fleet", "yield_after_s"))
+            raise UserError(
+                f"{at}: fleet.yield_after_s: fluid rollouts have no tool calls; set sim.rollouts: turns"
+            )
         return None
     if fleet.config.fleet.drain_s:
         at = fleet.document.origin(("fleet", "drain_s"))

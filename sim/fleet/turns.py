@@ -33,6 +33,7 @@ from libra.core.ids import (
 from libra.core.step import Step
 from libra.core.views import ClusterView, TrajectoryView
 from libra.errors import UserError
+from libra.fleet.demand import ToolWaits
 from libra.fleet.member import Ended, Work
 from libra.fleet.pipeline import MoveCosts, PipelineSpec
 from libra.ports import Emit, Ports
@@ -348,6 +349,15 @@ class TurnTenant:
         self._step_of: dict[int, int] = {}  # trajectory -> its rollout
         self._rolled_out: dict[int, _Rollout] = {}  # and not trained on yet
         self._is_polling = False
+        self._tool_waits: ToolWaits | None = None
+
+    def yield_in_tools(self, after_s: float, pause: Callable[[bool], None]) -> None:
+        """See `ToolWaits`. The pool hears of it once the pipeline's events at hand have been handled."""
+
+        def later(seconds: float, then: Callable[[], None]) -> None:
+            self._clock.call_later(to_ticks(seconds), then)
+
+        self._tool_waits = ToolWaits(after_s, later, lambda is_paused: later(0.0, lambda: pause(is_paused)))
 
     # What the pipeline's loop asks for
 
@@ -392,6 +402,8 @@ class TurnTenant:
     def _heard(self, step: Step) -> None:
         """The controller has taken in an event, and its state what it asks for."""
         self._record(step)
+        if self._tool_waits is not None:
+            self._tool_waits.follow(self.view)
         event = step.event
         if type(event) is ev.TurnFinished:
             if event.next_step is _END:

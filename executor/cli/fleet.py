@@ -1,0 +1,218 @@
+"""`check`, `run` and `submit` for a fleet file: several pipelines on one pool of GPUs."""
+
+import argparse
+import asyncio
+import os
+import signal
+import time
+import uuid
+from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from executor.cli import checking
+from executor.cli.checking import notes_of, say
+from executor.cli.jobs import queue_job
+from executor.cli.running import go_on, host_of, job_to_run_in, no_time, prepare_driver
+from executor.fleet.folder import default_root, open_folders, unfinished_pipelines
+from executor.fleet.nodes import allocation_for_fleet, open_launchers
+from executor.fleet.plan import FleetPlan, make_fleet_plan, of_pipeline, resolve_real_fleet
+from executor.fleet.preflight import check_hosts_before_allocation, check_pool, check_shared_disk
+from executor.fleet.runner import FleetEnding, FleetRunner, Surroundings
+from executor.launchers.allocation import Allocation
+from executor.runtime.batch_job import job_script, refusals_kept, refuse_if_taken, time_left_s
+from executor.runtime.supervisor import GOES_ON
+from executor.startup.memory import Verdict
+from executor.startup.preflight import check_collective, check_inputs, look_at_environment, runs_user_code
+from executor.store.run_state import Exit, RunState
+from libra.config.document import apply_sets, load_document
+from libra.config.env_table import VARIABLES
+from libra.config.examples import find_experiment
+from libra.config.fleet import ResolvedFleet
+from libra.errors import UserError
+from libra.fleet.gpus import gpu_ranges
+from libra.fleet.names import Role
+from libra.fleet_runs.figures import fleet_figures
+from libra.slurm import script
+
+
+def _load(args: argparse.Namespace) -> ResolvedFleet:
+    args.experiment = find_experiment(args.experiment)  # a batch script names the file
+    document = load_document(args.experiment)
+    apply_sets(document, [*args.sets, *([f"executor.launcher={args.launcher}"] if args.launcher else [])])
+    if exported := [name for name in VARIABLES if os.environ.get(name, "").strip()]:
+        say(f"note: exported, but not read for a fleet, which takes --set: {', '.join(exported)}")
+    return resolve_real_fleet(document)
+
+
+def _planned(args: argparse.Namespace) -> tuple[FleetPlan, Path] | None:
+    """The plan and the fleet's folder; None after `--show-config`."""
+    fleet = _load(args)
+    if args.show_config:
+        print(fleet.shown())
+        return None
+    root = args.out or default_root(fleet.config.name)
+    return make_fleet_plan(fleet, None if getattr(args, "fresh", False) else root), root
+
+
+def _check_inputs(plan: FleetPlan, names: Iterable[str], own_process: bool) -> None:
+    own_process = own_process and not any(map(runs_user_code, plan.pipelines.values()))
+    for name in names:
+        with of_pipeline(name):
+            look_at_environment(plan.pipelines[name].environment)
+            check_inputs(plan.pipelines[name], own_process=own_process)
+
+
+def _notes(plan: FleetPlan, verdicts: Sequence[Verdict]) -> list[str]:
+    return list(dict.fromkeys(note for own in plan.pipelines.values() for note in notes_of(own, verdicts)))
+
+
+def _job_script(plan: FleetPlan, args: argparse.Namespace, root: Path) -> str:
+    name = plan.fleet.config.name
+    return job_script(plan.first, args.experiment, root, args.sets, name=name, cluster=plan.cluster)
+
+
+def check(args: argparse.Namespace) -> int:
+    """Print each pipeline's plan, and a verdict on each thing that the fleet needs."""
+    if (planned := _planned(args)) is None:
+        return 0
+    plan, root = planned
+    allocation = allocation_for_fleet(plan)
+    _check_inputs(plan, plan.pipelines, args.own_process)
+    verdicts = [checking.versions(plan.first), check_shared_disk(plan, root)]
+    if plan.first.on_slurm and allocation is None:
+        verdicts.append(check_hosts_before_allocation(plan))
+        verdicts += checking.before_allocation(plan.first, _job_script(plan, args, root))
+    else:
+        verdicts += asyncio.run(_check_nodes(plan, allocation, root))
+    if plan.budget is not None:
+        verdicts.append(Verdict("GPU memory", "ok", plan.budget.summary()))
+    print(*_described(plan), "", *verdicts, *_notes(plan, []), sep="\n")
+    return 0
+
+
+async def _check_nodes(plan: FleetPlan, allocation: Allocation | None, root: Path) -> list[Verdict]:
+    async with open_launchers(plan, allocation, uuid.uuid4().hex, say) as launchers:
+        verdicts = await check_pool(plan, launchers, root)
+        return [*verdicts, await check_collective(plan.first, next(iter(launchers.values())))]
+
+
+def _described(plan: FleetPlan) -> list[str]:
+    section = plan.fleet.config.fleet
+    failure = "the first failure stops all" if section.strict else "a failure stops only its pipeline"
+    lines = [
+        f"fleet        {plan.fleet.config.name}: {len(plan.pipelines)} pipelines on {section.pool.num_gpus} "
+        f"{'GPUs' if plan.budget else 'CPU stand-ins for GPUs'}, {section.allocator['kind']}; {failure}"
+    ]
+    for name, own in plan.pipelines.items():
+        spec, share = own.spec, f", each with {own.memory_share:.0%} of its GPUs" if plan.budget else ""
+        lines += [
+            "",
+            f"pipeline     {name}: trains on {gpu_ranges(spec.clusters[Role.ACTOR_TRAIN].gpus)}, rolls out on "
+            f"{gpu_ranges(spec.rollout.gpus)}; ports {own.config.engines.ports}",
+            *checking.described_job(own),
+            f"replicas     {len(own.replicas)} of TP {spec.rollout.tp}{share}",
+        ]
+    return lines
+
+
+def submit(args: argparse.Namespace) -> int:
+    """Refuse what can be refused without nodes, then queue the fleet as one job."""
+    if (planned := _planned(args)) is None:
+        return 0
+    plan, root = planned
+    verdicts, text = [check_hosts_before_allocation(plan)], _job_script(plan, args, root)
+    if args.dry_run:
+        print(text, end="")
+        return 0
+    script.check(plan.first.slurm, text)
+    refuse_if_taken(root)
+    for name in unfinished_pipelines(plan, root, fresh=args.fresh):
+        with of_pipeline(name):
+            check_inputs(plan.pipelines[name])
+        try:
+            look_at_environment(plan.pipelines[name].environment)
+        except UserError as error:  # a login node may lack the network or the container runtime of the others
+            say(f"warning: the job will be refused if this holds on its nodes too: pipeline {name}: {error}")
+    for note in _notes(plan, [check_shared_disk(plan, root), *verdicts]):
+        say(note)
+    with ExitStack() as stack:
+        folder, folders = open_folders(stack, plan, root, fresh=args.fresh)
+        queue_job(folder, text, sum(plan.pipelines[name].resolved.experiment.total_steps for name in folders))
+    return 0
+
+
+def run(args: argparse.Namespace) -> int:
+    """Run a fleet, or resume its unfinished pipelines; an `Exit`."""
+    with refusals_kept(args.out):
+        return _run(args)
+
+
+def _run(args: argparse.Namespace) -> int:
+    began_at = time.time()
+    signal.signal(signal.SIGUSR1, no_time)  # until the runner takes it
+    if (planned := _planned(args)) is None:
+        return 0
+    plan, root = planned
+    allocation = allocation_for_fleet(plan)
+    job = job_to_run_in(plan.first, allocation)
+    fresh = args.fresh and not (job and job.num_requeues)  # a requeued job has the same command line
+    refuse_if_taken(root, job.job_id if job else "")
+    names = unfinished_pipelines(plan, root, fresh=fresh)
+    if args.own_process:
+        limits_s = [own.config.hang_timeout_s for own in plan.pipelines.values()]
+        prepare_driver(root, job, max(limits_s) if all(limits_s) else 0.0)
+    _check_inputs(plan, names, args.own_process)
+    is_the_job = job is not None and os.environ.get("SLURM_TASK_PID") == str(os.getpid())
+    around = Surroundings(
+        say,
+        host_of,
+        began_at=(job.started_at if job and is_the_job else 0.0) or began_at,
+        num_gpus=allocation.num_gpus if allocation else plan.cluster.num_gpus * (plan.budget is not None),
+        job_id=job.job_id if job else "",
+        log=job.log if job else "",
+        time_left_s=lambda: time_left_s(job),
+    )
+    ending = asyncio.run(_run_on_nodes(plan, allocation, root, around, fresh=fresh))
+    _tell(ending)
+    if ending.wants_allocation:
+        go_on(job, plan.first.slurm.max_requeues, RunState.read(root), root)
+    return ending.status
+
+
+async def _run_on_nodes(
+    plan: FleetPlan, allocation: Allocation | None, root: Path, around: Surroundings, *, fresh: bool
+) -> FleetEnding:
+    async with open_launchers(plan, allocation, str(root.resolve()), say) as launchers:
+        for note in _notes(plan, [check_shared_disk(plan, root), *await check_pool(plan, launchers, root)]):
+            say(note)
+        with ExitStack() as stack:
+            folder, folders = open_folders(stack, plan, root, fresh=fresh)
+            for name in plan.pipelines:
+                for line in folders[name].warnings if name in folders else ():
+                    say(f"[{name}] warning: {line}")
+                if name not in folders:
+                    say(f"[{name}] is finished already")
+            return await FleetRunner(plan, folder, folders, launchers, around).run()
+
+
+def _tell(ending: FleetEnding) -> None:
+    """A line for each pipeline, and the first error last, where a terminal shows it."""
+    figures = fleet_figures(ending.run)
+    for each in figures.pipelines:
+        times = f", {each.step_s:,.1f} s a step, {each.wait_s:,.1f} s of it waiting for the trainer's GPUs"
+        print(
+            f"{each.pipeline_id:<12s} {each.standing}: {each.num_steps} steps{times if each.num_steps else ''}"
+        )
+    uses = ", ".join(f"{use} {share:.0%}" for use, share in figures.uses.items() if share >= 0.005)
+    print(
+        f"{'pool':<12s} {figures.num_moves:,} sleeps and wake-ups in {figures.end_s:,.0f} s; {uses}",
+        flush=True,
+    )
+    say(f"the pool's record is in {ending.record}")
+    for each in figures.pipelines:
+        why = ending.pipelines[each.pipeline_id].why
+        if each.reason:
+            say(f"[{each.pipeline_id}] {why if each.standing == 'failed' else each.reason}")
+    if ending.status in (Exit.FAILED, Exit.REFUSED):
+        say(f"error: {ending.first_error}; {GOES_ON}")

@@ -1,0 +1,195 @@
+"""One pipeline's side of the pool: its requests for GPUs, its answers to commands, and its leaving.
+
+A GPU goes back only when the device shows it free. A pipeline that fails keeps its GPUs until its processes are gone,
+so nothing has to be released on the way out. Each attempt joins anew.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from math import inf
+from typing import Any, Final, Protocol
+
+from executor.engines.serving import Tasks
+from executor.fleet.engines import EngineLost
+from executor.fleet.nodes import PipelineLauncher
+from executor.fleet.pool import PoolDriver
+from executor.launchers.base import NodeLost
+from libra.core.ids import ReplicaId
+from libra.fleet import events as ev
+from libra.fleet.controller import PEER_FAILED
+from libra.fleet.gpus import NO_GPUS, GpuSet
+from libra.fleet.names import Priority, Role
+from libra.fleet.pipeline import PipelineSpec
+from libra.fleet_runs.outcome import Standing, StepTimes
+from libra.fleet_runs.timeline import Use
+
+FREE_AFTER_EXIT_S: Final = 10.0
+"""How long a GPU may stay in use after the processes of its pipeline have exited."""
+
+
+@dataclass(slots=True)
+class Move:
+    """One replica's sleep or wake-up, from the command to its answer, on the pool's clock.
+
+    drain_s: until its turns had ended. engine_s: in the engine's own calls. device_s: until the GPU showed free.
+    """
+
+    pipeline_id: str
+    replica: int
+    kind: str
+    begin_s: float
+    end_s: float = 0.0
+    drain_s: float = 0.0
+    engine_s: float = 0.0
+    device_s: float = 0.0
+
+
+class Attempt(Protocol):
+    """What the pool's commands act on."""
+
+    async def put_to_sleep(self, replica_id: ReplicaId, move: Move) -> None: ...
+    async def wake(self, replica_id: ReplicaId, move: Move) -> None: ...
+    def abort(self, error: BaseException) -> None: ...
+
+
+class PoolClient:
+    """A `PipelineRun`. on_stop: called when an attempt must leave, with the reason if a peer's failure is the cause.
+
+    failed_s: when its last attempt failed, on the pool's clock.
+    """
+
+    def __init__(
+        self, spec: PipelineSpec, pool: PoolDriver, launcher: PipelineLauncher, on_stop: Callable[[str], None]
+    ) -> None:
+        self.spec, self.pool, self.name = spec, pool, spec.pipeline_id
+        self.standing, self.reason, self.failed_s = Standing.BUILDING, "", inf
+        self.steps: dict[int, StepTimes] = {}
+        self.moves: list[Move] = []
+        self.attempt: Attempt | None = None
+        self.is_admitted = False
+        self._launcher, self._on_stop = launcher, on_stop
+        self._tasks = Tasks(self.abort)
+        self._grants: dict[Role, asyncio.Future[None]] = {}
+        self._held_s: dict[tuple[Role, Priority], float] = {}
+        self._holding: dict[Role, tuple[Priority, float]] = {}
+        self._left_on: GpuSet = NO_GPUS
+        self._is_leaving = False
+
+    def join(self) -> None:
+        """Begin an attempt."""
+        self.standing, self.reason, self.failed_s = Standing.BUILDING, "", inf
+        self.attempt, self.is_admitted, self._is_leaving, self._left_on = None, True, False, NO_GPUS
+        self.tell(ev.PipelineRegistered(self.spec))
+        self.tell(ev.PipelineAdmitted(self.name))
+
+    def tell(self, event: ev.FleetEvent) -> None:
+        """No effect once the pipeline was told to stop."""
+        if self.is_admitted:
+            self.pool.tell(event)
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run work that ends when the pipeline leaves. Its exception fails the attempt."""
+        return self._tasks.spawn(work)
+
+    def serving_gpu_s(self) -> float:
+        """The GPU time of its rollouts so far."""
+        timeline, now_s = self.pool.timeline, self.pool.clock.now_s()
+        serving = [
+            each for each in timeline.current() if (each.pipeline_id, each.use) == (self.name, Use.SERVING)
+        ]
+        ended_gpu_s = timeline.gpu_s.get((self.name, Use.SERVING), 0.0)
+        return ended_gpu_s + sum(each.gpus.bit_count() * (now_s - each.begin_s) for each in serving)
+
+    async def acquire(self, role: Role, priority: Priority) -> None:
+        """Wait for all GPUs of the trainer or the engines. If the pipeline is stopped, its caller is cancelled."""
+        granted = self._grants[role] = asyncio.get_running_loop().create_future()
+        self.tell(ev.GpusRequested(self.name, role, priority, self._held_s.get((role, priority), inf)))
+        await granted
+        self._holding[role] = priority, self.pool.clock.now_s()
+
+    async def release(self, role: Role) -> None:
+        """Give them back, once they are free. Raises UserError."""
+        await self._launcher.wait_free(self.spec.clusters[role].gpus, self.pool.config.move_timeout_s)
+        priority, since_s = self._holding.pop(role)
+        self._held_s[role, priority] = self.pool.clock.now_s() - since_s
+        self.tell(ev.GpusReleased(self.name, role))
+
+    def obey(self, command: ev.Command) -> None:
+        """Begin what the pool commands."""
+        match command:
+            case ev.GrantGpus():
+                if not (granted := self._grants.pop(command.role)).done():
+                    granted.set_result(None)
+            case ev.SleepRank():
+                self.spawn(self._sleep(command, self._move(command.rank, "sleep")))
+            case ev.WakeRank():
+                self.spawn(self._wake(command, self._move(command.rank, "wake")))
+            case ev.StopPipeline():
+                self._stop(command.reason)
+
+    def _move(self, rank: int, kind: str) -> Move:
+        return Move(self.name, rank, kind, self.pool.clock.now_s())
+
+    async def _sleep(self, command: ev.SleepRank, move: Move) -> None:
+        assert self.attempt is not None
+        await self.attempt.put_to_sleep(ReplicaId(command.rank), move)
+        asleep_s = self.pool.clock.now_s()
+        # The pool's own deadline would not say what was found.
+        left_s = 0.9 * (move.begin_s + self.pool.config.move_timeout_s - asleep_s)
+        await self._launcher.wait_free(self.spec.rollout.ranks[command.rank], round(left_s, 1))
+        move.device_s = self.pool.clock.now_s() - asleep_s
+        self._moved(move, ev.RankAsleep(self.name, command.rank, command.epoch))
+
+    async def _wake(self, command: ev.WakeRank, move: Move) -> None:
+        assert self.attempt is not None
+        await self.attempt.wake(ReplicaId(command.rank), move)
+        self._moved(move, ev.RankAwake(self.name, command.rank, command.epoch))
+
+    def _moved(self, move: Move, answer: ev.FleetEvent) -> None:
+        move.end_s = self.pool.clock.now_s()
+        self.moves.append(move)
+        self.tell(answer)
+
+    def abort(self, error: BaseException) -> None:
+        """End the attempt for an error outside of its own driver."""
+        if self.is_admitted:
+            if self.attempt is not None:
+                self.attempt.abort(error)
+            self.leave(error)
+
+    def leave(self, error: BaseException | str | None = None) -> None:
+        """Withdraw all requests; with an error, as a failure. No effect the second time."""
+        if not self.is_admitted:
+            return
+        self._is_leaving = True
+        if error is None:
+            self.tell(ev.PipelineClosed(self.name, "ended"))
+        else:
+            self._failed(str(error).partition("\n")[0] or type(error).__name__)
+            self.tell(ev.PipelineFailed(self.name, self.reason))
+
+    def _failed(self, reason: str) -> None:
+        self.standing, self.reason, self.failed_s = Standing.FAILED, reason, self.pool.clock.now_s()
+
+    def _stop(self, reason: str) -> None:
+        self.is_admitted = False
+        self._left_on = sum(
+            each.gpus for each in self.pool.timeline.current() if each.pipeline_id == self.name
+        )
+        self._tasks.cancel()
+        for_peer = reason.startswith(PEER_FAILED)
+        if not (self._is_leaving or for_peer):
+            self._failed(reason)
+            if self.attempt is not None:
+                self.attempt.abort(EngineLost(reason))
+        is_heard = self._is_leaving or (self.attempt is not None and not for_peer)
+        self._on_stop("" if is_heard else reason)
+
+    async def gone(self) -> None:
+        """Its processes have exited: give back its GPUs. Raises UserError if they stay in use."""
+        await self._tasks.all_ended()
+        with contextlib.suppress(NodeLost):  # the next pipeline that needs that node finds out
+            await self._launcher.wait_free(self._left_on, FREE_AFTER_EXIT_S)
+        self.pool.tell(ev.PipelineStopped(self.name))

@@ -1,0 +1,99 @@
+"""The folder of a real fleet.
+
+run.json, status.json, stop   as in a single run's folder, for the fleet as a whole
+pool.json                     its pipelines, and who holds which GPUs
+attempts/001/                 the pool's record, with the tables of a simulated fleet and `moves.json`
+pipelines/ID/                 the run folder of each pipeline (`executor.store.run_folder`)
+"""
+
+import json
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any, Final
+
+from executor.fleet.plan import PIPELINES, FleetPlan, PipelinePlan, of_pipeline
+from executor.store.run_folder import RunFinished, RunFolder, write_json
+from libra.config.document import load_document
+from libra.errors import UserError
+from libra.record.versions import VERSION_KEY
+
+POOL_FILE: Final = "pool.json"
+_POOL_VERSION: Final = 1
+_IDENTITY: Final = {"kind": "fleet"}
+"""Each pipeline's folder checks its own experiment. The pool, the allocator and who takes part may change."""
+
+
+def is_fleet_file(path: Path) -> bool:
+    """Whether an experiment, by path or name, describes a fleet. False if it cannot be read."""
+    try:
+        return "fleet" in load_document(path).tree
+    except UserError:
+        return False
+
+
+def default_root(name: str) -> Path:
+    """The folder of a fleet that is given no `--out`."""
+    return Path("runs") / f"{name}-real"
+
+
+def fleet_root(path: Path) -> Path | None:
+    """The default folder of the fleet that `path` describes; None if that is no fleet file. Raises UserError."""
+    if not (path.suffix in (".yaml", ".yml") and path.is_file()):
+        return None
+    tree = load_document(path).tree
+    return default_root(tree["name"]) if "fleet" in tree and "name" in tree else None
+
+
+def unfinished_pipelines(plan: FleetPlan, root: Path, *, fresh: bool) -> list[str]:
+    """Those that have steps left. Raises the UserError that `open_folders` would, and changes nothing."""
+    RunFolder.check(root, _IDENTITY, {}, fresh=fresh)
+    names = [name for name, own in plan.pipelines.items() if _has_steps_left(own, root, fresh)]
+    if not names:
+        raise UserError(
+            f"{root}: all pipelines are finished; raise their total_steps to resume, give another --out, or "
+            "--fresh, which deletes them and their checkpoints"
+        )
+    return names
+
+
+def _has_steps_left(plan: PipelinePlan, root: Path, fresh: bool) -> bool:
+    name, resolved = plan.spec.pipeline_id, plan.resolved
+    with of_pipeline(name):
+        try:
+            RunFolder.check(root / PIPELINES / name, resolved.tree(), resolved.policy_hashes(), fresh=fresh)
+        except RunFinished:
+            return False
+    return True
+
+
+def open_folders(
+    stack: ExitStack, plan: FleetPlan, root: Path, *, fresh: bool
+) -> tuple[RunFolder, dict[str, RunFolder]]:
+    """Lock the fleet's folder and those of its unfinished pipelines until `stack` closes. Raises UserError."""
+    names = unfinished_pipelines(plan, root, fresh=fresh)
+    own = stack.enter_context(closing(RunFolder.open(root, _IDENTITY, {}, fresh=fresh)))
+    write_pool(root, list(plan.pipelines), [])
+    folders: dict[str, RunFolder] = {}
+    for name in names:
+        resolved = plan.pipelines[name].resolved
+        folder = RunFolder.open(
+            root / PIPELINES / name, resolved.tree(), resolved.policy_hashes(), fresh=fresh
+        )
+        folders[name] = stack.enter_context(closing(folder))
+    return own, folders
+
+
+def write_pool(root: Path, pipelines: Sequence[str], holders: Sequence[Mapping[str, str]]) -> None:
+    """Raises OSError."""
+    write_json(root / POOL_FILE, {VERSION_KEY: _POOL_VERSION, "pipelines": pipelines, "gpus": holders})
+
+
+def read_pool(root: Path) -> tuple[list[str], list[dict[str, Any]]]:
+    """What `write_pool` was given; nothing where the folder is no fleet's, or the file is damaged."""
+    try:
+        stored = json.loads((root / POOL_FILE).read_bytes())
+        holders = [{key: str(row[key]) for key in ("gpus", "pipeline", "use")} for row in stored["gpus"]]
+        return [str(name) for name in stored["pipelines"]], holders
+    except (OSError, ValueError, TypeError, KeyError):
+        return [], []

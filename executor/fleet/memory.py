@@ -1,0 +1,91 @@
+"""The memory of shared GPUs: what stays on each while its pipeline is idle, and what that leaves to its owner."""
+
+from collections.abc import Mapping
+from typing import Final
+
+from executor.startup.plan import RunPlan
+from libra.cost.colocation import share_beside_trainer
+from libra.cost.hardware import find_gpu, kv_capacity_tokens
+from libra.errors import UserError
+from libra.fleet.names import Role
+from libra.fleet.pipeline import PipelineSpec
+
+SLEEPING_ENGINE_GIB: Final = 2.0
+"""What a sleeping engine keeps on each of its GPUs: its CUDA context and graphs. An assumption."""
+
+
+class GpuBudget:
+    """Raises UserError if a trainer or an engine does not fit beside the others' resident memory.
+
+    engine_shares: by pipeline, the share of a whole GPU that its engines take.
+    """
+
+    def __init__(self, pipelines: Mapping[str, tuple[PipelineSpec, RunPlan]]) -> None:
+        self._pipelines = pipelines
+        self._gpu = find_gpu(next(iter(pipelines.values()))[1].resolved.experiment.hardware_config)
+        self._resident: dict[int, dict[tuple[str, str], float]] = {}  # GiB by GPU, pipeline and program
+        for name, (spec, plan) in pipelines.items():
+            for gpu in spec.rollout.gpu_ids:
+                self._resident.setdefault(gpu, {})[name, "engine"] = SLEEPING_ENGINE_GIB
+            for gpu in spec.clusters[Role.ACTOR_TRAIN].gpu_ids:
+                self._resident[gpu][name, "trainer"] = plan.memory.weights_gib + plan.memory.workspace_gib
+        for name in pipelines:
+            self._check_trainer(name)
+        self.engine_shares = {name: self._engine_share(name) for name in pipelines}
+
+    def needed_gib(self, gpu: int, total_gib: float) -> float:
+        """How much of a GPU must be unused for any of its possible owners to take it."""
+        return max(
+            (
+                self.engine_shares[name] * total_gib
+                if program == "engine"
+                else self._pipelines[name][1].memory.total_gib
+            )
+            - resident_gib
+            for (name, program), resident_gib in self._resident[gpu].items()
+        )
+
+    def summary(self) -> str:
+        """The fullest GPU, in words."""
+        gpu = max(self._resident, key=lambda each: sum(self._resident[each].values()))
+        return self._described(gpu, self._resident[gpu])
+
+    def _beside(self, name: str, role: Role, program: str) -> tuple[float, str]:
+        """What others keep on the fullest of a program's GPUs: in GiB and in words."""
+        others = {
+            gpu: {key: gib for key, gib in self._resident[gpu].items() if key != (name, program)}
+            for gpu in self._pipelines[name][0].clusters[role].gpu_ids
+        }
+        gpu = max(others, key=lambda each: sum(others[each].values()))
+        return sum(others[gpu].values()), self._described(gpu, others[gpu])
+
+    def _described(self, gpu: int, parts: Mapping[tuple[str, str], float]) -> str:
+        listed = ", ".join(f"{program} of {name} {gib:.1f}" for (name, program), gib in parts.items())
+        kept = f"{sum(parts.values()):.1f} of the {self._gpu.memory_gib:g} GiB"
+        return f"idle programs keep {kept} of GPU {gpu} ({listed})"
+
+    def _check_trainer(self, name: str) -> None:
+        needed_gib = self._pipelines[name][1].memory.total_gib
+        others_gib, others = self._beside(name, Role.ACTOR_TRAIN, "trainer")
+        if needed_gib + others_gib > self._gpu.memory_gib:
+            raise UserError(
+                f"fleet.pipelines.{name}.train: a trainer rank needs about {needed_gib:.1f} GiB, and {others}; "
+                "put fewer pipelines on that GPU, or shard the trainers over more"
+            )
+
+    def _engine_share(self, name: str) -> float:
+        spec, plan = self._pipelines[name]
+        rollout = plan.resolved.experiment.heterogeneous_rollout
+        others_gib, others = self._beside(name, Role.ACTOR_INFER, "engine")
+        share = share_beside_trainer(rollout.gpu_memory_utilization, self._gpu.memory_gib, others_gib)
+        try:
+            tokens = kv_capacity_tokens(self._gpu, plan.shape.priced, spec.rollout.tp, share)
+        except UserError:
+            tokens = 0
+        if tokens < rollout.max_model_len:
+            raise UserError(
+                f"fleet.pipelines.{name}.rollout: {others}, which leaves an engine "
+                f"{share * self._gpu.memory_gib:.1f} GiB and a KV cache of {tokens:,} tokens, below max_model_len "
+                f"{rollout.max_model_len:,}; put fewer pipelines on that GPU, or raise rollout_tp"
+            )
+        return share

@@ -1,0 +1,134 @@
+"""A pipeline's view of the pool's machines: its own GPUs and ports, and the check that a GPU is free."""
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from executor.fleet.plan import FleetPlan, PipelinePlan
+from executor.launchers.allocation import Allocation, current_allocation
+from executor.launchers.base import Launcher, Node, NodeLost, Process, Program
+from executor.startup.launching import open_launcher
+from libra.core.ids import NodeId
+from libra.errors import UserError
+from libra.fleet.gpus import GpuSet, gpu_ids
+
+_POLL_S: Final = 0.1
+
+
+class PipelineNode:
+    """A `Node` that turns the pipeline's GPU numbers into the pool's. gpus: see `PipelinePlan.node_gpus`."""
+
+    def __init__(self, node: Node, started: list[Process]) -> None:
+        self.name, self.address = node.name, node.address
+        self.gpus: tuple[int, ...] = ()
+        self._node, self._started = node, started
+
+    async def start(self, program: Program) -> Process:
+        """See `Node`."""
+        process = await self._node.start(replace(program, gpus=tuple(self.gpus[i] for i in program.gpus)))
+        self._started[:] = [*(each for each in self._started if each.returncode is None), process]
+        return process
+
+    async def take_port(self) -> int:
+        """See `Node`."""
+        return await self._node.take_port()
+
+    async def give_back(self, port: int) -> None:
+        """See `Node`."""
+        await self._node.give_back(port)
+
+    async def any_port(self) -> int:
+        """See `Node`."""
+        return await self._node.any_port()
+
+    async def look(self, paths: Sequence[str]) -> dict[str, Any]:
+        """See `Node`."""
+        return await self._node.look(paths)
+
+
+class PipelineLauncher:
+    """A `Launcher` with the pipeline's ports. common: says for all pipelines which machine stands for a node."""
+
+    def __init__(self, fleet: FleetPlan, plan: PipelinePlan, own: Launcher, common: Launcher) -> None:
+        self._fleet, self._plan, self._own, self._common = fleet, plan, own, common
+        self._started: list[Process] = []
+        self._by_name = {node.name: PipelineNode(node, self._started) for node in own.nodes}
+
+    @property
+    def nodes(self) -> list[PipelineNode]:
+        """See `Launcher`."""
+        return [self._by_name[node.name] for node in self._own.nodes]
+
+    def node(self, node_id: NodeId) -> PipelineNode:
+        """See `Launcher`."""
+        node = self._by_name[self._common.node(node_id).name]
+        if node not in self.nodes:
+            raise NodeLost(f"node {node.name} is lost")
+        node.gpus = self._plan.node_gpus[node_id]
+        return node
+
+    async def roll_call(self) -> None:
+        """See `Launcher`."""
+        await asyncio.gather(self._own.roll_call(), self._common.roll_call())
+
+    def kill_all(self) -> None:
+        """SIGKILL to every program of the pipeline."""
+        for process in self._started:
+            process.kill()
+
+    async def wait_free(self, gpus: GpuSet, limit_s: float) -> None:
+        """Wait until nvidia-smi shows room on these GPUs of the pool for any next owner. Raises UserError.
+
+        Without GPUs it returns at once: the reply of the engine or trainer, or its exit, has to do.
+        """
+        deadline_s = time.monotonic() + limit_s
+        while problem := await self._in_use(gpus):
+            if time.monotonic() >= deadline_s:
+                raise UserError(f"{problem} {limit_s:g} s after its release; stop what runs there")
+            await asyncio.sleep(_POLL_S)
+
+    async def _in_use(self, gpus: GpuSet) -> str:
+        budget, per_node = self._fleet.budget, self._fleet.cluster.gpus_per_node
+        if budget is None:
+            return ""
+        nodes = sorted({NodeId(gpu // per_node) for gpu in gpu_ids(gpus)})
+        facts = dict(zip(nodes, await asyncio.gather(*(self.node(i).look(()) for i in nodes)), strict=True))
+        for gpu in gpu_ids(gpus):
+            node_id, index = NodeId(gpu // per_node), gpu % per_node
+            if len(found := facts[node_id]["gpus"] or ()) <= index:
+                return f"nvidia-smi does not show GPU {gpu}"
+            total_gib, used_gib = found[index]["total_gib"], found[index]["used_gib"]
+            if used_gib > (allowed_gib := total_gib - budget.needed_gib(gpu, total_gib)):
+                return (
+                    f"GPU {gpu} has {used_gib:.1f} GiB in use, where its next owner allows {allowed_gib:.1f},"
+                )
+        return ""
+
+
+def allocation_for_fleet(plan: FleetPlan) -> Allocation | None:
+    """None without Slurm, and outside of a job. Raises UserError where the job is over, or too small."""
+    allocation = current_allocation(plan.first.slurm.addresses) if plan.first.on_slurm else None
+    if allocation is not None:
+        allocation.require(plan.cluster.num_nodes, plan.cluster.gpus_per_node if plan.budget else 0)
+    return allocation
+
+
+@contextlib.asynccontextmanager
+async def open_launchers(
+    plan: FleetPlan, allocation: Allocation | None, owner: str, report: Callable[[str], None]
+) -> AsyncIterator[dict[str, PipelineLauncher]]:
+    """A launcher for each pipeline; see `open_launcher`. Raises UserError."""
+    async with contextlib.AsyncExitStack() as stack:
+        launchers = {
+            name: await stack.enter_async_context(open_launcher(own, allocation, f"{owner}/{name}", report))
+            for name, own in plan.pipelines.items()
+        }
+        common = next(iter(launchers.values()))
+        for node_id in sorted({node for own in plan.pipelines.values() for node in own.layout.used_nodes}):
+            common.node(node_id)  # so that none of them is taken for a spare
+        yield {
+            name: PipelineLauncher(plan, plan.pipelines[name], own, common) for name, own in launchers.items()
+        }

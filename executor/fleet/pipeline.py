@@ -1,0 +1,168 @@
+"""Runs one pipeline of a fleet, attempt after attempt, in a run folder of its own."""
+
+import asyncio
+import io
+import math
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from executor.fleet.client import PoolClient
+from executor.fleet.nodes import PipelineLauncher
+from executor.fleet.plan import PipelinePlan
+from executor.fleet.pool import PoolDriver
+from executor.fleet.world import PooledWorld
+from executor.launchers.base import Launcher
+from executor.runtime.assembly import Host, Outcome, RealWorld
+from executor.runtime.attempt import Parts, execute
+from executor.runtime.supervisor import Ending, Supervisor
+from executor.startup.plan import RunPlan
+from executor.store.run_folder import RunFolder
+from executor.store.run_state import Exit, RunState
+from executor.swap.trainer import LaunchedTrainer
+from libra.core.ids import EndReason
+from libra.errors import UserError
+from libra.fleet.names import Priority, Role
+from libra.fleet_runs.outcome import Standing
+
+KILL_AFTER_S: Final = 35.0
+CANCEL_AFTER_S: Final = 45.0
+"""A pipeline that is leaving has its processes killed, and then its attempt cancelled. With the wait for its GPUs
+that is less than a minute."""
+
+
+class _Lines(io.StringIO):
+    """Passes on whole lines. It is no terminal, so pipelines do not overwrite each other's status line."""
+
+    def __init__(self, say: Callable[[str], None]) -> None:
+        super().__init__()
+        self._say = say
+
+    def write(self, text: str, /) -> int:
+        if text.strip():
+            self._say(text.strip())
+        return len(text)
+
+
+class PipelineRunner(Supervisor):
+    """The supervisor of a pipeline, which takes its signals from the fleet.
+
+    give_up: called if its GPUs stay in use after it has left. time_left_s: see `Supervisor`.
+    """
+
+    def __init__(
+        self,
+        plan: PipelinePlan,
+        folder: RunFolder,
+        launcher: PipelineLauncher,
+        pool: PoolDriver,
+        say: Callable[[str], None],
+        give_up: Callable[[UserError], None],
+        time_left_s: Callable[[], float] = lambda: math.inf,
+    ) -> None:
+        self.name = name = plan.spec.pipeline_id
+        super().__init__(
+            folder.root,
+            lambda text: say(f"[{name}] {text}"),
+            began_at=time.time(),
+            num_gpus=0,
+            max_restarts=0 if pool.config.strict else plan.config.max_trainer_restarts,
+            time_left_s=time_left_s,
+        )
+        self.plan, self.folder = plan, folder
+        self.client = PoolClient(plan.spec, pool, launcher, self._on_stop)
+        self._launcher, self._give_up = launcher, give_up
+        self._timers: list[asyncio.TimerHandle] = []
+        self._cancelled_for = ""
+        self._charged_gpu_s = 0.0
+        self._is_over = self._is_asked_to_end = False
+
+    async def run_pipeline(self, host: Callable[[], Host], parts: Parts, job_id: str, log: str) -> Ending:
+        """Until it is done, stopped, or has failed for good. Raises what is a defect of the program."""
+        state, client = RunState.read(self.folder.root), self.client
+        state.begin(self.folder.root, "starting", "", self.plan.resolved.experiment.total_steps, log)
+        state.job_id = job_id  # the job's id leads to the fleet's folder, not here
+        trainer = partial(self._trainer_on_its_gpus, parts)
+        parts = replace(parts, trainer=trainer, world=partial(PooledWorld, client, _Lines(self._say)))
+        try:
+            ending = await self.run(
+                lambda on_world: self._execute(host(), parts, on_world), self._launcher, state
+            )
+        finally:
+            self._is_over = True
+        if client.standing is Standing.FAILED and ending.status is Exit.STOPPED and not self._is_asked_to_end:
+            ending = replace(ending, status=Exit.FAILED, why=client.reason)
+            state.phase, state.exit_status, state.first_error = "failed", int(Exit.FAILED), client.reason
+            self._write()
+        if ending.status in (Exit.FAILED, Exit.REFUSED):
+            client.standing, client.reason = Standing.FAILED, ending.why.partition("\n")[0]
+        else:
+            client.standing = Standing.FINISHED if ending.status is Exit.DONE else Standing.STOPPED
+            client.reason = self._cancelled_for or ending.why
+        return ending
+
+    def interrupt(self) -> None:
+        """Stop at once; a second call waits for nothing."""
+        if not self._is_over:
+            self._is_asked_to_end = True
+            self._interrupt()
+
+    def save_and_stop(self, reason: EndReason) -> None:
+        """Stop after the train step under way, with a checkpoint."""
+        if not self._is_over:
+            self._save_and_stop(reason)
+
+    def _take_signals(self) -> None:
+        """They go to the fleet."""
+
+    async def _execute(self, host: Host, parts: Parts, on_world: Callable[[RealWorld], None]) -> Outcome:
+        client = self.client
+        client.join()
+        try:
+            return await execute(self.plan, self.folder, self._launcher, host, self._say, on_world, parts)
+        except Exception as error:
+            client.leave(error)
+            raise
+        finally:
+            client.leave()
+            for timer in self._timers:
+                timer.cancel()
+            self._launcher.kill_all()  # a cancelled shutdown may have left some
+            try:
+                await client.gone()
+            except UserError as error:
+                self._give_up(error)
+
+    @asynccontextmanager
+    async def _trainer_on_its_gpus(
+        self, parts: Parts, plan: RunPlan, folder: RunFolder, launcher: Launcher
+    ) -> AsyncIterator[LaunchedTrainer]:
+        await self.client.acquire(Role.ACTOR_TRAIN, Priority.INITIALIZATION)
+        async with parts.trainer(plan, folder, launcher) as trainer:
+            yield trainer
+
+    def _on_stop(self, cancelled_for: str) -> None:
+        loop = asyncio.get_running_loop()
+        self._timers = [
+            loop.call_later(KILL_AFTER_S, self._launcher.kill_all),
+            loop.call_later(CANCEL_AFTER_S, self._cancel_shutdown),
+        ]
+        if cancelled_for:
+            self._cancelled_for = cancelled_for
+            self._say(f"cancelled: {cancelled_for}")
+            if not self._interrupted:
+                self._interrupt()
+
+    def _cancel_shutdown(self) -> None:
+        self.report(f"its shutdown was cut off after {CANCEL_AFTER_S:g} s")
+        self._interrupted = True
+        self._interrupt()
+
+    def _write(self) -> None:
+        gpu_s = sum(each for (name, _), each in self.client.pool.timeline.gpu_s.items() if name == self.name)
+        self.state.gpu_hours += (gpu_s - self._charged_gpu_s) * self.plan.layout.on_gpus / 3600
+        self._charged_gpu_s = gpu_s
+        super()._write()

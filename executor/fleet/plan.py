@@ -1,0 +1,227 @@
+"""Works out what a fleet needs: each pipeline's run, placed on the pool's GPUs, with ports of its own.
+
+Errors name the pipeline and the config key, and come before any process starts.
+"""
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, fields, replace
+from itertools import combinations
+from pathlib import Path
+from typing import Any, Final
+
+from executor.config import ExecutorConfig, resolve_for_executor
+from executor.engines.command import check_engines
+from executor.engines.launch import ReplicaPlan
+from executor.fleet.memory import GpuBudget
+from executor.launchers.port_pool import parse_ports
+from executor.shared_load import settings_of
+from executor.startup.plan import RunLayout, RunPlan, make_plan
+from executor.trainer.spec import estimate_memory
+from libra.config.document import Document
+from libra.config.fleet import ResolvedFleet, ResolvedPipeline, resolve_fleet
+from libra.config.resolve import Resolved
+from libra.config.schema import ClusterConfig
+from libra.config.unchecked import origin_at, value_at
+from libra.core.events import RunStarted
+from libra.core.ids import NodeId, ReplicaId, Supply, WeightVersion
+from libra.errors import UserError
+from libra.fleet.names import Role, rollout_base_port
+from libra.fleet.pipeline import PipelineSpec
+from libra.slurm.config import SlurmConfig
+
+PIPELINES: Final = "pipelines"
+"""The folder, in a fleet's own, that holds a run folder for each pipeline."""
+_PORTS: Final = "executor.engines.ports"
+_FOLDER_NAME: Final = re.compile(r"\w[\w.-]{0,99}")
+
+
+@dataclass(frozen=True, kw_only=True)
+class PipelinePlan(RunPlan):
+    """The run of one pipeline. Its layout numbers each node's GPUs as a run of its own would, the trainer's first.
+
+    node_gpus: by node, the index on that node of each of these GPUs. memory_share: see `engine_memory_share`.
+    """
+
+    spec: PipelineSpec
+    node_gpus: tuple[tuple[int, ...], ...]
+    memory_share: float = 0.0
+
+    @property
+    def engine_memory_share(self) -> float:
+        """`gpu_memory_utilization` of what all idle trainers and sleeping engines leave."""
+        return self.memory_share
+
+    def run_started(self, supply: Supply, version: WeightVersion) -> RunStarted:
+        """The pool counts the GPUs, so the pipeline's controller is told of none."""
+        alone = super().run_started(supply, version)
+        return RunStarted(supply, version, train_layout=alone.train_layout)
+
+
+@dataclass(frozen=True)
+class FleetPlan:
+    """cluster: the machines; without Slurm this one has all GPUs. budget: None without GPUs."""
+
+    fleet: ResolvedFleet
+    pipelines: Mapping[str, PipelinePlan]
+    cluster: ClusterConfig
+    budget: GpuBudget | None
+
+    @property
+    def first(self) -> PipelinePlan:
+        """Any pipeline, for the settings that all have in common: the launcher and the `slurm` block."""
+        return next(iter(self.pipelines.values()))
+
+
+@contextmanager
+def of_pipeline(name: str) -> Iterator[None]:
+    """Name the pipeline in a UserError."""
+    try:
+        yield
+    except UserError as error:
+        raise UserError(f"pipeline {name}: {error}") from None
+
+
+def resolve_real_fleet(document: Document, variables: Mapping[str, str] | None = None) -> ResolvedFleet:
+    """Validate a fleet file for the executor, and give each pipeline its ports. Raises UserError."""
+    fleet = resolve_fleet(document, {"executor": ExecutorConfig, "slurm": SlurmConfig}, variables=variables)
+    windows, pipelines = _port_windows(fleet), dict[str, ResolvedPipeline]()
+    for name, pipeline in fleet.pipelines.items():
+        own = pipeline.resolved.document.copy()
+        if name in windows:
+            own.replace(_PORTS, windows[name], "the pipeline's port window")
+        with of_pipeline(name):
+            pipelines[name] = replace(pipeline, resolved=resolve_for_executor(own))
+            _check_pipeline(name, pipelines[name].resolved)
+    for one, other in combinations(pipelines, 2):
+        _check_pair({name: pipelines[name].resolved for name in (one, other)})
+    return replace(fleet, pipelines=pipelines)
+
+
+def _port_windows(fleet: ResolvedFleet) -> dict[str, str]:
+    """A thousand ports by position. Pipelines that name the same ports get equal parts of them."""
+    windows, naming = dict[str, str](), defaultdict[tuple[int, ...], list[str]](list)
+    for index, (name, pipeline) in enumerate(fleet.pipelines.items(), start=1):
+        if (given := value_at(pipeline.resolved.document, _PORTS)) is None:
+            windows[name] = f"{rollout_base_port(index)}-{rollout_base_port(index) + 999}"
+        else:
+            naming[parse_ports(given)].append(name)
+    for ports, names in naming.items():
+        size = len(ports) // len(names)
+        for index, name in enumerate(names if size and len(names) > 1 else ()):
+            own = ports[index * size : (index + 1) * size]
+            is_range = own == tuple(range(own[0], own[0] + size))
+            windows[name] = f"{own[0]}-{own[-1]}" if is_range else ",".join(map(str, own))
+    return windows
+
+
+def _check_pipeline(name: str, resolved: Resolved) -> None:
+    """Refuse what a run may do on GPUs of its own only."""
+    experiment, document = resolved.experiment, resolved.document
+    if not _FOLDER_NAME.fullmatch(name):
+        raise UserError("its id names its folder; use at most 100 letters, digits, _, - and inner dots")
+    if not experiment.training:
+        raise UserError(f"fleet.pipelines.{name}.train: names no GPU; a real pipeline trains, so give it one")
+    if experiment.max_head_offpolicyness and not experiment.partial_rollout:
+        raise UserError(
+            f"{origin_at(document, 'partial_rollout')}: partial_rollout: without it no trajectory may mix weights, "
+            "and in a pool engines wake with the newest; set it, or max_head_offpolicyness: 0"
+        )
+    optimizer, key = experiment.trainer.optimizer, "trainer.optimizer.optimizer_offload_fraction"
+    if optimizer.optimizer_cpu_offload and optimizer.optimizer_offload_fraction != 1:
+        raise UserError(
+            f"{origin_at(document, key)}: {key}: {optimizer.optimizer_offload_fraction:g}, but in a pool a trainer "
+            "keeps all its optimizer state in host memory; leave it out"
+        )
+
+
+def _own_things(name: str, resolved: Resolved) -> dict[str, set[Any]]:
+    """By config key, what no two pipelines may have in common."""
+    config: ExecutorConfig = resolved.private["executor"]
+    shared_load, evidence = settings_of(resolved), resolved.evidence_paths()
+    return {
+        "the id, whatever its case": {name.lower()},
+        "name": {resolved.experiment.name},
+        _PORTS: set(parse_ports(config.engines.ports)),
+        "executor.engines.endpoints": set(config.engines.endpoints),
+        "executor.logging.wandb.name": {config.logging.wandb.name} - {""},
+        "cmlfq_shared_load_dir": {str(shared_load.folder(Path(name, "logs")))} if shared_load else set(),
+        "cmlfq_tree_path": {evidence.tree} if evidence and evidence.is_shared else set(),
+    }
+
+
+_COMMON: Final[dict[str, Callable[[Resolved], object]]] = {
+    "executor.launcher": lambda resolved: resolved.private["executor"].launcher,
+    "slurm": lambda resolved: resolved.private["slurm"],
+}
+
+
+def _check_pair(pair: Mapping[str, Resolved]) -> None:
+    (one, first), (other, second) = pair.items()
+    theirs = _own_things(other, second)
+    for key, values in _own_things(one, first).items():
+        if common := sorted(values & theirs[key]):
+            more = f" and {len(common) - 1} more" if len(common) > 1 else ""
+            raise UserError(
+                f"pipelines {one} and {other}: {key}: both have {common[0]}{more}; give each its own"
+            )
+    for key, read in _COMMON.items():
+        if read(first) != read(second):
+            raise UserError(
+                f"pipelines {one} and {other}: {key} differs, but they run in one job; set it at the top of the "
+                "fleet file"
+            )
+
+
+def make_fleet_plan(fleet: ResolvedFleet, resumes: Path | None = None) -> FleetPlan:
+    """Find out and check everything. resumes: the fleet's folder. Raises UserError."""
+    pool = fleet.pool
+    on_slurm = next(iter(fleet.pipelines.values())).resolved.private["executor"].launcher == "slurm"
+    cluster = (
+        ClusterConfig(pool.num_nodes, pool.gpus_per_node) if on_slurm else ClusterConfig(1, pool.num_gpus)
+    )
+    plans: dict[str, PipelinePlan] = {}
+    for name, pipeline in fleet.pipelines.items():
+        with of_pipeline(name):
+            alone = make_plan(pipeline.resolved, resumes and resumes / PIPELINES / name)
+            plans[name] = _placed(alone, pipeline.spec, cluster)
+    on_gpus = [name for name, plan in plans.items() if plan.layout.on_gpus]
+    if not on_gpus:
+        return FleetPlan(fleet, plans, cluster, None)
+    if len(on_gpus) < len(plans):
+        raise UserError(
+            f"executor.engines.python: only {', '.join(on_gpus)} would run on GPUs; give all pipelines the same "
+            "build of vLLM"
+        )
+    budget = GpuBudget({name: (plan.spec, plan) for name, plan in plans.items()})
+    sized = {name: replace(plan, memory_share=budget.engine_shares[name]) for name, plan in plans.items()}
+    return FleetPlan(fleet, sized, cluster, budget)
+
+
+def _placed(alone: RunPlan, spec: PipelineSpec, cluster: ClusterConfig) -> PipelinePlan:
+    """Move a run onto its GPUs of the pool, where trainer and engines give way as colocated ones do."""
+    on_gpus, per_node, tp = alone.layout.on_gpus, cluster.gpus_per_node, spec.rollout.tp
+    if alone.installed is not None:
+        engine = alone.resolved.experiment.heterogeneous_rollout.engine
+        check_engines(alone.config.engines, engine, alone.installed.device, colocated=True)
+    elif on_gpus:
+        raise UserError(
+            "executor.launcher: static, but Libra must start a pool's engines; set local or slurm"
+        )
+    train = spec.clusters[Role.ACTOR_TRAIN].gpu_ids
+    ordered = sorted(spec.rollout.gpu_ids, key=lambda gpu: gpu not in train)
+    by_node = [[gpu for gpu in ordered if gpu // per_node == node] for node in range(cluster.num_nodes)]
+    replicas: list[ReplicaPlan] = []
+    for rank in range(len(spec.rollout.ranks)):
+        gpus = spec.rollout.gpu_ids[rank * tp : (rank + 1) * tp]
+        node = NodeId(gpus[0] // per_node)
+        indices = tuple(map(by_node[node].index, gpus)) if on_gpus else ()
+        replicas.append(ReplicaPlan(ReplicaId(rank), tp, node, indices))
+    train_gpus = tuple(sum(gpu in train for gpu in gpus) for gpus in by_node)
+    values = {field.name: getattr(alone, field.name) for field in fields(alone)}
+    values["layout"] = RunLayout(per_node, train_gpus, tuple(replicas), on_gpus, colocated=True)
+    values["memory"] = estimate_memory(alone.trainer, alone.shape, on_gpu=on_gpus, colocated=True)
+    node_gpus = tuple(tuple(gpu % per_node for gpu in gpus) for gpus in by_node)
+    return PipelinePlan(**values, spec=spec, node_gpus=node_gpus)

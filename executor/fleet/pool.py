@@ -1,0 +1,112 @@
+"""The pool's driver on the wall clock: events go to the `FleetController`, and its commands to the pipelines.
+
+The controller and its allocator are those of a simulated fleet, and the record has the same tables.
+"""
+
+import asyncio
+from collections.abc import Callable, Mapping
+from math import inf
+
+from executor.clock import WallClock
+from libra.config.fleet import ResolvedFleet
+from libra.core.ids import EndReason
+from libra.fleet import events as ev
+from libra.fleet.gpus import gpu_ranges
+from libra.fleet.view import FleetView, GangState
+from libra.fleet_runs.outcome import FleetRun, PipelineRun
+from libra.fleet_runs.record import FleetSteps
+from libra.fleet_runs.timeline import Shares, Timeline
+
+
+class PoolDriver:
+    """obey: begins a command, and tells the pool nothing before it returns. on_defect: the allocator broke."""
+
+    def __init__(
+        self,
+        fleet: ResolvedFleet,
+        obey: Callable[[ev.Command], None],
+        on_defect: Callable[[Exception], None],
+    ) -> None:
+        self.config = fleet.config.fleet
+        self.clock = WallClock()
+        self.record = FleetSteps()
+        debug = any(each.resolved.private["executor"].debug for each in fleet.pipelines.values())
+        self._controller = fleet.build_controller(debug=debug)
+        self.timeline = Timeline(self.view)
+        self._shares = Shares(self._controller, list(fleet.specs))
+        self._obey, self._on_defect = obey, on_defect
+        self._look_again_s = inf
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_broken = False
+
+    @property
+    def view(self) -> FleetView:
+        """The ledger, read-only."""
+        return self._controller.view
+
+    def tell(self, event: ev.FleetEvent) -> None:
+        """Handle an event, and begin what comes of it."""
+        if self._is_broken:
+            return
+        try:
+            step = self._controller.handle(self.clock.now_s(), event)
+            assert not step.refused, step.refused
+        except Exception as error:  # no fault of the pipeline that told it
+            self._is_broken = True
+            self._on_defect(error)
+            return
+        self.timeline.observe(step)
+        self._shares.observe(step)
+        self.record.append(step)
+        if step.look_again_s != self._look_again_s:
+            self._set_timer(step.look_again_s)
+        for command in step.commands:
+            self._obey(command)
+
+    def _set_timer(self, at_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._look_again_s = at_s
+        if at_s < inf:
+            self._timer = asyncio.get_running_loop().call_later(at_s - self.clock.now_s(), self._tick)
+
+    def _tick(self) -> None:
+        self._look_again_s = inf
+        self.tell(ev.Tick())
+
+    def is_stalled(self) -> bool:
+        """Whether all pipelines wait for GPUs that nothing will give them."""
+        view = self.view
+        if not view.pipelines or view.stopping or self._look_again_s < inf:
+            return False
+        if any(gang.state is not GangState.WAITING for gang in view.gangs.values()):
+            return False
+        waiting = {gang.pipeline_id for gang in view.gangs.values()}
+        return all(
+            not (each.active or each.loading or each.draining) and (each.demand.is_open or name in waiting)
+            for name, each in view.pipelines.items()
+        )
+
+    def holders(self) -> list[dict[str, str]]:
+        """Who has which GPUs now, and who waits for some."""
+        view = self.view
+        rows = [
+            (each.gpus, each.pipeline_id, each.use.value)
+            for each in sorted(self.timeline.current(), key=lambda each: each.gpus)
+        ]
+        rows += [(view.free, "", "free")] if view.free else []
+        rows += [
+            (gang.gpus, gang.pipeline_id, "waiting")
+            for gang in view.gangs.values()
+            if gang.state is not GangState.HELD
+        ]
+        return [{"gpus": gpu_ranges(gpus), "pipeline": name, "use": use} for gpus, name, use in rows]
+
+    def close(self, reason: EndReason, pipelines: Mapping[str, PipelineRun], problem: str) -> FleetRun:
+        """The run is over."""
+        self._set_timer(inf)
+        end_s = self.clock.now_s()
+        self.timeline.close(end_s)
+        self._shares.close(end_s)
+        num_gpus, shares = self.view.all_gpus.bit_count(), tuple(self._shares.rows)
+        return FleetRun(reason, end_s, num_gpus, pipelines, self.timeline, shares, problem)

@@ -1,0 +1,225 @@
+"""Runs a fleet's pipelines side by side in one process, and ends with the pool's record.
+
+what happens                          what follows
+a pipeline fails, with `strict`       the others are cancelled and waited for; its error stays the first
+a pipeline fails, without             it restarts if it lost an engine or its trainer; the others go on
+a pipeline ends                       its GPUs go to the others
+a signal, or `executor stop`          every pipeline gets it, as a run of its own would
+"""
+
+import asyncio
+import contextlib
+import json
+import math
+import signal
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+from executor import liveness
+from executor.fleet.folder import write_pool
+from executor.fleet.nodes import PipelineLauncher
+from executor.fleet.pipeline import PipelineRunner
+from executor.fleet.plan import FleetPlan
+from executor.fleet.pool import PoolDriver
+from executor.runtime.assembly import Host
+from executor.runtime.attempt import Parts
+from executor.runtime.supervisor import Ending
+from executor.startup.plan import RunPlan
+from executor.store.run_folder import RunFolder
+from executor.store.run_state import Exit, Phase, RunState, stop_requested
+from libra.core.ids import EndReason
+from libra.errors import UserError
+from libra.fleet import events as ev
+from libra.fleet_runs.outcome import FleetRun
+
+MOVES_FILE: Final = "moves.json"
+_BEAT_S: Final = 1.0
+_WORST_FIRST: Final = (Exit.FAILED, Exit.REFUSED, Exit.STOPPED, Exit.CUT_OFF, Exit.DONE)
+_ENDS: Final[dict[Exit, tuple[Phase, EndReason]]] = {
+    Exit.DONE: ("done", EndReason.COMPLETED),
+    Exit.STOPPED: ("stopped", EndReason.INTERRUPTED),
+    Exit.CUT_OFF: ("stopped", EndReason.TIME_LIMIT),
+}
+
+
+@dataclass(frozen=True)
+class FleetEnding:
+    """first_error: names its pipeline. record: the pool's. wants_allocation: it would go on in a new one."""
+
+    status: Exit
+    first_error: str
+    pipelines: Mapping[str, Ending]
+    run: FleetRun
+    record: Path
+
+    @property
+    def wants_allocation(self) -> bool:
+        """Whether a pipeline would go on in a new one, and nobody has stopped the fleet."""
+        return self.status is not Exit.STOPPED and any(
+            each.wants_allocation for each in self.pipelines.values()
+        )
+
+
+@dataclass(frozen=True)
+class Surroundings:
+    """What the outermost layer gives.
+
+    num_gpus: those that the fleet is charged for since `began_at`, in epoch seconds. parts: by pipeline, for tests.
+    """
+
+    say: Callable[[str], None]
+    host_of: Callable[[RunPlan, RunFolder], Host]
+    began_at: float = field(default_factory=time.time)
+    num_gpus: int = 0
+    job_id: str = ""
+    log: str = ""
+    time_left_s: Callable[[], float] = lambda: math.inf
+    parts: Mapping[str, Parts] = field(default_factory=dict[str, Parts])
+
+
+class FleetRunner:
+    """See the module. folder: the fleet's. folders: those of the pipelines that are to run."""
+
+    def __init__(
+        self,
+        plan: FleetPlan,
+        folder: RunFolder,
+        folders: Mapping[str, RunFolder],
+        launchers: Mapping[str, PipelineLauncher],
+        around: Surroundings,
+    ) -> None:
+        self._plan, self._folder, self._around = plan, folder, around
+        self.pool = PoolDriver(plan.fleet, self._obey, self._give_up)
+        self.pipelines = {
+            name: PipelineRunner(
+                plan.pipelines[name],
+                own,
+                launchers[name],
+                self.pool,
+                around.say,
+                self._give_up,
+                around.time_left_s,
+            )
+            for name, own in folders.items()
+        }
+        self.state = RunState.read(folder.root)
+        self._charged_until = around.began_at
+        self._error: Exception | None = None
+        self._is_interrupted = False
+
+    async def run(self) -> FleetEnding:
+        """Until all pipelines have ended. Raises what is a defect of the program, after the shutdown."""
+        around, state = self._around, self.state
+        total_steps = sum(each.plan.resolved.experiment.total_steps for each in self.pipelines.values())
+        state.begin(self._folder.root, "starting", around.job_id, total_steps, around.log)
+        first = next(iter(self.pipelines.values()))
+        host = around.host_of(first.plan, self._folder)
+        loop = asyncio.get_running_loop()
+        loop.add_signal_handler(signal.SIGINT, self.interrupt)
+        loop.add_signal_handler(signal.SIGTERM, self.interrupt)
+        loop.add_signal_handler(signal.SIGUSR1, self.save_and_stop, EndReason.TIME_LIMIT)
+        beating = asyncio.create_task(self._beat())
+        try:
+            endings = await asyncio.gather(*map(self._run_pipeline, self.pipelines.values()))
+        finally:
+            beating.cancel()
+        ending = self._end(dict(zip(self.pipelines, endings, strict=True)), host)
+        if self._error is not None and not isinstance(self._error, UserError):
+            raise self._error
+        return ending
+
+    async def _run_pipeline(self, runner: PipelineRunner) -> Ending:
+        around = self._around
+        host = partial(around.host_of, runner.plan, runner.folder)
+        try:
+            return await runner.run_pipeline(
+                host, around.parts.get(runner.name, Parts()), around.job_id, around.log
+            )
+        except Exception as error:
+            self._error = self._error or error
+            return Ending(Exit.FAILED, f"{type(error).__name__}: {error}")
+
+    def interrupt(self) -> None:
+        """Stop all pipelines at once; a second call waits for nothing."""
+        self._is_interrupted = True
+        for runner in self.pipelines.values():
+            runner.interrupt()
+
+    def save_and_stop(self, reason: EndReason) -> None:
+        """Stop each pipeline after its train step under way, with a checkpoint."""
+        self.state.phase = "saving"
+        for runner in self.pipelines.values():
+            runner.save_and_stop(reason)
+
+    def _obey(self, command: ev.Command) -> None:
+        self.pipelines[command.pipeline_id].client.obey(command)
+
+    def _give_up(self, error: Exception) -> None:
+        """The pool itself cannot go on."""
+        self._error = self._error or error
+        if not self._is_interrupted:
+            self.interrupt()
+
+    async def _beat(self) -> None:
+        lease_s, was_stalled = self.pool.config.lease_s, False
+        while True:
+            self._write()
+            await asyncio.sleep(min(_BEAT_S, lease_s / 3 or _BEAT_S))
+            liveness.still_working()
+            for name, runner in self.pipelines.items() if lease_s else ():
+                runner.client.tell(ev.Heartbeat(name))
+            request = stop_requested(self._folder.root)
+            if request == "save":
+                self.save_and_stop(EndReason.INTERRUPTED)
+            elif request == "now" and not self._is_interrupted:
+                self.interrupt()
+            is_stalled = self.pool.is_stalled()
+            if is_stalled and was_stalled:
+                waiting, kind = ", ".join(self.pool.view.pipelines), self.pool.config.allocator["kind"]
+                self._give_up(UserError(f"fleet.allocator: {kind} gives no GPU to {waiting}; use fair_share"))
+            was_stalled = is_stalled
+
+    def _first_error(self) -> str:
+        """Of the pipeline that failed first, among those that have not restarted since."""
+        first = min((each.client for each in self.pipelines.values()), key=lambda client: client.failed_s)
+        if first.failed_s < math.inf:
+            return f"pipeline {first.name}: {first.reason}"
+        return "" if self._error is None else str(self._error)
+
+    def _write(self) -> None:
+        state, runners = self.state, self.pipelines.values()
+        if state.phase == "starting" and any(each.state.phase == "running" for each in runners):
+            state.phase = "running"
+        state.step, state.first_error = sum(each.state.step for each in runners), self._first_error()
+        now = state.heartbeat_at = time.time()
+        state.gpu_hours += self._around.num_gpus * (now - self._charged_until) / 3600
+        self._charged_until = now
+        with contextlib.suppress(OSError):  # no reason to end the fleet
+            state.write(self._folder.root)
+            write_pool(self._folder.root, list(self._plan.pipelines), self.pool.holders())
+
+    def _end(self, endings: Mapping[str, Ending], host: Host) -> FleetEnding:
+        statuses = [each.status for each in endings.values()]
+        status = Exit.FAILED if self._error else min(statuses, key=_WORST_FIRST.index)
+        phase, reason = _ENDS.get(status, ("failed", EndReason.FAILED))
+        self.state.phase, self.state.exit_status = phase, int(status)
+        self._write()
+        clients = {name: each.client for name, each in self.pipelines.items()}
+        error, fleet = self.state.first_error, self._plan.fleet
+        run, record = self.pool.close(reason, clients, error), self._folder.next_attempt()
+        info = host.info(reason, (error,) if error else ())
+        moves = sorted(
+            (move for each in clients.values() for move in each.moves), key=lambda move: move.begin_s
+        )
+        self.pool.record.store(
+            record,
+            run,
+            replace(info, config=fleet.tree(), seed=fleet.config.seed, policies={}),
+            host.shape(),
+            {MOVES_FILE: json.dumps([asdict(move) for move in moves]).encode()},
+        )
+        return FleetEnding(status, error, endings, run, record)

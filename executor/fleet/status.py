@@ -1,0 +1,62 @@
+"""What `status` adds for a fleet: how each pipeline is doing, and who holds which GPUs."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from executor.fleet.folder import read_pool
+from executor.fleet.plan import PIPELINES
+from executor.store.checkpoints import version_reached
+from executor.store.run_folder import CHECKPOINTS
+from executor.store.run_state import RunState
+
+
+@dataclass(frozen=True)
+class PipelineStatus:
+    """checkpoint: the step of its newest."""
+
+    phase: str
+    step: int
+    total_steps: int
+    checkpoint: int
+    first_error: str
+    progress: str
+
+
+@dataclass(frozen=True)
+class FleetStatus:
+    """gpus: a row for each holder, for the free GPUs and for each trainer that waits; none unless the fleet runs."""
+
+    pipelines: dict[str, PipelineStatus]
+    gpus: list[dict[str, str]]
+
+    @property
+    def num_saved(self) -> int:
+        """The steps in all pipelines' newest checkpoints."""
+        return sum(each.checkpoint for each in self.pipelines.values())
+
+    def rows(self) -> Iterator[tuple[str, str]]:
+        """Label and text of each line."""
+        for name, each in self.pipelines.items():
+            steps = f"step {each.step} of {each.total_steps}, checkpoint {each.checkpoint}"
+            yield (
+                "pipeline",
+                f"{name}: {each.phase}, {steps}{f'; {each.first_error}' if each.first_error else ''}",
+            )
+        for row in self.gpus:
+            yield f"GPU {row['gpus']}", f"{row['pipeline']} {row['use']}".strip()
+
+
+def fleet_status(root: Path, phase: str) -> FleetStatus | None:
+    """None where `root` holds no fleet. phase: the fleet's, which also holds for its unfinished pipelines."""
+    names, gpus = read_pool(root)
+    has_driver = phase in ("starting", "running", "saving")
+    pipelines: dict[str, PipelineStatus] = {}
+    for name in names:
+        folder = root / PIPELINES / name
+        state, saved = RunState.read(folder), version_reached(folder / CHECKPOINTS)
+        own = phase if state.phase == "new" or (state.has_driver and not has_driver) else state.phase
+        pipelines[name] = PipelineStatus(
+            own, state.step, state.total_steps, saved, state.first_error, state.progress
+        )
+    return FleetStatus(pipelines, gpus if has_driver else []) if names else None
