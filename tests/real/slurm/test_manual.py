@@ -32,6 +32,17 @@ def model_with_uneven_answers(folder, num_experts):
     return model
 
 
+def assert_swapped(out):
+    """Six ranks have made the last step, and the engine of TP 2 is gone."""
+    record = Run.open(attempts_of(out)[0])
+    swap = record.plans[record.plans.status == "applied"].iloc[-1]
+    assert (swap.train_gpus, swap.rollout_tp) == (6, "1:1")
+    assert record.pools.iloc[-1][["train_gpus", "rollout_gpus"]].tolist() == [6, 2]
+    assert record.train_steps.finished_s.iloc[-1] > swap.applied_s
+    assert (out / "logs" / "trainer_rank5.log").exists()
+    print(f"\nthe swap took {swap.applied_s - swap.ready_s:.1f} s")
+
+
 @pytest.mark.parametrize(
     ("name", "job", "num_experts"),
     [
@@ -76,6 +87,8 @@ def test_a_job_of_the_manual_runs_to_its_last_step_and_changes_weights(
     expected = [key for key in before if not key.startswith("model.layers.1.mlp.experts")]
     assert [key for key in expected if (before[key] == after[key]).all()] == []
     assert len(record.plans) > 1  # the first is the configured one
+    if job is manual.R2E_SWAP:
+        assert_swapped(run.out)
     assert (run.out / "evidence" / "cmlfq_tree.rank_0.jsonl").exists()
     merged = (run.out / "evidence" / "cmlfq_tree.json").rename(tmp_path / "merged.json")
     assert len(read_evidence(merged)) >= record.train_steps.num_trajectories.sum()
