@@ -86,7 +86,14 @@ def _cluster(
     layout = trainers.layout
     placed = [(plan.replica_id, plan.tp, plan.node_id) for plan in plans]
     node_gpus = train_gpus_at_start(layout, cluster, placed, colocate=experiment.colocate)
-    return Cluster(num_nodes, cluster.gpus_per_node, layout.numbers, node_gpus, replicas.plan, trainers)
+    restart = (
+        experiment.transition_cost().resize_by_plan(layout, layout)
+        if layout.implementation == "libra"
+        else None
+    )
+    return Cluster(
+        num_nodes, cluster.gpus_per_node, layout.numbers, node_gpus, replicas.plan, trainers, restart
+    )
 
 
 class _Replicas:

@@ -234,7 +234,8 @@ class VllmEngines:
     async def _wake(self, life: Life, replica: RealReplica, action_id: ActionId) -> None:
         try:
             async with life.loading:
-                await self._bring_version(replica, self._weights.published_version())
+                while replica.asleep or replica.version < self._weights.published_version():
+                    await self._bring_version(replica, self._weights.published_version())
         except LoadFailed as error:
             await self._load_failed(life, replica, action_id, error)
             return

@@ -76,8 +76,7 @@ class PlanFile:
             stored = json.loads(path.read_bytes())
             stored_version(stored, path, newest=PLANS_VERSION)
             plan = StoredPlan(*(_sizes(stored["in_force"][key]) for key in ("train_layout", "rollout_tp")))
-            if len(plan.train_layout) != len(LAYOUT):
-                raise ValueError(f"train_layout must have {len(LAYOUT)} numbers")
+            _check(plan)
             return cls(
                 plan, _sizes(stored["configured_layout"]), [_entry(each) for each in stored["entries"]]
             )
@@ -113,6 +112,15 @@ def _sizes(stored: Any) -> tuple[int, ...]:
     if not (isinstance(stored, list) and stored and all(type(each) is int and each > 0 for each in stored)):
         raise ValueError(f"{stored!r:.60} is no list of sizes")
     return tuple(stored)
+
+
+def _check(plan: StoredPlan) -> None:
+    if len(plan.train_layout) != len(LAYOUT):
+        raise ValueError(f"train_layout must have {len(LAYOUT)} numbers")
+    try:
+        str(plan)
+    except UserError as error:
+        raise ValueError(str(error)) from None
 
 
 def _entry(stored: dict[str, Any]) -> Entry:

@@ -1,6 +1,7 @@
 """The search as both worlds ask for it: `functools.partial(answer, problem)` is a `libra.ports.Solve`."""
 
 from dataclasses import replace
+from typing import Final
 
 import numpy as np
 
@@ -11,8 +12,11 @@ from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.step_model import Prediction, predict
-from libra.planner.train_options import layout_of
+from libra.planner.train_options import layout_of, train_layouts
 from libra.ports import Solution
+
+_NOT_WORTH_A_RESTART: Final = 0.01
+"""Share of a step, below the model's error, by which the running layout may be slower than the best of its size."""
 
 
 def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = None) -> Solution:
@@ -38,6 +42,11 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
     assert found.current is not None
     modelled = _solution(found.plan, found.prediction, found.current.step_s, found.lower_bound_s)
     if evaluation is None or simulated is None:
+        kept = Plan(current.train, found.plan.rollout_tp)
+        if _spares_a_restart(problem, kept, found.plan):
+            prediction = predict(problem, kept, sizes)
+            if prediction.step_s <= (1 + _NOT_WORTH_A_RESTART) * found.prediction.step_s:
+                return _solution(kept, prediction, found.current.step_s, found.lower_bound_s)
         return modelled
     plan = simulated.choice(evaluation.min_gain_ratio)
     prediction = found.prediction if plan == found.plan else predict(problem, plan, sizes)
@@ -48,6 +57,18 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
         modelled_rollout_tp=modelled.rollout_tp,
         modelled_plan_s=simulated.step_under(found.plan),
     )
+
+
+def _spares_a_restart(problem: Problem, kept: Plan, best: Plan) -> bool:
+    """Whether `best` would restart the executor's trainer at the same size, though its layout is still allowed."""
+    layout = kept.train
+    if (
+        layout.implementation != "libra"
+        or kept.train_gpus != best.train_gpus
+        or layout.numbers == best.train.numbers
+    ):
+        return False
+    return any(each.numbers == layout.numbers for each in train_layouts(problem, kept.train_gpus))
 
 
 def _with_wanted_split(problem: Problem, asked: SolvePlan, current: Plan) -> Problem:

@@ -80,7 +80,8 @@ class Cluster:
     """The cluster, who has its GPUs at the start, and what a plan may bring.
 
     train_layout, node_gpus: as in `RunStarted`. replica: makes one, by id, TP degree and node; raises UserError.
-    trainers: None where the trainer keeps its layout, or there is none.
+    trainers: None where the trainer keeps its layout, or there is none. restart: what each change but a loan takes,
+    for the executor's trainer.
     """
 
     num_nodes: int
@@ -89,3 +90,4 @@ class Cluster:
     node_gpus: tuple[int, ...]
     replica: Callable[[ReplicaId, int, NodeId], ReplicaPlan]
     trainers: Trainers | None = None
+    restart: JoinTime | None = None

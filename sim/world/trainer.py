@@ -24,6 +24,8 @@ class SimTrainer:
         self._plan = plan
         self._trainers = None if cluster is None else cluster.trainers
         self._has = ((), ()) if cluster is None else (cluster.train_layout, cluster.node_gpus)
+        self._restart = None if cluster is None else cluster.restart
+        self._has_loans = False
         self._emit = emit
         self._version = 0
         self._num_running = 0  # steps and publications
@@ -129,6 +131,8 @@ class SimTrainer:
             layout, node_gpus = self._has
             moves = action.node_gpus != node_gpus
             time = self._trainers.resize(layout, action.train_layout, moves=moves)
+            if self._restart is not None and not (action.lent or self._has_loans):
+                time = self._restart
         except UserError as error:
             self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, str(error)))
             return
@@ -153,6 +157,7 @@ class SimTrainer:
 
         def done() -> None:
             self._plan, self._has = plan, (action.train_layout, action.node_gpus)
+            self._has_loans = bool(action.lent)
             self._changing, self._num_lost = False, len(self._accumulated)
             held, self._held = self._held, []
             for begin in held:

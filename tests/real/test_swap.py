@@ -119,20 +119,19 @@ def test_the_planner_moves_a_gpu_to_the_trainer_by_its_own_decision(start):
 
 
 @pytest.mark.soak
-def test_a_new_trainer_that_fails_to_start_leaves_the_old_one_and_a_killed_rank_the_old_plan(start):
-    run = start(*forced(2, [1]), "executor.weight_sync.mode=disk")
-    run.until_step(1)
-    run.next_process("executor.trainer.worker").kill()
-    run.until(lambda: "rolled back" in run.kinds())
-    assert "did not start as DP 2" in run.changes()[0].why
-    assert num_ranks(run.out) == 1
-    (rank,) = run.running("executor.trainer.worker")
+def test_a_rank_killed_in_mid_swap_and_a_new_trainer_that_fails_to_start_both_leave_the_old_plan(start):
+    run = start(*forced(2, [1]), "executor.weight_sync.mode=disk", "executor.checkpoint.interval_steps=1")
     run.next_process("executor.world.solving")
+    (rank,) = run.running("executor.trainer.worker")
     rank.suspend()  # so that the change cannot get past it
     run.until(lambda: "under way" in run.kinds())
     rank.kill()
+    run.next_process("executor.trainer.worker")  # of the second attempt
+    assert num_ranks(run.out) == 1
+    run.next_process("executor.trainer.worker").kill()
     run.finish()
-    assert run.kinds() == ["rolled back", "interrupted", "applied"]
+    assert run.kinds() == ["interrupted", "rolled back", "applied"]
+    assert "did not start as DP 2" in run.changes()[1].why
     assert (len(attempts_of(run.out)), num_ranks(run.out)) == (2, 2)
 
 

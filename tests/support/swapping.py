@@ -61,8 +61,8 @@ CHANGES = act.DrainReplica | act.StopReplica | act.StartReplica | act.ResizeTrai
 
 def forced(train_gpus, rollout_tp) -> str:
     """The setting that forces this plan at once."""
-    keys = f"force_runtime_reconfigure: true, force_train_gpus: {train_gpus}, force_rollout_tp_list: {list(rollout_tp)}"
-    return f"global_resource_planner={{{keys}}}"
+    sizes = f"force_train_gpus: {train_gpus}, force_rollout_tp_list: {list(rollout_tp)}"
+    return f"global_resource_planner={{force_runtime_reconfigure: true, {sizes}}}"
 
 
 @dataclass(frozen=True)
@@ -71,6 +71,10 @@ class Machine:
 
     node_id: int
     address: str = "127.0.0.1"
+
+    @property
+    def name(self) -> str:
+        return f"node{self.node_id}"
 
     async def any_port(self) -> int:
         return 1
@@ -249,7 +253,7 @@ def _flat(text: str) -> list[str]:
     import yaml
 
     key, _, value = text.partition("=")
-    if not value.startswith("{") or key == "policies.planning":
+    if not value.startswith("{") or key in ("policies.planning", "workload.simulated"):
         return [text]
     return [f"{key}.{name}={item}" for name, item in yaml.safe_load(value).items()]
 

@@ -16,6 +16,9 @@ from libra.record.timeline import trace
 from sim.cluster import build_world
 from sim.config import SimConfig
 from sim.replay import replay
+from sim.report.plans import plan_sections
+from sim.results import RunResult
+from sim.results.labels import number
 from sim.simulation import simulate
 
 TREE = {
@@ -201,3 +204,11 @@ def test_a_size_that_is_no_trainer_replica_is_refused(tmp_path):
         match=r"global_resource_planner.elastic_hybrid_replica_size_gpus: 8 is not the trainer's TP 4",
     ):
         resolve(Document(tree, {}, tmp_path), {})
+
+
+@pytest.mark.slow
+def test_the_report_lists_each_loan_with_the_trainers_pause(paying):
+    page = "".join(plan_sections(RunResult(paying.directory)))
+    first = paying.events[paying.events["type"] == "TrainerResized"].iloc[0]
+    assert page.count("<tr") == 1 + len(resizes(paying))
+    assert f">{number(first.finished_s - first.started_s)}<" in page

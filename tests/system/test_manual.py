@@ -146,9 +146,9 @@ def test_only_a_launcher_that_starts_engines_drops_the_endpoints(export, capsys)
         assert ("127.0.0.1:8002" in capsys.readouterr().out) == is_kept
 
 
-def simulated(out, config=manual.R2E_SWAP.config):
+def simulated(out, config=manual.R2E_SWAP.config, sets=()):
     small = ["--set", "batch_size=24", "--set", "max_concurrent_rollouts=24"]
-    assert sim_main(["run", config, *small, "--out", str(out)]) == 0
+    assert sim_main(["run", config, *small, *sets, "--out", str(out)]) == 0
     return out
 
 
@@ -173,15 +173,15 @@ def test_a_sweep_reads_variables_and_its_axes_win(export, capsys):
     assert "instances = [{'tp': 2, 'count': 4}]" in shown
 
 
-def test_the_simulator_swaps_and_takes_longer_with_coupled_domains(tmp_path, export):
+def test_the_simulator_swaps_by_a_restart_for_a_real_job_and_with_coupled_domains(tmp_path, export):
     took_s = []
-    for decoupled in "10":
+    for trainer, decoupled in (("generic", "1"), ("generic", "0"), ("libra", "1")):
         export(SWAP | {"GRP_DECOUPLE_COMMUNICATION_DOMAINS": decoupled})
-        out = simulated(tmp_path / decoupled)
+        out = simulated(tmp_path / trainer / decoupled, sets=["--set", f"trainer.implementation={trainer}"])
         assert plans(out)[0] == (12, "2:2", "applied")
         swap = Run.open(out).plans.iloc[1]
         took_s.append(swap.applied_s - swap.ready_s)
-    assert took_s[1] > 2 * took_s[0]
+    assert min(took_s[1:]) > 2 * took_s[0]
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from executor.world.trainer import RealTrainer, ResizeFailed, TrainerHooks
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.errors import UserError
+from tests.support.fake_rollout import fake_rollout
 from tests.support.fake_run import FakeTrainer
 from tests.support.virtual_time import VirtualLoop
 
@@ -84,3 +85,22 @@ def test_gpus_go_from_a_stopped_replica_to_the_trainer_and_back():
         ledger.take(0, 2)
     ledger.give_back(0, (0,))
     assert lives.begin_start(act.StartReplica(1, 2, 0, "")).plan.gpus == (0, 7)
+
+
+def test_an_engine_that_wakes_also_loads_what_was_published_meanwhile(tmp_path):
+    async def test():
+        async with fake_rollout(tmp_path) as fake:
+            rollout, update = fake.rollout, fake.weights.update
+
+            async def publishing(replica_id, version, tp):
+                fake.weights.publish(2)
+                return await update(replica_id, version, tp)
+
+            rollout.engines.put_to_sleep(7, act.SleepReplica(0, ""))
+            await rollout.end_of(7)
+            fake.weights.publish(1)
+            fake.weights.update = publishing
+            rollout.engines.wake(8, act.WakeReplica(0, ""))
+            assert (await rollout.end_of(8)).weight_version == fake.launcher.server(0).engine.weights == 2
+
+    asyncio.run(test())
