@@ -18,6 +18,9 @@ from executor.engines.serving import Surroundings
 from executor.environments.chat import ChatTokens
 from executor.episodes import Episode, EpisodeStore
 from executor.launchers.base import Launcher
+from executor.lending.engines import WarmEngines
+from executor.lending.loans import LoanHooks, Loans
+from executor.lending.workers import WorkerLauncher
 from executor.results.dashboards import Dashboard
 from executor.results.evaluation import Evaluator
 from executor.results.final_model import FINAL, write_final_model
@@ -126,7 +129,8 @@ class RealWorld:
             stop_token_ids=tokens.stop_token_ids,
         )
         self.port = self._environment_port(tokens)
-        self.engines = self.engines_type(
+        lends = experiment.global_resource_planner.elastic_hybrid_planning_enabled
+        self.engines = (WarmEngines if lends else self.engines_type)(
             plan.replicas,
             engine_launcher(plan, launcher, folder),
             weights,
@@ -144,6 +148,7 @@ class RealWorld:
         )
         self.gpus = GpuLedger(self.engines.lives, plan.layout.gpus_per_node)
         self.restarts = self._restarts_on(launcher)
+        self._loans = self._loans_on(launcher)
         self._history: PlanHistory | None = None
         self._log = RunLog(folder.root, config, self.version, tokens, dashboards)
         self._evaluator = self._evaluator_of(held_out, tokens) if held_out else None
@@ -179,10 +184,10 @@ class RealWorld:
         self.start_s = self.clock.now_s()
 
     async def close(self) -> None:
-        """Stop evaluation and engines."""
+        """Stop evaluation, engines and joiners."""
         if self._evaluator:
             self._evaluator.stop()
-        await self.engines.close()
+        await asyncio.gather(self.engines.close(), *([self._loans.close()] if self._loans else []))
 
     def save_and_stop(self, reason: EndReason) -> None:
         """End the run after the train step under way, with a checkpoint."""
@@ -371,7 +376,23 @@ class RealWorld:
 
     def _resizer(self) -> Resizer | None:
         """What carries out `ResizeTrainer`."""
-        return None if self._plan.layout.colocated else self.restarts
+        return None if self._plan.layout.colocated else self._loans or self.restarts
+
+    def _loans_on(self, launcher: Launcher) -> Loans | None:
+        if not isinstance(self.engines, WarmEngines):
+            return None
+        plan, silence_s = self._plan, self._plan.config.heartbeat_timeout_s
+        logs, python = self._folder.logs, plan.config.trainer_python
+        start = WorkerLauncher(launcher, plan.model_path, logs, python, silence_s, plan.secret)
+        return Loans(
+            self._trainer,
+            self.restarts,
+            self.engines,
+            self.gpus,
+            plan.resolved.experiment.global_resource_planner,
+            LoanHooks(start, self.driver.emit, self.status.say, self.driver.spawn),
+            silence_s=silence_s,
+        )
 
     def _restarts_on(self, launcher: Launcher) -> Restarts:
         plan = self._plan

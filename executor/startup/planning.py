@@ -22,6 +22,7 @@ from libra.config.document import Document, Tree
 from libra.config.planning import (
     PLANNED,
     PLANNED_BEFORE,
+    configured_plan,
     preset_for_episodes,
     problem_of,
     request_of,
@@ -33,9 +34,11 @@ from libra.config.unchecked import origin_at, value_at
 from libra.cost.hardware import find_model
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.layout_search import TrainerLayoutConfig
+from libra.elastic.pool import HybridPool
 from libra.errors import UserError
 from libra.planner.history import TrajectorySizes
 from libra.planner.infeasible import require_plan
+from libra.planner.placement import place
 from libra.planner.plan import Plan
 from libra.planner.problem import TrainerAbilities
 from libra.planner.train_options import train_layouts
@@ -170,10 +173,7 @@ def real_solver(
     """
     planner = resolved.experiment.global_resource_planner
     if planner.elastic_hybrid_planning_enabled:
-        raise UserError(
-            "global_resource_planner.elastic_hybrid_planning_enabled: nothing can be lent to a real trainer; set it "
-            "to false"
-        )
+        _check_lending(resolved, shape, installed)
     if not planner.enabled:
         return None
     if installed is None and planner.runtime_dynamic_reconfiguration_enabled:
@@ -185,6 +185,25 @@ def real_solver(
     abilities = TrainerAbilities(layout=() if _plans_other_trainers(resolved) else layout)
     _require_plan(resolved, abilities)
     return solver_of(resolved, abilities, SimulatorProcess(resolved.tree()))
+
+
+def _check_lending(resolved: Resolved, shape: ModelShape, installed: Installed | None) -> None:
+    if installed is None:
+        raise UserError(
+            "global_resource_planner.elastic_hybrid_planning_enabled: the GPUs of externally started engines cannot "
+            "be lent; use executor.launcher: local or slurm"
+        )
+    experiment, key = resolved.experiment, "global_resource_planner.elastic_hybrid_min_rollout_gpus"
+    least, num_gpus = (
+        experiment.global_resource_planner.elastic_hybrid_min_rollout_gpus,
+        experiment.cluster.num_gpus,
+    )
+    if least >= num_gpus:
+        raise UserError(
+            f"{origin_at(resolved.document, key)}: {key}: {least} leaves none of the cluster's {num_gpus} GPUs to "
+            f"train; set less than the {sum(experiment.heterogeneous_rollout.tp_list())} that serve"
+        )
+    _check_prices(resolved, shape, installed)
 
 
 def _require_plan(resolved: Resolved, abilities: TrainerAbilities) -> None:
@@ -226,6 +245,26 @@ def _check_prices(resolved: Resolved, shape: ModelShape, installed: Installed | 
 
 def planning_note(resolved: Resolved) -> str:
     """What a person should know of the planning of this run, in one line; empty where there is none."""
+    return "; ".join(filter(None, (_lending_note(resolved), _plans_note(resolved))))
+
+
+def _lending_note(resolved: Resolved) -> str:
+    experiment, plan = resolved.experiment, configured_plan(resolved.experiment)
+    planner = experiment.global_resource_planner
+    if plan is None or not planner.elastic_hybrid_planning_enabled:
+        return ""
+    pool = HybridPool(place(plan, experiment.cluster), planner)
+    most = pool.capacity([replica.replica_id for replica in pool.placement.replicas])
+    if not most:
+        return (
+            f"can lend nothing under this split: no whole replicas make a multiple of {pool.replica_gpus} GPUs "
+            "beside those that must serve (elastic_hybrid_min_rollout_gpus, and at least one replica)"
+        )
+    how = "beside its process groups" if planner.decouple_communication_domains else "by restarting it"
+    return f"lends the trainer up to {most * pool.replica_gpus} GPUs, {how}"
+
+
+def _plans_note(resolved: Resolved) -> str:
     planner = resolved.experiment.global_resource_planner
     if not planner.enabled:
         return ""

@@ -30,7 +30,7 @@ from executor.launchers.port_pool import check_host
 from executor.results.dashboards import check_dashboards
 from executor.startup.memory import ENGINE_GIB as ENGINE_GIB  # released under this module
 from executor.startup.memory import RANK_GIB as RANK_GIB
-from executor.startup.memory import Verdict, check_host_memory, host_parts_gib, trainer_fit
+from executor.startup.memory import Verdict, check_host_memory, host_parts_gib, lendable_gpus, trainer_fit
 from executor.startup.model_source import ModelSource
 from executor.startup.plan import PROCESSED_LOGPROBS, RunPlan
 from executor.startup.planning import swaps_trainer
@@ -242,7 +242,9 @@ async def check_nodes(plan: RunPlan, launcher: Launcher, out: Path) -> list[Verd
     used = {node_id: launcher.node(node_id) for node_id in plan.layout.used_nodes}
     for node_id, node in used.items():
         engines = plan.most_replicas(node_id)
-        await _check_ports(plan, node, NUM_PORTS * (node_id == min(plan.layout.ranks)), len(engines))
+        num_joiners = -(-lendable_gpus(plan, node_id) // plan.trainer.model_gpus)
+        num_servers = num_joiners + (node_id == min(plan.layout.ranks))
+        await _check_ports(plan, node, NUM_PORTS * num_servers, len(engines))
         check_host_memory(plan, node_id, node.name, facts[node]["memory_gib"])
     if (forced := plan.as_forced()) is not None:
         _check_forced(forced, facts)

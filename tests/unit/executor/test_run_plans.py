@@ -188,10 +188,6 @@ def test_a_simulator_that_refuses_is_heard(tmp_path):
     ("sets", "said"),
     [
         (
-            ["global_resource_planner.elastic_hybrid_planning_enabled=true"],
-            "elastic_hybrid_planning_enabled: nothing can be lent to a real trainer",
-        ),
-        (
             ["executor.launcher=static", "executor.engines.endpoints=['http://127.0.0.1:1']"],
             "enabled: externally started engines cannot be changed by a plan",
         ),
