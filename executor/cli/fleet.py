@@ -8,6 +8,7 @@ import time
 import uuid
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
+from itertools import chain
 from pathlib import Path
 
 from executor.cli import checking
@@ -29,7 +30,9 @@ from libra.config.document import apply_sets, load_document
 from libra.config.env_table import VARIABLES
 from libra.config.examples import find_experiment
 from libra.config.fleet import ResolvedFleet
+from libra.config.unchecked import value_at
 from libra.errors import UserError
+from libra.fleet import topology
 from libra.fleet.gpus import gpu_ranges
 from libra.fleet.names import Role
 from libra.fleet_runs.figures import fleet_figures
@@ -40,8 +43,9 @@ def _load(args: argparse.Namespace) -> ResolvedFleet:
     args.experiment = find_experiment(args.experiment)  # a batch script names the file
     document = load_document(args.experiment)
     apply_sets(document, [*args.sets, *([f"executor.launcher={args.launcher}"] if args.launcher else [])])
-    if exported := [name for name in VARIABLES if os.environ.get(name, "").strip()]:
-        say(f"note: exported, but not read for a fleet, which takes --set: {', '.join(exported)}")
+    unread = [*VARIABLES, *(() if value_at(document, "fleet.dual") else chain(*topology.VARIABLES))]
+    if exported := [name for name in unread if os.environ.get(name, "").strip()]:
+        say(f"note: exported, but not read for this fleet; use --set instead: {', '.join(exported)}")
     return resolve_real_fleet(document)
 
 

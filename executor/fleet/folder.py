@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from executor.fleet.plan import PIPELINES, FleetPlan, PipelinePlan, of_pipeline
-from executor.store.run_folder import RunFinished, RunFolder, write_json
+from executor.store.run_folder import RunFinished, RunFolder, stored_config, write_json
 from libra.config.document import load_document
 from libra.errors import UserError
 from libra.record.versions import VERSION_KEY
@@ -92,8 +92,10 @@ def write_pool(root: Path, pipelines: Sequence[str], holders: Sequence[Mapping[s
 def read_pool(root: Path) -> tuple[list[str], list[dict[str, Any]]]:
     """What `write_pool` was given; nothing where the folder is no fleet's, or the file is damaged."""
     try:
+        if stored_config(root) != _IDENTITY:  # a single run has taken the folder over
+            return [], []
         stored = json.loads((root / POOL_FILE).read_bytes())
         holders = [{key: str(row[key]) for key in ("gpus", "pipeline", "use")} for row in stored["gpus"]]
         return [str(name) for name in stored["pipelines"]], holders
-    except (OSError, ValueError, TypeError, KeyError):
+    except (UserError, OSError, ValueError, TypeError, KeyError):
         return [], []

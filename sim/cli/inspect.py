@@ -30,7 +30,7 @@ def write_and_print_report(directory: Path, out: Path | None) -> None:
     from sim.report import write_report
     from sim.results import open_result
 
-    if is_fleet(record := last_attempt(directory)):
+    if is_fleet(record := last_attempt(directory), world="executor"):  # a simulated one comes with its page
         from sim.fleet.report import report_record
 
         lines, path = report_record(record, out or directory)

@@ -21,10 +21,11 @@ from sim.fleet.simulation import make_controller
 from sim.replay import ReplayResult, version_note
 
 
-def is_fleet(directory: Path) -> bool:
-    """Whether a run directory is a fleet's."""
+def is_fleet(directory: Path, world: str = "") -> bool:
+    """Whether a run directory is a fleet's. world: `sim` or `executor`; empty for either."""
     try:
-        return json.loads((directory / "manifest.json").read_bytes()).get("kind") == KIND
+        manifest = json.loads((directory / "manifest.json").read_bytes())
+        return manifest.get("kind") == KIND and world in ("", manifest.get("world"))
     except (OSError, ValueError, AttributeError):
         return False
 

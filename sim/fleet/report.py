@@ -100,10 +100,9 @@ def write_page(name: str, run: FleetRun, figures: FleetFigures, costs: str = "")
 
 
 def report_record(record: Path, out: Path) -> tuple[list[str], Path]:
-    """Write the page of a recorded fleet, real or simulated, into `out`. Returns its table and the page's path."""
+    """Write the page of a real fleet's record into `out`. Returns its table and the page's path."""
     manifest, figures = read_json(record / "manifest.json"), read_figures(record)
-    is_real = manifest.get("world") == "executor"
-    source = f"Measured in a real run, attempt {record.name}" if is_real else "Simulated"
+    source = f"Measured in a real run, attempt {record.name}"
     name = str(manifest.get("config", {}).get("name", record.name))
     png, html = _page(name, read_slices(record), figures, source, manifest.get("notes", []))
     try:

@@ -3,6 +3,8 @@
 import json
 import os
 import signal
+import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -175,3 +177,16 @@ def test_an_engines_death_and_a_killed_driver_lose_no_prompt(tmp_path, model):
     assert_ends(again, 0)
     for folder in (a, b):
         assert_each_prompt_once(folder, 40)
+
+
+@pytest.mark.soak
+def test_the_gpu_benchmarks_phase_is_rehearsed(tmp_path):
+    argv = [sys.executable, "-m", "benchmarks.gpu", "--phases", "fleet", "--out", str(tmp_path)]
+    subprocess.run(argv, cwd=ROOT, check=True)
+    result = json.loads((tmp_path / "fleet.json").read_text())
+    assert result["replays"]
+    assert result["logprob_diff_mean"] < 1e-4
+    assert (
+        result["predicted"].keys() == result["measured"].keys() == {"alone_step_s", "shared_step_s", "gain"}
+    )
+    assert 0 < result["handover"]["engine_s"] < result["handover"]["handover_s"]

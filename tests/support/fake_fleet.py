@@ -38,7 +38,7 @@ def fleet_document(folder: Path, layout: str, *sets: str) -> Document:
     """Pipelines a and b of the stand-in experiment, whose model lies in `folder`."""
     if not (folder / "model").exists():
         write_model(folder / "model")
-    (folder / "one.yaml").write_text(EXPERIMENT)
+    (folder / "one.yaml").write_text(EXPERIMENT.replace(", num_keys: 5", ""))
     num_gpus, mappings = LAYOUTS[layout]
     pipelines = {
         name: {

@@ -189,3 +189,22 @@ def test_an_allocator_that_is_named_twice_runs_once(fleet_file, tmp_path, capsys
     assert main(["fleet", str(fleet_file), *argv]) == 0
     assert "pool: 8 GPUs" in capsys.readouterr().out
     assert (tmp_path / "run" / "manifest.json").exists()
+
+
+@pytest.mark.slow
+def test_pipelines_that_yield_during_tool_calls_share_one_gpu_with_a_gain(tmp_path):
+    from benchmarks.gpu.whole_run.fleet import ToolJob, predict, write_files
+
+    gains = []
+    for yield_after_s in ("null", "0.5"):
+        (folder := tmp_path / yield_after_s).mkdir()
+        job, sets = ToolJob(prompts=2, tool_s=30.0), [f"fleet.yield_after_s={yield_after_s}"]
+        alone, together = write_files(folder, job, "Qwen3-0.6B", "H200", "model", sets)
+        gains.append(predict(alone, together, job)["gain"])
+    assert gains[0] < 1 < 1.5 < gains[1] < 2
+    assert main(["fleet", str(together), "--out", str(tmp_path / "run")]) == 0
+    assert main(["replay", str(tmp_path / "run")]) == 0
+
+
+def test_fluid_rollouts_cannot_yield(fleet_file, refused):
+    assert "set sim.rollouts: turns" in refused("fleet", fleet_file, "--set", "fleet.yield_after_s=1")

@@ -77,6 +77,22 @@ def test_turns_that_a_peer_preempts_keep_their_tokens(tmp_path):
     assert [run.prompts(name) for name in "ab"] == [[0, 1, 2, 3]] * 2
 
 
+@pytest.mark.parametrize("yield_after_s", ["null", "0.05"])
+def test_a_pipeline_that_only_waits_for_tools_can_yield_its_gpu(tmp_path, yield_after_s):
+    environment = (
+        "{kind: 'benchmarks.gpu.whole_run.fleet:ToolEnvironment', prompt_tokens: 8, output_tokens: 2, "
+    )
+    environment += "result_tokens: 2, tool_s: 1.0}"
+    sets = (*for_both("total_steps=1", f"workload.environment={environment}"), "fleet.allocator={}")
+    run = run_fake_fleet(tmp_path, "one GPU", *ON_POLICY, *sets, f"fleet.yield_after_s={yield_after_s}")
+    assert_clean(run)
+    pauses = [
+        json.loads(row["fields"])["is_paused"] for row in run.table("events") if row["type"] == "DemandPaused"
+    ]
+    assert pauses.count(True) == pauses.count(False)
+    assert bool(pauses) == (yield_after_s != "null")
+
+
 def test_under_strict_the_first_error_cancels_the_peer_and_stays_on_top(tmp_path, capsys):
     sets = (*ON_POLICY, "fleet.strict=true", "fleet.pipelines.a.set.total_steps=500")
     run = run_fake_fleet(tmp_path, "full", *sets, trainers={"b": FakeTrainer(fail_at=2)})
