@@ -64,7 +64,7 @@ class PlanHistory:
 
     def close(self, failure: str) -> None:
         """The attempt is over. failure: its error; empty for none."""
-        if failure and self._fallback is not None:
+        if failure and self._fallback not in (None, self._file.in_force):
             given_up, self._file.in_force = self._file.in_force, self._fallback
             why = f"the attempt failed before a step under it: {failure}"
             self._add(Entry("rolled back", self._version, str(given_up), why))

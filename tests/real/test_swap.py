@@ -137,7 +137,7 @@ def test_a_rank_killed_in_mid_swap_and_a_new_trainer_that_fails_to_start_both_le
 
 @pytest.mark.soak
 def test_an_engine_killed_in_mid_swap_restores_the_plan_and_a_killed_run_resumes_under_the_new_one(start):
-    """Only version 2 is published, so new engines need what the trainer before the restart had kept."""
+    """With a sync after every second step, a restart may have to rescue the published version."""
     sets = (*forced(1, [1, 1]), "train_gpus=2", "sync_interval=2", "max_head_offpolicyness=2")
     sets += (f"{PLANNER}.warmup_steps=2", f"{PLANNER}.plan_interval=1")
     run = start(*sets)
