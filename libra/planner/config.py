@@ -112,7 +112,7 @@ class PlannerConfig(ElasticHybridConfig):
     runtime_manage_rollout_processes: bool = True
     """Let plans start and stop replicas; false only records such plans."""
     runtime_reconfigure_training: bool | None = None
-    """Let the search change the trainer's layout; null allows it in simulations only."""
+    """Let plans change the trainer's layout, which restarts a real one; null allows it in simulations only."""
     runtime_training_pool_plan_only: bool = False
     """Only record plans that would change the trainer."""
     runtime_training_pool_target_gpus: int = 0

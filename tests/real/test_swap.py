@@ -1,5 +1,6 @@
 """Cluster swaps on real vLLM and Megatron, from the command line. Every load of weights is verified by log-probs."""
 
+import asyncio
 import contextlib
 import json
 import os
@@ -12,12 +13,16 @@ import pytest
 
 from executor.store.plan_file import PlanFile
 from executor.store.run_state import request_stop
+from executor.swap.trainer import LaunchedTrainer, Ranks
+from executor.trainer.processes import TrainerProcesses
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.record.reader import Run
 from tests.real.slurm.test_manual import assert_swapped, model_with_uneven_answers
 from tests.real.test_run import Command, assert_replays, attempts_of, model, steps_of
 from tests.support import manual
+from tests.support.fake_run import this_machine
+from tests.support.plain_grpo import batch_of, config_of
 from tests.support.slurm import until
 from tests.support.swapping import actions_of, events_of
 
@@ -196,3 +201,31 @@ def test_the_swap_job_of_the_manual_runs_on_this_machine(tmp_path):
     assert done.returncode == 0, done.stderr
     assert_swapped(out)
     assert_replays(attempts_of(out)[0])
+
+
+def test_a_trainer_writes_the_published_version_after_training_has_moved_on(model, tmp_path):
+    """What a restart needs under direct sync with `sync_interval` above 1."""
+
+    async def start(ranks):
+        return await TrainerProcesses.start(ranks.config, model, tmp_path, ranks.nodes)
+
+    async def test():
+        trainer = LaunchedTrainer(start, 60.0, "")
+        await trainer.launch(Ranks(config_of(), {this_machine(): 1}, {}, 0, None))
+        try:
+            await trainer.wait_ready()
+            await trainer.step(batch_of(1), 1)
+            await trainer.publish(1, "direct")
+            await trainer.publish(1, "disk", tmp_path / "published")
+            await trainer.step(batch_of(2), 2)
+            await trainer.publish(2, "disk", tmp_path / "published")
+            await trainer.write_kept(1, tmp_path / "rescued")
+        finally:
+            await trainer.shut_down()
+
+    asyncio.run(test())
+    rescued, first, second = (
+        (tmp_path / name / "model.safetensors").read_bytes()
+        for name in ("rescued/v000001", "published/v000001", "published/v000002")
+    )
+    assert rescued == first != second
