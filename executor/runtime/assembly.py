@@ -325,6 +325,14 @@ class RealWorld:
             self._weights.forget(event.replica_id)
         self.driver.emit(event)
 
+    async def _may_begin(self, version: int) -> None:
+        """A plan is forced in order to see it applied, so a short run saves its last step for it."""
+        experiment = self._plan.resolved.experiment
+        planner = experiment.global_resource_planner
+        is_forced = planner.force_runtime_reconfigure and planner.runtime_dynamic_reconfiguration_enabled
+        if self._history is not None and is_forced and version == experiment.total_steps:
+            await self._history.at_rest.wait()
+
     async def _before_step(self) -> None:
         """Wait until the trainer's GPUs are free."""
         if self._plan.layout.colocated:
@@ -358,7 +366,7 @@ class RealWorld:
             self.clock,
             self.driver.emit,
             self.driver.spawn,
-            TrainerHooks(self._after_step, self._logged, self._log.add_batch),
+            TrainerHooks(self._after_step, self._logged, self._log.add_batch, self._may_begin),
             self._weights.publish,
             max_empty_batches=plan.trainer.grpo.max_empty_batches,
             before_step=self._before_step,

@@ -4,6 +4,7 @@ A plan is in force once all its steps have succeeded. A run that is killed befor
 does a run whose new trainer fails before its first step, for example for lack of memory.
 """
 
+import asyncio
 from collections.abc import Callable
 from pathlib import Path
 
@@ -19,7 +20,10 @@ _STEPS = (act.DrainReplica, act.StopReplica, act.StartReplica, act.ResizeTrainer
 
 
 class PlanHistory:
-    """begins_with: the attempt's plan. configured_layout: see `PlanFile`. show: prints a line. Raises UserError."""
+    """begins_with: the attempt's plan. configured_layout: see `PlanFile`. show: prints a line. Raises UserError.
+
+    at_rest: set while neither a search nor a change of plans is under way.
+    """
 
     def __init__(
         self,
@@ -32,6 +36,9 @@ class PlanHistory:
         self._root, self._view, self._show = root, view, show
         self._file = PlanFile(begins_with, configured_layout, PlanFile.read(root).entries)
         self._reason = ""  # of the last search
+        self._num_searches = 0
+        self.at_rest = asyncio.Event()
+        self.at_rest.set()
         self._found: StoredPlan | None = None
         self._change: tuple[Entry, StoredPlan, float] | None = None  # under way, and since when
         self._pending: set[int] = set()
@@ -44,6 +51,7 @@ class PlanHistory:
     def on_step(self, step: Step) -> None:
         """Take in what the controller has just handled."""
         event = step.event
+        self._num_searches -= isinstance(self._view.closed, act.SolvePlan)
         if isinstance(event, ev.PlanReady):
             self._found = StoredPlan(event.train_layout, event.rollout_tp)
         elif isinstance(event, ev.TrainStepFinished):
@@ -55,12 +63,17 @@ class PlanHistory:
         for action_id, action in enumerate(step.actions, step.first_action_id):
             if isinstance(action, act.SolvePlan):
                 self._reason = action.reason
+                self._num_searches += 1
             elif isinstance(action, act.DeclinePlan) and self._found is not None:
                 self._add(Entry("declined", self._version, str(self._found), action.reason), shown=False)
             elif isinstance(action, _STEPS):
                 self._asked(action_id, action, step.now_s)
         if self._change is not None and not self._pending:
             self._change_ended(step.now_s)
+        if self._num_searches or self._change is not None:
+            self.at_rest.clear()
+        else:
+            self.at_rest.set()
 
     def close(self, failure: str) -> None:
         """The attempt is over. failure: its error; empty for none."""

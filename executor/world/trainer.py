@@ -90,12 +90,14 @@ class StepLog:
 class TrainerHooks:
     """What happens around steps. checkpoint(version, progress): write one if due. logged(row): a step is done.
 
-    trained(version, episodes): receives the batch of that step.
+    trained(version, episodes): receives the batch of that step. may_begin(version): holds that step back, while a
+    change of the trainer can still go first.
     """
 
     checkpoint: Callable[[int, Progress], Awaitable[None]]
     logged: Callable[[StepLog], None]
     trained: Callable[[int, list[Episode]], None] = lambda version, episodes: None
+    may_begin: Callable[[int], Awaitable[None]] | None = None
 
 
 class RealTrainer:
@@ -159,6 +161,8 @@ class RealTrainer:
         await self._stepping.acquire()
 
     async def _step(self, action_id: ActionId, group_ids: tuple[GroupId, ...]) -> None:
+        if self._hooks.may_begin is not None:
+            await self._hooks.may_begin(self._version + 1)
         async with self._stepping:
             if self._before_step is not None:
                 await self._before_step()

@@ -53,14 +53,11 @@ def rehearse(tmp_path, monkeypatch, export):
     monkeypatch.setattr("executor.runtime.assembly.RealPlanner", partial(RealPlanner, apart=in_process))
 
     def run(job, more=None):
-        step_s = 0.2 if job is manual.R2E_SWAP else 0.0  # time for a search before the last step
         with manual.searxng() as url:
             export(
                 job.variables(write_model(tmp_path / "model", hidden_size=64), tmp_path, url) | (more or {})
             )
-            done = run_fake(
-                tmp_path, given=plan_of(job), trainer=FakeTrainer(signal=False, step_s=step_s), limit_s=240.0
-            )
+            done = run_fake(tmp_path, given=plan_of(job), trainer=FakeTrainer(signal=False), limit_s=240.0)
         assert (done.outcome.reason, done.outcome.error) == (EndReason.STEPS_DONE, None)
         assert len(done.steps) == job.num_steps
         return done

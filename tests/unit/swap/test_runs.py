@@ -3,6 +3,7 @@
 import asyncio
 import json
 import re
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -12,6 +13,7 @@ from executor.engines.command import Installed
 from executor.startup.preflight import _check_forced
 from executor.store.run_folder import RunFolder
 from executor.testing.fake_engine import FakeConfig
+from executor.world.planner import RealPlanner
 from libra.core import events as ev
 from libra.core.ids import EndReason
 from libra.errors import UserError
@@ -164,10 +166,23 @@ def test_a_version_that_only_the_old_trainer_held_reaches_a_new_engine(swaps):
     assert not list(swaps.root.glob("weights/v*"))
 
 
+def test_a_short_run_keeps_its_last_step_for_a_forced_plan(swaps, monkeypatch):
+    async def slowly(solve, action):
+        await asyncio.sleep(0.3)
+        return solve(action)
+
+    monkeypatch.setattr("executor.runtime.assembly.RealPlanner", partial(RealPlanner, apart=slowly))
+    run = swaps.run(GROW, "total_steps=4", step_s=0.0)
+    assert (run.outcome.reason, swaps.kinds()) == (EndReason.STEPS_DONE, ["applied"])
+    assert run.trainer.calls.index("launch 4") < run.trainer.calls.index("step 4")
+
+
 def test_the_last_step_in_the_middle_of_a_change_keeps_its_trainer_and_is_evaluated(swaps):
     """The trainer would grow after the engines have stopped, which they do during the last step."""
-    sets = (forced(6, [1, 1]), "heterogeneous_rollout.instances=[{tp: 2, count: 3}]", "total_steps=2")
-    sets += (
+    sets = (
+        "policies.planning={kind: 'tests.support.splitting:Always', train_gpus: 6, rollout_tp: [1, 1]}",
+        "heterogeneous_rollout.instances=[{tp: 2, count: 3}]",
+        "total_steps=2",
         f"{PLANNER}.runtime_rollout_reconfigure_strategy=restart_all",
         "executor.evaluation.enabled=true",
     )
