@@ -36,7 +36,8 @@ PUBLIC: Final = {
         "libra.core.actions": (
             "Action CLOSING_EVENTS FetchPrompts StartTrajectory SubmitTurn AbortTurn MigrateTrajectory "
             "DropTrajectory StartTrainStep PublishWeights LoadWeights StartReplica DrainReplica StopReplica "
-            "SleepReplica WakeReplica ResizeTrainer SolvePlan DeclinePlan StopRun SetTimer AccumulateGradients"
+            "SleepReplica WakeReplica ResizeTrainer SolvePlan DeclinePlan StopRun SetTimer "
+            "AccumulateGradients EvictTrajectory"
         ),
         "libra.core.views": "SampledMetrics ReplicaView TrainerView TrajectoryView GroupView ClusterView",
         "libra.core.ids": (

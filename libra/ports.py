@@ -20,6 +20,7 @@ from libra.core.actions import (
     DeclinePlan,
     DrainReplica,
     DropTrajectory,
+    EvictTrajectory,
     FetchPrompts,
     LoadWeights,
     MigrateTrajectory,
@@ -271,7 +272,7 @@ def dispatch(ports: Ports, action_id: ActionId, action: Action) -> None:  # noqa
             ports.planner.solve(action_id, action)
         case SetTimer():
             ports.clock.set_timer(action_id, action)
-        case DeclinePlan() | StopRun():
+        case DeclinePlan() | StopRun() | EvictTrajectory():
             pass
         case _:
             assert_never(action)

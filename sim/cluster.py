@@ -199,8 +199,8 @@ class _Trainers:
             mean = num_tokens / num_trajectories if num_trajectories else 0.0
             return train.step_s(num_tokens, mean) + offload_s
 
-        def streamed_s(trajectory_tokens: Sequence[int], last: bool) -> float:
-            return part_s(train, trajectory_tokens, last=last) + offload_s * last
+        def streamed_s(trajectory_tokens: Sequence[int], num_ranks: int, last: bool) -> float:
+            return part_s(train, trajectory_tokens, num_ranks or layout.dp, last=last) + offload_s * last
 
         publish_s = colocation.publish_s() if colocation else self._sync.publish_s(layout.num_gpus)
         return TrainerPlan(step_s, publish_s, streamed_s)

@@ -51,7 +51,7 @@ class World:
 
     cluster: None where nothing is known of it but its parts; then these stay as they are. solve: finds plans; None
     where nobody does. colocated: the trainer uses the GPUs of all replicas but `dedicated_replicas`. train_part_s:
-    see `TrainerPlan`.
+    see `TrainerPlan`. train_layout: of the trainer, where there is no `cluster`.
     """
 
     replicas: list[ReplicaPlan]
@@ -64,7 +64,8 @@ class World:
     solve: Solve | None = None
     colocated: bool = False
     dedicated_replicas: tuple[ReplicaId, ...] = ()
-    train_part_s: Callable[[Sequence[int], bool], float] | None = None
+    train_part_s: Callable[[Sequence[int], int, bool], float] | None = None
+    train_layout: tuple[int, ...] = ()
 
 
 class SimDriver:
@@ -93,6 +94,7 @@ class SimDriver:
         self._environment = SimEnvironment(clock, episodes, config.tool_timeout_s, emit)
         self._cluster = world.cluster
         self._colocated, self._dedicated = world.colocated, world.dedicated_replicas
+        self._train_layout = world.train_layout
         trainer = TrainerPlan(world.train_step_s, world.publish_s, world.train_part_s)
         self._trainer = SimTrainer(clock, trainer, emit, world.cluster)
         self.engines = SimEngines(
@@ -157,7 +159,10 @@ class SimDriver:
         cluster = self._cluster
         if cluster is None:
             return ev.RunStarted(
-                self._source.supply, colocated=self._colocated, dedicated_replicas=self._dedicated
+                self._source.supply,
+                train_layout=self._train_layout,
+                colocated=self._colocated,
+                dedicated_replicas=self._dedicated,
             )
         return ev.RunStarted(
             self._source.supply,

@@ -13,6 +13,7 @@ from pydantic import Field
 
 from libra.config.validate import at_least
 from libra.core.ids import ReplicaId
+from libra.core.ranks import dp_ranks_by_replica, sleeping_together
 from libra.cost.colocation import ColocationCost, share_beside_trainer
 from libra.cost.config import CostConfig
 from libra.cost.hardware import find_gpu, find_model
@@ -25,6 +26,7 @@ from libra.cost.training.layout_search import TrainerLayoutConfig, TrainerPool, 
 from libra.cost.transitions import TransitionCost
 from libra.errors import UserError
 from libra.planner.config import PlannerConfig
+from libra.planner.placement import first_fit
 from libra.policies.registry import kinds, may_set_priorities
 from libra.workloads.opening import WorkloadConfig
 
@@ -325,12 +327,6 @@ class ExperimentConfig:
             )
 
     def _check_streaming(self) -> None:
-        lends = self.stream_training and self.colocate
-        if self.policies.training.get("take_back_at") is not None and not lends:
-            raise ValueError(
-                "policies.training.take_back_at: has no effect unless colocate and stream_training are true; set "
-                "both, or remove it"
-            )
         if self.stream_training and not self.training:
             raise ValueError(
                 "stream_training: true, but train_gpus is 0; give the trainer GPUs, or set it to false"
@@ -340,11 +336,15 @@ class ExperimentConfig:
                 f"stream_training: true, but trainer.mini_batches is {self.trainer.mini_batches}, and mini-batches "
                 "are cut from the whole batch; set mini_batches to 1, or stream_training to false"
             )
-        if lends and not self.dedicated_replicas:
-            raise ValueError(
-                "stream_training: true, but the colocated trainer uses every replica's GPUs, so none could finish "
-                "the batch while it computes; lower train_gpus, or set stream_training to false"
-            )
+        if self.stream_training and self.colocate and not self.dedicated_replicas:
+            degrees, layout = self.heterogeneous_rollout.tp_list(), self.train_layout()
+            nodes = first_fit(degrees, self.cluster.gpus_per_node)
+            places = [(ReplicaId(i), tp, nodes[i]) for i, tp in enumerate(degrees)]
+            if len(sleeping_together(dp_ranks_by_replica(layout.numbers, places))) < 2:
+                raise ValueError(
+                    f"stream_training: true, but the colocated trainer ({layout}) can compute only while every "
+                    "replica sleeps; use more replicas and data-parallel ranks, or set stream_training to false"
+                )
 
     def _check_catalogue(self) -> None:
         """GPU and model are known, and the model fits on every TP degree."""

@@ -101,6 +101,14 @@ class DropTrajectory:
 
 
 @value
+class EvictTrajectory:
+    """Forget which replica a ready trajectory, or one in a tool, lives on; the router places it like a new one."""
+
+    trajectory_id: TrajectoryId
+    reason: str
+
+
+@value
 class StartTrainStep:
     """Train on complete groups. Sizes are those of the finished trajectories in them.
 
@@ -121,12 +129,14 @@ class AccumulateGradients:
 
     The groups belong to that step from now on and cannot be dropped. Without groups, this discards what was
     accumulated and frees those groups; so does a failure, of this action or of the step. trajectory_tokens: the
-    length of each trajectory.
+    length of each trajectory. dp_ranks: the data-parallel ranks that compute; empty for all. In a colocated run
+    replicas may serve on the GPUs of the others.
     """
 
     group_ids: tuple[GroupId, ...]
     trajectory_tokens: tuple[int, ...]
     reason: str
+    dp_ranks: tuple[int, ...] = ()
 
 
 @value
@@ -276,6 +286,7 @@ Action: TypeAlias = (
     | WakeReplica
     | StopRun
     | AccumulateGradients
+    | EvictTrajectory
 )
 
 CLOSING_EVENTS: Final[dict[type[Action], tuple[type, ...]]] = {
@@ -285,6 +296,7 @@ CLOSING_EVENTS: Final[dict[type[Action], tuple[type, ...]]] = {
     AbortTurn: (),  # closed with the SubmitTurn that it names
     MigrateTrajectory: (TrajectoryMigrated, ActionFailed),
     DropTrajectory: (),  # at once
+    EvictTrajectory: (),  # at once
     StartTrainStep: (TrainStepFinished, ActionFailed),
     AccumulateGradients: (GradientsAccumulated, ActionFailed),
     PublishWeights: (WeightsPublished, ActionFailed),

@@ -47,6 +47,11 @@ def apply(state: ClusterState, action_id: ActionId, action: act.Action) -> None:
         case act.DropTrajectory():
             _drop_trajectory(state, action)
             return
+        case act.EvictTrajectory():
+            trajectory = _live(state, action.trajectory_id, action)
+            require(trajectory.place in (Place.READY, Place.IN_TOOL) and not trajectory.migrating, action)
+            state.change_residence(trajectory, None)
+            return
         case act.StartTrainStep():
             _start_train_step(state, action)
         case act.AccumulateGradients():
@@ -205,10 +210,12 @@ def _start_train_step(state: ClusterState, action: act.StartTrainStep) -> None:
 def _accumulate_gradients(state: ClusterState, action: act.AccumulateGradients) -> None:
     trainer = state.trainer
     require(state.training and not trainer.stepping and not trainer.accumulating, action)
-    if trainer.colocated:
-        require_vacant_gpus(state)
+    dp_size = trainer.layout[3] if trainer.layout else 1
+    require(len(set(action.dp_ranks) & set(range(dp_size))) == len(action.dp_ranks), action)
     if not action.group_ids:
         state.release_accumulated()
+    elif trainer.colocated:
+        require_vacant_gpus(state, action.dp_ranks)
     lengths: list[int] = []
     for group_id in action.group_ids:
         lengths += _begin_training(state, _trainable(state, group_id, action))

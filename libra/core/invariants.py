@@ -23,8 +23,8 @@ I10 Looking only: a policy changes nothing that its view or the event shows (und
 I11 No GPU twice: trainer and replicas never have more GPUs of a node than it has. A replica has its `tp` from
     `StartReplica` on, until it has stopped or its loss was noticed, also while it is asleep; a trainer that changes
     has those of both layouts. (Not counted where the world does not tell its cluster, as where others share it.)
-    A colocated trainer has no GPUs of its own: from its first gradient until the step's publication only dedicated
-    replicas are awake.
+    A colocated trainer has no GPUs of its own: its ranks compute only where the replicas sleep, and from its
+    first gradient until the step's publication only dedicated replicas start.
 """
 
 from typing import Final

@@ -15,6 +15,7 @@ from libra.core.entities import Replica
 from libra.core.events import LAYOUT, MetricsSampled, ReplicaReady, TrainerResized
 from libra.core.ids import ReplicaId, ReplicaStatus
 from libra.core.invariants import InvariantViolation, require
+from libra.core.ranks import dp_ranks_by_replica
 from libra.core.state import GONE, VACANT, ClusterState
 from libra.core.views import SampledMetrics
 
@@ -88,10 +89,17 @@ def _require_idle_trainer(state: ClusterState, action: StartReplica | WakeReplic
         raise InvariantViolation(11, f"{action} comes before the colocated trainer has published its step")
 
 
-def require_vacant_gpus(state: ClusterState) -> None:
-    """Refuse a colocated train step while a replica on its GPUs is awake."""
-    for replica in state.replicas.values():
-        if replica.status not in VACANT and replica.replica_id not in state.trainer.dedicated_replicas:
+def require_vacant_gpus(state: ClusterState, dp_ranks: tuple[int, ...] = ()) -> None:
+    """Refuse work of a colocated trainer, or of some of its DP ranks, while a replica on these GPUs is awake."""
+    trainer = state.trainer
+    shared = [each for each in state.replicas.values() if each.replica_id not in trainer.dedicated_replicas]
+    if dp_ranks:
+        ranks = dp_ranks_by_replica(
+            trainer.layout, [(each.replica_id, each.tp, each.node_id) for each in shared]
+        )
+        shared = [each for each in shared if not ranks[each.replica_id].isdisjoint(dp_ranks)]
+    for replica in shared:
+        if replica.status not in VACANT:
             raise InvariantViolation(
                 11,
                 f"a colocated train step starts while replica {replica.replica_id} is {replica.status}; "

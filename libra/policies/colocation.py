@@ -5,20 +5,16 @@ weights. Turns in flight when a replica goes to sleep keep their tokens. They re
 GPUs of its own and never sleeps, or after the wake-up.
 """
 
-from bisect import bisect_right
-from collections.abc import Iterator, Sequence
-from typing import Final
+from collections.abc import Iterator
+from math import ceil
 
-from libra.core import events as ev
-from libra.core.actions import Action, SleepReplica, WakeReplica
-from libra.core.ids import GroupId, Place, ReplicaStatus
+from libra.core.actions import AbortTurn, Action, EvictTrajectory, SleepReplica, WakeReplica
+from libra.core.ids import Place, ReplicaId, ReplicaStatus, TrajectoryId
+from libra.core.ranks import dp_ranks_by_replica
 from libra.core.state import VACANT
-from libra.core.views import ClusterView, GroupView, ReplicaView
+from libra.core.views import ClusterView, ReplicaView
 
-_FIRST_SHARE: Final = 0.75
-"""Of a batch: the take-back point until a step has been measured."""
-_SMOOTHING: Final = 0.5
-"""Weight of the newest step in the take-back point."""
+_SPREAD = "the trainer's GPUs serve again"
 
 
 def shared_replicas(view: ClusterView) -> list[ReplicaView]:
@@ -49,61 +45,48 @@ def wake_replicas(view: ClusterView) -> Iterator[Action]:
             yield WakeReplica(replica.replica_id, f"version {view.trainer.published_version}")
 
 
-class TakeBack:
-    """Decides when a streaming trainer takes its GPUs back from rollout, before its batch is complete.
+def dp_ranks_of(view: ClusterView) -> dict[ReplicaId, frozenset[int]]:
+    """The trainer's data-parallel ranks that each shared replica keeps from computing while it is awake."""
+    places = [(each.replica_id, each.tp, each.node_id) for each in shared_replicas(view)]
+    return dp_ranks_by_replica(view.trainer.layout, places)
 
-    It does so once enough finished trajectories wait. Too early, the dedicated replicas are crowded while the trainer
-    idles; too late, the step ends long after its last group. So after each step the number moves towards the one at
-    the latest moment that would not have delayed that step. share: a fixed number instead, as a share of the batch.
-    """
 
-    def __init__(self, batch_size: int, share: float | None) -> None:
-        self._learns = share is None
-        self._threshold = batch_size * (_FIRST_SHARE if share is None else share)
-        self._finished: list[tuple[float, int]] = [(0.0, 0)]  # since the last step: time, number waiting
-        self._completed_s: dict[GroupId, float] = {}
-        self._arrivals: list[tuple[float, int]] = []  # of the running step's groups: time, tokens
-        self._busy_s = 0.0
+def free_dp_ranks(view: ClusterView) -> tuple[int, ...]:
+    """The data-parallel ranks of a colocated trainer that may accumulate gradients now."""
+    free, blocked = set[int](), set[int]()
+    for replica_id, ranks in dp_ranks_of(view).items():
+        (free if view.replicas[replica_id].status in VACANT else blocked).update(ranks)
+    return tuple(sorted(free - blocked))
 
-    def is_due(self, view: ClusterView) -> bool:
-        """Whether the trainer should have its GPUs now, if it has anything to accumulate."""
-        trainer = view.trainer
-        if trainer.accumulated:
-            return True
-        return view.count(Place.FINISHED) >= self._threshold and any(
-            view.replicas[each].status is ReplicaStatus.READY for each in trainer.dedicated_replicas
-        )
 
-    def note(self, now: float, event: ev.Event, view: ClusterView) -> None:
-        """Follow the trajectories' ends and the trainer's work."""
-        match event:
-            case ev.TrajectoryFinished() if not view.trainer.stepping:
-                self._finished.append((now, view.count(Place.FINISHED) + view.count(Place.TRAINING)))
-                for group_id in view.complete_groups:
-                    self._completed_s.setdefault(group_id, now)
-            case ev.GradientsAccumulated():
-                self._busy_s += event.finished_s - event.started_s
-            case ev.TrainStepFinished():
-                if self._learns and self._arrivals:
-                    ideal = self._in_hindsight(self._busy_s + event.finished_s - event.started_s)
-                    self._threshold += _SMOOTHING * (ideal - self._threshold)
-                self._finished, self._busy_s = [(now, view.count(Place.FINISHED))], 0.0
-                self._completed_s = dict.fromkeys(view.complete_groups, now)
-            case _:
-                pass
+class Spreading:
+    """After a wake-up, hands the trajectories that have gathered on the dedicated replicas back to the router."""
 
-    def note_batch(self, batch: Sequence[GroupView]) -> None:
-        """A step begins on these groups."""
-        now = self._finished[-1][0]  # a drop may have completed a group since
-        self._arrivals = sorted(
-            (self._completed_s.get(each.group_id, now), each.num_tokens) for each in batch
-        )
+    def __init__(self) -> None:
+        self._aborted: set[TrajectoryId] = set()
 
-    def _in_hindsight(self, work_s: float) -> int:
-        """How many trajectories waited at the last moment from which the trainer would never have run dry."""
-        per_token_s = work_s / max(1, sum(tokens for _, tokens in self._arrivals))
-        latest_s, before_s = self._finished[0][0], 0.0
-        for completed_s, tokens in self._arrivals:
-            latest_s = max(latest_s, completed_s - before_s)
-            before_s += tokens * per_token_s
-        return self._finished[bisect_right(self._finished, latest_s, key=lambda each: each[0]) - 1][1]
+    def after_wake(self, view: ClusterView) -> Iterator[Action]:
+        """Once all are up, each dedicated replica keeps its share by GPUs, of long and short contexts alike."""
+        if any(each.status is not ReplicaStatus.READY for each in shared_replicas(view)):
+            return
+        self._aborted.clear()
+        ready = [each for each in view.replicas.values() if each.status is ReplicaStatus.READY]
+        per_gpu = sum(each.num_resident for each in ready) / sum(each.tp for each in ready)
+        for replica_id in view.trainer.dedicated_replicas:
+            here = [each for each in view.trajectories.values() if each.replica_id == replica_id]
+            kept = per_gpu * view.replicas[replica_id].tp / max(1, len(here))
+            for i, trajectory in enumerate(sorted(here, key=lambda each: -each.prompt_tokens)):
+                if ceil((i + 1) * kept) > ceil(i * kept) or trajectory.migrating:
+                    continue
+                if trajectory.place is Place.GENERATING:
+                    self._aborted.add(trajectory.trajectory_id)
+                    yield AbortTurn(trajectory.trajectory_id, trajectory.submit_id, _SPREAD)
+                else:
+                    yield EvictTrajectory(trajectory.trajectory_id, _SPREAD)
+
+    def after_turn(self, trajectory_id: TrajectoryId, view: ClusterView) -> Iterator[Action]:
+        """A turn has failed, perhaps because it was aborted here."""
+        if trajectory_id in self._aborted:
+            self._aborted.remove(trajectory_id)
+            if trajectory_id in view.trajectories:
+                yield EvictTrajectory(trajectory_id, _SPREAD)

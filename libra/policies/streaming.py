@@ -10,8 +10,8 @@ from libra.core.actions import AccumulateGradients
 from libra.core.views import ClusterView, GroupView
 
 
-def next_chunk(view: ClusterView, groups_per_step: int, max_staleness: int | None) -> list[GroupView]:
-    """Complete groups to accumulate now, oldest first. max_staleness: None keeps no places."""
+def waiting_groups(view: ClusterView, groups_per_step: int, max_staleness: int | None) -> list[GroupView]:
+    """Complete groups that may be accumulated now, oldest first. max_staleness: None keeps no places."""
     held, complete = view.trainer.accumulated, view.complete_groups
     if len(complete) == len(held):
         return []
@@ -44,7 +44,20 @@ def trajectory_tokens(groups: Iterable[GroupView]) -> tuple[int, ...]:
     return tuple(member.prompt_tokens for group in groups for member in group.members())
 
 
-def accumulate(chunk: list[GroupView], view: ClusterView) -> AccumulateGradients:
-    """The action that adds these groups to the next step."""
+def accumulate(
+    waiting: list[GroupView], view: ClusterView, dp_ranks: tuple[int, ...] = ()
+) -> AccumulateGradients:
+    """The action that adds waiting groups to the next step, on all data-parallel ranks or on `dp_ranks`.
+
+    Some of the ranks get only enough groups to keep them equally busy, since others cannot join a running chunk.
+    """
+    chunk: list[GroupView] = []
+    for group in waiting:
+        chunk.append(group)
+        lengths = trajectory_tokens(chunk) if dp_ranks else ()
+        if lengths and sum(lengths) >= 2 * len(dp_ranks) * max(lengths):
+            break
     group_ids = tuple(group.group_id for group in chunk)
-    return AccumulateGradients(group_ids, trajectory_tokens(chunk), f"step {view.trainer.version + 1}")
+    return AccumulateGradients(
+        group_ids, trajectory_tokens(chunk), f"step {view.trainer.version + 1}", dp_ranks
+    )

@@ -24,11 +24,13 @@ A colocated trainer puts the replicas to sleep once it has a batch, and wakes th
 `partial_rollout` it first waits until no trajectory is in flight, unless dedicated replicas can finish them.
 
 With `stream_training` an idle trainer accumulates the gradients of complete groups (`libra.policies.streaming`). A
-colocated one takes its GPUs back for that as the tail drains, and keeps them until the step is published.
+colocated one takes its GPUs back for that as the tail drains (`libra.policies.take_back`), and keeps them until the
+step is published.
 """
 
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import chain
 from typing import Literal, get_args
 
 import numpy as np
@@ -42,22 +44,27 @@ from libra.core.actions import (
     LoadWeights,
     PublishWeights,
     SetTimer,
+    SleepReplica,
     StartTrainStep,
+    WakeReplica,
 )
 from libra.core.ids import DropReason, FailureKind, GroupId, Place, ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView, GroupView
 from libra.policies.colocation import (
-    TakeBack,
+    Spreading,
+    free_dp_ranks,
     shared_replicas,
     sleep_replicas,
     trainer_may_step,
     wake_replicas,
 )
 from libra.policies.dynamic_sampling import DynamicSampling
-from libra.policies.streaming import accumulate, next_chunk, trajectory_tokens
+from libra.policies.streaming import accumulate, trajectory_tokens, waiting_groups
+from libra.policies.take_back import TakeBack
 
 _RETRY_SYNC = "retry-sync"
 _TOO_OLD = "too old to train on"
+_OVER = (Place.FINISHED, Place.TRAINING)
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,13 +92,8 @@ class TrainLoopConfig:
     """Stop the run when dynamic sampling drops this many groups in a row; null means ten batches, and at least
     200."""
     stream_training: bool = False
-    take_back_at: float | None = None
-    """A colocated streaming trainer takes its GPUs back once this share of a batch has finished; null learns the
-    share from earlier steps."""
 
     def __post_init__(self) -> None:
-        if self.take_back_at is not None and not self.take_back_at >= 0:
-            raise ValueError(f"take_back_at must be 0 or more, or null, got {self.take_back_at}")
         if self.min_group_size < 1:
             raise ValueError(f"min_group_size must be at least 1, got {self.min_group_size}")
         if self.sync_retry_s <= 0:
@@ -126,7 +128,11 @@ class TrainLoop:
         self._failed_publication = False
         limit = config.max_filtered_groups or max(200, 10 * self._groups_per_step)
         self._sampling = DynamicSampling(limit) if config.dynamic_sampling else None
-        self._take_back = TakeBack(config.batch_size, config.take_back_at) if config.stream_training else None
+        self._take_back: TakeBack | None = None
+        if config.stream_training:
+            self._take_back = TakeBack(self._groups_per_step, config.n_samples, config.max_head_offpolicyness)
+        self._spreading = Spreading()
+        self._has_taken = False  # replicas sleep for the next step's gradients, not since the last step
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
         """Drive steps, publications and loads; drop what has become too old."""
@@ -149,6 +155,10 @@ class TrainLoop:
                 self._failed_loads.clear()
                 self._failed_publication = False
                 return self._advance(view)
+            case ev.ReplicaReady() if view.trainer.dedicated_replicas and isinstance(
+                view.closed, WakeReplica
+            ):
+                return chain(self._advance(view), self._spreading.after_wake(view))
             case _:
                 return self._advance(view)
 
@@ -159,6 +169,8 @@ class TrainLoop:
             trajectory = view.trajectories.get(trajectory_id)
             if trajectory is not None and trajectory.place is not Place.GENERATING:
                 yield DropTrajectory(trajectory_id, DropReason.STALE, _TOO_OLD)
+        if view.trainer.dedicated_replicas:
+            yield from self._spreading.after_turn(trajectory_id, view)
         yield from self._advance(view)
 
     def _after_finish(self, event: ev.TrajectoryFinished, view: ClusterView) -> Iterator[Action]:
@@ -169,7 +181,7 @@ class TrainLoop:
         if self._sampling is not None:
             self._sampling.note(event, view)
         trajectory = view.trajectories.get(event.trajectory_id)
-        lent = self._take_back is not None and view.trainer.colocated and not view.trainer.blocks_replicas
+        lent = self._take_back is not None and view.trainer.colocated and len(view.complete_groups) > 0
         if (
             lent
             or trajectory is None
@@ -214,9 +226,10 @@ class TrainLoop:
         if busy or trainer.version >= self._config.total_steps:
             return
         batch = self._batch(view)
-        chunk = self._chunk(view, self._take_back) if self._take_back is not None and not batch else []
-        if not batch and not chunk:
-            if trainer.colocated:
+        if not batch:
+            if self._config.stream_training:
+                yield from self._stream(view)
+            elif trainer.colocated:
                 yield from self._lend(view)
         elif not trainer_may_step(view):
             resumable = self._config.partial_rollout or trainer.dedicated_replicas
@@ -225,12 +238,11 @@ class TrainLoop:
         else:
             if trainer.dedicated_replicas:
                 yield from self._loads(view)
-            yield self._step(batch, view) if batch else accumulate(chunk, view)
+            yield self._step(batch, view)
 
     def _step(self, batch: list[GroupView], view: ClusterView) -> StartTrainStep:
         held = view.trainer.accumulated
-        if self._take_back is not None:
-            self._take_back.note_batch(batch)
+        self._has_taken = False
         return StartTrainStep(
             tuple(group.group_id for group in batch),
             sum(group.num_finished for group in batch),
@@ -239,20 +251,36 @@ class TrainLoop:
             trajectory_tokens(group for group in batch if group.group_id not in held) if held else (),
         )
 
-    def _chunk(self, view: ClusterView, take_back: TakeBack) -> list[GroupView]:
-        """The groups to accumulate now. A resize would discard their gradients."""
-        if view.trainer.resizing or (view.trainer.colocated and not take_back.is_due(view)):
-            return []
+    def _stream(self, view: ClusterView) -> Iterator[Action]:
+        """Accumulate what is complete, except before a resize, which would discard the gradients."""
         bound = self._config.max_head_offpolicyness if self._config.on_stale == "wait" else None
-        return next_chunk(view, self._groups_per_step, bound)
+        waiting = [] if view.trainer.resizing else waiting_groups(view, self._groups_per_step, bound)
+        if self._take_back is None or not view.trainer.colocated:
+            if waiting:
+                yield accumulate(waiting, view)
+            return
+        shared = shared_replicas(view)
+        moving = (ReplicaStatus.STARTING, ReplicaStatus.STOPPING)
+        if any(each.status in moving for each in shared):
+            return
+        if not view.trainer.accumulated and not (self._has_taken and waiting and _is_serving(view)):
+            self._has_taken = False
+            if any(each.status is ReplicaStatus.ASLEEP for each in shared):
+                yield from self._lend(view)
+                return
+        taken = self._take_back.replicas_to_take(waiting, view) if waiting else []
+        for replica in taken:
+            self._has_taken = True
+            yield SleepReplica(replica.replica_id, f"gradients of step {view.trainer.version + 1}")
+        if waiting and not taken and (ranks := free_dp_ranks(view)):
+            yield accumulate(waiting, view, () if trainer_may_step(view) else ranks)
+        elif view.trainer.accumulated and not _is_serving(view):
+            self._has_taken = False
+            yield AccumulateGradients((), (), "no replica is left to complete the batch")
 
     def _lend(self, view: ClusterView) -> Iterator[Action]:
-        """Give an idle trainer's GPUs to rollout, unless they hold gradients or a trajectory could mix versions."""
-        trainer = view.trainer
-        if trainer.accumulated:
-            if not any(view.replicas[each].wanted for each in trainer.dedicated_replicas):
-                yield AccumulateGradients((), (), "no dedicated replica is left to complete the batch")
-        elif not trainer.dedicated_replicas or not self._would_mix_versions(view):
+        """Give an idle trainer's GPUs to rollout, unless a trajectory could mix versions there."""
+        if not view.trainer.dedicated_replicas or not self._would_mix_versions(view):
             yield from wake_replicas(view)
 
     def _would_mix_versions(self, view: ClusterView) -> bool:
@@ -268,9 +296,7 @@ class TrainLoop:
 
     def _has_partial_trajectories(self, view: ClusterView) -> bool:
         """Whether an unfinished trajectory has tokens, or is generating its first."""
-        return any(
-            each.version_min >= 0 and each.place is not Place.FINISHED for each in view.trajectories.values()
-        )
+        return any(each.version_min >= 0 and each.place not in _OVER for each in view.trajectories.values())
 
     def _publication(self, view: ClusterView) -> Iterator[Action]:
         """Due after every `sync_interval`-th step but the last. One that fails stays due: no step comes before it."""
@@ -381,3 +407,12 @@ class TrainLoop:
                     yield AbortTurn(member.trajectory_id, member.submit_id, _TOO_OLD)
                 else:
                     yield DropTrajectory(member.trajectory_id, DropReason.STALE, _TOO_OLD)
+
+
+def _is_serving(view: ClusterView) -> bool:
+    """Whether a replica serves, or will again, without the GPUs that the trainer holds."""
+    dedicated = view.trainer.dedicated_replicas
+    return any(
+        each.status is ReplicaStatus.READY or (each.wanted and each.replica_id in dedicated)
+        for each in view.replicas.values()
+    )

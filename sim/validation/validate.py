@@ -162,7 +162,17 @@ def recorded_world(
     train = costs.train
     if resolved.experiment.training and train is None:
         raise UserError(f"{source}: has no train step to fit the trainer's costs to; give another --fit")
+    layout = resolved.experiment.train_layout() if resolved.experiment.stream_training else None
+
+    def part_s(trajectory_tokens: Sequence[int], num_ranks: int, last: bool) -> float:
+        assert train is not None
+        assert layout is not None
+        idle = layout.dp / (num_ranks or layout.dp)
+        return train.per_token_s * sum(trajectory_tokens) * idle + train.fixed_s * last
+
     return World(
+        train_part_s=part_s,
+        train_layout=() if layout is None else layout.numbers,
         replicas=_plans(run, resolved, costs, source, calibrations),
         train_step_s=lambda num_tokens, _: 0.0 if train is None else train.step_s(num_tokens),
         publish_s=costs.publish_s,

@@ -48,17 +48,18 @@ class ReplicaPlan:
 class TrainerPlan:
     """What a trainer is made of: seconds of `step_s(num_tokens, num_trajectories)` and of a publication.
 
-    part_s(trajectory_tokens, last): seconds of a part of a streamed step; None derives them from `step_s`.
+    part_s(trajectory_tokens, num_ranks, last): seconds of a part of a streamed step on so many DP ranks, 0 for all;
+    None derives them from `step_s`.
     """
 
     step_s: Callable[[int, int], float]
     publish_s: float
-    part_s: Callable[[Sequence[int], bool], float] | None = None
+    part_s: Callable[[Sequence[int], int, bool], float] | None = None
 
-    def streamed_part_s(self, trajectory_tokens: Sequence[int], *, last: bool) -> float:
+    def streamed_part_s(self, trajectory_tokens: Sequence[int], num_ranks: int = 0, *, last: bool) -> float:
         """Seconds of a part of a streamed step. The last part includes the update."""
         if self.part_s is not None:
-            return self.part_s(trajectory_tokens, last)
+            return self.part_s(trajectory_tokens, num_ranks, last)
         whole_s = self.step_s(sum(trajectory_tokens), len(trajectory_tokens))
         return whole_s if last else whole_s - self.step_s(0, 0)
 

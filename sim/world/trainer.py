@@ -56,7 +56,7 @@ class SimTrainer:
         self._num_running += 1
         if action.group_ids:
             self._accumulated += action.trajectory_tokens
-            seconds = self._plan.streamed_part_s(action.trajectory_tokens, last=False)
+            seconds = self._plan.streamed_part_s(action.trajectory_tokens, len(action.dp_ranks), last=False)
         else:
             self._accumulated, self._num_lost, seconds = [], 0, 0.0
         self._clock.call_later(max(1, to_ticks(seconds)), done)

@@ -11,9 +11,12 @@ from heapq import heapreplace
 from libra.cost.training.step_time import TrainCost
 
 
-def part_s(cost: TrainCost, trajectory_tokens: Sequence[int], *, last: bool) -> float:
-    """Seconds of forward and backward passes over trajectories of these lengths, and of the update if `last`."""
-    tokens, count = _busiest_rank(trajectory_tokens or (1,), cost.layout.dp)
+def part_s(cost: TrainCost, trajectory_tokens: Sequence[int], num_ranks: int, *, last: bool) -> float:
+    """Seconds of forward and backward passes over trajectories of these lengths, and of the update if `last`.
+
+    num_ranks: the data-parallel ranks that share them.
+    """
+    tokens, count = _busiest_rank(trajectory_tokens or (1,), num_ranks)
     time = cost.step(tokens * cost.layout.dp, tokens / count)
     return time.total_s if last else time.total_s - time.dp_comm_s - time.optimizer_s
 

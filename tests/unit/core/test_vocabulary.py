@@ -8,7 +8,15 @@ from typing import get_args
 import pytest
 
 from libra.core import views
-from libra.core.actions import CLOSING_EVENTS, AbortTurn, Action, DeclinePlan, DropTrajectory, StopRun
+from libra.core.actions import (
+    CLOSING_EVENTS,
+    AbortTurn,
+    Action,
+    DeclinePlan,
+    DropTrajectory,
+    EvictTrajectory,
+    StopRun,
+)
 from libra.core.events import ActionFailed, Event, TurnFailed
 from libra.core.ids import Place
 from libra.core.invariants import MOVES
@@ -28,7 +36,7 @@ SEEN_WHEN_THEY_HAPPEN = {
 def test_every_action_lists_how_it_ends():
     assert set(CLOSING_EVENTS) == set(get_args(Action))
     for action, endings in CLOSING_EVENTS.items():
-        if action in (AbortTurn, DropTrajectory, DeclinePlan, StopRun):
+        if action in (AbortTurn, DropTrajectory, DeclinePlan, EvictTrajectory, StopRun):
             assert endings == ()
             continue
         _, failure = endings

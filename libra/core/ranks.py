@@ -1,0 +1,40 @@
+"""Which data-parallel (DP) ranks of a colocated trainer lie on which replica's GPUs.
+
+Trainer ranks follow the replicas by node and then by id, in Megatron-Core's order: TP fastest, then CP, DP, PP.
+"""
+
+from collections.abc import Iterable, Mapping
+from math import lcm
+
+from libra.core.ids import NodeId, ReplicaId
+
+
+def dp_ranks_by_replica(
+    layout: tuple[int, ...], replicas: Iterable[tuple[ReplicaId, int, NodeId]]
+) -> dict[ReplicaId, frozenset[int]]:
+    """The DP ranks that cannot compute while each replica is awake; ranks that share experts compute together.
+
+    layout: as in `libra.core.events.LAYOUT`; empty counts as one DP rank. replicas: id, TP size and node of those on
+    the trainer's GPUs.
+    """
+    tp, _, cp, dp, ep, etp, *_ = layout or (1,) * 6
+    together = lcm(tp * cp, ep * etp) // (tp * cp)
+    found: dict[ReplicaId, frozenset[int]] = {}
+    first = 0
+    for replica_id, size, _ in sorted(replicas, key=lambda each: (each[2], each[0])):
+        teams = {rank // (tp * cp) % dp // together for rank in range(first, first + size)}
+        found[replica_id] = frozenset(team * together + i for team in teams for i in range(together))
+        first += size
+    return found
+
+
+def sleeping_together(dp_ranks: Mapping[ReplicaId, frozenset[int]]) -> list[list[ReplicaId]]:
+    """The smallest sets of replicas that share no DP rank with the others."""
+    blocks: list[tuple[frozenset[int], list[ReplicaId]]] = []
+    for replica_id, own in dp_ranks.items():
+        ranks, members = own, [replica_id]
+        for block in [block for block in blocks if block[0] & own]:
+            blocks.remove(block)
+            ranks, members = ranks | block[0], block[1] + members
+        blocks.append((ranks, members))
+    return [members for _, members in blocks]

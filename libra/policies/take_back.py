@@ -1,0 +1,129 @@
+"""When a colocated, streaming trainer takes its GPUs back from rollout.
+
+Data-parallel ranks accumulate gradients without each other, so they come back one by one. The trainer takes as many
+GPUs as would finish its complete groups just when the batch is expected to be complete: few while much remains to
+generate, and all but the last replica's as the tail drains. An empty replica costs nothing to take. Both estimates,
+the trainer's speed and the time that the batch still needs, come from earlier steps.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+import numpy as np
+
+from libra.core import events as ev
+from libra.core.actions import AccumulateGradients
+from libra.core.ids import Place, ReplicaStatus
+from libra.core.ranks import sleeping_together
+from libra.core.views import ClusterView, GroupView, ReplicaView
+from libra.policies.colocation import dp_ranks_of, shared_replicas
+
+_NEWEST_WEIGHT: Final = 0.3
+"""Of the last step in the estimates."""
+_KV_SHARE: Final = 0.8
+"""Of their KV caches, the most that the replicas left awake may need; contexts still grow."""
+_CAUTION: Final = 5.0
+"""Each batch in flight adds this many times the expected wait; chosen on simulations at staleness 0 to 4."""
+
+
+class TakeBack:
+    """See the module."""
+
+    def __init__(self, groups_per_step: int, group_size: int, max_staleness: int) -> None:
+        self._groups_per_step, self._max_staleness = groups_per_step, max_staleness
+        self._finished: list[tuple[float, int]] = [(0.0, 0)]  # since the last step: time, trajectories
+        self._remaining_s = np.full(groups_per_step * group_size + 1, np.nan)  # by trajectories finished
+        self._token_gpu_s = 0.0
+        self._step_gpu_s = 0.0  # of the step that is being accumulated
+        self._may_admit = False  # admission has yet to hear of the event at hand
+
+    def note(self, now: float, event: ev.Event, view: ClusterView) -> None:
+        """Follow the trajectories' ends and the trainer's work."""
+        self._may_admit = isinstance(event, ev.ReplicaReady | ev.WeightsLoaded | ev.PromptsFetched)
+        match event:
+            case ev.TrajectoryFinished() if not view.trainer.stepping:
+                self._finished.append((now, self._num_finished(view)))
+            case ev.GradientsAccumulated() if isinstance(view.closed, AccumulateGradients):
+                share = len(view.closed.dp_ranks) / _dp_size(view) or 1.0
+                self._step_gpu_s += (event.finished_s - event.started_s) * share * _train_gpus(view)
+            case ev.TrainStepFinished():
+                gpu_s = self._step_gpu_s + (event.finished_s - event.started_s) * _train_gpus(view)
+                weight = _NEWEST_WEIGHT if self._token_gpu_s else 1.0
+                self._token_gpu_s += weight * (gpu_s / max(1, event.num_tokens) - self._token_gpu_s)
+                self._learn_remaining()
+                self._finished, self._step_gpu_s = [(now, self._num_finished(view))], 0.0
+            case _:
+                pass
+
+    def replicas_to_take(self, waiting: Sequence[GroupView], view: ClusterView) -> list[ReplicaView]:
+        """The replicas that should sleep now, so that the trainer can accumulate the `waiting` groups."""
+        ready = [each for each in view.replicas.values() if each.status is ReplicaStatus.READY]
+        shared = [each for each in ready if each.replica_id not in view.trainer.dedicated_replicas]
+        missing_gpus = self._wanted_gpus(waiting, view) - _train_gpus(view) + sum(each.tp for each in shared)
+        unrouted = view.count(Place.READY) + view.count(Place.STARTING) + view.fetching
+        to_come = self._may_admit or unrouted or any(each.loading for each in ready)
+        taken: list[ReplicaView] = []
+        for block in sorted(_blocks(shared, view), key=_load):
+            left = [each for each in ready if each not in taken and each not in block]
+            gpus = sum(each.tp for each in block)
+            is_spare = not to_come and not _load(block)
+            if not left or not (is_spare or (missing_gpus >= gpus and _has_room(left, ready, view))):
+                break
+            taken += block
+            missing_gpus -= gpus
+        return taken
+
+    def _wanted_gpus(self, waiting: Sequence[GroupView], view: ClusterView) -> float:
+        """The more there is to generate, the dearer it is to hold GPUs for a batch that comes late."""
+        remaining_s = float(self._remaining_s[min(self._finished[-1][1], len(self._remaining_s) - 1)])
+        work_gpu_s = self._token_gpu_s * sum(group.num_tokens for group in waiting)
+        caution = 1 + _CAUTION * view.num_active / (len(self._remaining_s) - 1)
+        return work_gpu_s / (caution * remaining_s) if remaining_s > 0 else 0.0
+
+    def _num_finished(self, view: ClusterView) -> int:
+        """Of the likely batch: the groups that no later step could take, then those nearest to completion."""
+        oldest = view.trainer.version - self._max_staleness
+        groups = sorted(
+            (not 0 <= group.version_min <= oldest, -group.num_finished - group.num_dropped)
+            for group in view.groups.values()
+        )
+        return -sum(count for _, count in groups[: self._groups_per_step])
+
+    def _learn_remaining(self) -> None:
+        """For each number of finished trajectories that the last batch passed, the time from there to its end."""
+        times_s, counts = (np.array(column) for column in zip(*self._finished, strict=True))
+        counts = np.minimum(np.maximum.accumulate(counts), len(self._remaining_s) - 1)
+        passed = np.arange(int(counts[0]) + 1, int(counts[-1]))
+        end_s = times_s[np.searchsorted(counts, counts[-1])]
+        seen_s, known_s = end_s - times_s[np.searchsorted(counts, passed)], self._remaining_s[passed]
+        self._remaining_s[passed] = np.where(
+            np.isnan(known_s), seen_s, known_s + _NEWEST_WEIGHT * (seen_s - known_s)
+        )
+
+
+def _train_gpus(view: ClusterView) -> int:
+    return sum(replica.tp for replica in shared_replicas(view))
+
+
+def _dp_size(view: ClusterView) -> int:
+    return view.trainer.layout[3] if view.trainer.layout else 1
+
+
+def _blocks(replicas: Sequence[ReplicaView], view: ClusterView) -> list[list[ReplicaView]]:
+    """The smallest sets of these replicas whose sleep frees whole data-parallel ranks."""
+    ranks_of = dp_ranks_of(view)
+    blocks = sleeping_together({each.replica_id: ranks_of[each.replica_id] for each in replicas})
+    return [[view.replicas[replica_id] for replica_id in block] for block in blocks]
+
+
+def _load(block: Sequence[ReplicaView]) -> float:
+    return sum(each.num_resident for each in block) / sum(each.tp for each in block)
+
+
+def _has_room(left: Sequence[ReplicaView], ready: Sequence[ReplicaView], view: ClusterView) -> bool:
+    """Whether the replicas `left` can hold all trajectories. Only a poll shows the tokens of turns in flight."""
+    active = (Place.READY, Place.GENERATING, Place.IN_TOOL)
+    known = sum(each.prompt_tokens for each in view.trajectories.values() if each.place in active)
+    polled = sum(each.sampled.kv_used_fraction * each.kv_capacity_tokens for each in ready if each.sampled)
+    fits = max(known, polled) <= _KV_SHARE * sum(each.kv_capacity_tokens for each in left)
+    return fits and view.count(Place.GENERATING) <= sum(each.max_num_seqs for each in left)
