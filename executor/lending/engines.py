@@ -1,7 +1,8 @@
 """Engines of a run that lends replicas: a stopped one sleeps, so that it comes back without a new process.
 
-To the controller a sleeping engine is a stopped replica whose GPUs are free. Starting that replica wakes the engine
-with the newest weights, and launches another only if that fails. A change of plans ends the sleeping engines.
+To the controller a sleeping engine is a stopped replica whose GPUs are free. If they were lent, starting the replica
+wakes the engine with the newest weights, and launches another only if that fails. Any other sleeper is ended when a
+change of plans starts a replica or the trainer.
 """
 
 import asyncio
@@ -18,12 +19,16 @@ from libra.core.ids import ActionId, FailureKind, ReplicaId
 
 
 class WarmEngines(VllmEngines):
-    """`before_new_replica`: awaited before a replica's first launch, to clear its GPUs of idle processes."""
+    """`before_new_replica`: awaited before a replica's first launch, to clear its GPUs of idle processes.
+
+    `were_lent`: the sleepers that are to be woken.
+    """
 
     def __init__(self, *arguments: Any, **settings: Any) -> None:
         super().__init__(*arguments, **settings)
         self._asleep: dict[ReplicaId, RealReplica] = {}
         self._models: dict[ReplicaId, ModelInfo] = {}
+        self.were_lent: set[ReplicaId] = set()
         self.before_new_replica: Callable[[], Awaitable[None]] = lambda: self.end_sleepers(())
 
     def stop(self, action_id: ActionId, action: act.StopReplica) -> None:
@@ -37,6 +42,7 @@ class WarmEngines(VllmEngines):
         await self._sleep(life, replica, action_id)
         if life.replica is replica:
             life.replica, self._asleep[life.plan.replica_id] = None, replica
+            self.were_lent.discard(life.plan.replica_id)
             self._take_down(life, FailureKind.ABORTED, "the replica was stopped")
 
     async def _bring_up(self, life: Life) -> tuple[RealReplica, ModelInfo]:
@@ -45,7 +51,7 @@ class WarmEngines(VllmEngines):
             await self.before_new_replica()
         elif (replica := self._asleep.pop(replica_id, None)) is not None:
             try:
-                if replica.plan == life.plan and await self._woken(replica):
+                if replica_id in self.were_lent and replica.plan == life.plan and await self._woken(replica):
                     return replica, self._models[replica_id]
             except BaseException:
                 await replica.stop(0.0)

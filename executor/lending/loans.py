@@ -78,6 +78,7 @@ class Loans:
         if not (coming or going):
             await self._end_idle()
             return await self._restarts.resize(action, between_steps)
+        self._engines.were_lent.update(coming)
         if not self._decoupled:
             started_s = await self._restarts.resize(action, between_steps)
         elif coming and going:

@@ -52,6 +52,7 @@ class LaunchedWorker(TrainerClient):
     def __init__(self, processes: TrainerProcesses, silence_s: float, secret: str) -> None:
         super().__init__(processes.base_url, processes.died, silence_s, secret)
         self.processes = processes
+        self.logs = f"{processes.ranks[0].log_path.parent}/trainer_rank*.log"
 
     async def fetch(self, host: str, port: int, member: int, timeout_s: float) -> int:
         """See `Worker`."""
@@ -72,7 +73,10 @@ class LaunchedWorker(TrainerClient):
 
 @dataclass(frozen=True)
 class WorkerLauncher:
-    """logs: the run's; each joiner gets a folder there. silence_s: see `TrainerClient`."""
+    """logs: the run's; each joiner gets a folder there. silence_s: see `TrainerClient`.
+
+    collective_timeout_s: see `TrainerSpec.timeout_s`. `Joiners` sets a deadline for each command.
+    """
 
     launcher: Launcher
     model_path: Path
@@ -80,6 +84,7 @@ class WorkerLauncher:
     python: str
     silence_s: float
     secret: str
+    collective_timeout_s: float = 1800.0
 
     async def __call__(self, core: TrainerConfig, slots: Sequence[Slot]) -> LaunchedWorker:
         """Start a rank on each slot, without waiting for it. slots: node by node. Raises UserError."""
@@ -93,6 +98,7 @@ class WorkerLauncher:
             {node: counts[node_id] for node_id, node in nodes.items()},
             on_gpus=bool(slots[0].gpus),
             python=self.python,
+            timeout_s=self.collective_timeout_s,
             secret=self.secret,
             gpus={
                 node: tuple(gpu for slot in slots if slot.node_id == node_id for gpu in slot.gpus)

@@ -61,7 +61,7 @@ class Rig:
         self.loans = Loans(
             self.core,
             SimpleNamespace(config=TrainerConfig(train_tp_size=tp, train_dp_size=4 // tp), resize=restart),
-            SimpleNamespace(lives=self.lives, end_sleepers=end_sleepers),
+            SimpleNamespace(lives=self.lives, end_sleepers=end_sleepers, were_lent=set()),
             self.gpus,
             PlannerConfig(elastic_hybrid_join_timeout_s=TIMEOUT_S, **settings),
             LoanHooks(self.core.start, emit or self.events.append, self.said.append, self.spawn),

@@ -1,14 +1,17 @@
 """Whole runs that lend, on stand-in engines and trainer ranks: what each setting changes, and what is refused."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
+from executor.engines.client import EngineClient, is_up, new_session
 from executor.engines.command import EngineSpec, Installed, engine_command
 from executor.launchers.local import LocalLauncher
 from executor.startup.planning import planning_note
 from executor.startup.preflight import check_nodes
 from executor.testing.fake_engine import FakeConfig
+from executor.world.planner import RealPlanner
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import EndReason
@@ -56,11 +59,13 @@ def run(tmp_path, monkeypatch):
         monkeypatch.setattr("executor.runtime.assembly.WorkerLauncher", lambda *_: core.start)
 
         async def stop_then(run):
-            if during:
-                await during(run)
-            while not until(run):
-                await asyncio.sleep(0.01)
-            run.driver.stop(EndReason.INTERRUPTED)
+            try:
+                if during:
+                    await during(run)
+                while not until(run):
+                    await asyncio.sleep(0.01)
+            finally:
+                run.driver.stop(EndReason.INTERRUPTED)
 
         steps = "total_steps=100000"
         done = run_fake(tmp_path, *LENDS, steps, *sets, trainer=core, during=stop_then, limit_s=30.0)
@@ -151,6 +156,32 @@ def test_a_lost_joiner_returns_its_engine_awake_and_up_to_date(run, launcher, sy
     ]
     assert (ready.replica_id, ready.weight_version) == (lost.replica_id, max(published, default=0))
     assert len(launcher.launched) == 3
+
+
+@pytest.mark.slow
+def test_a_change_of_plans_ends_the_sleeping_engines_and_loans_go_on_under_it(run, launcher, monkeypatch):
+    async def in_process(solve, action):
+        return solve(action)
+
+    async def ended(run):
+        while not run.trainer.active:
+            await asyncio.sleep(0.01)
+        old = [engine.base_url for _, _, engine in launcher.launched[:3]]
+        async with new_session() as session:
+            assert [await is_up(EngineClient(url, session, lambda: 0.0)) for url in old] == [False] * 3
+
+    monkeypatch.setattr("executor.runtime.assembly.RealPlanner", partial(RealPlanner, apart=in_process))
+    plans = {
+        "enabled": True,
+        "plan_interval": 4,
+        "force_runtime_reconfigure": True,
+        "force_rollout_tp_list": [2, 1],
+        "runtime_rollout_reconfigure_strategy": "restart_all",
+    }
+    sets = [f"global_resource_planner.{key}={value}" for key, value in plans.items()]
+    done = run(*sets, *settings(**ALWAYS), during=ended, until=trained_with(1))
+    assert len(launcher.launched) == 5
+    assert "applied" in Run.open(done.outcome.attempt).plans["status"].tolist()[1:]
 
 
 def lent_again(run):
