@@ -391,7 +391,8 @@ class RealWorld:
             return None
         plan, silence_s = self._plan, self._plan.config.heartbeat_timeout_s
         logs, python = self._folder.logs, plan.config.trainer_python
-        start = WorkerLauncher(launcher, plan.model_path, logs, python, silence_s, plan.secret)
+        collective_s = plan.config.collective_timeout_s
+        start = WorkerLauncher(launcher, plan.model_path, logs, python, silence_s, plan.secret, collective_s)
         return Loans(
             self._trainer,
             self.restarts,

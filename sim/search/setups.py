@@ -25,20 +25,17 @@ class Mechanism:
     """Something that the search switches on and off.
 
     name: in tables. key: its boolean setting, if it is one.
-    needs_split: a trainer on all GPUs cannot have it. is_simulated_only: the executor refuses it.
+    needs_split: a trainer on all GPUs cannot have it.
     """
 
     name: str
     key: str = ""
     needs_split: bool = False
-    is_simulated_only: bool = False
 
 
 KV_AWARE: Final = Mechanism("kv_aware")
 COST_ROUTER: Final = Mechanism("cmlfq_cost")
-POOL: Final = Mechanism(
-    "pool", f"{PLANNER}.elastic_hybrid_planning_enabled", needs_split=True, is_simulated_only=True
-)
+POOL: Final = Mechanism("pool", f"{PLANNER}.elastic_hybrid_planning_enabled", needs_split=True)
 STREAMING: Final = Mechanism("streaming", "stream_training", needs_split=True)
 LENDING: Final = Mechanism("lending", needs_split=True)
 """Replicas also serve on the trainer's GPUs, and sleep while it computes."""

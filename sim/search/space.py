@@ -6,7 +6,6 @@ from itertools import chain, zip_longest
 from typing import Any, Final
 
 from libra.config.document import Document
-from libra.config.job.trainer_spec import is_real_job
 from libra.config.planning import problem_of, workload_sizes
 from libra.config.resolve import Resolved, resolve
 from libra.errors import UserError
@@ -52,12 +51,7 @@ class Space:
         self._static = static
         self._refusals: dict[Setup, str] = {}
         unsearched = {KEEPABLE[name] for name in self._kept}
-        is_real = is_real_job(document)
-        self.mechanisms = [
-            each
-            for each in MECHANISMS
-            if not (static or each in unsearched or (is_real and each.is_simulated_only))
-        ]
+        self.mechanisms = [each for each in MECHANISMS if not (static or each in unsearched)]
         problem = problem_of(given)
         if "router" not in self._kept:  # the given router's buckets no longer count
             mixes = [(cost.tp,) for cost in problem.replicas]

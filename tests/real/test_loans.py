@@ -37,7 +37,7 @@ def running(model, out, *sets):
 
 
 def ranks_of(command, role):
-    """The processes of `joiner_` or `logs/trainer_`, by the path of their specification."""
+    """The processes of `logs/joiner_` or `logs/trainer_`, by the path of their specification."""
     found = []
     for process in command.processes():
         with contextlib.suppress(psutil.Error):
@@ -51,10 +51,10 @@ def test_a_replica_is_lent_twice_and_the_second_loan_starts_no_process(tmp_path,
     """Each engine that wakes is verified against the trainer's newest weights."""
     with running(model, tmp_path / "run", *ALTERNATING) as command:
         command.until(lambda: had_joiners(command.out, 0, 1))
-        first = ranks_of(command, "joiner_")
+        first = ranks_of(command, "logs/joiner_")
         # The policy lends whichever engine has less to do, so one of the two is lent again by the third time.
         command.until(lambda: had_joiners(command.out, *[0, 1] * 3, 0))
-        last = ranks_of(command, "joiner_")
+        last = ranks_of(command, "logs/joiner_")
     logs = command.out / "logs"
     assert set(first) <= set(last)
     assert 1 <= len(first) <= len(last) <= len(list(logs.glob("joiner_*"))) <= 2
@@ -73,14 +73,14 @@ def test_a_joiner_is_killed_and_frozen_then_the_core_is_killed_and_a_join_is_can
     with running(model, tmp_path / "run", *sets) as command:
         for count, fault in enumerate((signal.SIGKILL, signal.SIGSTOP), 1):
             command.until(lambda n=count: had_joiners(command.out, *[0, 1] * n))
-            (joiner,) = ranks_of(command, "joiner_")
+            (joiner,) = ranks_of(command, "logs/joiner_")
             joiner.send_signal(fault)
             command.until(lambda gone=joiner: not gone.is_running(), 120.0)
         command.until(lambda: had_joiners(command.out, 0, 1, 0, 1, 0, 1))
-        (joiner,) = ranks_of(command, "joiner_")
+        (joiner,) = ranks_of(command, "logs/joiner_")
         ranks_of(command, "logs/trainer_")[0].kill()
         command.until(lambda: not joiner.is_running(), 120.0)
-        command.until(lambda: ranks_of(command, "joiner_"))  # of the next attempt, and still starting
+        command.until(lambda: ranks_of(command, "logs/joiner_"))  # of the next attempt, and still starting
     first, second = attempts_of(command.out)
     assert len(events_of(first, ev.ReplicaLost)) >= 2
     assert command.log.read_text().count("is lost, and its loan returns") >= 2
