@@ -162,7 +162,7 @@ class TransitionCost:
         split, and the weights.
         """
         if not self.decoupled:
-            return self._restart()
+            return self.restart()
         params = stage_params(self.sync.model, layout, first=True, last=layout.pp == 1).total
         shards = layout.dp + 1 if layout.use_distributed_optimizer else 1
         num_bytes = params * (BF16_BYTES + OPTIMIZER_BYTES / shards)
@@ -177,7 +177,7 @@ class TransitionCost:
         checkpoint.
         """
         if not self.decoupled or replace(before, dp=after.dp) != after:
-            return self._restart()
+            return self.restart()
         if after.dp < before.dp:
             return JoinTime(0.0, self.config.leave_s)
         joining = self.join(before)
@@ -186,9 +186,10 @@ class TransitionCost:
 
     def resize_by_plan(self, before: TrainLayout, after: TrainLayout) -> JoinTime:
         """As `resize`, for a change that is no loan. The executor's trainer restarts for each of these."""
-        return self._restart() if after.implementation == "libra" else self.resize(before, after)
+        return self.restart() if after.implementation == "libra" else self.resize(before, after)
 
-    def _restart(self) -> JoinTime:
+    def restart(self) -> JoinTime:
+        """The trainer saves a checkpoint, and all ranks start again from it."""
         return JoinTime(0.0, self.checkpoint_save_s() + self.config.join_boot_s + self.checkpoint_load_s())
 
     def to_trainer_s(self, tp: int, layout: TrainLayout, *, sleep_level: Literal[1, 2] = 2) -> float:

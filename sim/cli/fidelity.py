@@ -10,6 +10,9 @@ from datetime import date
 from pathlib import Path
 from typing import Any
 
+import yaml
+
+from libra.config.document import Document, apply_overrides
 from libra.cost.serving.calibration import COEFFICIENTS, Calibration, load_calibration, to_yaml
 from libra.errors import UserError
 from libra.record.manifest import file_sha256
@@ -25,6 +28,8 @@ from sim.validation.calibrate import Target, calibrate, transfer
 
 def calibrate_verb(args: argparse.Namespace) -> int:
     """Fit, print what was found and how far off it is, and write the file."""
+    if getattr(args, "run", None) is not None:
+        return _calibrate_run(args)
     if args.transfer_from is not None:
         if args.files:
             raise UserError(
@@ -49,14 +54,36 @@ def calibrate_verb(args: argparse.Namespace) -> int:
     return 0
 
 
-def _refuse_unused(args: argparse.Namespace) -> None:
+def _calibrate_run(args: argparse.Namespace) -> int:
+    from sim.validation.calibrate_run import calibrate_run
+
+    for name in ("files", "transfer_from", "gpu", "date"):
+        if getattr(args, name):
+            flag = "a file of measurements" if name == "files" else f"--{name.replace('_', '-')}"
+            raise UserError(f"{flag} has no effect with --run; leave it out")
+    _refuse_unused(args, "--run")
+    made = calibrate_run(args.run)
+    rows = [["duration", "setting", "value", "cases", "measured s", "before s", "after s"]]
+    for row in made.rows:
+        times = (f"{each:.4g}" for each in (row.measured_s, row.before_s, row.after_s))
+        rows.append([row.what, row.key, f"{row.value:g}", f"{row.count:,}", *times])
+    print(*columns_of_text(rows, left=2, max_cell=40), sep="\n")
+    document = Document({})
+    apply_overrides(document, made.settings, "calibration")
+    header = f"# Fitted to the run {made.run.config.get('name')!r}. Copy it, or name it as base_config.\n"
+    write_whole(args.out, header + yaml.safe_dump(document.tree, sort_keys=False))
+    print(f"settings: {args.out}", file=sys.stderr)
+    return 0
+
+
+def _refuse_unused(args: argparse.Namespace, flag: str = "--transfer-from") -> None:
     """A transfer keeps the engine and its settings: a flag about them would be silently ignored."""
     settings = {each.name: each.default for each in fields(Target) if each.default is not MISSING}
     defaults: dict[str, Any] = {**settings, "tp": 1, "engine": "vllm", "model": None, "engine_version": None}
     defaults |= {"concurrency": 0, "hold_out_half": False, "engine_from": None}
     for name, default in defaults.items():
         if getattr(args, name) != default:
-            raise UserError(f"--{name.replace('_', '-')} has no effect with --transfer-from; leave it out")
+            raise UserError(f"--{name.replace('_', '-')} has no effect with {flag}; leave it out")
 
 
 def _target(args: argparse.Namespace) -> Target:

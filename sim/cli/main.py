@@ -155,13 +155,18 @@ def _add_replay(verbs: Any) -> None:
 def _add_calibrate(verbs: Any) -> None:
     calibrate = verbs.add_parser(
         "calibrate",
-        help="fit an engine's step times to measurements and write a calibration",
+        help="fit an engine's step times, or all costs of a real run, to measurements",
         description="Fit the coefficients of one engine (GPU, model, TP size) to grids, mixed tables and a trace, or "
         "to a log of requests. docs/fidelity.md has the file formats.",
     )
     add = calibrate.add_argument
     add("files", type=Path, nargs="*", metavar="FILE", help="measurements (CSV), any order")
     add("--out", type=Path, required=True, metavar="CAL.yaml", help="calibration file to write")
+    add(
+        "--run",
+        type=Path,
+        help="fit trainer, transition and engine costs to this run, and write them as settings",
+    )
     add("--gpu", help="catalogue name (`sim list hardware`)")
     add("--model", help="catalogue name, or path of a config.json")
     add("--tp", type=int, default=1, help="tensor-parallel size (default: 1)")

@@ -91,8 +91,8 @@ def validate(
     the run directory `simulated` are written there. `calibrations`, files, one per TP degree, give the
     engines' steps; what remains is fitted. Raises UserError.
     """
-    run = _open(directory)
-    earlier = run if fit is None else _open(fit)
+    run = open_verified(directory)
+    earlier = run if fit is None else open_verified(fit)
     costs = fitted(earlier)
     resolved = experiment_of(run)
     world = recorded_world(run, resolved, costs, earlier.directory, calibrations)
@@ -119,7 +119,8 @@ def validate(
     return validation
 
 
-def _open(directory: Path) -> Run:
+def open_verified(directory: Path) -> Run:
+    """The record, or the last attempt of a real run. Raises UserError if its files were changed."""
     run = Run.open(last_attempt(directory))
     changed = run.verify()
     if changed:

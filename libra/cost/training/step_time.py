@@ -169,6 +169,8 @@ class TrainCostConfig:
     """Share of PCIe bandwidth that pinned copies reach."""
     fixed_s: float = stamp(1.0, "assumption")
     """Fixed overhead per step, such as gathering the batch and logging."""
+    time_factor: float = stamp(1.0, "`python -m sim calibrate --run` fits it")
+    """Factor on the whole time of a step."""
 
     def __post_init__(self) -> None:
         if not (0.0 <= self.cp_overlap <= 1.0 and 0.0 <= self.dp_overlap <= 1.0):
@@ -181,6 +183,8 @@ class TrainCostConfig:
                 "train cost: adam_efficiency and pinned_copy_efficiency must lie in (0, 1], got "
                 f"adam_efficiency={self.adam_efficiency}, pinned_copy_efficiency={self.pinned_copy_efficiency}"
             )
+        if self.time_factor <= 0.0:
+            raise UserError(f"train cost: time_factor must be positive, got {self.time_factor}")
         if self.host_adam_bytes_per_s <= 0.0 or self.fixed_s < 0.0:
             raise UserError(
                 "train cost: host_adam_bytes_per_s must be positive and fixed_s must not be negative, got "
@@ -259,6 +263,10 @@ class TrainCost:
         """
         if num_tokens < 0 or mean_sequence_tokens < 0:
             raise UserError(f"a train step of {num_tokens} tokens; give 0 or more")
+        time, factor = self._step(num_tokens, mean_sequence_tokens), self.config.time_factor
+        return time if factor == 1 else TrainStepTime(*(factor * part for part in dataclasses.astuple(time)))
+
+    def _step(self, num_tokens: float, mean_sequence_tokens: float) -> TrainStepTime:
         layout, config = self.layout, self.config
         if num_tokens == 0:
             return TrainStepTime(*[0.0] * 10, fixed_s=config.fixed_s)
