@@ -9,6 +9,8 @@ Phases, in this order; each writes its table into DIR row by row:
     verify  verify.json: the trainer against transformers, with offloaded optimizer and after a resume
     e2e     e2e.json: whole colocated GRPO steps, stage by stage, beside the simulator's prediction
     trl     trl.json: the same steps under TRL's GRPO with colocated vLLM; needs trl and liger-kernel
+    bare    bare.json: the rollouts of e2e by vLLM's offline interface, with no server and no driver
+    admission  admission.json: kv_aware against the default admission on a small KV cache, beside the prediction
     learn   learn.json: the experiment of `make train` (pretrained SmolLM2), killed once and resumed
     fleet   fleet.json: two tool-using pipelines on one GPU against one after the other, beside the prediction
     decode  grid.csv: prefills alone and together; batches 1 to 128 decoding at contexts of 128 to 8,192 tokens
@@ -40,6 +42,8 @@ from benchmarks.gpu.shapes import MAX_MODEL_LEN, SHAPES
 from benchmarks.gpu.trace import Trajectory, random_ids, read_trace
 from benchmarks.gpu.train import add_train_options, run_train
 from benchmarks.gpu.trainer.verify import run_verify
+from benchmarks.gpu.whole_run.admission import run_admission
+from benchmarks.gpu.whole_run.bare import run_bare
 from benchmarks.gpu.whole_run.e2e import run_e2e
 from benchmarks.gpu.whole_run.fleet import run_fleet
 from benchmarks.gpu.whole_run.learn import run_learn
@@ -77,7 +81,7 @@ def parser() -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="KEY=VALUE",
-        help="in the experiment of e2e, learn and fleet",
+        help="in the experiment of e2e, admission, learn and fleet",
     )
     made.add_argument("--trl-micro-batch-size", type=int, default=8, help="trajectories in one pass of TRL")
     add_train_options(made)
@@ -110,10 +114,8 @@ def _of(option: str, values: Sequence[float], index: int, files: Sequence[Path])
 def measure(args: argparse.Namespace) -> None:
     """Run the phases; the trainer has left the GPU before an engine starts."""
     phases = parse_phases(args.phases)
-    if args.sets and not {"e2e", "learn", "fleet"} & set(phases):
-        raise UserError(
-            f"--set {args.sets[0]}: only the phases e2e, learn and fleet have an experiment; leave it out"
-        )
+    if args.sets and not {"e2e", "admission", "learn", "fleet"} & set(phases):
+        raise UserError(f"--set {args.sets[0]}: none of these phases has an experiment; leave it out")
     traces = plays(args) if "trace" in phases else []
     plan = PLANS[args.plan or ("small" if args.model_shape == "tiny" else "full")]
     out: Path = args.out.resolve()
@@ -127,6 +129,10 @@ def measure(args: argparse.Namespace) -> None:
         run_e2e(args, plan.job, out, progress)
     if "trl" in phases:
         run_trl(args, plan.job, out, progress)
+    if "bare" in phases:
+        run_bare(args, plan.job, out, progress)
+    if "admission" in phases:
+        run_admission(args, plan.job, out, progress)
     if "learn" in phases:
         run_learn(args, out, progress)
     if "fleet" in phases:

@@ -128,3 +128,26 @@ def test_the_pretrained_model_learns_through_a_kill(tmp_path):
         True,
         [True] * 2,
     )
+
+
+@pytest.mark.soak
+def test_kv_aware_raises_a_real_engines_prefix_hits_as_predicted(tmp_path):
+    done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "admission")
+    assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
+
+    result = json.loads((tmp_path / "admission.json").read_text())
+    hits = {
+        side: [result[side][kind]["prefix_hit_rate"] for kind in ("concurrency_and_staleness", "kv_aware")]
+        for side in ("predicted", "measured")
+    }
+    assert hits["measured"][1] > hits["measured"][0] + 0.3
+    assert hits["measured"] == pytest.approx(hits["predicted"], abs=0.15)
+
+
+@pytest.mark.soak
+def test_rollout_is_compared_with_bare_vllm(tmp_path):
+    done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "e2e,bare")
+    assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
+
+    ours, bare = (json.loads((tmp_path / f"{name}.json").read_text()) for name in ("e2e", "bare"))
+    assert bare["libra_over_bare"] == pytest.approx(bare["rollout_s"] / ours["measured"]["rollout_s"])

@@ -97,6 +97,12 @@ def device_and_model(args: argparse.Namespace, weights: Path) -> tuple[str, str,
     return device.name, hardware, model.name
 
 
+def same_e2e(out: Path, same_job: dict[str, Any]) -> dict[str, float]:
+    """What the phase `e2e` has measured into `out`; nothing unless it ran this job."""
+    ours = json.loads((out / "e2e.json").read_text()) if (out / "e2e.json").exists() else {}
+    return ours.get("measured", {}) if same_job.items() <= ours.items() else {}
+
+
 def new_folder(path: Path) -> Path:
     """Make the folder of a phase. Raises UserError if an earlier measurement is there."""
     if path.exists() and any(path.iterdir()):

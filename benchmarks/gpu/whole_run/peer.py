@@ -20,7 +20,7 @@ from typing import Any
 from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.shapes import shape_of
 from benchmarks.gpu.train import own_process
-from benchmarks.gpu.whole_run.e2e import write_json
+from benchmarks.gpu.whole_run.e2e import same_e2e, write_json
 from benchmarks.gpu.whole_run.job import Job, reward_of, write_random_model
 from libra.cost.hardware import Model
 from libra.errors import UserError
@@ -41,11 +41,8 @@ def run_trl(args: argparse.Namespace, job: Job, out: Path, progress: Progress) -
         measured = process.submit(
             _measure, shape_of(args.model_shape), job, micro_batch, Path(folder)
         ).result()
-        ours = json.loads((out / "e2e.json").read_text()) if (out / "e2e.json").exists() else {}
-        if "measured" in ours and same_job.items() <= ours.items():
-            measured["libra_over_trl"] = (
-                ours["measured"]["trained_tokens_per_s"] / measured["trained_tokens_per_s"]
-            )
+        if ours := same_e2e(out, same_job):
+            measured["libra_over_trl"] = ours["trained_tokens_per_s"] / measured["trained_tokens_per_s"]
         versions = package_versions(("torch", "trl", "transformers", "liger-kernel", "vllm"))
         write_json(
             out / "trl.json", same_job | {"versions": versions, "micro_batch_size": micro_batch, **measured}
