@@ -56,7 +56,7 @@ $(STAMPS)/real: requirements/real-cpu.txt pyproject.toml | $(VENV)/bin/python
 	$(PY) -W ignore -c "import torch, transformers, vllm, megatron.core"
 	@mkdir -p $(STAMPS) && touch $@ $(STAMPS)/base
 
-install-system:  ## Slurm, munge, searx and Chromium for the tests, by apt-get; without root it only says what is skipped
+install-system:  ## Slurm, munge, searx, bubblewrap and Chromium for the tests, by apt-get; without root it only says what is skipped
 	tools/install_system_packages.sh
 
 compiled: $(STAMPS)/compiled  ## the hot modules, by mypyc: faster, with identical results; needs a C compiler
@@ -119,6 +119,7 @@ soak: $(STAMPS)/dev soak-tests  ## the long runs: seeds, scale, every experiment
 	$(PY) -m benchmarks.scale --case steps100,gpus1008 --reps 1
 	$(PY) -m benchmarks.sweep --cells 40
 	$(PY) -m benchmarks.traces --gate
+	$(PY) -m benchmarks.concurrency --gate
 	for name in quickstart quickstart_methods qwen3_14b_a800_48gpu; do \
 	  $(PY) -m sim sweep experiments/$$name.yaml --out runs/soak/$$name --fresh && \
 	  $(PY) -m sim replay runs/soak/$$name || exit 1; done

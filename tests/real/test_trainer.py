@@ -275,6 +275,16 @@ def test_tied_embeddings_over_a_pipeline_and_a_mixture_of_experts(models, tmp_pa
         assert_same_logprobs(await client.logprobs(batch_of(9).samples), batch_of(9), plain)
         await client.publish(2, "disk", tmp_path)
         await client.save(tmp_path / "checkpoints" / "step-000002" / "trainer")
+        # All stages' weights arrive through one group, whose only sender is rank 0.
+        await client.publish(2, "direct")
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            port, received = free.getsockname()[1], {}
+        engine = asyncio.create_task(asyncio.to_thread(receive, port, await client.weight_info(), received))
+        await client.init_direct(0, "127.0.0.1", port, 2, bucket_bytes=BUCKET_BYTES)
+        await client.push(0, 2)
+        await engine
+        written = read(weights_folder(tmp_path, 2))
+        assert_equal_tensors({key: received[key] for key in written}, written)
 
     asyncio.run(running(config, models / name, tmp_path, use))
     assert main(["export", str(tmp_path), "--out", str(tmp_path / "exported")]) == 0

@@ -164,6 +164,17 @@ def test_a_killed_controller_and_scancel_end_the_job_and_the_same_command_goes_o
     assert run.state.gpu_hours > status["gpu_hours"] > 0
 
 
+def test_a_hung_driver_gives_up_its_allocation(run):
+    run.begin("executor.hang_timeout_s=20")
+    os.kill(run.state.pid, signal.SIGSTOP)
+    run.assert_ends("FAILED")
+    status = run.status()
+    assert (status["phase"], status["checkpoint"]) == ("failed", 2)
+    assert status["first_error"].startswith("driver: no sign of life for ")
+    assert run.job.log in status["first_error"]
+    assert status["first_error"] in run.log()
+
+
 def test_before_the_time_limit_it_saves_and_requeues_until_the_cap(run):
     run.begin("slurm.time='01:00:00'", "slurm.max_requeues=1", "executor.checkpoint.interval_steps=0")
     ask(
