@@ -17,7 +17,7 @@ import aiohttp
 from executor.engines.client import EngineClient, ModelInfo, is_up
 from executor.engines.config import EnginesConfig
 from executor.engines.errors import EngineError, EngineStartError, EngineTimeout, LoadFailed
-from executor.engines.launch import EngineLauncher, ReplicaPlan, RunningEngine
+from executor.engines.launch import EngineLauncher, LaunchedEngine, ReplicaPlan, RunningEngine
 from executor.engines.weights import BroadcastUpdate, DiskUpdate, SnapshotUpdate, WeightSource, WeightUpdate
 from libra.core.ids import WeightVersion
 from libra.errors import UserError
@@ -222,6 +222,9 @@ class RealReplica:
                 )
             await asyncio.wait({died}, timeout=min(_POLL_S, self._config.health_period_s))
 
+    def _log_note(self) -> str:
+        return f" (log: {self._engine.process.log_path})" if isinstance(self._engine, LaunchedEngine) else ""
+
     def _story(self, what: str) -> str:
         tail = self._engine.log_tail(_LOG_LINES) if self._engine is not None else ""
         return f"{self.name}: {what}" + (f"; {tail}" if tail else "")
@@ -283,7 +286,7 @@ class RealReplica:
         try:
             await asyncio.wait_for(self.client.sleep(), deadline_s)
         except TimeoutError:
-            raise EngineTimeout(f"no answer within {deadline_s:g} s") from None
+            raise EngineTimeout(f"no answer within {deadline_s:g} s{self._log_note()}") from None
         self.asleep = True
 
     # -- new weights --------------------------------------------------------------------------------------
@@ -335,7 +338,7 @@ class RealReplica:
             except (EngineError, TimeoutError):
                 torn = True
         message = f"{self.name}: load of weights version {version}: stage {refresh.stage} {what}"
-        return LoadFailed(message, refresh.stage, torn, late)
+        return LoadFailed(message + self._log_note(), refresh.stage, torn, late)
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
+from executor.tools.queueing import queued
 from executor.tools.result import EnvironmentFailed
 from executor.tools.search.base import Hit, SearchError, SearchTimeout
 from libra.errors import UserError
@@ -83,7 +84,8 @@ class Fts5Search:
             raise SearchError("the query has no word")
         words = [word for word in words if not _FUNCTION_WORDS.fullmatch(word)] or words
         match = " OR ".join(f'"{word}"' for word in words[:_MAX_WORDS])
-        connection = await self._idle.get()
+        with queued():
+            connection = await self._idle.get()
         asked = asyncio.ensure_future(
             asyncio.to_thread(_ask, connection, match, num_hits, self._time_limit_s)
         )

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 import aiohttp
 
+from executor.tools.queueing import queued
 from executor.tools.result import EnvironmentFailed
 from executor.tools.search.base import Hit, SearchError, SearchTimeout
 from libra.errors import UserError
@@ -165,7 +166,8 @@ class SearxngSearch:
             now_s = asyncio.get_running_loop().time()
             at_s = max(now_s, self._next_s)
             self._next_s = at_s + 1 / self.config.max_requests_per_s
-            await asyncio.sleep(at_s - now_s)
+            with queued():
+                await asyncio.sleep(at_s - now_s)
 
     async def _ask(self, query: str) -> list[Hit]:
         await self._wait_for_turn()
