@@ -6,7 +6,8 @@ the number of batches begun before it. A run's history `is_settled` when all are
 
 Each length is taken as it would be for those that begin while the next plan is in force. So a long history does no
 harm where lengths drift, and where they do not it keeps a few hard prompts from looking like a change. A trend that
-noise could explain counts less, or not at all.
+noise could explain counts less, or not at all. Tool outputs and tool latencies have trends of their own, taken per
+call so that trajectories which the context limit ends early do not look like a change.
 
 Memory: the last `_LOOK_BACK` x `most` trajectories, and a sum for each group under way.
 """
@@ -36,6 +37,7 @@ _CLEAR: Final = 3.0
 """Standard errors by which a trend has to differ from none: noise gets there in three looks of a thousand."""
 _AT_LIMIT: Final = 3
 """Trajectories that end at the very same longest context, from which on that is no chance."""
+_LEAST_LATENCY_S: Final = 1e-3
 _USUAL_SLOPE: Final = 0.015
 """Of log lengths, a train step: 2.5K to 11.5K tokens in about a hundred (arXiv 2606.03077)."""
 
@@ -50,11 +52,15 @@ class _Finished(NamedTuple):
 
 @dataclass(slots=True)
 class _Group:
-    """position: see the module. log_outputs: their sum, over the members that have finished."""
+    """position: see the module. log_outputs: their sum, over the members that have finished. log_payloads,
+    log_latencies: theirs, over its tool calls."""
 
     position: float
     log_outputs: float = 0.0
     num_finished: int = 0
+    log_payloads: float = 0.0
+    log_latencies: float = 0.0
+    num_calls: int = 0
 
 
 class Trend:
@@ -111,7 +117,7 @@ class LengthHistory:
         self._live: dict[TrajectoryId, list[float]] = {}  # first prompt's tokens, waits so far
         self._groups: dict[GroupId, _Group] = {}  # in the order in which they began; not counted yet
         self._recent: deque[tuple[float, _Finished]] = deque(maxlen=_LOOK_BACK * most)  # with positions
-        self._trend = Trend()
+        self._trend, self._payload_trend, self._latency_trend = Trend(), Trend(), Trend()
         self._position = 0.0  # of the next group
         # Of the groups that had begun when the first step ended, those that are not over.
         self._first: set[GroupId] | None = None
@@ -137,6 +143,7 @@ class LengthHistory:
                 live = self._live.get(event.trajectory_id)
                 if live is not None:
                     live[1] += event.latency_s
+                    self._count_call(event, view)
             case ev.TrajectoryStarted():
                 trajectory = view.trajectories.get(event.trajectory_id)
                 if trajectory is not None:
@@ -151,6 +158,13 @@ class LengthHistory:
             case _:
                 pass
         return []
+
+    def _count_call(self, event: ev.ToolReturned, view: ClusterView) -> None:
+        trajectory = view.trajectories.get(event.trajectory_id)
+        if trajectory is not None and (group := self._groups.get(trajectory.group_id)) is not None:
+            group.log_payloads += log(max(1, event.payload_tokens))
+            group.log_latencies += log(max(_LEAST_LATENCY_S, event.latency_s))
+            group.num_calls += 1
 
     def _finished(self, event: ev.TrajectoryFinished, view: ClusterView) -> None:
         live, trajectory = (
@@ -170,7 +184,8 @@ class LengthHistory:
             del self._live[gone]
         begun = self._first if self._first is not None else view.groups
         self._first = {each for each in begun if _is_open(each, view) and view.groups[each].num_started}
-        self._trend.fade()
+        for trend in (self._trend, self._payload_trend, self._latency_trend):
+            trend.fade()
         means: list[float] = []
         for group_id, group in list(self._groups.items()):
             if _is_open(group_id, view):
@@ -179,6 +194,9 @@ class LengthHistory:
             if group.num_finished:
                 means.append(group.log_outputs / group.num_finished)
                 self._trend.add(group.position, means[-1])
+            if group.num_calls:
+                self._payload_trend.add(group.position, group.log_payloads / group.num_calls)
+                self._latency_trend.add(group.position, group.log_latencies / group.num_calls)
         return means
 
     def _fair_sample(self) -> list[tuple[float, _Finished]]:
@@ -194,16 +212,23 @@ class LengthHistory:
         positions, finished = zip(*self._fair_sample(), strict=True)
         prompts, contexts, outputs, turns, waits_s = zip(*finished, strict=True)
         until = self._position + self._ahead_steps
-        factors = {position: exp(self._trend.change(until - position)) for position in set(positions)}
+        factors, payload_factors, latency_factors = (
+            {position: exp(trend.change(until - position)) for position in set(positions)}
+            for trend in (self._trend, self._payload_trend, self._latency_trend)
+        )
         longest = _context_limit(contexts, view)
         grown: list[int] = []
         for position, output, context in zip(positions, outputs, contexts, strict=True):
             room = max(0, longest - context) if longest else output
             grown.append(max(1, min(round(output * factors[position]), output + room)))
-        longer = [
-            context + now - before for context, now, before in zip(contexts, grown, outputs, strict=True)
-        ]
-        return prompts, tuple(longer), tuple(grown), turns, waits_s
+        longer: list[int] = []
+        for position, done, output in zip(positions, finished, grown, strict=True):
+            context = done.context_tokens + output - done.output_tokens
+            payloads = max(0, done.context_tokens - done.output_tokens - done.prompt_tokens)
+            room = max(0, longest - context) if longest else payloads
+            longer.append(context + min(round(payloads * (payload_factors[position] - 1.0)), room))
+        waits = tuple(wait_s * latency_factors[at] for at, wait_s in zip(positions, waits_s, strict=True))
+        return prompts, tuple(longer), tuple(grown), turns, waits
 
     def sizes(self, view: ClusterView) -> TrajectorySizes:
         """The same for the model of a step. Raises UserError for lengths that none can have."""

@@ -5,7 +5,7 @@ import pytest
 
 from libra.core import actions as act
 from libra.core import events as ev
-from libra.core.ids import WeightVersion
+from libra.core.ids import ToolStatus, WeightVersion
 from libra.policies.planning.length_history import LengthHistory, Trend
 from tests.unit.policies.board import Board
 
@@ -93,6 +93,28 @@ def test_lengths_that_grow_are_carried_on():
     assert all(
         context >= prompt + out for prompt, context, out in zip(prompts, contexts, outputs, strict=True)
     )
+
+
+def test_tool_outputs_and_latencies_that_drift_are_carried_on():
+    board, history = Board((1,), bound=100), LengthHistory(40, ahead_steps=9, batch_size=1)
+    for step in range(1, 41):
+        (trajectory,) = board.arrive(step)
+        history.on_event(board.begin(trajectory), board.state)
+        board.submit(trajectory)
+        board.finish_turn(trajectory, last=False, output_tokens=10)
+        payload, context = round(100 * 1.02**step), board.state.trajectories[trajectory].prompt_tokens
+        returned = ev.ToolReturned(
+            trajectory, 0, "shell", ToolStatus.SUCCESS, payload, 0.98**step, context + payload
+        )
+        history.on_event(board.happens(returned), board.state)
+        board.submit(trajectory)
+        board.finish_turn(trajectory, last=True, output_tokens=10)
+        history.on_event(board.happens(ev.TrajectoryFinished(trajectory, 2, 1.0)), board.state)
+        train(board, history, step)
+    sizes = history.sizes(board.state)
+    assert set(sizes.output_tokens) == {20}
+    assert sizes.fresh_tokens - sizes.prompt_tokens == pytest.approx(100 * 1.02**50, rel=0.04)
+    assert sizes.waits_s == pytest.approx(0.98**50, rel=0.04)
 
 
 def test_no_context_grows_beyond_what_replicas_take():
