@@ -12,7 +12,7 @@ from typing import Final
 
 from libra.errors import UserError
 from sim.search.setups import Setup
-from sim.search.space import Space
+from sim.search.space import FAMILIES, Space
 from sim.search.trials import Measurement, Trial, Trials, throughput
 
 DEFAULT_CANDIDATES: Final = 32
@@ -90,7 +90,7 @@ def search(space: Space, trials: Trials, rounds: Sequence[Round]) -> Standings:
             standings.measured.setdefault(setup, []).append(measurement)
 
     first = rounds[0]
-    run(space.first(ceil(first.num_setups / 2)), first)
+    run(space.first(min(first.num_setups, max(len(FAMILIES), ceil(first.num_setups / 2)))), first)
     gains: dict[str, float] = {}
     for waves_left in range(_NUM_WAVES, 0, -1):
         size = ceil((first.num_setups - len(standings.measured)) / waves_left)

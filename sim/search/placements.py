@@ -1,9 +1,10 @@
 """The ways of placing trainer and replicas that a search considers, pruned and ranked by the planner's step model."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 
+from libra.cost.training.layout import TrainLayout
 from libra.planner.plan import Plan
 from libra.planner.replica_sets import ReplicaSets
 from libra.planner.step_model import StepModel
@@ -24,15 +25,29 @@ def splits(model: StepModel) -> list[Plan]:
     return list(by_replicas.values())
 
 
-def colocations(model: StepModel) -> list[Plan]:
-    """For each TP size, equal replicas on all GPUs, with the fastest trainer on the same GPUs."""
+def layouts_on(num_gpus: int, model: StepModel) -> list[TrainLayout]:
+    """The trainer's layouts on exactly so many GPUs, the fastest first."""
+    layouts = [each for each in train_layouts(model.problem, num_gpus) if each.num_gpus == num_gpus]
+    return sorted(layouts, key=model.train_s)
+
+
+def for_streaming(layouts: Sequence[TrainLayout], tp: int) -> TrainLayout:
+    """The first of the layouts whose data-parallel rank is nearest in size to a replica of this TP size.
+
+    A larger rank has to wait for several replicas, and a smaller one is slower on a step's last, longest trajectory.
+    """
+    sizes = {layout.num_gpus // layout.dp for layout in layouts}
+    size = max((each for each in sizes if each <= tp), default=min(sizes))
+    return next(layout for layout in layouts if layout.num_gpus == size * layout.dp)
+
+
+def colocations(layouts: Sequence[TrainLayout], model: StepModel) -> list[Plan]:
+    """For each TP size, equal replicas on all GPUs, with the first of these layouts on the same GPUs."""
     problem = model.problem
-    layouts = [each for each in train_layouts(problem, problem.num_gpus) if each.num_gpus == problem.num_gpus]
     if not layouts:
         return []
-    fastest = min(layouts, key=model.train_s)
     plans = [
-        Plan(fastest, replicas)
+        Plan(layouts[0], replicas)
         for replicas in _replicas_beside(ReplicaSets.of(problem), 0)
         if sum(replicas) == problem.num_gpus
     ]

@@ -36,7 +36,7 @@ class Mechanism:
 KV_AWARE: Final = Mechanism("kv_aware")
 COST_ROUTER: Final = Mechanism("cmlfq_cost")
 POOL: Final = Mechanism("pool", f"{PLANNER}.elastic_hybrid_planning_enabled", needs_split=True)
-STREAMING: Final = Mechanism("streaming", "stream_training", needs_split=True)
+STREAMING: Final = Mechanism("streaming", "stream_training")
 LENDING: Final = Mechanism("lending", needs_split=True)
 """Replicas also serve on the trainer's GPUs, and sleep while it computes."""
 MECHANISMS: Final = (STREAMING, LENDING, KV_AWARE, COST_ROUTER, POOL)

@@ -2,7 +2,7 @@
 
 from collections.abc import Collection, Iterator
 from dataclasses import replace
-from itertools import chain, zip_longest
+from itertools import chain, islice, zip_longest
 from typing import Any, Final
 
 from libra.config.document import Document
@@ -29,8 +29,14 @@ from sim.search.setups import (
 )
 
 _CONCURRENCY_MOVES: Final = {"fewer in flight": 0.7, "more in flight": 1.4}
-_RESHAPING: Final = ({STREAMING, LENDING}, {STREAMING})
-"""Sets of mechanisms under which other splits are best, so that each gets first candidates of its own."""
+FAMILIES: Final[tuple[tuple[bool, set[Mechanism]], ...]] = (
+    (True, {STREAMING}),
+    (False, {STREAMING}),
+    (False, {STREAMING, LENDING}),
+    (False, set()),
+    (True, set()),
+)
+"""Colocated or not, with the mechanisms under which other placements are best. Each gets its own first candidates."""
 
 
 class Space:
@@ -66,7 +72,8 @@ class Space:
         self._sizes = workload_sizes(given)
         self.model = StepModel(problem, self._sizes)
         self.splits = placements.splits(self.model)
-        self.colocations = placements.colocations(self.model)
+        self._whole_layouts = placements.layouts_on(problem.num_gpus, self.model)
+        self.colocations = placements.colocations(self._whole_layouts, self.model)
         self._always = frozenset[Mechanism]()
         if "colocate" in self._kept:
             self._keep_colocation()
@@ -94,6 +101,10 @@ class Space:
     def setup(self, plan: Plan, *, colocated: bool, mechanisms: Collection[Mechanism] = ()) -> Setup:
         """The plan with as many trajectories in flight as staleness allows and its KV caches hold."""
         limit = float(self._most)
+        if colocated:
+            layouts, tp = self._whole_layouts, plan.rollout_tp[0]
+            layout = placements.for_streaming(layouts, tp) if STREAMING in mechanisms else layouts[0]
+            plan = Plan(layout, plan.rollout_tp)
         lent_tp = placements.lent_replicas(plan, self.model) if LENDING in mechanisms else ()
         if KV_AWARE not in mechanisms:
             tokens = sum(
@@ -103,20 +114,20 @@ class Space:
         return Setup(plan, colocated, self._concurrency(limit), frozenset(mechanisms), lent_tp)
 
     def first(self, count: int) -> list[Setup]:
-        """The model's best setups, taken in turn from colocation, plain splits and splits with mechanisms.
+        """The model's best setups, taken in turn from each family.
 
         Raises UserError if the experiment refuses every one.
         """
         searched = set(self.mechanisms)
-        kinds = dict.fromkeys(frozenset(each & searched) for each in (*_RESHAPING, set[Mechanism]()))
-        families = [self._ranked_splits(mechanisms | self._always) for mechanisms in kinds]
-        families.append(self.setup(plan, colocated=True) for plan in self.colocations)
-        found: list[Setup] = []
-        for setup in chain.from_iterable(zip_longest(*families)):
-            if setup is not None and self.allows(setup):
-                found.append(setup)
-            if len(found) == count:
-                break
+        families = [
+            [self.setup(plan, colocated=True, mechanisms=mechanisms) for plan in self.colocations]
+            if colocated
+            else self._ranked_splits(mechanisms | self._always)
+            for colocated, mechanisms in FAMILIES
+            if mechanisms <= searched
+        ]
+        in_turn = chain.from_iterable(zip_longest(*(filter(self.allows, family) for family in families)))
+        found: list[Setup] = list(islice(filter(None, in_turn), count))
         if not found:
             setup, reason = next(iter(self._refusals.items()))
             raise UserError(f"no setup fits the experiment; the first ({setup}) is refused: {reason}")
@@ -141,9 +152,10 @@ class Space:
     def switched(self, setup: Setup, mechanism: Mechanism) -> Setup:
         """The setup with a mechanism switched on or off. Concurrency follows a change of the room in caches."""
         mechanisms = setup.mechanisms ^ {mechanism}
-        if mechanism in (KV_AWARE, LENDING):
-            return self.setup(setup.plan, colocated=setup.colocated, mechanisms=mechanisms)
-        return replace(setup, mechanisms=mechanisms)
+        changed = self.setup(setup.plan, colocated=setup.colocated, mechanisms=mechanisms)
+        return (
+            changed if mechanism in (KV_AWARE, LENDING) else replace(changed, concurrency=setup.concurrency)
+        )
 
     def allows(self, setup: Setup) -> bool:
         """Whether the experiment is valid with this setup."""

@@ -77,6 +77,14 @@ def test_lending_puts_the_trainers_replicas_first():
     assert experiment.dedicated_replicas == (2, 3)
 
 
+def test_a_colocated_trainer_that_streams_has_a_rank_on_each_replica():
+    space = space_of("cluster.num_nodes=6")
+    setup = space.first(1)[0]
+    assert (setup.colocated, setup.mechanisms) == (True, {STREAMING})
+    assert setup.plan.train.dp == len(setup.rollout_tp) == 6
+    assert space.switched(setup, STREAMING).plan in space.colocations
+
+
 @pytest.mark.slow
 def test_the_search_combines_changes_that_pay_within_its_budget():
     def rate(trial):
