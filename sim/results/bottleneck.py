@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from math import nan
 from typing import Any, Final
 
+from libra.config.schema import DEFAULT_KINDS
 from libra.record.figures import TP_DEGREES
 from libra.record.reader import Run
 from sim.results.conditions import setting
@@ -20,6 +21,7 @@ BUSY_SHARE: Final = 0.7
 """A resource or limit that is used to this share is saturated."""
 
 _ROLLOUT: Final = "heterogeneous_rollout"
+_ADMISSION: Final = "policies.admission.kind"
 _CAP: Final = "max_concurrent_rollouts"
 _STALENESS: Final = "max_head_offpolicyness"
 _PLANNER: Final = "global_resource_planner"
@@ -126,6 +128,11 @@ def _recompute(metrics: Mapping[str, float], run: Run, cause: str) -> Bottleneck
         advice = f"a router that migrates less, or {_ROLLOUT}.engine.kv_transfer=copy"
         return Bottleneck("migration", f"{cause} after changes of replica", advice=advice)
     if metrics["num_preemptions"] or not setting(run, "train_gpus"):
+        is_default = setting(run, _ADMISSION, DEFAULT_KINDS["admission"]) == DEFAULT_KINDS["admission"]
+        if is_default and metrics["num_turns"] >= 2 * metrics["num_finished"]:
+            return Bottleneck(
+                "kv_cache", f"{cause} that the KV cache could not keep", {_ADMISSION: "kv_aware"}
+            )
         fewer = max(1, int(min(setting(run, _CAP, 1), metrics["in_flight_mean"]) / 2))
         return Bottleneck("kv_cache", f"{cause} that the KV cache could not keep", {_CAP: fewer})
     keep = (

@@ -101,6 +101,7 @@ def test_the_suggested_setting_shortens_the_run(tmp_path, kind, changes):
     limit = before.bottleneck
     assert limit.kind == kind, limit
     assert all(f"{key}=" in str(limit) for key in limit.settings)
+    assert ("kv_aware" in str(limit)) == (kind == "kv_cache")
     after = sim.run(experiment, set=limit.settings, record="summary")
     assert after.summary["makespan_s"] < 0.95 * before.summary["makespan_s"], limit
 
