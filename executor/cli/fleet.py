@@ -141,8 +141,8 @@ def submit(args: argparse.Namespace) -> int:
     for note in _notes(plan, [check_shared_disk(plan, root), *verdicts]):
         say(note)
     with ExitStack() as stack:
-        folder, folders = open_folders(stack, plan, root, fresh=args.fresh)
-        queue_job(folder, text, sum(plan.pipelines[name].resolved.experiment.total_steps for name in folders))
+        folder, _ = open_folders(stack, plan, root, fresh=args.fresh)
+        queue_job(folder, text, plan.total_steps)
     return 0
 
 

@@ -189,6 +189,8 @@ class PoolClient:
 
     async def gone(self) -> None:
         """Its processes have exited: give back its GPUs. Raises UserError if they stay in use."""
+        self.is_admitted = False  # a broken pool has not said so
+        self._tasks.cancel()
         await self._tasks.all_ended()
         with contextlib.suppress(NodeLost):  # the next pipeline that needs that node finds out
             await self._launcher.wait_free(self._left_on, FREE_AFTER_EXIT_S)

@@ -18,7 +18,7 @@ from executor.fleet.world import PooledWorld
 from executor.launchers.base import Launcher
 from executor.runtime.assembly import Host, Outcome, RealWorld
 from executor.runtime.attempt import Parts, execute
-from executor.runtime.supervisor import Ending, Supervisor
+from executor.runtime.supervisor import Attempt, Ending, Supervisor
 from executor.startup.plan import RunPlan
 from executor.store.run_folder import RunFolder
 from executor.store.run_state import Exit, RunState
@@ -99,6 +99,7 @@ class PipelineRunner(Supervisor):
             self._write()
         if ending.status in (Exit.FAILED, Exit.REFUSED):
             client.standing, client.reason = Standing.FAILED, ending.why.partition("\n")[0]
+            client.failed_s = min(client.failed_s, client.pool.clock.now_s())
         else:
             client.standing = Standing.FINISHED if ending.status is Exit.DONE else Standing.STOPPED
             client.reason = self._cancelled_for or ending.why
@@ -117,6 +118,13 @@ class PipelineRunner(Supervisor):
 
     def _take_signals(self) -> None:
         """They go to the fleet."""
+
+    async def _try(self, attempt: Attempt, launcher: Launcher) -> Ending | None:
+        """Under `strict` its failure has cancelled the others, so it does not go on with a spare node either."""
+        ending = await super()._try(attempt, launcher)
+        if ending is None and self.client.pool.config.strict:
+            return Ending(Exit.FAILED, self.client.reason)
+        return ending
 
     async def _execute(self, host: Host, parts: Parts, on_world: Callable[[RealWorld], None]) -> Outcome:
         client = self.client

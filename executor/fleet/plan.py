@@ -70,6 +70,11 @@ class FleetPlan:
     budget: GpuBudget | None
 
     @property
+    def total_steps(self) -> int:
+        """Of all pipelines."""
+        return sum(each.resolved.experiment.total_steps for each in self.pipelines.values())
+
+    @property
     def first(self) -> PipelinePlan:
         """Any pipeline, for the settings that all have in common: the launcher and the `slurm` block."""
         return next(iter(self.pipelines.values()))

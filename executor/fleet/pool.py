@@ -4,8 +4,10 @@ The controller and its allocator are those of a simulated fleet, and the record 
 """
 
 import asyncio
+import copy
 from collections.abc import Callable, Mapping
 from math import inf
+from typing import Any
 
 from executor.clock import WallClock
 from libra.config.fleet import ResolvedFleet
@@ -102,11 +104,18 @@ class PoolDriver:
         ]
         return [{"gpus": gpu_ranges(gpus), "pipeline": name, "use": use} for gpus, name, use in rows]
 
-    def close(self, reason: EndReason, pipelines: Mapping[str, PipelineRun], problem: str) -> FleetRun:
+    def outcome(self, reason: EndReason, pipelines: Mapping[str, PipelineRun], problem: str) -> FleetRun:
+        """The run up to now; it may go on."""
+        kept: dict[int, Any] = {
+            id(each): each for each in (self.view, self._controller, *self.timeline.slices)
+        }
+        timeline, shares = copy.deepcopy((self.timeline, self._shares), kept)
+        end_s = self.clock.now_s()
+        timeline.close(end_s)
+        shares.close(end_s)
+        num_gpus = self.view.all_gpus.bit_count()
+        return FleetRun(reason, end_s, num_gpus, pipelines, timeline, tuple(shares.rows), problem)
+
+    def close(self) -> None:
         """The run is over."""
         self._set_timer(inf)
-        end_s = self.clock.now_s()
-        self.timeline.close(end_s)
-        self._shares.close(end_s)
-        num_gpus, shares = self.view.all_gpus.bit_count(), tuple(self._shares.rows)
-        return FleetRun(reason, end_s, num_gpus, pipelines, self.timeline, shares, problem)

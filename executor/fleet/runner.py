@@ -37,6 +37,9 @@ from libra.fleet import events as ev
 from libra.fleet_runs.outcome import FleetRun
 
 MOVES_FILE: Final = "moves.json"
+STORE_EVERY_S: Final = 60.0
+_STORE_GROWTH: Final = 0.05
+"""The pool's record is rewritten after that time, or after this share of the time so far if that is longer."""
 _BEAT_S: Final = 1.0
 _WORST_FIRST: Final = (Exit.FAILED, Exit.REFUSED, Exit.STOPPED, Exit.CUT_OFF, Exit.DONE)
 _ENDS: Final[dict[Exit, tuple[Phase, EndReason]]] = {
@@ -48,7 +51,7 @@ _ENDS: Final[dict[Exit, tuple[Phase, EndReason]]] = {
 
 @dataclass(frozen=True)
 class FleetEnding:
-    """first_error: names its pipeline. record: the pool's. wants_allocation: it would go on in a new one."""
+    """first_error: names its pipeline. record: the pool's."""
 
     status: Exit
     first_error: str
@@ -110,14 +113,13 @@ class FleetRunner:
         self._charged_until = around.began_at
         self._error: Exception | None = None
         self._is_interrupted = False
+        self._host = around.host_of(plan.first, folder)
+        self._record, self._stored_s = folder.next_attempt(), 0.0
 
     async def run(self) -> FleetEnding:
         """Until all pipelines have ended. Raises what is a defect of the program, after the shutdown."""
         around, state = self._around, self.state
-        total_steps = sum(each.plan.resolved.experiment.total_steps for each in self.pipelines.values())
-        state.begin(self._folder.root, "starting", around.job_id, total_steps, around.log)
-        first = next(iter(self.pipelines.values()))
-        host = around.host_of(first.plan, self._folder)
+        state.begin(self._folder.root, "starting", around.job_id, self._plan.total_steps, around.log)
         loop = asyncio.get_running_loop()
         loop.add_signal_handler(signal.SIGINT, self.interrupt)
         loop.add_signal_handler(signal.SIGTERM, self.interrupt)
@@ -127,7 +129,7 @@ class FleetRunner:
             endings = await asyncio.gather(*map(self._run_pipeline, self.pipelines.values()))
         finally:
             beating.cancel()
-        ending = self._end(dict(zip(self.pipelines, endings, strict=True)), host)
+        ending = self._end(dict(zip(self.pipelines, endings, strict=True)))
         if self._error is not None and not isinstance(self._error, UserError):
             raise self._error
         return ending
@@ -161,6 +163,7 @@ class FleetRunner:
     def _give_up(self, error: Exception) -> None:
         """The pool itself cannot go on."""
         self._error = self._error or error
+        self._around.say(f"stopping all pipelines: {error}")
         if not self._is_interrupted:
             self.interrupt()
 
@@ -170,6 +173,7 @@ class FleetRunner:
             self._write()
             await asyncio.sleep(min(_BEAT_S, lease_s / 3 or _BEAT_S))
             liveness.still_working()
+            self._store_if_due()
             for name, runner in self.pipelines.items() if lease_s else ():
                 runner.client.tell(ev.Heartbeat(name))
             request = stop_requested(self._folder.root)
@@ -178,9 +182,9 @@ class FleetRunner:
             elif request == "now" and not self._is_interrupted:
                 self.interrupt()
             is_stalled = self.pool.is_stalled()
-            if is_stalled and was_stalled:
+            if is_stalled and was_stalled and not self._error:
                 waiting, kind = ", ".join(self.pool.view.pipelines), self.pool.config.allocator["kind"]
-                self._give_up(UserError(f"fleet.allocator: {kind} gives no GPU to {waiting}; use fair_share"))
+                self._give_up(UserError(f"fleet.allocator: {kind} gives no GPU to {waiting}; choose another"))
             was_stalled = is_stalled
 
     def _first_error(self) -> str:
@@ -194,7 +198,8 @@ class FleetRunner:
         state, runners = self.state, self.pipelines.values()
         if state.phase == "starting" and any(each.state.phase == "running" for each in runners):
             state.phase = "running"
-        state.step, state.first_error = sum(each.state.step for each in runners), self._first_error()
+        num_left = sum(each.plan.resolved.experiment.total_steps - each.state.step for each in runners)
+        state.step, state.first_error = state.total_steps - num_left, self._first_error()
         now = state.heartbeat_at = time.time()
         state.gpu_hours += self._around.num_gpus * (now - self._charged_until) / 3600
         self._charged_until = now
@@ -202,24 +207,39 @@ class FleetRunner:
             state.write(self._folder.root)
             write_pool(self._folder.root, list(self._plan.pipelines), self.pool.holders())
 
-    def _end(self, endings: Mapping[str, Ending], host: Host) -> FleetEnding:
+    def _end(self, endings: Mapping[str, Ending]) -> FleetEnding:
         statuses = [each.status for each in endings.values()]
         status = Exit.FAILED if self._error else min(statuses, key=_WORST_FIRST.index)
         phase, reason = _ENDS.get(status, ("failed", EndReason.FAILED))
         self.state.phase, self.state.exit_status = phase, int(status)
+        self.pool.close()
         self._write()
-        clients = {name: each.client for name, each in self.pipelines.items()}
-        error, fleet = self.state.first_error, self._plan.fleet
-        run, record = self.pool.close(reason, clients, error), self._folder.next_attempt()
-        info = host.info(reason, (error,) if error else ())
+        error = self.state.first_error
+        return FleetEnding(status, error, endings, self._store(reason, error), self._record)
+
+    def _store_if_due(self) -> None:
+        """So that a fleet that still runs, or was killed, has a report and a record."""
+        now_s = self.pool.clock.now_s()
+        if now_s >= self._stored_s + max(STORE_EVERY_S, _STORE_GROWTH * self._stored_s):
+            self._stored_s = now_s
+            with contextlib.suppress(OSError, UserError):  # no reason to end the fleet
+                self._store(
+                    EndReason.INTERRUPTED, f"recorded after {now_s:,.0f} s, while the fleet still ran"
+                )
+
+    def _store(self, reason: EndReason, note: str) -> FleetRun:
+        clients, fleet = {name: each.client for name, each in self.pipelines.items()}, self._plan.fleet
+        run = self.pool.outcome(reason, clients, note)
+        info = self._host.info(reason, (note,) if note else ())
         moves = sorted(
             (move for each in clients.values() for move in each.moves), key=lambda move: move.begin_s
         )
         self.pool.record.store(
-            record,
+            self._record,
             run,
             replace(info, config=fleet.tree(), seed=fleet.config.seed, policies={}),
-            host.shape(),
+            self._host.shape(),
             {MOVES_FILE: json.dumps([asdict(move) for move in moves]).encode()},
+            overwrite=True,
         )
-        return FleetEnding(status, error, endings, run, record)
+        return run

@@ -7,7 +7,7 @@ from pathlib import Path
 from executor.fleet.folder import read_pool
 from executor.fleet.plan import PIPELINES
 from executor.store.checkpoints import version_reached
-from executor.store.run_folder import CHECKPOINTS
+from executor.store.run_folder import CHECKPOINTS, stored_config
 from executor.store.run_state import RunState
 
 
@@ -56,7 +56,8 @@ def fleet_status(root: Path, phase: str) -> FleetStatus | None:
         folder = root / PIPELINES / name
         state, saved = RunState.read(folder), version_reached(folder / CHECKPOINTS)
         own = phase if state.phase == "new" or (state.has_driver and not has_driver) else state.phase
+        total_steps = (stored_config(folder) or {}).get("total_steps", 0)
         pipelines[name] = PipelineStatus(
-            own, state.step, state.total_steps, saved, state.first_error, state.progress
+            own, state.step, total_steps, saved, state.first_error, state.progress
         )
     return FleetStatus(pipelines, gpus if has_driver else []) if names else None

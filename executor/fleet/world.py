@@ -49,7 +49,8 @@ class PooledWorld(RealWorld):
         self._awake: set[ReplicaId] = set()
         self._woke = asyncio.Event()
         self._awaits_sync = False  # a step is trained, and its GPUs are still held
-        self._releasing: asyncio.Task[None] | None = None
+        self._released = asyncio.Event()
+        self._released.set()
         client.steps = {step: times for step, times in client.steps.items() if step < self.version}
 
     # -- start and end ------------------------------------------------------------------------------------
@@ -131,8 +132,8 @@ class PooledWorld(RealWorld):
             await self._evaluator.wait()  # or this step would take its engines
         times = self._times(self.version)
         times.rolled_out_s = self._now()
-        while self._awaits_sync or (self._releasing and not self._releasing.done()):
-            await asyncio.sleep(0.005)
+        await self._released.wait()
+        self._released.clear()
         times.asked_s = self._now()
         await self._client.acquire(Role.ACTOR_TRAIN, Priority.ACTOR_TRAINING)
         times.granted_s = self._now()
@@ -148,6 +149,7 @@ class PooledWorld(RealWorld):
         times.published_s = self._now()
         await self._client.release(Role.ACTOR_TRAIN)
         times.ended_s = self._now()
+        self._released.set()
 
     def _times(self, step: int) -> StepTimes:
         times = self._client.steps.setdefault(step, StepTimes(step, self._batch_size))
@@ -174,7 +176,7 @@ class PooledWorld(RealWorld):
             view.trainer.publishing or any(r.loading for r in view.replicas.values())
         ):
             self._awaits_sync = False
-            self._releasing = self._client.spawn(self._release(view.trainer.version))
+            self._client.spawn(self._release(view.trainer.version))
 
     def _pause_demand(self, is_paused: bool) -> None:
         if self._is_routing:

@@ -7,11 +7,14 @@ import pytest
 
 from executor.cli.main import main
 from executor.fleet import pipeline as pipeline_module
+from executor.fleet import runner as runner_module
 from executor.store.run_state import Exit, RunState, request_stop
 from executor.testing.fake_engine import Faults
 from libra.core.ids import EndReason
 from libra.errors import UserError
+from libra.fleet.allocators.fair_share import FairShare
 from libra.fleet.events import Tick
+from libra.fleet.view import FleetPlan, PlanRefused
 from libra.record.reader import Run
 from sim.cli.main import main as sim_main
 from sim.replay import replay, runs_below
@@ -77,7 +80,7 @@ def test_turns_that_a_peer_preempts_keep_their_tokens(tmp_path):
     assert [run.prompts(name) for name in "ab"] == [[0, 1, 2, 3]] * 2
 
 
-@pytest.mark.parametrize("yield_after_s", ["null", "0.05"])
+@pytest.mark.parametrize("yield_after_s", [pytest.param("null", marks=pytest.mark.soak), "0.05"])
 def test_a_pipeline_that_only_waits_for_tools_can_yield_its_gpu(tmp_path, yield_after_s):
     environment = (
         "{kind: 'benchmarks.gpu.whole_run.fleet:ToolEnvironment', prompt_tokens: 8, output_tokens: 2, "
@@ -123,7 +126,7 @@ FAULTS = {
 }
 
 
-@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("strict", [False, pytest.param(True, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_broken_engine_fails_its_pipeline_and_frees_the_gpu(tmp_path, fault, strict):
     """Without `strict` it restarts from its checkpoint, on an engine that works again."""
@@ -245,6 +248,42 @@ def test_every_evaluation_happens_on_a_shared_gpu(tmp_path):
 )
 def test_other_allocators_and_policies(tmp_path, sets):
     assert_clean(run_fake_fleet(tmp_path, "full", *sets))
+
+
+def test_an_allocator_that_starves_a_pipeline_or_breaks_ends_the_fleet(tmp_path, monkeypatch):
+    monkeypatch.setattr(runner_module, "_BEAT_S", 0.02)
+    decide = FairShare.decide
+    monkeypatch.setattr(FairShare, "decide", lambda self, view: FleetPlan(grant=decide(self, view).grant))
+    run = run_fake_fleet(tmp_path, "disjoint")
+    assert_clean(run, Exit.FAILED)
+    assert run.ending.first_error.startswith("fleet.allocator: fair_share gives no GPU to a, b")
+    monkeypatch.setattr(
+        FairShare,
+        "decide",
+        lambda self, view: (
+            FleetPlan(wake=decide(self, view).wake * 2) or FleetPlan(grant=decide(self, view).grant)
+        ),
+    )
+    with pytest.raises(PlanRefused):
+        run_fake_fleet(tmp_path, "disjoint")
+    assert RunState.read(run.root).phase == "failed"
+
+
+def test_a_fleet_that_still_runs_has_a_record(tmp_path, monkeypatch):
+    monkeypatch.setattr(runner_module, "STORE_EVERY_S", 0.0)
+
+    async def during(run):
+        await run.until((run.root / "attempts/001/manifest.json").exists)
+        so_far = replay(run.root / "attempts/001")
+        assert (so_far.num_events > 0, so_far.difference) == (True, "")
+        run.runner.interrupt()
+
+    run = run_fake_fleet(tmp_path, "one GPU", *for_both("total_steps=5000"), during=during)
+    assert_clean(run, Exit.STOPPED)
+    assert run.table("events")[-1]["type"] == "PipelineStopped"
+    assert sum(
+        json.loads((run.ending.record / "summary.json").read_text())["uses"].values()
+    ) == pytest.approx(1)
 
 
 def test_the_report_draws_the_timeline_of_a_real_fleet(tmp_path, capsys):
