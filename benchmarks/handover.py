@@ -5,7 +5,8 @@
 Two pipelines of the cipher experiment share one device. A handover is one sleep and one wake-up, from the pool's
 command to its answer. The engine's part is the time in its calls that sleep, wake and reload the weights, and in
 aborting turns. All the rest is Libra's: routing, the ledger, the version tag and the check that the GPU is free.
-It exits with 1 if that is 10 % or more.
+It exits with 1 if that is 10 % or more. The first wake-up is counted apart: it waits while the driver opens the
+second pipeline's record.
 """
 
 import argparse
@@ -69,9 +70,10 @@ async def run_shared(
             ending = await runner.run()
     if ending.status is not Exit.STOPPED or not stopping.done():
         raise UserError(ending.first_error or "the fleet ended before it was measured")
-    return ending, handover_times(
-        [move for each in runner.pipelines.values() for move in each.client.moves], calls
-    )
+    moves = [move for each in runner.pipelines.values() for move in each.client.moves]
+    first = min(moves, key=lambda move: move.begin_s)
+    times = handover_times([move for move in moves if move is not first], calls)
+    return ending, times | {"own_share_with_start": handover_times(moves, calls)["own_share"]}
 
 
 def handover_times(moves: Sequence[Move], calls: Sequence[tuple[float, float]]) -> dict[str, float]:
@@ -86,7 +88,7 @@ def handover_times(moves: Sequence[Move], calls: Sequence[tuple[float, float]]) 
 
     handover_s, engine_s = mean(lambda move: move.end_s - move.begin_s), mean(in_engine_s)
     return {
-        "count": len(moves) // 2,
+        "count": sum(move.kind == "sleep" for move in moves),
         "handover_s": handover_s,
         "engine_s": engine_s,
         "gpu_check_s": mean(lambda move: move.device_s),
@@ -122,7 +124,8 @@ def main() -> int:
         return 2
     print(
         f"{times['count']} handovers of {1000 * times['handover_s']:.1f} ms, {1000 * times['engine_s']:.1f} ms of "
-        f"them in the engines; Libra's own share is {times['own_share']:.1%} (limit {LIMIT:.0%})"
+        f"them in the engines; Libra's own share is {times['own_share']:.1%} (limit {LIMIT:.0%}), and "
+        f"{times['own_share_with_start']:.1%} with the first wake-up"
     )
     return int(times["own_share"] >= LIMIT)
 
