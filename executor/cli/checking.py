@@ -113,7 +113,11 @@ def _layout(plan: RunPlan) -> list[str]:
     lines = described_job(plan)
     if experiment.colocate:
         share = f"; engines take {plan.engine_memory_share:.0%} of each GPU" if plan.layout.on_gpus else ""
-        lines.append(f"colocated    the replicas sleep during train steps{share}")
+        shared = len(plan.replicas) - len(plan.layout.dedicated)
+        which = f"{shared} of {len(plan.replicas)}" if plan.layout.dedicated else "the"
+        lines.append(f"colocated    {which} replicas sleep during train steps{share}")
+    if experiment.stream_training:
+        lines.append("streaming    gradients are accumulated as groups complete")
     if note := planning_note(plan.resolved):
         lines.append(f"planner      {note}")
     if (forced := plan.as_forced()) is not None:

@@ -5,7 +5,7 @@ left and its port is free again.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
@@ -126,7 +126,10 @@ class VllmLauncher:
         colocated: bool = False,
         secret: str = "",
         lendable: bool = False,
+        dedicated: Mapping[ReplicaId, float] | None = None,
     ) -> None:
+        """dedicated: the memory share of each replica of a colocated run that has its GPUs to itself."""
+        self._dedicated = dedicated or {}
         self._installed = installed
         self._config = config
         self._engine = engine
@@ -150,11 +153,11 @@ class VllmLauncher:
             tp=plan.tp,
             port=port,
             max_model_len=self._max_model_len,
-            gpu_memory_utilization=self._gpu_memory_utilization,
+            gpu_memory_utilization=self._dedicated.get(plan.replica_id, self._gpu_memory_utilization),
             transfer=self._transfer,
             seed=self._seed,
             kv_folder=str(self._kv_folder or ""),
-            colocated=self._colocated,
+            colocated=self._colocated and plan.replica_id not in self._dedicated,
             secret=self._secret,
             lendable=self._lendable,
         )

@@ -182,7 +182,7 @@ def _weights(
     snapshots = None
     if plan.layout.colocated and sync.mode == "direct":
         model_bytes = plan.shape.num_params * (4 if plan.engine_dtype == "float32" else 2)
-        engine_bytes = model_bytes // min(replica.tp for replica in plan.replicas)
+        engine_bytes = model_bytes // min(map(len, plan.layout.colocated_ranks.values()))
         snapshots = Snapshots(trainer, plan.layout.colocated_ranks, engine_bytes, say)
     return PublishedWeights(
         trainer,
@@ -198,6 +198,7 @@ def _weights(
         backend="nccl" if plan.layout.on_gpus else "gloo",
         master=master,
         snapshots=snapshots,
+        dedicated=plan.layout.dedicated,
         # Engines that others started may be of any version, and all take single tensors.
         packing=Packing(BUCKET_BYTES, plan.layout.on_gpus and plan.installed.packs_at_init)
         if plan.installed

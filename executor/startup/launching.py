@@ -60,6 +60,7 @@ def engine_launcher(plan: RunPlan, launcher: Launcher, folder: RunFolder) -> Eng
         max_model_len=rollout.max_model_len,
         gpu_memory_utilization=plan.engine_memory_share,
         colocated=plan.layout.colocated,
+        dedicated=dict.fromkeys(plan.layout.dedicated, rollout.gpu_memory_utilization),
         transfer=Transfer.DIRECT if config.weight_sync.mode == "direct" else Transfer.DISK,
         log_folder=folder.logs,
         kv_folder=folder.logs / _KV,

@@ -127,7 +127,9 @@ def _state_gib(plan: RunPlan, layout: TrainLayout, ranks: int, *, exports: bool)
     """What so many ranks keep in host memory. exports: rank 0, which writes the weight files, is among them."""
     memory, weight_bytes = train_memory(plan.shape.priced, layout), footprint_of(layout).number_bytes
     colocated, params_gib = plan.layout.colocated, plan.shape.num_params / GIB
-    keeps_weights = plan.config.weight_sync.mode == "direct" and not colocated
+    keeps_weights = plan.config.weight_sync.mode == "direct" and (
+        not colocated or bool(plan.layout.dedicated)
+    )
     # Offloaded state is written from where it lies, but compact master weights are widened to float32 first.
     compact = layout.use_precision_aware_optimizer and weight_bytes == 2
     staged_bytes = (1 - layout.optimizer_offload_fraction) * (state_bytes(layout) - 2 * compact) + 4 * compact

@@ -34,6 +34,7 @@ from libra.config.resolve import Resolved
 from libra.config.schema import ClusterConfig, ExperimentConfig
 from libra.core.events import RunStarted
 from libra.core.ids import NodeId, ReplicaId, Supply, WeightVersion
+from libra.core.ranks import dedicated_replicas
 from libra.cost.colocation import share_beside_trainer
 from libra.cost.hardware import find_gpu, kv_capacity_tokens
 from libra.cost.training.layout import TrainLayout
@@ -49,13 +50,15 @@ from libra.workloads.environment import EnvironmentWorkload
 @dataclass(frozen=True, slots=True)
 class RunLayout:
     """On each node the trainer has the first GPUs. train_gpus: how many, by node. on_gpus: false where processes on a
-    CPU stand for them, and then nobody is given any. colocated: the replicas have the same GPUs."""
+    CPU stand for them, and then nobody is given any. colocated: the replicas have the same GPUs, except the
+    `dedicated` ones."""
 
     gpus_per_node: int
     train_gpus: tuple[int, ...]
     replicas: tuple[ReplicaPlan, ...]
     on_gpus: bool
     colocated: bool = False
+    dedicated: tuple[ReplicaId, ...] = ()
 
     @property
     def ranks(self) -> dict[NodeId, int]:
@@ -72,6 +75,8 @@ class RunLayout:
         """By node, the GPUs that replicas may use."""
         if not self.on_gpus:
             return []
+        if self.dedicated:
+            return [range(self.gpus_per_node) for _ in self.train_gpus]
         return [
             range(count) if self.colocated else range(count, self.gpus_per_node) for count in self.train_gpus
         ]
@@ -81,8 +86,9 @@ class RunLayout:
         """The trainer ranks on each replica's GPUs, in the order of its workers."""
         ranks, first = dict[ReplicaId, range](), 0
         for replica in sorted(self.replicas, key=lambda replica: replica.node_id):
-            ranks[replica.replica_id] = range(first, first + replica.tp)
-            first += replica.tp
+            if replica.replica_id not in self.dedicated:
+                ranks[replica.replica_id] = range(first, first + replica.tp)
+                first += replica.tp
         return ranks
 
 
@@ -98,7 +104,8 @@ def lay_out(
         gpus = tuple(range(taken[node], taken[node] + tp)) if on_gpus else ()
         replicas.append(ReplicaPlan(replica_id, tp, node, gpus))
         taken[node] += tp
-    return RunLayout(cluster.gpus_per_node, train_gpus, tuple(replicas), on_gpus, colocate)
+    dedicated = dedicated_replicas(tp_list, train.num_gpus) if colocate else ()
+    return RunLayout(cluster.gpus_per_node, train_gpus, tuple(replicas), on_gpus, colocate, dedicated)
 
 
 _TEMPERATURES: Final = (0.01, 2.0)
@@ -162,7 +169,14 @@ class RunPlan:
         """The run's first event."""
         by_node, numbers = self.layout.train_gpus, train_layout(self.trainer).numbers
         return RunStarted(
-            supply, version, len(by_node), self.layout.gpus_per_node, numbers, by_node, self.layout.colocated
+            supply,
+            version,
+            len(by_node),
+            self.layout.gpus_per_node,
+            numbers,
+            by_node,
+            self.layout.colocated,
+            self.layout.dedicated,
         )
 
     def most_replicas(self, node_id: NodeId) -> list[int]:

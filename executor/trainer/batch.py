@@ -223,6 +223,55 @@ def mini_batches(plan: StepPlan, count: int) -> list[StepPlan]:
     return parts
 
 
+class Streamed:
+    """What a trainer has accumulated towards its next step.
+
+    A piece's token weights still lack their divisor, the number of trajectories or tokens in the whole batch.
+    Advantages need no more than a group, so dividing the gradients later gives exactly the whole batch's.
+    """
+
+    def __init__(self) -> None:
+        self._groups: dict[int, list[tuple[int, float]]] = {}
+        self._softmax = RAW
+        self.busy_s = 0.0
+
+    def __bool__(self) -> bool:
+        return bool(self._groups)
+
+    def add(self, piece: TrainBatch) -> bool:
+        """Note a piece. False, and nothing is noted, if it repeats a group or has another softmax."""
+        groups = _members(piece)
+        if self and (piece.softmax != self._softmax or not groups.keys().isdisjoint(self._groups)):
+            return False
+        self._groups |= groups
+        self._softmax = piece.softmax
+        return True
+
+    def is_part_of(self, batch: TrainBatch) -> bool:
+        """Whether the batch has every accumulated group, with the same members and rewards."""
+        groups = _members(batch)
+        same = all(groups.get(group_id) == members for group_id, members in self._groups.items())
+        return bool(self) and same and batch.softmax == self._softmax
+
+    def rest_of(self, plan: StepPlan) -> StepPlan:
+        """The part of the whole batch's plan that is not accumulated."""
+        rows = [i for i, sample in enumerate(plan.samples) if sample.group_id not in self._groups]
+        samples = tuple(plan.samples[i] for i in rows)
+        return replace(plan, samples=samples, advantages=plan.advantages[rows], weights=plan.weights[rows])
+
+
+def _members(batch: TrainBatch) -> dict[int, list[tuple[int, float]]]:
+    groups: dict[int, list[tuple[int, float]]] = {}
+    for sample in sorted(batch.samples, key=lambda sample: sample.trajectory_id):
+        groups.setdefault(sample.group_id, []).append((sample.trajectory_id, sample.reward))
+    return groups
+
+
+def divisor_of(plan: StepPlan, aggregation: str) -> int:
+    """What the plan's token weights were divided by: its trained tokens, or its trajectories."""
+    return sum(s.num_loss_tokens for s in plan.samples) if aggregation == "token_mean" else len(plan.samples)
+
+
 def split(
     samples: Sequence[Sample],
     *,
@@ -291,6 +340,7 @@ class StepResult:
     lr: the learning rate of this step. updated: whether it changed a weight (not at lr 0 or without any signal).
     offload_s: the part of train_s in which a colocated trainer restored and freed its gradients and reference model.
     peak_memory_gib: the most that tensors of rank 0 have taken on its GPU since it started; 0 on a CPU.
+    num_streamed: trajectories whose gradients were accumulated before the step; train_s includes that time.
     num_joiners: lent replicas that trained to the step's end. num_repeated_passes: because one was lost in them.
     """
 
@@ -313,3 +363,4 @@ class StepResult:
     peak_memory_gib: float = 0.0
     num_joiners: int = 0
     num_repeated_passes: int = 0
+    num_streamed: int = 0

@@ -37,6 +37,7 @@ class Trainer(Protocol):
     """What this port needs of the trainer's client."""
 
     async def step(self, batch: TrainBatch, version: int) -> StepFigures: ...
+    async def accumulate(self, piece: TrainBatch, version: int, dp_ranks: tuple[int, ...]) -> None: ...
 
 
 BetweenSteps: TypeAlias = Callable[[], AbstractAsyncContextManager[float]]
@@ -153,8 +154,34 @@ class RealTrainer:
 
     def accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
         """See `TrainerPort`."""
-        now_s = self._clock.now_s()  # the step computes every gradient that the trainer does not hold
-        self._emit(ev.GradientsAccumulated(action_id, now_s, now_s))
+        self._spawn(self._accumulate(action_id, action), f"gradients of step {self._version + 1}")
+
+    async def _accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
+        """The episodes stay in the store, so the step gets its whole batch whatever the trainer loses."""
+        async with self._stepping:
+            if self._before_step is not None:
+                await self._before_step()
+            piece = self._batch(action.group_ids)[0]
+            async with self._turn():
+                started_s = self._clock.now_s()
+                await self._trainer.accumulate(piece, self._version + 1, action.dp_ranks)
+            self._emit(ev.GradientsAccumulated(action_id, started_s, self._clock.now_s()))
+
+    def _batch(
+        self, group_ids: tuple[GroupId, ...]
+    ) -> tuple[TrainBatch, list[Episode], list[float], list[bool]]:
+        """These groups as the trainer takes them; also each episode, its length penalty and whether it is masked."""
+        episodes = [e for group_id in group_ids for e in self._store.group(group_id) if e.finished]
+        softmax = Softmax.of_engines(self._temperature, episodes[0].allowed_token_ids if episodes else None)
+        limits = self._store.max_new_tokens, self._store.max_model_len
+        penalties = [self._overlong.penalty_of(episode, *limits) for episode in episodes]
+        masked = [self._overlong.masks(episode) for episode in episodes]
+        return (
+            TrainBatch(tuple(map(sample_of, episodes, penalties, masked)), softmax),
+            episodes,
+            penalties,
+            masked,
+        )
 
     async def hold(self) -> None:
         """Wait for the end of the step under way; no other will begin."""
@@ -170,15 +197,10 @@ class RealTrainer:
 
     async def _train(self, action_id: ActionId, group_ids: tuple[GroupId, ...]) -> None:
         started_s = self._clock.now_s()
-        episodes = [e for group_id in group_ids for e in self._store.group(group_id) if e.finished]
+        batch, episodes, penalties, masked = self._batch(group_ids)
         version = self._version + 1
-        softmax = Softmax.of_engines(self._temperature, episodes[0].allowed_token_ids if episodes else None)
-        limits = self._store.max_new_tokens, self._store.max_model_len
-        penalties = [self._overlong.penalty_of(episode, *limits) for episode in episodes]
-        masked = [self._overlong.masks(episode) for episode in episodes]
-        samples = tuple(map(sample_of, episodes, penalties, masked))
         async with self._turn():
-            result = await self._trainer.step(TrainBatch(samples, softmax), version)
+            result = await self._trainer.step(batch, version)
         self._count_empty(result, len(group_ids), truncated_fraction(episodes), all(masked))
         self._version = version
         self._progress.version = version

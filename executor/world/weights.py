@@ -74,6 +74,7 @@ class PublishedWeights:
     folder that holds `start_version`. backend: of direct transfers, gloo or nccl. master: the node of rank 0.
     num_probes: 0 for no verification. deadline_s: of one load; a broadcast takes no longer.
     snapshots: of a colocated trainer; a folder is then written only for an engine that cannot use one.
+    dedicated: replicas that have no snapshot on their GPUs, and get a broadcast instead.
     """
 
     def __init__(
@@ -93,10 +94,12 @@ class PublishedWeights:
         backend: str = "gloo",
         snapshots: Snapshots | None = None,
         packing: Packing = UNPACKED,
+        dedicated: tuple[ReplicaId, ...] = (),
     ) -> None:
         self._trainer = trainer
         self._mode = "disk" if mode == "none" or snapshots else mode
         self._snapshots = snapshots
+        self._dedicated = dedicated if snapshots else ()
         self._unwritten = False  # the published version has no folder yet
         self._writing = asyncio.Lock()
         self._folder = folder
@@ -126,7 +129,9 @@ class PublishedWeights:
         self._unwritten = self._snapshots is not None and await self._snapshots.publish(version)
         if not self._unwritten:
             await self._trainer.publish(version, self._mode, self._folder if self._mode == "disk" else None)
-        if self._mode == "direct" and not self._info:
+        if self._dedicated:
+            await self._trainer.publish(version, "direct")
+        if (self._mode == "direct" or self._dedicated) and not self._info:
             self._info = await self._trainer.weight_info()
         if self._probe_samples:
             expected = await self._trainer.logprobs(self._probe_samples)
@@ -176,7 +181,7 @@ class PublishedWeights:
         self._told[replica_id] = int(version)
         if self._snapshots and (snapshot := self._snapshots.held_for(replica_id)):
             return SnapshotUpdate(snapshot, partial(self.release, replica_id), self._fall_back)
-        if self._mode == "disk":
+        if self._mode == "disk" and replica_id not in self._dedicated:
             return await self._from_disk(int(version))
         done = await self.turns.begin_transfer()  # the trainer may be restarted meanwhile
         try:

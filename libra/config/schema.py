@@ -13,7 +13,7 @@ from pydantic import Field
 
 from libra.config.validate import at_least
 from libra.core.ids import ReplicaId
-from libra.core.ranks import dp_ranks_by_replica, sleeping_together
+from libra.core.ranks import dedicated_replicas, dp_ranks_by_replica, sleeping_together
 from libra.cost.colocation import ColocationCost, share_beside_trainer
 from libra.cost.config import CostConfig
 from libra.cost.hardware import find_gpu, find_model
@@ -418,8 +418,9 @@ class ExperimentConfig:
     @property
     def dedicated_replicas(self) -> tuple[ReplicaId, ...]:
         """The replicas of a colocated run that are not on the trainer's GPUs."""
-        ends = accumulate(self.heterogeneous_rollout.tp_list()) if self.colocate else ()
-        return tuple(ReplicaId(i) for i, end in enumerate(ends) if end > self.train_gpus)
+        return (
+            dedicated_replicas(self.heterogeneous_rollout.tp_list(), self.train_gpus) if self.colocate else ()
+        )
 
     def migration_cost(self) -> MigrationCost | None:
         """Cost of a `MigrateTrajectory`, for policies and for the simulated world; None where none is allowed."""

@@ -4,9 +4,15 @@ Trainer ranks follow the replicas by node and then by id, in Megatron-Core's ord
 """
 
 from collections.abc import Iterable, Mapping
+from itertools import accumulate
 from math import lcm
 
 from libra.core.ids import NodeId, ReplicaId
+
+
+def dedicated_replicas(tp_list: Iterable[int], train_gpus: int) -> tuple[ReplicaId, ...]:
+    """The replicas that are left when a colocated trainer takes the GPUs of the first ones."""
+    return tuple(ReplicaId(i) for i, end in enumerate(accumulate(tp_list)) if end > train_gpus)
 
 
 def dp_ranks_by_replica(

@@ -2,7 +2,7 @@
 
 A change of its layout waits until nothing is under way. Steps asked for meanwhile begin after it; a publication that
 is asked for before it has begun goes first, since it is short and replicas wait for it. Accumulated gradients are
-lost in the change, so their step computes them again.
+lost in a change other than a loan, so their step computes them again.
 """
 
 from collections.abc import Callable
@@ -30,7 +30,7 @@ class SimTrainer:
         self._version = 0
         self._num_running = 0  # steps and publications
         self._change: Callable[[], None] | None = None  # prepared, and waiting for them
-        self._changing = False
+        self._changing = self._has_loans = False
         self._held: list[Callable[[], None]] = []  # asked for, and waiting for the change
         self.steps: list[tuple[int, float]] = []  # (trajectories, seconds) of those that ended
         self.streamed_s: list[float] = []  # seconds of accumulation before each of them
@@ -158,7 +158,9 @@ class SimTrainer:
         def done() -> None:
             self._plan, self._has = plan, (action.train_layout, action.node_gpus)
             self._has_loans = bool(action.lent)
-            self._changing, self._num_lost = False, len(self._accumulated)
+            if not action.lent and not self._has_loans:
+                self._num_lost = len(self._accumulated)
+            self._changing, self._has_loans = False, bool(action.lent)
             held, self._held = self._held, []
             for begin in held:
                 begin()

@@ -112,3 +112,10 @@ def test_a_join_that_fails_leaves_no_member(run, name):
 def test_a_late_invitation_is_rejected(run):
     refusals = found_in(run("cancelled").parent, "cancelled")["refusals"]
     assert refusals[1] == "trainer: joiner 10 belongs to an earlier membership"
+
+
+@pytest.mark.soak
+def test_accumulated_gradients_are_computed_again_after_a_joiner_is_lost(run):
+    found = found_in(run("streamed").parent, "streamed")
+    assert column(found, "num_streamed") == [4, 0, 0, 4]
+    assert column(found, "num_joiners") == [2, 1, 0, 0]

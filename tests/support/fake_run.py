@@ -158,6 +158,13 @@ class FakeTrainer:
         await self.death.wait()
         raise TrainerLost("trainer rank 1 ended with status 9: it said nothing")
 
+    async def accumulate(self, piece: TrainBatch, version: int, dp_ranks: tuple[int, ...] = ()) -> None:
+        assert version == self.version + 1
+        self.calls.append(
+            f"accumulate {version} {sorted({s.group_id for s in piece.samples})} on {list(dp_ranks)}"
+        )
+        await asyncio.sleep(self.step_s)
+
     async def step(self, batch: TrainBatch, version: int) -> StepResult:
         assert version == self.version + 1
         self.calls.append(f"step {version}")

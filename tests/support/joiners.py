@@ -17,6 +17,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import NamedTuple
 
+from executor.trainer.batch import TrainBatch
 from executor.trainer.spec import TrainerConfig, TrainerSpec, running_layout
 from libra.errors import UserError
 from tests.support.layouts import EVERYTHING, OFFLOADED, SHARDED, case
@@ -77,6 +78,12 @@ SOAK = {
     "killed-in-weights": scenario("untied", TWO_JOINERS, (Fault("killed", "weights", 2), None)),
     "killed-in-zero-sync": scenario("untied", TWO_JOINERS, (None, Fault("killed", "zero_sync"))),
     "misses-the-barrier": scenario("untied", REFUSED, (Fault("frozen", "activate"),), tp=2),
+    # One joiner is killed in the piece of step 2, the other in the rest of step 3.
+    "streamed": scenario(
+        "untied",
+        TWO_JOINERS.replace("step", "piece, step"),
+        (Fault("killed", "gradients", 3), Fault("killed-in-transfer", "gradients", 6)),
+    ),
     "damaged": scenario("untied", REFUSED, (Fault("damaged"),)),
 }
 ALL = SCENARIOS | SOAK
@@ -141,6 +148,9 @@ def run_core(rank, root, name, port):
                 version = trainer.version + 1
                 found["results"].append(dataclasses.asdict(trainer.step(batch_of(version), version)))
                 found["lost"] = members.status()["lost"]
+            elif verb == "piece":
+                version = trainer.version + 1
+                trainer.accumulate(TrainBatch(batch_of(version).samples[:4]), version)
             elif verb in ("invite", "again"):
                 members.invite(numbers, trainer.version, WAIT_S, FROZEN_S if "frozen" in kinds else WAIT_S)
             else:

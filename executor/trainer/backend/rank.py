@@ -167,8 +167,9 @@ def _take_commands(
 def _obey(trainer: Any, publisher: Any, command: Any) -> Any:
     """Carry out one command on this rank; what rank 0 answers."""
     given = command.arguments
-    if command.name == "step":
-        return dataclasses.asdict(trainer.step(TrainBatch.from_bytes(command.body), given["version"]))
+    if command.name in ("step", "accumulate"):
+        result = getattr(trainer, command.name)(TrainBatch.from_bytes(command.body), **given)
+        return {} if result is None else dataclasses.asdict(result)
     if command.name == "logprobs":
         return pack_arrays(trainer.logprobs(TrainBatch.from_bytes(command.body).samples))
     if command.name == "push":

@@ -20,6 +20,7 @@ from libra.errors import UserError
 
 COLLECTIVE = (
     "step",
+    "accumulate",
     "publish",
     "share",
     "unshare",

@@ -6,9 +6,8 @@ UserError it is refused on all ranks, so that they stay in step.
 
 import time
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor, wait
-from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property
@@ -23,10 +22,20 @@ from torch import Tensor
 from executor.colocation.offload import Offloader
 from executor.colocation.snapshot import Snapshot
 from executor.hybrid.members import Members
-from executor.hybrid.share import ShareWorker, Work
+from executor.hybrid.share import ShareWorker, Split, Work, add_sums
 from executor.trainer.backend import checkpoint, export, grpo, optimizer
 from executor.trainer.backend.model import Place
-from executor.trainer.batch import Sample, Softmax, StepPlan, StepResult, TrainBatch, mini_batches, plan_step
+from executor.trainer.batch import (
+    Sample,
+    Softmax,
+    StepPlan,
+    StepResult,
+    Streamed,
+    TrainBatch,
+    divisor_of,
+    mini_batches,
+    plan_step,
+)
 from executor.trainer.hf_folder import stream_hf
 from executor.trainer.shape import ModelShape, read_shape
 from executor.trainer.spec import TrainerSpec, decide
@@ -61,6 +70,7 @@ class Trainer:
         self.optimizer = optimizer.ShardedAdam(self._model, wanted, decide(wanted))
         self.weights = export.WeightStream(self._model, self._shape, place)
         self._writing: Future[None] | None = None
+        self._has_device, self._streamed, self._streamed_sums = False, Streamed(), dict[str, float]()
         if spec.checkpoint:
             found = checkpoint.load(self._model, self.optimizer, spec.config.optimizer, spec.checkpoint)
             if found != spec.start_version:
@@ -90,36 +100,80 @@ class Trainer:
                 torch.cuda.empty_cache()
             dist.barrier(group=self.place.control)
 
-    @contextmanager
-    def _on_device(self) -> Iterator[None]:
-        """Restore what is offloaded between steps. An error inside ends the rank, so nothing is offloaded then."""
-        if self._offloader is None:
-            yield
-            return
-        self.snapshot.release()
-        self._offloader.restore()
-        yield
-        self._offloader.offload()
+    def _take_device(self) -> None:
+        """Restore what is offloaded between steps, and zero the gradients; once for each step."""
+        if not self._has_device:
+            if self._offloader is not None:
+                self.snapshot.release()
+                self._offloader.restore()
+            self._model.zero_grad_buffer()
+            self._has_device = True
 
-    def step(self, batch: TrainBatch, version: int) -> StepResult:
-        """Train on `batch`, which makes `version`; nothing moves where no group has any spread of rewards."""
+    def discard(self) -> None:
+        """Forget what was accumulated, and offload again."""
+        if self._has_device and self._offloader is not None:
+            self._offloader.offload()
+        self._has_device, self._streamed, self._streamed_sums = False, Streamed(), {}
+
+    def accumulate(self, piece: TrainBatch, version: int, dp_ranks: Sequence[int] = ()) -> None:
+        """Compute the gradients of whole groups ahead of the step to `version`, which recomputes any that get lost.
+
+        dp_ranks: those that compute, empty for all; the others leave their devices alone. No samples: `discard`.
+        """
+        start_s, plan, place = time.perf_counter(), self._plan(piece, version), self.place
+        if self._config.grpo.mini_batches > 1:
+            raise UserError(
+                "trainer: mini-batches are cut from the whole batch; set mini_batches to 1 to stream"
+            )
+        if not piece.samples:
+            self.discard()
+        elif self._streamed.add(piece) and plan.samples:
+            if self._offloader is not None:
+                _ = self.snapshot  # all ranks make it together
+            divisor = divisor_of(plan, self._config.grpo.loss_aggregation)
+            work = Work(replace(plan, weights=plan.weights * divisor), piece.softmax)
+            sums: dict[str, float] | None = {}
+            if not dp_ranks:
+                self._take_device()
+                sums = self.members.accumulate(work)
+            elif place.dp_rank in dp_ranks:
+                self._take_device()
+                first = list(dp_ranks).index(place.dp_rank) - place.dp_rank
+                sums = self._worker.accumulate(work, Split(len(dp_ranks), first, place.dp_size))
+            if sums is None:  # a joiner was lost
+                self.discard()
+            else:
+                self._streamed_sums = add_sums(self._streamed_sums, sums)
+                self._streamed.busy_s += time.perf_counter() - start_s
+
+    def _plan(self, batch: TrainBatch, version: int) -> StepPlan:
         if version != self.version + 1:
             raise UserError(f"trainer: step to version {version} asked for at version {self.version}")
-        start_s, repeated = time.perf_counter(), self.members.num_repeated
-        settings = self._config.grpo
-        plan = plan_step(
+        return plan_step(
             batch,
-            normalize_std=settings.normalize_advantage_std,
-            aggregation=settings.loss_aggregation,
+            normalize_std=self._config.grpo.normalize_advantage_std,
+            aggregation=self._config.grpo.loss_aggregation,
             max_length_tokens=self._config.max_seq_length_tokens,
         )
+
+    def step(self, batch: TrainBatch, version: int) -> StepResult:
+        """Train on `batch`, which makes `version`; nothing moves where no group has any spread of rewards.
+
+        The update does not depend on what was accumulated before: gradients of anything but its groups are discarded.
+        """
+        start_s, repeated = time.perf_counter() - self._streamed.busy_s, self.members.num_repeated
+        plan = self._plan(batch, version)
+        if not self._streamed.is_part_of(batch):
+            self.discard()
         lr = self._config.optimizer.lr_at(version)
         optimizer.set_rates(self.optimizer, replace(self._config.optimizer, lr=lr))
-        figures, grad_norm, offload_s = dict.fromkeys(_FIGURES, 0.0), 0.0, 0.0
+        figures, grad_norm = dict.fromkeys(_FIGURES, 0.0), 0.0
         if plan.samples:
-            with self._on_device():
-                figures, grad_norm = self._update(plan, batch.softmax)
-            offload_s = self._offloader.elapsed_s if self._offloader else 0.0
+            self._take_device()
+            figures, grad_norm = self._update(plan, batch.softmax)
+        num_streamed = len(plan.samples) - len(self._streamed.rest_of(plan).samples)
+        self.discard()
+        offload_s = self._offloader.elapsed_s if self._offloader and plan.samples else 0.0
         self.version = version
         num_tokens = figures["num_tokens"]
         per_token = 1.0 / max(1.0, num_tokens)
@@ -143,6 +197,7 @@ class Trainer:
             updated=lr > 0 and bool(plan.samples),
             num_joiners=len(self.members),
             num_repeated_passes=self.members.num_repeated - repeated,
+            num_streamed=num_streamed,
         )
 
     def _update(self, plan: StepPlan, softmax: Softmax) -> tuple[dict[str, float], float]:
@@ -152,12 +207,26 @@ class Trainer:
         parts = [first, *(replace(part, before=self.members.logprobs(part)) for part in later)]
         totals, norms = list[dict[str, float]](), list[float]()
         for part in parts:
-            totals.append(self._total(self.members.gradients(part)))
+            totals.append(self._total(self._gradients(part)))
             norms.append(self._apply())
         figures = {name: sum(total[name] for total in totals) for name in grpo.SUMS}
         figures |= {name: figures[name] / len(parts) for name in ("loss", "kl")}
         figures["logprob_diff_max"] = max(total["logprob_diff_max"] for total in totals)
         return figures, sum(norms) / len(parts)
+
+    def _gradients(self, work: Work) -> dict[str, float]:
+        """Make the buffers hold this rank's gradients of `work`, using what is accumulated; its sums of figures."""
+        if self._streamed:
+            scale = 1.0 / divisor_of(work.plan, self._config.grpo.loss_aggregation)
+            for gradient in self._worker.gradients:
+                gradient.mul_(scale)
+            held = {k: v * scale if k in ("loss", "kl") else v for k, v in self._streamed_sums.items()}
+            rest = replace(work, plan=self._streamed.rest_of(work.plan))
+            sums = self.members.accumulate(rest) if rest.plan.samples else {}
+            if sums is not None:
+                return add_sums(held, sums)
+            self._streamed = Streamed()  # a joiner was lost
+        return self.members.gradients(work)
 
     def _apply(self) -> float:
         """Reduce the accumulated gradients and update the weights, the joiners' too; the gradient's norm."""
