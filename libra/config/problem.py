@@ -68,6 +68,8 @@ def planning_problem(
         routing=_routing(rollout.scheduling),
         constraints=replace(limits, mixes=_mixes(router, [cost.tp for cost in replicas], rollout.enabled)),
         whole_node_gpus=experiment.cluster.gpus_per_node,
+        stream_training=experiment.stream_training,
+        group_size=experiment.n_samples,
     )
 
 

@@ -268,6 +268,11 @@ def _choose(
     except UserError as error:
         raise UserError(f"{document.origin((*section, key))}: {place}.{key}: {error}") from error
     declared = {field.name for field in dataclasses.fields(entry.config)}
+    if role == "training" and experiment.stream_training and "stream_training" not in declared:
+        raise UserError(
+            f"{origin_at(document, 'stream_training')}: stream_training: true, but the config of {entry.kind} has no "
+            "field stream_training; add it there, or set this to false"
+        )
     for name in own:
         at = f"{document.origin((*section, name))}: {place}.{name}"
         if name in SHARED_SETTINGS:

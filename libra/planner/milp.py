@@ -37,7 +37,7 @@ def set_within(
     # Variables: how many replicas of each degree there are, and whether there are any, [2 d].
     rows = _Rows(num)
     steps = problem.cycle
-    finished = model.cycle.finished(steps.num_steps * step_s - steps.num_closing * train_s)
+    finished = model.cycle.finished(model.longest_cycle_s(step_s, train_s))
     if problem.routing == "by_length":
         value = finished / steps.num_trajectories
         rows.add(value, 1.0)

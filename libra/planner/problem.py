@@ -106,7 +106,8 @@ class Problem:
     model; what it gives is kept and what it leaves open is chosen. batch_size, max_concurrent_rollouts: trajectories.
     max_head_offpolicyness, sync_interval: train steps. max_num_seqs: of one engine.
     longest_sequence_tokens: that a trajectory may reach; trainer and every replica must hold one. whole_node_gpus: of
-    the machines, where the problem has a part of one only; 0 for `gpus_per_node`.
+    the machines, where the problem has a part of one only; 0 for `gpus_per_node`. stream_training: the trainer
+    accumulates gradients as groups of `group_size` trajectories complete.
     """
 
     gpu: Gpu
@@ -127,6 +128,8 @@ class Problem:
     routing: Routing = "by_length"
     constraints: Constraints = Constraints()
     whole_node_gpus: int = 0
+    stream_training: bool = False
+    group_size: int = 1
 
     def __post_init__(self) -> None:
         least = (self.num_nodes, self.gpus_per_node, self.batch_size, self.max_concurrent_rollouts)

@@ -13,7 +13,8 @@ Rollout and training overlap, so a step takes the longest of three times:
 - Training: the train step and the weight publication.
 - Rollout: one batch at the throughput that Little's law gives for the concurrency limit or the engines' capacity.
 - Staleness: (cycle + training) / (K + 1) for K = max_head_offpolicyness, because at most K + 1 steps end while the
-  longest trajectory is generated, trained on and published.
+  longest trajectory is generated, trained on and published. With streaming, only the training that is left
+  when the batch is complete counts here (`libra.planner.streaming`).
 
 A cycle must finish K + 1 batches, and any replica may hold a longest trajectory. A length-aware router gives each
 replica what it can finish in the cycle. Other routers give fixed shares, and the slowest replica counts.
@@ -30,6 +31,7 @@ from libra.cost.training.step_time import TrainCost
 from libra.planner.history import TrajectorySizes, chance_of_longest, expected_longest
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
+from libra.planner.streaming import Arrivals
 from libra.workloads.table import Floats, Ints
 
 
@@ -180,6 +182,13 @@ class _Degree:
             slots=min(self.problem.max_num_seqs, self.cost.kv_capacity_tokens / self.context_tokens),
         )
 
+    def arrivals(self, company: _Company) -> Arrivals:
+        """When the groups of a batch complete, among the other trajectories of a cycle."""
+        problem = self.problem
+        others_s = self._work_s() * problem.cycle.num_trajectories * self.part
+        life_s = self._life_s(company) + company.overlap * others_s
+        return Arrivals.of(life_s, self.sizes.context_tokens, problem.group_size, problem.batch_size)
+
     def _work_s(self) -> float:
         """A mean trajectory's tokens, its first prompt, and what tools return."""
         sizes = self.sizes
@@ -289,6 +298,10 @@ class StepModel:
         )
         self.decoding = SideBySide(rates.steps_s + rates.load_s * steps_under_way, rates.work_s)
         self.full = SideBySide(rates.load_s, rates.steps_s / rates.slots + rates.work_s)
+        self.arrivals = Arrivals.whole()
+        if problem.stream_training:
+            largest = _Degree(problem.replica(int(rates.tp[-1])), problem, sizes)
+            self.arrivals = largest.arrivals(_Company.of(problem, sizes))
 
     def train_s(self, layout: TrainLayout) -> float:
         """A train step and its share of a publication."""
@@ -321,7 +334,16 @@ class StepModel:
     def _staleness_s(self, cycle_s: Any, train_s: Any) -> Any:
         """A step's part of a cycle and of the train steps that close it."""
         steps = self.problem.cycle
-        return (cycle_s + steps.num_closing * train_s) / steps.num_steps
+        if not self.problem.stream_training:
+            return (cycle_s + steps.num_closing * train_s) / steps.num_steps
+        return (self.arrivals.end_s(cycle_s, train_s) + (steps.num_closing - 1) * train_s) / steps.num_steps
+
+    def longest_cycle_s(self, step_s: float, train_s: float) -> float:
+        """The longest cycle with which the staleness bound allows a step of `step_s`."""
+        steps = self.problem.cycle
+        return self.arrivals.longest_cycle_s(
+            steps.num_steps * step_s - (steps.num_closing - 1) * train_s, train_s
+        )
 
     def counts(self, rollout_tp: tuple[int, ...]) -> Floats:
         """How many replicas of each degree, [d]. Raises UserError for a degree whose cost is not known."""
@@ -342,7 +364,7 @@ class StepModel:
             train_s=train_s,
             rollout_s=float(rows[ROLLOUT, 0].max()),
             cycle_s=cycle_s,
-            staleness_s=self._staleness_s(cycle_s, train_s),
+            staleness_s=float(self._staleness_s(cycle_s, train_s)),
         )
 
     def _cycle_s(self, counts: Floats) -> Floats:

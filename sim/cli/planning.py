@@ -4,6 +4,7 @@ import argparse
 import json
 import sys
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from libra.planner.history import TrajectorySizes, sizes_of
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.search import Solution, solve
+from libra.planner.sharing import best_shared
 from libra.planner.step_model import Prediction
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.workloads.environment import EnvironmentWorkload
@@ -94,6 +96,7 @@ def plan(args: argparse.Namespace) -> int:
     solution = solve(problem, sizes, current if fits else None, num_best=max(1, args.simulate))
     solve_cpu_s = time.process_time() - began_s
     _print(problem, sizes, current, solution, args.explain)
+    _print_shared(problem, sizes, solution)
     proved = f"none can be more than {solution.gap:.2%} faster" if solution.gap else "none is faster"
     print(f"{solution.num_plans:,} plans looked at in {solve_cpu_s:.2f} CPU s; {proved}", file=sys.stderr)
     methods = [(cost.tp, cost.method) for cost in problem.replicas]
@@ -170,6 +173,18 @@ def _print(
     for other in solution.runners_up if explain else ():
         slower = other.prediction.step_s / solution.prediction.step_s - 1
         print(f"{slower:+6.1%}  {other.plan}: {other.reason}")
+
+
+def _print_shared(problem: Problem, sizes: TrajectorySizes, solution: Solution) -> None:
+    """The best plan with shared GPUs, where it beats every split."""
+    streams = problem.trainer.mini_batches == 1
+    found = best_shared(replace(problem, stream_training=streams), sizes)
+    if found is not None and found[1].step_s < solution.prediction.step_s:
+        settings = "colocate and stream_training" if streams else "colocate"
+        print(
+            f"with {settings}, {found[0]} would take {found[1].step_s:.1f} s a step; "
+            "`python -m sim search` simulates such setups"
+        )
 
 
 def _row(name: str, plan: Plan, found: Prediction) -> list[str]:

@@ -102,6 +102,8 @@ def problems(draw, max_gpus=16):
         abilities=TrainerAbilities(draw(st.booleans()), draw(st.booleans())),
         routing=draw(st.sampled_from(["by_length", "by_size", "evenly"])),
         constraints=draw(st.one_of(st.just(Constraints()), constraints(degrees))),
+        stream_training=draw(st.booleans()),
+        group_size=draw(st.sampled_from([1, 2])),
     )
 
 

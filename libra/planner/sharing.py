@@ -1,0 +1,107 @@
+"""Predicts and searches plans whose trainer shares the replicas' GPUs (`colocate: true`).
+
+Such a plan lists all replicas, and its trainer has the GPUs of some or all of them. The rollout is that of
+`libra.planner.step_model`, on as many replicas as the trainer leaves on average. A trainer on all GPUs also pauses
+it for the part of each step that streaming does not hide. The smaller KV caches, and prefills after a wake-up, are
+left out.
+"""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Final
+
+from libra.core.ids import NodeId, ReplicaId
+from libra.core.ranks import dp_ranks_by_replica, sleeping_together
+from libra.cost.colocation import ColocationCost
+from libra.cost.training.layout import TrainLayout
+from libra.cost.training.step_time import TrainCost
+from libra.cost.training.streaming import part_s
+from libra.cost.transitions import TransitionCost
+from libra.planner.history import TrajectorySizes, expected_longest
+from libra.planner.plan import Plan
+from libra.planner.problem import Problem
+from libra.planner.replica_sets import ReplicaSets
+from libra.planner.step_model import CYCLE, ROLLOUT, Prediction, StepModel
+from libra.planner.train_options import train_layouts
+
+_SHARES: Final = (1.0, 0.875, 0.75, 0.5)
+"""Of all GPUs: the sizes of the trainer that are tried."""
+_ROUNDS: Final = 12
+"""Of the fixed-point iteration between the length of a cycle and the trainer's share of it."""
+
+
+class SharedModel:
+    """The objective for shared GPUs, streamed if the problem says so."""
+
+    def __init__(self, problem: Problem, sizes: TrajectorySizes) -> None:
+        self._model, self._problem = StepModel(problem, sizes), problem
+        self._mean_tokens = float(sizes.context_tokens.mean())
+        self._longest_tokens = round(expected_longest(sizes.context_tokens.astype(float), problem.batch_size))
+
+    def predict(self, plan: Plan) -> Prediction:
+        """Raises UserError for a TP degree whose cost the problem does not have."""
+        model, num_steps = self._model, self._problem.cycle.num_steps
+        counts, share = model.counts(plan.rollout_tp), plan.train_gpus / plan.rollout_gpus
+        train_s, last_s = self._train_s(plan)
+        # Before the batch is complete, one set of replicas stays awake.
+        speed = 1.0 if share < 1 else 1.0 - max(plan.train.copy_gpus, plan.rollout_tp[0]) / plan.train_gpus
+        awake, cycle_s, left_s = 1.0, 0.0, train_s
+        for _ in range(_ROUNDS):
+            cycle_s = float(model.rollout(awake * counts[None])[CYCLE, 0])
+            left_s = float(model.arrivals.end_s(cycle_s * speed, train_s)) - cycle_s * speed
+            left_s = min(train_s, max(left_s, last_s))
+            beside_s = num_steps * train_s - left_s * (1 if share < 1 else num_steps)
+            awake = (awake + max(1.0 - share * speed, 1.0 - share * beside_s / cycle_s)) / 2
+        paused_s = 0.0 if share < 1 else left_s
+        staleness_s = (cycle_s + left_s + (num_steps - 1) * paused_s) / num_steps
+        rollout_s = float(model.rollout(counts[None])[ROLLOUT, 0].max()) + share * train_s
+        return Prediction(max(train_s, rollout_s, staleness_s), train_s, rollout_s, cycle_s, staleness_s)
+
+    def _train_s(self, plan: Plan) -> tuple[float, float]:
+        """A whole step with its handover; and the least of it that follows the batch's longest trajectory."""
+        problem, tp = self._problem, plan.rollout_tp[-1]
+        cost = TrainCost(problem.gpu, problem.model, plan.train, problem.train_cost, problem.gpus_per_node)
+        transitions = TransitionCost(problem.sync)
+        turns = ColocationCost(transitions, plan.train, tp, plan.train_gpus < plan.rollout_gpus)
+        handover_s = transitions.sleep_s(tp, 2) + turns.offload_s() + turns.publish_s() + turns.wake_s(tp)
+        whole_s = cost.step_s(problem.batch_size * self._mean_tokens, self._mean_tokens)
+        return whole_s + handover_s, part_s(cost, [self._longest_tokens], 1, last=True) + handover_s
+
+    def plans(self) -> Iterator[Plan]:
+        """Equal replicas on all GPUs, with trainers that share whole ones and can stream if they should."""
+        problem, sets = self._problem, ReplicaSets.of(self._problem)
+        layouts = [_as_it_runs(each) for each in train_layouts(problem, problem.num_gpus)]
+        for tp in (int(sets.tp[mix[0]]) for mix in sets.mixes if len(mix) == 1):
+            replicas, fitting = (
+                (tp,) * (problem.num_gpus // tp),
+                {each.num_gpus for each in layouts if each.num_gpus % tp == 0},
+            )
+            sizes = {
+                max((n for n in fitting if n <= share * problem.num_gpus), default=0) for share in _SHARES
+            }
+            for plan in (Plan(layout, replicas) for layout in layouts if layout.num_gpus in sizes):
+                if (
+                    not problem.stream_training
+                    or plan.train_gpus < plan.rollout_gpus
+                    or _num_blocks(plan) > 1
+                ):
+                    yield plan
+
+
+def best_shared(problem: Problem, sizes: TrajectorySizes) -> tuple[Plan, Prediction] | None:
+    """The fastest plan with shared GPUs; None where there is none, or the constraints fix the replicas."""
+    if problem.sync_interval > 1 or problem.sync.config.mode == "none" or not problem.constraints.is_free:
+        return None
+    model = SharedModel(problem, sizes)
+    return min(
+        ((plan, model.predict(plan)) for plan in model.plans()), key=lambda each: each[1].step_s, default=None
+    )
+
+
+def _as_it_runs(layout: TrainLayout) -> TrainLayout:
+    return replace(layout, optimizer_offload_fraction=1.0) if layout.implementation == "libra" else layout
+
+
+def _num_blocks(plan: Plan) -> int:
+    places = [(ReplicaId(i), tp, NodeId(0)) for i, tp in enumerate(plan.rollout_tp)]
+    return len(sleeping_together(dp_ranks_by_replica(plan.train.numbers, places)))
