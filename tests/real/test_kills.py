@@ -1,4 +1,4 @@
-"""Ten seeded kills of the driver, an engine or a trainer rank, in one run on real vLLM and Megatron."""
+"""Ten seeded kills of the driver, an engine or a trainer rank, in two runs on real vLLM and Megatron."""
 
 import contextlib
 import random
@@ -20,7 +20,7 @@ pytestmark = [
 ]
 
 STEPS, BATCH, GROUP = 60, 32, 8
-VICTIMS = ["driver"] * 4 + ["executor.trainer.worker"] * 3 + ["--served-model-name"] * 3
+VICTIMS = ["driver"] * 2 + ["executor.trainer.worker"] + ["--served-model-name"] * 2
 SETS = (
     *(f"total_steps={STEPS}", f"batch_size={BATCH}", f"n_samples={GROUP}", f"max_concurrent_rollouts={BATCH}"),
     *(f"workload.max_prompts={STEPS * BATCH // GROUP}", "train_gpus=1", "heterogeneous_rollout.instances=[{tp: 1}]"),
@@ -49,8 +49,9 @@ def until_it_trains(command):
         time.sleep(0.02)
 
 
-def test_no_prompt_is_lost_or_trained_twice(tmp_path):
-    model, rng = make_tiny_model(tmp_path / "tiny", initializer_range=0.1), random.Random(0)
+@pytest.mark.parametrize("seed", [0, 1])
+def test_no_prompt_is_lost_or_trained_twice(tmp_path, seed):
+    model, rng = make_tiny_model(tmp_path / "tiny", initializer_range=0.1), random.Random(seed)
     command = Command("executor_cipher_cpu.yaml", model, tmp_path / "run", *SETS)
     try:
         for victim in rng.sample(VICTIMS, len(VICTIMS)):
@@ -70,4 +71,4 @@ def test_no_prompt_is_lost_or_trained_twice(tmp_path):
     assert [row["version"] for row in rows] == list(range(1, STEPS + 1))
     assert sorted(prompt for row in rows for prompt in row["prompts"]) == list(range(STEPS * BATCH // GROUP))
     assert sorted(trained_trajectories(command.out).trajectory_id) == list(range(STEPS * BATCH))
-    assert [replay(each).difference for each in attempts_of(command.out)] == [""] * 8
+    assert [replay(each).difference for each in attempts_of(command.out)] == [""] * 4

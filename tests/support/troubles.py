@@ -19,6 +19,8 @@ from tests.support import fake_run
 from tests.support.kills import Remembering, weights_in
 
 SETS = ("total_steps=8", "workload.max_prompts=16", "executor.checkpoint={interval_steps: 2, keep: 100}")
+_MOST_PAGES = 28
+"""Left free. The rest of the run needs more than 30."""
 
 
 @dataclass(frozen=True)
@@ -76,4 +78,4 @@ def _fill_up(disk: Path, left_bytes: int) -> dict:
 if __name__ == "__main__":
     count = int(sys.argv[2])
     for i in range(count):
-        print(json.dumps(_fill_up(Path(sys.argv[1]), 4096 * (40 * i // count))), flush=True)
+        print(json.dumps(_fill_up(Path(sys.argv[1]), 4096 * (_MOST_PAGES * i // count))), flush=True)

@@ -120,7 +120,7 @@ def test_an_environments_preflight_and_close_have_deadlines(monkeypatch, caplog)
     assert "Silent.close did not end within 0.01 s" in caplog.text
 
 
-@pytest.mark.parametrize("num_sizes", [4, pytest.param(40, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("num_sizes", [4, pytest.param(28, marks=pytest.mark.soak)])
 def test_a_full_disk_stops_the_run_and_its_checkpoint_resumes(tmp_path, num_sizes):
     """On a real file system of 8 MiB, which only the test's process sees."""
     if shutil.which("bwrap") is None:
