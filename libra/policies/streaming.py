@@ -44,19 +44,20 @@ def trajectory_tokens(groups: Iterable[GroupView]) -> tuple[int, ...]:
     return tuple(member.prompt_tokens for group in groups for member in group.members())
 
 
-def accumulate(
-    waiting: list[GroupView], view: ClusterView, dp_ranks: tuple[int, ...] = ()
-) -> AccumulateGradients:
-    """The action that adds waiting groups to the next step, on all data-parallel ranks or on `dp_ranks`.
+def first_groups(waiting: list[GroupView], num_ranks: int, tokens: float) -> list[GroupView]:
+    """A chunk for only some DP ranks, which the others cannot join: at least `tokens`, and enough to balance them."""
+    total = longest = 0
+    for count, group in enumerate(waiting, 1):
+        total, longest = total + group.num_tokens, max(longest, *trajectory_tokens([group]))
+        if total >= max(tokens, 2 * num_ranks * longest):
+            return waiting[:count]
+    return waiting
 
-    Some of the ranks get only enough groups to keep them equally busy, since others cannot join a running chunk.
-    """
-    chunk: list[GroupView] = []
-    for group in waiting:
-        chunk.append(group)
-        lengths = trajectory_tokens(chunk) if dp_ranks else ()
-        if lengths and sum(lengths) >= 2 * len(dp_ranks) * max(lengths):
-            break
+
+def accumulate(
+    chunk: list[GroupView], view: ClusterView, dp_ranks: tuple[int, ...] = ()
+) -> AccumulateGradients:
+    """The action that adds these groups to the next step, on all data-parallel ranks or on `dp_ranks`."""
     group_ids = tuple(group.group_id for group in chunk)
     return AccumulateGradients(
         group_ids, trajectory_tokens(chunk), f"step {view.trainer.version + 1}", dp_ranks

@@ -1,13 +1,13 @@
 """When a colocated, streaming trainer takes its GPUs back from rollout.
 
 Data-parallel ranks accumulate gradients without each other, so they come back one by one. The trainer takes as many
-GPUs as would finish its complete groups just when the batch is expected to be complete: few while much remains to
-generate, and all but the last replica's as the tail drains. An empty replica costs nothing to take. Both estimates,
-the trainer's speed and the time that the batch still needs, come from earlier steps.
+GPUs as the complete groups (on-policy, also those expected next) would keep busy until the batch is complete: few
+while much remains to generate, and all but the last replica's as the tail drains. An empty replica costs nothing to
+take. The trainer's speed and the course of a batch are estimated from earlier steps.
 """
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -24,6 +24,16 @@ _KV_SHARE: Final = 0.8
 """Of their KV caches, the most that the replicas left awake may need; contexts still grow."""
 _CAUTION: Final = 5.0
 """Each batch in flight adds this many times the expected wait; chosen on simulations at staleness 0 to 4."""
+_CHUNK_SHARE: Final = 0.3
+"""Of the time that the batch is expected to need still, the most that one chunk should take."""
+
+
+class _Point(NamedTuple):
+    """finished: trajectories of the next batch. tokens: of all complete groups."""
+
+    time_s: float
+    finished: int
+    tokens: int
 
 
 class TakeBack:
@@ -31,8 +41,11 @@ class TakeBack:
 
     def __init__(self, groups_per_step: int, group_size: int, max_staleness: int) -> None:
         self._groups_per_step, self._max_staleness = groups_per_step, max_staleness
-        self._finished: list[tuple[float, int]] = [(0.0, 0)]  # since the last step: time, trajectories
-        self._remaining_s = np.full(groups_per_step * group_size + 1, np.nan)  # by trajectories finished
+        self._batch_size = groups_per_step * group_size
+        self._progress = [_Point(0.0, 0, 0)]  # since the last step
+        # By trajectories finished; nan until a batch has passed that number.
+        self._remaining_s = np.full(self._batch_size + 1, np.nan)
+        self._remaining_tokens = np.full(self._batch_size + 1, np.nan)
         self._token_gpu_s = 0.0
         self._step_gpu_s = 0.0  # of the step that is being accumulated
         self._may_admit = False  # admission has yet to hear of the event at hand
@@ -42,7 +55,7 @@ class TakeBack:
         self._may_admit = isinstance(event, ev.ReplicaReady | ev.WeightsLoaded | ev.PromptsFetched)
         match event:
             case ev.TrajectoryFinished() if not view.trainer.stepping:
-                self._finished.append((now, self._num_finished(view)))
+                self._progress.append(self._point(now, view))
             case ev.GradientsAccumulated() if isinstance(view.closed, AccumulateGradients):
                 share = len(view.closed.dp_ranks) / _dp_size(view) or 1.0
                 self._step_gpu_s += (event.finished_s - event.started_s) * share * _train_gpus(view)
@@ -50,8 +63,8 @@ class TakeBack:
                 gpu_s = self._step_gpu_s + (event.finished_s - event.started_s) * _train_gpus(view)
                 weight = _NEWEST_WEIGHT if self._token_gpu_s else 1.0
                 self._token_gpu_s += weight * (gpu_s / max(1, event.num_tokens) - self._token_gpu_s)
-                self._learn_remaining()
-                self._finished, self._step_gpu_s = [(now, self._num_finished(view))], 0.0
+                self._learn_course(event.num_tokens)
+                self._progress, self._step_gpu_s = [self._point(now, view)], 0.0
             case _:
                 pass
 
@@ -73,12 +86,30 @@ class TakeBack:
             missing_gpus -= gpus
         return taken
 
+    def chunk_tokens(self, num_ranks: int, view: ClusterView) -> float:
+        """The tokens that so many DP ranks can compute before others are likely to join them."""
+        remaining_s = float(self._remaining_s[self._progress[-1].finished])
+        if not (remaining_s > 0 and self._token_gpu_s):
+            return 0.0
+        return _CHUNK_SHARE * remaining_s * num_ranks / _dp_size(view) * _train_gpus(view) / self._token_gpu_s
+
     def _wanted_gpus(self, waiting: Sequence[GroupView], view: ClusterView) -> float:
-        """The more there is to generate, the dearer it is to hold GPUs for a batch that comes late."""
-        remaining_s = float(self._remaining_s[min(self._finished[-1][1], len(self._remaining_s) - 1)])
-        work_gpu_s = self._token_gpu_s * sum(group.num_tokens for group in waiting)
-        caution = 1 + _CAUTION * view.num_active / (len(self._remaining_s) - 1)
-        return work_gpu_s / (caution * remaining_s) if remaining_s > 0 else 0.0
+        """The most that would not run dry at any later point of the batch, less a margin for one that comes late."""
+        finished = self._progress[-1].finished
+        if not self._remaining_s[finished] > 0:
+            return 0.0
+        until_s = self._remaining_s[finished] - np.nan_to_num(self._remaining_s[finished + 1 :])
+        arriving = self._remaining_tokens[finished] - np.nan_to_num(self._remaining_tokens[finished:-1])
+        # Batches that overlap arrive too irregularly to count on.
+        tokens = sum(group.num_tokens for group in waiting) + np.maximum(arriving, 0.0) * (
+            not self._max_staleness
+        )
+        tokens_per_s = float((tokens / np.maximum(until_s, 1e-9)).min())
+        return self._token_gpu_s * tokens_per_s / (1 + _CAUTION * view.num_active / self._batch_size)
+
+    def _point(self, now: float, view: ClusterView) -> _Point:
+        tokens = sum(group.num_tokens for group in view.complete_groups.values())
+        return _Point(now, min(self._num_finished(view), self._batch_size), tokens)
 
     def _num_finished(self, view: ClusterView) -> int:
         """Of the likely batch: the groups that no later step could take, then those nearest to completion."""
@@ -89,16 +120,18 @@ class TakeBack:
         )
         return -sum(count for _, count in groups[: self._groups_per_step])
 
-    def _learn_remaining(self) -> None:
-        """For each number of finished trajectories that the last batch passed, the time from there to its end."""
-        times_s, counts = (np.array(column) for column in zip(*self._finished, strict=True))
-        counts = np.minimum(np.maximum.accumulate(counts), len(self._remaining_s) - 1)
+    def _learn_course(self, num_tokens: int) -> None:
+        """For each number of finished trajectories that the last batch passed, the time and tokens still to come."""
+        times_s, counts, tokens = (np.array(column) for column in zip(*self._progress, strict=True))
+        counts = np.maximum.accumulate(counts)
         passed = np.arange(int(counts[0]) + 1, int(counts[-1]))
-        end_s = times_s[np.searchsorted(counts, counts[-1])]
-        seen_s, known_s = end_s - times_s[np.searchsorted(counts, passed)], self._remaining_s[passed]
-        self._remaining_s[passed] = np.where(
-            np.isnan(known_s), seen_s, known_s + _NEWEST_WEIGHT * (seen_s - known_s)
-        )
+        at, end_s = np.searchsorted(counts, passed), times_s[np.searchsorted(counts, counts[-1])]
+        for means, seen in (
+            (self._remaining_s, end_s - times_s[at]),
+            (self._remaining_tokens, np.maximum(num_tokens - tokens[at], 0)),
+        ):
+            known = means[passed]
+            means[passed] = np.where(np.isnan(known), seen, known + _NEWEST_WEIGHT * (seen - known))
 
 
 def _train_gpus(view: ClusterView) -> int:

@@ -59,7 +59,7 @@ from libra.policies.colocation import (
     wake_replicas,
 )
 from libra.policies.dynamic_sampling import DynamicSampling
-from libra.policies.streaming import accumulate, trajectory_tokens, waiting_groups
+from libra.policies.streaming import accumulate, first_groups, trajectory_tokens, waiting_groups
 from libra.policies.take_back import TakeBack
 
 _RETRY_SYNC = "retry-sync"
@@ -272,8 +272,11 @@ class TrainLoop:
         for replica in taken:
             self._has_taken = True
             yield SleepReplica(replica.replica_id, f"gradients of step {view.trainer.version + 1}")
-        if waiting and not taken and (ranks := free_dp_ranks(view)):
-            yield accumulate(waiting, view, () if trainer_may_step(view) else ranks)
+        if waiting and trainer_may_step(view):
+            yield accumulate(waiting, view)
+        elif waiting and not taken and (ranks := free_dp_ranks(view)):
+            tokens = self._take_back.chunk_tokens(len(ranks), view)
+            yield accumulate(first_groups(waiting, len(ranks), tokens), view, ranks)
         elif view.trainer.accumulated and not _is_serving(view):
             self._has_taken = False
             yield AccumulateGradients((), (), "no replica is left to complete the batch")
