@@ -74,7 +74,10 @@ METRICS: Final[dict[str, Metric]] = {
     "train_busy_share": Metric("1", "higher", "Share of the makespan in which the trainer computed."),
     "train_idle_share": Metric("1", "lower", "1 - train_busy_share."),
     "rollout_busy_share": Metric(
-        "1", "higher", "Share of the GPU time of replicas that were up with a turn on the replica."
+        "1",
+        "higher",
+        "Share of the GPU time of replicas that were up with a turn on the replica. One turn is enough, so for load "
+        "see decode_batch_mean.",
     ),
     "rollout_paused_share": Metric("1", "lower", "Share of the same time in weight loads."),
     "rollout_idle_share": Metric("1", "lower", "Share of the same time without any turn."),

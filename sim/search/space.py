@@ -74,7 +74,8 @@ class Space:
         self.splits = placements.splits(self.model)
         self._whole_layouts = placements.layouts_on(problem.num_gpus, self.model)
         self.colocations = placements.colocations(self._whole_layouts, self.model)
-        self._always = frozenset[Mechanism]()
+        streams = "streaming" in self._kept and experiment.stream_training
+        self._always = frozenset([STREAMING] if streams else [])
         if "colocate" in self._kept:
             self._keep_colocation()
         if not (self.splits or self.colocations):
@@ -92,7 +93,7 @@ class Space:
                 )
         else:
             self.colocations = []
-            self._always = frozenset([LENDING] if experiment.colocate else [])
+            self._always |= frozenset([LENDING] if experiment.colocate else [])
 
     def settings(self, setup: Setup) -> dict[str, Any]:
         """Key paths and values that make the experiment this setup."""
@@ -120,7 +121,10 @@ class Space:
         """
         searched = set(self.mechanisms)
         families = [
-            [self.setup(plan, colocated=True, mechanisms=mechanisms) for plan in self.colocations]
+            [
+                self.setup(plan, colocated=True, mechanisms=mechanisms | self._always)
+                for plan in self.colocations
+            ]
             if colocated
             else self._ranked_splits(mechanisms | self._always)
             for colocated, mechanisms in FAMILIES

@@ -85,6 +85,12 @@ def test_a_colocated_trainer_that_streams_has_a_rank_on_each_replica():
     assert space.switched(setup, STREAMING).plan in space.colocations
 
 
+def test_streaming_that_is_kept_is_in_every_setup():
+    setups = space_of("stream_training=true", keep=["streaming"]).first(6)
+    assert all(STREAMING in setup.mechanisms for setup in setups)
+    assert {setup.colocated for setup in setups} == {True, False}
+
+
 @pytest.mark.slow
 def test_the_search_combines_changes_that_pay_within_its_budget():
     def rate(trial):
