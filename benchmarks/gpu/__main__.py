@@ -13,6 +13,7 @@ Phases, in this order; each writes its table into DIR row by row:
     admission  admission.json: kv_aware against the default admission on a small KV cache, beside the prediction
     learn   learn.json: the experiment of `make train` (pretrained SmolLM2), killed once and resumed
     fleet   fleet.json: two tool-using pipelines on one GPU against one after the other, beside the prediction
+    multi   multi.json: NCCL weight sync, a swap, a join and grids at TP 4 and 8, on a host with 2 to 8 GPUs
     decode  grid.csv: prefills alone and together; batches 1 to 128 decoding at contexts of 128 to 8,192 tokens
     mixed   mixed.csv: single prefills of 16 to 2,048 tokens beside a decoding batch, alone, and after a warm prefix
     trace   trace_NAME_cN.csv: trajectories of --trace, N at once, each prompt its own past and new random tokens
@@ -47,6 +48,7 @@ from benchmarks.gpu.whole_run.bare import run_bare
 from benchmarks.gpu.whole_run.e2e import run_e2e
 from benchmarks.gpu.whole_run.fleet import run_fleet
 from benchmarks.gpu.whole_run.learn import run_learn
+from benchmarks.gpu.whole_run.multi import run_multi
 from benchmarks.gpu.whole_run.peer import run_trl
 from libra.cost.serving.fit import TRACE_COLUMNS
 from libra.errors import UserError, refused_by_file_system
@@ -81,7 +83,7 @@ def parser() -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="KEY=VALUE",
-        help="in the experiment of e2e, admission, learn and fleet",
+        help="in the experiment of e2e, admission, learn, fleet and multi",
     )
     made.add_argument("--trl-micro-batch-size", type=int, default=8, help="trajectories in one pass of TRL")
     add_train_options(made)
@@ -114,7 +116,7 @@ def _of(option: str, values: Sequence[float], index: int, files: Sequence[Path])
 def measure(args: argparse.Namespace) -> None:
     """Run the phases; the trainer has left the GPU before an engine starts."""
     phases = parse_phases(args.phases)
-    if args.sets and not {"e2e", "admission", "learn", "fleet"} & set(phases):
+    if args.sets and not {"e2e", "admission", "learn", "fleet", "multi"} & set(phases):
         raise UserError(f"--set {args.sets[0]}: none of these phases has an experiment; leave it out")
     traces = plays(args) if "trace" in phases else []
     plan = PLANS[args.plan or ("small" if args.model_shape == "tiny" else "full")]
@@ -137,6 +139,8 @@ def measure(args: argparse.Namespace) -> None:
         run_learn(args, out, progress)
     if "fleet" in phases:
         run_fleet(args, plan is PLANS["small"], out, progress)
+    if "multi" in phases:
+        run_multi(args, plan.job, out, progress)
     if served := [phase for phase in phases if phase in ENGINE_PHASES]:
         asyncio.run(_measure_engine(args, served, traces, plan, out, progress))
 

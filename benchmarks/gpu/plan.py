@@ -8,7 +8,18 @@ from benchmarks.gpu.whole_run.job import Job
 from libra.errors import UserError
 
 ENGINE_PHASES: Final = ("decode", "mixed", "trace")
-PHASES: Final = ("train", "verify", "e2e", "trl", "bare", "admission", "learn", "fleet", *ENGINE_PHASES)
+PHASES: Final = (
+    "train",
+    "verify",
+    "e2e",
+    "trl",
+    "bare",
+    "admission",
+    "learn",
+    "fleet",
+    "multi",
+    *ENGINE_PHASES,
+)
 WINDOW_TOKENS: Final = 2500
 """At most so many tokens come from each decoding request during one window of the phase `mixed`."""
 

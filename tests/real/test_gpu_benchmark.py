@@ -151,3 +151,15 @@ def test_rollout_is_compared_with_bare_vllm(tmp_path):
 
     ours, bare = (json.loads((tmp_path / f"{name}.json").read_text()) for name in ("e2e", "bare"))
     assert bare["libra_over_bare"] == pytest.approx(bare["rollout_s"] / ours["measured"]["rollout_s"])
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(3600)
+def test_what_needs_several_gpus_is_rehearsed_with_a_verdict_each(tmp_path):
+    done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "multi")
+    assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
+
+    found = json.loads((tmp_path / "multi.json").read_text())["rows"]
+    assert {row["check"]: row["verdict"] for row in found} == dict.fromkeys(
+        ("sync", "swap", "join", "tp2"), "passed"
+    )

@@ -9,6 +9,7 @@ import asyncio
 import dataclasses
 import json
 import tempfile
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -31,6 +32,7 @@ from executor.store.run_folder import RunFolder
 from libra.config.document import apply_sets, load_document
 from libra.config.resolve import resolve
 from libra.core.ids import EndReason
+from libra.core.views import ClusterView
 from libra.errors import UserError
 from libra.record.manifest import HostInfo, RunInfo, package_versions
 from libra.record.reader import Run
@@ -165,6 +167,13 @@ def write_experiment(folder: Path, job: Job, model: str, hardware: str, weights:
 
 async def run_steps(plan: RunPlan, root: Path, steps: int, progress: Progress, phase: str = "e2e") -> Path:
     """Run so many steps, and return the record's folder."""
+    return await run_until(plan, root, lambda view: view.trainer.version >= steps, progress, phase)
+
+
+async def run_until(
+    plan: RunPlan, root: Path, is_over: Callable[[ClusterView], bool], progress: Progress, phase: str
+) -> Path:
+    """Run until `is_over`, and return the record's folder."""
     tree, hashes, engines = plan.resolved.tree(), plan.resolved.policy_hashes(), plan.config.engines
 
     def info(reason: EndReason, notes: tuple[str, ...]) -> RunInfo:
@@ -175,7 +184,7 @@ async def run_steps(plan: RunPlan, root: Path, steps: int, progress: Progress, p
 
     async def stop_in_time(world: RealWorld) -> None:
         progress.row(phase, f"trainer and engine started in {world.start_s:.1f} s")
-        while world.controller.view.trainer.version < steps:
+        while not is_over(world.controller.view):
             await asyncio.sleep(0.01)
         world.driver.stop(EndReason.INTERRUPTED)
 

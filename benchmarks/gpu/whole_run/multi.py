@@ -1,0 +1,155 @@
+"""The phase `multi`: a verdict on each thing that needs several GPUs of one host.
+
+`sync` sends weights over NCCL (2 GPUs). `swap` moves a GPU from rollout to the trainer by a restart, and `join` lends
+one without a restart (3 GPUs). `tp4` and `tp8` measure the engine's grids, for `sim calibrate`. A check that fails
+does not stop the others. Processes on a CPU rehearse all of it, with gloo and TP 2.
+"""
+
+import argparse
+import asyncio
+import dataclasses
+import json
+import subprocess
+import sys
+import tempfile
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from benchmarks.gpu.progress import Progress
+from benchmarks.gpu.train import own_process
+from benchmarks.gpu.whole_run.e2e import device_and_model, new_folder, run_until, write_experiment, write_json
+from benchmarks.gpu.whole_run.job import Job
+from executor.config import resolve_for_executor
+from executor.startup.plan import make_plan
+from libra.config.document import Document, apply_overrides, apply_sets, load_document
+from libra.core.views import ClusterView
+from libra.errors import UserError
+from libra.record.reader import Run
+from sim.replay import replay
+
+_MAX_LOGPROB_DIFF: Final = 0.05
+"""Between engine and trainer, in the mean of a step. The runs are on-policy, so only rounding should part them."""
+_STEPS_AFTER: Final = 3
+_LIMIT_S: Final = 900
+_PLANNER: Final = {"initial_allocation_strategy": "configured", "warmup_steps": 1, "min_history_size": 4}
+_CHANGES: Final[dict[str, dict[str, Any]]] = {
+    "sync": {},
+    "swap": _PLANNER
+    | {
+        "enabled": True,
+        "plan_interval": 1,
+        "runtime_reconfigure_training": True,
+        "runtime_cluster_swap_enabled": True,
+        "force_runtime_reconfigure": True,
+        "force_train_gpus": 2,
+        "force_rollout_tp_list": [1],
+    },
+    "join": _PLANNER
+    | {
+        "elastic_hybrid_planning_enabled": True,
+        "elastic_hybrid_rule": "published",
+        "elastic_hybrid_max_rollout_pressure": 100,
+        "elastic_hybrid_borrow_train_rollout_ratio": 1e-6,
+        "elastic_hybrid_release_train_rollout_ratio": 1e-6,
+        "elastic_hybrid_join_timeout_s": _LIMIT_S,
+    },
+}
+
+
+def run_multi(args: argparse.Namespace, job: Job, out: Path, progress: Progress) -> None:
+    """Write multi.json, and each check's files below multi/. Raises UserError where one fails."""
+    with own_process() as process:
+        num_gpus = process.submit(_count_gpus).result()
+    if num_gpus == 1:
+        raise UserError("--phases multi: this host has 1 GPU; use one with 2 to 8")
+    folder, rows = new_folder(out / "multi"), list[dict[str, Any]]()
+    job = dataclasses.replace(job, prompts=min(4, job.prompts))
+    with tempfile.TemporaryDirectory(dir=out, prefix="model-") as weights:
+        device, hardware, model = device_and_model(args, Path(weights))
+        document = load_document(write_experiment(folder, job, model, hardware, weights))
+        checks: list[tuple[str, int, Callable[[], dict[str, Any]]]] = []
+        for name, planner in _CHANGES.items():
+            size = 3 if planner else 2
+            each = _experiment(document, size, planner, args.sets)
+            checks.append((name, size, partial(_train, each, folder / name, bool(planner), progress)))
+        for tp in (4, 8) if num_gpus else (2,):
+            checks.append((f"tp{tp}", tp, partial(_grid, args, tp, folder / f"tp{tp}")))
+        for name, size, check in checks:
+            try:
+                found = {"verdict": f"skipped: needs {size} GPUs"} if 0 < num_gpus < size else check()
+            except UserError as error:
+                found = {"verdict": f"failed: {error}"}
+            rows.append({"check": name} | found)
+            write_json(out / "multi.json", {"model_shape": args.model_shape, "device": device, "rows": rows})
+            progress.row("multi", json.dumps(rows[-1]))
+    if failed := [row["check"] for row in rows if row["verdict"].startswith("failed")]:
+        raise UserError(f"--phases multi: {', '.join(failed)} failed; {out / 'multi.json'} says why")
+
+
+def _count_gpus() -> int:
+    import torch  # pyright: ignore[reportMissingImports]
+
+    return torch.cuda.device_count()
+
+
+def _experiment(colocated: Document, size: int, planner: dict[str, Any], sets: list[str]) -> Document:
+    """One trainer rank, and an engine on each of the other GPUs."""
+    document = colocated.copy()
+    settings = {
+        "colocate": False,
+        "cluster.gpus_per_node": size,
+        "heterogeneous_rollout.instances": [{"tp": 1, "count": size - 1}],
+        "total_steps": 100_000,
+        "global_resource_planner": planner,
+        "executor.max_run_s": _LIMIT_S,
+        "executor.weight_sync": {"mode": "direct", "verify_after_sync": True},
+        "executor.trainer.optimizer.lr": 1e-4,  # so that weights which were not sent would show
+    }
+    apply_overrides(document, settings, "the phase multi")
+    apply_sets(document, sets)
+    return document
+
+
+def _train(document: Document, root: Path, grows: bool, progress: Progress) -> dict[str, Any]:
+    """Run until some steps after the trainer has grown, if it is to."""
+    plan, grown_at = make_plan(resolve_for_executor(document)), list[int]()
+
+    def is_over(view: ClusterView) -> bool:
+        if not grown_at and sum(view.trainer.node_gpus) > grows:
+            grown_at.append(view.trainer.version)
+        return bool(grown_at) and view.trainer.version >= grown_at[0] + _STEPS_AFTER
+
+    attempt = asyncio.run(run_until(plan, root, is_over, progress, "multi"))
+    events: Any = Run.open(attempt).events
+    steps = [json.loads(line) for line in (root / "steps.jsonl").read_text().splitlines()]
+    if not grown_at or len(steps) < grown_at[0] + _STEPS_AFTER:
+        raise UserError(f"it did not get there in {_LIMIT_S} s; see {root / 'logs'}")
+    if difference := replay(attempt).difference:
+        raise UserError(f"{attempt} does not replay: {difference}")
+    apart = max(step["figures"]["logprob_diff_mean"] for step in steps)
+    if not apart <= _MAX_LOGPROB_DIFF:
+        raise UserError(f"the log-probs of engine and trainer differ by {apart:.3g}")
+    if len(lost := events[events["type"] == "ReplicaLost"]):
+        raise UserError(f"engine {lost['replica_id'].iloc[0]} was lost; see {root / 'logs'}")
+    seconds = (events["finished_s"] - events["started_s"]).groupby(events["type"]).median()
+    figures = {"weight_load_s": seconds["WeightsLoaded"]} | (
+        {"pause_s": seconds["TrainerResized"]} if grows else {}
+    )
+    return {"verdict": "passed", "logprob_diff_mean": apart} | {
+        k: round(float(v), 3) for k, v in figures.items()
+    }
+
+
+def _grid(args: argparse.Namespace, tp: int, folder: Path) -> dict[str, Any]:
+    """The grids pass if the scheduler's log agrees with what the client saw."""
+    options = ["--model-shape", args.model_shape, "--tp", str(tp), "--limit", str(args.limit)]
+    options += ["--plan", args.plan] if args.plan else []
+    for command in (
+        ["benchmarks.gpu", *options, "--out", str(folder)],
+        ["benchmarks.gpu.check", str(folder)],
+    ):
+        if status := subprocess.run([sys.executable, "-m", *command], check=False).returncode:
+            raise UserError(f"{command[0]} ended with status {status}; its messages are above")
+    return {"verdict": "passed", "grid": str(folder / "grid.csv")}
