@@ -68,6 +68,11 @@ def test_streaming_hides_a_part_of_training_as_the_step_model_says(tmp_path, set
         after["gpu_training_share"] * after["makespan_s"]
         > before["gpu_training_share"] * before["makespan_s"]
     )
+    assert after["step_train_s"] > before["step_train_s"]
+    if setup is COLOCATED:  # time on some of the ranks counts by their share
+        assert after["step_train_s"] < 1.8 * before["step_train_s"]
+    shares = ("training", "generation", "trainer_wait", "rollout_wait", "sync", "idle", "transition")
+    assert sum(after[f"gpu_{part}_share"] for part in shares) == pytest.approx(1)
     parts = ("step_train_s", "step_rollout_wait_s", "step_publish_s")
     assert sum(after[part] for part in parts) == pytest.approx(after["step_s"])
     assert after["makespan_bound_s"] < after["makespan_s"]

@@ -56,6 +56,7 @@ class Deriver:
         self._groups: dict[int, list[Life]] = {}
         self._asked: dict[int, tuple[ac.StartTrainStep, float]] = {}
         self._last_step_end_s = self._streamed_s = 0.0
+        self._dp_size, self._rank_share = 1, 1.0  # of the trainer, and of the accumulation under way
         self._on_event: dict[type, Callable[[Any], None]] = {
             ev.TurnFinished: self._turn_finished,
             ev.ToolReturned: self._tool_returned,
@@ -77,6 +78,7 @@ class Deriver:
             ac.StartTrajectory: self._start,
             ac.DropTrajectory: self._drop,
             ac.StartTrainStep: self._start_step,
+            ac.AccumulateGradients: self._accumulate,
             ac.MigrateTrajectory: self._migrate,
             **dict.fromkeys(ACTIONS, lambda i, action: self.cluster.on_action(i, action, self.now_s)),
         }
@@ -110,6 +112,7 @@ class Deriver:
 
     def _run_started(self, event: ev.RunStarted) -> None:
         self._push = event.supply is Supply.PUSH
+        self._dp_size = event.train_layout[3] if event.train_layout else 1
         self.cluster.on_event(event, self.now_s)
 
     # Turns and tools.
@@ -298,8 +301,11 @@ class Deriver:
         for life in consumed:
             self._leave(life)
 
+    def _accumulate(self, action_id: int, action: ac.AccumulateGradients) -> None:
+        self._rank_share = len(action.dp_ranks) / self._dp_size or 1.0
+
     def _accumulated(self, event: ev.GradientsAccumulated) -> None:
-        self._streamed_s += event.finished_s - event.started_s
+        self._streamed_s += (event.finished_s - event.started_s) * self._rank_share
 
     def _published(self, event: ev.WeightsPublished) -> None:
         step = self.steps.get(event.version)

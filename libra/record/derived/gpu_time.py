@@ -44,8 +44,11 @@ def gpu_time(
         total_s = sum(held_s.values())
         gpu_s |= {role: held_s[role] for role in ("idle", "transition", "lent")}
         gpu_s |= _engines(replicas)
-        began_s = steps["started_s"] - streamed_s(steps)  # as if it had accumulated without a pause
-        gpu_s["training"] = _trainer_gpu_s(pools, end_s, began_s, steps["finished_s"])
+        gpu_s["training"] = _trainer_gpu_s(pools, end_s, steps["started_s"], steps["finished_s"])
+        rows = np.searchsorted(pools["t_s"], steps["started_s"], side="right") - 1
+        gpu_s["training"] += float(
+            np.sum(streamed_s(steps) * (pools["train_gpus"] + pools["lent_gpus"])[rows])
+        )
         # A publication that overlaps the next step counts as training.
         until_s = np.minimum(steps["publish_finished_s"], np.append(steps["started_s"][1:], end_s))
         since_s = np.maximum(steps["publish_started_s"], steps["finished_s"])
