@@ -1,10 +1,12 @@
 """Whole runs that lend, on stand-in engines and trainer ranks: what each setting changes, and what is refused."""
 
 import asyncio
+import re
 from functools import partial
 
 import pytest
 
+from executor.cli.main import main
 from executor.engines.client import EngineClient, is_up, new_session
 from executor.engines.command import EngineSpec, Installed, engine_command
 from executor.launchers.local import LocalLauncher
@@ -250,3 +252,16 @@ def test_an_engine_on_gpus_can_sleep_if_it_may_be_lent(tmp_path, lendable):
     engine = plan.resolved.experiment.heterogeneous_rollout.engine
     argv = engine_command(Installed("vllm", "0.32.0"), plan.engines, engine, spec).argv
     assert ("--enable-sleep-mode" in argv) == lendable
+
+
+@pytest.mark.slow
+def test_status_lists_a_loan_and_a_resumed_run_begins_without_it(run, capsys):
+    first = run(*settings(**ALWAYS), until=trained_with(2, 2))
+    assert main(["status", str(first.root)]) == 0
+    shown = capsys.readouterr().out
+    assert re.search(
+        r"^loan +step \d+: replicas .* lent, 3 GPUs train .*the trainer paused", shown, re.MULTILINE
+    )
+    again = run(*settings(**ALWAYS), until=lambda run: True)
+    assert again.events[0].node_gpus == (1,)
+    assert [event.tp for event in again.events[1:4]] == [1, 1, 1]
