@@ -48,9 +48,7 @@ def apply(state: ClusterState, action_id: ActionId, action: act.Action) -> None:
             _drop_trajectory(state, action)
             return
         case act.EvictTrajectory():
-            trajectory = _live(state, action.trajectory_id, action)
-            require(trajectory.place in (Place.READY, Place.IN_TOOL) and not trajectory.migrating, action)
-            state.change_residence(trajectory, None)
+            _evict_trajectory(state, action)
             return
         case act.StartTrainStep():
             _start_train_step(state, action)
@@ -184,6 +182,12 @@ def _drop_trajectory(state: ClusterState, action: act.DropTrajectory) -> None:
         state.settle_group(group)
     elif group.is_complete:
         state.close_group(group)
+
+
+def _evict_trajectory(state: ClusterState, action: act.EvictTrajectory) -> None:
+    trajectory = _live(state, action.trajectory_id, action)
+    require(trajectory.place in (Place.READY, Place.IN_TOOL) and not trajectory.migrating, action)
+    state.change_residence(trajectory, None)
 
 
 def _start_train_step(state: ClusterState, action: act.StartTrainStep) -> None:
