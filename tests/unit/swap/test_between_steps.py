@@ -7,6 +7,7 @@ import pytest
 
 from executor.engines.launch import ReplicaPlan
 from executor.engines.lives import Lives
+from executor.engines.replica import _together
 from executor.episodes import EpisodeStore, SamplingConfig
 from executor.store.checkpoints import Progress
 from executor.swap.gpus import GpuLedger
@@ -102,5 +103,21 @@ def test_an_engine_that_wakes_also_loads_what_was_published_meanwhile(tmp_path):
             fake.weights.update = publishing
             rollout.engines.wake(8, act.WakeReplica(0, ""))
             assert (await rollout.end_of(8)).weight_version == fake.launcher.server(0).engine.weights == 2
+
+    asyncio.run(test())
+
+
+@pytest.mark.parametrize("num_turns", range(10))
+def test_a_transfer_that_is_cancelled_as_it_ends_does_not_go_on(num_turns):
+    """A load that outlived its engine's stop would wait for a health check that never comes."""
+
+    async def test():
+        task = asyncio.create_task(_together(asyncio.sleep(0), asyncio.sleep(0)))
+        await asyncio.sleep(0)
+        for _ in range(num_turns):
+            await asyncio.sleep(0)
+        was_running = task.cancel()
+        await asyncio.wait({task})
+        assert task.cancelled() == was_running
 
     asyncio.run(test())
