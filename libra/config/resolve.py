@@ -120,7 +120,7 @@ class Resolved:
                 priced["splitter"] = Splitter(config, **planning)
         known = {"evidence": (), **priced, **(given or {})}
         built = {role: self._build(role, chosen, known) for role, chosen in self.policies.items()}
-        if isinstance(admission := built["admission"], KvAware):
+        if isinstance(admission := built.get("admission"), KvAware):
             built["routing"] = admission.gate(built["routing"])
         return list(built.values())
 
