@@ -15,6 +15,7 @@ LENDS = (
     *("cost.train.compute.trainer_efficiency=0.001", "cost.train.fixed_s=0"),
     "global_resource_planner={elastic_hybrid_planning_enabled: true, warmup_steps: 1, min_history_size: 8, "
     "elastic_hybrid_rule: published, elastic_hybrid_max_rollout_pressure: 100, elastic_hybrid_join_timeout_s: 600}",
+    "global_resource_planner.elastic_hybrid_signal_ttl_steps=100000",  # a cold start takes dozens of these steps
 )
 """At these prices training is predicted to take 13 times as long as rollout, and 6 times with a loan."""
 
