@@ -29,7 +29,7 @@ _CHUNK_SHARE: Final = 0.3
 
 
 class _Point(NamedTuple):
-    """finished: trajectories of the next batch. tokens: of all complete groups."""
+    """finished: trajectories of the next batch. tokens: of all complete groups, on-policy only."""
 
     time_s: float
     finished: int
@@ -68,6 +68,17 @@ class TakeBack:
             case _:
                 pass
 
+    def may_take(self, view: ClusterView) -> bool:
+        """A quick test that holds whenever `replicas_to_take` would name any."""
+        held, complete = view.trainer.accumulated, view.complete_groups
+        if view.trainer.stepping or view.trainer.accumulating or len(complete) == len(held):
+            return False
+        shared = shared_replicas(view)
+        ready = [each for each in shared if each.status is ReplicaStatus.READY]
+        missing_gpus = self._wanted_gpus([each for key, each in complete.items() if key not in held], view)
+        missing_gpus -= sum(each.tp for each in shared if each.status is not ReplicaStatus.READY)
+        return any(missing_gpus >= each.tp or not each.num_resident for each in ready)
+
     def replicas_to_take(self, waiting: Sequence[GroupView], view: ClusterView) -> list[ReplicaView]:
         """The replicas that should sleep now, so that the trainer can accumulate the `waiting` groups."""
         ready = [each for each in view.replicas.values() if each.status is ReplicaStatus.READY]
@@ -98,27 +109,30 @@ class TakeBack:
         finished = self._progress[-1].finished
         if not self._remaining_s[finished] > 0:
             return 0.0
-        until_s = self._remaining_s[finished] - np.nan_to_num(self._remaining_s[finished + 1 :])
-        arriving = self._remaining_tokens[finished] - np.nan_to_num(self._remaining_tokens[finished:-1])
-        # Batches that overlap arrive too irregularly to count on.
-        tokens = sum(group.num_tokens for group in waiting) + np.maximum(arriving, 0.0) * (
-            not self._max_staleness
-        )
-        tokens_per_s = float((tokens / np.maximum(until_s, 1e-9)).min())
+        tokens = sum(group.num_tokens for group in waiting)
+        if self._max_staleness:  # batches that overlap arrive too irregularly to count on
+            tokens_per_s = tokens / float(self._remaining_s[finished])
+        else:  # fmax reads what is not known yet as 0
+            until_s = self._remaining_s[finished] - np.fmax(self._remaining_s[finished + 1 :], 0.0)
+            arriving = self._remaining_tokens[finished] - np.fmax(self._remaining_tokens[finished:-1], 0.0)
+            tokens_per_s = float(((tokens + np.maximum(arriving, 0.0)) / np.maximum(until_s, 1e-9)).min())
         return self._token_gpu_s * tokens_per_s / (1 + _CAUTION * view.num_active / self._batch_size)
 
     def _point(self, now: float, view: ClusterView) -> _Point:
-        tokens = sum(group.num_tokens for group in view.complete_groups.values())
+        tokens = (
+            0 if self._max_staleness else sum(group.num_tokens for group in view.complete_groups.values())
+        )
         return _Point(now, min(self._num_finished(view), self._batch_size), tokens)
 
     def _num_finished(self, view: ClusterView) -> int:
         """Of the likely batch: the groups that no later step could take, then those nearest to completion."""
         oldest = view.trainer.version - self._max_staleness
-        groups = sorted(
-            (not 0 <= group.version_min <= oldest, -group.num_finished - group.num_dropped)
-            for group in view.groups.values()
-        )
-        return -sum(count for _, count in groups[: self._groups_per_step])
+        due, others = list[int](), list[int]()
+        for group in view.groups.values():
+            (due if 0 <= group.version_min <= oldest else others).append(
+                group.num_finished + group.num_dropped
+            )
+        return sum((sorted(due, reverse=True) + sorted(others, reverse=True))[: self._groups_per_step])
 
     def _learn_course(self, num_tokens: int) -> None:
         """For each number of finished trajectories that the last batch passed, the time and tokens still to come."""

@@ -171,7 +171,11 @@ class TrainLoop:
                 yield DropTrajectory(trajectory_id, DropReason.STALE, _TOO_OLD)
         if view.trainer.dedicated_replicas:
             yield from self._spreading.after_turn(trajectory_id, view)
-        yield from self._advance(view)
+        lends = self._take_back is not None and view.trainer.colocated and self._config.partial_rollout
+        if (
+            not lends or trajectory_id not in view.trajectories
+        ):  # a replica that sleeps aborts many turns at once
+            yield from self._advance(view)
 
     def _after_finish(self, event: ev.TrajectoryFinished, view: ClusterView) -> Iterator[Action]:
         if event.trajectory_id in self._doomed:
@@ -181,7 +185,7 @@ class TrainLoop:
         if self._sampling is not None:
             self._sampling.note(event, view)
         trajectory = view.trajectories.get(event.trajectory_id)
-        lent = self._take_back is not None and view.trainer.colocated and len(view.complete_groups) > 0
+        lent = self._take_back is not None and view.trainer.colocated and self._take_back.may_take(view)
         if (
             lent
             or trajectory is None
