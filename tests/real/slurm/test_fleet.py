@@ -49,7 +49,8 @@ def test_a_fleet_runs_on_its_gpus_of_two_nodes_and_resumes_after_the_time_limit(
     run.until(lambda: training() == {"a": "1", "b": "3"})
     programs = [json.loads(each.read_text()) for each in control.glob("*.json")]
     assert sorted((each["role"], each["node"], each["gpus"]) for each in programs) == [
-        ("engine", "node1", "1"), ("engine", "node2", "0"), ("engine", "node2", "0"), ("engine", "node2", "1"),
+        # The batch node, node1, is used last, so it has GPUs 2 and 3.
+        ("engine", "node1", "0"), ("engine", "node1", "0"), ("engine", "node1", "1"), ("engine", "node2", "1"),
         ("rank 0", "node1", "1"), ("rank 0", "node2", "1"),
     ]  # fmt: skip
     assert sorted(each["options"]["--port"][:2] for each in programs if each["role"] == "engine") == [
