@@ -75,8 +75,13 @@ def test_no_invariant_breaks_and_every_run_finishes(tmp_path, block):
         folder = tmp_path / f"seed{seed}"
         resolved = resolve(Document(experiment(seed), {}, tmp_path), {"sim": SimConfig})
         reason, figures = simulate(resolved, folder)
-        assert (reason, figures["num_train_steps"]) == (EndReason.STEPS_DONE, STEPS), seed
         run = Run.open(folder)
+        if reason is EndReason.COMPLETED:  # The prompts last for exactly STEPS, unless faults drop some.
+            places = Counter(run.trajectories["place"])
+            assert places["dropped"] > 0, seed
+            assert places["trained"] + places["dropped"] == STEPS * BATCH, seed
+        else:
+            assert (reason, figures["num_train_steps"]) == (EndReason.STEPS_DONE, STEPS), seed
         seen["losses"] += (run.events["type"] == "ReplicaLost").any()
         seen["loans"] += figures["gpu_lent_share"] > 0
         seen["plan changes"] += figures["num_plan_changes"] > 0
