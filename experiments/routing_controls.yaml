@@ -14,4 +14,3 @@ sweep:
       srpt: null
       srpt_longest: null
       oracle: null
-      equal_tp4: null
