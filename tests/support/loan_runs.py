@@ -4,6 +4,15 @@ import contextlib
 import json
 
 EXPERIMENT = "executor_cipher_cpu.yaml"
+_PLANNER = {
+    "warmup_steps": 1,
+    "min_history_size": 8,
+    "elastic_hybrid_planning_enabled": "true",
+    "elastic_hybrid_rule": "published",
+    "elastic_hybrid_max_rollout_pressure": 100,
+    "elastic_hybrid_join_timeout_s": 600,
+    "elastic_hybrid_signal_ttl_steps": 100000,  # a cold start takes dozens of these steps
+}
 LENDS = (
     *("train_gpus=1", "cluster={num_nodes: 1, gpus_per_node: 3}", "total_steps=100000", "batch_size=32"),
     *(
@@ -13,9 +22,7 @@ LENDS = (
     ),
     *("executor.trainer.grpo.max_empty_batches=100000", "executor.trainer.optimizer.lr=1e-4"),
     *("cost.train.compute.trainer_efficiency=0.001", "cost.train.fixed_s=0"),
-    "global_resource_planner={elastic_hybrid_planning_enabled: true, warmup_steps: 1, min_history_size: 8, "
-    "elastic_hybrid_rule: published, elastic_hybrid_max_rollout_pressure: 100, elastic_hybrid_join_timeout_s: 600}",
-    "global_resource_planner.elastic_hybrid_signal_ttl_steps=100000",  # a cold start takes dozens of these steps
+    *(f"global_resource_planner.{key}={value}" for key, value in _PLANNER.items()),
 )
 """At these prices training is predicted to take 13 times as long as rollout, and 6 times with a loan."""
 

@@ -47,7 +47,9 @@ def main(argv: list[str]) -> int:
 
 def _run(spec: TrainerSpec, rank: int) -> None:
     # Said once in the notes; in the log they would stand where a failure's last words belong.
-    warnings.filterwarnings("ignore", message=".*(Apex|Transformer Engine|full scope is deprecated)")
+    warnings.filterwarnings(
+        "ignore", message=".*(Apex|Transformer Engine|full scope is deprecated|TypedStorage)"
+    )
     with lasting_imports():
         import torch
         import torch.distributed as dist
