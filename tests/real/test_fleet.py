@@ -85,10 +85,11 @@ def test_two_models_share_one_gpu_and_each_engine_serves_its_own_trainers_weight
 @pytest.mark.soak
 @pytest.mark.parametrize(
     "gpus",
-    [(), ("0", "0,1,2", "3", "1,2,3"), ("0,1", "0,1,2,3", "2,3", "0,1,2,3")],
+    [(), ("1", "0,1,2", "2", "1,2,3"), ("0,1", "0,1,2,3", "2,3", "0,1,2,3")],
     ids=["disjoint", "partial", "full"],
 )
 def test_the_dual_drivers_topologies(tmp_path, model, monkeypatch, gpus):
+    """Where they overlap, each trains on a shared GPU. Otherwise one could finish while the other still starts."""
     for name, value in zip([name for pair in VARIABLES for name in pair], gpus, strict=False):
         monkeypatch.setenv(name, value)
     # Round robin uses every replica, however small the rollout.
