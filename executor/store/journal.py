@@ -32,6 +32,8 @@ from libra.record.upgrades import recorded_class
 from libra.record.versions import VERSION_KEY, stored_version
 from libra.record.writer import RunWriter
 
+_CHUNK_STEPS: Final = 10_000
+"""Events in a row group. The driver stands still while it writes one, and keeps the memory that this took."""
 JOURNAL_VERSION: Final = 2
 
 _FIELDS: Final = EVENT_FIELDS | ACTION_FIELDS
@@ -258,7 +260,7 @@ def recover(attempts: Path) -> None:
 
 
 def _writer(attempt: Path, files: Mapping[str, bytes]) -> RunWriter:
-    writer = RunWriter(attempt, "full", training=True)
+    writer = RunWriter(attempt, "full", training=True, chunk_steps=_CHUNK_STEPS)
     for name, content in files.items():
         writer.add_file(name, content)
     return writer
