@@ -8,22 +8,25 @@ from collections.abc import Mapping
 from dataclasses import MISSING, fields
 from datetime import date
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import yaml
 
 from libra.config.document import Document, apply_overrides
+from libra.config.job.planned_file import may_replace
 from libra.cost.serving.calibration import COEFFICIENTS, Calibration, load_calibration, to_yaml
 from libra.errors import UserError
 from libra.record.manifest import file_sha256
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
-from sim.cli.writing import write_whole
+from sim.cli.writing import check_writable, write_whole
 from sim.provenance import provenance
 from sim.results.text import columns_of_text
 from sim.traces.fitting import replay
 from sim.traces.records import Trace, read_request_log, read_turn_trace
 from sim.traces.scores import ERROR_KEYS, UNITS, Score, score
 from sim.validation.calibrate import Target, calibrate, transfer
+
+_RUN_HEADER: Final = "# Fitted to the run "
 
 
 def calibrate_verb(args: argparse.Namespace) -> int:
@@ -62,6 +65,11 @@ def _calibrate_run(args: argparse.Namespace) -> int:
             flag = "a file of measurements" if name == "files" else f"--{name.replace('_', '-')}"
             raise UserError(f"{flag} has no effect with --run; leave it out")
     _refuse_unused(args, "--run")
+    check_writable(args.out)
+    if not may_replace(args.out, _RUN_HEADER):
+        raise UserError(
+            f"--out {args.out}: exists and is not an earlier fit; name a new file, and give that as base_config"
+        )
     made = calibrate_run(args.run)
     rows = [["duration", "setting", "value", "cases", "measured s", "before s", "after s"]]
     for row in made.rows:
@@ -70,7 +78,7 @@ def _calibrate_run(args: argparse.Namespace) -> int:
     print(*columns_of_text(rows, left=2, max_cell=40), sep="\n")
     document = Document({})
     apply_overrides(document, made.settings, "calibration")
-    header = f"# Fitted to the run {made.run.config.get('name')!r}. Copy it, or name it as base_config.\n"
+    header = f"{_RUN_HEADER}{made.run.config.get('name')!r}. Copy it, or name it as base_config.\n"
     write_whole(args.out, header + yaml.safe_dump(document.tree, sort_keys=False))
     print(f"settings: {args.out}", file=sys.stderr)
     return 0

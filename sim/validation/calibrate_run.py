@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -21,6 +21,7 @@ from sim.cluster import build_world
 from sim.config import SimConfig
 from sim.simulation import simulate
 from sim.validation.validate import action_durations, experiment_of, open_verified
+from sim.world.plan import TrainerPlan
 
 _ROUNDS: Final = 3
 """Simulations for the engines' factors. Slower steps mean larger batches, so one does not settle them."""
@@ -91,12 +92,20 @@ def _fit_trainer(made: RunCalibration) -> None:
     steps = steps[~(steps["finished_s"] > resized_s)]
     if not len(steps):
         return
-    sizes = list(zip(steps["num_tokens"].tolist(), steps["num_trajectories"].tolist(), strict=True))
+    sizes = list(
+        zip(*(steps[name].tolist() for name in ("version", "num_tokens", "num_trajectories")), strict=True)
+    )
+    parts = _streamed_parts(made.run)
     seconds = (steps["finished_s"] - steps["started_s"] + steps["streamed_s"].fillna(0.0)).tolist()
 
     def step_s(resolved: Resolved) -> list[float]:
         world = build_world(resolved)
-        return [world.train_step_s(*size) for size in sizes]
+        plan = TrainerPlan(world.train_step_s, world.publish_s, world.train_part_s)
+        dp = resolved.experiment.train_layout().dp
+        return [
+            sum(part.seconds(plan, dp) for part in parts[version]) if version in parts else plan.step_s(*size)
+            for version, *size in sizes
+        ]
 
     made.fit("train step", "cost.train.time_factor", seconds, step_s, least=_FACTORS[0])
     published = (steps["publish_finished_s"] - steps["publish_started_s"]).dropna().tolist()
@@ -106,6 +115,37 @@ def _fit_trainer(made: RunCalibration) -> None:
         published,
         lambda resolved: [build_world(resolved).publish_s] * len(published),
     )
+
+
+class _Part(NamedTuple):
+    """One part of a streamed step. num_ranks: the DP ranks that computed it, 0 for all."""
+
+    trajectory_tokens: list[int]
+    num_ranks: int
+    last: bool
+
+    def seconds(self, plan: TrainerPlan, dp: int) -> float:
+        """Weighted by its share of the ranks, as `streamed_s` is."""
+        seconds = plan.streamed_part_s(self.trajectory_tokens, self.num_ranks, last=self.last)
+        return seconds * (self.num_ranks / dp or 1.0)
+
+
+def _streamed_parts(run: Run) -> dict[int, list[_Part]]:
+    """By the step's version. The parts cost more than the whole step, which is no error of the cost model."""
+    events: Any = run.events
+    actions: Any = run.actions
+    asked = actions.set_index("action_id")
+    steps: dict[int, list[_Part]] = {}
+    parts: list[_Part] = []
+    for row in events[events["type"].isin(["GradientsAccumulated", "TrainStepFinished"])].itertuples():
+        action = asked.loc[row.closes]
+        if row.type == "GradientsAccumulated":
+            if len(action["group_ids"]):
+                parts.append(_Part(list(action["trajectory_tokens"]), len(action["dp_ranks"]), last=False))
+        elif parts:
+            steps[int(row.version)] = [*parts, _Part(list(action["trajectory_tokens"]), 0, last=True)]
+            parts = []
+    return steps
 
 
 def _engine_transitions(run: Run) -> Iterator[tuple[str, str, list[float], Model]]:

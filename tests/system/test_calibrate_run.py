@@ -28,6 +28,11 @@ CASES = {
         {"colocate": True, "cluster.gpus_per_node": 4},
         {"cost.transition.sleep_per_gpu_s": 0.4, "cost.transition.wake_fixed_s": 2.5},
     ),
+    "streamed": ({"stream_training": True}, {}),
+    "streamed_colocated": (
+        {"stream_training": True, "colocate": True, "cluster.gpus_per_node": 4, "trainer.train_tp_size": 2},
+        {},
+    ),
     "replanned": (
         {
             "global_resource_planner": {
@@ -87,3 +92,16 @@ def test_options_of_an_engines_calibration_are_refused(tmp_path, capsys, more):
     assert main(["calibrate", *more, "--run", str(tmp_path), "--out", str(tmp_path / "costs.yaml")]) == 2
     assert "has no effect with --run; leave it out" in capsys.readouterr().err
     assert not (tmp_path / "costs.yaml").exists()
+
+
+def test_only_an_earlier_fit_is_replaced(tmp_path, capsys):
+    out = tmp_path / "job.yaml"
+    command = ["calibrate", "--run", str(tmp_path / "missing"), "--out", str(out)]
+    out.write_text(json.dumps(JOB))
+    assert main(command) == 2
+    assert "job.yaml: exists and is not an earlier fit" in capsys.readouterr().err
+    assert json.loads(out.read_text()) == JOB
+
+    out.write_text("# Fitted to the run 'job'.\ncost: {}\n")
+    assert main(command) == 2
+    assert "missing: no such directory" in capsys.readouterr().err

@@ -39,13 +39,13 @@ def planned_experiment(document: Document, plan: Plan, settings: Mapping[str, An
     return f"{_HEADER}: {plan}.\n{text}"
 
 
-def may_replace(path: Path) -> bool:
-    """Return whether `path` holds nothing, or an earlier plan, so that a plan may be written there."""
+def may_replace(path: Path, header: str = _HEADER) -> bool:
+    """Return whether `path` holds nothing, or a file that begins with `header`: by default an earlier plan."""
     if not path.is_file():
         return True
     try:
         with path.open("rb") as file:
-            return file.read(len(_HEADER)) in (b"", _HEADER.encode())
+            return file.read(len(header)) in (b"", header.encode())
     except OSError:
         return False
 
