@@ -25,7 +25,6 @@ class SimTrainer:
         self._trainers = None if cluster is None else cluster.trainers
         self._has = ((), ()) if cluster is None else (cluster.train_layout, cluster.node_gpus)
         self._restart = None if cluster is None else cluster.restart
-        self._has_loans = False
         self._emit = emit
         self._version = 0
         self._num_running = 0  # steps and publications
@@ -157,7 +156,6 @@ class SimTrainer:
 
         def done() -> None:
             self._plan, self._has = plan, (action.train_layout, action.node_gpus)
-            self._has_loans = bool(action.lent)
             if not action.lent and not self._has_loans:
                 self._num_lost = len(self._accumulated)
             self._changing, self._has_loans = False, bool(action.lent)

@@ -132,12 +132,17 @@ def test_streaming_goes_on_under_another_plan(tmp_path):
     assert replay(tmp_path / "run").difference == ""
 
 
-@pytest.mark.parametrize(("lent", "step_s"), [((), 15.0), ((0,), 5.0)])
-def test_a_step_computes_again_what_a_resize_lost_but_a_loan_loses_nothing(lent, step_s):
+@pytest.mark.parametrize(
+    ("lent_before", "lent", "step_s"), [((), (), 15.0), ((), (0,), 5.0), ((0,), (), 5.0)]
+)
+def test_a_step_computes_again_what_a_resize_lost_but_a_loan_loses_nothing(lent_before, lent, step_s):
     plan = TrainerPlan(lambda num_tokens, num_trajectories: num_tokens / 100, 0.0)
     trainers = SimpleNamespace(plan=lambda numbers: plan, resize=lambda *_, moves: JoinTime(0.0, 1.0))
     clock, events = Clock(), []
     trainer = SimTrainer(clock, plan, events.append, Cluster(1, 8, (), (), None, trainers))
+    trainer.resize(3, ResizeTrainer((), (), "", lent_before))
+    clock.run()
+    events.clear()
     trainer.accumulate(0, AccumulateGradients((0,), (1000,), ""))
     trainer.resize(1, ResizeTrainer((), (), "", lent))
     clock.call_later(
