@@ -186,7 +186,7 @@ def existing_parent(path: Path) -> Path:
 def check_disk(plan: RunPlan, out: Path) -> Verdict:
     """Room for final/, checkpoints and published weights: those that are kept, and one that is being written."""
     free_gib, needed_gib = free_disk_gib(out), disk_needed_gib(plan, out)
-    found = f"{free_gib:,.1f} GiB are free, and checkpoints and weights take about {needed_gib:,.1f}"
+    found = f"{free_gib:,.1f} GiB are free, and checkpoints and weights take about {needed_gib:,.1f} GiB"
     if needed_gib > free_gib:
         raise UserError(f"{out}: {found}; give another --out, or lower executor.checkpoint.keep")
     return Verdict("disk", "ok", found)

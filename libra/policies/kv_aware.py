@@ -38,8 +38,10 @@ class KvAwareConfig(AdmissionConfig):
 
     def __post_init__(self) -> None:
         AdmissionConfig.__post_init__(self)
-        if not 0 < self.kv_budget_fraction <= 100:
-            raise ValueError(f"kv_budget_fraction must lie in (0, 100], got {self.kv_budget_fraction}")
+        if not 0 < self.kv_budget_fraction <= 10:
+            raise ValueError(
+                f"kv_budget_fraction must lie in (0, 10], got {self.kv_budget_fraction}; write 0.8 for 80 %"
+            )
 
 
 @dataclass(slots=True)

@@ -10,6 +10,7 @@ from libra.config.env_table import TASKS
 from libra.config.planning import preset_for_episodes
 from libra.config.resolve import resolve
 from libra.config.unchecked import value_at
+from libra.errors import UserError
 from libra.workloads.preset import preset_names
 
 
@@ -23,6 +24,8 @@ def load_both(args: argparse.Namespace) -> tuple[Document, Document]:
     if compiled.notice() and sys.stderr.isatty():  # a person waits
         print(f"note: {compiled.notice()}", file=sys.stderr)
     document = load_document(args.experiment)
+    if "fleet" in document.tree:
+        raise UserError(f"{args.experiment}: is a fleet file; simulate it with `python -m sim fleet`")
     mixed = ["cost.rollout.allow_mixed=true"] if args.allow_mixed else []
     notes = configure(document, [*args.sets, *mixed], "sim")
     given = document.copy()

@@ -4,6 +4,7 @@ nothing new on disk.
 
 import pytest
 
+from sim.cli.main import main
 from tests.system.tiny import TURNS, write_experiment
 
 ROUTER = "heterogeneous_rollout.scheduling"
@@ -312,3 +313,13 @@ SETS = {
 def test_a_mistake_on_the_command_line(refused, tmp_path, given, expected):
     write_experiment(tmp_path)
     assert refused("run", "tiny.yaml", "--set", given).startswith(expected)
+
+
+@pytest.mark.parametrize("verb", ["run", "sweep", "plan", "search"])
+def test_a_fleet_file_is_sent_to_its_command(tmp_path, capsys, verb):
+    path = tmp_path / "pool.yaml"
+    path.write_text("name: pool\nfleet: {gpus_per_node: 4}\n")
+    assert main([verb, str(path)]) == 2
+    assert (
+        capsys.readouterr().err == f"error: {path}: is a fleet file; simulate it with `python -m sim fleet`\n"
+    )

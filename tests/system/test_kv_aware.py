@@ -79,7 +79,7 @@ def test_it_changes_nothing_while_contexts_fit_or_have_one_turn(case):
 def test_training_runs_end_with_trajectories_paused_across_steps(case):
     settings = KV_AWARE | TRAINING | case | {"workload.num_prompts": 64}
     paused = sim.run(PRESSED, set=settings)
-    free = sim.run(PRESSED, set=settings | {"policies.admission.kv_budget_fraction": 100})
+    free = sim.run(PRESSED, set=settings | {"policies.admission.kv_budget_fraction": 10})
     assert paused.summary["num_train_steps"] == 3
     assert paused.summary["decode_batch_mean"] < free.summary["decode_batch_mean"]
     assert not replay(paused.directory).difference
@@ -105,7 +105,7 @@ def test_an_error_in_the_router_names_the_router():
         sim.run(PRESSED, Failing, set=KV_AWARE)
 
 
-@pytest.mark.parametrize("fraction", [0, -1, 101])
+@pytest.mark.parametrize("fraction", [0, -1, 80])
 def test_a_budget_out_of_range_is_refused(fraction):
     with pytest.raises(UserError, match="kv_budget_fraction must lie in"):
         sim.run(PRESSED, set=KV_AWARE | {"policies.admission.kv_budget_fraction": fraction})
