@@ -316,7 +316,7 @@ REFUSALS: Final = (
     Refusal("GRP_VLLM_*_COMMAND_TEMPLATE VLLM_SERVER_MODULE VLLM_DISABLE_CUSTOM_ALL_REDUCE",
         "the launcher writes the engine's command; add flags with executor.engines.extra_args"),
     Refusal("GRP_HYBRID_WORKER_* GRP_HYBRID_TRAINING_PREWARM_* GRP_GRADIENT_* NATIVE_RDMA_* "
-        "ELASTIC_TRAINING_STATE_DIR", "a real trainer takes no hybrid workers; the elastic pool is simulated"),
+        "ELASTIC_TRAINING_STATE_DIR", "Libra starts joiners itself, and they use torch.distributed"),
     Refusal("GRP_PROFILE_*", "no lengths are guessed from a data set; use `python -m sim plan --history RUN`"),
     Refusal("CMLFQ_TREE_PERSIST_INTERVAL", "each completed trajectory is written at once"),
     Refusal("MEGATRON_GRAD_REDUCE_IN_FP32", "gradients are always reduced in float32"),

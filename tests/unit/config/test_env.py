@@ -112,7 +112,7 @@ def test_a_tp_list_keeps_its_order(text):
         ("GRP_FORCE_ROLLOUT_TP_LIST", "8:8:8:2", "26 GPUs do not fit"),
         ("GRP_INTERVALL", "1", "the nearest is GRP_INTERVAL "),
         ("CMLFQ_TREEPATH", "x", "the nearest is CMLFQ_TREE_PATH"),
-        ("GRP_GRADIENT_SERVER_AUTHKEY", "secret", "not supported, unset it: a real trainer"),
+        ("GRP_GRADIENT_SERVER_AUTHKEY", "secret", "not supported, unset it: Libra starts joiners"),
         ("DAPO_MATH_SPLIT", "all", "DAPO_MATH_PATH names"),
     ],
 )
