@@ -11,6 +11,7 @@ import pytest
 from executor.cli.main import main
 from executor.engines.command import Installed
 from executor.startup.preflight import _check_forced
+from executor.store.plan_file import PlanFile
 from executor.store.run_folder import RunFolder
 from executor.testing.fake_engine import FakeConfig
 from executor.world.planner import RealPlanner
@@ -23,6 +24,7 @@ from sim.report.plans import plan_sections
 from sim.results import RunResult
 from tests.support import manual
 from tests.support.full_size import write_full_model
+from tests.support.stored import FIXTURES
 from tests.support.swapping import Machine, Swaps, actions_of, events_of, forced
 
 pytestmark = pytest.mark.slow
@@ -273,3 +275,13 @@ def test_a_damaged_plan_file_is_named_by_a_resume_and_by_status(swaps, text, cap
     with pytest.raises(UserError, match=r"plans\.json: .*(remove it|upgrade Libra)"):
         swaps.plan(GROW)
     assert "plans.json: " in status_of(swaps, capsys)
+
+
+def test_the_plan_file_of_version_1_opens_whole():
+    """A real run wrote it after one swap."""
+    stored = PlanFile.read(FIXTURES / "plans-v1")
+    assert (stored.in_force.train_gpus, stored.in_force.rollout_tp) == (2, (1,))
+    assert stored.configured_layout == (1, 1, 1, 1, 1, 1, 192)
+    assert list(map(str, stored.entries)) == [
+        "step 1: 2 train (DP 2), 1 roll out (1 x TP 1) (interval); took 24.0 s, the trainer paused 20.8 s"
+    ]
