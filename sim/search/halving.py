@@ -102,7 +102,10 @@ def search(space: Space, trials: Trials, rounds: Sequence[Round]) -> Standings:
         }
     for later in rounds[1:]:
         run(standings.advancing(later.num_setups), later)
-    standings.advancing(1)
+    winner = standings.advancing(1)[0]
+    plain = space.plain(winner)  # so that mechanisms are kept only where they pay in the long runs
+    for missing in rounds[len(standings.measured.get(plain, ())) :] if space.allows(plain) else ():
+        run([plain], missing)
     return standings
 
 

@@ -161,6 +161,13 @@ class Space:
             changed if mechanism in (KV_AWARE, LENDING) else replace(changed, concurrency=setup.concurrency)
         )
 
+    def plain(self, setup: Setup) -> Setup:
+        """The setup without the mechanisms that the search switched on."""
+        for each in self.mechanisms:
+            if each in setup.mechanisms:
+                setup = self.switched(setup, each)
+        return setup
+
     def allows(self, setup: Setup) -> bool:
         """Whether the experiment is valid with this setup."""
         if setup not in self._refusals:
