@@ -93,9 +93,20 @@ def test_turns_on_an_engine_that_goes_end_there_or_go_on_elsewhere_with_their_to
             drain(action_id, action)
 
         run.trainer.step, run.world.engines.drain = holding, releasing
+        views.append(run.driver.controller.view)
+
+    views, in_flight = [], []
+
+    def has_ended_those_in_flight(swaps):
+        """Other groups may fill the next steps while a turn that was cut still runs."""
+        if not swaps.applied():
+            return False
+        live = views[0].trajectories.values()
+        in_flight.append({each.trajectory_id for each in live if each.place in ("ready", "generating")})
+        return not in_flight[0] & in_flight[-1]
 
     sets = (GROW, f"{PLANNER}.runtime_drain_before_reconfigure={drains}", "max_head_offpolicyness=50")
-    run = swaps.run(*sets, until=Swaps.applied, on_driver=hold_at_the_search)
+    run = swaps.run(*sets, until=has_ended_those_in_flight, on_driver=hold_at_the_search)
     cut = {each.trajectory_id: each.output_tokens for each in events_of(run.outcome.attempt, ev.TurnFailed)}
     assert any(cut.values()) != drains
     rest = {
