@@ -167,7 +167,8 @@ def _method(cases: Sequence[Case], num_candidates: int) -> list[str]:
         _text(
             f"""The baseline is the winner of `sim search --static`: colocated or split, with load balancing and
             partial rollouts, and with its split, TP size and concurrency searched. Both searches have the same
-            budget of {num_candidates} candidates and know nothing of each other; the second also tries its winner without mechanisms. Their winners train on the same
+            budget of {num_candidates} candidates and know nothing of each other; the second also tries its winner
+            without mechanisms. Their winners train on the same
             trajectories at the same staleness bound, on {len(cases[0].runs[STATIC])} seeds that neither search
             used. Throughput is trained output tokens over the whole run."""
         ),

@@ -45,7 +45,8 @@ def gpu_time(
         gpu_s |= {role: held_s[role] for role in ("idle", "transition", "lent")}
         gpu_s |= _engines(replicas)
         gpu_s["training"] = _trainer_gpu_s(pools, end_s, steps["started_s"], steps["finished_s"])
-        rows = np.searchsorted(pools["t_s"], steps["started_s"], side="right") - 1
+        changed_s, started_s = (np.asarray(each, np.float64) for each in (pools["t_s"], steps["started_s"]))
+        rows = np.searchsorted(changed_s, started_s, side="right") - 1
         gpu_s["training"] += float(
             np.sum(streamed_s(steps) * (pools["train_gpus"] + pools["lent_gpus"])[rows])
         )
