@@ -80,7 +80,7 @@ class Refresh:
             return
         if not self.joined:
             self.stage = "join"
-            await _together(
+            await together(
                 update.join(),
                 client.init_weight_transfer(
                     update.master_address,
@@ -92,7 +92,7 @@ class Refresh:
             )
             self.joined = True
         self.stage = "receive"
-        await _together(
+        await together(
             update.send(),
             client.receive_weights(
                 update.names,
@@ -119,7 +119,7 @@ class Refresh:
         await self._client.resume()
 
 
-async def _together(*awaitables: Awaitable[object]) -> None:
+async def together(*awaitables: Awaitable[object]) -> None:
     """All of them; the first failure ends the others and is raised."""
     tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
     try:
@@ -370,8 +370,13 @@ class VersionBringer:
                 update.done()
         return paused_s
 
+    async def catch_up(self, replica: RealReplica) -> None:
+        """Load until it is awake with the newest weights, even if they come meanwhile. Raises LoadFailed."""
+        while replica.asleep or replica.version < self.weights.published_version():
+            await self(replica, self.weights.published_version())
+
     async def from_folder(self, replica: RealReplica, path: str, version: WeightVersion) -> None:
-        """The same for an engine of somebody else, which may hold anything. Raises LoadFailed."""
+        """Load a folder into an engine of somebody else, which may hold anything. Raises LoadFailed."""
         await replica.load_weights(version, DiskUpdate(path), deadline_s=self.deadline_s)
         await self._verify(replica, version)
 

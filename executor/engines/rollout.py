@@ -234,8 +234,7 @@ class VllmEngines:
     async def _wake(self, life: Life, replica: RealReplica, action_id: ActionId) -> None:
         try:
             async with life.loading:
-                while replica.asleep or replica.version < self._weights.published_version():
-                    await self._bring_version(replica, self._weights.published_version())
+                await self._bring_version.catch_up(replica)
         except LoadFailed as error:
             await self._load_failed(life, replica, action_id, error)
             return
@@ -280,8 +279,7 @@ class VllmEngines:
         try:
             if not self._launcher.loads_model:
                 await self._bring_version.from_folder(replica, path, version)
-            while (newest := self._weights.published_version()) > replica.version:
-                await self._bring_version(replica, newest)
+            await self._bring_version.catch_up(replica)
         except BaseException as error:
             await replica.stop(0.0)
             if isinstance(error, LoadFailed):

@@ -67,8 +67,7 @@ class PooledEngines(VllmEngines):
         life, replica = self._running(replica_id)
         try:
             async with life.loading:
-                while replica.asleep or replica.version < self._weights.published_version():
-                    await self._bring_version(replica, self._weights.published_version())
+                await self._bring_version.catch_up(replica)
         except LoadFailed as error:
             raise EngineLost(str(error)) from error
         self._running(replica_id)

@@ -68,8 +68,7 @@ class WarmEngines(VllmEngines):
             path, first = self._weights.launch_from()
             if self._weights.published_version() == first:
                 await self._bring_version.from_folder(replica, path, first)
-            while replica.asleep or self._weights.published_version() > replica.version:
-                await self._bring_version(replica, self._weights.published_version())
+            await self._bring_version.catch_up(replica)
         except LoadFailed as error:
             self._note(f"{error}; it is launched again")
             return False

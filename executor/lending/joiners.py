@@ -13,10 +13,11 @@ killed before anybody else may use its GPUs; only a joiner that has left in orde
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol, TypeAlias
 
+from executor.engines.replica import together
 from executor.lending.workers import Slot, Worker
 from executor.trainer.client import TrainerLost
 from executor.world.trainer import BetweenSteps, ResizeFailed
@@ -82,7 +83,9 @@ class Joiners:
             deadline_s = loop.time() + self._timeout_s
             async with asyncio.timeout_at(deadline_s):
                 await self._gather_workers(groups, joining)
-                await _all(_of_worker(joiner.worker.wait_ready, 2 * self._timeout_s) for joiner in joining)
+                await together(
+                    *(_of_worker(joiner.worker.wait_ready, 2 * self._timeout_s) for joiner in joining)
+                )
             state, left_s = LoanState.FETCHING_STATE, deadline_s - loop.time()
             for joiner in joining:
                 self._number = joiner.number = self._number + 1
@@ -90,7 +93,7 @@ class Joiners:
             limits = {"timeout_s": self._timeout_s, "silence_s": self._silence_s}
             invited = await self._core.ask("invite", numbers=numbers, **limits)
             async with asyncio.timeout(left_s):
-                await _all(self._fetch(joiner, invited) for joiner in joining)
+                await together(*(self._fetch(joiner, invited) for joiner in joining))
             state = LoanState.ZERO_SYNC
             async with between_steps() as started_s:
                 await self._core.ask("admit", numbers=numbers)
@@ -139,7 +142,7 @@ class Joiners:
 
     async def _watch(self, joiner: _Joiner) -> None:
         try:
-            await _all((joiner.worker.watch(), self._until_dropped(joiner.number)))
+            await together(joiner.worker.watch(), self._until_dropped(joiner.number))
         except UserError as error:
             self._hooks.lost(joiner.slots, str(error))
             await self._kill([joiner])  # which also ends the core's wait for it
@@ -203,14 +206,3 @@ async def _of_worker(call: Callable[..., Awaitable[Any]], *arguments: object) ->
         return await call(*arguments)
     except TrainerLost as error:
         raise UserError(str(error)) from error
-
-
-async def _all(work: Iterable[Awaitable[object]]) -> None:
-    """The first failure cancels the others, and is raised."""
-    tasks = [asyncio.ensure_future(each) for each in work]
-    try:
-        await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)

@@ -7,7 +7,7 @@ import pytest
 
 from executor.engines.launch import ReplicaPlan
 from executor.engines.lives import Lives
-from executor.engines.replica import _together
+from executor.engines.replica import together
 from executor.episodes import EpisodeStore, SamplingConfig
 from executor.store.checkpoints import Progress
 from executor.swap.gpus import GpuLedger
@@ -112,7 +112,7 @@ def test_a_transfer_that_is_cancelled_as_it_ends_does_not_go_on(num_turns):
     """A load that outlived its engine's stop would wait for a health check that never comes."""
 
     async def test():
-        task = asyncio.create_task(_together(asyncio.sleep(0), asyncio.sleep(0)))
+        task = asyncio.create_task(together(asyncio.sleep(0), asyncio.sleep(0)))
         await asyncio.sleep(0)
         for _ in range(num_turns):
             await asyncio.sleep(0)
