@@ -44,7 +44,7 @@ class RestartHooks:
 
 
 class Restarts:
-    """See the module. config, ranks: of the trainer that runs. generation: how often its ranks were replaced."""
+    """See the module. config, ranks: of the trainer that runs."""
 
     def __init__(
         self,
@@ -61,7 +61,7 @@ class Restarts:
         startup_timeout_s: float,
         last_step: int,
     ) -> None:
-        self.config, self.ranks, self.generation = config, ranks, 0
+        self.config, self.ranks = config, ranks
         self._trainer = trainer
         self._launcher = launcher
         self._gpus = gpus
@@ -153,7 +153,6 @@ class Restarts:
         if self._watching is not None:
             self._watching.cancel()
             await asyncio.wait({self._watching})
-        self.generation += 1
         try:
             await self._start(config, ranks, gpus, checkpoint)
         except (UserError, OSError) as error:
