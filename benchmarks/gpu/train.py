@@ -60,8 +60,7 @@ def series_of(args: argparse.Namespace, plan: Plan) -> list[list[Cell]]:
     """The cells of each trainer, ordered so that none needs less memory than the one before. Raises UserError."""
     lengths = sorted(set(args.sequence_tokens or plan.train_lengths))
     counts = sorted(set(args.micro_batches or plan.train_micro_batches))
-    if args.tp != 1:
-        raise UserError(f"--tp {args.tp}: the phase train measures one GPU; run it apart, with --tp 1")
+    require_one_gpu(args, "train")
     if lengths[-1] > MAX_MODEL_LEN:
         raise UserError(f"--sequence-tokens {lengths[-1]}: too large; give at most {MAX_MODEL_LEN}")
     for option, value, least in (
@@ -147,6 +146,12 @@ def _outcomes(process: Executor, cells: Sequence[Cell]) -> Iterator[tuple[Cell, 
             found = Measured("died")
         failed = found.status != "ok"
         yield cell, found
+
+
+def require_one_gpu(args: argparse.Namespace, phase: str) -> None:
+    """Raises UserError if `--tp` asks for more."""
+    if args.tp != 1:
+        raise UserError(f"--tp {args.tp}: the phase {phase} measures one GPU; run it apart, with --tp 1")
 
 
 def catalogue_gpu(device: Device) -> Gpu | None:

@@ -13,13 +13,13 @@ from typing import Any, Final
 import numpy as np
 
 from benchmarks.gpu.progress import Progress
+from benchmarks.gpu.train import require_one_gpu
 from benchmarks.gpu.whole_run.e2e import device_and_model, new_folder, run_steps, write_experiment, write_json
 from benchmarks.gpu.whole_run.job import Job
 from executor.config import resolve_for_executor
 from executor.startup.plan import make_plan
 from libra.config.document import apply_sets, load_document
 from libra.config.resolve import resolve
-from libra.errors import UserError
 from libra.record.reader import Run
 from sim.config import SimConfig
 from sim.simulation import simulate
@@ -33,8 +33,7 @@ _CACHED_SHARE: Final = 0.3
 
 def run_admission(args: argparse.Namespace, job: Job, out: Path, progress: Progress) -> None:
     """Write admission.json, and the runs below admission/. Raises UserError."""
-    if args.tp != 1:
-        raise UserError(f"--tp {args.tp}: the phase admission measures one GPU; run it apart, with --tp 1")
+    require_one_gpu(args, "admission")
     folder = new_folder(out / "admission")
     job = dataclasses.replace(job, prompts=max(4, job.prompts // 2), steps=2)
     with tempfile.TemporaryDirectory(dir=out, prefix="model-") as weights:
