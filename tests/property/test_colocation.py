@@ -28,23 +28,29 @@ def colocated(small: Small) -> Small:
     return dataclasses.replace(small, tree=tree)
 
 
-@pytest.mark.slow
-@settings(max_examples=60, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
-@given(small=experiments(training=True).map(colocated))
-def test_rollout_and_training_never_overlap_and_the_run_replays(tmp_path_factory, small):
-    folder = tmp_path_factory.mktemp("colocated")
-    reason, _ = run_in(folder, small)
+def checked_run(folder, small, reason):
+    """The run's record, after the checks that hold wherever the trainer is placed."""
     run = Run.open(folder / "run")
     check_conservation(run, small)
     check_staleness(run, small)
     check_replicas(run)
     assert replay(folder / "run").difference == ""
-    turns = run.events[run.events["type"] == "TurnFinished"]
-    for step in run.events[run.events["type"] == "TrainStepFinished"].itertuples():
-        assert not ((turns["submitted_s"] < step.finished_s) & (turns["finished_s"] > step.started_s)).any()
     assert (run.pools.drop(columns="t_s") >= 0).all(axis=None)
     if not small.tree["sim"]["faults"].get("replica_loss"):
         assert reason in (EndReason.COMPLETED, EndReason.STEPS_DONE)
         if not small.tree["partial_rollout"]:
             trained = run.trajectories[run.trajectories["place"] == "trained"]
             assert (trained["staleness_min"] == trained["staleness_max"]).all()
+    return run
+
+
+@pytest.mark.slow
+@settings(max_examples=60, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+@given(small=experiments(training=True).map(colocated))
+def test_rollout_and_training_never_overlap_and_the_run_replays(tmp_path_factory, small):
+    folder = tmp_path_factory.mktemp("colocated")
+    reason, _ = run_in(folder, small)
+    run = checked_run(folder, small, reason)
+    turns = run.events[run.events["type"] == "TurnFinished"]
+    for step in run.events[run.events["type"] == "TrainStepFinished"].itertuples():
+        assert not ((turns["submitted_s"] < step.finished_s) & (turns["finished_s"] > step.started_s)).any()

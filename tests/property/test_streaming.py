@@ -7,12 +7,8 @@ import hypothesis.strategies as st
 import pytest
 from hypothesis import HealthCheck, given, settings
 
-from libra.core.ids import EndReason
-from libra.record.reader import Run
-from sim.replay import replay
 from tests.property.sim_experiments import experiments, run_in
-from tests.property.test_colocation import colocated
-from tests.property.test_sim_runs import check_conservation, check_replicas, check_staleness
+from tests.property.test_colocation import checked_run, colocated
 from tests.support.examples import examples
 
 
@@ -43,15 +39,5 @@ def streamed(draw):
 def test_every_accumulated_group_is_trained_in_its_step_and_the_run_replays(tmp_path_factory, small):
     folder = tmp_path_factory.mktemp("streamed")
     reason, figures = run_in(folder, small)
-    run = Run.open(folder / "run")
-    check_conservation(run, small)
-    check_staleness(run, small)
-    check_replicas(run)
-    assert replay(folder / "run").difference == ""
+    checked_run(folder, small, reason)
     assert not figures["makespan_bound_s"] > figures["makespan_s"]
-    assert (run.pools.drop(columns="t_s") >= 0).all(axis=None)
-    if not small.tree["sim"]["faults"].get("replica_loss"):
-        assert reason in (EndReason.COMPLETED, EndReason.STEPS_DONE)
-        if not small.tree["partial_rollout"]:
-            trained = run.trajectories[run.trajectories["place"] == "trained"]
-            assert (trained["staleness_min"] == trained["staleness_max"]).all()
