@@ -103,8 +103,11 @@ def test_the_search_combines_changes_that_pay_within_its_budget():
     trials, rounds = Scripted(rate), rounds_of(24, 30, 1, 7)
     winner = search(space_of(), trials, rounds).ranking()[0]
     assert winner.mechanisms == {STREAMING, KV_AWARE}
-    assert [(t.num_steps, t.seed) for t in trials.seen] == [(6, 7)] * 24 + [(13, 8)] * 6 + [(30, 9)] * 2
-    assert len({trial.name for trial in trials.seen}) == 32
+    searched, plain = trials.seen[:32], trials.seen[32:]
+    assert [(t.num_steps, t.seed) for t in searched] == [(6, 7)] * 24 + [(13, 8)] * 6 + [(30, 9)] * 2
+    label = str(space_of().plain(winner))
+    assert [(t.label, t.num_steps, t.seed) for t in plain] == [(label, 13, 8), (label, 30, 9)]
+    assert len({trial.name for trial in trials.seen}) == 34
     assert fresh_seeds(rounds, 2) == [10, 11]
 
 
