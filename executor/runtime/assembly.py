@@ -30,6 +30,7 @@ from executor.results.run_log import RunLog
 from executor.results.tally import RolloutTally
 from executor.runtime.driver import ExecutorDriver
 from executor.runtime.giving_up import GivingUp, nothing_trained
+from executor.runtime.heap import release_free_pages
 from executor.runtime.status import Status
 from executor.shared_load import LoadFiles, SharedLoad, settings_of
 from executor.startup.launching import empty_kv_folder, engine_launcher
@@ -468,6 +469,7 @@ class RealWorld:
         self._folder.log_step(row)
         self._log.add_step(row)
         self.status.on_train_step(log)
+        release_free_pages()
 
     def _record(self, step: Step) -> None:
         assert self._writer is not None
