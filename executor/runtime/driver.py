@@ -26,6 +26,9 @@ STALL_CHECK_S: Final = 5.0
 """How often a run without events is looked at: it may be stuck, or past its time limit."""
 CANCEL_S: Final = 60.0
 """How long a run that has ended waits for its cancelled tasks. A user's tool may ignore its cancellation."""
+_BURST_EVENTS: Final = 8
+"""New events handled before other tasks get a turn, so that a batch's arrivals do not hold up a call to an engine.
+The others wait for one turn only, so a busy loop cannot starve the inbox."""
 
 
 class ExecutorDriver:
@@ -43,6 +46,7 @@ class ExecutorDriver:
         self._record = record
         self._on_step = on_step
         self._inbox: deque[ev.Event] = deque()
+        self._num_deferred = 0
         self._wake = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._awaited: list[asyncio.Task[None]] = []
@@ -151,9 +155,11 @@ class ExecutorDriver:
         return self._wake.is_set()
 
     def _handle_burst(self, ports: Ports) -> bool:
-        """Handle what is there now; whether a poll was the last of it."""
+        """Handle the first of what is there now; whether a poll was the last of it."""
         event: ev.Event | None = None
-        for _ in range(len(self._inbox)):
+        count = min(len(self._inbox), self._num_deferred + _BURST_EVENTS)
+        self._num_deferred = len(self._inbox) - count
+        for _ in range(count):
             if self._end_reason is not None:
                 break
             event = self._inbox.popleft()

@@ -104,6 +104,21 @@ def test_events_are_handled_in_order_and_the_run_completes():
     assert not driven.left
 
 
+def test_a_burst_of_events_lets_other_tasks_run_once_and_is_not_starved():
+    driven, seen = Driven(Answers({ev.RunStarted: (FETCH,)})), []
+
+    async def count():
+        for _ in range(2):
+            seen.append(len(driven.steps))
+            await asyncio.sleep(0)
+        driven.driver.stop(EndReason.INTERRUPTED)
+
+    for event in (READY, *[POLL] * 998):
+        driven.driver.emit(event)
+    driven.run(count)
+    assert seen == [8, 1000]
+
+
 def test_a_step_is_recorded_before_its_actions_are_carried_out():
     driven = Driven(Answers({ev.RunStarted: (FETCH,)}))
     seen = []
