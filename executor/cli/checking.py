@@ -18,6 +18,7 @@ from executor.startup.plan import RunPlan, make_plan
 from executor.startup.planning import planning_note
 from executor.startup.preflight import (
     check_collective,
+    check_correction,
     check_disk,
     check_inputs,
     check_nodes,
@@ -42,7 +43,7 @@ def check(args: argparse.Namespace) -> int:
     allocation = allocation_for(plan)
     about_tasks = look_at_environment(plan.environment)
     check_inputs(plan, own_process=args.own_process)
-    verdicts = [versions(plan), check_disk(plan, root), *check_pricing(plan)]
+    verdicts = [versions(plan), check_disk(plan, root), *check_pricing(plan), *check_correction(plan)]
     if plan.on_slurm and allocation is None:
         verdicts += [
             trainer_fit(plan),
@@ -73,7 +74,7 @@ def say(text: str) -> None:
 
 def notes_of(plan: RunPlan, verdicts: Iterable[Verdict]) -> list[str]:
     """What somebody who starts a run should hear of its preflight."""
-    verdicts = [*verdicts, *check_pricing(plan)]
+    verdicts = [*verdicts, *check_pricing(plan), *check_correction(plan)]
     notes = [f"warning: {each.subject}: {each.found}" for each in verdicts if each.word == "warning"]
     planning = planning_note(plan.resolved)
     return [*notes, f"note: global_resource_planner {planning}"] if planning else notes

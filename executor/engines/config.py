@@ -44,6 +44,8 @@ class EnginesConfig:
     """Name of a vLLM tool call parser, such as `hermes`; the fallback is Libra's own text parser."""
     api_key_variable: str = ""
     """Name of the environment variable that holds the key of the `endpoints`."""
+    sleeping_gib: float = 2.0
+    """Memory that a sleeping engine keeps on each GPU, reserved on shared GPUs; the default is an assumption."""
 
     def __post_init__(self) -> None:
         for name in ("startup_timeout_s", "health_period_s", "request_timeout_s"):
@@ -52,8 +54,9 @@ class EnginesConfig:
         for name in ("lost_after_failures", "stream_interval_tokens", "omp_threads"):
             if getattr(self, name) < 1:
                 raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
-        if self.stop_grace_s < 0:
-            raise ValueError(f"stop_grace_s must not be negative, got {self.stop_grace_s}")
+        for name in ("stop_grace_s", "sleeping_gib"):
+            if getattr(self, name) < 0:
+                raise ValueError(f"{name} must not be negative, got {getattr(self, name)}")
         if self.kv_cache_memory_bytes is not None and self.kv_cache_memory_bytes < 1:
             raise ValueError(f"kv_cache_memory_bytes must be at least 1, got {self.kv_cache_memory_bytes}")
         if self.api_key_variable and not self.api_key_variable.isidentifier():

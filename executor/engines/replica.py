@@ -18,7 +18,7 @@ from executor.engines.config import EnginesConfig
 from executor.engines.errors import EngineError, EngineStartError, EngineTimeout, LoadFailed
 from executor.engines.launch import EngineLauncher, LaunchedEngine, ReplicaPlan, RunningEngine
 from executor.engines.weights import BroadcastUpdate, DiskUpdate, SnapshotUpdate, WeightSource, WeightUpdate
-from libra.core.ids import WeightVersion
+from libra.core.ids import ReplicaId, WeightVersion
 from libra.errors import UserError
 
 
@@ -65,7 +65,16 @@ class Refresh:
         await self._client.pause("keep")
 
     async def replace(self) -> None:
-        """Put the new weights in the place of the old ones."""
+        """Put the new weights in the place of the old ones.
+
+        A waking engine generates nothing yet, so it gets its version tag meanwhile, which saves a round trip.
+        """
+        if self._asleep and (await self._client.features()).weight_versions:
+            await together(self._load(), self._client.set_version(self._version))
+        else:
+            await self._load()
+
+    async def _load(self) -> None:
         client, update = self._client, self._update
         if isinstance(update, SnapshotUpdate):
             self.stage = "copy from shared memory"
@@ -105,13 +114,13 @@ class Refresh:
 
     async def finish(self) -> None:
         """Stamp, forget what old weights have computed, go on."""
-        if (await self._client.features()).weight_versions:
-            self.stage = "stamp"
-            await self._client.set_version(self._version)
         if self._asleep:
             self.stage = "wake-up of the KV cache"
             await self._client.wake("kv_cache")
             return
+        if (await self._client.features()).weight_versions:
+            self.stage = "stamp"
+            await self._client.set_version(self._version)
         if not self._keep_prefix_cache:
             self.stage = "reset of the prefix cache"
             await self._client.reset_prefix_cache()
@@ -341,21 +350,23 @@ class RealReplica:
 
 @dataclass(frozen=True, slots=True)
 class VersionBringer:
-    """deadline_s: of one load, all stages together."""
+    """deadline_s: of one load, all stages together. on_loaded: told how long each successful one took."""
 
     weights: WeightSource
     deadline_s: float
     keep_prefix_cache: bool
+    on_loaded: Callable[[ReplicaId, float], None] = lambda replica_id, duration_s: None
 
     async def __call__(
         self, replica: RealReplica, version: WeightVersion, on_paused: Callable[[], None] = lambda: None
     ) -> float:
         """Returns when the engine stopped stepping. on_paused: called once it stands still. Raises LoadFailed."""
-        replica_id = replica.plan.replica_id
+        replica_id, clock = replica.plan.replica_id, asyncio.get_running_loop().time
         try:
             update = await self.weights.update(replica_id, version, replica.plan.tp)
         except UserError as error:
             raise LoadFailed(f"{replica.name}: {error}", "check", torn=False, late=False) from error
+        began_s = clock()
         try:
             paused_s = await replica.load_weights(
                 version,
@@ -364,6 +375,7 @@ class VersionBringer:
                 keep_prefix_cache=self.keep_prefix_cache,
                 on_paused=on_paused,
             )
+            self.on_loaded(replica_id, clock() - began_s)
             await self._verify(replica, version)
         finally:
             if isinstance(update, BroadcastUpdate):

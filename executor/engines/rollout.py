@@ -19,6 +19,7 @@ from executor.engines.errors import EngineError, EngineStartError, LoadFailed
 from executor.engines.kv_mover import KvMover
 from executor.engines.launch import EngineLauncher, ReplicaPlan
 from executor.engines.lives import Life, Lives
+from executor.engines.load_times import LoadTimes
 from executor.engines.replica import RealReplica, VersionBringer
 from executor.engines.serving import Surroundings, Tasks, TurnServer
 from executor.engines.turns import TurnStore
@@ -63,7 +64,9 @@ class VllmEngines:
         self._config = config
         self._engine = engine
         self._partial_rollout = partial_rollout
-        self._bring_version = VersionBringer(weights, load_deadline_s, engine.keep_prefix_cache_on_load)
+        self._bring_version = VersionBringer(
+            weights, load_deadline_s, engine.keep_prefix_cache_on_load, LoadTimes(around.note).add
+        )
         self._session = session
         self._now = around.now
         self._emit = around.emit

@@ -1,7 +1,6 @@
 """The memory of shared GPUs: what stays on each while its pipeline is idle, and what that leaves to its owner."""
 
 from collections.abc import Mapping
-from typing import Final
 
 from executor.startup.plan import RunPlan
 from libra.cost.colocation import share_beside_trainer
@@ -9,9 +8,6 @@ from libra.cost.hardware import find_gpu, kv_capacity_tokens
 from libra.errors import UserError
 from libra.fleet.names import Role
 from libra.fleet.pipeline import PipelineSpec
-
-SLEEPING_ENGINE_GIB: Final = 2.0
-"""What a sleeping engine keeps on each of its GPUs: its CUDA context and graphs. An assumption."""
 
 
 class GpuBudget:
@@ -26,7 +22,7 @@ class GpuBudget:
         self._resident: dict[int, dict[tuple[str, str], float]] = {}  # GiB by GPU, pipeline and program
         for name, (spec, plan) in pipelines.items():
             for gpu in spec.rollout.gpu_ids:
-                self._resident.setdefault(gpu, {})[name, "engine"] = SLEEPING_ENGINE_GIB
+                self._resident.setdefault(gpu, {})[name, "engine"] = plan.config.engines.sleeping_gib
             for gpu in spec.clusters[Role.ACTOR_TRAIN].gpu_ids:
                 self._resident[gpu][name, "trainer"] = plan.memory.weights_gib + plan.memory.workspace_gib
         for name in pipelines:

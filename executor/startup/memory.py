@@ -51,9 +51,12 @@ def trainer_fit(plan: RunPlan, gpu_gib: float = 0.0) -> Verdict:
         return Verdict("memory fit", "ok", found)
     gpu_gib = gpu_gib or named.memory_gib
     found += f" of a GPU's {gpu_gib:.1f}"
+    if plan.layout.colocated:
+        found += f", of which a sleeping engine keeps {plan.config.engines.sleeping_gib:g}"
+    room_gib = gpu_gib - plan.config.engines.sleeping_gib * plan.layout.colocated
     doubt_gib = _ESTIMATE_ERROR * (memory.activations_gib + memory.workspace_gib)
     if memory.total_gib - doubt_gib <= gpu_gib:
-        return Verdict("memory fit", "ok" if memory.total_gib <= gpu_gib else "warning", found)
+        return Verdict("memory fit", "ok" if memory.total_gib <= room_gib else "warning", found)
     if gpu_gib < _OTHER_GPU * named.memory_gib:
         fix = f"hardware_config is {named.name} with {named.memory_gib:g} GiB, so name the GPU in use there"
     else:

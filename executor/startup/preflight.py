@@ -98,6 +98,18 @@ def check_pricing(plan: RunPlan) -> list[Verdict]:
     return [Verdict("costs", "warning", found)] if found else []
 
 
+def check_correction(plan: RunPlan) -> list[Verdict]:
+    """A warning if samples of older weights would be trained on as if they were on-policy."""
+    grpo, staleness = plan.trainer.grpo, plan.resolved.experiment.max_head_offpolicyness
+    if not (staleness and grpo.recompute_logprobs and grpo.importance_cap is None):
+        return []
+    found = (
+        f"max_head_offpolicyness is {staleness}, and nothing corrects for stale samples; give "
+        "executor.trainer.grpo.importance_cap a number, or set recompute_logprobs to false"
+    )
+    return [Verdict("loss", "warning", found)]
+
+
 def look_at_environment(environment: Environment) -> list[str]:
     """What the environment has to say before a run (`Prepared`). Raises UserError where it lacks something."""
     return asyncio.run(_look(environment))

@@ -83,6 +83,7 @@ _OPERATIONAL: Final = (
             "stop_grace_s",
             "lost_after_failures",
             "omp_threads",
+            "sleeping_gib",
             "endpoints",
         )
     ),

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from executor.engines.command import Installed
-from executor.startup.memory import check_host_memory, host_parts_gib
+from executor.startup.memory import check_host_memory, host_parts_gib, trainer_fit
 from executor.startup.plan import lay_out
 from executor.testing.fake_engine import FakeConfig
 from libra.config.schema import ClusterConfig
@@ -180,6 +180,15 @@ def test_engines_leave_room_for_the_idle_trainer_and_sync_in_memory_by_default(t
     assert plan.config.weight_sync.mode == "direct"
     assert plan.engine_memory_share == pytest.approx(0.9 * (1 - 3 / 79.25), abs=1e-3)
     assert plan_of(tmp_path, *LOCAL, "executor.weight_sync.mode=disk").config.weight_sync.mode == "disk"
+
+
+def test_a_trainer_that_fits_only_without_the_sleeping_engine_gets_a_warning(tmp_path, monkeypatch):
+    monkeypatch.setattr("executor.startup.plan.find_vllm", lambda python: Installed("vllm", "0.26.0"))
+    for kept_gib, word in ((2, "ok"), (4, "warning")):
+        plan = plan_of(tmp_path, *LOCAL, "hardware_config=A800", f"executor.engines.sleeping_gib={kept_gib}")
+        verdict = trainer_fit(plan, plan.memory.total_gib + 3)
+        assert verdict.word == word
+        assert verdict.found.endswith(f"a sleeping engine keeps {kept_gib}")
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from executor.engines.errors import EngineStartError
+from executor.engines.load_times import LoadTimes
 from executor.testing.fake_engine import FakeConfig
 from libra.config.schema import EngineConfig
 from libra.core import events as ev
@@ -140,6 +141,20 @@ def test_a_replica_whose_weights_are_torn_is_lost_and_the_late_stage_named(tmp_p
         assert rollout.engines.client(0) is None
 
     with_rollout(tmp_path, test, direct=direct, load_deadline_s=0.05 if fault != "verify" else 5.0)
+
+
+def test_a_load_far_slower_than_the_earlier_ones_gets_a_warning(tmp_path, monkeypatch):
+    durations_s, add = [60.0, 1.0, 1.0, 9.0, 20.0, 50.0], LoadTimes.add
+    monkeypatch.setattr(LoadTimes, "add", lambda self, replica, _: add(self, replica, durations_s.pop(0)))
+
+    async def test(world: FakeRollout) -> None:
+        for version in range(1, 7):
+            world.weights.publish(version)
+            await world.rollout.end_of(world.rollout.load(version=version))
+        (note,) = world.rollout.notes
+        assert note.startswith("warning: replica 0 took 50.0 s to load weights, where its median is 9.0 s")
+
+    with_rollout(tmp_path, test)
 
 
 # -- drain, stop, loss, start -----------------------------------------------------------------------------

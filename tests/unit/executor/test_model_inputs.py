@@ -5,9 +5,10 @@ import json
 
 import pytest
 
+from executor.cli.checking import notes_of
 from executor.cli.main import main
 from executor.engines.command import Installed
-from executor.startup.preflight import check_logprobs_mode, check_pricing
+from executor.startup.preflight import check_correction, check_logprobs_mode, check_pricing
 from executor.testing.fake_engine import FakeConfig
 from executor.testing.fake_server import FakeServer
 from executor.trainer.batch import RAW
@@ -127,6 +128,18 @@ def test_the_executor_warns_of_another_priced_model(tmp_path):
     (verdict,) = check_pricing(plan_of(tmp_path))
     assert verdict.found.endswith(f"set model_arch_config: {tmp_path / 'model'}")
     assert check_pricing(plan_of(tmp_path, f"model_arch_config={tmp_path / 'model'}")) == []
+
+
+def test_stale_samples_without_a_correction_get_a_warning(tmp_path):
+    stale, uncapped = "max_head_offpolicyness=1", "executor.trainer.grpo.importance_cap=null"
+    plan = plan_of(tmp_path, stale, uncapped)
+    assert any(note.startswith("warning: loss: max_head_offpolicyness is 1") for note in notes_of(plan, []))
+    for corrected in (
+        [stale],
+        ["max_head_offpolicyness=0", uncapped],
+        [stale, uncapped, "executor.trainer.grpo.recompute_logprobs=false"],
+    ):
+        assert check_correction(plan_of(tmp_path, *corrected)) == []
 
 
 def test_engines_must_fit_the_model_that_runs(tmp_path, monkeypatch):

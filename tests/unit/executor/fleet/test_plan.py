@@ -90,6 +90,8 @@ def test_engines_get_their_share_of_what_all_idle_programs_leave(gpu_plan):
     for layout, others_gib in (("disjoint", 3), ("full", 3 + 2), ("one GPU", 3 + 3 + 2)):
         share = gpu_plan(layout).pipelines["a"].engine_memory_share
         assert share == pytest.approx(0.9 * (1 - others_gib / gpu_gib), abs=0.002)
+    share = gpu_plan("full", f"{B}.set.executor.engines.sleeping_gib=10").pipelines["a"].engine_memory_share
+    assert share == pytest.approx(0.9 * (1 - (3 + 10) / gpu_gib), abs=0.002)
 
 
 def test_resident_memory_that_leaves_no_room_is_refused_with_the_numbers(tmp_path, gpu_plan):
