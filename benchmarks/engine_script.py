@@ -74,6 +74,8 @@ def draw_cost(rng: np.random.Generator, max_num_seqs: int, tiny: bool) -> CostTa
             host_seq=int(rng.integers(0, 3)),
             admission_seq=int(rng.integers(0, 3)) if late else 0,
             decode_host=draw_decode_host(rng, max_num_seqs, 150),
+            admission_token=int(rng.random() < 0.2),
+            blocking=bool(rng.random() < 0.6),
         )
     return CostTable(
         [int(9e9 + 13e7 * batch + 5e8 * (batch // 8)) for batch in batches],
@@ -91,6 +93,8 @@ def draw_cost(rng: np.random.Generator, max_num_seqs: int, tiny: bool) -> CostTa
         host_seq=10**8,
         admission_seq=10**9 if late else 0,
         decode_host=draw_decode_host(rng, max_num_seqs, 2 * 10**10),
+        admission_token=10**8 * int(rng.random() < 0.3),
+        blocking=bool(rng.random() < 0.6),
     )
 
 
@@ -256,6 +260,8 @@ def scaled(cost: CostTable, factor: int) -> CostTable:
         host_seq=factor * cost.host_seq,
         admission_seq=factor * cost.admission_seq,
         decode_host=[factor * ticks for ticks in cost.decode_host],
+        admission_token=factor * cost.admission_token,
+        blocking=cost.blocking,
     )
 
 

@@ -20,7 +20,8 @@ E4. Scheduling of the next step, with `max_num_batched_tokens` as budget: first 
     queue (under `priority`: to its place in it) and later prefills prompt + generated tokens again.
 E5. A request becomes visible to the scheduler `admission` ticks after its submission, and `admission_seq` more for
     each request that runs then (what the engine spends on it outside the steps: transport, tokenizer, a front end
-    that also streams the tokens of the others), and no earlier than those submitted before it. A
+    that also streams the tokens of the others), and `admission_token` more for each token of its prompt, cached or
+    not, and no earlier than those submitted before it. A
     boundary queues what became visible by then; with `lag`, only what had become visible by the start of the
     step that ends: an engine that schedules a step while the one before it runs decides that early. An engine
     at rest starts at once.
@@ -35,6 +36,12 @@ E6. The step starts, with a duration from the cost table, which holds the host's
     soon as it was done with the step that ended (a decode step took it decode_host) and no sooner than that one's
     start. No scheduled token: the engine
     is idle.
+    With `lag` and `blocking`, the scheduler's own thread launches a step with prefill, and only afterwards returns
+    the tokens of the step before and schedules the next. So a request that got its first token at this boundary,
+    and still runs, has the end of the launch as `first_token_t`, and the next boundary queues what became visible
+    by the end of the launch. The end of a request is not delayed. Prompts are hashed under the same interpreter
+    lock: the `admission_token` ticks of one that is submitted during a launch are added to `host` of the next step
+    with prefill, unless the engine comes to rest first.
 E7. Hand-over, at any time. What a context `path` could hit now, from the start, may be looked up
     (`cached_blocks`); that changes nothing. Blocks that were computed elsewhere are installed (`install`) as a
     request would leave them that was admitted and aborted at this very moment: the leading resident blocks of the

@@ -13,15 +13,18 @@ class CostTable:
     launch it. A step with prefill: see `mixed` and `host`. Coefficients are integers >= 0. Every
     step takes at least one tick: base[B] for B >= 1 and floor are at least 1.
 
-    `admission`, `admission_seq` and `lag` say when the scheduler sees an arrival (rule E5 of `sim.engine.base`);
-    with `lag` the host also launches ahead (rule E6).
+    `admission`, `admission_seq`, `admission_token` and `lag` say when the scheduler sees an arrival (rule E5 of
+    `sim.engine.base`); with `lag` the host also launches ahead, and with `blocking` it does nothing else then
+    (rule E6).
     """
 
     __slots__ = (
         "admission",
         "admission_seq",
+        "admission_token",
         "attention",
         "base",
+        "blocking",
         "capture_tokens",
         "decode_host",
         "eager",
@@ -54,6 +57,8 @@ class CostTable:
         host_seq: int = 0,
         admission_seq: int = 0,
         decode_host: list[int] | None = None,
+        admission_token: int = 0,
+        blocking: bool = False,
     ) -> None:
         self.base = base
         self.per_context = per_context
@@ -71,12 +76,14 @@ class CostTable:
         self.admission_seq = admission_seq
         self.decode_host = [0] * len(base) if decode_host is None else decode_host
         self.admission = admission
+        self.admission_token = admission_token
         self.lag = lag
+        self.blocking = blocking and lag
         if min(self.floor, self.eager) < 1 or min(base[1:], default=1) < 1:
             raise UserError(
                 "engine cost: a step would take no time; give base[1:] and floor at least one tick"
             )
-        single = (seq, prefill_token, attention, admission, least, host_seq, admission_seq)
+        single = (seq, prefill_token, attention, admission, least, host_seq, admission_seq, admission_token)
         if min(*single, *self.prefill_base, *self.decode_host, *per_context, *base) < 0:
             raise UserError("engine cost: a coefficient is negative; give integers of 0 or more")
 
@@ -104,6 +111,8 @@ class CostTable:
             host_seq=round(cost.host_per_seq_s * scale),
             admission_seq=round(cost.admission_per_seq_s * scale),
             decode_host=[round(cost.decode_host_s(batch) * scale) for batch in range(max_num_seqs + 1)],
+            admission_token=round(cost.admission_per_token_s * scale),
+            blocking=cost.blocking_launch,
         )
 
     def mixed(self, batch: int, context_tokens: int, prefill_tokens: int, attention_x2: int) -> int:

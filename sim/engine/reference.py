@@ -578,7 +578,7 @@ class ReferenceEngine(EngineShell):
                 tokens += chunk
                 attention_x2 += chunk * (2 * seq.computed + chunk)
             gpu = self._cost.mixed(batch, context, tokens, attention_x2)
-            duration = self._with_host(gpu, batch + tokens, batch + len(self._prefilling))
+            duration = self._with_host(gpu, batch + tokens, batch + len(self._prefilling), self._prefilling)
             self.counters.prefill_t += self._cost.beyond_decode(duration, batch, context)
         elif batch:
             duration = self._cost.base[batch] + self._cost.per_context[batch] * context

@@ -56,9 +56,12 @@ class EngineShell(ABC):
         "_cost",
         "_env",
         "_head_start",
+        "_host_owed",
         "_in_boundary",
         "_index",
         "_kick_t",
+        "_launched",
+        "_launched_t",
         "_loading",
         "_loads",
         "_longest_request",
@@ -114,6 +117,10 @@ class EngineShell(ABC):
         self._stop_kind = FailureKind.REFUSED
         self._longest_request = spec.longest_request
         self._step_began_t = -1  # start of the latest step that has ended
+        # Of the latest step with prefill and a blocking launch (rule E6): its chunks, and the end of the launch.
+        self._launched: list[Any] = []
+        self._launched_t = -1
+        self._host_owed = 0  # ticks that prompts took from that launch
 
     # State, time accounting, pauses and weight loads.
 
@@ -144,7 +151,7 @@ class EngineShell(ABC):
         elif self._state == HELD:
             self.counters.paused_t += now - self._since
         if state != BUSY:
-            self._head_start = 0
+            self._head_start = self._host_owed = 0
         self._state = state
         self._since = now
 
@@ -305,7 +312,7 @@ class EngineShell(ABC):
         seq = self._new_sequence(request)
         request.state = seq
         cost = self._cost
-        if cost.admission or cost.lag or cost.admission_seq or self._arriving:
+        if cost.admission or cost.lag or cost.admission_seq or cost.admission_token or self._arriving:
             self._submit_unseen(seq)
             return
         self._queue.push(seq)
@@ -321,6 +328,11 @@ class EngineShell(ABC):
         """Rule E5: the scheduler sees it later, and no earlier than what was submitted before it."""
         cost = self._cost
         visible_t = self._clock.now + cost.admission + cost.admission_seq * self.num_running
+        if cost.admission_token:
+            prompt_t: int = cost.admission_token * seq.request.prompt_tokens
+            visible_t += prompt_t
+            if self._env._now < self._launched_t:
+                self._host_owed += prompt_t
         arriving = self._arriving
         if arriving:
             visible_t = max(visible_t, arriving[-1].visible_t)
@@ -414,7 +426,8 @@ class EngineShell(ABC):
             self._run_drained()
         self._in_boundary = False
         if self._arriving:
-            self._see(self._step_began_t if self._cost.lag else self._clock.now)
+            until = self._step_began_t if self._cost.lag else self._clock.now
+            self._see(until if until > self._launched_t else self._launched_t)
         if self._state == STOPPED or ((self._loads or self._num_pauses) and self._held()):
             return
         if not self._schedule():
@@ -422,17 +435,25 @@ class EngineShell(ABC):
             if self._arriving:
                 self._await_arrival()
 
-    def _with_host(self, gpu: int, tokens: int, num_seqs: int) -> int:
+    def _with_host(self, gpu: int, tokens: int, num_seqs: int, chunks: list[Any]) -> int:
         """Rule E6: ticks of a step with prefill that begins now; what the host has left of it, it has for the
-        next.
+        next. `chunks` are the step's (sequence, tokens).
         """
         cost = self._cost
         # `cost.host`, without the call: this runs once a step with prefill.
         wait = (cost.floor if tokens <= cost.capture_tokens else cost.eager) + cost.host_seq * num_seqs
         if cost.lag:
-            wait -= self._head_start
+            wait += self._host_owed - self._head_start
+            self._host_owed = 0
         duration = gpu if gpu > wait else wait
         self._head_start = duration - wait if wait > 0 else duration
+        if cost.blocking:
+            now: int = self._env._now
+            self._launched_t = launched_t = now + duration - self._head_start
+            for seq, _ in self._launched:
+                if seq.running and seq.request.first_token_t == now:
+                    seq.request.first_token_t = launched_t
+            self._launched = chunks[:]
         return duration
 
     # End of life.
@@ -467,6 +488,8 @@ class EngineShell(ABC):
         for request in ended:
             request.state = None
             request.end_t = self._clock.now
+            if request.first_token_t > request.end_t:  # a launch still held it back
+                request.first_token_t = request.end_t
         for request in ended:
             self._on_end(request, kind)
         self._check_drained()

@@ -418,7 +418,10 @@ class SkipEngine(EngineShell):
 
     def _steps_until_seen(self, begin_t: int) -> int:
         """Steps of the segment that began at `begin_t` up to the boundary at which the first arrival is visible."""
-        span = self._arriving[0].visible_t - begin_t
+        visible_t: int = self._arriving[0].visible_t
+        if visible_t <= self._launched_t:
+            return 1
+        span = visible_t - begin_t
         steps = self._steps_within(span - 1) + 1 if span > 0 else 0
         return steps + 1 if self._cost.lag or not steps else steps
 
@@ -758,7 +761,7 @@ class SkipEngine(EngineShell):
             attention_x2 += chunk * (2 * seq.computed + chunk)
         batch = self._num_decoding
         gpu = self._cost.mixed(batch, self._context + batch, tokens, attention_x2)
-        duration = self._with_host(gpu, batch + tokens, batch + num_prefills)
+        duration = self._with_host(gpu, batch + tokens, batch + num_prefills, self._prefilling)
         self.counters.prefill_t += self._cost.beyond_decode(duration, batch, self._context + batch)
         self._partial = None
         for seq, chunk in self._prefilling:

@@ -2,6 +2,7 @@
 
 Steps, each on what the one before left open:
 
+    0. warm prefixes            the front end's time per token        libra.cost.serving.fit
     1. grids and mixed tables   step times of a fresh engine          libra.cost.serving.fit
     2. mixed steps              what the host needs per sequence      sim.traces.fitting.fit_host
     3. one development trace    dispersed KV, the busy front end      sim.traces.fitting.fit_trace
@@ -26,6 +27,7 @@ from libra.cost.serving.fit import (
     TRACE_COLUMNS,
     Points,
     fit_points,
+    front_end_per_token_s,
     kind_of,
     read_points,
 )
@@ -36,7 +38,13 @@ from libra.tables.reader import read_table
 from sim.traces.fitting import REQUEST_COEFFICIENTS, fit_host, fit_requests, fit_trace
 from sim.traces.records import REQUEST_COLUMNS, read_request_log, read_turn_trace
 
-ENGINE_WIDE: Final = ("host_per_seq_s", "admission_s", "admission_per_seq_s", "dispersed_kv_factor")
+ENGINE_WIDE: Final = (
+    "host_per_seq_s",
+    "admission_s",
+    "admission_per_seq_s",
+    "dispersed_kv_factor",
+    "admission_per_token_s",
+)
 """Coefficients of engine, host and GPU rather than of the model."""
 
 _FACTS: Final = ("model", "tp", "quantity", "value")
@@ -93,21 +101,34 @@ def calibrate(
     model = find_model(target.model)
     require_tp(model, target.tp)
     settings = _settings(target, gpu, found.kv_capacity_tokens)
-    start = analytic_cost(gpu, model, target.tp, settings.kv_capacity_tokens)
-    start = replace(start, capture_tokens=settings.capture_tokens, async_scheduling=settings.async_scheduling)
+    # Above TP 1, worker processes launch the steps. A log of requests does not measure how long a launch takes.
+    settings = replace(
+        settings, blocking_launch=target.async_scheduling and target.tp == 1 and not found.requests
+    )
+    start = replace(
+        analytic_cost(gpu, model, target.tp, settings.kv_capacity_tokens),
+        capture_tokens=settings.capture_tokens,
+        async_scheduling=settings.async_scheduling,
+        blocking_launch=settings.blocking_launch,
+    )
     notes = ["prefill_per_attention_s: from FLOPs and the share of peak that attention reaches, not fitted"]
     if engine_from is not None:
         engine_from.require(
             gpu=target.gpu, engine=target.engine, engine_version=target.engine_version, dtype=target.dtype
         )
         start = _engine_wide(start, engine_from.cost, model)
+    per_token_s = front_end_per_token_s(found.points.warm, start)
+    if per_token_s is not None:
+        start = replace(start, admission_per_token_s=per_token_s)
+        notes.append("admission_per_token_s: the slope of the warm prefix rows, which no other fit uses")
     if found.requests:
         cost, fitted, errors = _from_requests(found, target, start, settings, use)
     else:
         cost, fitted, errors = _from_points(found, start, settings, concurrency)
     if engine_from is not None:
+        own = fitted if per_token_s is None else (*fitted, "admission_per_token_s")
         wide = [
-            name for name in ENGINE_WIDE if name not in fitted and getattr(cost, name) == getattr(start, name)
+            name for name in ENGINE_WIDE if name not in own and getattr(cost, name) == getattr(start, name)
         ]
         notes.append(f"{', '.join(wide)}: from the calibration of {engine_from.stamp}")
     if target.kv_capacity_tokens == found.kv_capacity_tokens == 0:

@@ -45,7 +45,7 @@ def known_cost(model: str = "Qwen3-4B", tp: int = 1, **changes: Any) -> ReplicaC
     """What made the files."""
     start = analytic_cost(find_gpu("H200"), find_model(model), tp, SETTINGS.kv_capacity_tokens)
     cost = replace(start, **{name: factor * getattr(start, name) for name, factor in FACTORS.items()})
-    return replace(cost, **changes)
+    return replace(replace(cost, blocking_launch=tp == 1), **changes)
 
 
 def write_csv(path: Path, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Path:

@@ -23,34 +23,37 @@ settings:
   enable_prefix_caching: true
   capture_tokens: 256
   async_scheduling: true
+  blocking_launch: true
 coefficients:
   decode_base_s: 0.0036764
   decode_per_seq_s: 8.5078e-06
   decode_per_context_token_s: 3.2959e-08
-  prefill_base_s: 0.0026937
-  prefill_per_token_s: 1.2039e-05
-  graph_host_s: 0.0069819
-  eager_host_s: 0.017155
-  host_per_seq_s: 0.00015
-  admission_per_seq_s: 0.00010505
-  dispersed_kv_factor: 1.2946
+  prefill_base_s: 0.0026811
+  prefill_per_token_s: 1.1549e-05
+  graph_host_s: 0.0069012
+  eager_host_s: 0.016864
+  host_per_seq_s: 0.000125
+  admission_per_seq_s: 5.9465e-05
+  dispersed_kv_factor: 1.3093
 derived:
   prefill_per_attention_s: 9.4664e-10
   admission_s: 0.002
+  admission_per_token_s: 4.9667e-07
 errors:
   decode_mean: 0.0216
   decode_max: 0.0782
   decode_leave_one_out_mean: 0.0233
-  prefill_mean: 0.0148
-  prefill_max: 0.0666
-  prefill_leave_one_out_mean: 0.0175
-  mixed_mean: 0.0512
-  trace_makespan_s: -0.016
-  trace_mean_latency_s: 0.0107
-  trace_p50_latency_s: -0.0099
-  trace_p95_latency_s: 0.0198
-  trace_mean_tpot_s: -0.006
-  trace_mean_ttft_s: -0.0461
-  trace_p50_ttft_s: -0.0095
+  prefill_mean: 0.0125
+  prefill_max: 0.0646
+  prefill_leave_one_out_mean: 0.0148
+  mixed_mean: 0.0559
+  trace_makespan_s: -0.0128
+  trace_mean_latency_s: 0.0134
+  trace_p50_latency_s: -0.0131
+  trace_p95_latency_s: 0.0222
+  trace_mean_tpot_s: -0.0077
+  trace_mean_ttft_s: -0.0432
+  trace_p50_ttft_s: 0.0022
 notes:
 - 'prefill_per_attention_s: from FLOPs and the share of peak that attention reaches, not fitted'
+- 'admission_per_token_s: the slope of the warm prefix rows, which no other fit uses'

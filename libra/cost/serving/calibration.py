@@ -122,6 +122,7 @@ COEFFICIENTS: Final = (
     "admission_per_seq_s",
     "dispersed_kv_factor",
     "experts_s",
+    "admission_per_token_s",
 )
 """Fields of `ReplicaCost` that a calibration gives, fitted or derived. Add new ones at the end."""
 _REQUIRED: Final = COEFFICIENTS[: COEFFICIENTS.index("experts_s")]
@@ -173,6 +174,7 @@ class EngineSettings:
     enable_prefix_caching: bool = True
     capture_tokens: int = 256
     async_scheduling: bool = True
+    blocking_launch: bool = False
 
     def __post_init__(self) -> None:
         """Refuse counts that no engine has; 0 only for no captured graphs."""
@@ -234,7 +236,7 @@ def to_yaml(calibration: Calibration) -> str:
         "derived": {
             name: values[name]
             for name in COEFFICIENTS
-            if name not in calibration.fitted and (values[name] or name != "experts_s")
+            if name not in calibration.fitted and (values[name] or name in _REQUIRED)
         },
         **_experts(cost),
         "errors": {name: round(value, 4) for name, value in calibration.errors.items()},
@@ -313,6 +315,7 @@ def parse_calibration(content: Any, origin: str) -> Calibration:
         kv_capacity_tokens=settings.kv_capacity_tokens,
         capture_tokens=settings.capture_tokens,
         async_scheduling=settings.async_scheduling,
+        blocking_launch=settings.blocking_launch,
         source=f"{origin}: {stamp}",
         method="transferred" if stamp.method == "transferred" else "measured",
         **values,  # type: ignore[arg-type]

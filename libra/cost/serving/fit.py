@@ -9,7 +9,8 @@ prompt on an idle engine (value_s the median, aux1 the least), `decode` rows the
 `batch` equal requests (value_s; -1 where the batch never ran whole: the row is left out). mixed: kind, batch,
 context_tokens, param, value_s: `prefill_alone` as prefill (param tokens), `decode` rows with param output tokens,
 `mixed` rows the mean step time while `batch` requests decode at `context_tokens` and single prefills of `param`
-tokens follow one another.
+tokens follow one another, `warm_prefix_*` rows the time to first token of `param` new tokens after a cached prefix of
+`context_tokens`.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -53,15 +54,21 @@ UNMEASURED_S: Final = -1.0
 @dataclass(frozen=True, slots=True)
 class Points:
     """decode: (batch, context tokens in all, s). prefill: (prompt tokens, s). mixed: (batch, context tokens of each,
-    prefill tokens, s).
+    prefill tokens, s). warm: (cached tokens, new tokens, s).
     """
 
     decode: list[tuple[int, float, float]] = field(default_factory=list[tuple[int, float, float]])
     prefill: list[tuple[int, float]] = field(default_factory=list[tuple[int, float]])
     mixed: list[tuple[int, int, int, float]] = field(default_factory=list[tuple[int, int, int, float]])
+    warm: list[tuple[int, int, float]] = field(default_factory=list[tuple[int, int, float]])
 
     def __add__(self, other: "Points") -> "Points":
-        return Points(self.decode + other.decode, self.prefill + other.prefill, self.mixed + other.mixed)
+        return Points(
+            self.decode + other.decode,
+            self.prefill + other.prefill,
+            self.mixed + other.mixed,
+            self.warm + other.warm,
+        )
 
 
 def kind_of(columns: Mapping[str, Sequence[str]]) -> str:
@@ -148,6 +155,8 @@ def _mixed(table: Table) -> Points:
             points.mixed.append((count, round(each), tokens, seconds))
         elif kind == "mixed":
             points.decode.append((count, count * each, seconds))
+        else:
+            points.warm.append((round(each), tokens, seconds))
     return points
 
 
@@ -218,6 +227,25 @@ def fit_points(points: Points, start: ReplicaCost, chunk_tokens: int) -> PointFi
     decode = _fit_decode(points.decode, start)
     prefill = _fit_prefill(points.prefill, decode.cost, chunk_tokens)
     return PointFit(prefill.cost, decode.fitted + prefill.fitted, {**decode.errors, **prefill.errors})
+
+
+def front_end_per_token_s(rows: Sequence[tuple[int, int, float]], cost: ReplicaCost) -> float | None:
+    """The slope of the time to first token over the length of a cached prefix, less what the step itself grows by.
+
+    Only these rows tell the front end from the GPU: without a cached prefix both grow with the same tokens. None
+    unless the rows have prefixes of two lengths.
+    """
+    if len({cached for cached, _, _ in rows}) < 2:
+        return None
+    step_s = np.array(
+        [
+            max(cost.host_s(new, 1), cost.prefill_gpu_s(0, 0, new, new * (cached + new / 2)))
+            for cached, new, _ in rows
+        ]
+    )
+    features = np.array([[1.0, cached + new] for cached, new, _ in rows])
+    seconds = np.array([row[2] for row in rows])
+    return fit_relative(features, seconds, step_s - step_s.min()).coefficients[1]
 
 
 _DECODE: Final = ("decode_base_s", "decode_per_seq_s", "decode_per_context_token_s")
@@ -304,7 +332,9 @@ def _fit_prefill(rows: Sequence[tuple[int, float]], start: ReplicaCost, chunk_to
             )
 
         # From above, too: a host's level that begins below what any point feels has no slope to leave by.
-        tries = [descend(np.array([1.0, 1.0, levels, levels])) for levels in (1.0, 3.0)]
+        # And with less on the GPU, whose fixed part may otherwise grow until it hides a level.
+        starts = ((1.0, 1.0), (1.0, 3.0), (0.5, 1.0))
+        tries = [descend(np.array([base, 1.0, levels, levels])) for base, levels in starts]
         factors: Floats = min(tries, key=lambda each: float(each.cost)).x
         return scaled(start, _PREFILL, factors)
 

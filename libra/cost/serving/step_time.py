@@ -36,7 +36,7 @@ def captured_tokens(max_num_seqs: int) -> int:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaCost:
-    """Coefficients of one (GPU, model, TP degree), in seconds; at most ten of them are fitted to data.
+    """Coefficients of one (GPU, model, TP degree), in seconds; at most ten are fitted, and one is a measured slope.
 
     decode_base_s: weights read, launch and scheduling, per decode step.
     decode_per_seq_s: per decoding sequence in the step, padding included.
@@ -47,12 +47,16 @@ class ReplicaCost:
         for each sequence in the step, prefilling or decoding.
     admission_s: from a request's submission until the scheduler may see it, with what its answer takes back;
         admission_per_seq_s: added to it for each sequence that the engine runs then, whose tokens the same front end
-        streams back.
+        streams back; admission_per_token_s: added for each token of the prompt, cached or not, since all of them are
+        checked, sent to the engine's process and hashed.
     dispersed_kv_factor: decode_per_context_token_s times this once blocks of many sequences lie mixed in memory, as
         they do after minutes of multi-turn load. 1 for a fresh engine.
     experts_s: reading all experts of all layers once; 0 for a dense model. `num_experts`, `experts_per_token`: E, k.
     capture_tokens, async_scheduling: settings of the engine, not coefficients. capture_tokens 0 (enforce_eager): no
         graphs, so the host launches decode steps kernel by kernel as well.
+    blocking_launch: a setting too. The scheduler's thread launches the steps, as in vLLM at TP 1. With asynchronous
+        scheduling it neither returns a token nor schedules while it launches a step with prefill, and prompts that
+        arrive then take their time per token from it.
     kv_capacity_tokens: tokens of KV cache that the replica can hold.
     source: where the numbers come from. method: the kind of that source.
     """
@@ -80,6 +84,8 @@ class ReplicaCost:
     async_scheduling: bool = True
     source: str = field(default="", compare=False)
     method: CostMethod = field(default="analytic", compare=False)
+    admission_per_token_s: float = 0.0
+    blocking_launch: bool = False
 
     def captured(self, max_num_seqs: int, enforce_eager: bool) -> "ReplicaCost":
         """The cost with the graphs that vLLM captures under these settings; unchanged where it never captures any."""
@@ -155,7 +161,8 @@ class ReplicaCost:
 
     def prompt_s(self, prompt_tokens: int, chunk_tokens: int) -> float:
         """Time to first token of one prompt on an idle engine without a cached prefix, in chunks."""
-        total_s, before, head_start_s = self.admission_s, 0, 0.0
+        total_s = self.admission_s + self.admission_per_token_s * prompt_tokens
+        before, head_start_s = 0, 0.0
         while before < prompt_tokens:
             chunk = min(chunk_tokens, prompt_tokens - before)
             gpu_s = self.prefill_gpu_s(0, 0, chunk, chunk * (before + chunk / 2))

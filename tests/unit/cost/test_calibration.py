@@ -54,6 +54,7 @@ def calibrations(draw) -> Calibration:
         enable_prefix_caching=draw(st.booleans()),
         capture_tokens=draw(st.integers(0, 512)),
         async_scheduling=draw(st.booleans()),
+        blocking_launch=draw(st.booleans()),
     )
     needed = ("decode_base_s", "decode_per_context_token_s", "prefill_per_token_s", "dispersed_kv_factor")
     values = {name: draw(SECONDS if name in needed else st.just(0.0) | SECONDS) for name in COEFFICIENTS}
@@ -66,6 +67,7 @@ def calibrations(draw) -> Calibration:
         kv_capacity_tokens=settings.kv_capacity_tokens,
         capture_tokens=settings.capture_tokens,
         async_scheduling=settings.async_scheduling,
+        blocking_launch=settings.blocking_launch,
         num_experts=num_experts,
         experts_per_token=draw(st.integers(1, num_experts)) if num_experts else 0,
         **values,

@@ -58,6 +58,7 @@ def test_a_mixed_table_gives_all_three_kinds(csv):
     assert points.prefill == [(64, 0.0091)]
     assert points.decode == [(24, 24 * (2048 + 48.0), 0.005), (32, 64_000.0, 0.0061)]
     assert points.mixed == [(32, 2000, 512, 0.02)]
+    assert points.warm == [(4096, 32, 0.01)]
 
 
 def test_points_add_up():

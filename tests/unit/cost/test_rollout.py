@@ -1,5 +1,7 @@
 """The step-time model by numbers that one can add up by hand."""
 
+from dataclasses import replace
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -124,6 +126,7 @@ def test_time_to_first_token_is_what_the_engine_takes(prompt, chunk, host_per_se
     """The formula that prefills are fitted by and rule E6 of the engine are one account."""
     mixture = {"experts_s": 5e-3, "num_experts": 128, "experts_per_token": 8} if experts else {}
     cost = round_cost(admission_s=2e-3, host_per_seq_s=host_per_seq_s, async_scheduling=is_async, **mixture)
+    cost = replace(cost, admission_per_token_s=5e-7, blocking_launch=True)
     clock, ended = Clock(), []
     spec = EngineSpec(max_num_seqs=8, max_num_batched_tokens=chunk)
     table = CostTable.from_cost(cost, 8)

@@ -102,3 +102,63 @@ def test_drain_and_stop_count_the_unseen(bench: Any) -> None:
     bench.run()
     assert drained == [120]
     assert bench.ended == [(120, 1, None), (210, 2, FailureKind.REPLICA_LOST)]
+
+
+def launching(blocking: bool, admission_token: int = 0) -> CostTable:
+    """The plain cost with lag, whose host takes 300 ticks to launch a step with prefill."""
+    return CostTable(
+        [100] * 9, [1] * 9, 0, 50, 2, 0, 300, lag=True, admission_token=admission_token, blocking=blocking
+    )
+
+
+def test_the_front_end_takes_time_for_cached_tokens_too(bench: Any) -> None:
+    bench.engine(launching(blocking=False, admission_token=3))
+    cold = bench.submit(0, 1, prompt=9, output=1, path=((7, 0),))
+    warm = bench.submit(1000, 2, prompt=10, output=1, path=((7, 0),))
+    bench.run()
+    assert warm.cached_tokens > 0
+    assert (cold.started_t, warm.started_t) == (27, 1030)
+
+
+@pytest.mark.parametrize(
+    ("blocking", "submitted", "started", "first_token"),
+    [
+        (True, 299, 300, 600),  # seen when the first launch ends; its own launch holds the first token back
+        (True, 301, 513, 300),  # a decode step follows the first prefill
+        (False, 299, 406, 300),
+    ],
+)
+def test_a_blocking_launch_delays_the_token_before_it_and_the_scheduling_after_it(
+    bench: Any, blocking: bool, submitted: int, started: int, first_token: int
+) -> None:
+    bench.engine(launching(blocking))
+    first = bench.submit(0, 1, prompt=5, output=9)
+    second = bench.submit(submitted, 2, prompt=5, output=1)
+    bench.run()
+    assert (second.started_t, first.first_token_t) == (started, first_token)
+
+
+@pytest.mark.parametrize(
+    ("submitted", "started", "duration"),
+    [
+        (100, 310, 300 + 10),  # during the launch from 10 to 310
+        (320, 523, 300 - 107),  # during a decode step; the next one, of 107 ticks, is the head start
+    ],
+)
+def test_a_prompt_takes_the_hosts_time_only_during_a_launch(
+    bench: Any, submitted: int, started: int, duration: int
+) -> None:
+    bench.engine(launching(blocking=True, admission_token=2))
+    bench.submit(0, 1, prompt=5, output=9)
+    second = bench.submit(submitted, 2, prompt=5, output=1)
+    bench.run()
+    assert (second.started_t, second.end_t) == (started, started + duration)
+
+
+def test_a_stop_during_a_launch_leaves_no_token_after_the_end(bench: Any) -> None:
+    engine = bench.engine(launching(blocking=True))
+    first = bench.submit(0, 1, prompt=5, output=9)
+    bench.submit(100, 2, prompt=5, output=1)
+    bench.at(400, lambda: engine.stop(FailureKind.ABORTED))
+    bench.run()
+    assert first.first_token_t == first.end_t == 400

@@ -7,6 +7,7 @@ import pytest
 from libra.cost.hardware import find_gpu, find_model, kv_capacity_tokens
 from libra.cost.serving.analytic import analytic_cost
 from libra.cost.serving.calibration import COEFFICIENTS, MAX_COEFFICIENTS, parse_calibration, to_yaml
+from libra.cost.serving.fit import MIXED_COLUMNS
 from libra.errors import UserError
 from libra.record.manifest import file_sha256
 from sim.traces.fitting import MIN_REQUESTS, REQUEST_COEFFICIENTS
@@ -133,6 +134,28 @@ class TestFromPoints:
         assert (made.cost.capture_tokens, made.cost.async_scheduling) == (64, False)
         assert calibrate([folder / "grid.csv"], TARGET).cost.capture_tokens == 256
 
+    @pytest.mark.parametrize(
+        ("changes", "blocking"), [({}, True), ({"tp": 2}, False), ({"async_scheduling": False}, False)]
+    )
+    def test_the_launch_blocks_only_an_asynchronous_scheduler_at_tp_1(self, folder, changes, blocking):
+        made = calibrate([folder / "grid.csv"], replace(TARGET, **changes))
+        assert made.settings.blocking_launch is made.cost.blocking_launch is blocking
+
+    def test_warm_prefixes_tell_the_front_end_from_the_prefill(self, tmp_path):
+        cost = known_cost(admission_per_token_s=2e-6)
+        rows = [
+            ("warm_prefix_32_new", 1, cached, 32, cost.prompt_s(32, 2048) + 2e-6 * cached)
+            for cached in (1024, 8192, 32000)
+        ]
+        grid = measured.write_grid(tmp_path / "grid.csv", cost)
+        made = calibrate([grid, measured.write_csv(tmp_path / "warm.csv", MIXED_COLUMNS, rows)], TARGET)
+        assert made.cost.admission_per_token_s == pytest.approx(2e-6)
+        assert made.cost.prefill_per_token_s == pytest.approx(cost.prefill_per_token_s, rel=0.01)
+        # One length gives no slope, so the prefill takes the front end's time.
+        made = calibrate([grid, measured.write_csv(tmp_path / "warm.csv", MIXED_COLUMNS, rows[:1])], TARGET)
+        assert made.cost.admission_per_token_s == 0.0
+        assert made.cost.prefill_per_token_s == pytest.approx(cost.prefill_per_token_s + 2e-6, rel=0.02)
+
     def test_a_mixture(self, tmp_path):
         """Its experts stay at the analytic model; the base that the grid leaves is found beside them."""
         cost = known_cost("Qwen3-30B-A3B")
@@ -171,7 +194,9 @@ class TestEngineFrom:
     def test_the_note_names_only_what_was_taken_over(self, whole, folder):
         made = calibrate([folder / "grid.csv", folder / "mixed.csv"], TARGET, engine_from=whole)
         (note,) = (note for note in made.notes if "from the calibration of" in note)
-        assert note.startswith("admission_s, admission_per_seq_s, dispersed_kv_factor: ")
+        assert note.startswith(
+            "admission_s, admission_per_seq_s, dispersed_kv_factor, admission_per_token_s: "
+        )
         assert "host_per_seq_s" in made.fitted
 
     @pytest.mark.parametrize(
