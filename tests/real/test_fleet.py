@@ -98,7 +98,8 @@ def test_the_dual_drivers_topologies(tmp_path, model, monkeypatch, gpus):
         "fleet.dual.set.batch_size=64",
         "fleet.allocator.kind=round_robin",
     )
-    command = Command("fleet/dual_cpu.yaml", model, tmp_path / "run", *sets, "fleet.strict=true")
+    entry = ("examples/run_dual.py", "--config")
+    command = Command("fleet/dual_cpu.yaml", model, tmp_path / "run", *sets, entry=entry)
     assert bool(for_peer(assert_ends(command, 0))) == bool(gpus)
     assert [(folder.name, len(steps_of(folder))) for folder in folders(command)] == [("mp1", 3), ("mp2", 3)]
 

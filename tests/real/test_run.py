@@ -38,16 +38,16 @@ def model(tmp_path_factory) -> Path:
 class Command:
     """`python -m executor run` as a process, and all processes that belong to it."""
 
-    def __init__(self, experiment: str, model: Path, out: Path, *sets: str) -> None:
+    def __init__(
+        self, experiment: str, model: Path, out: Path, *sets: str, entry=("-m", "executor", "run")
+    ) -> None:
         self.out = out
         self.log = out.with_suffix(".log")
         self._tag = uuid.uuid4().hex
         given = [f"executor.model_path={model}", *sets]
         argv = [
             sys.executable,
-            "-m",
-            "executor",
-            "run",
+            *entry,
             str(ROOT / "experiments" / experiment),
             "--out",
             str(out),
