@@ -23,6 +23,7 @@ from libra.fleet.gpus import gpu_set
 from libra.fleet.topology import VARIABLES
 from tests.support.fake_fleet import fleet_document, for_both
 from tests.support.fake_run import write_model
+from tests.support.stored import FIXTURES
 
 ROOT = Path(__file__).resolve().parents[4]
 NAMES = [name for pair in VARIABLES for name in pair]
@@ -224,3 +225,14 @@ def test_the_dual_entry_is_strict_and_validates_before_it_imports_torch(entry):
     loaded = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
     assert "executor.fleet.plan" in loaded
     assert not loaded & {"torch", "vllm", "megatron"}
+
+
+def test_the_pool_file_of_version_1_opens_whole():
+    """A real run of the dual entry wrote it."""
+    names, holders = fleet_folder.read_pool(FIXTURES / "pool-v1")
+    assert names == ["mp1", "mp2"]
+    assert [" ".join(row.values()) for row in holders] == [
+        "0-1 mp1 training",
+        "2 mp2 serving",
+        "3 mp2 serving",
+    ]
