@@ -5,6 +5,9 @@ exit with status 2. `PolicyError` is a defect of a policy, with status 1. Everyt
 and shows its traceback.
 """
 
+import io
+import sys
+
 
 class UserError(Exception):
     """One line: the place, what is wrong there, and the mend."""
@@ -22,3 +25,9 @@ def refused_by_file_system(error: OSError) -> str:
     """One line for a command line: what could not be read or written (full, read-only, a name too long)."""
     place = "" if error.filename is None else f"{str(error.filename)[:200]}: "
     return f"{place}{error.strerror or error}; free space or give another --out"
+
+
+def escape_unencodable_output() -> None:
+    """Print a user's text with escapes where the locale has no such character, as stderr does, and do not fail."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.lower() != "utf-8":
+        sys.stdout.reconfigure(errors="backslashreplace")

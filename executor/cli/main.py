@@ -11,7 +11,7 @@ from importlib import import_module
 from pathlib import Path
 
 from executor.importing import lasting_imports
-from libra.errors import PolicyError, UserError, refused_by_file_system
+from libra.errors import PolicyError, UserError, escape_unencodable_output, refused_by_file_system
 from libra.version import __version__
 
 _EXTRA = frozenset(
@@ -23,6 +23,7 @@ _EXTRA = frozenset(
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a verb and return the exit status."""
+    escape_unencodable_output()
     args = _parser().parse_args(argv, argparse.Namespace(own_process=argv is None))
     try:
         return _dispatch(args)

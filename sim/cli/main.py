@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from libra.core.invariants import InvariantViolation
-from libra.errors import PolicyError, UserError, refused_by_file_system
+from libra.errors import PolicyError, UserError, escape_unencodable_output, refused_by_file_system
 from libra.policies.guard import breach
 from libra.version import __version__
 from sim.sweeps.config import DEFAULT_ELEMENTS
@@ -23,6 +23,7 @@ EXPERIMENT_HELP = "experiment file (*.yaml), or a name from `list experiments`"
 
 def main(argv: Sequence[str] | None = None, prog: str = "python -m sim") -> int:
     """Run a verb and return the exit status."""
+    escape_unencodable_output()
     words = sys.argv[1:] if argv is None else argv
     chosen = next((word for word in words if not word.startswith("-")), "")
     args = _parser(chosen, prog).parse_args(words)
