@@ -108,6 +108,8 @@ def test_whole_steps_are_measured_beside_their_prediction(tmp_path):
     result = json.loads((tmp_path / "e2e.json").read_text())
     assert result["replays"]
     assert result["measured"]["logprob_diff_mean"] < 1e-4
+    for role in ("driver", "api_server", "engine_core"):
+        assert result["measured"][f"{role}_cpu_us_per_token"] > 0
     for side in (result["predicted"], result["measured"]):
         assert min(side[f"{stage}_s"] for stage in ("rollout", "sleep", "train", "publish", "wake")) > 0
         assert side["trained_tokens_per_s"] * side["step_s"] == pytest.approx(8 * 48, rel=0.05)

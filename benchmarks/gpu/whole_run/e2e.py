@@ -21,6 +21,7 @@ from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.shapes import shape_of
 from benchmarks.gpu.train import catalogue_gpu, own_process, require_one_gpu
 from benchmarks.gpu.train_step import find_device
+from benchmarks.gpu.whole_run.host_cpu import cpu_times_s
 from benchmarks.gpu.whole_run.job import Job, write_random_model
 from executor.config import resolve_for_executor
 from executor.launchers.local import LocalLauncher
@@ -65,8 +66,8 @@ def run_e2e(args: argparse.Namespace, job: Job, out: Path, progress: Progress) -
         result = prediction(args, device, job, predicted)
         write_json(out / "e2e.json", result)
         progress.row("e2e", f"predicted: {figures_line(predicted)}")
-        attempt = asyncio.run(run_steps(plan, folder / "run", job.steps, progress))
-    measured = step_times(Run.open(attempt), job) | _trainer_figures(folder / "run", job)
+        attempt, host_figures = _run_with_cpu_times(plan, folder / "run", job, progress)
+    measured = step_times(Run.open(attempt), job) | _trainer_figures(folder / "run", job) | host_figures
     errors = {name: 100 * (value / measured[name] - 1) for name, value in predicted.items() if measured[name]}
     difference = replay(attempt).difference
     write_json(
@@ -76,6 +77,25 @@ def run_e2e(args: argparse.Namespace, job: Job, out: Path, progress: Progress) -
     progress.row("e2e", f"error of the prediction in %: {figures_line(errors)}")
     if difference:
         raise UserError(f"{attempt} does not replay: {difference}")
+
+
+def _run_with_cpu_times(
+    plan: RunPlan, root: Path, job: Job, progress: Progress
+) -> tuple[Path, dict[str, float]]:
+    """The record's folder, and each process's CPU time per generated token over the timed steps."""
+    by_step: dict[int, dict[str, float]] = {}
+
+    def is_over(view: ClusterView) -> bool:
+        if view.trainer.version in {job.warmup_steps, job.steps} - by_step.keys():
+            by_step[view.trainer.version] = cpu_times_s()
+        return view.trainer.version >= job.steps
+
+    attempt = asyncio.run(run_until(plan, root, is_over, progress, "e2e"))
+    first, last = by_step[job.warmup_steps], by_step[job.steps]
+    num_tokens = (job.steps - job.warmup_steps) * job.batch_size * job.output_tokens
+    return attempt, {
+        f"{role}_cpu_us_per_token": 1e6 * (last[role] - first[role]) / num_tokens for role in last
+    }
 
 
 def device_and_model(args: argparse.Namespace, weights: Path) -> tuple[str, str, str]:
@@ -171,7 +191,7 @@ def write_experiment(folder: Path, job: Job, model: str, hardware: str, weights:
     return path
 
 
-async def run_steps(plan: RunPlan, root: Path, steps: int, progress: Progress, phase: str = "e2e") -> Path:
+async def run_steps(plan: RunPlan, root: Path, steps: int, progress: Progress, phase: str) -> Path:
     """Run so many steps, and return the record's folder."""
     return await run_until(plan, root, lambda view: view.trainer.version >= steps, progress, phase)
 
