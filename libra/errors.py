@@ -5,7 +5,6 @@ exit with status 2. `PolicyError` is a defect of a policy, with status 1. Everyt
 and shows its traceback.
 """
 
-import io
 import sys
 
 
@@ -29,5 +28,6 @@ def refused_by_file_system(error: OSError) -> str:
 
 def escape_unencodable_output() -> None:
     """Print a user's text with escapes where the locale has no such character, as stderr does, and do not fail."""
-    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.lower() != "utf-8":
-        sys.stdout.reconfigure(errors="backslashreplace")
+    reconfigure = getattr(sys.stdout, "reconfigure", None)
+    if reconfigure is not None and sys.stdout.encoding.lower() != "utf-8":
+        reconfigure(errors="backslashreplace")
