@@ -57,7 +57,7 @@ class TakeBack:
             case ev.TrajectoryFinished() if not view.trainer.stepping:
                 self._progress.append(self._point(now, view))
             case ev.GradientsAccumulated() if isinstance(view.closed, AccumulateGradients):
-                share = len(view.closed.dp_ranks) / _dp_size(view) or 1.0
+                share = len(view.closed.dp_ranks) / float(_dp_size(view)) or 1.0
                 self._step_gpu_s += (event.finished_s - event.started_s) * share * _train_gpus(view)
             case ev.TrainStepFinished():
                 gpu_s = self._step_gpu_s + (event.finished_s - event.started_s) * _train_gpus(view)
@@ -76,20 +76,22 @@ class TakeBack:
         shared = shared_replicas(view)
         ready = [each for each in shared if each.status is ReplicaStatus.READY]
         missing_gpus = self._wanted_gpus([each for key, each in complete.items() if key not in held], view)
-        missing_gpus -= sum(each.tp for each in shared if each.status is not ReplicaStatus.READY)
+        missing_gpus -= sum([each.tp for each in shared if each.status is not ReplicaStatus.READY])
         return any(missing_gpus >= each.tp or not each.num_resident for each in ready)
 
     def replicas_to_take(self, waiting: Sequence[GroupView], view: ClusterView) -> list[ReplicaView]:
         """The replicas that should sleep now, so that the trainer can accumulate the `waiting` groups."""
         ready = [each for each in view.replicas.values() if each.status is ReplicaStatus.READY]
         shared = [each for each in ready if each.replica_id not in view.trainer.dedicated_replicas]
-        missing_gpus = self._wanted_gpus(waiting, view) - _train_gpus(view) + sum(each.tp for each in shared)
+        missing_gpus = (
+            self._wanted_gpus(waiting, view) - _train_gpus(view) + sum([each.tp for each in shared])
+        )
         unrouted = view.count(Place.READY) + view.count(Place.STARTING) + view.fetching
         to_come = self._may_admit or unrouted or any(each.loading for each in ready)
         taken: list[ReplicaView] = []
         for block in sorted(_blocks(shared, view), key=_load):
             left = [each for each in ready if each not in taken and each not in block]
-            gpus = sum(each.tp for each in block)
+            gpus = sum([each.tp for each in block])
             is_spare = not to_come and not _load(block)
             if not left or not (is_spare or (missing_gpus >= gpus and _has_room(left, ready, view))):
                 break
@@ -109,7 +111,7 @@ class TakeBack:
         finished = self._progress[-1].finished
         if not self._remaining_s[finished] > 0:
             return 0.0
-        tokens = sum(group.num_tokens for group in waiting)
+        tokens = sum([group.num_tokens for group in waiting])
         if self._max_staleness:  # batches that overlap arrive too irregularly to count on
             tokens_per_s = tokens / float(self._remaining_s[finished])
         else:  # fmax reads what is not known yet as 0
@@ -120,23 +122,26 @@ class TakeBack:
 
     def _point(self, now: float, view: ClusterView) -> _Point:
         tokens = (
-            0 if self._max_staleness else sum(group.num_tokens for group in view.complete_groups.values())
+            0 if self._max_staleness else sum([group.num_tokens for group in view.complete_groups.values()])
         )
         return _Point(now, min(self._num_finished(view), self._batch_size), tokens)
 
     def _num_finished(self, view: ClusterView) -> int:
         """Of the likely batch: the groups that no later step could take, then those nearest to completion."""
         oldest = view.trainer.version - self._max_staleness
-        due, others = list[int](), list[int]()
+        due: list[int] = []
+        others: list[int] = []
         for group in view.groups.values():
-            (due if 0 <= group.version_min <= oldest else others).append(
-                group.num_finished + group.num_dropped
-            )
+            ended = group.num_finished + group.num_dropped
+            if 0 <= group.version_min <= oldest:
+                due.append(ended)
+            elif ended:
+                others.append(ended)
         return sum((sorted(due, reverse=True) + sorted(others, reverse=True))[: self._groups_per_step])
 
     def _learn_course(self, num_tokens: int) -> None:
         """For each number of finished trajectories that the last batch passed, the time and tokens still to come."""
-        times_s, counts, tokens = (np.array(column) for column in zip(*self._progress, strict=True))
+        times_s, counts, tokens = [np.array(column) for column in zip(*self._progress, strict=True)]
         counts = np.maximum.accumulate(counts)
         passed = np.arange(int(counts[0]) + 1, int(counts[-1]))
         at, end_s = np.searchsorted(counts, passed), times_s[np.searchsorted(counts, counts[-1])]
@@ -149,7 +154,7 @@ class TakeBack:
 
 
 def _train_gpus(view: ClusterView) -> int:
-    return sum(replica.tp for replica in shared_replicas(view))
+    return sum([replica.tp for replica in shared_replicas(view)])
 
 
 def _dp_size(view: ClusterView) -> int:
@@ -164,13 +169,13 @@ def _blocks(replicas: Sequence[ReplicaView], view: ClusterView) -> list[list[Rep
 
 
 def _load(block: Sequence[ReplicaView]) -> float:
-    return sum(each.num_resident for each in block) / sum(each.tp for each in block)
+    return sum([each.num_resident for each in block]) / float(sum([each.tp for each in block]))
 
 
 def _has_room(left: Sequence[ReplicaView], ready: Sequence[ReplicaView], view: ClusterView) -> bool:
     """Whether the replicas `left` can hold all trajectories. Only a poll shows the tokens of turns in flight."""
     active = (Place.READY, Place.GENERATING, Place.IN_TOOL)
-    known = sum(each.prompt_tokens for each in view.trajectories.values() if each.place in active)
-    polled = sum(each.sampled.kv_used_fraction * each.kv_capacity_tokens for each in ready if each.sampled)
-    fits = max(known, polled) <= _KV_SHARE * sum(each.kv_capacity_tokens for each in left)
-    return fits and view.count(Place.GENERATING) <= sum(each.max_num_seqs for each in left)
+    known = sum([each.prompt_tokens for each in view.trajectories.values() if each.place in active])
+    polled = sum([each.sampled.kv_used_fraction * each.kv_capacity_tokens for each in ready if each.sampled])
+    fits = max(known, polled) <= _KV_SHARE * sum([each.kv_capacity_tokens for each in left])
+    return fits and view.count(Place.GENERATING) <= sum([each.max_num_seqs for each in left])

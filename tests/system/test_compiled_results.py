@@ -11,6 +11,7 @@ import pytest
 from libra import compiled
 from libra.record.reader import Run
 from tests.system.sweeping import contents, write_sweep
+from tests.system.test_search import SMALL
 from tests.system.tiny import TURNS, write_experiment
 
 pytestmark = pytest.mark.skipif(not compiled.in_use, reason="nothing is compiled, or not from these sources")
@@ -60,6 +61,20 @@ def test_a_sweep_with_faults(sources, tmp_path):
     }
     changes = {"sim.faults": faults, "policies.recovery": {"restart_delay_s": 1.0, "max_restarts": 1000}}
     check_same(sources, write_sweep(tmp_path, num_prompts=8, **changes), tmp_path)
+
+
+@pytest.mark.parametrize("router", ["cmlfq_cost", "oracle"])
+def test_routing_by_finish_times_with_a_streaming_trainer(sources, tmp_path, router):
+    changes = {
+        "colocate": True,
+        "stream_training": True,
+        "train_gpus": 4,
+        "max_concurrent_rollouts": 32,
+        "heterogeneous_rollout.scheduling.scheduler_type": router,
+        "sim.metrics_period_s": 1,
+        "sweep": {"seeds": 1, "axes": {"max_head_offpolicyness": [0, 1]}},
+    }
+    check_same(sources, write_experiment(tmp_path, SMALL | changes), tmp_path)
 
 
 @pytest.mark.parametrize(
