@@ -12,8 +12,9 @@ import tempfile
 import time
 from collections.abc import Iterator
 from dataclasses import replace
+from math import inf
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from tqdm import tqdm
 
@@ -21,13 +22,15 @@ from benchmarks.studies import results_page as page
 from benchmarks.studies.results_page import Case
 from libra import atomic, compiled
 from libra.config.document import Document, apply_overrides, apply_sets, load_document
+from libra.config.policies.sections import section_key
 from libra.core.ids import NodeId, ReplicaId
 from libra.cost.training.step_time import TrainCost
 from libra.errors import UserError
 from libra.host import cpu_count
 from libra.planner.plan import Plan
 from libra.planner.train_options import train_layouts
-from sim.bounds.any_setup import setup_bounds
+from libra.policies.routing.buckets import DEFAULT_BUCKETS
+from sim.bounds.any_setup import SetupBounds, setup_bounds
 from sim.cluster import build_world
 from sim.search.halving import fresh_seeds, rounds_of, search
 from sim.search.placements import layouts_on
@@ -61,44 +64,59 @@ def even_splits(space: Space) -> Iterator[tuple[str, Setup]]:
             yield row, space.setup(plan, colocated=False)
 
 
-def bounds_s(space: Space, trials: Trials, trial: Trial) -> tuple[float, float]:
-    """The tail bound and the work bound on the makespan of the trial's workload, under any setup."""
-    resolved = trials.cell(trial).resolve()
-    experiment, problem, world = resolved.experiment, space.model.problem, build_world(resolved)
+def bounds_of(space: Space, trials: Trials, seed: int) -> SetupBounds:
+    """Bounds on the makespan under any setup. Replicas are priced as in the experiment, not as in a winner."""
+    experiment, problem = space.given.experiment, space.model.problem
+    resolved = trials.cell(Trial("bounds", {}, experiment.total_steps, seed)).resolve()
+    world = build_world(resolved)
     assert world.cluster is not None
-    replicas = [world.cluster.replica(ReplicaId(0), cost.tp, NodeId(0)) for cost in problem.replicas]
-    found = setup_bounds(
+    return setup_bounds(
         world.workload,
-        replicas,
-        batch_size=experiment.batch_size,
-        num_steps=trial.num_steps,
-        staleness=experiment.max_head_offpolicyness,
+        [world.cluster.replica(ReplicaId(0), cost.tp, NodeId(0)) for cost in problem.replicas],
+        [
+            TrainCost(problem.gpu, problem.model, layout, problem.train_cost, problem.gpus_per_node)
+            for layout in train_layouts(problem, problem.num_gpus)
+        ],
+        experiment,
         tool_timeout_s=resolved.private["sim"].tool_timeout_s,
     )
-    tokens = found.context_tokens / trial.num_steps
-    step_gpu_s = min(
-        layout.num_gpus
-        * TrainCost(problem.gpu, problem.model, layout, problem.train_cost, problem.gpus_per_node).step_s(
-            tokens, tokens / experiment.batch_size
-        )
-        for layout in train_layouts(problem, problem.num_gpus)
-    )
-    return found.tail_s, (found.rollout_gpu_s + trial.num_steps * step_gpu_s) / problem.num_gpus
+
+
+def timed_settings(space: Space, case: Case) -> Iterator[tuple[str, dict[str, Any]]]:
+    """The rows whose CPU time is measured. `cmlfq` needs two TP sizes, so it has a baseline of its own."""
+    for row in (page.COLOCATED, page.PLUS_KV, page.PLUS_ROUTER):
+        if row in case.setups:
+            yield row, space.settings(case.setups[row])
+    if page.COLOCATED not in case.setups:
+        return
+    plan = case.setups[page.COLOCATED].plan
+    large, half = max(2, plan.rollout_tp[0]), plan.train_gpus // 2
+    if half % large or not {large, large // 2} <= {cost.tp for cost in space.model.problem.replicas}:
+        return
+    plan = replace(plan, rollout_tp=(large,) * (half // large) + (large // 2,) * (2 * half // large))
+    plain, full = (space.setup(plan, colocated=True, mechanisms=each) for each in ((), (STREAMING, KV_AWARE)))
+    if space.allows(plain) and space.allows(full):
+        buckets = [
+            {"name": bucket.name, "tp": [tp], "max_tokens": bucket.max_tokens}
+            for bucket, tp in zip(DEFAULT_BUCKETS, (large // 2, large), strict=True)
+        ]
+        router = {"scheduler_type": "cmlfq", "cmlfq_buckets": buckets, "max_queue_length": full.concurrency}
+        yield page.MIXED, space.settings(plain)
+        yield page.MIXED_CMLFQ, space.settings(full) | {section_key("routing"): router}
 
 
 def cpu_seconds(space: Space, trials: Trials, case: Case, seed: int) -> dict[str, float]:
-    """CPU time of a short run of some rows, in this process. It is measured once and kept with the trials."""
+    """The least CPU time of a few short runs of some rows, in this process. It is kept with the trials."""
     file = trials.output.directory / "cpu_s.json"
-    if not file.exists():
-        seconds: dict[str, float] = {}
-        for row in (row for row in page.TIMED if row in case.setups):
-            resolved = trials.cell(
-                Trial(row, space.settings(case.setups[row]), page.TIMED_STEPS, seed)
-            ).resolve()
+    settings = dict(timed_settings(space, case))
+    if not file.exists() or json.loads(file.read_bytes())["seconds"].keys() != settings.keys():
+        seconds = dict.fromkeys(settings, inf)
+        for row in [*settings] * page.TIMED_REPEATS:
+            resolved = trials.cell(Trial(row, settings[row], page.TIMED_STEPS, seed)).resolve()
             with tempfile.TemporaryDirectory() as folder:
                 began_s = time.process_time()
                 simulate(resolved, Path(folder) / "run", level="summary")
-                seconds[row] = time.process_time() - began_s
+                seconds[row] = min(seconds[row], time.process_time() - began_s)
         atomic.write_file(file, json.dumps({"compiled": compiled.in_use, "seconds": seconds}))
     stored = json.loads(file.read_bytes())
     case.is_compiled = stored["compiled"]
@@ -140,7 +158,7 @@ def study(case: Case, document: Document, args: argparse.Namespace, winner: Setu
             if found.error or found.metrics["num_train_steps"] < trial.num_steps:
                 raise UserError(f"{folder}: {trial.label}: {found.error or 'the prompts ran out'}")
             case.runs.setdefault(row, []).append(found.metrics)
-        case.bounds_s = [bounds_s(space, trials, trial) for row, trial in wanted if row == page.STATIC]
+        case.bounds = [bounds_of(space, trials, seed) for seed in seeds]
         if case.staleness == page.TIMED_STALENESS and not (case.is_slower or args.baseline_only):
             case.cpu_s = cpu_seconds(space, trials, case, seeds[0])
 

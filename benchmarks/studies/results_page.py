@@ -7,6 +7,7 @@ from statistics import fmean, geometric_mean
 from typing import Final
 
 from libra.config.schema import ExperimentConfig
+from sim.bounds.any_setup import SetupBounds
 from sim.search.setups import Setup
 
 COLOCATED: Final = "Best colocated"
@@ -33,12 +34,21 @@ ROWS: Final = (
     PLUS_ROUTER,
     SEARCHED,
 )
-TIMED: Final = (COLOCATED, PLUS_KV, PLUS_ROUTER)
+MIXED: Final = "Colocated on two TP sizes"
+MIXED_CMLFQ: Final = "... + streaming, `kv_aware` and `cmlfq`"
+TIMED: Final = {
+    "Streaming, lending and `kv_aware`": (PLUS_KV, COLOCATED),
+    "The same with `cmlfq` using idle buckets": (MIXED_CMLFQ, MIXED),
+    "The same with `cmlfq_cost` instead": (PLUS_ROUTER, COLOCATED),
+}
+"""Lines of the table of CPU times: the row that is measured, and its baseline."""
+CPU_TARGET: Final = 2.0
 TARGET: Final = 1.3
 PAPER_LADDER: Final = 763 / 423
 """All methods over the even split in the R2E-Gym ablation of arXiv 2606.03077, from its tokens per second."""
 PAPER_PLANNER: Final = 510 / 423
 TIMED_STEPS: Final = 10
+TIMED_REPEATS: Final = 5
 TIMED_STALENESS: Final = 1
 SLOWER_STALENESS: Final = 1
 
@@ -47,7 +57,7 @@ SLOWER_STALENESS: Final = 1
 class Case:
     """One workload at one staleness bound.
 
-    runs: by row, the metrics on each fresh seed. bounds_s: the tail and the work bound on each. cpu_s: by row.
+    runs: by row, the metrics on each fresh seed. bounds: on each. cpu_s: by row.
     """
 
     workload: str
@@ -56,7 +66,7 @@ class Case:
     experiment: ExperimentConfig | None = None
     setups: dict[str, Setup] = field(default_factory=dict[str, Setup])
     runs: dict[str, list[dict[str, float]]] = field(default_factory=dict[str, list[dict[str, float]]])
-    bounds_s: list[tuple[float, float]] = field(default_factory=list[tuple[float, float]])
+    bounds: list[SetupBounds] = field(default_factory=list[SetupBounds])
     cpu_s: dict[str, float] = field(default_factory=dict[str, float])
     is_compiled: bool = False
 
@@ -67,20 +77,17 @@ class Case:
             ours[rate] / theirs[rate] for ours, theirs in zip(self.runs[row], self.runs[over], strict=False)
         ]
 
-    def ceilings(self) -> tuple[float, float]:
-        """The largest speedup over the best static setup that the tail bound allows, and that the work bound does."""
+    def ceilings(self) -> list[float]:
+        """The largest speedup over the best static setup that each field of `SetupBounds` allows."""
         makespan_s = fmean(run["makespan_s"] for run in self.runs[STATIC])
-        tail_s, work_s = (fmean(each) for each in zip(*self.bounds_s, strict=True))
-        return makespan_s / tail_s, makespan_s / work_s
+        return [makespan_s / fmean(each) for each in zip(*self.bounds, strict=True)]
 
 
 def summary(case: Case) -> str:
     """The lines that the terminal shows when a case is finished."""
-    tail, work = case.ceilings()
+    ceilings = "{:.2f} (tail), {:.2f} (work), {:.2f} (joint)".format(*case.ceilings())
     slower = ", slower TP 4 and 8" if case.is_slower else ""
-    lines = [
-        f"{case.workload}, staleness {case.staleness}{slower}: ceilings {tail:.2f} (tail), {work:.2f} (work)"
-    ]
+    lines = [f"{case.workload}, staleness {case.staleness}{slower}: ceilings {ceilings}"]
     for row, setup in case.setups.items():
         lines.append(f"  {fmean(case.speedups(row)):.2f}  {row.strip('*'):28}{setup}")
     return "\n".join(lines)
@@ -129,7 +136,13 @@ def _headline(cases: Sequence[Case]) -> list[str]:
     rows = [[str(k), *map(_with_range, own), f"**{_mean(own):.2f}**"] for k, own in groups.items()]
     low = [case for case in cases if case.staleness <= 1] or cases
     worst = min(cases, key=lambda case: fmean(case.speedups(SEARCHED)))
-    ceiling = geometric_mean(min(case.ceilings()) for case in low)
+    allowed = {
+        k: geometric_mean(min(case.ceilings()) for case in own) for k, own in _by_staleness(low).items()
+    }
+    ceilings = " and ".join(
+        f"{'an estimated' if k else 'at most'} {ceiling:.2f} at staleness {k}"
+        for k, ceiling in allowed.items()
+    )
     return [
         "# Results",
         "<!-- Written by `python -m benchmarks.studies.results`; edit benchmarks/studies/results_page.py. -->",
@@ -142,7 +155,8 @@ def _headline(cases: Sequence[Case]) -> list[str]:
         _text(
             f"""At staleness 0 and 1 together the geometric mean is **{_mean(low):.2f}**, which
             {"meets" if _mean(low) >= TARGET else "misses"} the project's target of {TARGET}. The
-            [bounds](#winners-and-bounds) allow about {ceiling:.2f} there. The lowest cell is
+            [joint bound](#winners-and-bounds) allows {ceilings}, unless environments start ahead of their batch.
+            The lowest cell is
             {fmean(worst.speedups(SEARCHED)):.2f} ({worst.workload}, staleness {worst.staleness})."""
         ),
     ]
@@ -202,9 +216,9 @@ def _every_row(cases: Sequence[Case]) -> list[str]:
 def _winners(cases: Sequence[Case]) -> list[str]:
     rows: list[list[str]] = []
     for case in cases:
-        ceilings = [
-            f"**{each:.2f}**" if each == min(case.ceilings()) else f"{each:.2f}" for each in case.ceilings()
-        ]
+        tail, work, joint, ahead = case.ceilings()
+        about = "~" if case.staleness else ""
+        ceilings = [f"{about}{tail:.2f}", f"{work:.2f}", f"**{about}{joint:.2f}**", f"{about}{ahead:.2f}"]
         training = fmean(run["gpu_training_share"] for run in case.runs[STATIC])
         setups = [str(case.setups[row]) for row in (STATIC, SEARCHED)]
         gain = f"{fmean(case.speedups(SEARCHED)):.2f}"
@@ -217,18 +231,37 @@ def _winners(cases: Sequence[Case]) -> list[str]:
         "Speedup",
         "Tail bound",
         "Work bound",
+        "Joint bound",
+        "Started ahead",
+    ]
+    low = [case for case in cases if case.staleness <= 1]
+    short = [case for case in low if fmean(case.speedups(SEARCHED)) < TARGET]
+    unexplained = [
+        f"{case.workload} at staleness {case.staleness}" for case in short if min(case.ceilings()) >= TARGET
     ]
     return [
         "## Winners and bounds",
         _text(
-            """The last two columns are the largest speedups that [two bounds](regret.md#bounds-for-any-setup)
-            allow, and the smaller one holds. The tail bound serves only each batch's longest trajectory, alone on
-            the fastest replica, with free training; above staleness 0 it is an estimate. The work bound keeps every
-            GPU at its most efficient batch size, with no tail. No run can do both at once, so where the two are
-            close, the reachable speedup is well below them. Training is its share of the static setup's GPU time:
+            """The last four columns are the largest speedups that
+            [bounds for any setup](regret.md#bounds-for-any-setup) allow.
+            The tail bound serves each batch's longest trajectories alone on the fastest replica, and then
+            trains on their groups. The work bound keeps every GPU at its most efficient batch size, with no tail.
+            The joint bound adds that the longest trajectory's replica pays the fixed part of each of its decode
+            steps, and that whatever shares those steps delays it. An environment starts when its batch is admitted,
+            as under every built-in policy; the last column is the joint bound if start-ups were hidden by starting
+            ahead. **A figure with ~ is an estimate:** above staleness 0, a group whose first token comes late can
+            move to a later step. Training is its share of the static setup's GPU time:
             hiding all of it would give 1 / (1 - share)."""
         ),
         _table(head, rows),
+        _text(
+            f"""Up to staleness 1, {len(short)} cells are short of {TARGET}, and the joint bound is below
+            {TARGET} in {len(short) - len(unexplained)} of them.
+            {f"It does not rule the target out for {', '.join(unexplained)}." if unexplained else ""}
+            The bound grants known lengths, free migration, and GPUs that change their TP size or role at no cost,
+            so the distance to it is not a gain that a known policy would reach. Starting ahead would
+            speed up the static setup too."""
+        ),
         _text(
             """[Streaming](streaming.md) can only hide training behind the tail. Where training is a small share, the
             tail bound leaves little to gain. Where it is a large share, the GPUs are busy anyway, and a replica that
@@ -300,21 +333,33 @@ def _sensitivity(plain: Sequence[Case], slower: Sequence[Case]) -> list[str]:
 
 
 def _cpu_cost(cases: Sequence[Case]) -> list[str]:
-    cases = [case for case in cases if set(TIMED) <= set(case.cpu_s)]
-    if not cases:
+    ratios = {
+        name: [case.cpu_s[row] / case.cpu_s[baseline] for case in cases]
+        for name, (row, baseline) in TIMED.items()
+        if cases and all(row in case.cpu_s for case in cases)
+    }
+    if not ratios:
         return []
-    names = {PLUS_KV: "Streaming, lending and `kv_aware`", PLUS_ROUTER: "The same with `cmlfq_cost`"}
     rows = [
-        [name, *(f"{case.cpu_s[row] / case.cpu_s[COLOCATED]:.2f}" for case in cases)]
-        for row, name in names.items()
+        [
+            name,
+            *(f"{ratio:.2f}" for ratio in own),
+            f"{sum(ratio <= CPU_TARGET for ratio in own)} of {len(own)}",
+        ]
+        for name, own in ratios.items()
     ]
     return [
         "## What the mechanisms cost to simulate",
         _text(
-            f"""This is the CPU time of a simulation over that of plain colocation with load balancing. Each was
-            measured once, on {TIMED_STEPS} steps at staleness {TIMED_STALENESS},
-            {"with" if cases[0].is_compiled else "without"} the [compiled
-            build](performance.md#the-compiled-build)."""
+            f"""This is the measured CPU time of a simulation over that of plain colocation with load balancing on
+            the same replicas. The target is at most {CPU_TARGET:g}. Each time is the least of {TIMED_REPEATS} runs of
+            {TIMED_STEPS} steps at staleness {TIMED_STALENESS}, {"with" if cases[0].is_compiled else "without"} the
+            [compiled build](performance.md#the-compiled-build). For `cmlfq`, half of the GPUs form replicas of half
+            the TP size, so that it has two buckets."""
         ),
-        _table(["Mechanisms", *(case.workload for case in cases)], rows),
+        _table(["Mechanisms", *(case.workload for case in cases), "Within the target"], rows),
+        _text(
+            """`cmlfq_cost` trains a length predictor on every finished trajectory, and asks it before every turn.
+            At each poll it asks again for every turn in flight, which costs most where turns are long and many."""
+        ),
     ]

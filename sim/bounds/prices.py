@@ -65,14 +65,15 @@ class Amount:
     attention: float
 
 
-def best_prices(cost: CostTable, spec: EngineSpec, amount: Amount) -> Prices:
-    """Valid prices under which `amount` is dearest, of a grid."""
+def best_prices(cost: CostTable, spec: EngineSpec, amount: Amount, fixed_s: float = 0.0) -> Prices:
+    """Valid prices under which `amount` is dearest, of a grid. fixed_s: of every step, left unpriced."""
     batch = np.arange(1, spec.max_num_seqs + 1)
-    decode = np.array(cost.base[1 : spec.max_num_seqs + 1], dtype=np.float64) / TICKS_PER_S
+    decode = np.array(cost.base[1 : spec.max_num_seqs + 1], dtype=np.float64) / TICKS_PER_S - fixed_s
     context_s = min(cost.per_context[1 : spec.max_num_seqs + 1]) / TICKS_PER_S
     attention_s = cost.attention / 1000 / TICKS_PER_S
     kv_tokens = spec.num_blocks * spec.block_size
     mixed = _MixedSteps(cost, spec)
+    mixed.seconds -= fixed_s
     found: list[Prices] = []
     for kv_share in KV_SHARES:
         held_s = kv_share * float(decode.min())  # q KV

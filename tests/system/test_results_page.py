@@ -14,6 +14,7 @@ def test_the_page_has_every_row_and_no_setup_beats_the_bounds(tmp_path, monkeypa
         results_page, "render", lambda found, *rest: cases.extend(found) or render(found, *rest)
     )
     monkeypatch.setattr(results_page, "TIMED_STEPS", 1)
+    monkeypatch.setattr(results_page, "TIMED_REPEATS", 1)
     axes = {"max_head_offpolicyness": [0, 1], "workload": {"short_math": {}}}
     file = write_experiment(tmp_path, SMALL | {"sweep": {"axes": axes}, "cluster.num_nodes": 2})
     options = {"experiment": file, "out": tmp_path / "out", "page": tmp_path / "page.md"}
@@ -22,15 +23,15 @@ def test_the_page_has_every_row_and_no_setup_beats_the_bounds(tmp_path, monkeypa
     assert results.main(command) == 0
     page = (tmp_path / "page.md").read_text()
     on_policy, one_off, slower = cases
-    for row in results_page.ROWS:
+    for row in (*results_page.ROWS, *results_page.TIMED):
         assert f"| {row} |" in page
     assert f"{on_policy.speedups(results_page.SEARCHED)[0]:.2f}" in page
     for case in cases:
-        bound_s = max(case.bounds_s[0])
+        bound_s = max(case.bounds[0])
         fastest_s = min(runs[0]["makespan_s"] for runs in case.runs.values())
         assert bound_s < fastest_s < 4 * bound_s
-    assert on_policy.bounds_s[0][0] > 1.3 * one_off.bounds_s[0][0] < 1.3 * slower.bounds_s[0][0]
-    assert on_policy.bounds_s[0][1] == one_off.bounds_s[0][1]
+    assert on_policy.bounds[0].tail_s > 1.3 * one_off.bounds[0].tail_s < 1.3 * slower.bounds[0].tail_s
+    assert on_policy.bounds[0].work_s == one_off.bounds[0].work_s
     before = files_below(tmp_path)
     assert results.main(command) == 0
     assert files_below(tmp_path) == before
