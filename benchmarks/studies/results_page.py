@@ -355,7 +355,7 @@ def _cpu_cost(cases: Sequence[Case]) -> list[str]:
             the same replicas. The target is at most {CPU_TARGET:g}. Each time is the least of {TIMED_REPEATS} runs of
             {TIMED_STEPS} steps at staleness {TIMED_STALENESS}, {"with" if cases[0].is_compiled else "without"} the
             [compiled build](performance.md#the-compiled-build). For `cmlfq`, half of the GPUs form replicas of half
-            the TP size, so that it has two buckets."""
+            the TP size, so that it has two buckets. On a shared machine, ratios vary by up to a fifth."""
         ),
         _table(["Mechanisms", *(case.workload for case in cases), "Within the target"], rows),
         _text(

@@ -75,15 +75,15 @@ def _bounds_s(
     group_tokens = by_batch(work.longest_tokens.astype(np.float64)).sum(axis=2)
     tail_s = _tails_s(by_batch(makespan.alone(work, pieces, pools)).max(axis=2), group_tokens, trainers)
     batch_tokens = group_tokens.sum(axis=1)
-    if staleness:  # groups can change batches, and equal batches cost least
-        batch_tokens[:] = batch_tokens.mean()
-    train_s = (
-        np.array([_step_gpu_s(trainers, each, experiment.batch_size) for each in batch_tokens]) / num_gpus
-    )
-    work_s = train_s + by_batch(pieces.values(pools, gpu_shares).sum(axis=0)).sum(axis=(1, 2))
+    # Attention makes equal batches the cheapest, and above staleness 0 groups can change batches.
+    equal_tokens = np.full(len(batch_tokens), batch_tokens.mean())
+    equal_s = _train_gpu_s(trainers, equal_tokens, experiment.batch_size) / num_gpus
+    train_s = equal_s if staleness else _train_gpu_s(trainers, batch_tokens, experiment.batch_size) / num_gpus
+    rollout_s = by_batch(pieces.values(pools, gpu_shares).sum(axis=0)).sum(axis=(1, 2))
+    work_s = float((equal_s + rollout_s).sum())
 
     outside_s = by_batch(work.begin_s + work.tool_s) + _least_train_s(trainers, group_tokens)[:, :, None]
-    joint_s, batches_s = max(_chain_s(tail_s, staleness), float(work_s.sum())), np.maximum(tail_s, work_s)
+    joint_s, batches_s = max(_chain_s(tail_s, staleness), work_s), np.maximum(tail_s, train_s + rollout_s)
     for weight, values, extra in _joint_prices(pieces, pools, gpu_shares):
         all_s = (1 - weight) * train_s + by_batch(values).sum(axis=(1, 2))
         # Others may compute the context of a source, in steps that are not on its path.
@@ -92,7 +92,7 @@ def _bounds_s(
         batches_s = np.maximum(batches_s, all_s + path_s)
     if not staleness:  # batches do not overlap, so each takes its own best point
         joint_s = max(joint_s, float(batches_s.sum()))
-    return _chain_s(tail_s, staleness), float(work_s.sum()), joint_s
+    return _chain_s(tail_s, staleness), work_s, joint_s
 
 
 def _first(workload: WorkloadSource, count: int, tool_timeout_s: float) -> Work:
@@ -124,18 +124,27 @@ def _tails_s(groups_s: Floats, tokens: Floats, trainers: Sequence[TrainCost]) ->
     return (ends_s + _least_train_s(trainers, later_tokens)).max(axis=1)
 
 
-def _step_gpu_s(trainers: Sequence[TrainCost], tokens: float, batch_size: int) -> float:
-    return min(each.layout.num_gpus * each.step_s(tokens, tokens / batch_size) for each in trainers)
+def _train_gpu_s(trainers: Sequence[TrainCost], tokens: Floats, batch_size: int) -> Floats:
+    """GPU seconds of steps on so many tokens, each in its most efficient layout."""
+
+    def gpu_s(trainer: TrainCost, count: float) -> float:
+        update_s, token_s = _step_parts_s(trainer, count / batch_size)
+        return trainer.layout.num_gpus * (update_s + token_s * count)
+
+    return np.array([min(gpu_s(each, count) for each in trainers) for count in tokens.tolist()])
 
 
 def _least_train_s(trainers: Sequence[TrainCost], tokens: Floats) -> Floats:
     """Seconds from when so many tokens are known until the update, in the fastest layout and without attention."""
-    found: list[Floats] = []
-    for trainer in trainers:
-        step = trainer.step(_MANY_TOKENS)
-        update_s = step.fixed_s + step.dp_comm_s + step.optimizer_s
-        found.append(update_s + (step.total_s - update_s) / _MANY_TOKENS * tokens)
-    return np.minimum.reduce(found)
+    parts = [_step_parts_s(each, 0.0) for each in trainers]
+    return np.minimum.reduce([update_s + token_s * tokens for update_s, token_s in parts])
+
+
+def _step_parts_s(trainer: TrainCost, sequence_tokens: float) -> tuple[float, float]:
+    """The seconds of an update, and those of a token in a full micro-batch."""
+    step = trainer.step(_MANY_TOKENS, sequence_tokens)
+    update_s = step.fixed_s + step.dp_comm_s + step.optimizer_s
+    return update_s, (step.total_s - update_s) / _MANY_TOKENS
 
 
 def _joint_prices(
