@@ -83,6 +83,7 @@ MOVED: Final = {
     "executor.trainer.switches": "executor.trainer.spec",
     "executor.trainer.training": "executor.trainer.backend.training",
     "executor.trainer.transfer": "executor.trainer.backend.transfer",
+    "libra.causal.predictor_config": "libra.causal.predictor",
     "libra.config.engine": "libra.config.schema",
     "libra.config.env_refused": "libra.config.env_table",
     "libra.config.env_rows": "libra.config.env_table",

@@ -40,7 +40,7 @@ from libra.causal.features import (
     so_far_feature,
 )
 from libra.causal.history import CompletedTrajectory, ToolReturn
-from libra.causal.predictor_config import PredictorConfig as PredictorConfig
+from libra.causal.predictor_settings import PredictorConfig as PredictorConfig
 from libra.causal.rest import Rest
 from libra.causal.signals import ANY, CausalState, SignalConfig, Signals
 from libra.causal.spread import known_class
