@@ -4,8 +4,8 @@
 
 What is compiled was measured, module by module. What is not, and why: most policies, the driver and the record gain
 one or two per cent; events and actions are looked into (annotations, fields), which compiled classes do not allow;
-the controller tells a failing policy by its frames. The build lies in `.compiled/`, and `libra.compiled` says when
-it is used.
+the controller tells a failing policy by its frames; the routers' classes may be subclassed, and compiled ones cannot
+be. The build lies in `.compiled/`, and `libra.compiled` says when it is used.
 
 Compiled code must behave as its source, to the bit. Where mypyc does not see to that, the source is refused:
 
@@ -36,10 +36,6 @@ from typing import Any, Final
 from libra.compiled import BUILD, RECORD, ROOT, in_use
 
 SOURCES: Final = (
-    "libra/causal/features.py",
-    "libra/causal/group_progress.py",
-    "libra/causal/predictor.py",
-    "libra/causal/rest.py",
     "libra/controller.py",
     "libra/core/apply.py",
     "libra/core/entities.py",
@@ -47,9 +43,6 @@ SOURCES: Final = (
     "libra/core/reduce.py",
     "libra/core/resources.py",
     "libra/core/state.py",
-    "libra/policies/routing/finish_time.py",
-    "libra/policies/routing/replica_loads.py",
-    "libra/policies/routing/soonest_finish.py",
     "libra/policies/streaming.py",
     "libra/policies/take_back.py",
     "sim/clock.py",

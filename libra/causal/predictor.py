@@ -22,7 +22,7 @@ relative to the mean of their time, so they follow a drift. `max_prompts`, `wind
 import math
 from collections import deque
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final
 
 import numpy as np
@@ -40,12 +40,42 @@ from libra.causal.features import (
     so_far_feature,
 )
 from libra.causal.history import CompletedTrajectory, ToolReturn
-from libra.causal.predictor_settings import PredictorConfig as PredictorConfig
 from libra.causal.rest import Rest
 from libra.causal.signals import ANY, CausalState, SignalConfig, Signals
 from libra.causal.spread import known_class
 from libra.causal.window import Estimates, Fit, Prior, Sample, no_estimates
 from libra.core.ids import PromptId, ToolStatus
+
+
+@dataclass(frozen=True, slots=True)
+class PredictorConfig:
+    """What is told apart, and how long it is remembered.
+
+    prompt_id, turn, progress, tool, outcome, payload: whether an estimate may depend on it (progress: tokens so far).
+    prior_median_tokens, prior_sigma: log-normal rest before any evidence (the middle of the presets' totals).
+    window: trajectories that means, weights and spread are taken from. horizon_samples: samples of a prompt after
+    which evidence from before the window has faded to 1/e. max_prompts: prompts remembered, at least `window`.
+    """
+
+    prompt_id: bool = True
+    turn: bool = True
+    progress: bool = True
+    tool: bool = True
+    outcome: bool = True
+    payload: bool = True
+    prior_median_tokens: float = 1500
+    prior_sigma: float = 1.2
+    window: int = 512
+    horizon_samples: float = 32
+    max_prompts: int = 8192
+
+    def __post_init__(self) -> None:
+        for name in ("prior_median_tokens", "prior_sigma", "window", "horizon_samples"):
+            if not 0 < getattr(self, name) < math.inf:
+                raise ValueError(f"{name} must be above 0, got {getattr(self, name)}")
+        if self.max_prompts < self.window:
+            raise ValueError(f"max_prompts must be at least window, got {self.max_prompts} < {self.window}")
+
 
 MAX_TOOLS: Final = 128
 """Tools told apart by name: above those of any harness known, and a bound where names are made up."""
@@ -64,8 +94,7 @@ class ReturnSums:
 
     def __init__(self) -> None:
         self.estimates: Estimates | None = None  # that the sums are by
-        self.num = self.before = 0
-        self.precision = self.weighted = self.excess = 0.0
+        self.num = 0
 
 
 class RestPredictor:
@@ -140,17 +169,19 @@ class RestPredictor:
             place += c[1] * so_far + c[5] * rate
             place += c[6] * so_far * so_far + c[7] * rate * rate + c[8] * so_far * rate
         slot = self._evidence.slot(prompt_id)
-        sums, counts = self._evidence.sums, self._evidence.counts
-        num: float = 0.0 if slot is None else counts.item(slot, TURNS_COLUMN)
         if group_excess and config.prompt_id:
+            num = group_num + SAMPLE_WEIGHT
+            if slot is not None:
+                num += self._evidence.counts.item(slot, TURNS_COLUMN)
             # So far would each of these features move if the samples under way ended as expected.
-            place += (c[9] + c[11] + c[12]) * group_excess / (group_num + SAMPLE_WEIGHT + num)
+            place += (c[9] + c[11] + c[12]) * group_excess / num
         if slot is None:
             return Rest(place, estimates.spread.shapes[BANDS[turn]][0])
+        sums, counts = self._evidence.sums, self._evidence.counts
+        num = counts.item(slot, TURNS_COLUMN)
         place += c[9] * sums.item(slot, 0) / (counts.item(slot, 0) + SAMPLE_WEIGHT)
         place += c[10] * sums.item(slot, TURNS_COLUMN) / (num + SAMPLE_WEIGHT)
-        at_turn: float = sums.item(slot, turn)
-        num_turn: float = counts.item(slot, turn)
+        at_turn, num_turn = sums.item(slot, turn), counts.item(slot, turn)
         place += c[11] * at_turn / (num_turn + SAMPLE_WEIGHT)
         longer, over, siblings = self._against_totals(slot, output_tokens if config.progress else 0, mean)
         place += c[12] * longer + c[13] * over
@@ -208,8 +239,8 @@ class RestPredictor:
         returns = done.returns[: MAX_TURNS - 1]
         num = len(returns)
         sample = Sample()
-        so_far = [0, *[returned.output_tokens for returned in returns]]
-        sample.so_far = np.array(so_far, dtype=np.float64)
+        sample.so_far = so_far = np.zeros(num + 1)
+        so_far[1:] = [returned.output_tokens for returned in returns]
         sample.tool, sample.state = [], [-1]
         sample.failed = [returned.status is not _SUCCESS and self._outcome for returned in returns]
         for returned in returns:
@@ -218,8 +249,8 @@ class RestPredictor:
             sample.tool.append(self._tools.get(returned.tool, 0) if self._config.tool else 0)
             sample.state.append(self._states.setdefault(self._state(returned), len(self._states)))
         sample.total = float(done.output_tokens)
-        sample.log_rest = np.log([float(max(done.output_tokens - tokens, 1)) for tokens in so_far])
-        sample.log_tokens = np.log([float(max(so_far[turn + 1] - so_far[turn], 1)) for turn in range(num)])
+        sample.log_rest = np.log(np.maximum(done.output_tokens - so_far, 1.0))
+        sample.log_tokens = np.log(np.maximum(so_far[1:] - so_far[:-1], 1.0))
         sample.log_prompt = prompt_feature(done.prompt_tokens)
         sample.log_turns = math.log1p(len(done.returns))
         sample.columns = np.arange(num + 2) if self._config.turn else np.zeros(num + 2, dtype=np.int64)
@@ -247,13 +278,13 @@ class RestPredictor:
             sums.precision, sums.weighted, sums.before, sums.excess = RATE_WEIGHT, 0.0, 0, 0.0
         precision, weighted, before, excess = sums.precision, sums.weighted, sums.before, sums.excess
         by_tool = self._config.tool
-        num_tools = len(tools)
+        num_tools, log = len(tools), math.log
         for tool, status, _, output_tokens in returns[sums.num : MAX_TURNS - 1]:
             code = codes.get(tool, 0) if by_tool else 0
             mean, weight, failing = tools[code if code < num_tools else 0]
             precision += weight
             own = output_tokens - before
-            weighted += weight * ((math.log(own) if own > 1 else 0.0) - mean)
+            weighted += weight * ((log(own) if own > 1 else 0.0) - mean)
             before = output_tokens
             excess -= failing
             if status is not _SUCCESS:
@@ -270,12 +301,11 @@ class RestPredictor:
         typical = self._estimates.mean_list[0]
         token = math.exp(-typical)  # as a share
         share_so_far = so_far * token
-        totals: list[float] = self._evidence.totals[slot].tolist()
-        shares = [share for share in totals if share]
+        shares = [share for share in self._evidence.totals[slot].tolist() if share]
         least = share_so_far + LEAST_REST * token
         rests = [share - share_so_far for share in shares if share > least]
         num, num_longer = len(shares), len(rests)
-        logs = sum([math.log(rest) for rest in rests]) + num_longer * (typical - mean)
+        logs = sum(map(math.log, rests)) + num_longer * (typical - mean)
         return (
             logs / (num_longer + SAMPLE_WEIGHT),
             (num - num_longer) / (num + SAMPLE_WEIGHT),

@@ -52,10 +52,9 @@ def normal_mass(sigma: float) -> Floats:
 class Shape:
     """Distribution of log residuals. `mass`: weight of each of the `NUM_BINS` bins, any positive sum."""
 
-    __slots__ = ("above", "below", "log_above", "mass", "mean_factor")
+    __slots__ = ("above", "below", "log_above", "mean_factor")
 
     def __init__(self, mass: Floats) -> None:
-        self.mass = mass
         share = mass / mass.sum()
         self.below: list[float] = [0.0, *np.cumsum(share).tolist()]
         self.below[-1] = 1.0
@@ -63,10 +62,6 @@ class Shape:
         # Mass times mean of the bins from each on: what survivors can still expect.
         self.above: list[float] = [*np.cumsum((share * _BIN_MEANS)[::-1])[::-1].tolist(), 0.0]
         self.log_above: list[float] = [*np.cumsum((share * _BIN_MIDDLES)[::-1])[::-1].tolist(), 0.0]
-
-    def __reduce__(self) -> tuple[object, ...]:
-        """A compiled class is unpickled through its constructor."""
-        return Shape, (self.mass,)
 
     def probability_below(self, residual: float) -> float:
         """P(log residual <= residual), straight lines within bins."""
@@ -181,7 +176,7 @@ class Rest:
         if not self._weight:
             return math.exp(at)
         # That of a mixture lies between those of its parts.
-        parts = [at, *[math.log(tokens) + _SIBLING.quantile(q) for tokens, _ in self._siblings]]
+        parts = [at, *(math.log(tokens) + _SIBLING.quantile(q) for tokens, _ in self._siblings)]
         low, high = min(parts), max(parts)
         while high - low > _ALMOST:
             middle = (low + high) / 2
