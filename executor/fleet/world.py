@@ -146,7 +146,7 @@ class PooledWorld(RealWorld):
 
     async def _release(self, version: int) -> None:
         times = self._times(version - 1)
-        times.published_s = self._now()
+        times.published_s = times.ended_s = self._now()  # a stop may cancel the release
         await self._client.release(Role.ACTOR_TRAIN)
         times.ended_s = self._now()
         self._released.set()

@@ -21,7 +21,8 @@ def test_a_replica_on_another_node_is_lent_twice(slurm, tmp_path, model):
         "slurm.addresses={node1: 127.0.0.11, node2: 127.0.0.12, node3: 127.0.0.13}",
     )
     run.until(lambda: had_joiners(run.out, 0, 1, 0, 1, 0))
+    log = run.log()  # scancel may reach the engines before the driver, which then reports their loss
     ask(["scancel", run.job_id])
     run.assert_ends("CANCELLED")
-    assert not any(words in run.log() for words in ("did not join", "is lost", "launched again")), run.log()
+    assert not any(words in log for words in ("did not join", "is lost", "launched again")), log
     assert [replay(attempt).difference for attempt in attempts_of(run.out)] == [""]
