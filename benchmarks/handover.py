@@ -4,9 +4,9 @@
 
 Two pipelines of the cipher experiment share one device. A handover is one sleep and one wake-up, from the pool's
 command to its answer. The engine's part is the time in its calls that sleep, wake and reload the weights, and in
-aborting turns. All the rest is Libra's: routing, the ledger, the version tag and the check that the GPU is free.
-It exits with 1 if that is 10 % or more. The first wake-up is counted apart: it waits while the driver opens the
-second pipeline's record.
+aborting turns. All the rest is Libra's: routing, the ledger and the check that the GPU is free. What Libra does
+during an engine's call, such as setting the version tag, counts as the engine's. It exits with 1 if Libra's share is
+10 % or more. The first wake-up is counted apart: it waits while the driver opens the second pipeline's record.
 """
 
 import argparse
