@@ -49,7 +49,7 @@ def write_experiment(folder: Path, changes: dict[str, Any] | None = None, name: 
         if value is None:
             del node[last]
         else:
-            node[last] = value
+            node[last] = copy.deepcopy(value)
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / name
     path.write_text(yaml.safe_dump(tree, sort_keys=False), encoding="utf-8")
