@@ -48,13 +48,9 @@ Bools: TypeAlias = npt.NDArray[np.bool_]
 RestOf: TypeAlias = Callable[[TrajectoryView, float], float]
 """Expected tokens that a trajectory still generates, given how many it has generated in the turn under way."""
 
-_GENERATING: Final = Place.GENERATING
-_SERVING: Final = ReplicaStatus.READY
 _LEAST_TOKENS: Final = 1.0
 """A trajectory that is not over has this much left at least."""
-_FEW_REPLICAS: Final = 12
-"""Up to so many, a loop over replicas is faster than array operations."""
-_SHORTLIST = 1024
+_SHORTLIST: Final = 1024
 """Trajectories that are still looked at after the first of several moves: those that had most to gain."""
 
 
@@ -121,13 +117,7 @@ class FinishTimes:
         rest_tokens = max(_LEAST_TOKENS, rest_tokens)
         context_tokens = trajectory.prompt_tokens + rest_tokens / 2
         home = loads.index.get(trajectory.replica_id)
-        if copies is None and loads.power == 1.0 and len(loads.ids) <= _FEW_REPLICAS:
-            growth = self._growth_of_few(rest_tokens, context_tokens, trajectory.prompt_tokens, home)
-            by_copy = None
-        else:
-            growth, by_copy = self._growth(
-                rest_tokens, context_tokens, trajectory.prompt_tokens, home, copies
-            )
+        growth, by_copy = self._growth(rest_tokens, context_tokens, trajectory.prompt_tokens, home, copies)
         best = self._best(growth, home, view)
         if best is None:
             return None
@@ -145,7 +135,7 @@ class FinishTimes:
             best = int(growth.argmin())
             if home is not None and growth.item(home) * (1.0 - self._min_gain) <= growth.item(best):
                 best = home
-            if growth.item(best) < inf and view.replicas[loads.ids[best]].status is _SERVING:
+            if growth.item(best) < inf and view.replicas[loads.ids[best]].status is ReplicaStatus.READY:
                 return best
             loads.see(view)  # another policy's action has closed it
             growth += loads.closed
@@ -182,19 +172,6 @@ class FinishTimes:
             np.minimum(waits, waited, out=waits)
         growth += waits
         return growth, by_copy
-
-    def _growth_of_few(
-        self, rest: float, context_tokens: float, prompt_tokens: int, home: int | None
-    ) -> Floats:
-        """`_growth` at power 1 and without copies. The operations are in the same order, so the bits are equal."""
-        growth: list[float] = []
-        for index, replica in enumerate(self._loads.replicas):
-            then_s = replica.with_one_more_s(context_tokens)
-            others = replica.weight if home is None else min(replica.weight, replica.num * rest)
-            decoding = (then_s - replica.step_s()) * (self._care * others) + then_s * rest
-            prefill_s = 0.0 if index == home else replica.prefill_s * prompt_tokens
-            growth.append(decoding + replica.closed + prefill_s * (replica.num + 1.0))
-        return np.array(growth)
 
     def _decoding(self, then_s: Floats, without_s: Floats, own: Floats | float, others: Floats) -> Floats:
         """F of one's own decoding, and the delay of others: steps take `then_s` with one, and `without_s` else.
@@ -235,9 +212,8 @@ class FinishTimes:
         turning = self._turning(view) if limit else []
         if not turning:
             return
-        known = [loads.by_trajectory[t.trajectory_id] for t in turning]
-        at = np.array([load.index for load in known])
-        done = np.array([now - load.since_s for load in known])
+        at = np.array([loads.by_trajectory[t.trajectory_id].index for t in turning])
+        done = np.array([now - loads.by_trajectory[t.trajectory_id].since_s for t in turning])
         # At most what its context has room for, whatever a clock that jumped or an engine that is stuck makes of it.
         room = np.array([view.replicas[t.replica_id].max_model_len - t.prompt_tokens for t in turning])
         done = np.minimum(np.maximum(done, 0.0) / loads.now_s()[at], room)
@@ -276,13 +252,12 @@ class FinishTimes:
         """Booked trajectories in mid-turn on a replica that is open."""
         loads = self._loads
         loads.sweep(view)
-        live = view.trajectories
-        found = [
-            live[known]
-            for known, load in loads.by_trajectory.items()
-            if not loads.replicas[load.index].closed
+        found = [view.trajectories[known] for known in loads.by_trajectory]
+        return [
+            t
+            for t in found
+            if t.place is Place.GENERATING and loads.closed[loads.by_trajectory[t.trajectory_id].index] == 0.0
         ]
-        return [t for t in found if t.place is _GENERATING]
 
     def _rebook(self, trajectory: TrajectoryView, done_tokens: float, rest_tokens: float) -> None:
         """What it has left and holds by now. The start of the turn stays, for the next estimate of its progress."""

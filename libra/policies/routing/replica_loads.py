@@ -11,13 +11,12 @@ in full, since they come back: counting them half or not at all made longer runs
 Trajectories of other routers on the same replicas (`ReplicaView.peer_resident`) count in n, and in C with the mean
 context of those booked here; nobody knows how long they go on, so their delay is weighed by nobody.
 
-There is a `ReplicaLoad` for each replica ever seen, in the order of their ids as they came up. The arrays are copies
-of these, updated when they are read. Guarantees: the sums are those of the booked trajectories, and no clock that
-jumps moves `f` by more than a factor of `_MAX_FACTOR`.
+Arrays have an entry for each replica ever seen, in the order of their ids as they came up. Guarantees: the sums are
+those of the booked trajectories, and no clock that jumps moves `f` by more than a factor of `_MAX_FACTOR`.
 """
 
 from collections.abc import Mapping
-from math import inf, log
+from math import log
 from typing import Final
 
 import numpy as np
@@ -52,93 +51,29 @@ class Load:
         self.weight = 0.0  # while it is booked: rest_tokens ** power
 
 
-class ReplicaLoad:
-    """One replica's entries of `ReplicaLoads` as plain floats, which are faster to update than array elements."""
-
-    def __init__(self, cost: ReplicaCost) -> None:
-        self.base_s: float = cost.decode_base_s
-        self.per_seq_s: float = cost.decode_per_seq_s
-        self.per_context_s: float = cost.decode_per_context_token_s
-        self.prefill_s: float = cost.prefill_per_token_s
-        self.num = self.context_tokens = self.weight = self.weight_less = 0.0
-        self.peers = self.peer_tokens = 0.0  # of other routers
-        self.per_capacity = self.per_seq_limit = 0.0
-        self.factor = 1.0
-        self.closed = inf
-
-    def step_s(self) -> float:
-        """s as it is loaded."""
-        num, held = self.num + self.peers, self.context_tokens + self.peer_tokens
-        crowded = max(max(1.0, held * self.per_capacity), num * self.per_seq_limit)
-        return (self.base_s + self.per_seq_s * num + self.per_context_s * held) * crowded * self.factor
-
-    def with_one_more_s(self, context_tokens: float) -> float:
-        """s with one more trajectory of so much context."""
-        num, held = self.num + self.peers, self.context_tokens + self.peer_tokens + context_tokens
-        crowded = max(max(1.0, held * self.per_capacity), (num + 1.0) * self.per_seq_limit)
-        fixed_s = self.base_s + self.per_seq_s * num + self.per_seq_s
-        return (held * self.per_context_s + fixed_s) * crowded * self.factor
-
-    def column(self) -> tuple[float, ...]:
-        """Its entry in each of the arrays, in the order in which `ReplicaLoads._grow` names them."""
-        num = self.num + self.peers
-        return (
-            self.num, self.context_tokens, self.weight, self.weight_less,
-            self.factor, self.closed, self.per_capacity, self.per_seq_limit,
-            self.step_s(), self.base_s + self.per_seq_s * num + self.per_seq_s,
-            max(1.0, (num + 1.0) * self.per_seq_limit), self.context_tokens + self.peer_tokens,
-            self.peers, self.peer_tokens,
-        )  # fmt: skip
-
-
 class ReplicaLoads:
-    """See the module. all_open: every replica accepts turns."""
+    """See the module.
+
+    num, context_tokens: trajectories booked and their context. weight: sum over them of rest_tokens ** power, of whom
+    a slower step delays. weight_less: likewise of rest_tokens ** (power - 1), of whom a pause delays. closed: 0 for a
+    replica that accepts turns, infinite for others; all_open: it is 0 for all.
+    """
 
     def __init__(self, costs: Mapping[int, ReplicaCost], power: float) -> None:
         self.power = power
         self.by_trajectory: dict[TrajectoryId, Load] = {}
         self.ids: list[ReplicaId] = []
         self.index: dict[ReplicaId, int] = {}
-        self.replicas: list[ReplicaLoad] = []
         self._costs = costs
+        self._state: Floats = np.zeros((14, 0))
         self.all_open = True
-        self._stale: set[int] = set()  # indices whose array entries are out of date
+        self._stale: list[int] = []  # indices whose step time has changed
         self._grow([], [])
-
-    @property
-    def num(self) -> Floats:
-        """Trajectories booked."""
-        self._refresh()
-        return self._num
-
-    @property
-    def context_tokens(self) -> Floats:
-        """Their context."""
-        self._refresh()
-        return self._context_tokens
-
-    @property
-    def weight(self) -> Floats:
-        """Sum over them of rest_tokens ** power, of whom a slower step delays."""
-        self._refresh()
-        return self._weight
-
-    @property
-    def weight_less(self) -> Floats:
-        """Likewise of rest_tokens ** (power - 1), of whom a pause delays."""
-        self._refresh()
-        return self._weight_less
-
-    @property
-    def closed(self) -> Floats:
-        """0 for a replica that accepts turns, infinite for others."""
-        self._refresh()
-        return self._closed
 
     def book(self, trajectory_id: TrajectoryId, load: Load) -> None:
         """The trajectory, booked nowhere else, loads its replica from now on."""
         self.by_trajectory[trajectory_id] = load
-        load.weight = load.rest_tokens if self.power == 1.0 else load.rest_tokens**self.power
+        load.weight = load.rest_tokens**self.power
         self._add(load, 1.0)
 
     def forget(self, trajectory_id: TrajectoryId) -> None:
@@ -152,36 +87,51 @@ class ReplicaLoads:
         if power == self.power:
             return
         self.power = power
-        for replica in self.replicas:
-            replica.weight = replica.weight_less = 0.0
+        self.weight[:] = self.weight_less[:] = 0.0
         for load in self.by_trajectory.values():
             load.weight = load.rest_tokens**power
-            self.replicas[load.index].weight += load.weight
-            self.replicas[load.index].weight_less += load.weight / load.rest_tokens
-        self._stale.update(range(len(self.ids)))
+            self.weight[load.index] += load.weight
+            self.weight_less[load.index] += load.weight / load.rest_tokens
 
     def _add(self, load: Load, sign: float) -> None:
-        replica, weight = self.replicas[load.index], sign * load.weight
-        replica.num += sign
-        replica.context_tokens += sign * load.context_tokens
-        replica.weight += weight
-        replica.weight_less += weight / load.rest_tokens
-        self._stale.add(load.index)
+        index, weight = load.index, sign * load.weight
+        # `array[index] += x` makes two numpy scalars on its way.
+        num, context_tokens, weights, weight_less = (
+            self.num,
+            self.context_tokens,
+            self.weight,
+            self.weight_less,
+        )
+        num[index] = num.item(index) + sign
+        context_tokens[index] = context_tokens.item(index) + sign * load.context_tokens
+        weights[index] = weights.item(index) + weight
+        weight_less[index] = weight_less.item(index) + weight / load.rest_tokens
+        self._stale.append(index)
 
     def now_s(self) -> Floats:
         """s of every replica as it is loaded."""
-        self._refresh()
+        if self._stale:
+            self._refresh()
         return self._now_s
 
     def _refresh(self) -> None:
-        if self._stale:
-            for index in self._stale:
-                self._state[:, index] = self.replicas[index].column()
-            self._stale.clear()
+        """What step times are made of is kept: a decision changes two entries at most."""
+        for index in self._stale:
+            cost, num = self._coefficients[index], self.num.item(index) + self._peers.item(index)
+            self._held_tokens[index] = held = self.context_tokens.item(index) + self._peer_tokens.item(index)
+            per_seq_limit = self._per_seq_limit.item(index)
+            crowded = max(1.0, held * self._per_capacity.item(index), num * per_seq_limit)
+            fixed_s = cost.decode_base_s + cost.decode_per_seq_s * num
+            step_s = (fixed_s + cost.decode_per_context_token_s * held) * crowded
+            self._now_s[index] = step_s * self._factor.item(index)
+            self._fixed_s[index] = fixed_s + cost.decode_per_seq_s
+            self._least_crowded[index] = max(1.0, (num + 1.0) * per_seq_limit)
+        self._stale.clear()
 
     def with_one_more_s(self, context_tokens: Floats | float) -> Floats:
         """s of every replica with one more trajectory of so much context, a number or [k, 1] for k of them apart."""
-        self._refresh()
+        if self._stale:
+            self._refresh()
         step_s = self._held_tokens + context_tokens
         crowded = step_s * self._per_capacity
         np.maximum(crowded, self._least_crowded, out=crowded)
@@ -193,7 +143,6 @@ class ReplicaLoads:
 
     def step_s_at(self, at: Ints, num: Floats, context_tokens: Floats) -> Floats:
         """s of the replicas at the indices `at`, [k]; likewise the loads."""
-        self._refresh()
         num, context_tokens = num + self._peers[at], context_tokens + self._peer_tokens[at]
         crowded = np.maximum(
             np.maximum(context_tokens * self._per_capacity[at], num * self._per_seq_limit[at]), 1.0
@@ -241,21 +190,20 @@ class ReplicaLoads:
         for index, replica_id in enumerate(self.ids):
             replica = view.replicas[replica_id]
             ready = replica.status is ReplicaStatus.READY
-            own = self.replicas[index]
-            own.closed = 0.0 if ready else inf
+            self.closed[index] = 0.0 if ready else np.inf
             if ready:
-                own.per_capacity = 1.0 / max(1, replica.kv_capacity_tokens)
-                own.per_seq_limit = 1.0 / max(1, replica.max_num_seqs)
-        self.all_open = not any(each.closed for each in self.replicas)
-        self._stale.update(range(len(self.ids)))
+                self._per_capacity[index] = 1.0 / max(1, replica.kv_capacity_tokens)
+                self._per_seq_limit[index] = 1.0 / max(1, replica.max_num_seqs)
+        self.all_open = not self.closed.any()
+        self._stale = list(range(len(self.ids)))
 
     def _see_peers(self, view: ClusterView) -> None:
         """Theirs are taken to hold the context that a trajectory booked here holds on average."""
         num = float(self.num.sum())
         mean_tokens = float(self.context_tokens.sum()) / num if num else 0.0
-        for own, replica_id in zip(self.replicas, self.ids, strict=True):
-            own.peers = float(view.replicas[replica_id].peer_resident)
-            own.peer_tokens = own.peers * mean_tokens
+        for index, replica_id in enumerate(self.ids):
+            self._peers[index] = view.replicas[replica_id].peer_resident
+        self._peer_tokens[:] = self._peers * mean_tokens
 
     def _learn_speed(self, event: ev.TurnFinished) -> None:
         index = self.index.get(event.replica_id)
@@ -263,30 +211,33 @@ class ReplicaLoads:
             return
         seen_s = (event.finished_s - event.first_token_s) / (event.output_tokens - 1)
         if seen_s > 0.0:
-            replica = self.replicas[index]
-            expected_s = replica.step_s() / replica.factor  # by its cost alone
+            expected_s = self.now_s().item(index) / self._factor.item(index)  # by its cost alone
             ratio = min(_MAX_FACTOR, max(1 / _MAX_FACTOR, seen_s / expected_s))
-            replica.factor += (ratio - replica.factor) / _MEMORY
-            self._stale.add(index)
+            self._factor[index] += (ratio - self._factor[index]) / _MEMORY
+            self._stale.append(index)
 
     def _grow(self, ids: list[ReplicaId], degrees: list[int]) -> None:
         """Take in replicas after those that are known, loaded with nothing and closed until they are seen."""
-        self.replicas += [ReplicaLoad(self._cost_of(tp)) for tp in degrees[len(self.ids) :]]
+        known = len(self.ids)
         self.ids = ids
         self.index = {replica_id: index for index, replica_id in enumerate(ids)}
-        self._base_s: Floats = np.array([each.base_s for each in self.replicas])
-        self._per_seq_s: Floats = np.array([each.per_seq_s for each in self.replicas])
-        self._per_context_s: Floats = np.array([each.per_context_s for each in self.replicas])
-        self.prefill_s: Floats = np.array([each.prefill_s for each in self.replicas])
+        costs = self._coefficients = [self._cost_of(tp) for tp in degrees]
+        self._base_s = np.array([cost.decode_base_s for cost in costs])
+        self._per_seq_s = np.array([cost.decode_per_seq_s for cost in costs])
+        self._per_context_s = np.array([cost.decode_per_context_token_s for cost in costs])
+        self.prefill_s = np.array([cost.prefill_per_token_s for cost in costs])
         state = np.zeros((14, len(ids)))
-        self._state: Floats = state
+        state[:, :known] = self._state
+        state[4, known:] = 1.0
+        state[5, known:] = np.inf
+        self._state = state
         self.all_open = False
-        self._num, self._context_tokens, self._weight, self._weight_less = state[:4]
-        self._factor, self._closed, self._per_capacity, self._per_seq_limit = state[4:8]
+        self.num, self.context_tokens, self.weight, self.weight_less = state[:4]
+        self._factor, self.closed, self._per_capacity, self._per_seq_limit = state[4:8]
         self._now_s, self._fixed_s, self._least_crowded, self._held_tokens = state[8:12]
         self._peers, self._peer_tokens = state[12:]  # of other routers
-        self._stale.update(range(len(ids)))
+        self._stale = list(range(len(ids)))
 
     def _cost_of(self, tp: int) -> ReplicaCost:
         """Of a degree that the experiment did not name: the nearest that it did. The speed is learned anyway."""
-        return self._costs[min(self._costs, key=lambda known: (abs(log(known / float(tp))), known))]
+        return self._costs[min(self._costs, key=lambda known: (abs(log(known / tp)), known))]

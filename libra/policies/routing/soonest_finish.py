@@ -6,7 +6,7 @@ A replica that comes up may take its whole share at once: while it was away the 
 """
 
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple
+from dataclasses import dataclass
 
 from libra.core.actions import AbortTurn, Action, MigrateTrajectory
 from libra.core.events import Event, MetricsSampled, ReplicaReady, TurnFinished
@@ -17,7 +17,8 @@ from libra.policies.routing.finish_time import Chosen, FinishTimes, RestOf
 from libra.policies.routing.placement import Placement
 
 
-class TurnMoves(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class TurnMoves:
     """Of trajectories in mid-turn. limit: that one poll may move; min_gain: as a share of what staying costs."""
 
     limit: int
@@ -70,7 +71,7 @@ class SoonestFinish:
         yield from self._placement.on_event(event, view)
         limit, min_gain = self._turn_moves.limit, self._turn_moves.min_gain
         if limit and isinstance(event, ReplicaReady):
-            num_gpus = sum([replica.tp for replica in view.replicas.values() if replica.wanted])
+            num_gpus = sum(replica.tp for replica in view.replicas.values() if replica.wanted)
             limit = view.count(Place.GENERATING) * event.tp // max(event.tp, num_gpus)
         for trajectory, replica_id, gain in self.finish.moves(
             self._now, view, self._rest_of, min_gain, limit
@@ -83,7 +84,6 @@ class SoonestFinish:
     ) -> tuple[ReplicaId, str] | MigrateTrajectory | None:
         rest_tokens = self._rest_of(trajectory, 0.0)
         why = f"{self._about}{rest_tokens:.0f} tokens left"
-        chosen: Chosen | MigrateTrajectory | None
         if self.moves is None:
             chosen = self.finish.choose(self._now, trajectory, rest_tokens, view)
         else:

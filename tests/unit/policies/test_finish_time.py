@@ -260,23 +260,6 @@ def test_loads_are_those_of_the_live_trajectories(script):
     assert np.allclose(booked, [loads.context_tokens, loads.weight, loads.weight_less], atol=1e-6)
 
 
-@settings(max_examples=examples(40), deadline=None)
-@given(
-    st.lists(st.tuples(st.floats(1, 30_000), st.integers(1, 5000)), min_size=1, max_size=40),
-    st.sampled_from([0.0, 0.3, 1.0]),
-    st.integers(0, 700),
-    st.sampled_from([None, 0, 1, 2]),
-)
-def test_the_loop_for_few_replicas_gives_the_bits_of_the_arrays(trajectories, care, peers, home):
-    board, times = Board((1, 2, 4)), finish_times(care=care)
-    for rest, tokens in trajectories:
-        replica = put(board, times, rest, tokens)
-        times.on_event(turn(replica=replica, step_s=tokens * 1e-5), board.state)
-        times.on_event(board.happens(ev.PeerLoadsSampled((ReplicaId(0),), (peers,), (peers,))), board.state)
-        asked = rest, tokens + rest / 2, tokens, home
-        assert times._growth_of_few(*asked).tolist() == times._growth(*asked, None)[0].tolist()
-
-
 def test_what_other_routers_have_slows_a_replica_until_it_is_gone():
     """So many of the mean context as make the faster replica the slower one."""
     board, times = Board((4, 1)), finish_times()
