@@ -4,7 +4,6 @@ import asyncio
 import json
 import shutil
 import sys
-import threading
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -52,9 +51,6 @@ def _fill_up(disk: Path, left_bytes: int) -> dict:
             while version == 4 and not version_reached(root / "checkpoints"):
                 await asyncio.sleep(0.01)
             if version == 4:
-                for thread in threading.enumerate():  # or old weights would give their space back later
-                    if thread.name == "removal":
-                        thread.join()
                 ballast.write_bytes(bytes(shutil.disk_usage(disk).free - left_bytes))
             return await super().step(batch, version)
 
