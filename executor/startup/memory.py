@@ -51,9 +51,10 @@ def trainer_fit(plan: RunPlan, gpu_gib: float = 0.0) -> Verdict:
         return Verdict("memory fit", "ok", found)
     gpu_gib = gpu_gib or named.memory_gib
     found += f" of a GPU's {gpu_gib:.1f}"
+    room_gib = gpu_gib
     if plan.layout.colocated:
+        room_gib -= plan.config.engines.sleeping_gib
         found += f", of which a sleeping engine keeps {plan.config.engines.sleeping_gib:g}"
-    room_gib = gpu_gib - plan.config.engines.sleeping_gib * plan.layout.colocated
     doubt_gib = _ESTIMATE_ERROR * (memory.activations_gib + memory.workspace_gib)
     if memory.total_gib - doubt_gib <= gpu_gib:
         return Verdict("memory fit", "ok" if memory.total_gib <= room_gib else "warning", found)
