@@ -79,7 +79,11 @@ class _Table:
 
     def close(self) -> None:
         """Write the footer."""
-        self._writer.close()
+        try:
+            self._writer.close()
+        finally:  # pyarrow leaves it open when the disk is full, and a deleted open file keeps its space
+            if self._writer.file_handle is not None:
+                self._writer.file_handle.close()
 
 
 class RunWriter:

@@ -1,6 +1,7 @@
 """An environment whose reward hangs once, and runs whose disk fills up: `python -m tests.support.troubles DISK N`."""
 
 import asyncio
+import gc
 import json
 import shutil
 import sys
@@ -72,10 +73,12 @@ def _fill_up(disk: Path, left_bytes: int) -> dict:
     result["trained"] = sorted(weights_in(root / "checkpoints" / "step-000008"))
     result["recorded"] = sorted(trained_trajectories(root).trajectory_id)
     shutil.rmtree(root.parent)
+    result["held_by_open_files"] = shutil.disk_usage(disk).used
     return result
 
 
 if __name__ == "__main__":
     count = int(sys.argv[2])
+    gc.disable()  # a file that only the collector closes would free its space during a later run
     for i in range(count):
         print(json.dumps(_fill_up(Path(sys.argv[1]), 4096 * (_MOST_PAGES * i // count))), flush=True)

@@ -137,6 +137,7 @@ def test_a_full_disk_stops_the_run_and_its_checkpoint_resumes(tmp_path, num_size
         assert "No space left on device" in result["why"], result
         assert "\n" not in result["why"]
         assert result["saved"] >= 2
+        assert result["held_by_open_files"] == 0
         assert result["trained"] == result["recorded"] == list(range(64))
 
 
