@@ -121,7 +121,22 @@ def measure(args: argparse.Namespace) -> None:
     traces = plays(args) if "trace" in phases else []
     plan = PLANS[args.plan or ("small" if args.model_shape == "tiny" else "full")]
     out: Path = args.out.resolve()
+    created = [folder for folder in (out, *out.parents) if not folder.exists()]
     out.mkdir(parents=True, exist_ok=True)
+    try:
+        _run_phases(args, phases, traces, plan, out)
+    except UserError:
+        inside = sorted(out.rglob("*"), reverse=True)
+        if created and all(path.is_dir() for path in inside):
+            with contextlib.suppress(OSError):  # another run has written beside it
+                for folder in (*inside, *created):
+                    folder.rmdir()
+        raise
+
+
+def _run_phases(
+    args: argparse.Namespace, phases: Sequence[str], traces: list[Play], plan: Plan, out: Path
+) -> None:
     progress = Progress()
     if "train" in phases:
         run_train(args, plan, out, progress)

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.gpu.__main__ import parser, plays
+from benchmarks.gpu.__main__ import measure, parser, plays
 from benchmarks.gpu.check import durations_s, main, sums
 from benchmarks.gpu.decode import steady_s
 from benchmarks.gpu.engine import Served
@@ -78,6 +78,18 @@ def test_unknown_shapes_and_phases_are_one_line():
     with pytest.raises(UserError, match="--phases: empty"):
         parse_phases(" ,")
     assert parse_phases("trace, decode") == ("decode", "trace")
+
+
+def test_a_refused_phase_leaves_no_folder_and_keeps_earlier_results(tmp_path):
+    def refuse(out):
+        with pytest.raises(UserError, match="--model-shape qwen9"):
+            measure(parser().parse_args(["--phases", "e2e", "--model-shape", "qwen9", "--out", str(out)]))
+
+    refuse(tmp_path / "new" / "out")
+    assert not list(tmp_path.iterdir())
+    (tmp_path / "train.json").write_text("{}")
+    refuse(tmp_path)
+    assert (tmp_path / "train.json").read_text() == "{}"
 
 
 def test_cells_fit_into_the_cache():
