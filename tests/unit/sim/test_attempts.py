@@ -4,6 +4,7 @@ import shutil
 
 import pytest
 
+from executor.store.run_state import RunState
 from libra.errors import UserError
 from sim.attempts import attempts_of, last_attempt
 from sim.replay import runs_below
@@ -49,6 +50,17 @@ def test_a_run_without_a_recorded_attempt_is_one_line(folder):
     for read in (runs_below, open_result, last_attempt):
         with pytest.raises(UserError, match="no attempt at this run has been recorded yet; wait"):
             read(folder)
+
+
+@pytest.mark.parametrize("phase", ["failed", "stopped"])
+@pytest.mark.parametrize("has_folder", [True, False])
+def test_nobody_is_told_to_wait_for_a_run_that_ended_while_it_started(folder, phase, has_folder):
+    shutil.rmtree(folder / "attempts")
+    if has_folder:
+        (folder / "attempts").mkdir()
+    RunState(phase=phase).write(folder)
+    with pytest.raises(UserError, match=f"the run {phase} before any attempt .* executor status {folder}`"):
+        runs_below(folder)
 
 
 def test_a_run_directory_is_itself(tmp_path):
