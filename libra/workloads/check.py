@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from libra.attempts import attempts_of
 from libra.errors import UserError
 from libra.workloads.formats.detect import read_trace
 from libra.workloads.formats.logs import log_files
@@ -150,7 +151,7 @@ def open_trace(path: Path) -> OpenedTrace:
 def _open(path: Path, options: ReadOptions) -> tuple[OpenedTrace, str]:
     """Return the trace and the name of its format."""
     if path.is_dir():
-        if any(path.glob("**/turns.parquet")):
+        if attempts_of(path) or any(path.glob("**/turns.parquet")):
             if options != ReadOptions():
                 raise UserError(f"{path}: is a run, which is read whole and as it is; leave out the options")
             return _open_run(path), "Libra"

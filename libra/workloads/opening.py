@@ -9,7 +9,7 @@ from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.formats.logs import log_files
 from libra.workloads.formats.tokens import tokenizer_source
 from libra.workloads.parquet import RunSource, RunWorkload
-from libra.workloads.recorded import RecordedSource, is_recorded_run
+from libra.workloads.recorded import RecordedSource, is_recorded_run, record_folder
 from libra.workloads.request_trace import RequestTraceSource, RequestTraceWorkload
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource
 from libra.workloads.table import Chunk, WorkloadSource
@@ -94,6 +94,6 @@ def workload_files(config: WorkloadConfig, *, base_dir: Path) -> list[Path]:
         case RequestTraceWorkload():
             return [base_dir / config.path]
         case RunWorkload():
-            return sorted((base_dir / config.path).glob("**/*.parquet"))
+            return sorted(record_folder(base_dir / config.path).glob("**/*.parquet"))
         case _:
             assert_never(config)

@@ -19,6 +19,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from libra.attempts import ATTEMPTS, attempts_of
 from libra.core.ids import Place, Supply
 from libra.errors import UserError
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk
@@ -51,22 +52,48 @@ _TURNS = [
 ]
 
 
+def record_folder(directory: Path) -> Path:
+    """The directory itself, or the one attempt of a real run. Raises UserError if there are several.
+
+    Attempts are not joined, because a resumed run repeats the prompts after its checkpoint.
+    """
+    if (directory / "workload").is_dir() or (directory / "trajectories.parquet").is_file():
+        return directory
+    attempts = attempts_of(directory)
+    if attempts and (pipelines := sorted(directory.glob(f"pipelines/*/{ATTEMPTS}"))):
+        names = ", ".join(path.parent.name for path in pipelines)
+        raise UserError(
+            f"{directory}: is a fleet of {names}; name one pipeline, such as {pipelines[0].parent}"
+        )
+    if len(attempts) > 1:
+        raise UserError(
+            f"{directory}: has {len(attempts)} attempts ({', '.join(path.name for path in attempts)}), each with "
+            f"its own trajectories; name one, such as {attempts[-1]}"
+        )
+    return attempts[0] if attempts else directory
+
+
 def is_recorded_run(directory: Path) -> bool:
-    """Whether the directory holds a run's tables (and not a workload written by `write_chunks`)."""
-    return (directory / "events.parquet").is_file() and not (directory / "workload").is_dir()
+    """Whether the directory has a run's tables (and not a workload written by `write_chunks`).
+
+    Raises as `record_folder`.
+    """
+    return (record_folder(directory) / "events.parquet").is_file() and not (directory / "workload").is_dir()
 
 
 class RecordedSource:
     """See the module. Pull or push as the run was."""
 
     def __init__(self, directory: Path) -> None:
-        self._directory = directory
+        self._directory = record_folder(directory)
         trajectories = self._read("trajectories", _TRAJECTORIES)
         trajectories["source_id"] = self._source_ids(trajectories["trajectory_id"])
         ended = trajectories["place"].isin(_ENDED)
         self.notes = (
             [f"{(~ended).sum()} trajectories did not come to their end: left out"] if not ended.all() else []
         )
+        if any(directory.glob(f"{ATTEMPTS}/.*.partial")):
+            self.notes.append(f"a later attempt of {directory} is running or was killed: left out")
         self._trajectories = trajectories[ended].sort_values("trajectory_id", ignore_index=True)
         if self._trajectories.empty:
             raise UserError(f"{directory}: no trajectory of this run finished; there is nothing to play")
@@ -75,7 +102,7 @@ class RecordedSource:
         self._tool_names = tuple(sorted(names)) or ("",)
         self._groups = self._trajectories["group_id"].unique()
         self._next = 0
-        supply = pq.ParquetFile(directory / "events.parquet").read_row_group(0, columns=["supply"])
+        supply = pq.ParquetFile(self._directory / "events.parquet").read_row_group(0, columns=["supply"])
         self.supply = Supply(supply.column("supply").drop_null()[0].as_py())
 
     def next_chunk(self) -> Chunk | None:

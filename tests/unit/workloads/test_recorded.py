@@ -1,6 +1,7 @@
 """A recorded run, played again, is the workload that it came from."""
 
 import dataclasses
+import shutil
 
 import numpy as np
 import pytest
@@ -9,7 +10,7 @@ from libra.config.document import Document
 from libra.config.resolve import resolve
 from libra.errors import UserError
 from libra.workloads.check import check_trace, drain
-from libra.workloads.opening import open_workload
+from libra.workloads.opening import open_workload, workload_files
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.synthetic import PresetWorkload
 from sim.config import SimConfig
@@ -85,3 +86,29 @@ def test_it_is_described_and_refused_in_one_line(tmp_path):
     (tmp_path / "run" / "turns.parquet").write_bytes(b"no table")
     with pytest.raises(UserError, match=r"turns\.parquet: cannot be read"):
         check_trace(tmp_path / "run")
+
+
+def test_the_folder_of_a_real_run_is_its_only_attempt(tmp_path):
+    real, config = tmp_path / "real", RunWorkload(path="real")
+    run(real / "attempts/001", WORKLOAD)
+    (real / "other.parquet").write_bytes(b"no part of the workload")
+    found = joined(open_workload(config, seed=0, n_samples=1, base_dir=tmp_path))
+    assert len(found["trajectory_id"]) == check_trace(real).num_trajectories == 18
+    assert {path.parent for path in workload_files(config, base_dir=tmp_path)} == {real / "attempts/001"}
+    assert check_trace(real).problems == ()
+    (real / "attempts/.002.partial").mkdir()
+    assert check_trace(real).problems == (f"a later attempt of {real} is running or was killed: left out",)
+
+
+@pytest.mark.parametrize(
+    ("other", "message"),
+    [
+        ("attempts/002", r"has 2 attempts \(001, 002\).* such as .*real/attempts/002$"),
+        ("pipelines/a/attempts/001", "is a fleet of a; name one pipeline, such as .*real/pipelines/a$"),
+    ],
+)
+def test_the_user_chooses_among_several_records_of_a_real_run(tmp_path, other, message):
+    run(tmp_path / "real/attempts/001", WORKLOAD)
+    shutil.copytree(tmp_path / "real/attempts/001", tmp_path / "real" / other)
+    with pytest.raises(UserError, match=message):
+        open_workload(RunWorkload(path="real"), seed=0, n_samples=1, base_dir=tmp_path)
