@@ -18,6 +18,7 @@ from pydantic_core import ErrorDetails
 
 from libra.config.document import Document, KeyPath, Tree
 from libra.errors import UserError
+from libra.workloads.environment import under_simulated
 
 T = TypeVar("T")
 
@@ -56,8 +57,10 @@ def validate(target: type[T], tree: Any, document: Document, place: KeyPath = ()
     except ValidationError as error:
         raise UserError(_explain(target, error.errors(include_url=False), document, place)) from None
     except UserError as error:  # from a dataclass's own checks; it starts with the key path
-        path = tuple(str(error).partition(":")[0].split("."))
-        raise UserError(f"{document.origin(path)}: {error}") from None
+        is_real = document.section(("workload",)).tree.get("kind") == "environment"
+        message = under_simulated(str(error)) if is_real else str(error)
+        path = tuple(message.partition(":")[0].split("."))
+        raise UserError(f"{document.origin(path)}: {message}") from None
 
 
 def take_private(tree: Tree, blocks: Mapping[str, type[Any]], document: Document) -> dict[str, Any]:

@@ -4,7 +4,8 @@ Nobody knows their lengths beforehand, so the simulator plays `simulated` in the
 record of an earlier run.
 """
 
-from dataclasses import dataclass, field
+import re
+from dataclasses import dataclass, field, fields
 from typing import Annotated, Any, Literal
 
 from pydantic import Field
@@ -12,6 +13,13 @@ from pydantic import Field
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.turn_table import TurnTableWorkload
+
+_KEYS = {each.name for kind in (PresetWorkload, TurnTableWorkload, RunWorkload) for each in fields(kind)}
+
+
+def under_simulated(message: str) -> str:
+    """A workload's message, with its keys named as they are written under `workload.simulated`."""
+    return re.sub(rf"(?<![\w/.-])workload\.(?=({'|'.join(_KEYS)})\b)", "workload.simulated.", message)
 
 
 @dataclass(frozen=True, slots=True)

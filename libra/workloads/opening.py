@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import assert_never
 
 from libra.errors import UserError
-from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.environment import EnvironmentWorkload, under_simulated
 from libra.workloads.formats.logs import log_files
 from libra.workloads.formats.tokens import tokenizer_source
 from libra.workloads.parquet import RunSource, RunWorkload
@@ -37,7 +37,13 @@ def open_workload(config: WorkloadConfig, *, seed: int, n_samples: int, base_dir
         case RunWorkload():
             return RunSource(config, base_dir=base_dir)
         case EnvironmentWorkload() if config.simulated is not None:
-            return open_workload(config.simulated, seed=seed, n_samples=n_samples, base_dir=base_dir)
+            try:
+                source = open_workload(config.simulated, seed=seed, n_samples=n_samples, base_dir=base_dir)
+            except UserError as error:
+                raise UserError(under_simulated(str(error))) from None
+            if isinstance(source, TurnTableSource):
+                source.notes = [under_simulated(note) for note in source.notes]
+            return source
         case EnvironmentWorkload():
             raise UserError(
                 "workload.kind: environment plays real episodes, whose lengths are not known in advance; set "

@@ -323,3 +323,20 @@ def test_a_fleet_file_is_sent_to_its_command(tmp_path, capsys, verb):
     assert (
         capsys.readouterr().err == f"error: {path}: is a fleet file; simulate it with `python -m sim fleet`\n"
     )
+
+
+@pytest.mark.parametrize(
+    ("simulated", "key"),
+    [
+        ({"kind": "preset", "preset": "dapo_math", "max_context_tokens": 5}, "max_context_tokens"),
+        ({"kind": "turns", "path": "turns.csv", "repeat": 0}, "repeat"),
+        ({"kind": "turns", "path": "turns.csv", "columns": {"turn": "none"}}, "columns.turn"),
+    ],
+)
+def test_a_key_of_the_simulated_workload_is_named_in_full(tmp_path, refused, simulated, key):
+    file = write_experiment(tmp_path, {"workload": {"kind": "environment", "simulated": simulated}})
+    line = refused("run", file)
+    assert f"workload.simulated.{key}: " in line
+    if "." not in key:  # the others are found when the trace is read
+        number = [text.strip().partition(":")[0] for text in file.read_text().splitlines()].index(key) + 1
+        assert line.startswith(f"{file}:{number}: ")
