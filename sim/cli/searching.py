@@ -5,6 +5,7 @@ import json
 import sys
 from collections.abc import Sequence
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
@@ -197,13 +198,24 @@ def _confirm(
     return content | {"given_tokens_per_s": before.tolist(), "verdict": found["verdict"]}
 
 
+def _write_beside_earlier(path: Path, text: str) -> None:
+    """The user may have edited the file that is there, so one that differs is kept under a free name."""
+    if path.exists() and path.read_bytes() != text.encode():
+        kept = next(each for n in count(1) if not (each := path.with_stem(f"{path.stem}.{n}")).exists())
+        path.rename(kept)
+        print(
+            f"note: the earlier {path.name} differs from the new one, and is kept as {kept}", file=sys.stderr
+        )
+    write_whole(path, text)
+
+
 def _write(
     directory: Path, original: Document, space: Space, standings: Standings, confirmation: dict[str, Any]
 ) -> None:
     ranking = standings.ranking()
     winner = ranking[0]
     body = planned_experiment(original, winner.plan, space.settings(winner)).partition("\n")[2]
-    write_whole(directory / BEST_FILE, f"{_HEADER}: {winner}.\n{body}")
+    _write_beside_earlier(directory / BEST_FILE, f"{_HEADER}: {winner}.\n{body}")
     rows = [
         {
             "setup": str(setup),

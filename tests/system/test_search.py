@@ -85,6 +85,21 @@ def test_an_interrupted_search_resumes_to_the_same_result(tmp_path, monkeypatch,
 
 
 @pytest.mark.slow
+def test_a_search_that_is_continued_keeps_an_edited_winner(tmp_path, capsys):
+    best, edited = tmp_path / "out/best.yaml", {}
+    searched(tmp_path)
+    searched(tmp_path)
+    assert list(best.parent.glob("*.yaml")) == [best]
+    for name, options in (("best.1.yaml", ["--candidates", "6"]), ("best.2.yaml", ["--fresh"])):
+        edited[name] = f"{best.read_text()}description: mine\n"
+        best.write_text(edited[name])
+        searched(tmp_path, *options)
+        assert f"kept as {best.with_name(name)}" in capsys.readouterr().err
+        assert "mine" not in best.read_text()
+    assert {name: best.with_name(name).read_text() for name in edited} == edited
+
+
+@pytest.mark.slow
 def test_a_static_search_switches_off_what_the_experiment_has_on(tmp_path):
     changes = {
         "stream_training": True,
