@@ -36,6 +36,8 @@ _HEADER: Final = "# Written by `python -m sim search`"
 _AS_GIVEN: Final = "as given"
 _SHOWN: Final = 8
 """Setups in the printed ranking; `search.json` has all."""
+_NEGLIGIBLE_PERCENT: Final = 0.05
+"""A smaller difference prints as 0.0 %. Its interval can exclude zero, for seeds may not change a trace's run."""
 _MOST: Final = {"candidates": 10_000, "seeds": 1_000}
 
 
@@ -181,16 +183,25 @@ def _confirm(
     """Print how the winner compares with the experiment as given, and return that for the file."""
     rates = np.array([throughput([each]) for each in best])
     print(f"winner: {winner}")
-    print(f"{rates.mean():,.0f} trained tokens/s over {num_steps} steps on {len(best)} fresh seeds")
-    if (done := min(each.metrics["num_train_steps"] for each in best)) < num_steps:
-        print(f"warning: the prompts ran out at step {done:.0f}; give the workload more", file=sys.stderr)
-    content: dict[str, Any] = {"winner_tokens_per_s": rates.tolist(), "given_tokens_per_s": None}
+    done = int(min(each.metrics["num_train_steps"] for each in best))
+    steps = f"{done} of {num_steps}" if done < num_steps else num_steps
+    print(f"{rates.mean():,.0f} trained tokens/s over {steps} steps on {len(best)} fresh seeds")
+    if done < num_steps:
+        print(f"warning: the prompts ran out at step {done}; give the workload more", file=sys.stderr)
+    content: dict[str, Any] = {
+        "num_steps_done": done,
+        "winner_tokens_per_s": rates.tolist(),
+        "given_tokens_per_s": None,
+    }
     if error := next((each.error for each in given if each.error), ""):
         print(f"the experiment as given fails: {error}")
         return content
     before = np.array([throughput([each]) for each in given])
     found = difference_of_pairs(before, rates, "higher")
     low, high = found["low_percent"], found["high_percent"]
+    if found["verdict"] != "undecided" and abs(found["relative_percent"]) < _NEGLIGIBLE_PERCENT:
+        print(f"no gain: the experiment as given is as fast, within {_NEGLIGIBLE_PERCENT} %")
+        return content | {"given_tokens_per_s": before.tolist(), "verdict": "equal"}
     interval = f" (95 %: {low:+.1f} to {high:+.1f})" if np.isfinite(low) else ""
     print(f"{found['relative_percent']:+.1f} %{interval} against the experiment as given: {found['verdict']}")
     if found["verdict"] == "worse":

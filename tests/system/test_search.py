@@ -8,8 +8,10 @@ from executor.engines.command import Installed
 from executor.startup.memory import trainer_fit
 from libra.config.document import load_document
 from sim.cli.main import main
+from sim.cli.searching import _confirm
 from sim.provenance import Provenance
 from sim.search.space import Space
+from sim.search.trials import Measurement
 from tests.support.full_size import ROOT, for_simulator, slurm_plan, write_full_model
 from tests.system.tiny import files_below, write_experiment
 
@@ -188,3 +190,19 @@ def test_if_every_setup_fails_the_first_reason_is_given(tmp_path, capsys):
     assert last.startswith("error: every setup failed")
     assert "sim.max_sim_s" in last
     assert not (tmp_path / "out/best.yaml").exists()
+
+
+@pytest.mark.parametrize(
+    ("tokens", "verdict", "words"),
+    [(10_004, "equal", "no gain"), (9_996, "equal", "no gain"), (10_010, "better", "+0.1 %")],
+)
+def test_the_confirmation_claims_only_the_gain_and_the_steps_that_there_were(capsys, tokens, verdict, words):
+    given, best = (
+        [Measurement({"trained_output_tokens": each, "makespan_s": 1.0, "num_train_steps": 1.0})] * 5
+        for each in (10_000, tokens)
+    )
+    found = _confirm("a setup", given, best, 3)
+    assert (found["verdict"], found["num_steps_done"]) == (verdict, 1)
+    _, rate, comparison = capsys.readouterr().out.splitlines()
+    assert "over 1 of 3 steps" in rate
+    assert comparison.startswith(words)
