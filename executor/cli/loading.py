@@ -12,6 +12,7 @@ from libra.config.env_table import TASKS, VARIABLES
 from libra.config.examples import find_experiment
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at, value_at
+from libra.errors import UserError
 
 _ENDPOINTS: Final = "executor.engines.endpoints"
 _DATA: Final = f"{TASKS}.data_path"
@@ -28,6 +29,11 @@ def load(args: argparse.Namespace) -> Resolved:
     # A launcher that starts engines has no use for those that a file or variable names for `static`.
     own_engines = [f"{_ENDPOINTS}=[]"] if launcher and args.launcher != "static" else []
     notes = configure(document, [*own_engines, *args.sets, *launcher], "executor")
+    if "fleet" in document.tree:  # from a --set, such as that of examples/run_dual.py
+        raise UserError(
+            f"{args.experiment}: is not a fleet file; run it alone with `python -m executor run`, or name it as "
+            "fleet.dual.experiment in a fleet file (docs/fleet_config.md)"
+        )
     if own_engines and not value_at(document, _ENDPOINTS):
         document.replace(_ENDPOINTS, [], origin_at(document, "executor.launcher"))
     document.tree.pop("sweep", None)

@@ -12,7 +12,7 @@ pass the registration and topology checks. A run records `ResolvedFleet.tree()`,
 
 import os
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from math import inf
 from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
@@ -488,6 +488,7 @@ def resolve_fleet(
     """
     tree = dict(document.tree)
     private = take_private(tree, own_blocks or {}, document)
+    _refuse_experiment_keys(document)
     config = validate(FleetDocument, tree, document)
     if config.fleet.dual is not None:
         given = os.environ if variables is None else variables  # noqa: TID251 - read here and nowhere else
@@ -500,6 +501,22 @@ def resolve_fleet(
     }
     _check_together(config, pipelines, document)
     return ResolvedFleet(config, pipelines, private, document)
+
+
+def _refuse_experiment_keys(document: Document) -> None:
+    """Say where a key of an experiment belongs, if one stands at the top of a fleet file."""
+    fleet = document.section(("fleet",)).tree
+    misplaced = {each.name for each in fields(ExperimentConfig)} - {
+        each.name for each in fields(FleetDocument)
+    }
+    for key in document.tree:
+        if fleet and key in misplaced:
+            path = next((path for path in document.origins if path[:1] == (key,)), (key,))
+            dotted, holder = ".".join(map(str, path)), "dual" if fleet.get("dual") else "pipelines.NAME"
+            raise UserError(
+                f"{document.origin(path)}: {dotted}: is a key of an experiment, not of a fleet; "
+                f"set fleet.{holder}.set.{dotted}"
+            )
 
 
 def _allocator(given: Mapping[str, Any], document: Document) -> dict[str, Any]:

@@ -227,6 +227,22 @@ def test_the_dual_entry_is_strict_and_validates_before_it_imports_torch(entry):
     assert not loaded & {"torch", "vllm", "megatron"}
 
 
+@pytest.mark.parametrize(
+    ("file", "assignment", "message"),
+    [
+        ("executor_cipher_cpu", "fleet.strict=true", "executor_cipher_cpu.yaml: is not a fleet file"),
+        ("fleet/dual_cpu", "total_steps=2", "; set fleet.dual.set.total_steps"),
+        ("fleet/dual_cpu", "trainer.tp=1", "--set trainer.tp: trainer.tp: is a key of an experiment"),
+        ("fleet/two_pipelines", "total_steps=2", "; set fleet.pipelines.NAME.set.total_steps"),
+    ],
+)
+def test_a_fleet_and_an_experiment_are_told_apart(tmp_path, capsys, file, assignment, message):
+    assert main(["run", file, "--out", str(tmp_path / "run"), "--set", assignment]) == 2
+    (line,) = capsys.readouterr().err.splitlines()
+    assert message in line
+    assert not list(tmp_path.iterdir())
+
+
 def test_the_pool_file_of_version_1_opens_whole():
     """A real run of the dual entry wrote it."""
     names, holders = fleet_folder.read_pool(FIXTURES / "pool-v1")
