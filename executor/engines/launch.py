@@ -5,6 +5,7 @@ left and its port is free again.
 """
 
 import asyncio
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -18,6 +19,8 @@ from libra.core.ids import NodeId, ReplicaId
 from libra.errors import UserError
 
 _FIRST_NODE = NodeId(0)
+_SEE_ABOVE = "See root cause above"
+_CAUSE_LINES = 400
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +104,16 @@ class LaunchedEngine:
     def log_tail(self, num_lines: int) -> str:
         """See `RunningEngine`."""
         tail = self.process.log_tail(num_lines)
-        return f"last lines of {self.process.log_path}:\n{tail}" if tail else ""
+        if not tail:
+            return ""
+        cause = _root_cause(self.process.log_tail(_CAUSE_LINES)) if _SEE_ABOVE in tail else ""
+        return f"{cause}last lines of {self.process.log_path}:\n{tail}"
+
+
+def _root_cause(log: str) -> str:
+    """The engine core's error, which the API server's own traceback pushes out of the last lines."""
+    errors = re.findall(r"(?:^| )([\w.]+(?:Error|Exception): .*)", log, re.MULTILINE)
+    return next((f"{error.rstrip('. ')}; " for error in reversed(errors) if _SEE_ABOVE not in error), "")
 
 
 class VllmLauncher:

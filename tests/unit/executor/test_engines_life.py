@@ -1,11 +1,13 @@
 """`VllmEngines` over stand-in servers: weight loads, and the life of a replica."""
 
 import asyncio
+from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import pytest
 
 from executor.engines.errors import EngineStartError
+from executor.engines.launch import LaunchedEngine
 from executor.engines.load_times import LoadTimes
 from executor.testing.fake_engine import FakeConfig
 from libra.config.schema import EngineConfig
@@ -350,3 +352,20 @@ def test_an_engine_that_never_becomes_healthy_is_given_up(tmp_path):
             await world.rollout.engines.boot()
 
     with_rollout(tmp_path, test, boot=False, num_replicas=1, startup_timeout_s=0.05)
+
+
+@pytest.mark.parametrize(
+    "cause", ["ValueError: No available memory", "torch.OutOfMemoryError: CUDA out of memory"]
+)
+def test_the_engine_cores_error_comes_before_the_last_lines(cause):
+    log = [
+        "KeyError: of an earlier start",
+        f"(EngineCore pid=7) ERROR [core.py:1510] {cause}.",
+        *["  File of the API server"] * 60,
+        "RuntimeError: Engine core initialization failed. See root cause above. Failed core proc(s): {}",
+    ]
+    process = SimpleNamespace(log_path="engine.log", log_tail=lambda count: "\n".join(log[-count:]))
+    engine = LaunchedEngine(process, SimpleNamespace(address="127.0.0.1"), 1)
+    assert engine.log_tail(20).splitlines()[0] == f"{cause}; last lines of engine.log:"
+    log.append("ValueError: of the API server")
+    assert engine.log_tail(1) == "last lines of engine.log:\nValueError: of the API server"
