@@ -21,6 +21,7 @@ Phases, in this order; each writes its table into DIR row by row:
 Of an engine also: steps.csv (every step as its scheduler saw it; benchmarks/gpu/step_log.py has the columns),
 requests.csv (every request as this client saw it), facts.json (versions, KV capacity, CUDA graphs, start time).
 All times of both files are of one clock. `python -m benchmarks.gpu.check DIR` compares the two.
+Another engine run into DIR replaces these three, after it has copied the earlier run's files to DIR/earlier/N.
 """
 
 import argparse
@@ -34,7 +35,7 @@ from typing import Any
 
 from benchmarks.gpu.decode import run_decode
 from benchmarks.gpu.engine import Client, installed_vllm, open_requests, start
-from benchmarks.gpu.forms import GRID_COLUMNS, MIXED_COLUMNS, Table
+from benchmarks.gpu.forms import GRID_COLUMNS, MIXED_COLUMNS, Table, keep_earlier
 from benchmarks.gpu.mixed import run_mixed
 from benchmarks.gpu.plan import ENGINE_PHASES, PHASES, PLANS, Plan, parse_phases
 from benchmarks.gpu.progress import Progress
@@ -165,6 +166,8 @@ async def _measure_engine(
 ) -> None:
     """Start an engine, run its phases, stop it."""
     progress.row("engine", f"{' '.join(installed_vllm())}, {args.model_shape}, TP {args.tp}: starting")
+    if kept := keep_earlier(out):
+        progress.row("engine", f"the earlier measurement is kept in {kept}")
     engine, facts = await start(args.model_shape, args.tp, out)
     facts |= {"temperature": args.temperature, "phases_s": {}, "trace_mismatches": {}}
     _write(out, facts)
@@ -191,6 +194,7 @@ async def _measure_engine(
                 progress.row(phase, f"done in {facts['phases_s'][phase]} s")
     finally:
         engine.shutdown()
+        engine.shutdown = lambda: None  # its destructor calls it again, after Python has unloaded vLLM
     progress.row("engine", "stopped")
 
 

@@ -179,8 +179,9 @@ async def start(shape_name: str, tp: int, out: Path) -> tuple[Any, dict[str, Any
         config.scheduler_config.scheduler_cls = f"benchmarks.gpu.scheduler.{logged}"
         engine = AsyncLLM.from_vllm_config(config)
     except Exception as error:
-        text = (str(error).strip().splitlines() or [type(error).__name__])[0]
-        raise UserError(f"the engine did not start: {text}; its own messages are above") from error
+        lines = [line.partition(" [type=")[0].strip() for line in str(error).strip().splitlines()]
+        text = ": ".join(lines[:2]) or type(error).__name__  # pydantic gives the reason in its second line
+        raise UserError(f"the engine did not start: {text}") from error
     ready_s = now_s()
     noted = json.loads(step_log.with_suffix(".json").read_text())
     facts = {

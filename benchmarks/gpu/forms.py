@@ -3,6 +3,8 @@ reads, and a writer that loses nothing when the run is cut short.
 """
 
 import csv
+import itertools
+import shutil
 from collections.abc import Sequence
 from pathlib import Path
 from types import TracebackType
@@ -59,6 +61,21 @@ TRAIN_COLUMNS: Final = (
 """step_s: median; its spread is the slowest less the fastest. peak_gib: of all tensors; activations_gib: of those
 that do not stay between steps; device_gib: in use on the GPU, with CUDA's context and the allocator's cache.
 libra_speedup: in a row of the peer, the trainer's tokens/s over the peer's in the same cell."""
+
+
+_ENGINE_FILES: Final = ("facts.json", "steps.*", "requests.csv", "grid.csv", "mixed.csv", "trace_*.csv")
+
+
+def keep_earlier(out: Path) -> Path | None:
+    """Copy the files of an earlier engine run into a new folder below `out`, and return it."""
+    if not (out / "facts.json").exists():
+        return None
+    kept = next(path for n in itertools.count(1) if not (path := out / "earlier" / str(n)).exists())
+    kept.mkdir(parents=True)
+    for pattern in _ENGINE_FILES:
+        for file in out.glob(pattern):
+            shutil.copy2(file, kept)
+    return kept
 
 
 class Table:

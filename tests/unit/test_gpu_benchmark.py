@@ -13,7 +13,7 @@ from benchmarks.gpu.__main__ import measure, parser, plays
 from benchmarks.gpu.check import durations_s, main, sums
 from benchmarks.gpu.decode import steady_s
 from benchmarks.gpu.engine import Served
-from benchmarks.gpu.forms import REQUEST_COLUMNS, Table
+from benchmarks.gpu.forms import REQUEST_COLUMNS, Table, keep_earlier
 from benchmarks.gpu.plan import FULL, PLANS, fits, parse_phases
 from benchmarks.gpu.shapes import SHAPES, model_config, shape_of, write_model
 from benchmarks.gpu.step_log import (
@@ -26,6 +26,8 @@ from benchmarks.gpu.step_log import (
     work_of,
 )
 from benchmarks.gpu.trace import Turn, random_ids, read_trace
+from benchmarks.gpu.whole_run.e2e import new_folder, plan_for_steps, write_experiment
+from libra.config.document import apply_sets, load_document
 from libra.cost.hardware import find_model
 from libra.cost.serving.fit import TRACE_COLUMNS
 from libra.errors import UserError
@@ -90,6 +92,30 @@ def test_a_refused_phase_leaves_no_folder_and_keeps_earlier_results(tmp_path):
     (tmp_path / "train.json").write_text("{}")
     refuse(tmp_path)
     assert (tmp_path / "train.json").read_text() == "{}"
+
+
+def test_a_refused_setting_does_not_block_its_correction(tmp_path):
+    folder = new_folder(tmp_path / "e2e")
+    document = load_document(write_experiment(folder, FULL.job, "Qwen3-4B", "H200", "weights"))
+    apply_sets(document, ["total_steps=2"])
+    with pytest.raises(UserError, match="--set total_steps=2: this phase stops the run after step 5"):
+        plan_for_steps(document, FULL.job.steps)
+    assert new_folder(folder) == folder
+    (folder / "run").mkdir()
+    with pytest.raises(UserError, match="holds an earlier measurement"):
+        new_folder(folder)
+
+
+def test_another_engine_run_keeps_the_earlier_ones(tmp_path):
+    assert keep_earlier(tmp_path) is None
+    names = ("facts.json", "steps.csv", "grid.csv", "trace_a_c8.csv")
+    for run in ("1", "2"):
+        for name in names:
+            (tmp_path / name).write_text(run)
+        assert keep_earlier(tmp_path) == tmp_path / "earlier" / run
+    for run in ("1", "2"):
+        kept = {file.name: file.read_text() for file in (tmp_path / "earlier" / run).iterdir()}
+        assert kept == dict.fromkeys(names, run)
 
 
 def test_cells_fit_into_the_cache():

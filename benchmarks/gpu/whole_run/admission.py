@@ -14,10 +14,16 @@ import numpy as np
 
 from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.train import require_one_gpu
-from benchmarks.gpu.whole_run.e2e import device_and_model, new_folder, run_steps, write_experiment, write_json
+from benchmarks.gpu.whole_run.e2e import (
+    device_and_model,
+    new_folder,
+    plan_for_steps,
+    run_steps,
+    write_experiment,
+    write_json,
+)
 from benchmarks.gpu.whole_run.job import Job
-from executor.config import resolve_for_executor
-from executor.startup.plan import make_plan
+from executor.startup.plan import RunPlan
 from libra.config.document import apply_sets, load_document
 from libra.config.resolve import resolve
 from libra.record.reader import Run
@@ -43,16 +49,18 @@ def run_admission(args: argparse.Namespace, job: Job, out: Path, progress: Progr
         documents = {kind: document.copy() for kind in _KINDS}
         result: dict[str, Any] = {"model_shape": args.model_shape, "device": device, "sets": args.sets}
         runs: dict[str, Path] = {}
+        plans: dict[str, RunPlan] = {}
         for kind, each in documents.items():
             apply_sets(each, [f"policies.admission.kind={kind}"])
+            plans[kind] = plan_for_steps(each, job.steps)
+        for kind, each in documents.items():
             runs[kind] = folder / f"predicted-{kind}"
             simulate(resolve(each.copy(), {"sim": SimConfig}), runs[kind])
         result["predicted"] = _figures(runs, job)
         write_json(out / "admission.json", result)
         progress.row("admission", f"predicted: {result['predicted']}")
 
-        for kind, each in documents.items():
-            plan = make_plan(resolve_for_executor(each))
+        for kind, plan in plans.items():
             runs[kind] = asyncio.run(run_steps(plan, folder / kind, job.steps, progress, "admission"))
     result["measured"] = _figures(runs, job)
     write_json(out / "admission.json", result)

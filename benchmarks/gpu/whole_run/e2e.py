@@ -30,7 +30,7 @@ from executor.runtime.attempt import execute
 from executor.startup.plan import RunPlan, make_plan
 from executor.startup.preflight import trainer_fit
 from executor.store.run_folder import RunFolder
-from libra.config.document import apply_sets, load_document
+from libra.config.document import Document, apply_sets, load_document
 from libra.config.resolve import resolve
 from libra.core.ids import EndReason
 from libra.core.views import ClusterView
@@ -42,6 +42,8 @@ from sim.replay import replay
 from sim.simulation import simulate
 from sim.validation.validate import action_durations
 
+_INPUTS = ("turns.csv", "experiment.yaml", "fleet.yaml", "config.json")
+"""What a refused phase may have left in its folder."""
 _STAGES = {
     "sleep_s": "SleepReplica",
     "train_s": "StartTrainStep",
@@ -58,7 +60,7 @@ def run_e2e(args: argparse.Namespace, job: Job, out: Path, progress: Progress) -
         device, hardware, model = device_and_model(args, Path(weights))
         document = load_document(write_experiment(folder, job, model, hardware, weights))
         apply_sets(document, args.sets)
-        plan = make_plan(resolve_for_executor(document.copy()))
+        plan = plan_for_steps(document, job.steps)
         trainer_fit(plan)
         simulate(resolve(document, {"sim": SimConfig}), folder / "predicted")
         predicted = step_times(Run.open(folder / "predicted"), job)
@@ -77,6 +79,16 @@ def run_e2e(args: argparse.Namespace, job: Job, out: Path, progress: Progress) -
     progress.row("e2e", f"error of the prediction in %: {figures_line(errors)}")
     if difference:
         raise UserError(f"{attempt} does not replay: {difference}")
+
+
+def plan_for_steps(document: Document, steps: int) -> RunPlan:
+    """The plan of a run that is stopped after `steps`. Raises UserError if it would end by then."""
+    resolved = resolve_for_executor(document.copy())
+    if (total := resolved.experiment.total_steps) <= steps:
+        raise UserError(
+            f"--set total_steps={total}: this phase stops the run after step {steps}; leave it out"
+        )
+    return make_plan(resolved)
 
 
 def _run_with_cpu_times(
@@ -133,7 +145,7 @@ def same_e2e(out: Path, same_job: dict[str, Any]) -> dict[str, float]:
 
 def new_folder(path: Path) -> Path:
     """Make the folder of a phase. Raises UserError if an earlier measurement is there."""
-    if path.exists() and any(path.iterdir()):
+    if path.exists() and any(each.name not in _INPUTS for each in path.iterdir()):
         raise UserError(f"--out: {path} holds an earlier measurement; name another folder")
     path.mkdir(exist_ok=True)
     return path

@@ -24,6 +24,7 @@ from benchmarks.gpu.whole_run.e2e import (
     device_and_model,
     figures_line,
     new_folder,
+    plan_for_steps,
     prediction,
     run_steps,
     write_experiment,
@@ -31,10 +32,8 @@ from benchmarks.gpu.whole_run.e2e import (
 )
 from benchmarks.gpu.whole_run.job import Job, JobEnvironment, reward_of
 from benchmarks.handover import run_shared, step_ends
-from executor.config import resolve_for_executor
 from executor.environments.base import End, Observation, Task, ToolCall
 from executor.fleet.plan import make_fleet_plan, resolve_real_fleet
-from executor.startup.plan import make_plan
 from executor.tools.result import ToolResult
 from libra.config.document import apply_overrides, apply_sets, load_document
 from libra.config.fleet import resolve_fleet
@@ -108,7 +107,7 @@ def run_fleet(args: argparse.Namespace, is_small: bool, out: Path, progress: Pro
     with tempfile.TemporaryDirectory(dir=out, prefix="model-") as weights:
         device, hardware, model = device_and_model(args, Path(weights))
         alone, together = write_files(folder, job, model, hardware, weights, args.sets)
-        single = make_plan(resolve_for_executor(load_document(alone)))
+        single = plan_for_steps(load_document(alone), job.steps)
         shared = make_fleet_plan(resolve_real_fleet(load_document(together)))
         predicted = predict(alone, together, job)
         result = prediction(args, device, job, predicted)

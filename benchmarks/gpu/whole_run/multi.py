@@ -73,6 +73,7 @@ def run_multi(args: argparse.Namespace, job: Job, out: Path, progress: Progress)
         for name, planner in _CHANGES.items():
             size = 3 if planner else 2
             each = _experiment(document, size, planner, args.sets)
+            resolve_for_executor(each.copy())  # a mistake in --set is no failed check
             checks.append((name, size, partial(_train, each, folder / name, bool(planner), progress)))
         for tp in (4, 8) if num_gpus else (2,):
             checks.append((f"tp{tp}", tp, partial(_grid, args, tp, folder / f"tp{tp}")))
