@@ -15,6 +15,7 @@ from executor import access
 from executor.engines import cpu_server
 from executor.engines.config import EnginesConfig
 from executor.launchers.base import import_path
+from libra.config.job.kv_cache import CPU_KV_BYTES
 from libra.config.schema import EngineConfig
 from libra.errors import UserError
 
@@ -22,7 +23,6 @@ SERVED_NAME = "libra"
 _EXTENSION = "executor.vllm_plugins.worker_extension.WorkerExtension"
 _CONNECTOR = "executor.vllm_plugins.kv_connector"
 _CPU_BLOCK = 32
-_CPU_KV_BYTES = 2**28
 _SNAPSHOT_LOADER = "executor.colocation.loader.SnapshotLoader"
 VLLM_RANGE = ((0, 26), (0, 35))
 """The oldest and the newest vLLM against whose argument parser the command is tested."""
@@ -257,10 +257,8 @@ def engine_command(
 
 def _memory_args(device: Device, config: EnginesConfig, spec: EngineSpec) -> list[str]:
     kv_bytes = config.kv_cache_memory_bytes
-    if (
-        device is Device.CPU
-    ):  # its own default is a share of all memory, which several engines cannot all have
-        return ["--kv-cache-memory-bytes", str(kv_bytes or _CPU_KV_BYTES)]
+    if device is Device.CPU:
+        return ["--kv-cache-memory-bytes", str(kv_bytes or CPU_KV_BYTES)]
     # Even with a fixed cache size, vLLM refuses to start unless this share of the GPU is free.
     share = ["--gpu-memory-utilization", str(spec.gpu_memory_utilization)]
     return [*share, "--kv-cache-memory-bytes", str(kv_bytes)] if kv_bytes else share

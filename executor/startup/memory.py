@@ -7,6 +7,7 @@ from typing import Final, Literal, NamedTuple
 
 from executor.startup.plan import RunPlan
 from executor.trainer.spec import running_layout
+from libra.config.job.kv_cache import CPU_KV_BYTES
 from libra.core.ids import NodeId
 from libra.cost.hardware import GIB
 from libra.cost.training.layout import TrainLayout
@@ -109,7 +110,7 @@ def host_parts_gib(plan: RunPlan, node_id: NodeId) -> dict[str, float]:
     if plan.layout.on_gpus:
         rank_gib, engines_gib = GPU_PROCESS_GIB, GPU_PROCESS_GIB * sum(engines)
     else:
-        kv_gib = (plan.config.engines.kv_cache_memory_bytes or 2**28) / GIB
+        kv_gib = (plan.config.engines.kv_cache_memory_bytes or CPU_KV_BYTES) / GIB
         weights_gib = plan.shape.num_params * footprint_of(_layout(plan)).number_bytes / GIB
         rank_gib = plan.memory.total_gib + RANK_GIB
         engines_gib = sum(weights_gib + tp * (kv_gib + ENGINE_GIB) for tp in engines)

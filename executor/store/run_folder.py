@@ -61,6 +61,7 @@ _OPERATIONAL: Final = (
     *(tuple(alias.split(".")) for alias in ALIASES),
     *(("executor", "trainer", key) for key in ("micro_batch_size", "max_seq_length_tokens", "seed")),
     ("cost", "sync", "mode"),
+    ("cost", "rollout", "kv_cache_bytes"),
     ("cost", "train", "recompute_logprobs"),
     ("executor", "trainer", "grpo", "max_empty_batches"),
     ("heterogeneous_rollout", "gpu_memory_utilization"),

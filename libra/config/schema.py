@@ -360,7 +360,14 @@ class ExperimentConfig:
         except UserError as error:
             where = "cost.rollout" if self.cost.rollout.calibrations else "heterogeneous_rollout.instances"
             raise ValueError(f"{where}: {error}") from None
+        sized_in_bytes = self.cost.rollout.kv_cache_bytes and not rollout.engine.num_gpu_blocks_override
         for tp, cost in costs.items():
+            if sized_in_bytes and cost.kv_capacity_tokens < rollout.max_model_len:
+                raise ValueError(
+                    f"cost.rollout.kv_cache_bytes: a replica of tp {tp} has no room for one sequence of "
+                    f"max_model_len {rollout.max_model_len:,} tokens; raise it, or in a real job "
+                    "executor.engines.kv_cache_memory_bytes (both are in bytes)"
+                )
             if cost.kv_capacity_tokens < rollout.engine.block_size:
                 raise ValueError(
                     f"heterogeneous_rollout.engine.block_size: {rollout.engine.block_size} tokens exceed the KV "

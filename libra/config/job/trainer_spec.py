@@ -193,18 +193,20 @@ def _follow_micro_batch_size(document: Document) -> None:
         )
 
 
-def _predates_merging(document: Document) -> bool:
-    """Whether this is a configuration that an early version stored: complete, but with the spellings unmerged."""
+def is_stored(document: Document) -> bool:
+    """Whether this is a configuration that a run stored, which has every key."""
     stored = (
         _REFERENCE,
         "trainer.expert_tensor_parallel_size",
         "trainer.attention",
         "cost.sync.load_fixed_s",
     )
-    has_all = all(
-        value_at(document, key) is not None for key in (*stored, "cost.train.cp_overlap", _FRACTION)
-    )
-    return has_all and value_at(document, IMPLEMENTATION) is None
+    return all(value_at(document, key) is not None for key in (*stored, "cost.train.cp_overlap", _FRACTION))
+
+
+def _predates_merging(document: Document) -> bool:
+    """Whether an early version stored this configuration, with the spellings unmerged."""
+    return is_stored(document) and value_at(document, IMPLEMENTATION) is None
 
 
 def _keep_what_ran(document: Document) -> None:

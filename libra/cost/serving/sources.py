@@ -50,8 +50,12 @@ class RolloutCostConfig:
     """Allow calibrations of different engines, versions or GPUs, and estimates for uncalibrated TP sizes."""
     step_time_factors: dict[int, float] = field(default_factory=dict[int, float])
     """Factors on engine step times by TP size, such as `{4: 1.3}`, to test how a result depends on an estimate."""
+    kv_cache_bytes: int | None = None
+    """KV cache per GPU, priced in bfloat16; null uses the free memory. A real job takes it from its engines."""
 
     def __post_init__(self) -> None:
+        if self.kv_cache_bytes is not None and self.kv_cache_bytes < 1:
+            raise ValueError(f"kv_cache_bytes must be at least 1, got {self.kv_cache_bytes}")
         for tp, factor in self.step_time_factors.items():
             if tp < 1 or not 0.01 <= factor <= 100:
                 raise ValueError(
@@ -87,6 +91,10 @@ def rollout_costs(
         _from_one_source(gpu, model, degrees, gpu_memory_utilization, config),
         config.step_time_factors,
     )
+    if config.kv_cache_bytes is not None:
+        for tp, cost in costs.items():
+            tokens = config.kv_cache_bytes // find_model(model).kv_bytes_per_token(tp)
+            costs[tp] = replace(cost, kv_capacity_tokens=max(1, tokens))
     return {tp: cost.slowed(factors[tp]) if tp in factors else cost for tp, cost in costs.items()}
 
 
