@@ -48,7 +48,9 @@ def check(args: argparse.Namespace) -> int:
         verdicts += [
             trainer_fit(plan),
             host_fit(plan),
-            *before_allocation(plan, job_script(plan, args.experiment, root, args.sets)),
+            *before_allocation(
+                plan, job_script(plan, args.experiment, root, args.sets, cell=getattr(args, "cell", None))
+            ),
         ]
     else:
         verdicts += asyncio.run(_on_nodes(plan, allocation, root))

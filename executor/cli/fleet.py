@@ -40,6 +40,10 @@ from libra.slurm import script
 
 
 def _load(args: argparse.Namespace) -> ResolvedFleet:
+    if getattr(args, "cell", None) is not None:
+        raise UserError(
+            f"--cell {args.cell}: {args.experiment} is a fleet file, which has no cells; leave it out"
+        )
     args.experiment = find_experiment(args.experiment)  # a batch script names the file
     document = load_document(args.experiment)
     apply_sets(document, [*args.sets, *([f"executor.launcher={args.launcher}"] if args.launcher else [])])

@@ -35,7 +35,7 @@ def submit(args: argparse.Namespace) -> int:
     root = run_root(args, resolved)
     plan = make_plan(resolved, None if args.fresh else root)
     resolved, fits = plan.resolved, [trainer_fit(plan), host_fit(plan)]
-    text = job_script(plan, args.experiment, root, args.sets)
+    text = job_script(plan, args.experiment, root, args.sets, cell=getattr(args, "cell", None))
     if args.dry_run:
         for note in notes_of(plan, fits):
             say(note)

@@ -1,11 +1,14 @@
 """From the command line's arguments and the environment to a validated experiment."""
 
 import argparse
+import shlex
 import sys
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Final
 
 from executor.config import resolve_for_executor
+from libra.config.cells import select_cell
 from libra.config.document import Document, load_document
 from libra.config.env import configure
 from libra.config.env_table import TASKS, VARIABLES
@@ -19,12 +22,15 @@ _DATA: Final = f"{TASKS}.data_path"
 
 
 def load(args: argparse.Namespace) -> Resolved:
-    """The experiment with variables and overrides, of which stderr hears. A `sweep:` block is left alone.
+    """The experiment, or one cell of its sweep, with variables and overrides, of which stderr hears.
 
     Raises UserError.
     """
+    _refuse_cell_folder(args.experiment)
     args.experiment = find_experiment(args.experiment)  # a batch script names the file
     document = load_document(args.experiment)
+    if (cell := getattr(args, "cell", None)) is not None:
+        select_cell(document, cell)
     launcher = [f"executor.launcher={args.launcher}"] if args.launcher else []
     # A launcher that starts engines has no use for those that a file or variable names for `static`.
     own_engines = [f"{_ENDPOINTS}=[]"] if launcher and args.launcher != "static" else []
@@ -36,11 +42,25 @@ def load(args: argparse.Namespace) -> Resolved:
         )
     if own_engines and not value_at(document, _ENDPOINTS):
         document.replace(_ENDPOINTS, [], origin_at(document, "executor.launcher"))
+    if cell is None and (axes := document.section(("sweep", "axes")).tree):
+        notes.append(
+            f"warning: {args.experiment}: the sweep over {', '.join(axes)} is ignored, and its base setup is used; "
+            "choose a cell with --cell, or add --set sweep=null"
+        )
     document.tree.pop("sweep", None)
     resolved = resolve_for_executor(document)
     for line in (*notes, *_without_data(document)):
         print(line, file=sys.stderr)
     return resolved
+
+
+def _refuse_cell_folder(path: Path) -> None:
+    """A cell's record has no `executor` block, so only the sweep's file can be run."""
+    folder = path.parent if path.name == "manifest.json" else path
+    if folder.is_dir() and folder.parent.name == "cells" and "seed=" in folder.name:
+        raise UserError(
+            f"{path}: is the record of a sweep's cell; name the sweep's file, with --cell {shlex.quote(folder.name)}"
+        )
 
 
 def _without_data(document: Document) -> Iterator[str]:

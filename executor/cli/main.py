@@ -133,6 +133,11 @@ def _add_experiment(parser: argparse.ArgumentParser) -> None:
         dest="sets",
         help="override a config key; may be repeated",
     )
+    parser.add_argument(
+        "--cell",
+        metavar="AXIS=POINT,...",
+        help="use this cell of the file's sweep, given by its name or folder",
+    )
     parser.add_argument("--out", type=Path, help="folder of the run (default: runs/NAME-real)")
     parser.add_argument(
         "--show-config", action="store_true", help="print every value and where it came from, then stop"

@@ -35,6 +35,7 @@ def job_script(
     *,
     name: str = "",
     cluster: ClusterConfig | None = None,
+    cell: str | None = None,
 ) -> str:
     """The job runs in the current folder, so relative paths keep their meaning. name, cluster: a fleet's."""
     site, cluster = plan.slurm, cluster or plan.resolved.experiment.cluster
@@ -58,6 +59,7 @@ def job_script(
     ]
     argv = [sys.executable, "-m", "executor", "run", str(experiment.resolve()), "--launcher", "slurm"]
     argv += ["--out", str(root.resolve()), *(word for value in sets for word in ("--set", value))]
+    argv += [] if cell is None else ["--cell", cell]
     return script.render(site, name or plan.resolved.experiment.name, job_log(root), options, argv)
 
 

@@ -10,9 +10,10 @@ import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 from urllib.parse import quote
 
+from libra.config.cells import points_of, value_name
 from libra.config.document import Document, apply_overrides
 from libra.config.resolve import Resolved, policy_hash, resolve
 from libra.config.router_files import TREE_PATH, WARM_START
@@ -25,9 +26,6 @@ from libra.record.manifest import file_sha256
 from libra.workloads.opening import workload_files
 from sim.config import SimConfig
 from sim.sweeps.config import MAX_CELLS, SweepConfig
-
-_NOT_AN_AXIS = frozenset({"seed", "sweep"})
-"""The grid sets the seed itself, and a cell has no grid of its own."""
 
 _LONGEST_NAME = 240
 """File systems allow 255 bytes; a cell that is being written has `.` and `.partial` round its name."""
@@ -79,7 +77,7 @@ def expand(document: Document) -> Grid:
         )
     base = document.copy()
     base.tree.pop("sweep", None)
-    points = {axis: _points(axis, given, document) for axis, given in config.axes.items()}
+    points = {axis: points_of(axis, given, document) for axis, given in config.axes.items()}
     _check_size(math.prod(map(len, points.values())), config, document)
     seeds = _seeds(config, document)
     cells: list[Cell] = []
@@ -139,35 +137,6 @@ def file_digests(resolved: Iterable[Resolved]) -> dict[str, str]:
     return digests
 
 
-def _points(axis: str, given: Any, document: Document) -> dict[str, dict[str, Any]]:
-    place = f"{document.origin(('sweep', 'axes', axis))}: sweep.axes.{axis}"
-    if isinstance(given, list):
-        values = cast(list[Any], given)
-        points = {_value_name(value): {axis: value} for value in values}
-        if len(points) != len(values):
-            raise UserError(f"{place}: a value is listed twice; list each once")
-    elif isinstance(given, dict):
-        points = {}
-        for name, overrides in cast(dict[Any, Any], given).items():
-            if not isinstance(overrides, dict):
-                raise UserError(
-                    f"{place}.{name}: a point is a mapping of key paths to values, {{}} for the experiment as it is; "
-                    "null drops a point of the base_config, which has none of this name"
-                    if overrides is None
-                    else f"{place}.{name}: a point is a mapping of key paths to values"
-                )
-            points[str(name)] = {str(key): value for key, value in cast(dict[Any, Any], overrides).items()}
-    else:
-        raise UserError(f"{place}: give a list of values, or a mapping of named points")
-    if not points:
-        raise UserError(f"{place}: the axis has no points, so the grid is empty; name at least one")
-    for overrides in points.values():
-        for key in overrides:
-            if key.partition(".")[0] in _NOT_AN_AXIS:
-                raise UserError(f"{place}: {key} cannot be an axis; seeds are listed in sweep.seeds")
-    return points
-
-
 def _overridden_axes(points: Mapping[str, dict[str, dict[str, Any]]], document: Document) -> Iterator[str]:
     """Yield a warning for each axis whose keys are all replaced by every point of a later axis."""
     for (axis, own), (later, others) in itertools.combinations(points.items(), 2):
@@ -210,7 +179,7 @@ def _seeds(config: SweepConfig, document: Document) -> list[int]:
 
 
 def _baseline(config: SweepConfig, axes: Mapping[str, list[str]], document: Document) -> dict[str, str]:
-    chosen = {axis: _value_name(value) for axis, value in config.baseline.items()}
+    chosen = {axis: value_name(value) for axis, value in config.baseline.items()}
     for axis, name in chosen.items():
         place = f"{document.origin(('sweep', 'baseline', axis))}: sweep.baseline.{axis}"
         if axis not in axes:
@@ -220,10 +189,6 @@ def _baseline(config: SweepConfig, axes: Mapping[str, list[str]], document: Docu
     if chosen:
         return chosen
     return {axis: names[0] for axis, names in itertools.islice(axes.items(), 1)}
-
-
-def _value_name(value: Any) -> str:
-    return str(value) if isinstance(value, (int, float, str, bool)) else repr(value)
 
 
 def _cell_name(point: Mapping[str, str], seed: int, document: Document) -> str:

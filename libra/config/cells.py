@@ -1,0 +1,75 @@
+"""The points of a `sweep:` block. The simulator runs all their combinations, and the executor one of them."""
+
+from pathlib import Path
+from typing import Any, cast
+from urllib.parse import quote, unquote
+
+from libra.config.document import Document, apply_overrides
+from libra.config.validate import nearest_hint
+from libra.errors import UserError
+
+_NOT_AN_AXIS = frozenset({"seed", "sweep"})
+"""The grid sets the seed itself, and a cell has no grid of its own."""
+
+
+def points_of(axis: str, given: Any, document: Document) -> dict[str, dict[str, Any]]:
+    """The overrides of each point of an axis, by the point's name. Raises UserError."""
+    place = f"{document.origin(('sweep', 'axes', axis))}: sweep.axes.{axis}"
+    if isinstance(given, list):
+        values = cast(list[Any], given)
+        points = {value_name(value): {axis: value} for value in values}
+        if len(points) != len(values):
+            raise UserError(f"{place}: a value is listed twice; list each once")
+    elif isinstance(given, dict):
+        points = {}
+        for name, overrides in cast(dict[Any, Any], given).items():
+            if not isinstance(overrides, dict):
+                raise UserError(
+                    f"{place}.{name}: a point is a mapping of key paths to values, {{}} for the experiment as it is; "
+                    "null drops a point of the base_config, which has none of this name"
+                    if overrides is None
+                    else f"{place}.{name}: a point is a mapping of key paths to values"
+                )
+            points[str(name)] = {str(key): value for key, value in cast(dict[Any, Any], overrides).items()}
+    else:
+        raise UserError(f"{place}: give a list of values, or a mapping of named points")
+    if not points:
+        raise UserError(f"{place}: the axis has no points, so the grid is empty; name at least one")
+    for overrides in points.values():
+        for key in overrides:
+            if key.partition(".")[0] in _NOT_AN_AXIS:
+                raise UserError(f"{place}: {key} cannot be an axis; seeds are listed in sweep.seeds")
+    return points
+
+
+def value_name(value: Any) -> str:
+    """The name of a point that is given as a value."""
+    return str(value) if isinstance(value, (int, float, str, bool)) else repr(value)
+
+
+def select_cell(document: Document, cell: str) -> None:
+    """Apply the points that `cell` names, and its seed if it has one. Raises UserError.
+
+    cell: `axis=point,...,seed=0`, percent-encoded, or the path of a folder of that name.
+    """
+    place, axes = f"--cell {cell}", document.section(("sweep", "axes")).tree
+    if not axes:
+        raise UserError(
+            f"{place}: {document.source} has no sweep.axes; name the sweep's file, or leave out --cell"
+        )
+    pairs = [part.partition("=") for part in Path(cell).name.split(",")]
+    chosen = {unquote(axis): unquote(point) for axis, _, point in pairs}
+    if len(chosen) != len(pairs) or chosen.keys() - {"seed"} != axes.keys():
+        form = ",".join(f"{quote(axis, safe='')}=POINT" for axis in axes)
+        raise UserError(f"{place}: name one point of each axis, as in {form}, or give a cell's folder")
+    for axis, given in axes.items():
+        points, name = points_of(axis, given, document), chosen[axis]
+        if name not in points:
+            raise UserError(f"{place}: {name} is not a point of {axis}{nearest_hint(name, list(points))}")
+        apply_overrides(
+            document, points[name], f"{document.origin(('sweep', 'axes', axis, name))}: {axis}={name}"
+        )
+    if (seed := chosen.get("seed")) is not None:
+        if not seed.isdecimal():
+            raise UserError(f"{place}: the seed must be a whole number of at least 0, not {seed!r}")
+        document.replace("seed", int(seed), "--cell")
