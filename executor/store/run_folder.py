@@ -31,6 +31,7 @@ from executor.config import resolve_for_executor
 from executor.store.checkpoints import Checkpoints, Progress, read_progress, version_reached
 from executor.store.journal import recover
 from libra import atomic
+from libra.attempts import ATTEMPTS, RUN_FILE, STATE_FILE
 from libra.config.document import Document
 from libra.config.job.trainer_spec import ALIASES
 from libra.config.router_files import EVIDENCE_FOLDER
@@ -155,14 +156,12 @@ def _at(tree: Any, path: tuple[str, ...]) -> Any:
 RUN_VERSION = 1
 """The format of `run.json`, of `steps.jsonl` and of the folder's layout."""
 SOURCES = WORLD_PACKAGES["executor"]
-RUN_FILE = "run.json"
-STATE_FILE = "status.json"
 PLANS_FILE = "plans.json"
 STOP_FILE = "stop"
 LOCK_FILE = ".lock"
 CHECKPOINTS = "checkpoints"
 _DONE = (EndReason.STEPS_DONE, EndReason.COMPLETED)
-_FOLDERS = ("attempts", CHECKPOINTS, "weights", "logs", EVIDENCE_FOLDER)
+_FOLDERS = (ATTEMPTS, CHECKPOINTS, "weights", "logs", EVIDENCE_FOLDER)
 _OUTPUTS = ("final", ".final.partial", "samples", "tensorboard", "wandb", "eval.jsonl", "eval.partial")
 _FILES = ("steps.jsonl", "steps.partial", STATE_FILE, STOP_FILE, PLANS_FILE)
 _FRESH = "--fresh, which deletes this run and its checkpoints"
@@ -325,7 +324,7 @@ class RunFolder:
 
     def next_attempt(self) -> Path:
         """Directory for the record of this attempt."""
-        attempts = self.root / "attempts"
+        attempts = self.root / ATTEMPTS
         attempts.mkdir(exist_ok=True)
         recover(attempts)
         for leftover in attempts.glob(".*.partial"):  # of an attempt that was killed

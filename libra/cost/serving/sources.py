@@ -92,8 +92,9 @@ def rollout_costs(
         config.step_time_factors,
     )
     if config.kv_cache_bytes is not None:
+        shape = find_model(model)
         for tp, cost in costs.items():
-            tokens = config.kv_cache_bytes // find_model(model).kv_bytes_per_token(tp)
+            tokens = config.kv_cache_bytes // shape.kv_bytes_per_token(tp)
             costs[tp] = replace(cost, kv_capacity_tokens=max(1, tokens))
     return {tp: cost.slowed(factors[tp]) if tp in factors else cost for tp, cost in costs.items()}
 
