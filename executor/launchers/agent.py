@@ -21,7 +21,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from executor.launchers.cgroups import memory_limit_bytes
-from executor.launchers.port_pool import PortPool, can_bind
+from executor.launchers.port_pool import PortPool, can_bind, reserve_port
 from executor.launchers.watchdog import Watchdog
 from libra.errors import UserError
 
@@ -54,8 +54,7 @@ class Agent:
 
     def any_port(self) -> int:
         """See `Node`."""
-        with socket.create_server((self._address, 0)) as server:
-            return int(server.getsockname()[1])
+        return reserve_port(self._address)
 
     def network_env(self, with_nccl: bool = True) -> dict[str, str]:
         """Variables that keep gloo and NCCL on the interface of the node's address, unless the user has set them."""

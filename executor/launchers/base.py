@@ -82,7 +82,7 @@ class Node(Protocol):
         ...
 
     async def any_port(self) -> int:
-        """One that the kernel finds free, for a server that listens at once."""
+        """One that the kernel finds free, reserved for a server that listens within a minute."""
         ...
 
     async def look(self, paths: Sequence[str]) -> dict[str, Any]:

@@ -86,6 +86,16 @@ class PortPool:
         return port in self._locks
 
 
+def reserve_port(host: str) -> int:
+    """A free port of the kernel's choice, which it gives to no other socket for a minute.
+
+    A closed connection leaves the port in TIME_WAIT. Only a server that names it and sets SO_REUSEADDR can bind it.
+    """
+    with socket.create_server((host, 0)) as server, socket.create_connection(server.getsockname()):
+        server.accept()[0].close()  # the end that closes first goes into TIME_WAIT
+        return int(server.getsockname()[1])
+
+
 def check_host(host: str) -> None:
     """Refuse, in one line, an address on which no server of this machine could listen, whatever the port."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:

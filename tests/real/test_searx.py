@@ -8,7 +8,6 @@ import contextlib
 import json
 import os
 import signal
-import socket
 import subprocess
 import time
 import urllib.request
@@ -20,6 +19,7 @@ from executor.datasets import samples
 from executor.datasets.corpus import page_of
 from executor.datasets.rows import Row
 from executor.environments.builtin.search_r1 import SearchR1, SearchR1Config
+from executor.launchers.port_pool import reserve_port
 from executor.tools.search.base import search_tool
 from executor.tools.search.fts5 import build_index
 from executor.tools.search.searxng import SearxngConfig, SearxngSearch
@@ -45,9 +45,7 @@ def address(tmp_path_factory):
     build_index(
         (page_of(Row(row)) for row in samples.corpus_rows(COUNT, 0)), folder / "corpus.sqlite"
     ).close()
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = reserve_port("127.0.0.1")
     settings = folder / "settings.yml"
     settings.write_text(json.dumps(_settings(Path(place.stdout.strip()), folder / "corpus.sqlite", port)))
     variables = os.environ | {"SEARX_SETTINGS_PATH": str(settings)}

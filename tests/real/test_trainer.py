@@ -5,7 +5,6 @@ gradients, log-probs and weights under every layout; checkpoints that change it;
 import asyncio
 import dataclasses
 import math
-import socket
 import threading
 from datetime import timedelta
 from pathlib import Path
@@ -14,6 +13,7 @@ import numpy as np
 import pytest
 
 from executor.cli.main import main
+from executor.launchers.port_pool import reserve_port
 from executor.tiny_model import make_tiny_model
 from executor.trainer.batch import TrainBatch
 from executor.trainer.buckets import buckets
@@ -183,8 +183,7 @@ def tp2_checkpoint(models, plain_steps, tmp_path_factory):
         await client.publish(3, "disk", out)
         await client.publish(3, "direct")
         info = await client.weight_info()
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+        port = reserve_port("127.0.0.1")
         # The engine asks for version 3 after training has moved on.
         still = tuple(dataclasses.replace(s, reward=1.0) for s in batch_of(4).samples)
         idle = await client.step(TrainBatch(still), 4)
@@ -206,8 +205,7 @@ def tp2_checkpoint(models, plain_steps, tmp_path_factory):
             await client.push(4, 4)
 
         # An engine that joins and then takes nothing costs its transfer, and not the trainer.
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
+        port = reserve_port("127.0.0.1")
         silent = asyncio.create_task(asyncio.to_thread(join, port))
         await client.init_direct(5, "127.0.0.1", port, 2, timeout_s=5.0)
         with pytest.raises(UserError, match="sending version 3 to replica 5 failed"):
@@ -277,8 +275,7 @@ def test_tied_embeddings_over_a_pipeline_and_a_mixture_of_experts(models, tmp_pa
         await client.save(tmp_path / "checkpoints" / "step-000002" / "trainer")
         # All stages' weights arrive through one group, whose only sender is rank 0.
         await client.publish(2, "direct")
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port, received = free.getsockname()[1], {}
+        port, received = reserve_port("127.0.0.1"), {}
         engine = asyncio.create_task(asyncio.to_thread(receive, port, await client.weight_info(), received))
         await client.init_direct(0, "127.0.0.1", port, 2, bucket_bytes=BUCKET_BYTES)
         await client.push(0, 2)

@@ -4,7 +4,6 @@ import contextlib
 import os
 import shutil
 import signal
-import socket
 import subprocess
 import sys
 import sysconfig
@@ -15,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from executor.launchers.port_pool import reserve_port
 from executor.tiny_model import make_tiny_model
 from libra.record.reader import Run
 from sim.attempts import last_attempt
@@ -62,8 +62,7 @@ def variables(tmp_path_factory):
     folder = tmp_path_factory.mktemp("engines")
     model = make_tiny_model(folder / "tiny")
     start = manual.blocks("Start an engine by hand")[0].command
-    with socket.create_server(("127.0.0.1", 0)) as one, socket.create_server(("127.0.0.1", 0)) as other:
-        ports = [each.getsockname()[1] for each in (one, other)]
+    ports = [reserve_port("127.0.0.1") for _ in range(2)]
     with contextlib.ExitStack() as stack:
         engines = {}
         for port in ports:

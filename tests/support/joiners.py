@@ -10,13 +10,13 @@ import json
 import multiprocessing
 import os
 import signal
-import socket
 import sys
 import time
 from datetime import timedelta
 from pathlib import Path
 from typing import NamedTuple
 
+from executor.launchers.port_pool import reserve_port
 from executor.trainer.batch import TrainBatch
 from executor.trainer.spec import TrainerConfig, TrainerSpec, running_layout
 from libra.errors import UserError
@@ -212,18 +212,11 @@ def run_joiner(rank, root, name, port, index, core_port):
         (folder / f"failed-{index}").write_text(str(error))
 
 
-def free_ports(count):
-    listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [listener.getsockname()[1] for listener in listeners]
-    for listener in listeners:
-        listener.close()
-    return ports
-
-
 def run_scenario(root, name):
     _, config, faults, _ = ALL[name]
     (root / name).mkdir()
-    fork, (port, *ports) = multiprocessing.get_context("fork").Process, free_ports(1 + len(faults))
+    fork = multiprocessing.get_context("fork").Process
+    port, *ports = (reserve_port("127.0.0.1") for _ in range(1 + len(faults)))
     layout = running_layout(config)
     core = [fork(target=run_core, args=(rank, root, name, port)) for rank in range(layout.num_gpus)]
     joiners = [

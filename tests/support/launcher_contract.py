@@ -111,7 +111,10 @@ class LauncherContract:
                         await theirs.take_port()
                     await ours.give_back(first + 1)
                     assert await theirs.take_port() == first + 1
-                socket.create_server((ours.address, await ours.any_port())).close()
+                # Replicas that sync weights at the same time all get their ports before the first listens.
+                reserved = {await ours.any_port() for _ in range(400)}
+                assert len(reserved) == 400
+                socket.create_server((ours.address, reserved.pop())).close()
                 assert (await ours.look([__file__, "/nowhere"]))["missing"] == ["/nowhere"]
 
         asyncio.run(body())

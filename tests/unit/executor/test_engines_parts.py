@@ -23,7 +23,7 @@ from executor.engines.features import Features, from_openapi
 from executor.engines.launch import StaticLauncher
 from executor.engines.turns import SlotLedger
 from executor.engines.wire import GenerateRequest, generate_body, read_messages, refusal
-from executor.launchers.port_pool import PortPool, check_host, parse_ports
+from executor.launchers.port_pool import PortPool, check_host, parse_ports, reserve_port
 from executor.vllm_plugins import kv_files
 from libra.config.schema import EngineConfig
 from libra.errors import UserError
@@ -56,9 +56,9 @@ def test_what_is_no_port_is_refused_in_one_line(text):
 
 def test_a_busy_port_is_skipped_or_refused_where_it_was_named(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as server:
-        busy = server.getsockname()[1]
-        pool = PortPool(f"{busy},{busy + 1}" if busy < 65535 else f"{busy},{busy - 1}")
-        assert pool.take() != busy
+        busy, free = server.getsockname()[1], reserve_port("127.0.0.1")
+        pool = PortPool(f"{busy},{free}")
+        assert pool.take() == free
         with pytest.raises(UserError, match=rf"all 2 of {busy}.*are busy"):
             pool.take()
         with pytest.raises(UserError, match=f"ports: {busy} on 127.0.0.1 is busy"):
@@ -69,8 +69,7 @@ def test_a_busy_port_is_skipped_or_refused_where_it_was_named(tmp_path):
 
 
 def test_a_port_is_given_to_one_pool_at_a_time_even_before_anybody_listens(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port = server.getsockname()[1]
+    port = reserve_port("127.0.0.1")
     first, second = PortPool(str(port)), PortPool(str(port))
     assert (first.num_free(), first.take()) == (1, port)
     assert first.num_free() == 0
