@@ -165,3 +165,12 @@ def test_what_needs_several_gpus_is_rehearsed_with_a_verdict_each(tmp_path):
     assert {row["check"]: row["verdict"] for row in found} == dict.fromkeys(
         ("sync", "swap", "join", "tp2"), "passed"
     )
+
+
+def test_a_misspelt_setting_is_refused_before_any_check_of_several_gpus(tmp_path):
+    done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "multi", "--set", "batch_sise=8")
+    assert done.returncode == 2
+    (line,) = done.stderr.splitlines()
+    assert "batch_sise" in line
+    assert "batch_size" in line
+    assert not (tmp_path / "multi.json").exists()
