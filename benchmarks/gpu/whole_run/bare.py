@@ -15,6 +15,7 @@ from benchmarks.gpu.shapes import shape_of, write_model
 from benchmarks.gpu.train import own_process
 from benchmarks.gpu.whole_run.e2e import new_folder, same_e2e, write_json
 from benchmarks.gpu.whole_run.job import Job
+from libra.config.job.kv_cache import CPU_KV_BYTES
 
 
 def run_bare(args: argparse.Namespace, job: Job, out: Path, progress: Progress) -> None:
@@ -36,7 +37,7 @@ def _measure(folder: Path, job: Job, on_cpu: bool) -> dict[str, float]:
     set_environment(on_cpu, folder / "steps.csv")
     from vllm import LLM, SamplingParams
 
-    cpu: dict[str, Any] = {"block_size": 32, "kv_cache_memory_bytes": 2**28, "enforce_eager": True}
+    cpu: dict[str, Any] = {"block_size": 32, "kv_cache_memory_bytes": CPU_KV_BYTES, "enforce_eager": True}
     engine: Any = LLM(
         str(folder),
         load_format="dummy",
