@@ -30,7 +30,6 @@ markdown_extensions:
 nav:
   - Start:
       - Install and glossary: index.md
-      - advise.md
       - tutorial.md
       - advise.md
       - status.md
