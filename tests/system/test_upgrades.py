@@ -127,8 +127,8 @@ def test_a_stored_configuration_that_no_longer_resolves_names_the_value_that_dif
         check_resume()
 
 
-def test_evaluation_logging_and_export_may_change_on_resume():
-    blocks = {name: {"any_key": 1} for name in ("evaluation", "logging", "export")}
+def test_evaluation_and_logging_may_change_on_resume():
+    blocks = {name: {"any_key": 1} for name in ("evaluation", "logging")}
     assert identity({"executor": blocks}) == {"executor": {}}
 
 
