@@ -95,9 +95,8 @@ class RecordedSource:
             ].fillna(0)
             self._has_forks = bool(trajectories["forked_tokens"].any())
         ended = trajectories["place"].isin(_ENDED)
-        self.notes = (
-            [f"{(~ended).sum()} trajectories did not come to their end: left out"] if not ended.all() else []
-        )
+        unfinished = f"{(~ended).sum()} trajectories were unfinished when the run ended, and are left out"
+        self.notes = [] if ended.all() else [unfinished]
         if any(directory.glob(f"{ATTEMPTS}/.*.partial")):
             self.notes.append(f"a later attempt of {directory} is running or was killed: left out")
         self._trajectories = trajectories[ended].sort_values("trajectory_id", ignore_index=True)

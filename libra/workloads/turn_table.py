@@ -91,7 +91,8 @@ def read_columns(
     if tool_column is not None:
         tool_names, tool = _tools(table, tool_column, rows)
     latency = _optional(table, "tool_latency_s", rows)
-    _note(notes, int(np.isnan(latency).sum()), "turns without tool_latency_s: 0 s")
+    has_call = ~np.roll(is_first, -1) | (np.array(tool_names)[tool] != NO_TOOL)
+    _note(notes, int((np.isnan(latency) & has_call).sum()), "turns without tool_latency_s: 0 s")
     known = np.full(len(rows), -1) if shared_tokens is None else shared_tokens[rows]
     if "shared_tokens" in table.columns:
         given = np.minimum(_optional(table, "shared_tokens", rows), np.roll(prompt + output, 1))
@@ -106,7 +107,7 @@ def read_columns(
         prefix_tokens=np.where(known >= 0, np.minimum(known, prompt), prefix),
         tool=tool,
         tool_latency_s=np.nan_to_num(latency, nan=0.0),
-        tool_status=_statuses(table, rows, latency, tool_timeout_s, notes),
+        tool_status=_statuses(table, rows, has_call, latency, tool_timeout_s, notes),
         payload_tokens=_payloads(table, rows, prompt, output, is_first, notes),
         tool_names=tool_names,
         notes=tuple(notes),
@@ -171,10 +172,15 @@ def _prefixes(
 
 
 def _statuses(
-    table: Table, rows: Ints, latency: Floats, tool_timeout_s: float | None, notes: list[str]
+    table: Table,
+    rows: Ints,
+    has_call: npt.NDArray[np.bool_],
+    latency: Floats,
+    tool_timeout_s: float | None,
+    notes: list[str],
 ) -> Ints:
     ok = table.flags("tool_ok")[rows] if "tool_ok" in table.columns else np.full(len(rows), np.nan)
-    _note(notes, int(np.isnan(ok).sum()), "turns without tool_ok: success")
+    _note(notes, int((np.isnan(ok) & has_call).sum()), "turns without tool_ok: success")
     status = np.where(ok == 0.0, _FAILURE, _SUCCESS)
     marked = np.zeros(len(rows), dtype=np.bool_)
     if "timeout" in table.columns:
@@ -205,7 +211,7 @@ def _payloads(
     elif "payload_chars" in table.columns:
         recorded = np.floor(_optional(table, "payload_chars", rows) / CHARS_PER_TOKEN + 0.5)
     missing = np.isnan(recorded)
-    _note(notes, int(missing.sum()), "turns without payload: growth of the next prompt")
+    _note(notes, int(missing.sum()), "turns have no payload size, so the growth of the next prompt is used")
     return np.rint(np.where(missing, grown, recorded)).astype(np.int64)
 
 

@@ -159,7 +159,9 @@ def _prepare_framework(
         document, needs = executor_job(replace(job, total_steps=steps), pricing, source.path.stem, workload)
         apply_overrides(document, inputs.speculation, "--acceptance")
         prepared.executor = LibraStudy(document, document, keep=("pool", "router", "admission"))
-        prepared.assumptions += [f"in the file for Libra's executor, {' and '.join(needs)}"] * bool(needs)
+        prepared.assumptions += [
+            f"in libra.yaml, the job for Libra's executor, {' and '.join(needs)}"
+        ] * bool(needs)
     except UserError as error:
         prepared.assumptions.append(
             f"Libra's executor is left out: {str(error).removeprefix('the job: ')[:160]}"

@@ -68,11 +68,15 @@ def compare(args: argparse.Namespace) -> int:
     from sim.results import RunResult, compare_runs
 
     first, second = (RunResult(last_attempt(Path(run))) for run in args.runs)
-    print(compare_runs(first, second).to_string(index=False, float_format="{:,.4g}".format))
+    print(compare_runs(first, second).to_string(index=False, float_format=_four_digits))
     for name, run in (("a", first), ("b", second)):
         for line in filter(None, (run.costs, *(f"warning: {warning}" for warning in run.warnings))):
             print(f"{name}: {line}", file=sys.stderr)
     return 0
+
+
+def _four_digits(value: float) -> str:
+    return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.4g}"
 
 
 def listing(args: argparse.Namespace) -> int:

@@ -102,9 +102,8 @@ def plan(args: argparse.Namespace) -> int:
     for note in notes:
         print(f"note: workload: {note}", file=sys.stderr)
     methods = [(cost.tp, cost.method) for cost in problem.replicas]
-    print(
-        describe_costs(methods, training=True, error=error_of(experiment, problem.replicas)), file=sys.stderr
-    )
+    error = error_of(experiment, problem.replicas)
+    print(describe_costs(methods, training=True, error=error, experiments=[experiment]), file=sys.stderr)
     for warning in _warnings(resolved, problem, sizes, best):
         print(f"warning: {warning}", file=sys.stderr)
     if args.write is not None:

@@ -281,5 +281,8 @@ def _write(
     write_whole(directory / RESULT_FILE, json.dumps(content, indent=2, allow_nan=False) + "\n")
     experiment = space.resolved(winner).experiment
     methods = [(tp, cost.method) for tp, cost in experiment.rollout_costs().items()]
-    print(describe_costs(methods, training=True, error=error_of(experiment)), file=sys.stderr)
+    print(
+        describe_costs(methods, training=True, error=error_of(experiment), experiments=[experiment]),
+        file=sys.stderr,
+    )
     print(f"experiment: {directory / BEST_FILE}", file=sys.stderr)

@@ -53,7 +53,8 @@ def plot_differences(
     better = direction(shown[0][0].metric)
     axis_label = f"difference in {name}{f' [{unit}]' if unit else ''}"
     ax.set_xlabel(axis_label if better == "neutral" else f"{axis_label}; {better} is better")
-    against = baselines[0] if len(baselines) == 1 and len(baselines[0]) <= 20 else "the baseline"
+    is_name = len(baselines) == 1 and len(baselines[0]) <= 20 and any(map(str.isalpha, baselines[0]))
+    against = baselines[0] if is_name else "the baseline"
     ax.set_title(legible(f"Against {against}"))
     note(ax, "circle: mean, line: 95 % interval, dot: one seed")
     return figure

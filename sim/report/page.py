@@ -1,6 +1,7 @@
 """One self-contained HTML page: inline style, figures as data URIs, nothing fetched, every text escaped."""
 
 import json
+import re
 from base64 import b64encode
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
@@ -69,7 +70,11 @@ def warnings(lines: Iterable[str]) -> str:
 
 def statements(texts: Mapping[str, str]) -> str:
     """Paragraphs that each begin with a name in bold."""
-    return "\n".join(f"<p><b>{escape(name)}.</b> {escape(text)}</p>" for name, text in texts.items())
+    return "\n".join(f"<p><b>{escape(name)}.</b> {_with_code(text)}</p>" for name, text in texts.items())
+
+
+def _with_code(text: str) -> str:
+    return re.sub(r"`([^`]+)`", r"<code>\1</code>", escape(text))
 
 
 def links(paths: Iterable[str]) -> str:

@@ -66,9 +66,8 @@ def _try(found: Bottleneck, run: Run) -> Bottleneck:
         ):
             times = f"{number(after['makespan_s'])} s instead of {number(before['makespan_s'])} s"
             return replace(found, settings=settings, alternatives=(), simulated=times + part)
-    return replace(
-        found, settings={}, alternatives=(), simulated="the setting that usually helps gains nothing"
-    )
+    outcome = "Libra simulated the usual remedy, and it gains nothing"
+    return replace(found, settings={}, alternatives=(), simulated=outcome)
 
 
 def _shortened(run: Run) -> tuple[dict[str, Any], str]:

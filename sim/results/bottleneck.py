@@ -50,7 +50,7 @@ class Bottleneck:
         sets = " and ".join(f"{key}={_shown(value)}" for key, value in self.settings.items())
         if sets:
             return f"{self.cause}; try {sets} ({self.simulated and 'simulated: '}{self.simulated or 'not simulated'})"
-        tried = f"{self.simulated} in a simulation; " if self.simulated else ""
+        tried = f"{self.simulated}; " if self.simulated else ""
         return f"{self.cause}; {tried}" + (
             f"consider {self.advice} (not simulated)" if self.advice else _SEARCH
         )

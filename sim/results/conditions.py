@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from operator import attrgetter
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -11,6 +12,7 @@ from libra.config.job._margins import describe_error
 from libra.cost.hardware import find_gpu
 
 if TYPE_CHECKING:  # it loads pandas, which a refusal need not wait for
+    from libra.config.schema import ExperimentConfig
     from libra.record.reader import Run
 
 _METHODS: Final = {
@@ -19,6 +21,9 @@ _METHODS: Final = {
     "table": "from a table (operator-level estimates, not calibrated)",
     "analytic": "analytic (datasheet and model shape, not calibrated)",
 }
+_ENGINE_FACTORS: Final = "cost.rollout.step_time_factors"
+_FACTORS: Final[Mapping[str, object]] = {_ENGINE_FACTORS: {}, "cost.train.time_factor": 1}
+"""The keys that scale modelled times, with the values that change nothing."""
 _OLD_SOURCES: Final = (
     ("analytic:", "analytic"),
     ("(measured)", "measured"),
@@ -85,7 +90,10 @@ def costs_line(runs: Sequence[Run]) -> str:
         fitted = any(run.manifest.get("calibration_id") for run in runs)
         return "costs: measured (fitted to a recorded run)" if fitted else ""
     training, error = any(setting(run, "train_gpus") for run in runs), largest_error(runs)
-    return describe_costs(methods, training=training, error=error)
+    factors = [
+        key for key, neutral in _FACTORS.items() if any(setting(run, key, neutral) != neutral for run in runs)
+    ]
+    return _describe(methods, training, error, factors)
 
 
 def largest_error(runs: Sequence[Run]) -> Mapping[str, Any] | None:
@@ -95,9 +103,27 @@ def largest_error(runs: Sequence[Run]) -> Mapping[str, Any] | None:
 
 
 def describe_costs(
-    methods: Iterable[tuple[int, str]], *, training: bool, error: Mapping[str, Any] | None = None
+    methods: Iterable[tuple[int, str]],
+    *,
+    training: bool,
+    error: Mapping[str, Any] | None = None,
+    experiments: Sequence[ExperimentConfig] = (),
 ) -> str:
-    """The line of `costs_line` for pairs of TP degree and method, and for a `cost_error`."""
+    """The line of `costs_line` for pairs of TP degree and method, a `cost_error`, and the experiments' factors."""
+    factors = [
+        key
+        for key, neutral in _FACTORS.items()
+        if any(attrgetter(key)(each) != neutral for each in experiments)
+    ]
+    return _describe(methods, training, error, factors)
+
+
+def _describe(
+    methods: Iterable[tuple[int, str]],
+    training: bool,
+    error: Mapping[str, Any] | None,
+    factors: Sequence[str],
+) -> str:
     degrees: dict[str, list[str]] = {}
     for tp, method in sorted(set(methods)):
         degrees.setdefault(_METHODS.get(method, method), []).append(str(tp))
@@ -105,6 +131,11 @@ def describe_costs(
         f"{text} at TP {', '.join(tps)}" if len(degrees) > 1 else text for text, tps in degrees.items()
     ]
     rest = "; training and weight sync are analytic" if training else ""
+    if factors:
+        engines = [
+            text.replace(", not calibrated", "") if _ENGINE_FACTORS in factors else text for text in engines
+        ]
+        rest += f"; times are scaled by {' and '.join(factors)}"
     rest += f"; {describe_error(error, training=training)}" if error else ""
     return f"costs: engine steps are {' and '.join(engines)}{rest}"
 

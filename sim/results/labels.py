@@ -125,20 +125,21 @@ def interval(row: PairedDifference) -> str:
 def sentence(row: PairedDifference) -> str:
     """The comparison in plain words, with its interval and number of pairs."""
     where = _where(row.others)
-    against = f"{row.baseline_point}{where}"
+    point, baseline = (_named(row.axis, each) for each in (row.point, row.baseline_point))
+    against = f"{baseline}{where}"
     seeds = _seeds(row)
     if row.num_pairs == 0:
-        return f"{row.point} cannot be compared with {against}: no seed finished for both."
+        return f"{point} cannot be compared with {against}: no seed finished for both."
     if row.verdict == "unequal work":
-        return f"{row.point} cannot be ranked against {against}: {row.caveat}."
+        return f"{point} cannot be ranked against {against}: {row.caveat}."
     if row.verdict == "equal":
-        return f"{row.point} and {against} have the same {label(row.metric).name} ({seeds})."
+        return f"{point} and {against} have the same {label(row.metric).name} ({seeds})."
     bounds = f"95 % interval {interval(row)}{_unit(row)}, {seeds}"
     if row.method == "none":
         bounds = "one seed, so no interval and no verdict"
         if row.num_missing:
             bounds += f"; {row.num_missing} left out"
-    text = f"{row.point} {_change(row)} {against} ({bounds})"
+    text = f"{point} {_change(row)} {against} ({bounds})"
     if row.verdict == "too close to call":
         return f"{text}: too close to call, because {row.caveat}."
     if row.verdict == "undecided":
@@ -157,6 +158,11 @@ def _change(row: PairedDifference) -> str:
 def _unit(row: PairedDifference) -> str:
     unit = "%" if isfinite(row.relative_percent) else label(row.metric).unit
     return f" {unit}" if unit else ""
+
+
+def _named(axis: str, point: str) -> str:
+    """Return a point's name, with its axis where it is a bare value such as 1 or true."""
+    return f"{axis}={point}" if re.fullmatch(r"[-+.\de]*\d|true|false|null", point, re.IGNORECASE) else point
 
 
 def _where(others: Mapping[str, str]) -> str:

@@ -159,7 +159,9 @@ def regret_notes(sweep: Sweep) -> list[str]:
         return ["no regret: no axis of this sweep changes the router"]
     notes: list[str] = []
     if not oracle_point(sweep, axis):
-        notes.append(f"no regret to the oracle: no point of {axis} has the router {ORACLE}")
+        notes.append(
+            f"to compare with the oracle, add a point with scheduler_type: {ORACLE} to the axis {axis}"
+        )
     found = regrets(sweep)
     if not any(row.to_bound for row in found):
         notes.append("no distance to the bound: these records have no makespan_bound_s")

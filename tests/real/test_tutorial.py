@@ -32,7 +32,10 @@ def test_a_trace_and_a_router_go_from_simulation_to_training_and_back(tmp_path):
     assert {turn.reason for turn in turns} == {"its prompt's replica"}
     assert {turn.replica_id for turn in turns} == {0, 1}
 
-    assert "all actions equal" in follow(6, tmp_path)["libra replay runs/real"]
+    printed = follow(6, tmp_path)
+    assert "all actions equal" in printed["libra replay runs/real"]
+    assert "not calibrated" not in printed["libra compare runs/calibrated runs/real"]
+    assert Run.open(tmp_path / "runs/recorded").summary["num_train_steps"] == 6
     calibrated = Run.open(tmp_path / "runs/calibrated")
     assert calibrated.summary["num_train_steps"] == 6
     assert "time_factor" in (tmp_path / "job.yaml").read_text()

@@ -7,6 +7,7 @@ from libra.config.document import Document
 from libra.config.job._profiles import with_profile, with_recorded_costs
 from libra.cost.hardware import catalogue
 from libra.errors import UserError
+from sim.cli.main import main
 from sim.results.conditions import setting
 from sim.results.labels import sentence
 from tests.system.tiny import write_experiment
@@ -22,6 +23,18 @@ def test_a_profile_sets_each_of_its_keys(tmp_path, name):
     for key, value in catalogue("profiles")[name].items():
         assert setting(record, key) == value
     assert setting(record, "trainer.implementation") == ("libra" if name == "libra" else "generic")
+
+
+def test_runs_and_plans_name_the_factors_that_scale_their_costs(tmp_path, capsys):
+    uncalibrated = {"hardware_config": "H800"}
+    plain = sim.run(write_experiment(tmp_path, uncalibrated), record="summary").costs
+    assert ("not calibrated" in plain, "scaled by" in plain) == (True, False)
+    factors = {"cost.rollout.step_time_factors": {1: 2.0, 2: 2.0}, "cost.train.time_factor": 0.5}
+    path = write_experiment(tmp_path, uncalibrated | factors)
+    assert main(["plan", str(path)]) == 0
+    for line in (capsys.readouterr().err, sim.run(path, record="summary").costs):
+        assert f"scaled by {' and '.join(factors)}" in line
+        assert "not calibrated" not in line
 
 
 def test_the_experiment_overrides_its_profile(tmp_path):

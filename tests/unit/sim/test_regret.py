@@ -111,7 +111,7 @@ def test_one_seed_decides_nothing_and_says_so(make_sweep, tmp_path):
 
 def test_without_an_oracle_a_line_says_so_and_the_bound_stays(make_sweep, tmp_path):
     sweep = sweep_of(tmp_path / "s", make_sweep, {"x": 110.0, "y": 120.0})
-    assert "no regret to the oracle: no point of policy has the router oracle" in sweep.table()
+    assert "add a point with scheduler_type: oracle to the axis policy" in sweep.table()
     assert regret_rows(sweep)[0][3] == "over bound %"
 
 

@@ -103,6 +103,12 @@ def test_three_seeds_say_that_the_interval_is_students(make_sweep, tmp_path):
     assert "Student t" in sweep.table()
 
 
+def test_a_bare_value_is_named_with_its_axis(make_sweep, tmp_path):
+    (row,) = SweepResult(make_sweep(tmp_path / "s", {"0": 1.0, "1": 1.5}, seeds=3)).differences()
+    assert sentence(row).startswith("policy=1 makes ")
+    assert "than policy=0 on " in sentence(row)
+
+
 def test_sentences_are_plain_words(sweep_dir):
     mixed, uniform = (sentence(row) for row in SweepResult(sweep_dir).differences())
     assert mixed.startswith("fast makes ")

@@ -44,8 +44,7 @@ def test_a_small_table_in_full(tmp_path):
     assert c.payload_tokens.tolist() == [5, 0, 3, 4]
     assert np.isnan(c.reward).all()
     assert src.notes == [
-        "1 turns without tool_latency_s: 0 s",
-        "2 turns without tool_ok: success",
+        "1 turns without tool_ok: success",  # a last turn that names no tool has no call to describe
         "no task column: every trajectory is its own prompt",
         "2 trajectories without reward",
     ]
@@ -57,7 +56,7 @@ def test_required_columns_alone_suffice(tmp_path):
     assert c.output_tokens.tolist() == [1, 4]
     assert c.payload_tokens.tolist() == [19, 0]
     assert "1 turns with 0 output tokens count as 1" in src.notes
-    assert "2 turns without payload: growth of the next prompt" in src.notes
+    assert "2 turns have no payload size, so the growth of the next prompt is used" in src.notes
 
 
 def test_rewritten_history_shortens_the_prefix(tmp_path):
