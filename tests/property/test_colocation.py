@@ -11,6 +11,7 @@ from libra.record.reader import Run
 from sim.replay import replay
 from tests.property.sim_experiments import Small, experiments, run_in
 from tests.property.test_sim_runs import check_conservation, check_replicas, check_staleness
+from tests.support.examples import examples
 
 
 def colocated(small: Small) -> Small:
@@ -45,7 +46,7 @@ def checked_run(folder, small, reason):
 
 
 @pytest.mark.slow
-@settings(max_examples=60, deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
+@settings(max_examples=examples(60), deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 @given(small=experiments(training=True).map(colocated))
 def test_rollout_and_training_never_overlap_and_the_run_replays(tmp_path_factory, small):
     folder = tmp_path_factory.mktemp("colocated")

@@ -1,4 +1,4 @@
-"""How many examples property tests try: a fixed third by default, and all, at random, under `make soak`."""
+"""How many examples property tests try: a fixed quarter by default, and all, at random, under `make soak`."""
 
 import os
 
@@ -9,7 +9,7 @@ IS_SOAK = bool(os.environ.get("LIBRA_SOAK"))
 
 def examples(full: int) -> int:
     """Return `max_examples` for a test that tries `full` examples in a soak run."""
-    return full if IS_SOAK else max(full // 3, min(full, 10))
+    return full if IS_SOAK else max(full // 4, min(full, 10))
 
 
 def load_profile() -> None:

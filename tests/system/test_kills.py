@@ -73,7 +73,11 @@ def test_killed_and_started_again(folder, experiment, undisturbed, attempt):
     pd.testing.assert_frame_equal(summary(out), summary(undisturbed))
 
 
-@pytest.mark.parametrize("everybody", [True, False], ids=["the whole group", "the parent alone"])
+@pytest.mark.parametrize(
+    "everybody",
+    [True, pytest.param(False, marks=pytest.mark.soak)],
+    ids=["the whole group", "the parent alone"],
+)
 def test_interrupted_and_started_again(folder, experiment, undisturbed, everybody):
     rng = np.random.default_rng(7 + everybody)
     out = folder / f"interrupted{everybody}"

@@ -54,7 +54,7 @@ def test_ours_is_within_five_points_of_the_optimum_at_each_coupling(tmp_path, ca
 @pytest.mark.parametrize(
     ("preset", "couplings"),
     [
-        ("tau_dialogue", ["0.3"]),
+        (PRESET, ["0.3"]),
         pytest.param("tau_dialogue", ["0.3", "0.9"], marks=pytest.mark.soak),
         pytest.param("terminal_agent", ["0.3", "0.9"], marks=pytest.mark.soak),
     ],
