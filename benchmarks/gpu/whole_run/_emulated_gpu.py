@@ -46,7 +46,8 @@ class EmulatedGpu(UniProcExecutor):
 
     def _init_executor(self) -> None:
         super()._init_executor()
-        scheduler, given = self.vllm_config.scheduler_config, self.vllm_config.additional_config
+        scheduler = self.vllm_config.scheduler_config
+        given: Any = self.vllm_config.additional_config
         scheduler.async_scheduling = True  # vLLM turns it off on a CPU
         self._cost: ReplicaCost | None = None
         if given.get("gpu"):
