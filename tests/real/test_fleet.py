@@ -66,6 +66,23 @@ def for_peer(commands: list[dict]) -> list[dict]:
     return [c for c in commands if c["type"] == "SleepRank" and not c["reason"].startswith(c["pipeline_id"])]
 
 
+def shared_gpus(commands: list[dict], rollout: dict[str, str]) -> set[int]:
+    """Return the GPUs that both pipelines got, and check that no replica was awake on a GPU that was granted."""
+    awake, granted = set(), {name: set() for name in rollout}
+    for command in commands:
+        name, kind = command["pipeline_id"], command["type"]
+        if kind == "GrantGpus":
+            gpus = {gpu for gpu in range(4) if command["gpus"] >> gpu & 1}
+            assert not gpus & {gpu for _, gpu in awake}, command
+            granted[name] |= gpus
+        elif kind in ("WakeRank", "SleepRank"):
+            replica = name, int(rollout[name].split(",")[command["rank"]])
+            awake = awake | {replica} if kind == "WakeRank" else awake - {replica}
+        elif kind == "StopPipeline":
+            awake = {replica for replica in awake if replica[0] != name}
+    return set.intersection(*granted.values())
+
+
 def assert_each_prompt_once(folder: Path, num_steps: int) -> None:
     assert [row["version"] for row in steps_of(folder)] == list(range(1, num_steps + 1))
     assert sorted(trained_trajectories(folder).trajectory_id) == list(range(num_steps * 32))
@@ -118,7 +135,12 @@ def test_the_dual_drivers_topologies(tmp_path, model, monkeypatch, gpus):
     )
     entry = ("examples/run_dual.py", "--config")
     command = Command("fleet/dual_cpu.yaml", model, tmp_path / "run", *sets, entry=entry)
-    assert bool(for_peer(assert_ends(command, 0))) == bool(gpus)
+    commands = assert_ends(command, 0)
+    rollout = dict(zip(("mp1", "mp2"), gpus[1::2] or ("0,1", "2,3"), strict=True))
+    assert bool(shared_gpus(commands, rollout)) == bool(gpus)
+    # Under partial overlap the pipelines may happen to take turns, and then neither has to put the other to sleep.
+    if len(set(rollout.values())) == 1 or not gpus:
+        assert bool(for_peer(commands)) == bool(gpus)
     assert [(folder.name, len(steps_of(folder))) for folder in folders(command)] == [("mp1", 3), ("mp2", 3)]
 
 

@@ -105,6 +105,7 @@ def test_only_lack_of_memory_is_a_result(monkeypatch):
         train_step.measure(cell)
 
 
+@pytest.mark.soak
 def test_whole_steps_are_measured_beside_their_prediction(tmp_path):
     done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "e2e")
     assert done.returncode == 0, done.stdout[-4000:] + done.stderr[-4000:]
