@@ -130,13 +130,24 @@ class KvBudget:
             self._remove(trajectory_id)
             for home in self._accounts:  # Those without a replica wait for room anywhere.
                 self._resume(home, view)
-        if len(self._homes) > view.num_active:  # No event tells of a drop.
-            self.rebalance(view)
+        self._forget_dropped(view)
+
+    def must_wait(self, trajectory: TrajectoryView, view: ClusterView) -> bool:
+        """Enter a trajectory's context after a tool call, and return whether its next turn has to wait."""
+        self.count(trajectory, view)
+        if not self.is_paused(trajectory.trajectory_id):
+            return False
+        self._forget_dropped(view)  # Otherwise it could wait for a trajectory that causes no more events.
+        return self.is_paused(trajectory.trajectory_id)
 
     def is_overfull(self, view: ClusterView) -> bool:
         """Whether the paused contexts alone would fill the caches."""
         paused = sum(account.paused_tokens for account in self._accounts.values())
         return paused > 0 and paused > self._pool(view)
+
+    def _forget_dropped(self, view: ClusterView) -> None:
+        if len(self._homes) > view.num_active:  # No event tells of a drop.
+            self.rebalance(view)
 
     def _remove(self, trajectory_id: TrajectoryId) -> bool:
         """Whether it was paused."""
@@ -186,11 +197,9 @@ class HeldRouting:
         budget = self._budget
         if isinstance(event, ev.ToolReturned):
             trajectory = view.trajectories.get(event.trajectory_id)
-            if trajectory is not None and not trajectory.migrating:
-                budget.count(trajectory, view)
-                if budget.is_paused(event.trajectory_id):
-                    self._held[event.trajectory_id] = event
-                    return self._with_resumed(now, (), view)
+            if trajectory is not None and not trajectory.migrating and budget.must_wait(trajectory, view):
+                self._held[event.trajectory_id] = event
+                return self._with_resumed(now, (), view)
         elif isinstance(event, ev.TurnFinished):
             budget.learn(event)
         if budget.resumed:

@@ -6,9 +6,11 @@ import pytest
 
 import sim
 from libra.core import events as ev
+from libra.core.ids import EndReason
 from libra.errors import PolicyError, UserError
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
 from sim.replay import replay
+from tests.property.sim_experiments import Small, run_in
 
 PRESSED = {
     "name": "pressed",
@@ -118,3 +120,24 @@ def test_a_cache_can_be_given_a_size_in_blocks_if_that_fits():
     assert sim.run(PRESSED, set=few | {key: 4000}).replicas["kv_capacity_tokens"].tolist() == [64000]
     with pytest.raises(UserError, match=r"room for [\d,]+ KV blocks; lower engine.num_gpu_blocks_override"):
         sim.run(PRESSED, set={key: 10**6})
+
+
+def test_the_last_trajectory_does_not_wait_for_the_room_of_a_dropped_one(tmp_path):
+    """The second outgrows the cache and is dropped while the third is in its first turn."""
+    turns = {"a": [1, 2, 3, 4], "b": [49, 92, 127], "c": [1, 2]}
+    trace = "trajectory_id,turn,prompt_tokens,output_tokens,tool_latency_s\n" + "".join(
+        f"{name},{turn},{tokens},{7 if tokens == 127 else 1},0\n"
+        for name, prompts in turns.items()
+        for turn, tokens in enumerate(prompts)
+    )
+    engine = {"max_num_seqs": 1, "max_num_batched_tokens": 16, "block_size": 4}
+    tree = PRESSED | {
+        "n_samples": 1,
+        "max_concurrent_rollouts": 2,
+        "heterogeneous_rollout": {"instances": [{"tp": 2}], "max_model_len": 250, "engine": engine},
+        "workload": {"kind": "turns", "path": "trace.csv"},
+        "policies": {"admission": {"kind": "kv_aware"}},
+        "sim": {"metrics_period_s": 0.0},
+    }
+    reason, _ = run_in(tmp_path, Small(tree, trace, kv_tokens=130))
+    assert reason is EndReason.COMPLETED
