@@ -75,8 +75,8 @@ $(STAMPS)/compiled: pyproject.toml | $(VENV)/bin/python
 	@mkdir -p $(STAMPS) && touch $@ $(STAMPS)/base
 
 test:  ## lint, types, import contracts, all tests, notebooks, real engines; ends with the time of each stage
-	+@tools/stages.sh install:100+install-system:100 test-fast:700+lint:30,types:200 install-real:150 \
-	  test-real:1100+notebooks:500
+	+@tools/stages.sh install:100+install-system:100 test-fast:800+lint:30,types:250 install-real:130 \
+	  test-real:1020+notebooks:500
 
 test-fast: $(STAMPS)/dev  ## every test that needs no real engine
 	$(PYTEST) -rsfE --durations=30 -m "not real" tests
