@@ -123,7 +123,7 @@ bench: $(STAMPS)/dev  ## the speed gates that count calls and events, which no l
 	$(PY) -m benchmarks.planner --gate
 
 bench-timed: $(STAMPS)/dev uncompiled  ## the speed gates that compare CPU times; for an idle machine
-	$(PY) -m benchmarks.engine --case step48 --reps 3 --gate
+	$(PY) -m benchmarks.engine --case step48 --reps 7 --gate
 	$(PY) -m benchmarks.scale --reps 3 --gate
 	$(PY) -m benchmarks.driver --gate
 	$(PY) -m benchmarks.routing --gate
