@@ -17,6 +17,7 @@ from typing import Any, Final, Literal
 import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample
+from pydantic_core import PydanticSerializationError, to_json
 
 from executor import access
 from executor.engines._transport import BATCHED, GENERATE, Transport, stock_transport
@@ -138,7 +139,9 @@ class EngineHttp:
         try:
             async with (
                 asyncio.timeout(timeout_s),
-                self._session.request(method, self.base_url + path, json=body, params=params) as response,
+                self._session.request(
+                    method, self.base_url + path, data=_payload(body), params=params
+                ) as response,
             ):
                 if response.status >= 400:
                     raise _refusal(self.base_url + path, response.status, await response.read())
@@ -553,6 +556,17 @@ class EngineClient:
         params: dict[str, str] | None = None,
     ) -> Any:
         return await self._http.json(method, path, timeout_s=timeout_s, body=body, params=params)
+
+
+def _payload(body: Any) -> aiohttp.Payload | None:
+    """Encode a JSON body. For a long prompt's token ids, `to_json` is four times as fast as `json.dumps`."""
+    if body is None:
+        return None
+    try:
+        data = to_json(body)
+    except PydanticSerializationError:  # Text with a lone surrogate is not UTF-8, and needs escapes.
+        data = json.dumps(body).encode()
+    return aiohttp.BytesPayload(data, content_type="application/json")
 
 
 async def is_up(client: EngineClient, timeout_s: float = _HEALTH_TIMEOUT_S) -> bool:

@@ -8,6 +8,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
+from pydantic_core import from_json
+
 from executor.environments.base import Message
 
 MODEL: Final = "policy"
@@ -109,10 +111,18 @@ def decoded(text: str) -> Any:
     return text
 
 
+def _parsed(data: bytes) -> Any:
+    """`from_json` is faster on a long history, but refuses lone surrogates and deep nesting, which are valid."""
+    try:
+        return from_json(data)
+    except ValueError:
+        return json.loads(data)
+
+
 def read_body(data: bytes) -> dict[str, Any]:
     """Raises ApiError unless the data is a JSON object."""
     try:
-        body = json.loads(data)
+        body = _parsed(data)
     except (ValueError, RecursionError) as error:
         raise ApiError(f"The request's body is not valid JSON ({error}).") from None
     if not isinstance(body, dict):
