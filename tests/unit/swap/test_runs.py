@@ -168,10 +168,25 @@ def test_a_layout_that_failed_to_start_twice_is_declined(swaps):
 
 
 def test_a_version_that_only_the_old_trainer_held_reaches_a_new_engine(swaps):
+    def hold_the_next_sync(run):
+        """Step 20 waits for the new engine, which would otherwise start on version 20 if it is slow."""
+        turns, view = run.world._weights.turns, run.driver.controller.view
+        take_turn = turns.step
+
+        async def after_the_start(settle):
+            while run.trainer.version == 19 and sum(r.status == "ready" for r in view.replicas.values()) < 2:
+                await asyncio.sleep(0.01)
+            await settle()
+
+        turns.step = lambda settle: take_turn(partial(after_the_start, settle))
+
     sets = ("train_gpus=4", "heterogeneous_rollout.instances=[{tp: 4}]", forced(2, [4, 2]))
     sets += ("executor.weight_sync.mode=direct", "sync_interval=10", "max_head_offpolicyness=12")
     run = swaps.run(
-        *sets, f"{PLANNER}.warmup_steps=11", until=lambda _: swaps.cluster.server(0).engine.weights >= 30
+        *sets,
+        f"{PLANNER}.warmup_steps=11",
+        until=lambda _: swaps.cluster.server(0).engine.weights >= 30,
+        on_driver=hold_the_next_sync,
     )
     assert "write kept 10" in run.trainer.calls
     assert [each.weight_version for each in events_of(run.outcome.attempt, ev.ReplicaReady)] == [0, 10]
