@@ -109,7 +109,11 @@ class Cluster(FakeLauncher):
         if len(plan.gpus) != plan.tp:
             self.wrong.append(f"{owner} has GPUs {plan.gpus}")
         self.take(owner, plan.node_id, plan.gpus)
-        running = await super().launch(plan, model_path)
+        try:
+            running = await super().launch(plan, model_path)
+        except asyncio.CancelledError:  # a launch that is cancelled leaves no process
+            self.leave(owner)
+            raise
         stop = running.stop
 
         async def slowly(grace_s):
