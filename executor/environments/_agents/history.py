@@ -39,21 +39,12 @@ class History(Generic[T]):
 
     def __init__(self) -> None:
         self._roots: list[tuple[Any, Node[T]]] = []
-        self._last: tuple[Node[T] | None, list[ChatMessage], list[Node[T]]] = None, [], []
 
     def path(self, tools: Any, messages: Sequence[ChatMessage]) -> list[Node[T]]:
         """Return the node of each prefix of the messages; item i stands for the first i + 1."""
         if (node := next((root for known, root in self._roots if known == tools), None)) is None:
             self._roots.append((tools, node := Node()))
-        root, messages = node, list(messages)
-        last_root, last_messages, path = self._last
-        if last_root is root and path and messages[: len(path)] == last_messages:
-            node = path[-1]  # Most calls extend the one before them.
-        else:
-            path = []
-        path = path + [node := node.child(message) for message in messages[len(path) :]]
-        self._last = root, messages, path
-        return path
+        return [node := node.child(message) for message in messages]
 
 
 def tool_outcome(answer: dict[str, Any], next_messages: Sequence[Any]) -> tuple[str, bool]:
