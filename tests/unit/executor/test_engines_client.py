@@ -5,8 +5,10 @@ import math
 
 import aiohttp
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 
-from executor.engines.client import EngineClient, is_up, new_session
+from executor.engines.client import EngineClient, EngineHttp, is_up, new_session
 from executor.engines.errors import (
     EngineTimeout,
     EngineUnreachable,
@@ -56,6 +58,23 @@ def test_a_turn_comes_back_whole_with_logprobs_and_times(config):
         assert (result.queue_s is None) == config.generate
 
     with_server(test, config)
+
+
+@pytest.mark.parametrize("path", ["weights/v1", "poids/\u00e9t\u00e9/\U0001f600", "not_utf8_\udce9/v1"])
+def test_a_request_body_arrives_unchanged(path):
+    sent = {"path": path, "token_ids": list(PROMPT), "temperature": 0.7, "seed": 2**63 - 1, "stop": None}
+
+    async def echo(request):
+        return web.json_response([request.content_type, await request.json()])
+
+    async def body():
+        app = web.Application()
+        app.router.add_post("/echo", echo)
+        async with TestServer(app) as server, new_session() as session:
+            http = EngineHttp(str(server.make_url("")), session)
+            assert await http.json("POST", "/echo", timeout_s=None, body=sent) == ["application/json", sent]
+
+    run(body())
 
 
 def test_a_turn_ends_at_a_stop_token():
