@@ -38,7 +38,7 @@ from libra.config.schema import EngineConfig
 from libra.core import events as ev
 from libra.core.ids import FailureKind, ReplicaId, WeightVersion
 from tests.support.fake_parts import FakeStore, FakeWeights
-from tests.support.fake_rollout import Rollout
+from tests.support.fake_rollout import REAL_TIMEOUT_S, Rollout
 
 pytestmark = [
     pytest.mark.real,
@@ -459,7 +459,7 @@ def test_a_tp2_engine_through_the_port_and_nothing_left_after_its_stop(models, t
                     fail=rollout.fail,
                 )
 
-            rollout = Rollout(engines_of)
+            rollout = Rollout(engines_of, REAL_TIMEOUT_S)
             try:
                 await rollout.engines.boot()
                 await tour(rollout, store, weights)

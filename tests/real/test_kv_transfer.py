@@ -20,7 +20,7 @@ from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind, ReplicaId, TrajectoryId
 from tests.support.fake_parts import FakeStore, FakeWeights
-from tests.support.fake_rollout import Rollout
+from tests.support.fake_rollout import REAL_TIMEOUT_S, Rollout
 from tests.support.fake_run import this_machine
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900), pytest.mark.filterwarnings("default")]
@@ -73,7 +73,7 @@ def two(tmp_path_factory):
         async def up() -> Rollout:
             nonlocal session
             session = new_session()
-            rollout = Rollout(engines_of)
+            rollout = Rollout(engines_of, REAL_TIMEOUT_S)
             await rollout.engines.boot()
             return rollout
 

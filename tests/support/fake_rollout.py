@@ -18,12 +18,15 @@ from libra.core.ids import NO_ACTION, ActionId, ReplicaId, TrajectoryId, WeightV
 from tests.support.fake_parts import FakeLauncher, FakeStore, FakeWeights
 
 TIMEOUT_S = 20.0
+REAL_TIMEOUT_S = 600.0
+"""Real engines share the cores with other tests, so this only ends a hang."""
 
 
 class Rollout:
     """The port and what it reported."""
 
-    def __init__(self, engines_of: Callable[["Rollout"], VllmEngines]) -> None:
+    def __init__(self, engines_of: Callable[["Rollout"], VllmEngines], timeout_s: float = TIMEOUT_S) -> None:
+        self.timeout_s = timeout_s
         self.events: list[ev.Event] = []
         self.notes: list[str] = []
         self.errors: list[BaseException] = []
@@ -79,7 +82,7 @@ class Rollout:
 
     async def until(self, predicate: Callable[[], bool]) -> None:
         """Wait for an event that makes it true."""
-        async with asyncio.timeout(TIMEOUT_S):
+        async with asyncio.timeout(self.timeout_s):
             while not predicate():
                 assert not self.errors, self.errors
                 self._heard.clear()
