@@ -76,6 +76,8 @@ class TestOnSlurm(LauncherContract):
                 async with on.open():
                     left = await on.start("left", "echo up; sleep 300")
                     await until(lambda: left.log_tail() and others.log_tail())
+                    for node in on.launcher.nodes:
+                        node._beating.cancel()  # A live driver would cancel the next one's steps too.
                     async with on.open():
                         assert await left.wait() != 0
                 assert others.returncode is None
