@@ -73,7 +73,8 @@ class Pair:
                 [ReplicaPlan(ReplicaId(i), 1) for i in range(2)], launcher, self.weights, self.store, config=CONFIG,
                 engine=engine, partial_rollout=True, load_deadline_s=600.0, session=self.session,
                 around=Surroundings(time.monotonic, rollout.emit, rollout.notes.append), fail=rollout.fail,
-            )
+            ),
+            timeout_s=1500.0,
         )  # fmt: skip
         await self.rollout.engines.boot()
 
@@ -116,8 +117,7 @@ class Pair:
 def pair(tmp_path_factory):
     threads = torch.get_num_threads()
     torch.set_num_threads(1)
-    with asyncio.Runner() as runner, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(fake_rollout, "TIMEOUT_S", 1500.0)
+    with asyncio.Runner() as runner:
         made = Pair(runner, tmp_path_factory.mktemp("groups"))
         try:
             runner.run(made.start())
