@@ -118,7 +118,7 @@ $(STAMPS)/docs: pyproject.toml | $(VENV)/bin/python
 	$(PY) -m pip install --quiet --editable '.[docs]'
 	@mkdir -p $(STAMPS) && touch $@ $(STAMPS)/base
 
-bench: $(STAMPS)/dev  ## the speed gates that count calls and events, which no load changes
+bench: $(STAMPS)/dev  ## the speed gates that count calls and events, which load does not raise
 	for name in engine scale driver routing; do $(PY) -m benchmarks.$$name --counts || exit 1; done
 	$(PY) -m benchmarks.planner --gate
 

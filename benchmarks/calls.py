@@ -1,4 +1,4 @@
-"""What a piece of work costs in function calls: the same on every machine, whatever else it does."""
+"""Counts the function calls of a piece of work. Load changes the count only if the work waits for I/O."""
 
 import sys
 from collections.abc import Callable, Iterator

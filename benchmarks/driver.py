@@ -428,7 +428,11 @@ MAX_CPU_RATIO = 2.0
 """1.6 when the bound was set. Milliseconds are only reported: they differ threefold between machines."""
 MAX_WALL_RATIO = 1.10
 MAX_CALLS_PER_TURN = 1970.0
-"""Python and C functions called per turn: 5 % above the 1,871 of an idle machine (CPython 3.11, aiohttp 3.14)."""
+"""Python and C functions called per turn: 5 % above the 1,871 of an idle machine (CPython 3.11, aiohttp 3.14).
+
+A driver that falls behind reads more events at once, so a busy machine counts fewer calls (1,590 beside three busy
+processes). Compare two commits on one idle machine only.
+"""
 COUNTED_TRAJECTORIES = 128
 """Trajectories of the run whose calls are counted: counting slows it down."""
 
@@ -448,9 +452,7 @@ def main() -> int:
     parser.add_argument("--prompt-tokens", type=int, default=load.prompt_tokens)
     parser.add_argument("--tokens-per-s", type=float, default=load.tokens_per_s, help="of each stream")
     parser.add_argument("--gate", action="store_true", help="exit 1 beyond the bounds")
-    parser.add_argument(
-        "--counts", action="store_true", help="gate on the counts alone, which no load changes"
-    )
+    parser.add_argument("--counts", action="store_true", help="gate on the count alone, which load lowers")
     args = parser.parse_args()
     load = replace(
         load,
