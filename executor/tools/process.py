@@ -10,6 +10,7 @@ import os
 import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from executor.tools.output import CappedOutput
 from executor.tools.result import ToolResult
@@ -52,10 +53,7 @@ async def run_program(
     except TimeoutError:
         pass
     finally:
-        await _end(process)
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_END_OF_OUTPUT_S):
-                await talk
+        await _end(process, talk)
     remark = f"[timed out after {limit_s:g} s]" if exit_code is None else ""
     if output.num_bytes > limits.written_bytes:
         exit_code, remark = 128 + signal.SIGKILL, f"[killed: wrote more than {limits.written_bytes} bytes]"
@@ -79,14 +77,18 @@ async def _start(
     try:
         return await asyncio.shield(starting)
     except asyncio.CancelledError:  # half started is started: it must be ended too
-        await _end(await starting)
+        process = await starting
+        await _end(process, asyncio.ensure_future(_collect(process, CappedOutput(1), 0)))
         raise
 
 
-async def _end(process: asyncio.subprocess.Process) -> None:
-    """End the program, or what it has left running."""
+async def _end(process: asyncio.subprocess.Process, reading: asyncio.Future[Any]) -> None:
+    """End the program, or what it has left running. Without `reading`, asyncio would miss the end of a full pipe."""
     _kill(process)
     await wait_killed(process)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_END_OF_OUTPUT_S):
+            await reading
 
 
 async def wait_killed(process: asyncio.subprocess.Process) -> None:

@@ -15,6 +15,7 @@ import pytest
 from executor.environments.base import End, Task
 from executor.environments.builtin.arithmetic import Arithmetic, ArithmeticConfig
 from executor.tools import isolation
+from executor.tools.process import OutputLimits, run_program
 from executor.tools.python_tool import calculate, run_python
 from executor.tools.sandbox import Sandbox, SandboxConfig
 from libra.core.ids import ToolStatus
@@ -270,6 +271,27 @@ def test_a_cancelled_call_and_a_killed_driver_leave_nothing():
             time.sleep(0.02)
         driver.kill()
     assert gone(mark, 30)
+
+
+def test_a_call_cancelled_while_it_starts_reads_a_full_pipe_to_its_end(monkeypatch):
+    create, started = asyncio.create_subprocess_exec, []
+
+    async def cancelled():
+        async def start_slowly(*argv, **options):
+            started.append(await create(*argv, **options))
+            while not started[0].stdout._paused:  # asyncio stops reading once its buffer is full.
+                await asyncio.sleep(0.01)
+            call.cancel()
+            return started[0]
+
+        monkeypatch.setattr(asyncio, "create_subprocess_exec", start_slowly)
+        call = asyncio.ensure_future(run_program(["yes"], b"", "/", 60, OutputLimits(100, 1000), os.environ))
+        with pytest.raises(asyncio.CancelledError):
+            await call
+
+    asyncio.run(cancelled())
+    assert started[0].returncode == -signal.SIGKILL
+    assert started[0].stdout.at_eof()
 
 
 def test_a_program_that_does_not_exist_is_refused():
