@@ -34,7 +34,7 @@ async def solve_apart(solve: Solve, action: SolvePlan) -> Solution:
     finally:
         if process.returncode is None:  # cancelled: the guard ends the rest
             process.terminate()
-            await process.wait()
+            await process.communicate()  # `wait` would never return with a full pipe.
     if process.returncode:
         lines = said.decode(errors="replace").strip().splitlines() or ["it said nothing"]
         raise PolicyError(f"the solver ended with status {process.returncode}: {lines[-1]}")

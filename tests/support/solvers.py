@@ -1,6 +1,7 @@
 """Solvers that a process of their own finds by name."""
 
 import os
+import signal
 import time
 
 from libra.core.actions import SolvePlan
@@ -25,3 +26,16 @@ def fail(asked: SolvePlan) -> Solution:
 def think_for_ever(asked: SolvePlan) -> Solution:
     time.sleep(1e6)
     raise AssertionError
+
+
+def print_when_stopped(ready):
+    """Create the file `ready`, and print more than the pipe and its reader can hold on SIGTERM."""
+
+    def stop(*_):
+        print("a" * (1 << 20), flush=True)
+        os._exit(0)
+
+    signal.signal(signal.SIGTERM, stop)
+    ready.touch()
+    while True:
+        time.sleep(0.01)

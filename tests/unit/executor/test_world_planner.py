@@ -93,6 +93,19 @@ def test_a_cancelled_search_leaves_no_process():
     asyncio.run(test())
 
 
+def test_a_cancelled_search_ends_although_the_solver_fills_its_pipe(tmp_path):
+    async def test() -> None:
+        ready = tmp_path / "ready"
+        search = asyncio.create_task(solve_apart(solvers.print_when_stopped, ready))
+        while not (ready.exists() or search.done()):
+            await asyncio.sleep(0.01)
+        search.cancel()
+        await asyncio.wait([search], timeout=60)
+        assert search.cancelled()
+
+    asyncio.run(test())
+
+
 def test_the_solver_s_own_words_come_through():
     with pytest.raises(UserError, match=r"^global_resource_planner"):
         asyncio.run(solve_apart(solvers.refuse, ASKED))
