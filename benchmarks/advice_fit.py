@@ -26,8 +26,8 @@ from libra.config.document import Document
 from libra.cost.hardware import catalogue
 from libra.cost.transitions import TransitionCostConfig
 from libra.workloads.table import Floats
+from sim.advice._costs.pricing import Pricing
 from sim.advice._preparing import prepare
-from sim.advice._pricing import Pricing
 from sim.advice._readers.fitted import COSTS
 from sim.advice._request import read_inputs
 from sim.advice._studies import FrameworkStudy

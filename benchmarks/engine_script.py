@@ -14,11 +14,11 @@ from typing import Any
 import numpy as np
 
 from libra.core.ids import FailureKind
-from sim.clock import Clock
-from sim.engine import make_engine
-from sim.engine.base import CostTable, EngineSpec, Path, QueueOrder, Request
-from sim.engine.cost import PARTS
-from sim.engine.shell import IDLE
+from sim.model.clock import Clock
+from sim.model.engine import make_engine
+from sim.model.engine.base import CostTable, EngineSpec, Path, QueueOrder, Request
+from sim.model.engine.cost import PARTS
+from sim.model.engine.shell import IDLE
 
 
 @dataclass

@@ -18,9 +18,9 @@ from libra.config.fleet import ResolvedFleet, resolve_fleet
 from libra.fleet import events as ev
 from libra.fleet.controller import FleetController, FleetStep
 from libra.fleet_runs.figures import fleet_figures
-from sim.config import SimConfig
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet
+from sim.model.config import SimConfig
 
 PRESETS: Final = ("search_r1", "tau_dialogue", "r2e_gym")
 PER_NODE: Final = 8

@@ -10,6 +10,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import libra as libra  # installs the finder for old import paths
+from libra._moved import moved_attribute
 
 if TYPE_CHECKING:
     from executor._train import run as run
@@ -22,7 +23,7 @@ __all__ = ["TrainedRun", "reopen", "run", "train"]
 
 def __getattr__(name: str) -> Any:
     if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return moved_attribute(__name__, name)
     return getattr(
         import_module("executor._train" if name in ("run", "train") else "executor._trained_run"), name
     )

@@ -10,3 +10,7 @@ from libra import compiled as compiled
 from libra.version import __version__ as __version__
 
 _submitted.redirect_imports()
+
+
+def __getattr__(name: str) -> object:
+    return _moved.moved_attribute(__name__, name)

@@ -2,14 +2,16 @@
 
 An old path imports the very module that now holds its names, so classes keep their identity, pickles load and
 patching works through either path. `python -m old.path` runs the new module. Nothing is loaded until it is asked for.
-When you move a released module, add a row to `MOVED`; the project's own code uses the new paths only.
+When you move a released module or package, add a row to `REGROUPED`, and to `MOVED` when you merge one into another.
+The project's own code uses the new paths only.
 """
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from importlib import import_module
 from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
+from importlib.util import find_spec
 from types import CodeType, ModuleType
 from typing import Final
 
@@ -203,17 +205,17 @@ MOVED: Final = {
     "libra.workloads.turn_columns": "libra.workloads.turn_table",
     "sim.calibrate": "sim.validation.calibrate",
     "sim.documents": "sim.api",
-    "sim.engine.admission": "sim.engine.skip",
-    "sim.engine.flight": "sim.engine.skip",
-    "sim.engine.holds": "sim.engine.shell",
-    "sim.engine.recount": "sim.engine.skip",
-    "sim.engine.reference_admission": "sim.engine.reference",
-    "sim.engine.reference_blocks": "sim.engine.reference",
-    "sim.engine.reference_sequence": "sim.engine.reference",
-    "sim.engine.segment": "sim.engine.skip",
-    "sim.engine.skip_handover": "sim.engine.skip",
-    "sim.engine.skip_sequence": "sim.engine.skip",
-    "sim.evidence": "sim.assembly",
+    "sim.engine.admission": "sim.model.engine.skip",
+    "sim.engine.flight": "sim.model.engine.skip",
+    "sim.engine.holds": "sim.model.engine.shell",
+    "sim.engine.recount": "sim.model.engine.skip",
+    "sim.engine.reference_admission": "sim.model.engine.reference",
+    "sim.engine.reference_blocks": "sim.model.engine.reference",
+    "sim.engine.reference_sequence": "sim.model.engine.reference",
+    "sim.engine.segment": "sim.model.engine.skip",
+    "sim.engine.skip_handover": "sim.model.engine.skip",
+    "sim.engine.skip_sequence": "sim.model.engine.skip",
+    "sim.evidence": "sim.runner.assembly",
     "sim.fidelity": "sim.validation.plots",
     "sim.fleet.codec": "sim.fleet.record",
     "sim.fleet.figures": "libra.fleet_runs.figures",
@@ -235,13 +237,111 @@ MOVED: Final = {
     "sim.plots.pools": "libra.results._plots.pools",
     "sim.plots.style": "libra.results._plots.style",
     "sim.plots.utilisation": "libra.results._plots.utilisation",
-    "sim.route_accuracy.normal": "sim.route_accuracy.bayes",
+    "sim.route_accuracy.normal": "sim.validation.route_accuracy.bayes",
     "sim.validate": "sim.validation.validate",
-    "sim.world.unnoticed": "sim.world.replica",
+    "sim.world.unnoticed": "sim.model.world.replica",
 }
 """Old module path to new."""
+REGROUPED: Final = {
+    "sim._as_asked": "sim.runner._as_asked",
+    "sim._fitted_sizes": "sim.runner._fitted_sizes",
+    "sim._policy_check": "sim._calls.policy_check",
+    "sim._policy_faults": "sim._calls.policy_faults",
+    "sim._removable": "sim.sweeps._removable",
+    "sim._replay_result": "sim.runner._replay_result",
+    "sim._searching": "sim.search._searching",
+    "sim._sweep_job": "sim._calls.sweep_job",
+    "sim._warnings": "sim._calls.warnings",
+    "sim.advice._calibration": "sim.advice._costs.calibration",
+    "sim.advice._memory": "sim.advice._costs.memory",
+    "sim.advice._models": "sim.advice._costs.models",
+    "sim.advice._pricing": "sim.advice._costs.pricing",
+    "sim.advice._readers.easyr1": "sim.advice._readers.dialects.easyr1",
+    "sim.advice._readers.nemo_rl": "sim.advice._readers.dialects.nemo_rl",
+    "sim.advice._readers.shell": "sim.advice._readers.syntax.shell",
+    "sim.advice._readers.slime": "sim.advice._readers.dialects.slime",
+    "sim.advice._readers.trl": "sim.advice._readers.dialects.trl",
+    "sim.advice._readers.trl_program": "sim.advice._readers.dialects.trl_program",
+    "sim.advice._readers.values": "sim.advice._readers.syntax.values",
+    "sim.advice._readers.verl": "sim.advice._readers.dialects.verl",
+    "sim.advice._readers.words": "sim.advice._readers.syntax.words",
+    "sim.advice._stages": "sim.advice._costs.stages",
+    "sim.advice._trainers": "sim.advice._costs.trainers",
+    "sim.assembly": "sim.runner.assembly",
+    "sim.attempts": "sim.runner.attempts",
+    "sim.bounds": "sim.model.bounds",
+    "sim.cli._colocated_plans": "sim.cli._plans.colocated_plans",
+    "sim.cli.planning": "sim.cli._plans.planning",
+    "sim.cli.simulated_plans": "sim.cli._plans.simulated_plans",
+    "sim.cli.writing": "sim.results._writing",
+    "sim.clock": "sim.model.clock",
+    "sim.cluster": "sim.model.cluster",
+    "sim.config": "sim.model.config",
+    "sim.driver": "sim.model.driver",
+    "sim.endings": "sim.runner.endings",
+    "sim.engine": "sim.model.engine",
+    "sim.evaluation": "sim.runner.evaluation",
+    "sim.event_loop": "sim.model.event_loop",
+    "sim.inputs": "sim.runner.inputs",
+    "sim.locks": "sim.runner.locks",
+    "sim.plots": "sim.results.plots",
+    "sim.plots.fleet": "sim.fleet._plot",
+    "sim.provenance": "sim.runner.provenance",
+    "sim.replacing": "sim.sweeps.replacing",
+    "sim.report": "sim.results.report",
+    "sim.report._advice": "sim.advice._report",
+    "sim.results._hints": "sim.results._explaining.hints",
+    "sim.results._learning": "sim.results._explaining.learning",
+    "sim.results._unused": "sim.results._explaining.unused",
+    "sim.results.bottleneck": "sim.results._explaining.bottleneck",
+    "sim.results.conditions": "sim.results._explaining.conditions",
+    "sim.results.explanation": "sim.results._explaining.explanation",
+    "sim.results.summary": "sim.results._explaining.summary",
+    "sim.route_accuracy": "sim.validation.route_accuracy",
+    "sim.simulation": "sim.runner.simulation",
+    "sim.stats": "sim.results.stats",
+    "sim.sweeps._backends": "sim.sweeps._workers.choice",
+    "sim.sweeps.element": "sim.sweeps._workers.element",
+    "sim.sweeps.ray_tasks": "sim.sweeps._workers.ray_tasks",
+    "sim.sweeps.slurm_array": "sim.sweeps._workers.slurm_array",
+    "sim.sweeps.workers": "sim.sweeps._workers.processes",
+    "sim.traces": "sim.validation.traces",
+    "sim.world": "sim.model.world",
+}
+"""Modules and packages that moved as a whole. A package takes along every module that has no row of its own."""
 _EMPTIED: Final = {"executor.trainer.backend"}
 """Packages that have no folder, since all their modules have moved."""
+
+
+def current_path(name: str) -> str:
+    """Return the path that a module has now. Any path that has not moved is returned as it is."""
+    return _NEW_PATHS.get(name) or _below(name, _NEW_PATHS)
+
+
+def path_before_regrouping(name: str) -> str:
+    """Return the path by which stored digests name a module, so that moving it changes none of them."""
+    return _OLD_PATHS.get(name) or _below(name, _OLD_PATHS)
+
+
+def moved_attribute(package: str, name: str) -> ModuleType:
+    """Return the module that once was `package.name`, for the package's `__getattr__`. Raises AttributeError."""
+    if f"{package}.{name}" not in REGROUPED:
+        raise AttributeError(f"module {package!r} has no attribute {name!r}")
+    return import_module(f"{package}.{name}")
+
+
+def _below(name: str, paths: Mapping[str, str]) -> str:
+    """Return `name` below the other path of its nearest package that has one."""
+    package, _, child = name.rpartition(".")
+    return f"{paths.get(package) or _below(package, paths)}.{child}" if package else name
+
+
+_NEW_PATHS: Final = MOVED | REGROUPED
+_OLD_PATHS: Final = {new: old for old, new in REGROUPED.items()}
+# `from old_package import module` asks for the module below the package's new path.
+_NEW_PATHS.update(
+    {asked: new for old, new in _NEW_PATHS.items() if (asked := _below(old, _NEW_PATHS)) != new}
+)
 
 
 class _Aliases(MetaPathFinder, Loader):
@@ -252,15 +352,17 @@ class _Aliases(MetaPathFinder, Loader):
     ) -> ModuleSpec | None:
         if fullname in _EMPTIED:
             return ModuleSpec(fullname, None, is_package=True)
-        return ModuleSpec(fullname, self) if fullname in MOVED else None
+        new = current_path(fullname)
+        return ModuleSpec(fullname, self) if new != fullname and find_spec(new) else None
 
     def exec_module(self, module: ModuleType) -> None:
-        # An import returns what `sys.modules` holds after this call, so the empty `module` is discarded.
-        sys.modules[module.__name__] = import_module(MOVED[module.__name__])
+        # The import system returns what `sys.modules` holds after this call, so the empty `module` is discarded.
+        sys.modules[module.__name__] = import_module(current_path(module.__name__))
 
     def get_code(self, fullname: str) -> CodeType:
         """Return the code that `python -m` runs for an old path."""
-        source = f"import runpy; runpy.run_module({MOVED[fullname]!r}, run_name='__main__', alter_sys=True)"
+        new = current_path(fullname)
+        source = f"import runpy; runpy.run_module({new!r}, run_name='__main__', alter_sys=True)"
         return compile(source, f"<{fullname}>", "exec")
 
 

@@ -24,7 +24,7 @@ PUBLIC: Final = {
         "libra.results.run": "RecordedRun",
         "libra.record.reader": "Run",
         "libra.record.frames": "changes_of_plan",
-        "sim.attempts": "trained_trajectories",
+        "sim.runner.attempts": "trained_trajectories",
     },
     "Writing a policy": {
         "sim": "check_policy",

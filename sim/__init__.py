@@ -8,11 +8,12 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 import libra as libra  # before any module of this package: it settles which of them are compiled
+from libra._moved import moved_attribute
 
 if TYPE_CHECKING:
     from sim._benchmark.result import BenchmarkResult as BenchmarkResult
     from sim._benchmark.running import benchmark as benchmark
-    from sim._policy_check import check_policy as check_policy
+    from sim._calls.policy_check import check_policy as check_policy
     from sim.advice.api import advise
     from sim.api import compare, reopen, run, search, sweep
     from sim.replay import replay
@@ -28,9 +29,9 @@ def __getattr__(name: str) -> Any:
     if name in ("benchmark", "BenchmarkResult"):
         return getattr(import_module("sim._benchmark.running"), name)
     if name == "check_policy":
-        return import_module("sim._policy_check").check_policy
+        return import_module("sim._calls.policy_check").check_policy
     if name in __all__:
         from sim import api
 
         return getattr(api, name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return moved_attribute(__name__, name)

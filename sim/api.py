@@ -49,26 +49,26 @@ from libra.host import HostClock
 from libra.record.metrics import METRICS
 from libra.record.writer import Level
 from libra.results.run import RecordedRun
-from sim._searching import SearchOptions, run_search, space_of
-from sim._searching import SearchResult as SearchResult
-from sim._sweep_job import SweepJob as SweepJob
-from sim._sweep_job import reopen as reopen
-from sim._warnings import warn_if_resumed, warn_of_run, warn_of_sweep
-from sim.config import SimConfig
-from sim.inputs._completing import complete
-from sim.provenance import provenance
-from sim.replacing import check_removable
+from sim._calls.sweep_job import SweepJob as SweepJob
+from sim._calls.sweep_job import reopen as reopen
+from sim._calls.warnings import warn_if_resumed, warn_of_run, warn_of_sweep
+from sim.model.config import SimConfig
 from sim.results import RunResult
+from sim.runner.inputs._completing import complete
+from sim.runner.provenance import provenance
+from sim.runner.simulation import simulate
+from sim.search._searching import SearchOptions, run_search, space_of
+from sim.search._searching import SearchResult as SearchResult
 from sim.search.halving import DEFAULT_CANDIDATES
 from sim.search.setups import KEEPABLE
-from sim.simulation import simulate
-from sim.sweeps._backends import open_backend
 from sim.sweeps._carrying import with_policies
 from sim.sweeps._jobs import write_jobs
+from sim.sweeps._workers.choice import open_backend
 from sim.sweeps.execute import Backend, CellResult, LocalProcesses, Output, run_cells
 from sim.sweeps.grid import Cell, entries_of, expand
 from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import check_worlds, opened_sweep
+from sim.sweeps.replacing import check_removable
 
 SCHEDULING = section_key("routing")
 _BACKENDS = ("local", "slurm", "ray")

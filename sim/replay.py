@@ -34,13 +34,13 @@ from libra.record.evidence import read_given
 from libra.record.own_files import POLICIES_FILE
 from libra.record.reader import Run
 from libra.record.upgrades import UnreadableRow
-from sim._replay_result import ReplayResult as ReplayResult
-from sim._replay_result import version_note as version_note
-from sim.attempts import attempts_of
-from sim.config import SimConfig
 from sim.fleet.replay import is_fleet, replay_fleet
-from sim.world.faults import ToolFaults
-from sim.world.foresight import EpisodeReplay
+from sim.model.config import SimConfig
+from sim.model.world.faults import ToolFaults
+from sim.model.world.foresight import EpisodeReplay
+from sim.runner._replay_result import ReplayResult as ReplayResult
+from sim.runner._replay_result import version_note as version_note
+from sim.runner.attempts import attempts_of
 
 
 class Recorded(Protocol):

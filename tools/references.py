@@ -22,8 +22,8 @@ from libra.policies.registry import BUILT_IN as POLICIES
 from libra.policies.routing.cmlfq_config import CmlfqConfig
 from libra.slurm.config import SlurmConfig
 from libra.workloads.environment import EnvironmentWorkload
-from sim.config import SimConfig
 from sim.fleet.config import FleetSimConfig
+from sim.model.config import SimConfig
 from sim.sweeps.config import SweepConfig
 from tools._compatibility import compatibility
 from tools._trl_names import names_of_others

@@ -34,8 +34,8 @@ from libra.core.ids import Place
 from libra.core.views import ClusterView
 from libra.errors import UserError
 from libra.record.reader import Run
-from sim.config import SimConfig
-from sim.simulation import simulate
+from sim.model.config import SimConfig
+from sim.runner.simulation import simulate
 
 MAX_ERROR: Final = 0.15
 _JOB: Final = Job(prompts=12, samples=4, prompt_tokens=3072, output_tokens=1024, steps=1)

@@ -29,9 +29,9 @@ from libra.errors import UserError
 from libra.fleet.names import Role
 from libra.fleet.pipeline import ClusterSpec
 from libra.fleet_runs.figures import FleetFigures, fleet_figures
-from sim.config import SimConfig
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet
+from sim.model.config import SimConfig
 from sim.results.text import columns_of_text
 
 FLEET: Final = Path("experiments/fleet/sync48.yaml")

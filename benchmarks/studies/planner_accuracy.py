@@ -24,8 +24,8 @@ from libra.core.events import TrainStepFinished
 from libra.core.step import Step
 from libra.planner.plan import Plan
 from libra.planner.step_model import StepModel
-from sim.config import SimConfig
-from sim.simulation import build_world, make_driver
+from sim.model.config import SimConfig
+from sim.runner.simulation import build_world, make_driver
 
 EXPERIMENT: Final = Path("experiments/base/qwen3_14b_a800_48gpu.yaml")
 SETTLED: Final = 8

@@ -26,8 +26,8 @@ from libra.planner.evaluation import NUM_STEPS, simulated, turns_of_a_plan
 from libra.planner.plan import Plan
 from libra.planner.search import solve
 from libra.workloads.table import Floats
-from sim.config import SimConfig
-from sim.evaluation.steps import StepSimulator
+from sim.model.config import SimConfig
+from sim.runner.evaluation.steps import StepSimulator
 
 HISTORY: Final = 1024
 """Trajectories: what `global_resource_planner.max_history` leaves of them."""

@@ -25,7 +25,7 @@ from libra.planner.plan import Plan
 from libra.planner.replica_sets import ReplicaSets
 from libra.planner.step_model import StepModel
 from libra.planner.train_options import train_options
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 
 
 def main() -> int:

@@ -32,8 +32,9 @@ from libra.host import cpu_count
 from libra.planner.plan import Plan
 from libra.planner.train_options import train_layouts
 from libra.policies.routing.buckets import DEFAULT_BUCKETS
-from sim.bounds.any_setup import SetupBounds, setup_bounds
-from sim.cluster import build_world
+from sim.model.bounds.any_setup import SetupBounds, setup_bounds
+from sim.model.cluster import build_world
+from sim.runner.simulation import simulate
 from sim.search.halving import fresh_seeds, rounds_of, search
 from sim.search.placements import layouts_on
 from sim.search.setups import (
@@ -51,7 +52,6 @@ from sim.search.setups import (
 )
 from sim.search.space import Space
 from sim.search.trials import Trial, Trials, opened_trials
-from sim.simulation import simulate
 from sim.sweeps.execute import LocalProcesses
 from sim.sweeps.grid import expand
 

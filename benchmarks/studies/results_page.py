@@ -7,7 +7,7 @@ from statistics import fmean, geometric_mean
 from typing import Final
 
 from libra.config.schema import ExperimentConfig
-from sim.bounds.any_setup import SetupBounds
+from sim.model.bounds.any_setup import SetupBounds
 from sim.search.setups import Setup
 
 STATIC: Final = "Static without speculation"

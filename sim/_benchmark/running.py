@@ -20,8 +20,8 @@ from libra.record.frames import Frame
 from sim._benchmark import suite
 from sim._benchmark.result import THROUGHPUT, BenchmarkResult, Outcome
 from sim._benchmark.suite import AXIS, BASELINE, MethodSweep, Scenario
-from sim.provenance import Provenance, provenance
 from sim.results.sweep import SweepResult
+from sim.runner.provenance import Provenance, provenance
 from sim.sweeps.execute import Backend, LocalProcesses, Output, run_cells, stored_results
 from sim.sweeps.grid import Grid, entries_of, expand
 from sim.sweeps.opening import opened_sweep

@@ -9,8 +9,8 @@ from typing import Any, Final
 
 from libra.config.document import load_document
 from libra.errors import UserError
-from sim.advice._calibration import MOST_FACTOR, calibrate
-from sim.advice._models import model_of
+from sim.advice._costs.calibration import MOST_FACTOR, calibrate
+from sim.advice._costs.models import model_of
 from sim.advice._preparing import Prepared, prepare
 from sim.advice._readers.logs import Log
 from sim.advice._readers.source import Source

@@ -21,10 +21,10 @@ from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
 from libra.errors import UserError
 from libra.planner.history import TrajectorySizes, sizes_of
 from libra.workloads.opening import open_workload, workload_notes
+from sim.advice._costs.models import PricedModel, model_of, named_model, scorer_of
+from sim.advice._costs.pricing import Pricing, resized
 from sim.advice._evidence import ENGINE_OPTIONS, Evidence, evidence_for
 from sim.advice._lengths import Lengths, Means, _from_means, from_workload
-from sim.advice._models import PricedModel, model_of, named_model, scorer_of
-from sim.advice._pricing import Pricing, resized
 from sim.advice._readers.accounting import unknown_keys
 from sim.advice._readers.job import Job
 from sim.advice._readers.logs import Log
@@ -33,7 +33,7 @@ from sim.advice._readers.source import Source
 from sim.advice._request import Inputs, Request
 from sim.advice._steps import StepTimer, resolved_of
 from sim.advice._studies import FrameworkStudy, LibraStudy, Study, executor_job, on_gpus, static, with_start
-from sim.inputs._defaults import sync_warnings
+from sim.runner.inputs._defaults import sync_warnings
 from sim.search._rollout_notes import rollout_notes
 from sim.search.setups import untried_drafts
 

@@ -6,10 +6,10 @@ from typing import Final
 
 from libra.config.document import Document
 from libra.errors import UserError
-from sim.advice._pricing import Pricing
+from sim.advice._costs.pricing import Pricing
+from sim.advice._costs.trainers import Trainers
 from sim.advice._readers.job import DYNAMIC, UNPADDED, Deployment
 from sim.advice._steps import StepTimer
-from sim.advice._trainers import Trainers
 
 _ENGINE_CHANGES: Final = {
     "CUDA graphs": ("eager", "graph_limit"),  # first, since without them the host hides the others' gains

@@ -17,11 +17,11 @@ from libra.cost.sync import SyncCost
 from libra.errors import UserError
 from libra.planner.problem import Problem
 from libra.planner.step_model import StepModel
-from sim.advice._pricing import Pricing, trajectories_in_flight
+from sim.advice._costs.pricing import Pricing, trajectories_in_flight
+from sim.advice._costs.trainers import DEGREES, SAFE_MEMORY_SHARE, Trainers
 from sim.advice._readers.job import Deployment, Engines, Framework, Mode, nodes_of
 from sim.advice._readers.settings import Settings
 from sim.advice._steps import StepTimer
-from sim.advice._trainers import DEGREES, SAFE_MEMORY_SHARE, Trainers
 
 _ENGINE_SHARES: Final = {True: 0.8, False: 0.85}
 """The largest share of memory that is advised for engines, by whether they are colocated."""

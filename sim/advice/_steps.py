@@ -23,13 +23,13 @@ from libra.cost.training._shared_prompts import Group
 from libra.errors import UserError
 from libra.planner.history import TrajectorySizes
 from libra.workloads.table import Floats
-from sim._fitted_sizes import SizeWatch
 from sim.advice._lengths import representative
-from sim.assembly import both, make_driver
-from sim.cluster import build_world
-from sim.config import SimConfig
-from sim.driver import World
-from sim.evaluation.drawn import DrawnSource
+from sim.model.cluster import build_world
+from sim.model.config import SimConfig
+from sim.model.driver import World
+from sim.runner._fitted_sizes import SizeWatch
+from sim.runner.assembly import both, make_driver
+from sim.runner.evaluation.drawn import DrawnSource
 from sim.search._measurements import Measurement, Trial
 from sim.search.setups import with_settings
 

@@ -15,15 +15,15 @@ from libra.config.job.trainer_spec import ready_for_plan
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at, value_at
 from libra.errors import UserError
-from sim.advice._pricing import Pricing
+from sim.advice._costs.pricing import Pricing
+from sim.advice._costs.trainers import Trainers
 from sim.advice._readers.job import Deployment, Job, Mode, lora_settings, nodes_of
 from sim.advice._readers.settings import leaves, to_number
 from sim.advice._readers.source import Source, rewritten, shown
 from sim.advice._shares import shares_of
 from sim.advice._space import FrameworkSpace
 from sim.advice._steps import StepTimer, resolved_of
-from sim.advice._trainers import Trainers
-from sim.inputs._starting_split import fill_starting_split
+from sim.runner.inputs._starting_split import fill_starting_split
 from sim.search.setups import _FP8_KEYS, PLANNER, Setup, with_settings
 from sim.search.space import Space
 

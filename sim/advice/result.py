@@ -99,7 +99,7 @@ class Advice:
 
     def write(self, folder: str | Path) -> None:
         """Write each option's file and `report.html`. Only an earlier advice is replaced. Raises UserError."""
-        from sim.report._advice import write_advice  # here, because it imports this module
+        from sim.advice._report import write_advice  # here, because it imports this module
 
         write_advice(self, Path(folder), self._files, self._inputs)
 

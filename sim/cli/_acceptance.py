@@ -13,11 +13,11 @@ from libra.config.document import Document, apply_overrides
 from libra.cost.serving._speculation import KEY, AcceptanceConfig, SpeculationConfig
 from libra.errors import UserError
 from libra.tables.names import value_at
-from sim.cli.writing import check_writable, write_whole
-from sim.engine._acceptance import replay
-from sim.engine._group_acceptance import replay_groups
-from sim.inputs._draft_counters import counted_acceptance
-from sim.inputs._rollouts import RolloutReader
+from sim.model.engine._acceptance import replay
+from sim.model.engine._group_acceptance import replay_groups
+from sim.results._writing import check_writable, write_whole
+from sim.runner.inputs._draft_counters import counted_acceptance
+from sim.runner.inputs._rollouts import RolloutReader
 
 _OPTIONS = ("method", "num_speculative_tokens", "prompt_lookup_min", "prompt_lookup_max")
 _HEADER = (

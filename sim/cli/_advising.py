@@ -8,7 +8,7 @@ from typing import Any
 
 from libra.errors import UserError
 from sim.advice._request import Inputs, Request, read_inputs
-from sim.cli.writing import check_writable, write_whole
+from sim.results._writing import check_writable, write_whole
 
 
 def add_arguments(verbs: Any) -> None:
@@ -91,7 +91,7 @@ def advise_verb(args: argparse.Namespace) -> int:
         # Advice multiplies no large matrices, and idle threads of OpenBLAS spin at its start.
         os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     from sim.advice._advising import advice_for  # after the checks, because the simulator is slow to load
-    from sim.report._advice import check_folder
+    from sim.advice._report import check_folder
 
     check_folder(folder, inputs.files)
     if args.owns_process:

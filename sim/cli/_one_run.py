@@ -8,11 +8,11 @@ from pathlib import Path
 
 from libra.config.resolve import Resolved, resolve
 from libra.host import HostClock
-from sim._removable import check_removable
 from sim.cli.loading import load
-from sim.config import SimConfig
-from sim.provenance import provenance
-from sim.simulation import priced_by, simulate
+from sim.model.config import SimConfig
+from sim.runner.provenance import provenance
+from sim.runner.simulation import priced_by, simulate
+from sim.sweeps._removable import check_removable
 
 _RUN_BAR = "{desc}{n:,.0f} sim-s [{elapsed}, {rate_fmt}]"
 
@@ -86,8 +86,8 @@ def _progress() -> Generator[Callable[[float], None] | None]:
 def _print_result(directory: Path, args: argparse.Namespace) -> list[str]:
     """Print the run's conclusion and metrics, and return the lines on its costs and warnings."""
     from libra.record.reader import Run  # loads pandas, which a refusal need not wait for
-    from sim.results.conditions import costs_line
-    from sim.results.summary import (  # loads scipy
+    from sim.results._explaining.conditions import costs_line
+    from sim.results._explaining.summary import (  # loads scipy
         conclusion_lines,
         main_metric_lines,
         metric_lines,

@@ -15,10 +15,10 @@ from libra.errors import UserError
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.workloads.preset import preset_names
 from libra.workloads.synthetic import PresetWorkload
-from sim.cli.writing import write_whole
+from sim.results._writing import write_whole
 from sim.results.text import columns_of_text
-from sim.route_accuracy.asked import Asked, make_preset, read_trace
-from sim.route_accuracy.measure import Curve, Table, curve_point, table_of
+from sim.validation.route_accuracy.asked import Asked, make_preset, read_trace
+from sim.validation.route_accuracy.measure import Curve, Table, curve_point, table_of
 
 _NO_SHARE = "-"
 _SAMPLES = 16

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from libra.errors import UserError
-from sim.evaluation.requests import answer_to
+from sim.runner.evaluation.requests import answer_to
 
 
 def add_arguments(verbs: Any) -> None:
@@ -14,7 +14,7 @@ def add_arguments(verbs: Any) -> None:
     parser = verbs.add_parser(
         "evaluate",
         description="Simulate an experiment under several plans, on trajectories drawn from a history. The request "
-        "format is in sim/evaluation/requests.py.",
+        "format is in sim/runner/evaluation/requests.py.",
     )
     parser.add_argument(
         "request", type=Path, nargs="?", metavar="REQUEST.json", help="the request (default: stdin)"

@@ -18,13 +18,13 @@ from libra.cost.serving.calibration import COEFFICIENTS, Calibration, load_calib
 from libra.errors import UserError
 from libra.record.manifest import file_sha256
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
-from sim.cli.writing import check_writable, write_whole
-from sim.provenance import provenance
+from sim.results._writing import check_writable, write_whole
 from sim.results.text import columns_of_text
-from sim.traces.fitting import replay
-from sim.traces.records import Trace, read_request_log, read_turn_trace
-from sim.traces.scores import ERROR_KEYS, UNITS, Score, score
+from sim.runner.provenance import provenance
 from sim.validation.calibrate import Target, calibrate, transfer
+from sim.validation.traces.fitting import replay
+from sim.validation.traces.records import Trace, read_request_log, read_turn_trace
+from sim.validation.traces.scores import ERROR_KEYS, UNITS, Score, score
 
 _RUN_HEADER: Final = "# Fitted to the run "
 
@@ -205,7 +205,7 @@ def _validate_trace(args: argparse.Namespace) -> int:
         _write_json(args.json, scored, about)
     if args.plot is not None:
         from libra.results._plots.style import png_bytes
-        from sim.plots.fidelity import plot_measured_simulated
+        from sim.results.plots.fidelity import plot_measured_simulated
 
         title = f"{trace.path.stem} on {calibration.stamp.model} tp {calibration.stamp.tp}"
         figure = plot_measured_simulated(trace.latency_s, played.latency_s, title=title)

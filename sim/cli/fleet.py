@@ -15,16 +15,16 @@ from libra.config.job._margins import error_of
 from libra.errors import UserError
 from libra.fleet_runs.figures import FleetFigures, fleet_figures
 from libra.host import HostClock
-from sim.config import SimConfig
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.record import FleetRecord
 from sim.fleet.seat import Standing
 from sim.fleet.simulation import simulate_fleet
-from sim.inputs._defaults import opened_workload
-from sim.provenance import provenance
-from sim.replacing import check_removable
-from sim.results.conditions import describe_costs
+from sim.model.config import SimConfig
+from sim.results._explaining.conditions import describe_costs
+from sim.runner.inputs._defaults import opened_workload
+from sim.runner.provenance import provenance
 from sim.sweeps.config import MAX_CELLS
+from sim.sweeps.replacing import check_removable
 
 _MARKER = "manifest.json"
 _BAR = "{desc}{n:,.0f} sim-s [{elapsed}, {rate_fmt}]"

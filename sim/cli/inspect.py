@@ -12,12 +12,12 @@ from libra.cost.hardware import find_gpu, find_model, gpu_names, model_names
 from libra.cost.stamped import stamped_values
 from libra.policies.registry import BUILT_IN
 from libra.record.metrics import METRICS
-from sim.attempts import last_attempt
 from sim.cli.checking import check as check
 from sim.cli.examples import described_experiments
 from sim.fleet.replay import is_fleet
 from sim.replay import replay as replay_run
 from sim.replay import runs_below
+from sim.runner.attempts import last_attempt
 
 
 def report(args: argparse.Namespace) -> int:
@@ -28,9 +28,9 @@ def report(args: argparse.Namespace) -> int:
 
 def write_and_print_report(directory: Path, out: Path | None) -> None:
     """Table on stdout; report.html, figures/, tables/ and timeline.json beside the data."""
-    from sim.report import write_report
     from sim.results import RunResult, open_result
-    from sim.results._learning import Learning
+    from sim.results._explaining.learning import Learning
+    from sim.results.report import write_report
 
     if is_fleet(record := last_attempt(directory), world="executor"):  # a simulated one comes with its page
         from sim.fleet.report import report_record

@@ -7,7 +7,7 @@ from libra import compiled
 from libra.config.document import Document, load_document
 from libra.config.env import configure
 from libra.errors import UserError
-from sim.inputs._completing import complete
+from sim.runner.inputs._completing import complete
 
 
 def load(args: argparse.Namespace) -> Document:

@@ -113,7 +113,7 @@ def _parser(chosen: str, prog: str) -> argparse.ArgumentParser:
     plan = verbs.add_parser("plan", help="find the best split of GPUs between training and rollout")
     _add_experiment(plan)
     if chosen == "plan":
-        import_module("sim.cli.planning").add_arguments(plan)
+        import_module("sim.cli._plans.planning").add_arguments(plan)
     add_from("evaluating", "evaluate", "simulate plans for a few train steps: JSON in, step times out")
     add_from("fleet", "fleet", "simulate several pipelines on one pool of GPUs, and compare allocators")
 

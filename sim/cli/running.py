@@ -12,15 +12,14 @@ from libra.config.document import Document
 from libra.config.examples import EXAMPLES, find_experiment
 from libra.errors import UserError
 from libra.record.directory import read_json
-from sim._removable import check_removable as check_removable  # released under this module
 from sim.cli._one_run import run as run  # released under this module
 from sim.cli._one_run import show_config as show_config
 from sim.cli.loading import load
-from sim.endings import cells_cut_off, cut_off_message
-from sim.provenance import provenance
-from sim.replacing import make_room as make_room  # released under this module
-from sim.sweeps._backends import open_backend
+from sim.runner.endings import cells_cut_off, cut_off_message
+from sim.runner.provenance import provenance
 from sim.sweeps._jobs import write_jobs
+from sim.sweeps._removable import check_removable as check_removable  # released under this module
+from sim.sweeps._workers.choice import open_backend
 from sim.sweeps.execute import (
     CELLS,
     SWEEP_FILE,
@@ -34,6 +33,7 @@ from sim.sweeps.execute import (
 from sim.sweeps.grid import Cell, expand
 from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import check_worlds, opened_sweep
+from sim.sweeps.replacing import make_room as make_room  # released under this module
 
 
 def sweep(args: argparse.Namespace) -> int:

@@ -6,11 +6,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from sim._searching import BEST_FILE as BEST_FILE  # released under this module
-from sim._searching import RESULT_FILE as RESULT_FILE
-from sim._searching import SearchOptions, run_search, space_of
 from sim.cli.loading import load_both
 from sim.cli.running import backend_for, show_config
+from sim.search._searching import BEST_FILE as BEST_FILE  # released under this module
+from sim.search._searching import RESULT_FILE as RESULT_FILE
+from sim.search._searching import SearchOptions, run_search, space_of
 from sim.search.halving import DEFAULT_CANDIDATES, DEFAULT_STEPS
 from sim.search.setups import KEEPABLE
 

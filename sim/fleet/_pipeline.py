@@ -23,25 +23,25 @@ from libra.fleet.pipeline import PipelineSpec
 from libra.fleet_runs.outcome import Standing, StepTimes
 from libra.fleet_runs.timeline import Timeline
 from libra.ports import Emit, Ports
-from sim._fitted_sizes import SizeWatch
-from sim.assembly import warm_evidence
-from sim.clock import Clock, to_seconds, to_ticks
-from sim.config import SimConfig
-from sim.driver import World
-from sim.event_loop import EventLoop, SimClockPort
 from sim.fleet.faults import Breakage, Fault
 from sim.fleet.tenant import work_times
 from sim.fleet.turns import TurnRanks
-from sim.world._prompts import GroupPrompts
-from sim.world.engines import SimEngines
-from sim.world.environment import SimEnvironment
-from sim.world.episodes import Episode
-from sim.world.faults import ReplicaFaults, ToolFaults
-from sim.world.foresight import EpisodeForesight
-from sim.world.plan import TrainerPlan
-from sim.world.planner import SimPlanner
-from sim.world.source import SimSource
-from sim.world.trainer import SimTrainer
+from sim.model.clock import Clock, to_seconds, to_ticks
+from sim.model.config import SimConfig
+from sim.model.driver import World
+from sim.model.event_loop import EventLoop, SimClockPort
+from sim.model.world._prompts import GroupPrompts
+from sim.model.world.engines import SimEngines
+from sim.model.world.environment import SimEnvironment
+from sim.model.world.episodes import Episode
+from sim.model.world.faults import ReplicaFaults, ToolFaults
+from sim.model.world.foresight import EpisodeForesight
+from sim.model.world.plan import TrainerPlan
+from sim.model.world.planner import SimPlanner
+from sim.model.world.source import SimSource
+from sim.model.world.trainer import SimTrainer
+from sim.runner._fitted_sizes import SizeWatch
+from sim.runner.assembly import warm_evidence
 
 
 @dataclass(frozen=True, slots=True)

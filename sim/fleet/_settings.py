@@ -15,9 +15,9 @@ from libra.errors import UserError
 from libra.fleet.pipeline import PipelineSpec
 from libra.fleet_runs.outcome import FleetRun, Standing
 from libra.policies.base import SHARED_SETTINGS
-from sim.cluster import build_world
-from sim.config import FaultConfig
-from sim.driver import World
+from sim.model.cluster import build_world
+from sim.model.config import FaultConfig
+from sim.model.driver import World
 
 
 def check_turn_level(resolved: Resolved) -> None:

@@ -23,13 +23,13 @@ from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import PipelineSpec
 from libra.fleet.progress import NUM_BUCKETS
 from libra.fleet_runs.timeline import Timeline
-from sim.clock import Clock, to_seconds, to_ticks
-from sim.driver import rare_collections
 from sim.fleet._pipeline import PipelinePlan, PooledPipeline
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.faults import FaultyTenant
 from sim.fleet.seat import Seat
 from sim.fleet.tenant import Tenant
+from sim.model.clock import Clock, to_seconds, to_ticks
+from sim.model.driver import rare_collections
 
 STALL_S: Final = 3600.0
 """So long nothing but polls and ticks, and nobody will ever move again."""

@@ -26,8 +26,8 @@ from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import PipelineSpec
 from libra.planner.step_model import TrajectoryLoads, trajectory_loads
 from libra.workloads.table import Floats, Ints
-from sim.clock import Clock, to_ticks
 from sim.fleet.tenant import work_times
+from sim.model.clock import Clock, to_ticks
 
 
 class RolloutCurve:

@@ -12,8 +12,8 @@ from libra.fleet_runs.record import fields_text as fields_text
 from libra.fleet_runs.record import gpus_text as gpus_text
 from libra.fleet_runs.record import read_event as read_event
 from libra.record.manifest import HostInfo, RunInfo, package_versions
-from sim.locks import only_writer
-from sim.provenance import Provenance
+from sim.runner.locks import only_writer
+from sim.runner.provenance import Provenance
 
 
 class FleetRecord(FleetSteps):

@@ -16,10 +16,10 @@ from libra.errors import UserError
 from libra.fleet_runs.record import FLEET_VERSION, KIND, OLDEST_FLEET_VERSION, read_command, read_event
 from libra.record.directory import first_change, read_json
 from libra.record.versions import stored_version
-from sim._replay_result import ReplayResult, version_note
-from sim.config import SimConfig
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import make_controller
+from sim.model.config import SimConfig
+from sim.runner._replay_result import ReplayResult, version_note
 
 
 def is_fleet(directory: Path, world: str = "") -> bool:

@@ -12,12 +12,12 @@ from libra.fleet_runs.record import read_figures, read_slices
 from libra.fleet_runs.timeline import Slice, Use
 from libra.record.directory import read_json
 from libra.results._plots.style import png_bytes
+from sim.fleet._plot import plot_gpus
 from sim.fleet.simulation import FleetRun
-from sim.plots.fleet import plot_gpus
-from sim.report.files import write_files
-from sim.report.page import figure, lead, notes, page, scroll, section
+from sim.results.report.files import write_files
+from sim.results.report.page import figure, lead, notes, page, scroll, section
+from sim.results.stats import mean_interval
 from sim.results.text import columns_of_text, markup
-from sim.stats import mean_interval
 
 HEAD = (
     "pipeline",

@@ -15,8 +15,6 @@ from libra.fleet.events import DemandPaused
 from libra.fleet.member import LoopConfig
 from libra.fleet_runs.outcome import FleetRun as FleetRun  # released under this module
 from libra.fleet_runs.timeline import Shares, Timeline
-from sim._fitted_sizes import plan_warnings
-from sim.clock import Clock
 from sim.fleet._pipeline import PipelinePlan, PooledPipeline
 from sim.fleet._settings import (
     check_turn_level,
@@ -31,6 +29,8 @@ from sim.fleet.faults import Fault, FaultyTenant, draw_faults
 from sim.fleet.fluid import FluidTenant, fluid_costs
 from sim.fleet.tenant import Tenant
 from sim.fleet.turns import TurnTenant, turn_pipeline
+from sim.model.clock import Clock
+from sim.runner._fitted_sizes import plan_warnings
 
 Tell: TypeAlias = Callable[[DemandPaused], None]
 

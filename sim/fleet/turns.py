@@ -40,22 +40,22 @@ from libra.fleet.member import Ended, Work
 from libra.fleet.pipeline import MoveCosts, PipelineSpec
 from libra.ports import Emit, Ports
 from libra.workloads.table import WorkloadSource
-from sim.assembly import warm_evidence
-from sim.clock import Clock, to_seconds, to_ticks
-from sim.config import SimConfig
-from sim.driver import World
-from sim.event_loop import EventLoop, SimClockPort
 from sim.fleet._settings import check_turn_level, pooled_world
 from sim.fleet.tenant import WorkTimes, work_times
-from sim.world.engines import SimEngines
-from sim.world.environment import SimEnvironment
-from sim.world.episodes import Episode
-from sim.world.faults import ReplicaFaults, ToolFaults
-from sim.world.foresight import EpisodeForesight
-from sim.world.plan import TrainerPlan
-from sim.world.planner import SimPlanner
-from sim.world.source import Opened, open_chunk
-from sim.world.trainer import SimTrainer
+from sim.model.clock import Clock, to_seconds, to_ticks
+from sim.model.config import SimConfig
+from sim.model.driver import World
+from sim.model.event_loop import EventLoop, SimClockPort
+from sim.model.world.engines import SimEngines
+from sim.model.world.environment import SimEnvironment
+from sim.model.world.episodes import Episode
+from sim.model.world.faults import ReplicaFaults, ToolFaults
+from sim.model.world.foresight import EpisodeForesight
+from sim.model.world.plan import TrainerPlan
+from sim.model.world.planner import SimPlanner
+from sim.model.world.source import Opened, open_chunk
+from sim.model.world.trainer import SimTrainer
+from sim.runner.assembly import warm_evidence
 
 _POOL = "the pool decides who has its GPUs"
 

@@ -29,10 +29,10 @@ def open_result(directory: Path | str) -> "RunResult | SweepResult":
 
     Raises UserError for a directory that holds neither.
     """
-    from sim.attempts import last_attempt
     from sim.results.reading import is_sweep
     from sim.results.run import RunResult
     from sim.results.sweep import SweepResult
+    from sim.runner.attempts import last_attempt
 
     path = last_attempt(Path(directory))
     if is_sweep(path):

@@ -43,7 +43,7 @@ class DataDifference:
         return abs(self.length) > LENGTH_TOLERANCE or self._discards_differ
 
     def qualified(self, verdict: Any) -> Any:
-        """Return a `sim.stats.Verdict`, which is not plainly better or worse if the data differ."""
+        """Return a `sim.results.stats.Verdict`, which is not plainly better or worse if the data differ."""
         return f"{verdict}, other data" if self and verdict in ("better", "worse") else verdict
 
     def brief(self) -> str:

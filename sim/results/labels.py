@@ -10,7 +10,7 @@ from math import isfinite
 from typing import Final
 
 from libra.record.figures import METRICS, TP_DEGREES
-from sim.stats import PairedDifference, direction
+from sim.results.stats import PairedDifference, direction
 
 _AGREE = "seeds agree"
 HEADLINE: Final = {

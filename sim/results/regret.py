@@ -2,9 +2,9 @@
 
 Guarantees that seeds are compared pair by pair: a seed's regret is its makespan over that of the oracle (or over the
 least of the policies' lower bounds, which holds for all of them) under the same seed and the same points of the other
-axes, less 1, in %. The figure is the mean over seeds with the interval of `sim.stats.mean_interval`; a row for all
-points of the other axes takes the mean over them within each seed first. A seed that lacks one of the two makespans
-is left out, and n counts the others.
+axes, less 1, in %. The figure is the mean over seeds with the interval of `sim.results.stats.mean_interval`; a row
+for all points of the other axes takes the mean over them within each seed first. A seed that lacks one of the two
+makespans is left out, and n counts the others.
 """
 
 import json
@@ -19,7 +19,7 @@ import pandas as pd
 from libra.record.frames import Frame
 from sim.results.labels import number
 from sim.results.reading import SweepFile
-from sim.stats import Floats, Interval, mean_interval
+from sim.results.stats import Floats, Interval, mean_interval
 
 MAKESPAN: Final = "makespan_s"
 BOUND: Final = "makespan_bound_s"

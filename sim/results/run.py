@@ -8,13 +8,13 @@ import pandas as pd
 from libra.record.frames import Frame
 from libra.record.metrics import METRICS
 from libra.results.run import RecordedRun
-from sim.attempts import last_attempt
-from sim.results.bottleneck import Bottleneck
-from sim.results.conditions import costs_line
-from sim.results.explanation import mean_bottleneck
+from sim.results._explaining.bottleneck import Bottleneck
+from sim.results._explaining.conditions import costs_line
+from sim.results._explaining.explanation import mean_bottleneck
+from sim.results._explaining.summary import closing_lines, run_warnings, wrapped
 from sim.results.labels import label, number
-from sim.results.summary import closing_lines, run_warnings, wrapped
 from sim.results.text import MAX_WIDTH, columns_of_text, markup, paragraphs
+from sim.runner.attempts import last_attempt
 
 
 class RunResult(RecordedRun):

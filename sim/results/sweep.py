@@ -26,23 +26,23 @@ from libra.record.frames import Frame
 from libra.record.metrics import METRICS
 from libra.record.reader import Run
 from libra.results._plots.steps import plot_steps
-from sim import plots
-from sim.endings import FINISHED
-from sim.results import explanation
+from sim.results import plots
+from sim.results._explaining import explanation
+from sim.results._explaining.bottleneck import Bottleneck
+from sim.results._explaining.conditions import costs_line, largest_error, mixed_cost_warnings, setup_line
+from sim.results._explaining.summary import wrapped
+from sim.results._explaining.unused import NEVER_ACTED, same_outcome, stored_warnings, unused_settings
 from sim.results._trained_data import DataDifference
-from sim.results._unused import NEVER_ACTED, same_outcome, stored_warnings, unused_settings
-from sim.results.bottleneck import Bottleneck
-from sim.results.conditions import costs_line, largest_error, mixed_cost_warnings, setup_line
 from sim.results.labels import label, sentence
 from sim.results.reading import CellKey, FailedCell, SweepFile, finished_cells, read_failed, read_sweep_file
 from sim.results.regret import MAKESPAN, REGRET_TITLE, makespan_frame, policy_axis, regret_notes, regret_rows
 from sim.results.run import RunResult
-from sim.results.summary import wrapped
+from sim.results.stats import DECIDED, PairedDifference, paired_difference
 from sim.results.table import ordered_points, sweep_footnotes, sweep_rows
 from sim.results.text import fit_columns, markup, paragraphs
 from sim.results.wins import duels, win_lines, win_notes, win_rows, win_title
 from sim.results.work import Work, unequal_work, work_warnings
-from sim.stats import DECIDED, PairedDifference, paired_difference
+from sim.runner.endings import FINISHED
 
 
 class SweepResult:
@@ -244,7 +244,7 @@ class SweepResult:
         return explanation.gpu_time_frame({self.arm_name(point): self._records(point) for point in arms})
 
     def comparison(self, metric: str | None = None) -> Frame:
-        """The paired comparison (`sim.stats.paired_difference`) of one metric, by default the sweep's own.
+        """The paired comparison (`sim.results.stats.paired_difference`) of one metric, by default the sweep's own.
 
         A row per arm: the axes, `against`, means over the pairs with the unit in the column's name, the
         difference and its 95 % interval in %, verdict, pairs and seeds left out, and how the interval was made.
@@ -432,7 +432,7 @@ class SweepResult:
         return plots.plot_gpu_time(frame, *explanation.gpu_time_unit(frame))
 
     def plot_throughput(self, metric: str | None = None) -> Figure:
-        """Bars of a metric, by default the sweep's own, with intervals over seeds (`sim.plots.plot_bars`)."""
+        """Bars of a metric, by default the sweep's own, with intervals over seeds (`sim.results.plots.plot_bars`)."""
         chosen = self._metric(metric)
         shown = label(chosen)
         frame = self.frame if self.axis else self.frame.assign(sweep=self.name)

@@ -9,7 +9,7 @@ from libra.record.frames import Frame
 from libra.record.metrics import METRICS
 from sim.results.labels import HEADLINE, difference, interval, label, number
 from sim.results.reading import SweepFile
-from sim.stats import DECIDED, MIN_BOOTSTRAP_PAIRS, PairedDifference, mean_interval
+from sim.results.stats import DECIDED, MIN_BOOTSTRAP_PAIRS, PairedDifference, mean_interval
 
 
 class Sweep(Protocol):

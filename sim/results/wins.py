@@ -1,7 +1,7 @@
 """Who wins: for each pair of policies, in how many cases one is better, as good, or worse than the other.
 
 A case is a combination of the points of the other axes. In each, the two are compared seed by seed on the sweep's
-metric (`sim.stats.difference_of_pairs`), and
+metric (`sim.results.stats.difference_of_pairs`), and
 
     won, lost     the mean difference is 1 % or more and its 95 % interval leaves 0 out
     tied          the mean difference is below 1 %, and the interval is no wider than 1 % to either side
@@ -20,8 +20,8 @@ import numpy as np
 
 from sim.results.labels import label
 from sim.results.regret import MAKESPAN, Sweep, policy_axis
+from sim.results.stats import difference_of_pairs, direction
 from sim.results.text import MAX_WIDTH, columns_of_text
-from sim.stats import difference_of_pairs, direction
 
 MARGIN_PERCENT: Final = 1.0
 """Less than this is no difference worth a policy, and about what a calibrated cost model is good for."""

@@ -13,8 +13,8 @@ from typing import Final
 from libra.core.ids import EndReason
 from libra.record._data_text import Metrics
 from libra.record.reader import Run
+from sim.results._explaining.conditions import setting
 from sim.results._trained_data import with_estimates
-from sim.results.conditions import setting
 from sim.results.labels import number
 
 TOLERANCE: Final = 0.01

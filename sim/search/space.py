@@ -15,7 +15,7 @@ from libra.errors import UserError
 from libra.planner.infeasible import why_not
 from libra.planner.plan import Plan
 from libra.planner.step_model import StepModel
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 from sim.search import placements
 from sim.search.setups import (
     _FP8_KEYS,

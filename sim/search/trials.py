@@ -11,8 +11,8 @@ from libra.config.document import Document
 from libra.config.resolve import Resolved
 from libra.record.directory import read_json
 from libra.workloads.synthetic import PresetWorkload
-from sim.endings import cells_cut_off
-from sim.provenance import provenance
+from sim.runner.endings import cells_cut_off
+from sim.runner.provenance import provenance
 from sim.search._measurements import Measurement, Trial
 from sim.search._measurements import throughput as throughput
 from sim.search.setups import with_settings

@@ -32,17 +32,17 @@ from libra.policies.registry import find_policy
 from libra.record.manifest import HostInfo
 from libra.record.versions import VERSION_KEY
 from libra.record.writer import Level
-from sim.locks import BusyError, wait_for_writer
-from sim.provenance import Provenance
-from sim.simulation import simulate
+from sim.runner.locks import BusyError, wait_for_writer
+from sim.runner.provenance import Provenance
+from sim.runner.simulation import simulate
 from sim.sweeps._identity import Identity, check_same, further_files, without_site
 from sim.sweeps._isolation import isolated
 from sim.sweeps._reads import watching_reads
+from sim.sweeps._workers.processes import worker_pool
 from sim.sweeps.config import CELLS as CELLS
 from sim.sweeps.config import SWEEP_FILE as SWEEP_FILE
 from sim.sweeps.config import SWEEP_VERSION
 from sim.sweeps.grid import Cell, Grid
-from sim.sweeps.workers import worker_pool
 
 FAILED = "failed"
 

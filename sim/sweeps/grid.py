@@ -26,7 +26,7 @@ from libra.record.evidence import evidence_files
 from libra.record.figures import METRICS, headline
 from libra.record.manifest import file_sha256
 from libra.workloads.opening import workload_files
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 from sim.sweeps._assignments import assign, assignment_warnings, assignments
 from sim.sweeps._reads import digest_of
 from sim.sweeps.config import MAX_CELLS, SweepConfig

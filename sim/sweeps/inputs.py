@@ -13,7 +13,7 @@ from libra.config.resolve import Resolved, policy_hash
 from libra.errors import UserError
 from libra.host import code_hash
 from libra.policies.registry import PolicyEntry
-from sim.provenance import PACKAGES
+from sim.runner.provenance import PACKAGES
 from sim.sweeps.grid import Cell, entries_of, file_digests
 
 

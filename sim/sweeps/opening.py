@@ -7,13 +7,13 @@ from pathlib import Path
 from libra.config.document import Document
 from libra.config.resolve import Resolved, hash_tree, to_plain
 from libra.record.writer import Level
-from sim.cluster import build_world
-from sim.inputs._defaults import input_notes
-from sim.provenance import Provenance
-from sim.replacing import replacing_sweep
+from sim.model.cluster import build_world
+from sim.runner.inputs._defaults import input_notes
+from sim.runner.provenance import Provenance
 from sim.sweeps._identity import identity_of
 from sim.sweeps.execute import Output, prepare
 from sim.sweeps.grid import Grid, hash_files, hash_with_policies
+from sim.sweeps.replacing import replacing_sweep
 
 
 def check_worlds(cells: Sequence[Resolved]) -> list[str]:

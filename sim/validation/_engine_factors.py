@@ -21,7 +21,7 @@ from libra.cost.run_costs import StepFit, fit_steps
 from libra.cost.serving._speculation import KEY, schedule_of
 from libra.errors import UserError
 from libra.record.reader import Run
-from sim.simulation import simulate
+from sim.runner.simulation import simulate
 from sim.validation._tables import (
     columns_of,
     pauses_for_loads,

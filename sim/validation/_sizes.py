@@ -1,4 +1,4 @@
-"""Reads the sizes that a fit saw from its run. `sim._fitted_sizes` compares predictions with them."""
+"""Reads the sizes that a fit saw from its run. `sim.runner._fitted_sizes` compares predictions with them."""
 
 from typing import Any, Final
 
@@ -7,7 +7,7 @@ import numpy as np
 from libra.cost.serving._speculation import KEY
 from libra.record.reader import Run
 from libra.tables.names import value_at
-from sim._fitted_sizes import TURN, Sizes, sizes_from
+from sim.runner._fitted_sizes import TURN, Sizes, sizes_from
 from sim.validation._tables import weighted_quantile
 
 _QUANTILES: Final = (0.1, 0.9)

@@ -9,8 +9,8 @@ from libra.core.ids import Place
 from libra.cost.training._shared_prompts import Group
 from libra.record.reader import Run
 from libra.workloads._equal_rewards import are_equal
-from sim.cluster import build_world
-from sim.world.plan import TrainerPlan
+from sim.model.cluster import build_world
+from sim.model.world.plan import TrainerPlan
 
 
 class _Part(NamedTuple):

@@ -4,9 +4,9 @@ Steps, each on what the one before left open:
 
     0. warm prefixes            the front end's time per token        libra.cost.serving.fit
     1. grids and mixed tables   step times of a fresh engine          libra.cost.serving.fit
-    2. mixed steps              what the host needs per sequence      sim.traces.fitting.fit_host
-    3. one development trace    dispersed KV, the busy front end      sim.traces.fitting.fit_trace
-    or a log of requests        step times, through their latencies   sim.traces.fitting.fit_requests
+    2. mixed steps              what the host needs per sequence      sim.validation.traces.fitting.fit_host
+    3. one development trace    dispersed KV, the busy front end      sim.validation.traces.fitting.fit_trace
+    or a log of requests        step times, through their latencies   sim.validation.traces.fitting.fit_requests
 
 A model that has no mixed table or trace of its own takes the engine-wide coefficients (host, front end, dispersed KV)
 from another calibration of the same engine on the same GPU (`engine_from`). Another GPU is reached only on demand
@@ -36,8 +36,8 @@ from libra.cost.serving.step_time import ReplicaCost, captured_tokens
 from libra.errors import UserError
 from libra.record.manifest import file_sha256
 from libra.tables.reader import read_table
-from sim.traces.fitting import REQUEST_COEFFICIENTS, fit_host, fit_requests, fit_trace
-from sim.traces.records import REQUEST_COLUMNS, read_request_log, read_turn_trace
+from sim.validation.traces.fitting import REQUEST_COEFFICIENTS, fit_host, fit_requests, fit_trace
+from sim.validation.traces.records import REQUEST_COLUMNS, read_request_log, read_turn_trace
 
 ENGINE_WIDE: Final = (
     "host_per_seq_s",

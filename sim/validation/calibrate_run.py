@@ -18,8 +18,8 @@ from libra.config.schema import ExperimentConfig
 from libra.cost._regression import overhead_and_factor
 from libra.errors import UserError
 from libra.record.reader import Run
-from sim.cluster import build_world
-from sim.config import SimConfig
+from sim.model.cluster import build_world
+from sim.model.config import SimConfig
 from sim.validation._engine_factors import FACTORS_KEY, fit_engines
 from sim.validation._sizes import ranges, recorded_sizes
 from sim.validation._tables import pauses_for_loads

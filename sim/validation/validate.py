@@ -34,18 +34,18 @@ from libra.record.reader import Run
 from libra.record.versions import OUTPUT_VERSION
 from libra.results._plots.utilisation import weight_loads
 from libra.workloads.recorded import RecordedSource
-from sim._fitted_sizes import outside
-from sim.attempts import last_attempt
-from sim.clock import to_ticks
-from sim.config import SimConfig
-from sim.driver import World
-from sim.engine.base import CostTable, EngineSpec, QueueOrder
-from sim.provenance import Provenance
-from sim.simulation import simulate
+from sim.model.clock import to_ticks
+from sim.model.config import SimConfig
+from sim.model.driver import World
+from sim.model.engine.base import CostTable, EngineSpec, QueueOrder
+from sim.model.world.plan import ReplicaPlan
+from sim.runner._fitted_sizes import outside
+from sim.runner.attempts import last_attempt
+from sim.runner.provenance import Provenance
+from sim.runner.simulation import simulate
 from sim.validation._sizes import ranges, recorded_sizes
 from sim.validation._tables import columns_of, replica_costs, turn_columns
 from sim.validation.plots import Figure, compared
-from sim.world.plan import ReplicaPlan
 
 SCHEMA_VERSION: Final = OUTPUT_VERSION
 

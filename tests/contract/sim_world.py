@@ -5,18 +5,18 @@ from collections.abc import Callable
 from libra.core.ids import NodeId, ReplicaId, Supply
 from libra.cost.transitions import JoinTime
 from libra.ports import Ports
-from sim.clock import Clock, to_seconds, to_ticks
-from sim.config import SlowToolConfig
-from sim.driver import SimClockPort
-from sim.engine.base import CostTable, EngineSpec
-from sim.world.engines import SimEngines
-from sim.world.environment import SimEnvironment
-from sim.world.episodes import Episode
-from sim.world.faults import ToolFaults
-from sim.world.plan import Cluster, ReplicaPlan, TrainerPlan
-from sim.world.planner import SimPlanner
-from sim.world.source import SimSource
-from sim.world.trainer import SimTrainer
+from sim.model.clock import Clock, to_seconds, to_ticks
+from sim.model.config import SlowToolConfig
+from sim.model.driver import SimClockPort
+from sim.model.engine.base import CostTable, EngineSpec
+from sim.model.world.engines import SimEngines
+from sim.model.world.environment import SimEnvironment
+from sim.model.world.episodes import Episode
+from sim.model.world.faults import ToolFaults
+from sim.model.world.plan import Cluster, ReplicaPlan, TrainerPlan
+from sim.model.world.planner import SimPlanner
+from sim.model.world.source import SimSource
+from sim.model.world.trainer import SimTrainer
 from tests.contract import script
 from tests.contract.harness import World
 

@@ -17,9 +17,9 @@ from libra.fleet.allocators.static_split import StaticSplit
 from libra.fleet.view import Move
 from libra.fleet_runs.outcome import Standing
 from libra.fleet_runs.record import fields_text
-from sim.config import SimConfig
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet
+from sim.model.config import SimConfig
 from tests.support.fake_fleet import LAYOUTS, fleet_document, for_both, run_fake_fleet
 from tests.support.virtual_time import use_virtual_time
 

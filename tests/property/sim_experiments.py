@@ -13,8 +13,8 @@ from libra.config.resolve import Resolved, resolve
 from libra.core.ids import EndReason
 from libra.cost.serving.sources import rollout_costs
 from libra.policies.registry import may_set_priorities
-from sim.config import SimConfig
-from sim.simulation import simulate
+from sim.model.config import SimConfig
+from sim.runner.simulation import simulate
 
 GRAIN_S = 1 / 64
 """Latencies are multiples of this, which is a whole number of ticks: twice the time is twice the ticks."""

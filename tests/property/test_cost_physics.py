@@ -13,8 +13,8 @@ from libra.cost.sync import SyncCost, SyncCostConfig
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.step_time import ComputeConfig, TrainCost, TrainCostConfig
 from libra.errors import UserError
-from sim.clock import TICKS_PER_S
-from sim.engine.cost import CostTable
+from sim.model.clock import TICKS_PER_S
+from sim.model.engine.cost import CostTable
 from tests.support.examples import examples
 
 GPUS = [name for name in gpu_names() if name != "CPU"]

@@ -11,10 +11,10 @@ from libra.core.step import Step
 from libra.fleet.member import Work
 from libra.fleet.names import Role
 from libra.fleet.pipeline import ClusterSpec, MoveCosts, PipelineSpec
-from sim.clock import to_ticks
-from sim.cluster import build_world
 from sim.fleet.tenant import WorkTimes
 from sim.fleet.turns import TurnPipeline
+from sim.model.clock import to_ticks
+from sim.model.cluster import build_world
 from tests.property.sim_experiments import GRAIN_S, Small, experiments, resolved_in, with_small_memory
 from tests.support.examples import examples
 from tests.support.turning import Host, workload_of

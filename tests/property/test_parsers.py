@@ -28,7 +28,7 @@ from libra.errors import UserError
 from libra.slurm.jobs import parse_job
 from libra.tables.reader import read_table
 from libra.workloads.check import check_trace
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 from tests.support.examples import IS_SOAK
 from tests.support.fake_run import EXPERIMENT, run_fake
 from tests.system.tiny import TURNS, write_experiment

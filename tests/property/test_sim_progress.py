@@ -7,8 +7,8 @@ from hypothesis import example, given, settings
 from libra.config.document import Document
 from libra.config.resolve import resolve
 from libra.core.ids import EndReason
-from sim.config import SimConfig
-from sim.simulation import simulate
+from sim.model.config import SimConfig
+from sim.runner.simulation import simulate
 from tests.support.examples import examples
 
 

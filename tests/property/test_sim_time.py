@@ -15,12 +15,12 @@ from benchmarks.engine_script import scaled as scaled_cost
 from libra.core.events import MetricsSampled
 from libra.core.ids import EndReason
 from libra.core.step import Step
-from sim.clock import TICKS_PER_S
-from sim.cluster import build_world
-from sim.driver import World
-from sim.engine.base import CostTable
-from sim.simulation import make_driver
-from sim.world.plan import ReplicaPlan
+from sim.model.clock import TICKS_PER_S
+from sim.model.cluster import build_world
+from sim.model.driver import World
+from sim.model.engine.base import CostTable
+from sim.model.world.plan import ReplicaPlan
+from sim.runner.simulation import make_driver
 from tests.property.sim_experiments import GRAIN_S, Small, experiments, resolved_in, with_small_memory
 from tests.support.examples import examples
 

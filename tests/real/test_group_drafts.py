@@ -28,8 +28,8 @@ from libra.config.schema import EngineConfig
 from libra.core import events as ev
 from libra.core.ids import ReplicaId
 from libra.cost.serving._speculation import KEY
-from sim.engine import _acceptance
-from sim.engine._group_acceptance import replay_groups
+from sim.model.engine import _acceptance
+from sim.model.engine._group_acceptance import replay_groups
 from tests.real.test_colocated import MODEL, check_run
 from tests.real.test_run import Command
 from tests.real.test_speculation import QUESTIONS, SPECULATION, picked, serving, table_of

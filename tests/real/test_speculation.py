@@ -34,7 +34,7 @@ from libra.config.schema import EngineConfig
 from libra.core.ids import ReplicaId, WeightVersion
 from libra.cost.serving._speculation import KEY, SpeculationConfig
 from sim.cli.main import main
-from sim.engine._acceptance import Rollout, replay
+from sim.model.engine._acceptance import Rollout, replay
 from tests.real.test_colocated import MODEL, check_run
 from tests.real.test_run import ROOT, Command
 

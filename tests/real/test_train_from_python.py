@@ -11,7 +11,7 @@ import pytest
 
 import executor
 from executor.tiny_model import make_tiny_model
-from sim.report.build import write_report
+from sim.results.report.build import write_report
 
 pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.timeout(1800)]
 

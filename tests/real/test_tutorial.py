@@ -4,7 +4,7 @@ import pytest
 
 from libra.core.actions import SubmitTurn
 from libra.record.reader import Run
-from sim.attempts import last_attempt
+from sim.runner.attempts import last_attempt
 from tests.support.tutorial import follow
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwarnings("default")]

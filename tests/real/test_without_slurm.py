@@ -17,7 +17,7 @@ import pytest
 from executor.launchers.port_pool import reserve_port
 from executor.tiny_model import make_tiny_model
 from libra.record.reader import Run
-from sim.attempts import last_attempt
+from sim.runner.attempts import last_attempt
 from tests.support import manual
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwarnings("default")]

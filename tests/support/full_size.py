@@ -8,7 +8,7 @@ from libra.config.document import load_document
 from libra.config.env import configure
 from libra.config.resolve import Resolved, resolve
 from libra.cost.hardware import find_model
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 from tests.support.fake_run import write_model
 
 ROOT = Path(__file__).resolve().parents[2]

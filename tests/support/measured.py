@@ -13,11 +13,11 @@ from libra.cost.serving.analytic import UNFITTED_SHARES, analytic_cost
 from libra.cost.serving.calibration import EngineSettings
 from libra.cost.serving.fit import TRACE_COLUMNS
 from libra.cost.serving.step_time import ReplicaCost
-from sim.engine.base import CostTable
-from sim.traces.client import Played
-from sim.traces.fitting import engine_spec, replay
-from sim.traces.mixed import mixed_step_s
-from sim.traces.records import REQUEST_COLUMNS, Trace
+from sim.model.engine.base import CostTable
+from sim.validation.traces.client import Played
+from sim.validation.traces.fitting import engine_spec, replay
+from sim.validation.traces.mixed import mixed_step_s
+from sim.validation.traces.records import REQUEST_COLUMNS, Trace
 
 SETTINGS = EngineSettings(
     max_num_seqs=128, max_num_batched_tokens=2048, block_size=16, kv_capacity_tokens=500_000

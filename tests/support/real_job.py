@@ -5,8 +5,8 @@ import contextlib
 import psutil
 
 from executor.store.plan_file import PlanFile
-from sim.attempts import attempts_of, trained_trajectories
 from sim.replay import replay
+from sim.runner.attempts import attempts_of, trained_trajectories
 from tests.support.slurm import ROOT
 from tests.support.slurm_runs import SlurmRun
 

@@ -10,8 +10,8 @@ from executor.store.run_state import RunState
 from libra.record.reader import Run
 from libra.slurm.commands import ask
 from libra.slurm.jobs import Job, find_job
-from sim.attempts import attempts_of, trained_trajectories
 from sim.replay import replay
+from sim.runner.attempts import attempts_of, trained_trajectories
 from tests.support.slurm import until
 
 

@@ -15,7 +15,7 @@ from executor.runtime.supervisor import Supervisor
 from executor.store.checkpoints import version_reached
 from executor.store.run_folder import RunFolder
 from executor.store.run_state import RunState
-from sim.attempts import trained_trajectories
+from sim.runner.attempts import trained_trajectories
 from tests.support import fake_run
 from tests.support.kills import Remembering, weights_in
 

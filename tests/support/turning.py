@@ -13,12 +13,12 @@ from libra.core.step import Step
 from libra.fleet.member import Work
 from libra.workloads.opening import open_workload
 from libra.workloads.table import WorkloadSource
-from sim.clock import Clock, to_seconds, to_ticks
-from sim.config import SimConfig
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.turns import TurnPipeline, TurnTenant, turn_pipeline
-from sim.world.faults import ToolFaults
-from sim.world.foresight import EpisodeReplay
+from sim.model.clock import Clock, to_seconds, to_ticks
+from sim.model.config import SimConfig
+from sim.model.world.faults import ToolFaults
+from sim.model.world.foresight import EpisodeReplay
 
 TURNS = """trajectory_id,turn,prompt_tokens,output_tokens,tool_name,tool_latency_s
 a,0,300,400,shell,0.5

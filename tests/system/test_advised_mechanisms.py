@@ -7,10 +7,10 @@ import yaml
 
 import sim
 from libra.config.document import load_document
-from sim._searching import _notes
 from sim.advice._preparing import prepare
 from sim.advice._request import Request, read_inputs
 from sim.cli.main import main
+from sim.search._searching import _notes
 from sim.search.setups import SPECULATION
 from sim.search.space import Space
 from tests.system.tiny import write_experiment

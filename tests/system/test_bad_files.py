@@ -12,7 +12,7 @@ from libra.config.resolve import resolve
 from libra.errors import UserError
 from libra.record.schema import SCHEMA_VERSION
 from sim.cli.main import main
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 from tests.system.tiny import files_below, write_experiment
 
 YAML = {

@@ -13,7 +13,7 @@ from benchmarks.ranking import compare, paired_ratios, schedule
 from libra.errors import UserError
 from sim._benchmark import running, suite
 from sim.cli.main import main
-from sim.provenance import Provenance
+from sim.runner.provenance import Provenance
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.errors.ResultWarning")
 

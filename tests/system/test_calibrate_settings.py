@@ -11,7 +11,7 @@ import sim
 from libra.config.document import load_document
 from libra.config.schema import ExperimentConfig
 from sim.cli.main import main
-from sim.results import _hints
+from sim.results._explaining import hints as _hints
 from sim.search.setups import MECHANISMS
 from sim.validation import calibrate_run as module
 from sim.validation.validate import validate

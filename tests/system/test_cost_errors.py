@@ -9,7 +9,7 @@ from libra.cost.hardware import catalogue
 from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
 from libra.errors import UserError
 from sim.cli.main import main
-from sim.results.conditions import setting
+from sim.results._explaining.conditions import setting
 from sim.results.labels import sentence
 from tests.system.tiny import write_experiment
 

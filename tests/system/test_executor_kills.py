@@ -5,8 +5,8 @@ import random
 
 import pytest
 
-from sim.attempts import attempts_of, trained_trajectories
 from sim.replay import replay
+from sim.runner.attempts import attempts_of, trained_trajectories
 from tests.support.kills import attempt, weights_in
 
 pytestmark = pytest.mark.slow

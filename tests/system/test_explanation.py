@@ -6,7 +6,7 @@ import pytest
 
 import sim
 from libra.config.document import load_document
-from sim.results.explanation import mean_bottleneck
+from sim.results._explaining.explanation import mean_bottleneck
 from sim.sweeps.grid import expand
 from tests.system.tiny import TURNS, write_experiment
 

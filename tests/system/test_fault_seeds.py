@@ -9,9 +9,9 @@ from libra.config.document import Document
 from libra.config.resolve import resolve
 from libra.core.ids import EndReason
 from libra.record.reader import Run
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 from sim.replay import replay
-from sim.simulation import simulate
+from sim.runner.simulation import simulate
 
 pytestmark = pytest.mark.slow
 SEEDS_PER_TEST, STEPS, BATCH = 20, 8, 8

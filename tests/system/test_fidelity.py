@@ -14,10 +14,10 @@ import pytest
 from libra.cost.serving.calibration import COEFFICIENTS
 from libra.cost.serving.fit import read_points
 from libra.cost.serving.sources import committed_calibrations
-from sim.traces.fitting import replay
-from sim.traces.records import read_request_log, read_turn_trace
-from sim.traces.scores import score
 from sim.validation.calibrate import Target, calibrate, transfer
+from sim.validation.traces.fitting import replay
+from sim.validation.traces.records import read_request_log, read_turn_trace
+from sim.validation.traces.scores import score
 from tests.support.costs import DATA, H200
 
 LOG = DATA / "vllm_measured_requests.csv"

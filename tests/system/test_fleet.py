@@ -12,10 +12,10 @@ from libra.config.fleet import resolve_fleet
 from libra.errors import ResultWarning
 from libra.fleet_runs.figures import fleet_figures
 from sim.cli.main import main
-from sim.config import SimConfig
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.seat import Standing
 from sim.fleet.simulation import simulate_fleet
+from sim.model.config import SimConfig
 from tests.system.tiny import write_experiment
 
 

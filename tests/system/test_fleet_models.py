@@ -15,9 +15,9 @@ from libra.config.document import apply_overrides, load_document
 from libra.config.fleet import resolve_fleet
 from libra.fleet_runs.figures import fleet_figures
 from libra.fleet_runs.outcome import FleetRun
-from sim.config import SimConfig
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet
+from sim.model.config import SimConfig
 
 FLEET = Path(__file__).parents[2] / "experiments" / "fleet" / "two_pipelines.yaml"
 ROUTER = "fleet.pipelines.{}.set.heterogeneous_rollout.scheduling.scheduler_type"

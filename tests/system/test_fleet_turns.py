@@ -13,10 +13,10 @@ from libra.fleet.allocators.fair_share import FairShare
 from libra.fleet.view import FleetPlan
 from libra.fleet_runs.figures import fleet_figures
 from libra.fleet_runs.outcome import Standing
-from sim.config import SimConfig
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.driver import FleetDriver, Guest
 from sim.fleet.simulation import make_controller, make_guests, simulate_fleet
+from sim.model.config import SimConfig
 from tests.support.examples import examples, soak_except
 from tests.support.fake_fleet import for_both
 from tests.system.tiny import TURNS, write_experiment

@@ -13,13 +13,13 @@ from libra.errors import UserError
 from libra.ports import Solution
 from libra.record.reader import Run
 from libra.record.timeline import trace
-from sim.cluster import build_world
-from sim.config import SimConfig
+from sim.model.cluster import build_world
+from sim.model.config import SimConfig
 from sim.replay import replay
-from sim.report.plans import plan_sections
 from sim.results import RunResult
 from sim.results.labels import number
-from sim.simulation import simulate
+from sim.results.report.plans import plan_sections
+from sim.runner.simulation import simulate
 
 TREE = {
     "name": "lending",

@@ -18,7 +18,7 @@ from libra.config.unchecked import value_at
 from libra.errors import ResultWarning, UserError
 from libra.policies.registry import find_policy
 from libra.slurm import commands
-from sim.sweeps import slurm_array
+from sim.sweeps._workers import slurm_array
 from tests.support import fake_run
 from tests.system import test_own_policies
 from tests.system.test_own_policies import CELL, ROOT
@@ -183,7 +183,7 @@ def test_a_cells_class_and_the_module_that_it_uses_reach_another_machine(
         assert "--partition=cpu" in (folder / "job.sbatch").read_text()
         env = {"SLURM_ARRAY_TASK_ID": "0", "PYTHONPATH": str(ROOT)}
         subprocess.run(
-            [sys.executable, "-m", "sim.sweeps.element", folder], env=env, cwd=tmp_path, check=True
+            [sys.executable, "-m", "sim.sweeps._workers.element", folder], env=env, cwd=tmp_path, check=True
         )
         assert sim.reopen("runs/tiny").wait().status == "done"
         assert sweep.wait().run().summary.equals(sim.run(experiment, policy).summary)

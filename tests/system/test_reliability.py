@@ -12,8 +12,8 @@ from libra.causal.signals import SignalConfig, Signals
 from libra.config.document import load_document
 from libra.config.resolve import resolve
 from libra.core.ids import ToolStatus
-from sim.config import SimConfig
-from sim.simulation import simulate
+from sim.model.config import SimConfig
+from sim.runner.simulation import simulate
 from tests.system.tiny import write_experiment
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -11,11 +11,11 @@ from libra.core.ids import EndReason
 from libra.errors import UserError
 from libra.record.reader import Run
 from sim.cli.main import main
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 from sim.replay import replay
-from sim.report.plans import plan_sections
 from sim.results import RunResult
-from sim.simulation import simulate
+from sim.results.report.plans import plan_sections
+from sim.runner.simulation import simulate
 
 PLANNER = {
     "enabled": True,

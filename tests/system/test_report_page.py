@@ -17,8 +17,8 @@ from matplotlib.colors import to_hex
 import sim
 from libra.results._plots import fonts
 from sim.cli.main import main
-from sim.plots import png_bytes, svg_bytes
-from sim.report import write_report
+from sim.results.plots import png_bytes, svg_bytes
+from sim.results.report import write_report
 from tests.support import fake_run
 from tests.system.tiny import write_experiment
 
@@ -182,7 +182,9 @@ def real_report(tmp_path_factory):
         row["reward_parts"] = {LABELS[2]: 0.25} | ({"late": 0.5} if number == 2 else {})
     (run.root / "steps.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     with pytest.MonkeyPatch.context() as patch, redirect_stdout(io.StringIO()) as printed:
-        patch.setattr("sim.results._learning.has_fixed_lengths", lambda config: False)  # The cipher's are.
+        patch.setattr(
+            "sim.results._explaining.learning.has_fixed_lengths", lambda config: False
+        )  # The cipher's are.
         assert main(["report", str(run.root)]) == 0
     return run.root / "report.html", printed.getvalue()
 

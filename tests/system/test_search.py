@@ -7,9 +7,9 @@ import pytest
 from executor.engines.command import Installed
 from executor.startup.memory import trainer_fit
 from libra.config.document import load_document
-from sim._searching import _confirm
 from sim.cli.main import main
-from sim.provenance import Provenance
+from sim.runner.provenance import Provenance
+from sim.search._searching import _confirm
 from sim.search.space import Space
 from sim.search.trials import Measurement
 from tests.support.full_size import ROOT, for_simulator, slurm_plan, write_full_model

@@ -12,9 +12,9 @@ from libra.core import events as ev
 from libra.core.ids import DropReason, EndReason, Place
 from libra.errors import PolicyError
 from libra.policies.base import Policy
-from sim.cluster import build_world
-from sim.config import SimConfig
-from sim.driver import SimDriver
+from sim.model.cluster import build_world
+from sim.model.config import SimConfig
+from sim.model.driver import SimDriver
 from tests.support.defects import Forgetful
 from tests.system.tiny import write_experiment
 
@@ -114,13 +114,13 @@ class Again:
     ids=["a turn that is too long", "a timer for now"],
 )
 def test_policies_that_go_in_circles_are_told_so(ending, monkeypatch, change, last):
-    monkeypatch.setattr("sim.event_loop.MAX_EVENTS_AT_ONCE", 1_000)
+    monkeypatch.setattr("sim.model.event_loop.MAX_EVENTS_AT_ONCE", 1_000)
     with pytest.raises(PolicyError, match=rf"^1,000 events at t=.*s without time passing, the next {last}"):
         ending(change, heterogeneous_rollout__max_model_len=600)
 
 
 def test_a_loop_of_timers_ends_sooner_and_names_its_policy(ending, monkeypatch):
-    monkeypatch.setattr("sim.event_loop._MAX_TIMERS_AT_ONCE", 100)
+    monkeypatch.setattr("sim.model.event_loop._MAX_TIMERS_AT_ONCE", 100)
     with pytest.raises(PolicyError, match=r"the next TimerFired.*policy Again keeps"):
         ending(lambda policies: [*policies, Again()])
 

@@ -23,11 +23,11 @@ from libra.planner.sharing import SharedModel, best_shared
 from libra.planner.step_model import predict
 from libra.policies.streaming import waiting_groups
 from libra.policies.train_loop import TrainLoop
-from sim.clock import Clock, to_ticks
+from sim.model.clock import Clock, to_ticks
+from sim.model.world.plan import Cluster, TrainerPlan
+from sim.model.world.trainer import SimTrainer
 from sim.replay import replay
 from sim.validation.validate import validate
-from sim.world.plan import Cluster, TrainerPlan
-from sim.world.trainer import SimTrainer
 
 
 def experiment(train_gpus=8, replicas=2, **changes):

@@ -16,7 +16,7 @@ from executor.engines.command import Installed
 from libra.config.document import load_document
 from libra.errors import UserError
 from libra.record.reader import Run
-from sim.attempts import last_attempt
+from sim.runner.attempts import last_attempt
 from sim.sweeps.grid import expand
 from tests.support.fake_run import run_fake
 from tests.support.full_size import write_full_model

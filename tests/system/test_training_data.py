@@ -13,7 +13,7 @@ from libra.record._data_text import describe_data
 from libra.record.frames import frame_columns
 from libra.record.metrics import SummaryBuilder
 from libra.record.timeline import FIRST_REPLICA_PID
-from sim.report import write_report
+from sim.results.report import write_report
 
 pytestmark = pytest.mark.slow
 

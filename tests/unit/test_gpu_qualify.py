@@ -11,7 +11,7 @@ from benchmarks.gpu import qualify
 from libra.config.document import load_document
 from libra.config.resolve import resolve
 from libra.errors import UserError
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 
 
 def test_a_failed_check_stops_no_other_and_the_costs_hold_what_was_measured(tmp_path, monkeypatch, capsys):

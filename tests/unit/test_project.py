@@ -22,7 +22,7 @@ def test_importing_the_packages_loads_nothing_heavy():
 
 @pytest.mark.slow
 def test_simulating_loads_no_engine():
-    code = f"import sys, sim.simulation; print([m for m in {HEAVY[:4]} if m in sys.modules])"
+    code = f"import sys, sim.runner.simulation; print([m for m in {HEAVY[:4]} if m in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
     assert done.stdout == "[]\n"
 

@@ -14,8 +14,8 @@ from benchmarks.gpu.whole_run.e2e import device_and_model, new_folder, plan_for_
 from benchmarks.gpu.whole_run.job import Job
 from libra.config.document import Document, apply_sets
 from libra.config.resolve import resolve
-from sim.config import SimConfig
-from sim.simulation import simulate
+from sim.model.config import SimConfig
+from sim.runner.simulation import simulate
 
 Arms = Callable[[Path, str, str, str], dict[str, Document]]
 """Writes the experiment into a folder, given the model, the hardware and the weights, and returns each arm."""

@@ -41,9 +41,9 @@ from libra.cost.training.step_time import TrainCost
 from libra.errors import UserError
 from libra.record.manifest import HostInfo, RunInfo, package_versions
 from libra.record.reader import Run
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 from sim.replay import replay
-from sim.simulation import simulate
+from sim.runner.simulation import simulate
 from sim.validation.validate import action_durations
 
 _INPUTS = ("turns.csv", "experiment.yaml", "fleet.yaml", "config.json", "on_gpu")

@@ -42,11 +42,11 @@ from libra.core.ids import ToolStatus
 from libra.errors import UserError
 from libra.fleet_runs.outcome import FleetRun
 from libra.record.reader import Run
-from sim.config import SimConfig
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet
+from sim.model.config import SimConfig
 from sim.replay import replay
-from sim.simulation import simulate
+from sim.runner.simulation import simulate
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,7 +43,7 @@ TRACE_COLUMNS: Final = (
     "latency_s",
     "tool_latency_s",
 )
-"""Of a recorded multi-turn trace: what `benchmarks.gpu` writes and `sim.traces` reads."""
+"""Of a recorded multi-turn trace: what `benchmarks.gpu` writes and `sim.validation.traces` reads."""
 NOISY_SHARE: Final = 1.15
 """A prefill whose median lies further than this above its least run was disturbed: its least run counts."""
 

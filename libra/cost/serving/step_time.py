@@ -14,7 +14,7 @@ sequence, which bounds the step from below with asynchronous scheduling and adds
 A step that holds any prefill is launched kernel by
 kernel, or in piecewise graphs up to `capture_tokens` tokens: H has two levels, and grows with the sequences. An
 engine that schedules ahead begins with that while the step before still runs on the GPU, so the host is felt only
-where it is slower than both (`sim.engine` keeps that account, rule E6). This form was read off a log of 18,000
+where it is slower than both (`sim.model.engine` keeps that account, rule E6). This form was read off a log of 18,000
 scheduler steps on H200 (Qwen3-4B, 8B, 14B; TP 1 and 2; vLLM 0.26.0), which it describes within 0.4 % in sum and 1 to
 3 % in windows of 20 steps; docs/fidelity.md.
 
@@ -249,7 +249,7 @@ class ReplicaCost:
         while before < prompt_tokens:
             chunk = min(chunk_tokens, prompt_tokens - before)
             gpu_s = self.prefill_gpu_s(0, 0, chunk, chunk * (before + chunk / 2))
-            # The host launches the next chunk while the one before runs: rule E6 of `sim.engine.base`.
+            # The host launches the next chunk while the one before runs: rule E6 of `sim.model.engine.base`.
             wait_s = self.host_s(chunk, 1) - head_start_s
             step_s = max(gpu_s, wait_s)
             if self.async_scheduling:

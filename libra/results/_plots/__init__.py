@@ -1,1 +1,1 @@
-"""Plots of one run. `sim.plots` exports them, beside those of sweeps."""
+"""Plots of one run. `sim.results.plots` exports them, beside those of sweeps."""

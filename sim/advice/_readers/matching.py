@@ -11,8 +11,8 @@ from sim.advice._readers.files import read_text
 from sim.advice._readers.job import Job
 from sim.advice._readers.logs import Log
 from sim.advice._readers.settings import Settings
-from sim.advice._readers.shell import ORIGIN_MARK
 from sim.advice._readers.source import Source, priced_job
+from sim.advice._readers.syntax.shell import ORIGIN_MARK
 
 _FACTS: Final = ("zero_stage", "vllm_server_gpus", "logging_steps")
 """With these, `--set` says what lies outside the file, and changes nothing."""

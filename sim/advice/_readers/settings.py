@@ -10,7 +10,7 @@ from typing import Any, Final
 from libra.config.document import Document
 from libra.errors import UserError
 from sim.advice._readers.files import is_file, parse_yaml, read_text
-from sim.advice._readers.words import Word
+from sim.advice._readers.syntax.words import Word
 
 ENTRY: Final = "entry point"
 """The key of the program that a script starts."""

@@ -15,10 +15,11 @@ import yaml
 
 from libra.config.document import Document
 from libra.errors import UserError
-from sim.advice._readers import trl
 from sim.advice._readers.accounting import is_foreign, misspellings, require_sizes
 from sim.advice._readers.algorithm import Algorithm
 from sim.advice._readers.dialect import Dialect
+from sim.advice._readers.dialects import trl
+from sim.advice._readers.dialects.trl_program import TRAINER_KEY, UNDECIDED, Program, literal
 from sim.advice._readers.dumps import Dump
 from sim.advice._readers.files import (
     config_file,
@@ -42,10 +43,9 @@ from sim.advice._readers.settings import (
     members,
     read_yaml,
 )
-from sim.advice._readers.shell import ORIGIN_MARK, Launch, Reading, folders_of, follow
+from sim.advice._readers.syntax.shell import ORIGIN_MARK, Launch, Reading, folders_of, follow
+from sim.advice._readers.syntax.words import Span, Word, edited
 from sim.advice._readers.trainers import parse_python
-from sim.advice._readers.trl_program import TRAINER_KEY, UNDECIDED, Program, literal
-from sim.advice._readers.words import Span, Word, edited
 
 _SWITCHES: Final = {"true": "", "false": None}
 _OUTSIDE_CONFIG: Final = ("--zero_stage", "--use_peft", "--lora_", "--vllm_server_gpus")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from libra.errors import UserError
-from sim.advice._models import model_of
+from sim.advice._costs.models import model_of
 from sim.advice._preparing import prepare
 from sim.advice._readers.job import Mode
 from sim.advice._readers.logs import read_log

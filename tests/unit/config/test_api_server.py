@@ -5,7 +5,7 @@ import pytest
 from libra.config.document import Document
 from libra.config.resolve import resolve
 from libra.errors import UserError
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 from tests.support.full_size import for_executor, for_simulator
 
 JOB, STUDY = "experiments/train/compare_gpu.yaml", "experiments/base/qwen3_14b_a800_48gpu.yaml"

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from libra.config.document import load_document
 from libra.config.resolve import resolve
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 from sim.sweeps.grid import hash_files
 
 COMMITTED = Path(__file__).parents[3] / "libra" / "cost" / "calibrations"

@@ -10,7 +10,7 @@ from libra.config.fleet import ResolvedFleet, load_fleet, resolve_fleet
 from libra.errors import UserError
 from libra.fleet.names import Role
 from libra.fleet.topology import VARIABLES
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 
 EXPERIMENTS = Path(__file__).resolve().parents[3] / "experiments" / "fleet"
 NAMES = [name for pair in VARIABLES for name in pair]

@@ -13,7 +13,7 @@ from libra.controller import Controller
 from libra.errors import UserError
 from libra.policies.registry import BUILT_IN, entry_for_class, find_policy
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 
 TREE = yaml.safe_load(
     """

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from sim.clock import Clock
-from sim.engine import make_engine
-from sim.engine.base import CostTable, EngineSpec, Request
+from sim.model.clock import Clock
+from sim.model.engine import make_engine
+from sim.model.engine.base import CostTable, EngineSpec, Request
 from tests.support.costs import round_cost
 
 

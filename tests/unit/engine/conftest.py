@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from libra.core.ids import FailureKind
-from sim.clock import Clock
-from sim.engine import make_engine
-from sim.engine.base import CostTable, Engine, EngineSpec, Path, Request
+from sim.model.clock import Clock
+from sim.model.engine import make_engine
+from sim.model.engine.base import CostTable, Engine, EngineSpec, Path, Request
 
 
 def plain_cost(max_num_seqs: int = 8, base: int = 100, attention: int = 0) -> CostTable:

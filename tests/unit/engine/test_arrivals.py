@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from libra.core.ids import FailureKind
-from sim.engine.base import CostTable, QueueOrder
+from sim.model.engine.base import CostTable, QueueOrder
 
 
 def late(admission: int, lag: bool, max_num_seqs: int = 8) -> CostTable:

@@ -9,10 +9,10 @@ from simpy.events import Event
 from libra.core.ids import FailureKind
 from libra.cost.serving.step_time import ReplicaCost
 from libra.errors import UserError
-from sim.clock import STEP, Clock
-from sim.engine import make_engine
-from sim.engine.base import CostTable, EngineSpec, Request
-from sim.engine.skip import SkipEngine, steps_within
+from sim.model.clock import STEP, Clock
+from sim.model.engine import make_engine
+from sim.model.engine.base import CostTable, EngineSpec, Request
+from sim.model.engine.skip import SkipEngine, steps_within
 
 
 def cost_of(base: int) -> CostTable:

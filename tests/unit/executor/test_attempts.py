@@ -13,9 +13,9 @@ from executor.trainer.client import TrainerLost
 from libra.core.ids import EndReason
 from libra.errors import UserError
 from libra.locks import take_lock
-from sim.attempts import attempts_of, trained_trajectories
 from sim.cli.main import main as sim_main
 from sim.replay import replay
+from sim.runner.attempts import attempts_of, trained_trajectories
 from tests.support.fake_run import FakeTrainer, run_fake
 
 pytestmark = pytest.mark.slow

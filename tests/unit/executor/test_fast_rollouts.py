@@ -26,7 +26,7 @@ from libra.cost.hardware import find_model
 from libra.cost.serving._speculation import KEY, SpeculationConfig
 from libra.errors import UserError
 from sim.cli.main import main
-from sim.inputs._draft_counters import counted_acceptance
+from sim.runner.inputs._draft_counters import counted_acceptance
 from tests.support.drafts import with_eagle3
 from tests.support.fake_run import document, plan_of, write_model
 from tests.unit.executor.test_speculation import CPU, NEW, OLD, checked, extra, told

@@ -44,8 +44,8 @@ from libra.policies.registry import BUILT_IN as POLICIES
 from libra.record.derived.curves import read_curve
 from libra.record.reader import Run
 from libra.slurm.config import SlurmConfig
-from sim.plots.learning import plot_learning
-from sim.results._learning import Learning
+from sim.results._explaining.learning import Learning
+from sim.results.plots.learning import plot_learning
 from tests.support.fake_run import document, run_fake, write_model
 from tests.unit.executor.test_start_adapter import write_adapter, write_base
 

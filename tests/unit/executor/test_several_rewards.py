@@ -16,7 +16,7 @@ from executor.environments.registry import find_environment
 from executor.environments.reward_function import RewardFailed
 from libra.config.document import load_document
 from libra.errors import UserError
-from sim.report._samples import sample_rollouts
+from sim.results.report._samples import sample_rollouts
 
 pytestmark = pytest.mark.slow
 CHAT = [{"role": "user", "content": "2 + 2?"}]

@@ -8,8 +8,8 @@ from libra.config.document import Document
 from libra.config.resolve import resolve
 from libra.core.ids import NodeId, ReplicaId
 from libra.errors import UserError
-from sim.cluster import build_world
-from sim.config import SimConfig
+from sim.model.cluster import build_world
+from sim.model.config import SimConfig
 
 TREE = {
     "name": "cluster",

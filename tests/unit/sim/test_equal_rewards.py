@@ -8,7 +8,7 @@ import sim
 from libra.config.document import apply_overrides, load_document
 from libra.config.resolve import resolve
 from sim.cli.main import main
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 from sim.search.space import Space
 from sim.validation.calibrate_run import calibrate_run
 from tests.system.tiny import write_experiment

@@ -16,9 +16,9 @@ from libra.config.resolve import resolve
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from sim.cli.main import main
-from sim.config import SimConfig
-from sim.evaluation.drawn import DrawnSource
-from sim.evaluation.steps import StepSimulator
+from sim.model.config import SimConfig
+from sim.runner.evaluation.drawn import DrawnSource
+from sim.runner.evaluation.steps import StepSimulator
 from tests.system.tiny import write_experiment
 
 NUM_STEPS = 6

@@ -9,9 +9,9 @@ import yaml
 from libra.cost.serving._speculation import SpeculationConfig, schedule_of
 from libra.errors import UserError
 from sim.cli.main import main
-from sim.engine import _group_acceptance
-from sim.engine._acceptance import Rollout, replay
-from sim.engine._group_acceptance import replay_groups
+from sim.model.engine import _group_acceptance
+from sim.model.engine._acceptance import Rollout, replay
+from sim.model.engine._group_acceptance import replay_groups
 from tests.unit.sim.test_speculation import MEASURED, Letters, cost_of, resolved
 
 CONFIG = SpeculationConfig()

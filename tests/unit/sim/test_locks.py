@@ -5,7 +5,7 @@ import os
 import pytest
 
 from libra.errors import UserError
-from sim.locks import BusyError, lock_file, only_writer, wait_for_writer
+from sim.runner.locks import BusyError, lock_file, only_writer, wait_for_writer
 
 
 def test_one_writer_at_a_time(tmp_path):

@@ -12,12 +12,12 @@ from libra.core.ids import EndReason
 from libra.record.frames import changes_of_plan, plans_in_force, step_times, summary
 from libra.record.reader import Run
 from libra.record.timeline import trace
-from sim.cluster import build_world
-from sim.config import SimConfig
+from sim.model.cluster import build_world
+from sim.model.config import SimConfig
 from sim.replay import replay
-from sim.report.build import write_report
 from sim.results import RunResult
-from sim.simulation import simulate
+from sim.results.report.build import write_report
+from sim.runner.simulation import simulate
 from sim.validation.validate import validate
 from tests.support.planning import twice_the_trainer
 

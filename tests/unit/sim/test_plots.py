@@ -10,8 +10,8 @@ from matplotlib.figure import Figure
 
 from libra.results._plots.gantt import MAX_BARS, MAX_LANES, MAX_REPLICAS, sample_turns
 from libra.results._plots.utilisation import time_mean
-from sim.plots import outages, plot_bars, plot_gantt, plot_latency_cdf, png_bytes, utilisation
 from sim.results import RunResult, SweepResult
+from sim.results.plots import outages, plot_bars, plot_gantt, plot_latency_cdf, png_bytes, utilisation
 
 SPANS = st.lists(st.tuples(st.floats(0, 90), st.floats(0, 10)), max_size=20)
 

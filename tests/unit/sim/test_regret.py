@@ -6,9 +6,9 @@ from math import isfinite
 import numpy as np
 import pytest
 
-from sim.report import write_report
 from sim.results import SweepResult
 from sim.results.regret import LOWER_BOUND, makespan_frame, policy_axis, regret_notes, regret_rows, regrets
+from sim.results.report import write_report
 from sim.results.text import MAX_WIDTH, columns_of_text
 from sim.results.wins import duels, win_lines, win_notes, win_rows, win_title
 

@@ -9,12 +9,12 @@ import pytest
 from libra.config.document import load_document
 from libra.errors import UserError
 from libra.slurm.config import SlurmConfig
-from sim.provenance import Provenance
-from sim.sweeps import element, slurm_array
+from sim.runner.provenance import Provenance
+from sim.sweeps._workers import element, slurm_array
+from sim.sweeps._workers.ray_tasks import RayTasks, run_task
 from sim.sweeps.execute import CELLS, Output, prepare, run_cells
 from sim.sweeps.grid import expand
 from sim.sweeps.inputs import Inputs
-from sim.sweeps.ray_tasks import RayTasks, run_task
 from tests.system.tiny import TURNS, write_experiment
 
 

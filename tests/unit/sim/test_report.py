@@ -10,9 +10,9 @@ import pandas as pd
 import pytest
 
 from libra.errors import UserError
-from sim.report import write_report
-from sim.report.files import csv_bytes, write_files
 from sim.results import SweepResult
+from sim.results.report import write_report
+from sim.results.report.files import csv_bytes, write_files
 from tests.system.tiny import files_below
 
 

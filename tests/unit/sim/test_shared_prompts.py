@@ -11,7 +11,7 @@ from libra.cost.training._shared_prompts import bundles_of, sharing_factors
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.step_time import TrainCost
 from libra.planner.step_model import StepModel
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 from sim.search.space import Space
 from tests.system.tiny import write_experiment
 

@@ -17,8 +17,8 @@ from libra.cost.serving._trained_draft import draft_of, pass_cost
 from libra.errors import UserError
 from libra.planner.step_model import trajectory_loads
 from sim.cli.main import main
-from sim.config import SimConfig
-from sim.engine._acceptance import Rollout, replay
+from sim.model.config import SimConfig
+from sim.model.engine._acceptance import Rollout, replay
 from sim.search._rollout_notes import rollout_notes
 from sim.search.space import Space
 from tests.system.tiny import write_experiment

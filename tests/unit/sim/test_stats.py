@@ -9,7 +9,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import arrays
 
-from sim.stats import MIN_BOOTSTRAP_PAIRS, difference_of_pairs, mean_interval, paired_difference
+from sim.results.stats import MIN_BOOTSTRAP_PAIRS, difference_of_pairs, mean_interval, paired_difference
 
 VALUES = st.floats(0.5, 1e6, allow_subnormal=False)
 

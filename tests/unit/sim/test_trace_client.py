@@ -7,10 +7,10 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from sim.clock import TICKS_PER_S
-from sim.engine.base import CostTable, EngineSpec
-from sim.traces.client import play
-from sim.traces.records import Trace
+from sim.model.clock import TICKS_PER_S
+from sim.model.engine.base import CostTable, EngineSpec
+from sim.validation.traces.client import play
+from sim.validation.traces.records import Trace
 
 SECOND = TICKS_PER_S
 SPEC = EngineSpec(max_num_seqs=8, max_num_batched_tokens=10_000, max_model_len=1000, num_blocks=1000)

@@ -5,10 +5,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from sim.engine.base import EngineCounters
-from sim.traces.client import Played
-from sim.traces.records import Trace
-from sim.traces.scores import ERROR_KEYS, UNITS, Score, score
+from sim.model.engine.base import EngineCounters
+from sim.validation.traces.client import Played
+from sim.validation.traces.records import Trace
+from sim.validation.traces.scores import ERROR_KEYS, UNITS, Score, score
 
 NAN = float("nan")
 

@@ -12,9 +12,9 @@ from libra.config.resolve import resolve
 from libra.cost.serving.sources import rollout_costs
 from libra.record.reader import Run
 from sim.cli.main import main
-from sim.config import SimConfig
+from sim.model.config import SimConfig
 from sim.replay import replay
-from sim.simulation import simulate
+from sim.runner.simulation import simulate
 from sim.validation.plots import Figure
 from sim.validation.validate import experiment_of, fitted, validate
 

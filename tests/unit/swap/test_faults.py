@@ -11,8 +11,8 @@ from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import EndReason
 from libra.errors import UserError
-from sim.attempts import attempts_of
 from sim.replay import replay
+from sim.runner.attempts import attempts_of
 from tests.support.swapping import Swaps, actions_of, events_of, forced
 
 pytestmark = pytest.mark.slow

@@ -20,8 +20,8 @@ from libra.core.ids import EndReason
 from libra.errors import UserError
 from libra.record.reader import Run
 from sim.replay import replay
-from sim.report.plans import plan_sections
 from sim.results import RunResult
+from sim.results.report.plans import plan_sections
 from tests.support import manual
 from tests.support.full_size import write_full_model
 from tests.support.stored import FIXTURES

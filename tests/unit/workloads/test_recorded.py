@@ -13,8 +13,8 @@ from libra.workloads.check import check_trace, drain
 from libra.workloads.opening import open_workload, workload_files
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.synthetic import PresetWorkload
-from sim.config import SimConfig
-from sim.simulation import simulate
+from sim.model.config import SimConfig
+from sim.runner.simulation import simulate
 
 WORKLOAD = {"kind": "preset", "preset": "search_r1", "num_prompts": 6, "max_context_tokens": 8192}
 

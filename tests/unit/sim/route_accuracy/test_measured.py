@@ -7,10 +7,10 @@ import pytest
 
 from libra.causal.predictor import PredictorConfig
 from libra.causal.signals import SignalConfig
-from sim.route_accuracy.asked import read_trace, rows_of
-from sim.route_accuracy.keyed import KEYS, keyed, majority
-from sim.route_accuracy.learned import learned
-from sim.route_accuracy.scores import bucket_of, terciles
+from sim.validation.route_accuracy.asked import read_trace, rows_of
+from sim.validation.route_accuracy.keyed import KEYS, keyed, majority
+from sim.validation.route_accuracy.learned import learned
+from sim.validation.route_accuracy.scores import bucket_of, terciles
 
 DATA = Path(__file__).parents[5] / "shared" / "data"
 LIMITS = (500.0, 5000.0)

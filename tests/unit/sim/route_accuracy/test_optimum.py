@@ -10,10 +10,10 @@ from libra.core.streams import stream
 from libra.workloads.preset import load_preset
 from libra.workloads.synthetic import PresetWorkload
 from sim.cli.main import main
-from sim.route_accuracy.asked import make_preset
-from sim.route_accuracy.bayes import Posterior, Sums, particles
-from sim.route_accuracy.optimal import _generators, optimal
-from sim.route_accuracy.scores import bucket_of
+from sim.validation.route_accuracy.asked import make_preset
+from sim.validation.route_accuracy.bayes import Posterior, Sums, particles
+from sim.validation.route_accuracy.optimal import _generators, optimal
+from sim.validation.route_accuracy.scores import bucket_of
 
 PRESET = "search_r1"  # few turns, so few questions: a point takes about a second
 SAMPLES = 16

@@ -3,9 +3,9 @@
 import numpy as np
 import pytest
 
-from sim.route_accuracy.asked import Rows
-from sim.route_accuracy.keyed import keyed, majority
-from sim.route_accuracy.scores import Answers, bucket_of, clustered_error, score, terciles
+from sim.validation.route_accuracy.asked import Rows
+from sim.validation.route_accuracy.keyed import keyed, majority
+from sim.validation.route_accuracy.scores import Answers, bucket_of, clustered_error, score, terciles
 
 EDGES = (100.0, 1000.0)
 

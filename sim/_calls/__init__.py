@@ -1,0 +1,1 @@
+"""The parts of the Python calls that the commands do not use."""

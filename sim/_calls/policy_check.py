@@ -1,0 +1,265 @@
+"""`sim.check_policy`: runs a policy through what a real cluster will do to it."""
+
+import inspect
+import pickle
+import random  # noqa: TID251 - only to see whether a policy draws from it
+import shutil
+import tempfile
+import warnings
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from itertools import zip_longest
+from pathlib import Path
+from types import CodeType
+from typing import Any, Final
+
+import numpy as np
+
+from libra._user_code import located
+from libra.config._arguments import Experiment, Policy, document_of, put_policies
+from libra.config.document import apply_overrides
+from libra.config.planning import with_initial_plan
+from libra.config.policies.code import policy_code
+from libra.config.resolve import Resolved, resolve
+from libra.core.ids import EndReason
+from libra.core.invariants import InvariantViolation
+from libra.errors import PolicyError, UserError
+from libra.policies._state import has_state_dict
+from libra.policies.guard import breach
+from libra.policies.recovery import Recovery
+from libra.policies.registry import BUILT_IN, PolicyEntry, Role, find_policy
+from sim._calls.policy_faults import Checkpoint, Disturbing, EnoughSeen, Remaining, Watch
+from sim.model.cluster import build_world
+from sim.model.config import SimConfig
+from sim.replay import replay
+from sim.runner.simulation import simulate
+
+_WORKLOAD: Final = {"kind": "preset", "preset": "search_r1", "num_prompts": 12, "num_epochs": 20}
+_EXPERIMENT: Final = {
+    "name": "check",
+    "hardware_config": "H100",
+    "model_arch_config": "Qwen3-4B",
+    "cluster": {"num_nodes": 2, "gpus_per_node": 8},
+    "train_gpus": 4,
+    "heterogeneous_rollout": {"instances": [{"tp": 1, "count": 2}, {"tp": 2}, {"tp": 4}]},
+    "total_steps": 6,
+    "batch_size": 16,
+    "n_samples": 4,
+    "max_concurrent_rollouts": 32,
+    "max_head_offpolicyness": 2,
+    "workload": _WORKLOAD,
+    "sim": {"metrics_period_s": 1},
+}
+_NO_SPARE_PROMPTS: Final = _EXPERIMENT | {"workload": _WORKLOAD | {"num_epochs": 2}}
+_RESUME_AFTER_STEP: Final = 2
+_LOSSES_PER_REPLICA: Final = 2
+_MAX_SIM_S: Final = 20_000
+_DEFINING_NAMES: Final[dict[str, Role]] = {
+    "Placement": "routing",
+    "SubmitTurn": "routing",
+    "StartTrajectory": "admission",
+    "StartTrainStep": "training",
+    "splitter": "planning",
+}
+
+
+def check_policy(
+    policy: Policy | None = None,
+    *,
+    admission: Policy | None = None,
+    planner: Policy | None = None,
+    training: Policy | None = None,
+    experiment: Experiment | None = None,
+    set: Mapping[str, Any] | None = None,
+) -> None:
+    """Test a policy in small simulated runs: twice alike, with lost replicas and failed turns, replayed and resumed.
+
+    policy: as in `sim.run`, but of any role, which follows from its base class or its actions. admission, planner,
+    training: policies in that role. experiment: in place of the small one that is built in. set: key path -> value.
+
+    Raises PolicyError for the first fault, with the folder of that run's record. Warns of a class without
+    `state_dict`.
+    """
+    roles: dict[Role, Policy | None] = {"admission": admission, "planning": planner, "training": training}
+    if policy is not None:
+        role = _role_of(policy)
+        if roles.get(role) is not None:
+            raise UserError(f"check_policy: got two {role} policies; check one at a time")
+        roles[role] = policy
+    if all(each is None for each in roles.values()) and experiment is None:
+        raise UserError("check_policy: give a policy, or an experiment that names one")
+    folder = Path(tempfile.mkdtemp(prefix="libra-check-"))
+    try:
+        _Check(experiment or _EXPERIMENT, set or {}, roles, folder).run()
+        if experiment is None:
+            _Check(_NO_SPARE_PROMPTS, set or {}, roles, folder).run_once("a run without spare prompts")
+    except PolicyError:
+        raise  # Its record stays.
+    except BaseException:
+        shutil.rmtree(folder, ignore_errors=True)
+        raise
+    shutil.rmtree(folder)
+
+
+def _role_of(policy: Any) -> Role:
+    """Return the role of the built-in policy that it is or extends, or else that of the actions in its code."""
+    kind = policy[0] if isinstance(policy, tuple) else policy
+    if isinstance(kind, Mapping):
+        kind = kind.get("kind", "")
+    if isinstance(kind, str) and ":" not in kind:
+        roles: list[Role] = [entry.role for entry in BUILT_IN.values() if entry.kind == kind]
+        return roles[0] if roles else "routing"
+    cls = _class_named(kind) if isinstance(kind, str) else kind
+    if not isinstance(cls, type):
+        return "routing"  # `put_policies` explains what a policy is.
+    for entry in BUILT_IN.values():
+        if issubclass(cls, entry.policy):
+            return entry.role
+    names = {
+        name
+        for _, method in inspect.getmembers(cls, inspect.isfunction)
+        for name in _names_in(method.__code__)
+    }
+    for name, role in _DEFINING_NAMES.items():
+        if name in names:
+            return role
+    return "routing"
+
+
+def _class_named(kind: str) -> type[Any]:
+    return find_policy("planning", located(kind, Path())).policy  # Only this role takes any constructor.
+
+
+def _names_in(code: CodeType) -> list[str]:
+    inner = [name for each in code.co_consts if isinstance(each, CodeType) for name in _names_in(each)]
+    return [*code.co_names, *code.co_varnames, *inner]
+
+
+class _Check:
+    def __init__(
+        self,
+        experiment: Experiment,
+        overrides: Mapping[str, Any],
+        roles: Mapping[Role, Policy | None],
+        folder: Path,
+    ) -> None:
+        self._experiment, self._overrides, self._roles, self._folder = experiment, overrides, roles, folder
+        self._checkpoint = Checkpoint(_RESUME_AFTER_STEP)
+
+    def run(self) -> None:
+        resolved = self._resolved({})
+        own = [chosen.entry for chosen in resolved.policies.values() if chosen.entry.is_own]
+        before = _shared_state(own)
+        first = self._simulate("an ordinary run", resolved, self._checkpoint)
+        after = _shared_state(own)
+        if changed := [name for name in after if after[name] != before.get(name)]:
+            raise self._failure("an ordinary run", _shared_state_problem(changed[0]))
+        self._repeat(first)
+        with suppress(EnoughSeen):
+            self._simulate("a guarded run", self._resolved({"sim.debug": True}))
+        self._disturb(first.steps[-1].now_s)
+        if self._checkpoint.is_taken:
+            self._simulate("a resumed run", resolved, self._checkpoint, resumes=True)
+        for entry in own:
+            if not has_state_dict(entry.policy):
+                warnings.warn(
+                    f"{entry.policy.__name__} resumes without its state; give it state_dict and load_state_dict, "
+                    "and return {} if it has no state",
+                    stacklevel=3,
+                )
+
+    def run_once(self, name: str) -> None:
+        self._simulate(name, self._resolved({}))
+
+    def _repeat(self, first: Watch) -> None:
+        """Run it again with the same seed, and compare the actions."""
+        second = self._simulate("a second run", self._resolved({}))
+        for was, becomes in zip(first.steps, second.steps, strict=False):
+            for i, pair in enumerate(zip_longest(was.actions, becomes.actions)):
+                if repr(pair[0]) != repr(pair[1]):
+                    who = (was if pair[0] is not None else becomes).policies[i]
+                    raise self._failure(
+                        "a second run",
+                        f"nondeterminism: at seq {was.seq} policy {who} answered {pair[1]}, and the first time "
+                        f"{pair[0]}; use no clock, no id(), no order of a set of objects and no randomness but rng",
+                    )
+
+    def _disturb(self, duration_s: float) -> None:
+        name = "a run with faults"
+        faults: dict[str, Any] = {
+            "sim.faults.replica_loss.mean_time_between_losses_s": duration_s / _LOSSES_PER_REPLICA,
+            "sim.faults.replica_loss.detection_delay_s": duration_s / 100,
+        }
+        if self._resolved({}).policies["recovery"].entry.policy is Recovery:
+            faults["policies.recovery.kind"] = f"{Disturbing.__module__}:{Disturbing.__name__}"
+            faults["policies.recovery.max_restarts"] = 1000
+        self._simulate(name, self._resolved(faults))
+        if difference := replay(self._directory(name), trust_code=True).difference:
+            raise self._failure(name, f"nondeterminism: its replay differs at {difference}")
+
+    def _resolved(self, overrides: Mapping[str, Any]) -> Resolved:
+        document = document_of(
+            self._experiment, {"sim.max_sim_s": _MAX_SIM_S, **self._overrides, "sim.debug": False}, None
+        )
+        document.tree.pop("sweep", None)
+        put_policies(document, self._roles, None)
+        apply_overrides(document, dict(overrides), "check_policy")
+        return with_initial_plan(resolve(document, {"sim": SimConfig}))
+
+    def _simulate(
+        self, name: str, resolved: Resolved, checkpoint: Checkpoint | None = None, *, resumes: bool = False
+    ) -> Watch:
+        watch = Watch(resolved, checkpoint or Checkpoint(0), resumes=resumes)
+        world = build_world(resolved)
+        if resumes:
+            world = replace(world, workload=Remaining(world.workload, self._checkpoint))
+        problems: list[str] = []
+        try:
+            reason, _ = simulate(
+                resolved, self._directory(name), world=world, on_problem=problems.append, watch=watch
+            )
+        except InvariantViolation as error:
+            raise PolicyError(f"in {name}: {breach(error)}") from error
+        except PolicyError as error:
+            raise PolicyError(f"in {name}: {error}") from error
+        if reason is EndReason.TIME_LIMIT:
+            raise self._failure(name, watch.endless_timers() or problems[0])
+        if problems:
+            raise self._failure(name, problems[0])
+        return watch
+
+    def _directory(self, name: str) -> Path:
+        return self._folder / name.replace(" ", "_")
+
+    def _failure(self, name: str, problem: str) -> PolicyError:
+        return PolicyError(f"in {name}: {problem}; what happened is in {self._directory(name)}")
+
+
+_GENERATORS: Final = "the global random generator"
+
+
+def _shared_state(entries: list[PolicyEntry]) -> dict[str, object]:
+    """Return what outlives a policy object, by name: its classes' attributes, and the globals that they use."""
+    state: dict[str, object] = {_GENERATORS: pickle.dumps((random.getstate(), np.random.get_state()))}  # noqa: NPY002
+    for entry in entries:
+        code = policy_code(entry)
+        for cls in code.classes:
+            values = {f"{cls.__name__}.{key}": value for key, value in vars(cls).items() if key[:2] != "__"}
+            for method in filter(inspect.isfunction, vars(cls).values()):
+                used = method.__globals__.keys() & _names_in(method.__code__)
+                values |= {f"the global {key}": method.__globals__[key] for key in sorted(used)}
+            state |= {key: repr(value) for key, value in values.items()}
+        state[f"data in the module of {entry.policy.__name__}"] = code.digest
+    return state
+
+
+def _shared_state_problem(name: str) -> str:
+    if name == _GENERATORS:
+        return (
+            "nondeterminism: a policy drew from random or numpy.random; use the rng that its constructor gets"
+        )
+    return (
+        f"class-level state: the run changed {name}, which later runs in this process would inherit; "
+        "create it in __init__"
+    )

@@ -1,0 +1,50 @@
+"""A sweep as Python sees it: its results, and a handle on its Slurm job while that is queued or running."""
+
+import os
+from pathlib import Path
+from typing import Self
+
+from libra.errors import UserError
+from libra.slurm._waiting import wait_while
+from libra.slurm.commands import ask
+from sim._calls.warnings import warn_of_sweep
+from sim.results.sweep import SweepResult
+from sim.sweeps._workers.slurm_array import failures_of_arrays, live_elements
+
+
+class SweepJob(SweepResult):
+    """A sweep, finished or not. Its tables hold the cells that were finished when it was opened or waited for."""
+
+    @property
+    def status(self) -> str:
+        """`queued` or `running` on Slurm, `done`, or `incomplete` if cells failed or never ran."""
+        if states := {each.state for each in live_elements(self.directory)}:
+            return "queued" if states == {"PENDING"} else "running"
+        statuses = SweepResult(self.directory).frame["status"]
+        return "incomplete" if statuses.isin(["failed", "missing"]).any() else "done"
+
+    def wait(self, timeout_s: float | None = None) -> Self:
+        """Wait until its job has ended, read the cells, and return the sweep. An interrupt leaves the job running.
+
+        Warns of cells that failed or were cancelled. Raises TimeoutError, and UserError if no cell has finished.
+        """
+        directory = self.directory
+        again = f"sim.reopen({str(directory)!r})"
+        wait_while(lambda: bool(live_elements(directory)), timeout_s, str(directory), again)
+        failed = failures_of_arrays(directory)
+        vars(self).clear()  # what was computed from fewer cells
+        SweepResult.__init__(self, directory)
+        if failed and not self.runs({}):
+            raise UserError(f"every cell failed; the first: {failed[0].error}")
+        warn_of_sweep(self, failed)
+        return self
+
+    def cancel(self) -> None:
+        """Cancel its Slurm job. Finished cells stay, and the call that began the sweep completes it."""
+        if job_ids := sorted({each.job_id for each in live_elements(self.directory)}):
+            ask(["scancel", "--quiet", *job_ids])
+
+
+def reopen(directory: str | os.PathLike[str]) -> SweepJob:
+    """Return the sweep in a folder, as `sweep` did. Raises UserError."""
+    return SweepJob(Path(directory).expanduser())

@@ -1,0 +1,63 @@
+"""Tells a caller of the Python interface what would make a result misleading."""
+
+import logging
+import warnings
+from collections.abc import Iterable, Sequence
+
+from libra.core.events import RunStarted
+from libra.errors import ResultWarning
+from libra.results.run import RecordedRun
+from sim.results import RunResult, SweepResult
+from sim.runner.endings import cells_cut_off, cut_off_message
+from sim.sweeps.execute import CellResult
+
+
+def warn_of_run(result: RunResult) -> None:
+    """Warn the caller's caller."""
+    _warn([result], [], result.warnings)
+
+
+def warn_of_sweep(result: SweepResult, failed: Sequence[CellResult]) -> None:
+    """Warn the caller's caller, also of cells that failed or were cut off."""
+    runs, num_cells = result.runs({}), len(result.frame)
+    folders = [each.directory for each in runs]
+    problems = [cut_off_message(cut_off, num_cells)] if (cut_off := cells_cut_off(folders)) else []
+    if failed:
+        problems.append(
+            f"{len(failed)} of {num_cells} cells failed; the first: {failed[0].name}: {failed[0].error}"
+        )
+    _warn(runs, problems, result.warnings)
+
+
+def warn_if_resumed(name: str, result: RecordedRun) -> None:
+    """Warn the caller's caller if a real run's record begins at a checkpoint."""
+    if result.manifest.get("world") != "executor" or not result.is_full:
+        return
+    first = next(result.record.steps(), None)
+    if first is not None and isinstance(first.event, RunStarted) and first.event.version:
+        warnings.warn(
+            f"{name} was resumed, so its figures cover only the steps after step {first.event.version}; compare "
+            "rates, not totals",
+            ResultWarning,
+            stacklevel=3,
+        )
+
+
+def _warn(runs: Sequence[RunResult], problems: Iterable[str], of_result: Iterable[str]) -> None:
+    for note in dict.fromkeys(note for each in runs for note in each.record.manifest.get("notes", [])):
+        if note.startswith("workload: "):  # Unless logging is configured, this goes to stderr.
+            logging.getLogger("libra").warning("note: %s", note)
+    for line in (*_unapplied_splits(runs), *problems):
+        warnings.warn(line, stacklevel=4)
+    for line in of_result:
+        warnings.warn(line, ResultWarning, stacklevel=4)
+
+
+def _unapplied_splits(runs: Iterable[RunResult]) -> list[str]:
+    reasons: list[str] = []
+    for each in runs:
+        if each.is_full and "planning" in each.record.policies:
+            reasons += each.plans.query("reason == 'chosen'")["declined"].dropna().tolist()
+    if not reasons:
+        return []
+    return [f"{len(reasons)} of the planner's splits were not applied; the last: {reasons[-1]}"]

@@ -1,0 +1,1 @@
+"""Prices a framework's job, and fits those prices to its log."""

@@ -1,0 +1,1 @@
+"""Reads shell scripts and Python programs as text, whatever framework they start."""

@@ -1,0 +1,338 @@
+"""The verb `plan`: how an experiment's GPUs are best shared between trainer and replicas, and why."""
+
+import argparse
+import json
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from libra.config.document import Document
+from libra.config.job._concurrency import queue_warnings, staleness_window
+from libra.config.job._fast_rollouts import rollout_warnings
+from libra.config.job._margins import error_of
+from libra.config.job.planned_file import may_replace, planned_experiment
+from libra.config.job.priced_model import model_warnings
+from libra.config.planning import _with_mean_skipping, configured_plan, problem_of
+from libra.config.resolve import Resolved, resolve, to_plain
+from libra.config.unchecked import value_at
+from libra.cost.training.memory import feasibility, fit_recompute
+from libra.errors import UserError
+from libra.planner.evaluation import NUM_STEPS
+from libra.planner.history import TrajectorySizes, sizes_of
+from libra.planner.plan import Plan
+from libra.planner.problem import Problem
+from libra.planner.search import Solution, solve
+from libra.planner.sharing import SharedModel, best_shared
+from libra.planner.step_model import Prediction, StepModel
+from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
+from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.recorded import RecordedSource
+from sim.cli._one_run import show_config
+from sim.cli._plans.colocated_plans import Option, best_split, colocated_options, split_settings
+from sim.cli._plans.simulated_plans import MAX_PLAN, plan_content, simulate_best
+from sim.cli.loading import load_both
+from sim.model.config import SimConfig
+from sim.results._explaining.conditions import describe_costs
+from sim.results._writing import check_writable, write_whole
+from sim.results.text import columns_of_text
+from sim.runner._fitted_sizes import plan_warnings
+from sim.runner.attempts import last_attempt
+from sim.runner.evaluation.steps import StepSimulator
+from sim.runner.inputs._defaults import opened_workload, sync_warnings
+from sim.runner.inputs._starting_split import STARTING_SPLIT
+
+_NOTABLE_GAIN: Final = 1.03
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Declare what `plan` takes beside an experiment."""
+    add = parser.add_argument
+    add(
+        "--gpus",
+        type=int,
+        metavar="N",
+        help="plan for this many GPUs instead of the experiment's cluster",
+    )
+    add(
+        "--history",
+        type=Path,
+        metavar="RUN",
+        help="use the lengths of a recorded run instead of the experiment's workload",
+    )
+    add(
+        "--simulate",
+        type=int,
+        default=0,
+        metavar="K",
+        help=f"simulate the best K plans and the configured one for {NUM_STEPS} train steps each",
+    )
+    add("--explain", action="store_true", help="show the next best plans, and why each lost")
+    add("--json", type=Path, metavar="OUT", help="write plan, prediction and runners-up as JSON")
+    add(
+        "--write", type=Path, metavar="OUT.yaml", help="write the experiment with the best plan, ready to run"
+    )
+    parser.set_defaults(verb=plan)
+
+
+def plan(args: argparse.Namespace) -> int:
+    """Solve and print."""
+    given, document = load_both(args, finds_split=True)
+    document.tree.pop("sweep", None)
+    resolved = resolve(document, {"sim": SimConfig})
+    if args.show_config:
+        return show_config(resolved)
+    experiment = resolved.experiment
+    current = configured_plan(experiment)
+    if current is None:
+        raise UserError("train_gpus: 0 trains nothing, so there is nothing to share; leave it out")
+    if args.simulate < 0:
+        raise UserError(f"--simulate {args.simulate}: give the number of plans to simulate, or 0 for none")
+    if args.gpus == 0:
+        raise UserError("--gpus 0: a plan needs GPUs; leave it out for the experiment's cluster")
+    _check_outputs(args, document)
+    sizes, notes = _sizes(args.history, resolved)
+    history = None if args.history is None else RecordedSource(last_attempt(args.history))
+    resolved = _with_mean_skipping(resolved, history)
+    problem = problem_of(resolved, num_gpus=args.gpus or 0)
+    if experiment.global_resource_planner.ignored:
+        print(f"note: {experiment.global_resource_planner.ignored}", file=sys.stderr)
+    decide = _plan_colocated if experiment.colocate else _plan_split
+    best, content = decide(args, resolved, problem, sizes, current)
+    for note in notes:
+        print(f"note: workload: {note}", file=sys.stderr)
+    methods = [(cost.tp, cost.method) for cost in problem.replicas]
+    error = error_of(experiment, problem.replicas)
+    print(describe_costs(methods, training=True, error=error, experiments=[experiment]), file=sys.stderr)
+    for warning in _warnings(resolved, problem, sizes, best):
+        print(f"warning: {warning}", file=sys.stderr)
+    if args.write is not None:
+        write_whole(args.write, planned_experiment(given, best.plan, _cluster(problem) | best.further))
+        print(f"experiment: {args.write}", file=sys.stderr)
+    if args.json is not None:
+        content = {VERSION_KEY: OUTPUT_VERSION, **content}
+        write_whole(args.json, json.dumps(content, indent=2, allow_nan=False) + "\n")
+        print(f"json: {args.json}", file=sys.stderr)
+    return 0
+
+
+def _cluster(problem: Problem) -> dict[str, Any]:
+    return {"cluster.num_nodes": problem.num_nodes, "cluster.gpus_per_node": problem.gpus_per_node}
+
+
+def _is_configured(resolved: Resolved) -> bool:
+    """Whether the experiment itself gives its split."""
+    paths = (("train_gpus",), ("heterogeneous_rollout", "instances"))
+    return STARTING_SPLIT not in map(resolved.document.origin, paths)
+
+
+def _plan_split(
+    args: argparse.Namespace, resolved: Resolved, problem: Problem, sizes: TrajectorySizes, current: Plan
+) -> tuple[Option, dict[str, Any]]:
+    """Print the best split beside the configured one, and return it with the content of the JSON file."""
+    began_s = time.process_time()
+    fits = (
+        _is_configured(resolved)
+        and current.num_gpus <= problem.num_gpus
+        and _fits_in_memory(problem, current)
+    )
+    solution = solve(problem, sizes, current if fits else None, num_best=max(1, args.simulate))
+    solve_cpu_s = time.process_time() - began_s
+    best = Option("best", solution.plan, solution.prediction, {})
+    others = [] if solution.current is None else [Option("configured", current, solution.current, {})]
+    _print_table(problem, sizes, [best, *others])
+    _print_details(problem, solution, args.explain, solve_cpu_s)
+    _print_shared(problem, sizes, best)
+    content = {**_content(solution, problem), "solve_cpu_s": solve_cpu_s}
+    if args.simulate:
+        chosen, content["simulated"] = simulate_best(
+            resolved, problem, sizes, solution, current if fits else None
+        )
+        best = replace(best, plan=chosen)
+    return best, content
+
+
+def _plan_colocated(
+    args: argparse.Namespace, resolved: Resolved, problem: Problem, sizes: TrajectorySizes, current: Plan
+) -> tuple[Option, dict[str, Any]]:
+    """Print the best split beside the colocated plans, and return the fastest with the content of the JSON file."""
+    began_s = time.process_time()
+    fits = current.rollout_gpus <= problem.num_gpus and _fits_in_memory(problem, current)
+    name = "configured" if _is_configured(resolved) else "colocated"
+    options = colocated_options(problem, sizes, current if fits else None, name)
+    solution = best_split(problem, sizes, max(1, args.simulate))
+    content: dict[str, Any] = {"solve_cpu_s": time.process_time() - began_s}
+    if isinstance(solution, Solution):
+        further = split_settings(resolved.document, resolved)
+        options.insert(0, Option("best split", solution.plan, solution.prediction, further))
+    elif not options:
+        raise solution
+    _print_table(problem, sizes, options)
+    if isinstance(solution, Solution):
+        _print_details(problem, solution, args.explain, content["solve_cpu_s"])
+        content |= _content(solution, problem)
+    else:
+        print(f"no split fits: {solution}")
+    steps_s = [each.prediction.step_s for each in options]
+    if args.simulate:
+        if isinstance(solution, Solution):
+            chosen, content["simulated"] = simulate_best(resolved, problem, sizes, solution, None)
+            options[0] = replace(
+                options[0], plan=chosen, prediction=StepModel(problem, sizes).predict(chosen)
+            )
+        steps_s = [
+            StepSimulator(resolved, _cluster(problem) | each.further)([each.plan], sizes, NUM_STEPS)[0]
+            for each in options
+        ]
+        print(
+            "simulated:",
+            ", ".join(f"{each.name} {s:,.1f} s" for each, s in zip(options, steps_s, strict=True)),
+        )
+    best = options[steps_s.index(min(steps_s))]
+    print(f"fastest: {best.name}")
+    _print_shared(problem, sizes, best)
+    content["options"] = [{"name": each.name, **_option_content(each, problem)} for each in options]
+    configured = (_prediction_content(each.prediction) for each in options if each.name == "configured")
+    return best, content | _option_content(best, problem) | {"configured": next(configured, None)}
+
+
+def _warnings(resolved: Resolved, problem: Problem, sizes: TrajectorySizes, best: Option) -> Iterator[str]:
+    """Yield what the plan rests on without the table showing it."""
+    yield from (*model_warnings(resolved.experiment), *rollout_warnings(resolved), *sync_warnings(resolved))
+    yield from plan_warnings(resolved, best.plan, sizes, _cluster(problem) | best.further)
+    longest = problem.longest_sequence_tokens
+    if count := int((sizes.context_tokens > longest).sum()):
+        yield (
+            f"{count:,} of {len(sizes):,} trajectories exceed max_model_len ({longest:,}); they are planned whole, "
+            "but a run drops them. Truncate them with workload.max_new_tokens or workload.max_context_tokens"
+        )
+    cap, window = problem.max_concurrent_rollouts, staleness_window(resolved.experiment)
+    yield from queue_warnings(resolved, min(cap, window), len(best.plan.rollout_tp))
+    if cap >= window:
+        return
+    lifted = replace(problem, max_concurrent_rollouts=window)
+    found = (SharedModel if best.further.get("colocate") else StepModel)(lifted, sizes).predict(best.plan)
+    plan = best.plan
+    if not resolved.experiment.colocate and found.rollout_s < best.prediction.rollout_s:
+        solution = solve(lifted, sizes)
+        plan, found = solution.plan, solution.prediction
+    if found.step_s * _NOTABLE_GAIN < best.prediction.step_s:
+        default = " (the default)" if value_at(resolved.document, "max_concurrent_rollouts") is None else ""
+        yield (
+            f"max_concurrent_rollouts={cap}{default} limits this plan; with max_concurrent_rollouts={window}, which "
+            f"batch and staleness allow, {plan} would take {found.step_s:,.1f} s a step"
+        )
+
+
+def _check_outputs(args: argparse.Namespace, document: Document) -> None:
+    """Refuse before the search what could not be written, or would replace an input."""
+    for path in (args.json, args.write):
+        if path is not None:
+            check_writable(path)
+    inputs = {args.experiment, *(origin.rpartition(":")[0] for origin in document.origins.values())}
+    if args.write is not None and args.write.resolve() in {Path(each).resolve() for each in inputs}:
+        raise UserError(f"--write {args.write}: the experiment is read from this file; name a new one")
+    if args.write is not None and args.json is not None and args.write.resolve() == args.json.resolve():
+        raise UserError(f"--write {args.write}: --json names the same file; name two")
+    if args.write is not None and not may_replace(args.write):
+        raise UserError(f"--write {args.write}: exists and is not an earlier plan; name a new file")
+
+
+def _fits_in_memory(problem: Problem, current: Plan) -> bool:
+    longest = problem.longest_sequence_tokens
+    found = feasibility(problem.gpu, problem.model, current.train, longest_sequence_tokens=longest)
+    if not found.fits:
+        print(f"note: the configured split cannot run: {found.explanation}", file=sys.stderr)
+    return found.fits
+
+
+def _sizes(history: Path | None, resolved: Resolved) -> tuple[TrajectorySizes, list[str]]:
+    """Return the trajectories to plan for, and the notes on their workload."""
+    if history is not None:
+        recorded = RecordedSource(last_attempt(history))
+        return sizes_of(recorded), recorded.notes
+    workload = resolved.experiment.workload
+    if isinstance(workload, EnvironmentWorkload) and workload.simulated is None:
+        raise UserError(
+            "workload.kind: environment plays real episodes, whose lengths are not known in advance; give "
+            "those of an earlier run by --history RUN, or set workload.simulated"
+        )
+    source, notes = opened_workload(resolved)
+    return sizes_of(source), notes
+
+
+def _print_table(problem: Problem, sizes: TrajectorySizes, options: list[Option]) -> None:
+    output = sizes.output_tokens
+    print(
+        f"{problem.num_gpus} x {problem.gpu.name}, {problem.model.name}; {problem.batch_size} trajectories a step "
+        f"of {output.mean():,.0f} output tokens on average and {output.max():,} at most"
+    )
+    rows = [["", "plan", "waits for", "step s", "training", "rollout", "staleness"]]
+    rows += [_row(each.name, each.plan, each.prediction) for each in options]
+    print(*columns_of_text(rows, left=3, max_cell=MAX_PLAN), sep="\n")
+
+
+def _print_details(problem: Problem, solution: Solution, explain: bool, cpu_s: float) -> None:
+    """What else is known of the best split, and with `explain` those that lost."""
+    if solution.plan.train.recompute == "auto":
+        layout = fit_recompute(problem.gpu, problem.model, solution.plan.train)
+        print(f"the best plan recomputes {layout.recomputed_share(problem.model):.0%} of its layers")
+    if solution.idle_gpus:
+        print(f"{solution.idle_gpus} GPUs stay idle")
+    for other in solution.runners_up if explain else ():
+        slower = other.prediction.step_s / solution.prediction.step_s - 1
+        print(f"{slower:+6.1%}  {other.plan}: {other.reason}")
+    proved = f"none can be more than {solution.gap:.2%} faster" if solution.gap else "none is faster"
+    print(f"{solution.num_plans:,} plans looked at in {cpu_s:.2f} CPU s; {proved}", file=sys.stderr)
+
+
+def _print_shared(problem: Problem, sizes: TrajectorySizes, best: Option) -> None:
+    """The best plan with shared GPUs, where it beats the best so far."""
+    streams = problem.trainer.mini_batches == 1
+    found = best_shared(replace(problem, stream_training=streams), sizes)
+    if found is not None and found[1].step_s < best.prediction.step_s:
+        settings = "colocate and stream_training" if streams else "colocate"
+        print(
+            f"with {settings}, {found[0]} would take {found[1].step_s:.1f} s a step; "
+            "`python -m sim search` simulates such setups"
+        )
+
+
+def _row(name: str, plan: Plan, found: Prediction) -> list[str]:
+    seconds = (found.step_s, found.train_s, found.rollout_s, found.staleness_s)
+    return [name, str(plan), found.limit, *(f"{each:,.1f}" for each in seconds)]
+
+
+def _option_content(option: Option, problem: Problem) -> dict[str, Any]:
+    layout = fit_recompute(problem.gpu, problem.model, option.plan.train)
+    return {
+        "recompute": {"mode": layout.recompute, "layers": layout.recompute_layers},
+        "plan": plan_content(option.plan),
+        "settings": option.settings,
+        "predicted": _prediction_content(option.prediction),
+    }
+
+
+def _content(solution: Solution, problem: Problem) -> dict[str, Any]:
+    return {
+        **_option_content(Option("best", solution.plan, solution.prediction, {}), problem),
+        "idle_gpus": solution.idle_gpus,
+        "lower_bound_s": solution.lower_bound_s,
+        "lower_bound_gap": solution.gap,
+        "num_plans": solution.num_plans,
+        "configured": None if solution.current is None else _prediction_content(solution.current),
+        "runners_up": [
+            {
+                "plan": plan_content(other.plan),
+                "predicted": _prediction_content(other.prediction),
+                "reason": other.reason,
+            }
+            for other in solution.runners_up
+        ],
+    }
+
+
+def _prediction_content(prediction: Prediction) -> dict[str, Any]:
+    return {**to_plain(prediction), "waits_for": prediction.limit}

@@ -1,0 +1,9 @@
+"""Lower bounds on the makespan of a rollout: no policy on these replicas gets as much done sooner.
+
+Pure functions of the workload's columns and the replicas' cost tables; README.md here has the proofs.
+"""
+
+from sim.model.bounds.makespan import Done, makespan_bounds, most_at_once
+from sim.model.bounds.work import WorkColumns
+
+__all__ = ["Done", "WorkColumns", "makespan_bounds", "most_at_once"]

@@ -1,0 +1,184 @@
+"""Limits on the makespan of a training run that do not depend on its split, TP sizes or router.
+
+They are for a run that trains on the first trajectories of its workload. README.md here has the arguments.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from libra.config.schema import ExperimentConfig
+from libra.cost.training.step_time import TrainCost
+from libra.workloads._equal_rewards import in_equal_groups
+from libra.workloads.table import Floats, WorkloadSource
+from sim.model.bounds import makespan
+from sim.model.bounds.prices import best_prices
+from sim.model.bounds.work import Work, WorkColumns
+from sim.model.clock import TICKS_PER_S
+from sim.model.world.episodes import ChunkLists
+from sim.model.world.plan import ReplicaPlan
+
+PATH_WEIGHTS: Final = (0.0, 0.01, 0.02, 0.035, 0.05, 0.075, 0.1, 0.15, 0.2, 0.3, 0.5, 0.7, 1.0)
+FIXED_SHARES: Final = (0.5, 0.75, 1.0)
+"""The grid of the joint bound: the weight of the critical path against GPU time, and the share of a step's fixed time
+that is charged to the path. Every point gives a bound."""
+_MANY_TOKENS: Final = 1e10
+"""A train step so large that its time per token is that of full micro-batches."""
+
+
+class SetupBounds(NamedTuple):
+    """tail_s: the longest trajectories that the staleness bound puts one after another, each served alone and then
+    trained on. work_s: all tokens at their least GPU time. joint_s: both limits at once, and at least either.
+    started_ahead_s: the joint bound if environments started before their batch is admitted. With `start_ahead`
+    all four allow for that.
+
+    Above staleness 0, only `work_s` is a bound and the others are estimates.
+    """
+
+    tail_s: float
+    work_s: float
+    joint_s: float
+    started_ahead_s: float
+
+
+def setup_bounds(
+    workload: WorkloadSource,
+    replicas: Sequence[ReplicaPlan],
+    trainers: Sequence[TrainCost],
+    experiment: ExperimentConfig,
+    *,
+    tool_timeout_s: float,
+) -> SetupBounds:
+    """replicas: one of each TP size. trainers: every layout. Raises ValueError for too few trajectories, too many
+    turns, speculative decoding or shared prompts."""
+    if any(replica.cost.speculates for replica in replicas) or experiment.trainer.share_prompts:
+        raise ValueError(
+            "the bounds assume one token per step, and train every token; turn both mechanisms off"
+        )
+    work, is_equal = _first(workload, experiment.total_steps * experiment.batch_size, tool_timeout_s)
+    is_skipped = is_equal & experiment.cost.train.skip_equal_rewards
+    tokens = np.where(is_skipped, 0.0, work.longest_tokens)
+    started = replace(work, begin_s=np.zeros_like(work.begin_s))
+    ahead = _bounds_s(started, tokens, replicas, trainers, experiment)
+    own = ahead if experiment.start_ahead.enabled else _bounds_s(work, tokens, replicas, trainers, experiment)
+    return SetupBounds(*own, ahead[-1])
+
+
+def _bounds_s(
+    work: Work,
+    trained_tokens: Floats,
+    replicas: Sequence[ReplicaPlan],
+    trainers: Sequence[TrainCost],
+    experiment: ExperimentConfig,
+) -> tuple[float, float, float]:
+    """The tail, the work and the joint bound. trained_tokens: what the trainer computes of each trajectory."""
+    shape = (experiment.total_steps, experiment.batch_size // experiment.n_samples, experiment.n_samples)
+    staleness, num_gpus = experiment.max_head_offpolicyness, experiment.cluster.num_gpus
+    pieces = makespan._Pieces(work, replicas[0].spec)
+    pools = [pool for replica in replicas for pool in makespan._pools([replica], pieces.amount)]
+    gpu_shares = np.array([replica.tp / num_gpus for replica in replicas])
+
+    def by_batch(values: Floats) -> Floats:
+        """[batches, groups, samples] of one value per trajectory."""
+        return values[: np.prod(shape)].reshape(shape)
+
+    group_tokens = by_batch(trained_tokens).sum(axis=2)
+    tail_s = _tails_s(by_batch(makespan.alone(work, pieces, pools)).max(axis=2), group_tokens, trainers)
+    batch_tokens = group_tokens.sum(axis=1)
+    # Attention makes equal batches the cheapest, and above staleness 0 groups can change batches.
+    equal_tokens = np.full(len(batch_tokens), batch_tokens.mean())
+    equal_s = _train_gpu_s(trainers, equal_tokens, experiment.batch_size) / num_gpus
+    train_s = equal_s if staleness else _train_gpu_s(trainers, batch_tokens, experiment.batch_size) / num_gpus
+    rollout_s = by_batch(pieces.values(pools, gpu_shares).sum(axis=0)).sum(axis=(1, 2))
+    work_s = float((equal_s + rollout_s).sum())
+
+    outside_s = by_batch(work.begin_s + work.tool_s) + _least_train_s(trainers, group_tokens)[:, :, None]
+    joint_s, batches_s = max(_chain_s(tail_s, staleness), work_s), np.maximum(tail_s, train_s + rollout_s)
+    for weight, values, extra in _joint_prices(pieces, pools, gpu_shares):
+        all_s = (1 - weight) * train_s + by_batch(values).sum(axis=(1, 2))
+        # Others may compute the context of a source, in steps that are not on its path.
+        path_s = (weight * outside_s + by_batch(np.where(work.is_source, 0.0, extra))).max(axis=(1, 2))
+        joint_s = max(joint_s, float(all_s.sum()) + _chain_s(path_s, staleness))
+        batches_s = np.maximum(batches_s, all_s + path_s)
+    if not staleness:  # batches do not overlap, so each takes its own best point
+        joint_s = max(joint_s, float(batches_s.sum()))
+    return _chain_s(tail_s, staleness), work_s, joint_s
+
+
+def _first(workload: WorkloadSource, count: int, tool_timeout_s: float) -> tuple[Work, NDArray[np.bool_]]:
+    """The work of at least the first `count` trajectories, and which of them are in groups of equal rewards."""
+    columns, num_read = WorkColumns(tool_timeout_s), 0
+    is_equal: list[NDArray[np.bool_]] = []
+    while num_read < count and (chunk := workload.next_chunk()) is not None:
+        columns.add(chunk, ChunkLists(chunk))
+        is_equal.append(in_equal_groups(chunk))
+        num_read += chunk.num_trajectories
+    work = columns.work()
+    if work is None or num_read < count:
+        raise ValueError(f"cannot bound {count} trajectories of a workload of which {num_read} were read")
+    return work, np.concatenate(is_equal)
+
+
+def _chain_s(batches_s: Floats, staleness: int) -> float:
+    """The largest sum over batches that the staleness bound keeps from overlapping."""
+    # The first batches all start at version 0, so any of them may wait for version `staleness` + 1.
+    version_s = [0.0] * (staleness + 1) + [float(batches_s[: staleness + 1].max())]
+    for seconds in batches_s[staleness + 1 :].tolist():
+        version_s.append(max(version_s[-1], version_s[-1 - staleness] + seconds))
+    return version_s[-1]
+
+
+def _tails_s(groups_s: Floats, tokens: Floats, trainers: Sequence[TrainCost]) -> Floats:
+    """By batch, the latest of: a group's earliest end, plus training on it and on all that cannot end before it."""
+    latest_first = np.argsort(-groups_s, axis=1)
+    later_tokens = np.take_along_axis(tokens, latest_first, axis=1).cumsum(axis=1)
+    ends_s = np.take_along_axis(groups_s, latest_first, axis=1)
+    return (ends_s + _least_train_s(trainers, later_tokens)).max(axis=1)
+
+
+def _train_gpu_s(trainers: Sequence[TrainCost], tokens: Floats, batch_size: int) -> Floats:
+    """GPU seconds of steps on so many tokens, each in its most efficient layout."""
+
+    def gpu_s(trainer: TrainCost, count: float) -> float:
+        update_s, token_s = _step_parts_s(trainer, count / batch_size)
+        return trainer.layout.num_gpus * (update_s * (count > 0) + token_s * count)
+
+    return np.array([min(gpu_s(each, count) for each in trainers) for count in tokens.tolist()])
+
+
+def _least_train_s(trainers: Sequence[TrainCost], tokens: Floats) -> Floats:
+    """Seconds from when so many tokens are known until the update, in the fastest layout and without attention."""
+    parts = [_step_parts_s(each, 0.0) for each in trainers]
+    return np.minimum.reduce([update_s * (tokens > 0) + token_s * tokens for update_s, token_s in parts])
+
+
+def _step_parts_s(trainer: TrainCost, sequence_tokens: float) -> tuple[float, float]:
+    """The seconds of an update, and those of a token in a full micro-batch."""
+    step = trainer.step(_MANY_TOKENS, sequence_tokens)
+    update_s = step.fixed_s + step.dp_comm_s + step.optimizer_s
+    return update_s, (step.total_s - update_s) / _MANY_TOKENS
+
+
+def _joint_prices(
+    pieces: makespan._Pieces, pools: Sequence[makespan._Pool], gpu_shares: Floats
+) -> Iterator[tuple[float, Floats, Floats]]:
+    """For each point of the grid: the path's weight, each trajectory's price, and what it adds by being on the path.
+
+    A step that serves the path counts as GPU time and as time on the path. The path pays its fixed time, so other
+    tokens may join it at their marginal price, or run elsewhere at the full one.
+    """
+    for share in FIXED_SHARES:
+        joining: list[makespan._Pool] = []
+        on_path: list[makespan._Pool] = []
+        for pool in pools:
+            fixed_s = share * min(pool.cost.least, *pool.cost.base[1:]) / TICKS_PER_S
+            prices = best_prices(pool.cost, pool.spec, pieces.amount, fixed_s)
+            joining.append(replace(pool, prices=prices))
+            on_path.append(replace(pool, prices=replace(prices, per_decode_s=prices.per_decode_s + fixed_s)))
+        for weight in PATH_WEIGHTS:
+            off = (1 - weight) * gpu_shares
+            values = pieces.values([*pools, *joining], np.concatenate([off, off + weight]))
+            yield weight, values.sum(axis=0), pieces.values(on_path, off + weight)[0] - values[0]

@@ -1,0 +1,294 @@
+"""The makespan that no policy undercuts: the longest trajectory, the work over the capacity, the train steps.
+
+All bounds are on a run that got as much done (`Done`): as many trajectories finished, the same train steps. Which
+trajectories it chose is left open, so the cheapest count; where all were finished, that is all of them. Trajectories
+that no replica can serve are left out, for they can only be dropped.
+
+A token of a turn is decoded, except that a turn taken up again after a preemption or failure makes its next token by
+a prefill. `num_resumed` of them are taken off at the dearest price, so faults do not break a bound. A step gives a
+sequence one token here, so a run with speculative decoding has no bounds.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from inspect import isdatadescriptor
+from math import nan
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+
+from libra.workloads.table import Floats
+from sim.model.bounds.prices import Amount, Prices, best_prices, prefill_bases
+from sim.model.bounds.work import Work
+from sim.model.clock import TICKS_PER_S
+from sim.model.engine.cost import CostTable
+from sim.model.engine.spec import EngineSpec
+from sim.model.world.plan import ReplicaPlan
+
+ROUNDING: Final = 1.0 - 1e-8
+"""Times are whole ticks, tables are rounded to them, and thousands of floats are summed: far below this."""
+MAX_CUTS: Final = 24
+"""Times after which what begins later is looked at by itself; each gives a bound."""
+FACTORS: Final = (0.7, 0.9, 0.97, 1.03, 1.1, 1.4)
+"""Steps of the search for the best capacity prices, two rounds of it; any point is valid."""
+
+
+@dataclass(frozen=True, slots=True)
+class Done:
+    """What a run got done.
+
+    num_finished: trajectories whose episode finished. steps: (trajectories consumed, seconds) of each train step, in
+    order; empty without a trainer, and then all that finished counts. num_resumed: turns taken up again with tokens.
+    streamed_s: seconds in which each step accumulated gradients before it began; empty for none.
+    """
+
+    num_finished: int
+    steps: Sequence[tuple[int, float]] = ()
+    num_resumed: int = 0
+    streamed_s: Sequence[float] = ()
+
+    @property
+    def num_consumed(self) -> int:
+        """Trajectories that the run was for."""
+        return sum(count for count, _ in self.steps) if self.steps else self.num_finished
+
+
+@dataclass(frozen=True, slots=True)
+class _Pool:
+    """Replicas alike. prices: of the whole work on them."""
+
+    num_replicas: int
+    cost: CostTable
+    spec: EngineSpec
+    prices: Prices
+
+
+def most_at_once(
+    present: Iterable[tuple[ReplicaPlan, Sequence[tuple[float, float]]]],
+) -> list[ReplicaPlan]:
+    """As many replicas of each kind as were there at a time: what a run had that changed its plan, at most.
+
+    present: when each came and was stopped, in s; a loss is no end.
+    """
+    alike: dict[tuple[int, int], list[tuple[ReplicaPlan, Sequence[tuple[float, float]]]]] = {}
+    for plan, times in present:
+        if times:
+            alike.setdefault((id(plan.spec), id(plan.cost)), []).append((plan, times))
+    found: list[ReplicaPlan] = []
+    for same in alike.values():
+        changes = sorted(
+            [(at, step) for _, times in same for came, left in times for at, step in ((came, 1), (left, -1))]
+        )
+        most = int(np.cumsum([step for _, step in changes]).max())
+        found += [plan for plan, _ in same[:most]]
+    return found
+
+
+def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done) -> dict[str, float]:
+    """Figures `makespan_bound_s` and its parts (`libra.record.figures`); nan where nothing can be said."""
+    names = ("makespan_bound_s", "bound_longest_s", "bound_work_s", "bound_train_s")
+    count = done.num_consumed
+    if work is None or count < 1 or any(plan.cost.speculates for plan in plans):
+        return dict.fromkeys(names, nan)
+    served = work.servable(max(plan.spec.longest_request for plan in plans))
+    if count > served.num_trajectories:  # of a trainer that consumes twice, or worlds that differ
+        return dict.fromkeys(names, nan)
+    pieces = _Pieces(served, plans[0].spec)
+    pools = _pools(plans, pieces.amount)
+    alone_s = np.sort(alone(served, pieces, pools))
+    lost_alone_s = done.num_resumed * _dearest_step_s(served, pools)
+    longest_s = max(0.0, float(alone_s[count - 1]) - lost_alone_s)
+    values, lost_s = _capacity_values(pieces, pools, count)
+    lost_s *= done.num_resumed
+    # Of those that can only be dropped as well: they may compute their group's prompt.
+    first_s = float(work.begin_s.min())
+    work_s = max(0.0, _work_bound_s(served, values, count, first_s) - lost_s)
+    train_s = nan
+    if done.steps:
+        ends_s = first_s + float(served.last_tool_s.min()) - lost_s
+        by_count_s = np.maximum(alone_s - lost_alone_s, np.cumsum(np.sort(values.sum(axis=0))) + ends_s)
+        sizes, seconds = (np.array(column) for column in zip(*done.steps, strict=True))
+        streamed_s = np.array(done.streamed_s or [0.0] * len(seconds))
+        from_here_s = np.cumsum((seconds + streamed_s)[::-1])[::-1] - streamed_s
+        train_s = max(0.0, float((by_count_s[np.cumsum(sizes) - 1] + from_here_s).max()))
+    parts = [bound_s * ROUNDING for bound_s in (longest_s, work_s, train_s)]
+    return dict(zip(names, [float(np.fmax.reduce(parts)), *parts], strict=True))
+
+
+class _Pieces:
+    """The work as pieces whose price is linear in the position of their tokens: decodes and prefills of turns.
+
+    Decodes: of an output of L tokens L - 1, at contexts from prompt + 1 to prompt + L - 1. Prefills: what of a prompt
+    no cache can hold. Groups: a share of the prompt that somebody of the group computed.
+    """
+
+    def __init__(self, work: Work, spec: EngineSpec) -> None:
+        self.num_trajectories = work.num_trajectories
+        self.owner = work.owner
+        self.decodes = (work.output_tokens - 1).astype(np.float64)
+        self.first_context = work.prompt_tokens + 1.0
+        self.last_context = work.prompt_tokens + np.maximum(self.decodes, 1.0)
+        self.shared = work.shared_tokens[work.owner].astype(np.float64)
+        size = spec.block_size
+        caching = spec.enable_prefix_caching
+        cached = np.minimum(work.kept_tokens, work.prompt_tokens - 1) // size * size
+        self.cached = cached.astype(np.float64) if caching else np.zeros(len(cached))
+        self.prefills = work.prompt_tokens - self.cached
+        # The last token of a prompt is always computed, so the blocks before the one that holds it are shared.
+        group = np.maximum(work.group_tokens - 1, 0) // size * size * float(caching)
+        self.group = group
+        self.group_share = np.where(work.group_size > 0, 1.0 / np.maximum(work.group_size, 1), 0.0)
+        mean_context = (self.first_context + self.last_context) / 2
+        shares = group * self.group_share
+        self.amount = Amount(
+            decode=float(self.decodes.sum()),
+            unshared=float((self.decodes * (mean_context - self.shared)).sum()),
+            prefill=float(self.prefills.sum() + shares.sum()),
+            context=float((self.decodes * mean_context).sum()),
+            attention=float(
+                (self.prefills * (self.cached + work.prompt_tokens) / 2).sum() + (shares * group / 2).sum()
+            ),
+        )
+        self._prompt = work.prompt_tokens
+
+    def values(self, pools: Sequence[_Pool], weights: Floats) -> Floats:
+        """Where a second on pool t costs weights[t] and every token goes where it is cheapest: the price of each
+        trajectory's own work, and of its share of its group's prompt, [2, n].
+
+        The least of linear functions of the position is concave, so a piece costs at least its tokens times the
+        mean of the prices at its ends.
+        """
+
+        def decode_s(context: npt.NDArray[Any]) -> Floats:
+            return _least(
+                weight
+                * (
+                    pool.prices.per_decode_s
+                    + pool.prices.per_unshared_s * (context - self.shared)
+                    + pool.prices.per_context_s * context
+                )
+                for pool, weight in zip(pools, weights, strict=True)
+            )
+
+        def prefill_s(position: npt.NDArray[Any]) -> Floats:
+            return _least(
+                weight * (pool.prices.per_prefill_s + pool.prices.per_attention_s * (position + 0.5))
+                for pool, weight in zip(pools, weights, strict=True)
+            )
+
+        turns = self.decodes * (decode_s(self.first_context) + decode_s(self.last_context))
+        turns += self.prefills * (prefill_s(self.cached) + prefill_s(self._prompt - 1.0))
+        own = np.bincount(self.owner, turns, self.num_trajectories)
+        ends = prefill_s(np.zeros(len(self.group))) + prefill_s(np.maximum(self.group - 1.0, 0.0))
+        return np.stack([own, self.group * self.group_share * ends]) / 2
+
+
+def _least(columns: Iterable[Floats]) -> Floats:
+    return np.minimum.reduce(list(columns))
+
+
+_COST_FIELDS: Final = tuple(
+    name for name, member in sorted(vars(CostTable).items()) if isdatadescriptor(member) and name[0] != "_"
+)
+"""What a cost table holds: slots, which a compiled class has under another name."""
+
+
+def _pools(plans: Sequence[ReplicaPlan], amount: Amount) -> list[_Pool]:
+    alike: dict[tuple[object, ...], list[ReplicaPlan]] = {}
+    for plan in plans:
+        table = tuple(repr(getattr(plan.cost, name)) for name in _COST_FIELDS)
+        alike.setdefault((plan.spec, table), []).append(plan)
+    return [
+        _Pool(len(same), same[0].cost, same[0].spec, best_prices(same[0].cost, same[0].spec, amount))
+        for same in alike.values()
+    ]
+
+
+def _capacity_values(pieces: _Pieces, pools: Sequence[_Pool], count: int) -> tuple[Floats, float]:
+    """Each trajectory's share of the makespan under the best capacity prices found, and that of the dearest decode.
+
+    Weights with sum(weight * replicas) = 1 make the sum of the values a bound: an engine second on pool t is worth
+    weight t, there are `replicas` of them a second, and no token is worth more than where it is cheapest.
+    """
+    num = np.array([pool.num_replicas for pool in pools], dtype=np.float64)
+    weights = np.array([1.0 / max(pool.prices.work_s(pieces.amount), 1e-12) for pool in pools])
+    weights /= (weights * num).sum()
+    best = pieces.values(pools, weights)
+    best_s = _cheapest(best.sum(axis=0), count)
+    for _ in range(2 if len(pools) > 1 else 0):
+        for i in range(len(pools)):
+            for factor in FACTORS:
+                tried = weights.copy()
+                tried[i] *= factor
+                tried /= (tried * num).sum()
+                values = pieces.values(pools, tried)
+                total_s = _cheapest(values.sum(axis=0), count)
+                if total_s > best_s:
+                    best, best_s, weights = values, total_s, tried
+    longest = float(pieces.last_context.max())
+    dearest_s = max(
+        weight
+        * (pool.prices.per_decode_s + (pool.prices.per_unshared_s + pool.prices.per_context_s) * longest)
+        for pool, weight in zip(pools, weights, strict=True)
+    )
+    return best, float(dearest_s)
+
+
+def _cheapest(values: Floats, count: int) -> float:
+    return float(values.sum() if count == len(values) else np.partition(values, count - 1)[:count].sum())
+
+
+def _work_bound_s(work: Work, values: Floats, count: int, first_s: float) -> float:
+    """All of the work from the first moment on; and of the trajectories that begin from some time on, all but as many
+    as begin before must still be done, if nobody can have computed their context for them earlier.
+    """
+    tail_s = float(work.last_tool_s.min())
+    bounds = [first_s + _cheapest(values.sum(axis=0), count) + tail_s]
+    if not work.is_source.any():
+        order = np.argsort(work.begin_s, kind="stable")
+        for cut in np.unique(np.linspace(0, count - 1, MAX_CUTS).astype(np.int64)).tolist():
+            later_s = _cheapest(values[0][order[cut:]], count - cut)
+            bounds.append(float(work.begin_s[order[cut]]) + later_s + tail_s)
+    return max(bounds)
+
+
+def alone(work: Work, pieces: _Pieces, pools: Sequence[_Pool]) -> Floats:
+    """Seconds from the start of the run in which each trajectory can end, with every replica for itself alone.
+
+    Each part of a step at its least over all replicas and batches: a turn waits for its admission, its prompt takes
+    as many steps as its tokens need, and every later token a step of its own.
+    """
+    budget = max(pool.spec.max_num_batched_tokens for pool in pools)
+    costs = [pool.cost for pool in pools]
+    least_s = min(cost.least for cost in costs) / TICKS_PER_S
+    base_s = min(float(prefill_bases(cost, np.ones(1, dtype=np.int64))[0]) for cost in costs)
+    token_s = min(cost.prefill_token for cost in costs) / TICKS_PER_S
+    attention_s = min(pool.prices.per_attention_s for pool in pools)
+    context_s = min(pool.prices.per_context_s for pool in pools)
+    block = min(pool.spec.block_size for pool in pools)
+    others = work.is_source[work.owner]
+    cached = np.where(others, (work.prompt_tokens - 1) // block * block, pieces.cached)
+    prefills = work.prompt_tokens - cached
+    num_steps = np.ceil(prefills / budget)
+    turns = np.maximum(num_steps * least_s, num_steps * base_s + token_s * prefills)
+    turns += attention_s * prefills * (cached + work.prompt_tokens) / 2
+    turns += min(cost.admission for cost in costs) / TICKS_PER_S
+    mean_context = (pieces.first_context + pieces.last_context) / 2
+    turns += pieces.decodes * (_least_step_s(costs) + context_s * mean_context)
+    return work.begin_s + work.tool_s + np.bincount(work.owner, turns, work.num_trajectories)
+
+
+def _least_step_s(costs: Sequence[CostTable]) -> float:
+    """A step in which a sequence decodes, its context aside: a pure one, or one beside the shortest prefill."""
+    found: list[float] = []
+    for cost in costs:
+        beside = float(prefill_bases(cost, np.full(1, 2))[0]) + (cost.seq + cost.prefill_token) / TICKS_PER_S
+        found += [min(cost.base[1:]) / TICKS_PER_S, max(cost.least / TICKS_PER_S, beside)]
+    return min(found)
+
+
+def _dearest_step_s(work: Work, pools: Sequence[_Pool]) -> float:
+    """What `alone` counts for one decoded token at most."""
+    context_s = min(pool.prices.per_context_s for pool in pools)
+    return _least_step_s([pool.cost for pool in pools]) + context_s * float(work.longest_tokens.max())

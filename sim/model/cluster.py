@@ -1,0 +1,253 @@
+"""The simulated cluster of an experiment: replicas and trainer on nodes, and what others would be made of.
+
+Guarantees that what comes while a run goes on is made by the same rules and priced by the same sources as what was
+there at the start.
+"""
+
+import dataclasses
+import math
+from collections.abc import Sequence
+
+from libra.config._workload import workload_of
+from libra.config.planning import solver_of
+from libra.config.resolve import Resolved
+from libra.config.schema import ExperimentConfig
+from libra.core.ids import NodeId, ReplicaId
+from libra.cost.hardware import find_gpu, find_model
+from libra.cost.migration import MigrationCost
+from libra.cost.serving.step_time import ReplicaCost
+from libra.cost.training._shared_prompts import Group, sharing_factors
+from libra.cost.training.layout import check_layout
+from libra.cost.training.memory import feasibility
+from libra.cost.training.step_time import TrainCost
+from libra.cost.training.streaming import part_s
+from libra.cost.transitions import JoinTime
+from libra.errors import UserError
+from libra.planner.evaluation import Evaluator
+from libra.planner.placement import first_fit, train_gpus_at_start
+from libra.workloads.table import WorkloadSource
+from sim.model.clock import to_ticks
+from sim.model.config import SimConfig
+from sim.model.driver import World
+from sim.model.engine.base import CostTable, EngineSpec, QueueOrder
+from sim.model.world.migrations import KvPrice
+from sim.model.world.plan import Cluster, ReplicaPlan, TrainerPlan
+
+
+def build_world(
+    resolved: Resolved, *, workload: WorkloadSource | None = None, evaluate: Evaluator | None = None
+) -> World:
+    """Everything that the driver needs to know of the simulated cluster. Raises UserError.
+
+    workload: in place of the experiment's. evaluate: simulates plans for a run that plans (`solver_of`).
+    """
+    experiment = resolved.experiment
+    config: SimConfig = resolved.private["sim"]
+    _check_stragglers(resolved, config)
+    replicas = _Replicas(experiment, config.faults.straggler.slowdown)
+    degrees = experiment.heterogeneous_rollout.tp_list()
+    nodes = first_fit(degrees, experiment.cluster.gpus_per_node)
+    plans = [replicas.plan(ReplicaId(i), tp, nodes[i]) for i, tp in enumerate(degrees)]
+    trainers = _Trainers(experiment) if experiment.training else None
+    trainer = TrainerPlan(lambda num_tokens, num_trajectories: 0.0, 0.0)  # without one none is ever asked for
+    if trainers is not None:
+        trainer = trainers.plan(trainers.layout.numbers)
+    return World(
+        replicas=plans,
+        train_step_s=trainer.step_s,
+        publish_s=trainer.publish_s,
+        workload=workload or workload_of(experiment, resolved.workload_folder),
+        seed=experiment.seed,
+        kv_price=_kv_price(experiment.migration_cost()),
+        cluster=_cluster(experiment, plans, replicas, trainers),
+        solve=solver_of(resolved, evaluate=evaluate),
+        colocated=experiment.colocate,
+        dedicated_replicas=experiment.dedicated_replicas,
+        train_part_s=trainer.part_s,
+        broadcasts=_broadcasts(experiment),
+        train_shared_s=trainer.shared_s,
+        skips_equal_rewards=experiment.cost.train.skip_equal_rewards,
+    )
+
+
+def _broadcasts(experiment: ExperimentConfig) -> bool:
+    return experiment.training and experiment.cost.sync.mode == "direct"
+
+
+def _cluster(
+    experiment: ExperimentConfig,
+    plans: Sequence[ReplicaPlan],
+    replicas: "_Replicas",
+    trainers: "_Trainers | None",
+) -> Cluster:
+    # First fit can miss a packing of sizes that do not divide one another; then there is a node more.
+    per_node = experiment.cluster.gpus_per_node
+    num_nodes = max(experiment.cluster.num_nodes, *(plan.node_id + -(-plan.tp // per_node) for plan in plans))
+    cluster = dataclasses.replace(experiment.cluster, num_nodes=num_nodes)
+    if trainers is None:
+        return Cluster(num_nodes, cluster.gpus_per_node, (), (), replicas.plan)
+    layout = trainers.layout
+    placed = [(plan.replica_id, plan.tp, plan.node_id) for plan in plans]
+    node_gpus = train_gpus_at_start(layout, cluster, placed, colocate=experiment.colocate)
+    restart = (
+        experiment.transition_cost().resize_by_plan(layout, layout)
+        if layout.implementation == "libra"
+        else None
+    )
+    return Cluster(
+        num_nodes, cluster.gpus_per_node, layout.numbers, node_gpus, replicas.plan, trainers, restart
+    )
+
+
+class _Replicas:
+    """Makes replicas; scheduler settings and step times once a TP degree. slowdown: of a straggler."""
+
+    def __init__(self, experiment: ExperimentConfig, slowdown: float) -> None:
+        self._experiment = experiment
+        self._slowdown = slowdown
+        self._costs = experiment.rollout_costs()
+        self._dedicated = frozenset(experiment.dedicated_replicas)
+        self._made: dict[tuple[int, bool], tuple[EngineSpec, CostTable, CostTable]] = {}
+        self._sync = experiment.sync_cost()
+        self._transition = experiment.transition_cost()
+        self._colocation = experiment.colocation_cost()
+        self._layout = experiment.train_layout() if _broadcasts(experiment) else None
+
+    def plan(self, replica_id: ReplicaId, tp: int, node_id: NodeId) -> ReplicaPlan:
+        """One of any TP degree. Raises UserError where there is none, or no cost of it."""
+        dedicated = replica_id in self._dedicated
+        if (tp, dedicated) not in self._made:
+            cost = self._experiment.rollout_costs(dedicated=True)[tp] if dedicated else self._cost(tp)
+            self._made[tp, dedicated] = self._parts(cost)
+        return ReplicaPlan(
+            replica_id,
+            tp,
+            node_id,
+            *self._made[tp, dedicated],
+            load_t=to_ticks(self._sync.load_s(tp, self._layout)),
+            start_t=to_ticks(self._transition.start_s(tp, warm=True)),
+            sleep_t=to_ticks(self._transition.sleep_s(tp, 2)),
+            wake_t=to_ticks(self._colocation.wake_s(tp)) if self._colocation else 0,
+        )
+
+    def _cost(self, tp: int) -> ReplicaCost:
+        """From the source that prices the replicas of the start: between two sources, the difference would pass for
+        one between degrees.
+        """
+        known = self._costs.get(tp)
+        if known is not None:
+            return known
+        if self._experiment.cluster.gpus_per_node % tp:
+            raise UserError(
+                f"tp {tp} does not divide a node of {self._experiment.cluster.gpus_per_node} GPUs"
+            )
+        costs = self._experiment.rollout_costs(further=(*self._costs, tp))  # those that came later, too
+        changed = [degree for degree, cost in self._costs.items() if costs[degree] != cost]
+        if changed and not self._experiment.cost.rollout.allow_mixed:
+            source = self._costs[changed[0]].source
+            raise UserError(
+                f"tp {tp} has no cost from the source that prices tp {changed[0]} ({source}); set "
+                "cost.rollout.allow_mixed to use another, or begin with a replica of that size"
+            )
+        self._costs[tp] = costs[tp]
+        return costs[tp]
+
+    def _parts(self, cost: ReplicaCost) -> tuple[EngineSpec, CostTable, CostTable]:
+        rollout = self._experiment.heterogeneous_rollout
+        engine = rollout.engine
+        num_blocks = cost.kv_capacity_tokens // engine.block_size
+        spec = EngineSpec(
+            max_num_seqs=engine.max_num_seqs,
+            max_num_batched_tokens=engine.max_num_batched_tokens,
+            max_model_len=rollout.max_model_len,
+            block_size=engine.block_size,
+            num_blocks=num_blocks,
+            enable_prefix_caching=engine.enable_prefix_caching,
+            queue_order=QueueOrder(engine.scheduling_policy),
+            watermark_blocks=int(engine.kv_watermark_fraction * num_blocks),
+            keep_cache_on_load=engine.keep_prefix_cache_on_load,
+            state_blocks=-(-self._experiment.model.state_tokens(cost.tp) // engine.block_size),
+        )
+        return (
+            spec,
+            CostTable.from_cost(cost, engine.max_num_seqs),
+            CostTable.from_cost(cost, engine.max_num_seqs, self._slowdown),
+        )
+
+
+class _Trainers:
+    """Makes trainers of any layout; what is no part of `LAYOUT` stays as in the experiment's own, `layout`."""
+
+    def __init__(self, experiment: ExperimentConfig) -> None:
+        experiment.require_trainer_fits()
+        self.layout = experiment.train_layout()
+        self._experiment = experiment
+        self._gpu, self._model = (
+            find_gpu(experiment.hardware_config),
+            find_model(experiment.model_arch_config).with_lora(experiment.trainer.lora),
+        )
+        self._sync = experiment.sync_cost()
+        self._transition = experiment.transition_cost()
+
+    def plan(self, numbers: tuple[int, ...]) -> TrainerPlan:
+        """See `Trainers`."""
+        experiment, layout = self._experiment, self.layout.with_numbers(numbers)
+        check_layout(self._model, layout)
+        longest = experiment.heterogeneous_rollout.max_model_len
+        feasibility(self._gpu, self._model, layout, longest_sequence_tokens=longest).require("trainer")
+        per_node = experiment.cluster.gpus_per_node
+        train = TrainCost(self._gpu, self._model, layout, experiment.cost.train, per_node)
+        colocation = experiment.colocation_cost()
+        offload_s = colocation.offload_s() if colocation else 0.0
+        shares = experiment.trainer.share_prompts
+
+        def step_s(num_tokens: int, num_trajectories: int) -> float:
+            mean = num_tokens / num_trajectories if num_trajectories else 0.0
+            return train.step_s(num_tokens, mean) + offload_s
+
+        def streamed_s(trajectory_tokens: Sequence[int], num_ranks: int, last: bool) -> float:
+            return part_s(train, trajectory_tokens, num_ranks or layout.dp, last=last) + offload_s * last
+
+        def shared_s(groups: Sequence[Group], num_ranks: int, streamed: bool, last: bool) -> float:
+            lengths, num_ranks = [n for _, members in groups for n in members], num_ranks or layout.dp
+            if not (lengths or (streamed and last)):
+                return train.step_s(0) + offload_s * last
+            factors = sharing_factors(train, groups, num_ranks) if shares else (1.0, 1.0)
+            if streamed:
+                return part_s(train, lengths, num_ranks, last=last, factors=factors) + offload_s * last
+            total = sum(lengths)
+            return train.step_s(factors[0] * total, factors[1] * total / len(lengths)) + offload_s
+
+        publish_s = colocation.publish_s() if colocation else self._sync.publish_s(layout.num_gpus)
+        by_groups = shares or experiment.cost.train.skip_equal_rewards
+        return TrainerPlan(step_s, publish_s, streamed_s, shared_s if by_groups else None)
+
+    def resize(self, before: tuple[int, ...], after: tuple[int, ...], *, moves: bool) -> JoinTime:
+        """See `Trainers`. The size of a micro-batch is a setting: nothing starts again for it."""
+        old, new = self.layout.with_numbers(before), self.layout.with_numbers(after)
+        old = dataclasses.replace(old, micro_batch_tokens=new.micro_batch_tokens)
+        return self._transition.resize(old, new) if moves or old != new else JoinTime(0.0, 0.0)
+
+
+def _kv_price(cost: MigrationCost | None) -> KvPrice | None:
+    if cost is None:
+        return None
+
+    def price(num_tokens: int, source: ReplicaPlan, target: ReplicaPlan) -> tuple[int, int]:
+        num_bytes = cost.num_bytes(num_tokens, target.tp)
+        same_node = source.node_id == target.node_id
+        return num_bytes, to_ticks(cost.copy_s(num_bytes, source.tp, target.tp, same_node=same_node))
+
+    return price
+
+
+def _check_stragglers(resolved: Resolved, config: SimConfig) -> None:
+    """A fault that was asked for and hits nobody would pass for a result."""
+    straggler = config.faults.straggler
+    num_replicas = len(resolved.experiment.heterogeneous_rollout.tp_list())
+    if straggler.fraction > 0 and not straggler.num_slow(num_replicas):
+        raise UserError(
+            f"{resolved.document.origin(('sim', 'faults', 'straggler', 'fraction'))}: sim.faults.straggler.fraction: "
+            f"{straggler.fraction:g} of {num_replicas} replicas is less than one; give at least "
+            f"{math.ceil(1000 / num_replicas) / 1000:g}, or 0 for none"
+        )

@@ -1,0 +1,241 @@
+"""The simulator's driver: owns the clock, builds the simulated world of a run, and sees to its end.
+
+Events pass through `sim.model.event_loop`.
+"""
+
+import gc
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+from libra.controller import Controller
+from libra.core import events as ev
+from libra.core.ids import EndReason, ReplicaId, WeightVersion
+from libra.core.step import Step
+from libra.core.views import ClusterView
+from libra.cost.training._shared_prompts import Group
+from libra.ports import Ports, Solve
+from libra.workloads.table import Chunk, WorkloadSource
+from sim.model.bounds import Done, WorkColumns
+from sim.model.clock import Clock, to_seconds, to_ticks
+from sim.model.config import SimConfig
+from sim.model.event_loop import EventLoop, SimClockPort
+from sim.model.world._group_reward import GroupReward
+from sim.model.world._prompts import GroupPrompts
+from sim.model.world.engines import SimEngines
+from sim.model.world.environment import SimEnvironment
+from sim.model.world.episodes import ChunkLists, Episode
+from sim.model.world.faults import ReplicaFaults, ToolFaults
+from sim.model.world.migrations import KvPrice
+from sim.model.world.plan import Cluster, ReplicaPlan, TrainerPlan
+from sim.model.world.planner import SimPlanner
+from sim.model.world.source import SimSource
+from sim.model.world.trainer import SimTrainer
+
+
+@contextmanager
+def rare_collections() -> Iterator[None]:
+    """Let the cycle collector run a hundred times less often.
+
+    A run keeps many live objects and makes few cycles; at the default threshold the collector walks them all
+    every few hundred events, which costs up to a tenth of the run.
+    """
+    before = gc.get_threshold()
+    gc.set_threshold(70_000, 20, 100)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*before)
+
+
+@dataclass(frozen=True, slots=True)
+class World:
+    """What the simulated cluster is made of.
+
+    cluster: None where nothing is known of it but its parts; then these stay as they are. solve: finds plans; None
+    where nobody does. colocated: the trainer uses the GPUs of all replicas but `dedicated_replicas`. train_part_s,
+    train_shared_s: see `TrainerPlan`. train_layout: of the trainer, where there is no `cluster`. broadcasts: weight
+    loads need the trainer, so they take turns with its steps. skips_equal_rewards: `train_shared_s` does not get the
+    groups whose rewards are all equal.
+    """
+
+    replicas: list[ReplicaPlan]
+    train_step_s: Callable[[int, int], float]
+    publish_s: float
+    workload: WorkloadSource
+    seed: int
+    kv_price: KvPrice | None = None
+    cluster: Cluster | None = None
+    solve: Solve | None = None
+    colocated: bool = False
+    dedicated_replicas: tuple[ReplicaId, ...] = ()
+    train_part_s: Callable[[Sequence[int], int, bool], float] | None = None
+    train_layout: tuple[int, ...] = ()
+    broadcasts: bool = False
+    train_shared_s: Callable[[Sequence[Group], int, bool, bool], float] | None = None
+    skips_equal_rewards: bool = False
+
+    def _group_prompts(self, view: ClusterView) -> GroupPrompts | None:
+        if self.train_shared_s is None:
+            return None
+        return GroupPrompts(view, skips_equal_rewards=self.skips_equal_rewards)
+
+
+class SimDriver:
+    """One run. `record` is called with every step; `on_progress` now and then with the simulated time.
+
+    episodes: where the live episodes are kept, for whoever built the controller with foresight of them.
+    columns_of: a prompt's columns, where policies ask for any.
+    """
+
+    def __init__(
+        self,
+        controller: Controller,
+        world: World,
+        config: SimConfig,
+        record: Callable[[Step], None],
+        on_progress: Callable[[float], None] | None = None,
+        episodes: dict[int, Episode] | None = None,
+        columns_of: Callable[[int], str] | None = None,
+    ) -> None:
+        self._controller = controller
+        self._config = config
+        self._on_progress = on_progress
+        self._end_reason: EndReason | None = None
+        self.clock = clock = Clock()
+        judge = GroupReward(clock, controller.view, config.group_reward_s, record)
+        is_judged = config.group_reward_s > 0
+        self._events = EventLoop(clock, controller, judge.on_step if is_judged else record, self._check_end)
+        self.emit = judge.send = emit = self._events.emit
+        episodes = {} if episodes is None else episodes
+        self._environment = SimEnvironment(
+            clock, episodes, config.tool_timeout_s, judge.emit if is_judged else emit
+        )
+        self._cluster = world.cluster
+        self._colocated, self._dedicated = world.colocated, world.dedicated_replicas
+        self._train_layout = world.train_layout
+        trainer = TrainerPlan(world.train_step_s, world.publish_s, world.train_part_s, world.train_shared_s)
+        self._prompts = world._group_prompts(controller.view)
+        self._trainer = SimTrainer(clock, trainer, emit, world.cluster, self._prompts)
+        self.engines = SimEngines(
+            clock,
+            config.engine,
+            world.replicas,
+            episodes,
+            emit,
+            self._environment.after_turn,
+            lambda: self._trainer.published_version,
+            world.kv_price,
+            world.cluster,
+            broadcast=self._trainer.broadcast if world.broadcasts else None,
+        )
+        block_size = world.replicas[0].spec.block_size
+        tool_faults = ToolFaults(config.faults.slow_tool, world.seed)
+        self.work = WorkColumns(config.tool_timeout_s)
+        self._source = SimSource(
+            clock,
+            world.workload,
+            episodes,
+            block_size,
+            tool_faults,
+            emit,
+            self._on_open,
+            controller.view.groups,
+            columns_of,
+        )
+        self._faults = ReplicaFaults(clock, config.faults, world.seed, self.engines)
+        self._events.ports = Ports(
+            self._source,
+            self._environment,
+            self.engines,
+            self._trainer,
+            SimPlanner(clock, world.solve, config.solve_s, emit),
+            SimClockPort(clock, emit),
+        )
+
+    def _on_open(self, chunk: Chunk, columns: ChunkLists) -> None:
+        self.work.add(chunk, columns)
+        if self._prompts is not None:
+            self._prompts.add(chunk)
+
+    def run(self) -> EndReason:
+        """Simulate to the end of the run and return why it ended."""
+        with rare_collections():
+            self._begin()
+            if self._end_reason is None:
+                self.clock.run()
+        self.engines.close()
+        assert self._end_reason is not None  # the time limit was armed
+        return self._end_reason
+
+    @property
+    def view(self) -> ClusterView:
+        """What the controller knows."""
+        return self._controller.view
+
+    @property
+    def controller(self) -> Controller:
+        """What decides."""
+        return self._controller
+
+    def resume_at(self, version: WeightVersion) -> None:
+        """Start with the weights of this train step, as a resumed real run does. Call it before `run`."""
+        self._trainer.resume_at(version)
+
+    def done(self) -> Done:
+        """What the run got done; call after its end."""
+        counters = [engine.counters for r in self.engines.replicas.values() for _, _, engine in r.totals]
+        num_resumed = self.engines.num_cut_short + sum([c.num_preemptions for c in counters])
+        steps, streamed_s = tuple(self._trainer.steps), tuple(self._trainer.streamed_s)
+        return Done(self._environment.num_finished, steps, num_resumed, streamed_s)
+
+    def _begin(self) -> None:
+        # Replicas are there when the run begins: their events come before what the first one leads to.
+        self._events.begin(self._run_started(), self.engines.boot)
+        self._faults.schedule()
+        self._source.start_pushing()
+        if self._config.metrics_period_s > 0:
+            self._clock_sample()
+        self.clock.call_later(to_ticks(self._config.max_sim_s), lambda: self._end(EndReason.TIME_LIMIT))
+
+    def _run_started(self) -> ev.RunStarted:
+        cluster = self._cluster
+        if cluster is None:
+            return ev.RunStarted(
+                self._source.supply,
+                train_layout=self._train_layout,
+                colocated=self._colocated,
+                dedicated_replicas=self._dedicated,
+            )
+        return ev.RunStarted(
+            self._source.supply,
+            self._trainer.published_version,
+            cluster.num_nodes,
+            cluster.gpus_per_node,
+            cluster.train_layout,
+            cluster.node_gpus,
+            self._colocated,
+            self._dedicated,
+        )
+
+    def _check_end(self, event: ev.Event) -> None:
+        """Nothing is under way after this event."""
+        polled = isinstance(event, ev.MetricsSampled)
+        reason = self._controller.end_reason()
+        # Where replicas are polled, a policy may wait for the next poll: only one that leads to nothing is a stall.
+        if reason is None and (polled or not self._config.metrics_period_s) and self._controller.is_stalled():
+            reason = EndReason.STALLED
+        if reason is not None:
+            self._end(reason)
+
+    def _end(self, reason: EndReason) -> None:
+        if self._end_reason is None:
+            self._end_reason = reason
+            self.clock.halt()
+            self._events.end(reason)
+
+    def _clock_sample(self) -> None:
+        self.emit(self.engines.sample())
+        if self._on_progress is not None:
+            self._on_progress(to_seconds(self.clock.now))
+        self.clock.call_later(to_ticks(self._config.metrics_period_s), self._clock_sample)

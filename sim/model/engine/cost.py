@@ -1,0 +1,176 @@
+"""A replica's step times in integer ticks: quantised once, so that no rounding depends on the order of events."""
+
+from typing import Final
+
+from libra.cost.serving.step_time import ReplicaCost
+from libra.errors import UserError
+from sim.model.clock import TICKS_PER_S
+
+PARTS: Final = 100
+"""Accepted drafts are counted in this many parts of a token."""
+
+
+class CostTable:
+    """A replica's step times in ticks. Linear in its coefficients, so a slow replica is a scaled table.
+
+    `base[B]` and `per_context[B]` give a decode step of B sequences with C context tokens:
+    base[B] + per_context[B] * C, and no less than decode_host[B], which an engine that captures no graphs needs to
+    launch it. A step with prefill: see `mixed` and `host`. Coefficients are integers >= 0. Every
+    step takes at least one tick: base[B] for B >= 1 and floor are at least 1.
+
+    `admission`, `admission_seq`, `admission_token` and `lag` say when the scheduler sees an arrival (rule E5 of
+    `sim.model.engine.base`); with `lag` the host also launches ahead, and with `blocking` it does nothing else then
+    (rule E6).
+
+    With speculative decoding (rule E8), a step gives each of B sequences `accepted[B]` parts of a token more. A step
+    with prefill then holds `drafted[B]` tokens more, and takes `drafting[B]` ticks longer.
+    """
+
+    __slots__ = (
+        "accepted",
+        "admission",
+        "admission_seq",
+        "admission_token",
+        "attention",
+        "base",
+        "blocking",
+        "capture_tokens",
+        "decode_host",
+        "drafted",
+        "drafting",
+        "eager",
+        "floor",
+        "host_seq",
+        "lag",
+        "least",
+        "num_bases",
+        "per_context",
+        "prefill_base",
+        "prefill_token",
+        "seq",
+        "speculates",
+    )
+
+    def __init__(
+        self,
+        base: list[int],
+        per_context: list[int],
+        seq: int,
+        prefill_base: int | list[int],
+        prefill_token: int,
+        attention: int,
+        floor: int,
+        admission: int = 0,
+        lag: bool = False,
+        *,
+        eager: int | None = None,
+        capture_tokens: int = 0,
+        least: int = 0,
+        host_seq: int = 0,
+        admission_seq: int = 0,
+        decode_host: list[int] | None = None,
+        admission_token: int = 0,
+        blocking: bool = False,
+        accepted: list[int] | None = None,
+        drafted: list[int] | None = None,
+        drafting: list[int] | None = None,
+    ) -> None:
+        self.base = base
+        self.per_context = per_context
+        self.seq = seq
+        # By tokens in the step; longer steps have the last entry.
+        self.prefill_base = prefill_base if isinstance(prefill_base, list) else [prefill_base]
+        self.num_bases = len(self.prefill_base)
+        self.prefill_token = prefill_token
+        self.attention = attention  # femto-ticks (1e-3 tick) per (token x context token)
+        self.floor = floor
+        self.eager = floor if eager is None else eager
+        self.capture_tokens = capture_tokens
+        self.least = least
+        self.host_seq = host_seq
+        self.admission_seq = admission_seq
+        self.decode_host = [0] * len(base) if decode_host is None else decode_host
+        self.admission = admission
+        self.admission_token = admission_token
+        self.lag = lag
+        self.blocking = blocking and lag
+        self.speculates = accepted is not None
+        none = [0] * len(base)
+        self.accepted = accepted or none
+        self.drafted = drafted or none
+        self.drafting = drafting or none
+        if accepted and any(
+            more and ticks % PARTS for more, ticks in zip(accepted, per_context, strict=True)
+        ):
+            raise UserError(
+                f"engine cost: where drafts are accepted, per_context must be a multiple of {PARTS}"
+            )
+        if min(self.floor, self.eager) < 1 or min(base[1:], default=1) < 1:
+            raise UserError(
+                "engine cost: a step would take no time; give base[1:] and floor at least one tick"
+            )
+        single = (seq, prefill_token, attention, admission, least, host_seq, admission_seq, admission_token)
+        drafts = (*self.accepted, *self.drafted, *self.drafting) if self.speculates else ()
+        if min(*single, *drafts, *self.prefill_base, *self.decode_host, *per_context, *base) < 0:
+            raise UserError("engine cost: a coefficient is negative; give integers of 0 or more")
+
+    @classmethod
+    def from_cost(cls, cost: ReplicaCost, max_num_seqs: int, slowdown: float = 1.0) -> "CostTable":
+        """Quantise a cost in seconds; `slowdown` > 1 makes a straggler."""
+        scale = TICKS_PER_S * slowdown
+        context = round(cost.decode_per_context_token_s * cost.dispersed_kv_factor * scale)
+        per_token = round(cost.prefill_per_token_s * scale)
+        # Beyond some thousand tokens every expert is read.
+        sizes = range(4097) if cost.num_experts else range(1)
+        batches = range(max_num_seqs + 1)
+        steps = cost.draft_steps[: max_num_seqs + 1]
+        fixed_s = [step.fixed_s for step in steps] or [cost.decode_fixed_s(batch) for batch in batches]
+        host_s = [step.host_s for step in steps] or [cost.decode_host_s(batch) for batch in batches]
+        return cls(
+            base=[max(1, round(seconds * scale)) for seconds in fixed_s],
+            per_context=[PARTS * round(step.context_s * scale / PARTS) for step in steps]
+            or [context] * (max_num_seqs + 1),
+            seq=round(cost.mixed_per_seq_s * scale),
+            prefill_base=[round((cost.prefill_base_s + cost.experts_read_s(n)) * scale) for n in sizes],
+            prefill_token=per_token,
+            attention=round(cost.prefill_per_attention_s * scale * 1000),
+            floor=max(1, round(cost.graph_host_s * scale)),
+            admission=round(cost.admission_s * scale),
+            lag=cost.async_scheduling,
+            eager=max(1, round(cost.eager_host_s * scale)),
+            capture_tokens=cost.capture_tokens,
+            least=round(cost.decode_base_s * scale),
+            host_seq=round(cost.host_per_seq_s * scale),
+            admission_seq=round(cost.admission_per_seq_s * scale),
+            decode_host=[round(seconds * scale) for seconds in host_s],
+            admission_token=round(cost.admission_per_token_s * scale),
+            blocking=cost.blocking_launch,
+            accepted=[round(step.accepted * PARTS) for step in steps] or None,
+            drafted=[step.drafted_tokens for step in steps],
+            drafting=[round(step.extra_s * scale) for step in steps],
+        )
+
+    def mixed(self, batch: int, context_tokens: int, prefill_tokens: int, attention_x2: int) -> int:
+        """The GPU's ticks for a step with prefill; `attention_x2` = sum of chunk * (2 * tokens before + chunk)."""
+        bases = self.prefill_base
+        prefill_tokens += self.drafted[batch]
+        tokens = batch + prefill_tokens
+        linear = (
+            bases[tokens if tokens < self.num_bases else -1]
+            + self.seq * batch
+            + self.prefill_token * prefill_tokens
+        )
+        if linear < self.least:
+            linear = self.least
+        linear += self.drafting[batch]
+        return linear + self.per_context[batch] * context_tokens + self.attention * attention_x2 // 2000
+
+    def beyond_decode(self, duration: int, batch: int, context_tokens: int) -> int:
+        """The part of a step with prefill that its decoding sequences would not have taken by themselves."""
+        if batch:
+            duration -= self.base[batch] + self.per_context[batch] * context_tokens
+        return duration if duration > 0 else 0
+
+    def host(self, tokens: int, num_seqs: int) -> int:
+        """The host's ticks to launch a step of `tokens` tokens of `num_seqs` sequences that holds any prefill."""
+        return (self.floor if tokens <= self.capture_tokens else self.eager) + self.host_seq * num_seqs

@@ -1,0 +1,650 @@
+"""The reference engine, which simulates every step, token and KV block. `sim.model.engine.skip` is tested against it.
+
+It follows the rules of `sim.model.engine.base` literally and keeps no running totals. Its block pool is a plain form
+of vLLM's: hash table, reference counts, free list and linked LRU list. The hash table has two levels, chain and
+index, for cache locality.
+"""
+
+from collections import Counter
+from typing import Any
+
+from simpy.events import Event
+
+from sim.model.clock import STEP, Callbacks, Clock
+from sim.model.engine.base import CostTable, EngineSpec, OnEnd, Path, QueueOrder, Request, leading
+from sim.model.engine.cost import PARTS
+from sim.model.engine.queue import admission_order, rank
+from sim.model.engine.shell import BUSY, STOPPED, EngineShell, Sequence
+
+
+class Block:
+    """One KV block."""
+
+    __slots__ = ("chain", "index", "newer", "older", "references")
+
+    def __init__(self) -> None:
+        self.chain: int | None = None  # its place in the hash table; None: it is not there
+        self.index = -1
+        self.references = 0
+        self.older: Block = self  # neighbours in the LRU
+        self.newer: Block = self
+
+
+class BlockTable:
+    """All blocks of a replica. Every block is on the free list, or in the LRU, or referenced."""
+
+    __slots__ = ("all_blocks", "ends", "free", "num_evictable", "resident")
+
+    def __init__(self, num_blocks: int) -> None:
+        self.all_blocks = [Block() for _ in range(num_blocks)]
+        self.free = list(self.all_blocks)
+        self.resident: dict[int, dict[int, Block]] = {}  # chain -> index -> block
+        self.ends = Block()  # of the LRU: `newer` is the next victim, `older` the latest released
+        self.num_evictable = 0
+
+    @property
+    def num_available(self) -> int:
+        """Blocks that can be taken: free ones, and those that may be evicted."""
+        return len(self.free) + self.num_evictable
+
+    def get(self, chain: int, index: int) -> Block | None:
+        """The resident block, if there is one."""
+        blocks = self.resident.get(chain)
+        return None if blocks is None else blocks.get(index)
+
+    def hit_run(self, chain: int, count: int) -> list[Block]:
+        """The resident blocks among the first `count` of a chain, up to the first that is not."""
+        blocks = self.resident.get(chain)
+        if blocks is None:
+            return []
+        run = list(map(blocks.get, range(count)))
+        if run and run[-1] is None:  # a chain's resident blocks have no gaps
+            del run[run.index(None) :]
+        return run  # type: ignore[return-value]
+
+    def take(self, count: int, blocks: list[Block]) -> None:
+        """Append `count` blocks for new tokens, referenced once; evicts where none is free."""
+        for _ in range(count):
+            blocks.append(self.take_one())
+
+    def take_one(self) -> Block:
+        """A block for new tokens, referenced once; evicts if none is free."""
+        if not self.free:
+            self.unregister(self.ends.newer)
+        block = self.free.pop()
+        block.references = 1
+        return block
+
+    def reference(self, blocks: list[Block]) -> None:
+        """One more user of each block."""
+        revived = 0
+        for block in blocks:
+            if block.references:
+                block.references += 1
+            else:
+                block.references = 1
+                revived += 1
+                newer, older = block.newer, block.older
+                older.newer = newer
+                newer.older = older
+        self.num_evictable -= revived
+
+    def release(self, blocks: list[Block]) -> None:
+        """One user of each block less, last block first."""
+        latest = self.ends.older
+        retired = 0
+        for block in reversed(blocks):
+            references = block.references - 1
+            block.references = references
+            if not references:
+                if block.chain is None:
+                    self.free.append(block)
+                else:
+                    retired += 1
+                    latest.newer = block
+                    block.older = latest
+                    latest = block
+        self.num_evictable += retired
+        latest.newer = self.ends
+        self.ends.older = latest
+
+    def register(self, block: Block, chain: int, index: int) -> None:
+        """A full block can be hit from now on."""
+        blocks = self.resident.get(chain)
+        if blocks is None:
+            blocks = self.resident[chain] = {}
+        assert index not in blocks
+        blocks[index] = block
+        block.chain = chain
+        block.index = index
+
+    def unregister(self, block: Block) -> None:
+        """A block can no longer be hit; it goes to the free list when nobody references it."""
+        if block.chain is None:
+            return
+        blocks = self.resident[block.chain]
+        del blocks[block.index]
+        if not blocks:
+            del self.resident[block.chain]
+        block.chain = None
+        if not block.references:
+            self.num_evictable -= 1
+            block.older.newer = block.newer
+            block.newer.older = block.older
+            self.free.append(block)
+
+    def forget_from(self, chain: int, index: int) -> None:
+        """Unregister the resident blocks of a chain from `index` on."""
+        while (block := self.get(chain, index)) is not None:
+            self.unregister(block)
+            index += 1
+
+    def forget_all(self) -> None:
+        """No block can be hit any more."""
+        for blocks in list(self.resident.values()):
+            for block in list(blocks.values()):
+                self.unregister(block)
+
+    def check(self, references: Counter[Block]) -> None:
+        """Every block is in exactly one place, with as many references as its users hold."""
+        assert len(set(self.free)) == len(self.free)
+        free = set(self.free)
+        evictable: set[Block] = set()
+        block = self.ends.newer
+        while block is not self.ends:
+            assert block.newer.older is block
+            evictable.add(block)
+            block = block.newer
+        assert len(evictable) == self.num_evictable
+        for block in self.all_blocks:
+            assert block.references == references[block]
+            assert (block in free) + (block in evictable) + (block.references > 0) == 1
+            assert block.chain is None or self.resident[block.chain][block.index] is block
+            assert block not in free or block.chain is None
+        for blocks in self.resident.values():
+            assert set(blocks) == set(range(len(blocks)))  # a chain's resident blocks have no gaps
+
+
+Segment = tuple[int, int, int | None]
+"""Part of a context: chain, first block, block after the last (None: open)."""
+
+
+def segments_of(request: Request) -> list[Segment]:
+    """Where the chains of a request's path lie in its context, in blocks."""
+    segments: list[Segment] = []
+    start = 0
+    for place, (chain, count) in enumerate(request.path):
+        is_open = place == len(request.path) - 1
+        segments.append((chain, start, None if is_open else start + count))
+        start += count
+    return segments
+
+
+class ReferenceSequence(Sequence):
+    """A request's tokens and blocks."""
+
+    __slots__ = (
+        "blocks",
+        "computed",
+        "decoding",
+        "emitted_versions",
+        "end_computed",
+        "known",
+        "lost",
+        "num_hits",
+        "private_from",
+        "segments",
+        "state_blocks",
+    )
+
+    def __init__(self, request: Request) -> None:
+        super().__init__(request)
+        self.known = request.prompt_tokens  # tokens of its context when it was last queued: prompt + emitted
+        self.computed = 0  # tokens with KV; while it decodes, its context has one more
+        self.end_computed = request.prompt_tokens + request.output_tokens - 1  # `computed` at its end
+        self.decoding = False
+        self.num_hits = 0  # blocks found resident at its admission
+        self.emitted_versions = 0
+        self.lost = 0  # tokens that had KV before the latest preemption
+        self.blocks: list[Block] = []
+        self.state_blocks: list[Block] = []
+        self.segments = segments_of(request)
+        self.private_from = 0  # first block that is never entered in the hash table
+
+
+class ReferenceEngine(EngineShell):
+    """A replica that is simulated step by step. See `sim.model.engine.base.Engine`."""
+
+    def __init__(
+        self, clock: Clock, index: int, spec: EngineSpec, cost: CostTable, on_end: OnEnd, weight_version: int
+    ) -> None:
+        super().__init__(clock, index, spec, cost, on_end, weight_version)
+        self._table = BlockTable(self._spec.num_blocks)
+        self._decoding: list[ReferenceSequence] = []  # oldest first
+        self._prefilling: list[tuple[ReferenceSequence, int]] = []  # of the step in flight: (sequence, chunk)
+        self._partial: ReferenceSequence | None = None  # running, not yet decoding; newer than all decoding
+        self._writers: dict[int, ReferenceSequence] = {}  # open chain -> the running request that adds to it
+        self._num_admitted = 0
+        self._ended_version = self.weight_version  # weights of the latest step that has ended
+        self._was_preempted = False  # anybody, in this boundary
+        self._step_ends: Callbacks = [self._on_step_end]
+        self._priority = STEP + index
+
+    # Admission, the prefix cache and KV transfer (rules E5 and E7).
+
+    def _admit(self, budget: int) -> None:
+        spec = self._spec
+        while (
+            self._waiting and budget > 0 and len(self._decoding) + len(self._prefilling) < spec.max_num_seqs
+        ):
+            seq: ReferenceSequence = self._waiting[0]
+            hits = self._lookup(seq)
+            cached = min(len(hits), (seq.known - 1) // spec.block_size) * spec.block_size
+            chunk = min(seq.known - cached, budget)
+            needed = max(-(-(cached + chunk) // spec.block_size) - len(hits), 0)
+            available = self._table.num_available - spec.state_blocks
+            if self._decoding or self._prefilling:
+                available -= spec.watermark_blocks
+            if needed > available - len(hits):  # hits that nobody references are not available for new tokens
+                unreferenced = [block.references for block in hits].count(0)
+                if needed > available - unreferenced:
+                    return
+            self._queue.pop_head()
+            self._start_running(seq, hits, cached)
+            self._table.take(needed, seq.blocks)
+            if spec.state_blocks:
+                self._table.take(spec.state_blocks, seq.state_blocks)
+            self._register_full(seq, chunk)
+            self._prefilling.append((seq, chunk))
+            budget -= chunk
+
+    def _lookup(self, seq: ReferenceSequence) -> list[Block]:
+        """Resident blocks at the start of the context."""
+        hits: list[Block] = []
+        if not self._spec.enable_prefix_caching:
+            return hits
+        full = seq.known // self._spec.block_size
+        for chain, start, end in seq.segments:
+            wanted = (full if end is None else end) - start
+            run = self._table.hit_run(chain, wanted)
+            hits += run
+            if len(run) < wanted:
+                break
+        return hits
+
+    def _start_running(self, seq: ReferenceSequence, hits: list[Block], cached: int) -> None:
+        request = seq.request
+        seq.running = True
+        seq.admit_no = self._num_admitted
+        self._num_admitted += 1
+        seq.computed = cached
+        self._table.reference(hits)
+        seq.blocks = hits
+        seq.num_hits = len(hits)
+        self._claim_chains(seq, len(hits))
+        self.counters.cached_tokens += cached
+        if request.started_t < 0:
+            request.started_t = self._clock.now
+            request.cached_tokens = cached
+
+    def _claim_chains(self, seq: ReferenceSequence, num_hits: int) -> None:
+        """Forget other continuations where `seq` will add blocks; find where it may not add."""
+        table = self._table
+        seq.private_from = num_hits
+        if not self._spec.enable_prefix_caching:
+            return
+        for chain, start, end in seq.segments:
+            if end is not None and (end <= num_hits or end == start):
+                continue
+            first = max(start, num_hits)
+            block = table.get(chain, first - start)
+            # A hit block that `seq` itself references lies before `first`.
+            if self._is_written(chain) or (block is not None and block.references):
+                seq.private_from = first
+                return
+            table.forget_from(chain, first - start)
+            if end is None:
+                self._writers[chain] = seq
+                seq.private_from = self._spec.num_blocks + 1
+
+    def _is_written(self, chain: int) -> bool:
+        """A running request adds to it: as its open chain, or as a closed one that its prefill has not filled yet."""
+        if chain in self._writers:
+            return True
+        chunks = dict(self._prefilling)
+        if self._partial is not None:
+            chunks.setdefault(self._partial, 0)
+        for seq, chunk in chunks.items():
+            if seq.computed + chunk < seq.known:
+                for own, start, end in seq.segments:
+                    if (
+                        own == chain
+                        and end is not None
+                        and max(start, seq.num_hits) < end <= seq.private_from
+                    ):
+                        return True
+        return False
+
+    def _stop_writing(self, seq: ReferenceSequence) -> None:
+        path = seq.request.path
+        if path and self._writers.get(path[-1][0]) is seq:
+            del self._writers[path[-1][0]]
+
+    # E7
+
+    def cached_blocks(self, path: Path) -> int:
+        """Full blocks from the start of a context that a request could hit now."""
+        if self._state == STOPPED:
+            return 0
+        all_tokens = self._spec.num_blocks * self._spec.block_size
+        return len(self._lookup(ReferenceSequence(Request(-1, all_tokens, 1, path))))
+
+    def install(self, path: Path, first: int, end: int) -> None:
+        """Blocks [first, end) of a context arrive, computed elsewhere by the same weights."""
+        if self._state == STOPPED or not path:
+            return
+        table = self._table
+        seq = ReferenceSequence(Request(-1, end * self._spec.block_size, 1, leading(path, end)))
+        hits = self._lookup(seq)
+        num_hits = len(hits)
+        unreferenced = [block.references for block in hits].count(0)
+        if num_hits < first or num_hits >= end or table.num_available <= unreferenced:
+            return
+        table.reference(hits)
+        seq.blocks = hits
+        self._claim_chains(seq, num_hits)
+        end = min(end, seq.private_from, num_hits + table.num_available)
+        table.take(end - num_hits, seq.blocks)
+        seq.computed = num_hits * self._spec.block_size
+        self._register_full(seq, (end - num_hits) * self._spec.block_size)
+        table.release(seq.blocks)
+        self._stop_writing(seq)
+
+    def _register_full(self, seq: ReferenceSequence, tokens: int) -> None:
+        """Enter the blocks that `tokens` more will fill, as far as they are not private, in the hash table."""
+        block_size = self._spec.block_size
+        end = min((seq.computed + tokens) // block_size, seq.private_from)
+        position = seq.computed // block_size
+        for chain, start, segment_end in seq.segments:
+            while position < end and (segment_end is None or position < segment_end):
+                block = seq.blocks[position]
+                if block.chain is None:  # else it was a hit whose tokens are computed again
+                    self._table.register(block, chain, position - start)
+                position += 1
+
+    # Steps and preemption.
+
+    @property
+    def num_running(self) -> int:
+        """Requests admitted and not preempted."""
+        return len(self._running())
+
+    def used_blocks(self) -> int:
+        """Blocks referenced by running requests at the current tick."""
+        return self._spec.num_blocks - self._table.num_available
+
+    def settle(self) -> None:
+        """Bring `counters` up to the current tick; ended steps are counted already."""
+        self._settle_rest()
+
+    def _running(self) -> list[ReferenceSequence]:
+        prefilling = [seq for seq, _ in self._prefilling]
+        if self._partial is not None and self._partial not in prefilling:
+            prefilling.append(self._partial)
+        return self._decoding + [seq for seq in prefilling if seq.running]
+
+    def _new_sequence(self, request: Request) -> ReferenceSequence:
+        return ReferenceSequence(request)
+
+    def _arrived(self, seq: Any) -> None:
+        pass  # every boundary looks at the queue
+
+    def _arrived_unseen(self, seq: Any) -> None:
+        pass  # every boundary looks at the arrivals
+
+    def _need_boundary(self) -> None:
+        pass  # there is one after every step
+
+    # E1
+
+    def _on_step_end(self, event: Event) -> None:
+        if self._state == BUSY:
+            self._boundary()
+
+    def _complete(self) -> list[Request]:
+        now: int = self._env._now
+        counters = self.counters
+        counters.num_steps += 1
+        counters.busy_t += now - self._since
+        self._step_began_t = self._since
+        if not self._prefilling:
+            host = self._cost.decode_host[len(self._decoding)]
+            self._head_start = max(0, now - self._since - host)
+        self._since = now
+        version = self.weight_version
+        finished: list[ReferenceSequence] = []
+        for seq in self._decoding:
+            computed = seq.computed + 1
+            seq.computed = computed
+            seq.emitted_versions += version
+            if computed == seq.end_computed:
+                finished.append(seq)
+        counters.output_tokens += len(self._decoding)
+        self._ended_version = version
+        if self._prefilling:
+            prefilling, self._prefilling = self._prefilling, []
+            self._partial = None
+            for seq, chunk in prefilling:
+                self._complete_chunk(seq, chunk, finished)
+        if not finished:
+            return []
+        for seq in finished:
+            self._leave(seq)
+        return [seq.request for seq in finished]
+
+    def _accept_token(self, finished: list[Request]) -> bool:
+        decoding = list(self._decoding)
+        needed = [seq.computed % self._spec.block_size for seq in decoding].count(0)
+        if not decoding or needed > self._table.num_available:
+            return False
+        for seq in decoding:
+            self._grow_one(seq, seq.computed)
+            seq.computed += 1
+            seq.emitted_versions += self.weight_version
+        self.counters.output_tokens += len(decoding)
+        for seq in decoding:
+            if seq.computed == seq.end_computed:
+                self._leave(seq)
+                finished.append(seq.request)
+        return True
+
+    def _complete_chunk(self, seq: ReferenceSequence, chunk: int, finished: list[ReferenceSequence]) -> None:
+        again = min(max(seq.lost - seq.computed, 0), chunk)
+        seq.computed += chunk
+        request = seq.request
+        request.recomputed_tokens += again
+        self.counters.recomputed_tokens += again
+        self.counters.prefill_tokens += chunk
+        if seq.computed < seq.known:
+            self._partial = seq
+            return
+        seq.decoding = True
+        self.counters.output_tokens += 1
+        if request.first_token_t < 0:
+            request.first_token_t = self._clock.now
+            request.version_first = self.weight_version
+        seq.emitted_versions += self.weight_version
+        self._decoding.append(seq)
+        if seq.computed == seq.end_computed:
+            finished.append(seq)
+
+    def _leave(self, seq: ReferenceSequence) -> None:
+        """Out of the running set; blocks that its computed tokens do not fill can no longer be hit."""
+        seq.running = False
+        if seq is self._partial:
+            self._partial = None
+        elif seq in self._decoding:
+            self._decoding.remove(seq)
+        if seq.decoding:
+            seq.decoding = False
+            seq.known = seq.computed + 1
+            seq.request.version_last = self._ended_version
+        for block in seq.blocks[max(seq.computed // self._spec.block_size, seq.num_hits) :]:
+            self._table.unregister(block)
+        self._table.release(seq.blocks)
+        seq.blocks = []
+        if seq.state_blocks:
+            self._table.release(seq.state_blocks)
+            seq.state_blocks = []
+        self._stop_writing(seq)
+        request = seq.request
+        request.num_emitted = seq.known - request.prompt_tokens
+        request.version_token_sum = seq.emitted_versions
+
+    # E4
+
+    def _schedule(self) -> bool:
+        context = self._schedule_decoding()
+        budget = self._spec.max_num_batched_tokens - len(self._decoding)
+        partial = self._partial
+        if partial is not None and partial.running:
+            chunk = min(partial.known - partial.computed, budget)
+            if self._grow(partial, chunk):
+                self._prefilling.append((partial, chunk))
+                budget -= chunk
+            if self._was_preempted:
+                context = self._drop_preempted()
+        if self._waiting and not self._was_preempted:
+            self._admit(budget)
+        return self._start_step(context)
+
+    def _schedule_decoding(self) -> int:
+        """Blocks for one more token of each decoding sequence; the tokens that the step attends to."""
+        block_size = self._spec.block_size
+        self._was_preempted = False
+        context = len(self._decoding)  # the token that each one feeds
+        for seq in self._decoding:
+            computed = seq.computed
+            context += computed
+            if (computed + 1) % block_size < 2 and seq.running:  # needs a block, or fills its last one
+                self._grow_one(seq, computed)
+        return self._drop_preempted() if self._was_preempted else context
+
+    def _drop_preempted(self) -> int:
+        """Take the preempted out of the decoding ones; their context counted anew."""
+        self._decoding = [seq for seq in self._decoding if seq.running]
+        return sum([seq.computed + 1 for seq in self._decoding])
+
+    def _grow_one(self, seq: ReferenceSequence, computed: int) -> None:
+        """A new block for a decoding sequence whose blocks are full, or the hash entry of the one it fills."""
+        block_size = self._spec.block_size
+        offset = computed % block_size
+        if not offset:
+            if not self._table.free and not self._make_room(seq, 1):
+                return
+            seq.blocks.append(self._table.take_one())
+        if offset == block_size - 1:
+            position = computed // block_size
+            if position < seq.private_from:
+                chain, start, _ = seq.segments[-1]  # a decoding sequence is past its closed chains
+                self._table.register(seq.blocks[position], chain, position - start)
+
+    def _grow(self, seq: ReferenceSequence, tokens: int) -> bool:
+        """Blocks for `tokens` more of a prefill; False if `seq` itself was preempted for them."""
+        needed = -(-(seq.computed + tokens) // self._spec.block_size) - len(seq.blocks)
+        if needed > 0:
+            if not self._make_room(seq, needed):
+                return False
+            self._table.take(needed, seq.blocks)
+        self._register_full(seq, tokens)
+        return True
+
+    def _make_room(self, seq: ReferenceSequence, needed: int) -> bool:
+        """Preempt until `needed` blocks are available; False if `seq` itself was preempted."""
+        while needed > self._table.num_available:
+            victim = self._victim()
+            self._preempt(victim)
+            if victim is seq:
+                return False
+        return True
+
+    def _victim(self) -> ReferenceSequence:
+        running = [seq for seq in self._running() if seq.running]
+        return max(running, key=rank if self._spec.queue_order is QueueOrder.PRIORITY else admission_order)
+
+    def _preempt(self, seq: ReferenceSequence) -> None:
+        self._was_preempted = True
+        seq.running = False
+        decoding = self._decoding
+        self._decoding = []  # `_schedule` is walking over the list: it drops the preempted ones afterwards
+        self._leave(seq)
+        self._decoding = decoding
+        seq.lost = max(seq.lost, seq.computed)
+        seq.computed = 0
+        seq.request.num_preemptions += 1
+        self.counters.num_preemptions += 1
+        self._queue.push_back(seq)
+
+    # E6
+
+    def _start_step(self, context: int) -> bool:
+        batch = len(self._decoding)
+        self._accepted = self._cost.accepted[batch]
+        if self._prefilling:
+            tokens = attention_x2 = 0
+            for seq, chunk in self._prefilling:
+                tokens += chunk
+                attention_x2 += chunk * (2 * seq.computed + chunk)
+            gpu = self._cost.mixed(batch, context, tokens, attention_x2)
+            tokens += self._cost.drafted[batch]
+            duration = self._with_host(gpu, batch + tokens, batch + len(self._prefilling), self._prefilling)
+            self.counters.prefill_t += self._cost.beyond_decode(duration, batch, context)
+        elif batch:
+            duration = self._cost.base[batch] + self._cost.per_context[batch] * context
+            if self._accepted:
+                duration += self._cost.per_context[batch] // PARTS * batch * self._carry
+            duration = max(duration, self._cost.decode_host[batch])
+        else:
+            return False
+        self._clock.wake(self._step_ends, self._priority, duration)
+        return True
+
+    # Outside the steps.
+
+    def _preempt_all(self) -> None:
+        for seq in reversed(self._running()):
+            self._preempt(seq)
+        self._decoding = []
+
+    def _forget_cache(self) -> None:
+        self._table.forget_all()
+        self._writers.clear()
+
+    def _halt(self) -> list[ReferenceSequence]:
+        running = self._running()
+        if self._state == BUSY and not self._in_boundary:
+            self.counters.busy_t += self._clock.now - self._since
+        self._prefilling = []
+        for seq in running:
+            self._leave(seq)
+        self._decoding = []
+        self._partial = None
+        self._forget_cache()  # blocks of the step that is cut off hold nothing
+        return running
+
+    def check(self) -> None:
+        """Recount all blocks from the sequences; AssertionError if one is wrong."""
+        in_flight = self._state == BUSY and not self._in_boundary
+        after = {seq.admit_no: seq.computed + in_flight for seq in self._decoding}
+        after |= {seq.admit_no: seq.computed + chunk for seq, chunk in self._prefilling}
+        counts: Counter[Block] = Counter()
+        for seq in self._running():
+            assert seq.running
+            tokens = after.get(seq.admit_no, seq.computed)
+            assert len(seq.blocks) == max(-(-tokens // self._spec.block_size), seq.num_hits)
+            counts.update(seq.blocks + seq.state_blocks)
+        self._table.check(counts)
+
+
+# Former base classes, whose names were released.
+ReferenceAdmission = ReferenceEngine

@@ -1,0 +1,886 @@
+"""The skipping engine, which computes all steps between two changes of its batch in closed form, exact to the tick.
+
+While the batch only decodes, step j of a *segment* takes alpha + beta * j, so a segment needs one wake-up. It ends
+when a sequence finishes, when KV blocks would run out, or at the boundary after an admissible arrival, abort, pause,
+load or change of costs. Cutting a segment raises the wake version, which cancels the earlier wake-up.
+
+The step that ends a prefill also yields a token, so it is the first step of a segment and takes `extra` ticks longer.
+Only a step that leaves a prefill unfinished or a request queued is a segment of its own.
+
+Nothing is written for each token. A sequence stores where it began to decode, and the engine keeps totals, which
+`recount` verifies. `growth[i % block_size]` sequences need a new block at iteration i. A sequence that leaves early
+stays in the heap of finishes; its `finish` or `admit_no` marks the entry as stale.
+
+An iteration is one token of every decoding sequence. With speculative decoding (rule E8) a step makes several, so a
+segment has fewer steps than iterations, and a step with prefill is always a segment of its own.
+"""
+
+from heapq import heappop, heappush
+from math import sqrt
+from typing import Any
+
+from simpy.events import Event
+
+from sim.model.clock import STEP, Callbacks, Clock
+from sim.model.engine.base import CostTable, EngineSpec, OnEnd, Path, QueueOrder, Request, leading
+from sim.model.engine.blocks import BlockPool, Chain
+from sim.model.engine.cost import PARTS
+from sim.model.engine.queue import rank
+from sim.model.engine.shell import BUSY, STOPPED, EngineShell, Sequence
+
+
+def steps_within(alpha: int, beta: int, span: int) -> int:
+    """Largest j with alpha * j + beta * j * (j - 1) / 2 <= span: how many steps have ended after `span` ticks.
+
+    Needs beta >= 0, alpha > 0, and alpha >= beta or span > 0. The root is guessed in floats, then made exact.
+    """
+    slope = alpha - 0.5 * beta
+    j = int(2 * span / (slope + sqrt(slope * slope + 2.0 * beta * span)))
+    while alpha * j + beta * (j * (j - 1) // 2) > span:
+        j -= 1
+    while alpha * (j + 1) + beta * (j * (j + 1) // 2) <= span:
+        j += 1
+    return j
+
+
+def steps_until_blocks_lack(growth: list[int], iteration: int, batch: int, available: int, steps: int) -> int:
+    """The most steps, up to `steps`, that `available` blocks allow after the one scheduled at `iteration`.
+
+    `growth[i % block_size]` of the `batch` sequences need a block when iteration i is scheduled.
+    """
+    block_size = len(growth)
+    cycles = available // batch
+    left = available - batch * cycles
+    bound = 1 + cycles * block_size
+    while bound < steps:
+        left -= growth[(iteration + bound) % block_size]
+        if left < 0:
+            return bound
+        bound += 1
+    return steps
+
+
+class SkipSequence(Sequence):
+    """A request's tokens and block ranges; while it decodes, both follow from the engine's iteration.
+
+    What is not set here is set at each admission, or when it begins to decode.
+    """
+
+    __slots__ = (
+        "begin",
+        "claims",
+        "computed",
+        "decoding",
+        "finish",
+        "known",
+        "lost",
+        "num_hits",
+        "phase",
+        "private_from",
+        "ranges",
+        "version_base",
+    )
+
+    begin: int  # first iteration in which it decodes
+    phase: int  # needs a block in iterations congruent to it
+    version_base: int  # sum of the engine's weight versions before `begin`
+    num_hits: int  # blocks found resident at its admission
+    private_from: int | None  # first block that can never be hit; None: no such block
+    ranges: list[tuple[Chain, int]]  # (chain, end) referenced, in the order of the path
+    claims: list[tuple[Chain, int, int | None]]  # (chain, its first block, end) to add to
+
+    def __init__(self, request: Request) -> None:
+        self.request = request
+        self.running = False
+        self.aborted = False
+        self.visible_t = -1
+        self.admit_no = -1
+        self.known = request.prompt_tokens  # tokens of its context at the latest admission
+        self.computed = 0  # tokens with KV: now, or when it began to decode
+        self.lost = 0  # tokens that had KV before the latest preemption
+        self.decoding = False
+        self.finish = -1  # iteration before which it has all its tokens; -1 unless it decodes
+
+
+Hits = list[tuple[Chain, int]]
+
+
+class SkipEngine(EngineShell):
+    """A replica that jumps from one change of its batch to the next. See `sim.model.engine.base.Engine`."""
+
+    __slots__ = (
+        "_alpha",
+        "_beta",
+        "_block_size",
+        "_context",
+        "_ended_version",
+        "_extra",
+        "_finishes",
+        "_growth",
+        "_head_may_grow",
+        "_iteration",
+        "_most_decoding",
+        "_num_admitted",
+        "_num_decoding",
+        "_partial",
+        "_pool",
+        "_prefilling",
+        "_priority",
+        "_running",
+        "_step_version",
+        "_steps",
+        "_version_sum",
+        "_wake_version",
+        "_wakes",
+    )
+
+    def __init__(
+        self, clock: Clock, index: int, spec: EngineSpec, cost: CostTable, on_end: OnEnd, weight_version: int
+    ) -> None:
+        super().__init__(clock, index, spec, cost, on_end, weight_version)
+        self._block_size = self._spec.block_size
+        self._pool = BlockPool(self._spec.num_blocks)
+        self._running: dict[int, SkipSequence] = {}  # by admission number: oldest first
+        self._prefilling: list[tuple[SkipSequence, int]] = []  # of the step in flight: (sequence, chunk)
+        self._partial: SkipSequence | None = None  # running, not yet decoding; newer than all decoding
+        self._num_decoding = 0
+        self._most_decoding = min(self._spec.max_num_seqs, self._spec.max_num_batched_tokens)
+        self._context = 0  # computed tokens of the decoding sequences
+        self._iteration = 0  # iterations ended
+        self._growth = [0] * self._block_size
+        self._finishes: list[tuple[int, int, SkipSequence]] = []  # heap, by iteration and admission number
+        self._num_admitted = 0
+        self._head_may_grow = False  # hits of the blocked head may become more without a change of the batch
+        self._wake_version = 0
+        self._wakes: Callbacks = [self._on_wake]
+        self._priority = STEP + index
+        # The segment in flight: `_since` + ... is its time; iteration `_iteration` is scheduled.
+        self._steps = 0
+        self._alpha = 0
+        self._beta = 0
+        self._extra = 0  # what its first step lasts longer, a prefill being part of it; 0 once that has ended
+        self._step_version = self.weight_version  # weights of the step in flight
+        self._ended_version = self.weight_version  # weights of the latest step that has ended
+        self._version_sum = 0  # of the weight versions of all iterations
+
+    # Admission and preemption (rules E4 and E5). Only a boundary that preempts visits every running sequence.
+
+    @property
+    def num_running(self) -> int:
+        """Requests admitted and not preempted."""
+        return len(self._running)
+
+    def _new_sequence(self, request: Request) -> SkipSequence:
+        return SkipSequence(request)
+
+    def _arrival_matters(self) -> bool:
+        """Whether an arrival could be admitted before the batch changes."""
+        if self._waiting and self._spec.queue_order is QueueOrder.FCFS:
+            return False
+        return self._num_decoding < self._most_decoding
+
+    def _growth_after(self, steps: int) -> int:
+        """Blocks that iterations _iteration + 1 .. _iteration + steps take; that of _iteration is counted."""
+        block_size = self._block_size
+        cycles, rest = divmod(steps, block_size)
+        first = (self._iteration + 1) % block_size
+        end = first + rest
+        blocks = self._num_decoding * cycles + sum(self._growth[first:end])
+        return blocks if end <= block_size else blocks + sum(self._growth[: end - block_size])
+
+    # E4 where blocks lack
+
+    def _schedule_tight(self) -> bool:
+        """Walk over the running sequences in order, preempting; whether anybody was preempted."""
+        pool = self._pool
+        now_phase = self._iteration % self._block_size
+        taken: dict[int, int] = {}
+        preempted = False
+        for seq in list(self._running.values()):
+            if not seq.running:
+                continue
+            chunk = 0
+            if seq.decoding:
+                needed = 1 if seq.phase == now_phase else 0
+            else:
+                chunk = min(seq.known - seq.computed, self._spec.max_num_batched_tokens - self._num_decoding)
+                needed = self._blocks_of_chunk(seq, chunk)
+            while seq.running and needed > pool.free + pool.evictable:
+                victim = self._victim()
+                self._preempt(victim, taken.get(victim.admit_no, 0))
+                preempted = True
+            if seq.running:
+                pool.take(needed)
+                taken[seq.admit_no] = needed
+                if chunk:
+                    self._schedule_chunk(seq, chunk)
+        return preempted
+
+    def _victim(self) -> SkipSequence:
+        running = self._running
+        if self._spec.queue_order is QueueOrder.PRIORITY:
+            return max(running.values(), key=rank)
+        return running[next(reversed(running))]
+
+    def _preempt(self, seq: SkipSequence, taken: int) -> None:
+        self._leave(seq, taken)
+        request = seq.request
+        seq.lost = max(seq.lost, seq.computed)
+        seq.known = request.prompt_tokens + request.num_emitted
+        request.num_preemptions += 1
+        self.counters.num_preemptions += 1
+        self._queue.push_back(seq)
+
+    # E5
+
+    def _admit(self, budget: int) -> bool:
+        """Admit from the head of the queue; whether it is blocked with requests left in it."""
+        waiting = self._waiting
+        running = self._running
+        spec = self._spec
+        pool = self._pool
+        block_size = self._block_size
+        self._head_may_grow = False
+        while waiting:
+            if budget <= 0 or len(running) >= spec.max_num_seqs:
+                return True
+            seq: SkipSequence = waiting[0]
+            known = seq.known
+            hits, num_hits, unreferenced = self._lookup(seq)
+            last_block = (known - 1) // block_size
+            cached = (num_hits if num_hits < last_block else last_block) * block_size
+            chunk = known - cached
+            if chunk > budget:
+                chunk = budget
+            needed = (cached + chunk + block_size - 1) // block_size - num_hits
+            if needed < 0:
+                needed = 0
+            needed += spec.state_blocks
+            watermark = spec.watermark_blocks if running else 0
+            if needed > pool.free + pool.evictable - unreferenced - watermark:
+                return True
+            self._head_may_grow = False
+            self._queue.pop_head()
+            self._start_running(seq, hits, num_hits, cached)
+            pool.take(needed)
+            self._schedule_chunk(seq, chunk)
+            budget -= chunk
+        return False
+
+    def _lookup(self, seq: SkipSequence) -> tuple[Hits, int, int]:
+        """Resident ranges at the start of the context, their blocks, and how many of them nobody references."""
+        hits: Hits = []
+        num_hits = unreferenced = 0
+        if not self._spec.enable_prefix_caching:
+            return hits, 0, 0
+        chains = self._pool.chains
+        path = seq.request.path
+        left = seq.known // self._block_size
+        rest = len(path)
+        for chain_id, count in path:
+            rest -= 1
+            wanted = count if rest else left
+            chain = chains.get(chain_id)
+            found = 0
+            if chain is not None:
+                writer = chain.writer
+                if writer is None:
+                    found = chain.resident
+                    if found > wanted:
+                        found = wanted
+                    if found > chain.top:
+                        unreferenced += found - chain.top
+                else:
+                    self._head_may_grow = True
+                    found = min(self._scheduled_end(writer, chain), wanted)
+                if found:
+                    hits.append((chain, found))
+                    num_hits += found
+            if found < wanted:
+                break
+            left -= wanted
+        return hits, num_hits, unreferenced
+
+    def _scheduled_end(self, writer: SkipSequence, chain: Chain) -> int:
+        """Full blocks of a chain that its writer will have filled when the step being scheduled ends."""
+        tokens = writer.computed
+        if writer.decoding:
+            tokens += self._iteration - writer.begin + 1
+        else:
+            tokens = next(seq.computed + chunk for seq, chunk in self._prefilling if seq is writer)
+        start = next(start for claimed, start, _ in writer.claims if claimed is chain)
+        return max(tokens // self._block_size - start, chain.resident)
+
+    def _start_running(self, seq: SkipSequence, hits: Hits, num_hits: int, cached: int) -> None:
+        request = seq.request
+        seq.running = True
+        seq.admit_no = admit_no = self._num_admitted
+        self._num_admitted = admit_no + 1
+        self._running[admit_no] = seq
+        seq.computed = cached
+        seq.num_hits = num_hits
+        self._claim(seq, hits, num_hits)
+        self.counters.cached_tokens += cached
+        if request.started_t < 0:
+            request.started_t = self._env._now
+            request.cached_tokens = cached
+
+    def _claim(self, seq: SkipSequence, hits: Hits, num_hits: int) -> None:
+        """Reference the hits; find the chains that `seq` will add to, and where it may not."""
+        pool = self._pool
+        seq.private_from = None
+        seq.ranges = ranges = []
+        seq.claims = claims = []
+        path = seq.request.path
+        if not path or not self._spec.enable_prefix_caching:
+            seq.private_from = num_hits
+            return
+        last, last_found = hits[-1] if hits else (None, 0)
+        start = 0
+        rest = len(path)
+        for chain_id, count in path:
+            rest -= 1
+            end = start + count if rest else None
+            if end is not None and end <= num_hits:
+                if count:
+                    chain = pool.chains[chain_id]
+                    pool.reference(chain, count)
+                    ranges.append((chain, count))
+            elif count or not rest:
+                # The first chain that is not found whole, or one after it, of which nothing is found: only the last
+                # hit can be one of these.
+                chain = pool.chain(chain_id)
+                found = last_found if chain is last else 0
+                if chain.writer is not None or chain.top > found:
+                    seq.private_from = start + found
+                    if found:
+                        pool.reference(chain, found)
+                        ranges.append((chain, found))
+                    return
+                pool.claim(chain, found, seq)
+                claims.append((chain, start, end))
+            start += count
+
+    # Block ranges
+
+    def _blocks_of_chunk(self, seq: SkipSequence, chunk: int) -> int:
+        """New blocks that `chunk` more prefill tokens need."""
+        block_size = self._block_size
+        held = max(-(-seq.computed // block_size), seq.num_hits)
+        return max(-(-(seq.computed + chunk) // block_size) - held, 0)
+
+    def _schedule_chunk(self, seq: SkipSequence, chunk: int) -> None:
+        """Put a chunk into the step; with the last one the closed chains of the path are complete."""
+        self._prefilling.append((seq, chunk))
+        claims = seq.claims
+        if claims and claims[0][2] is not None and seq.computed + chunk == seq.known:
+            seq.claims = []
+            for claim in claims:
+                chain, start, end = claim
+                if end is None:
+                    seq.claims = [claim]
+                else:
+                    self._pool.settle_claim(chain, end - start)
+                    seq.ranges.append((chain, end - start))
+
+    def _release(self, seq: SkipSequence, taken: int) -> None:
+        """Give all blocks back, last block first: private and partly filled ones, then chain by chain."""
+        pool = self._pool
+        block_size = self._block_size
+        computed = seq.computed
+        num_hits = seq.num_hits
+        held = (computed + block_size - 1) // block_size
+        full = computed // block_size
+        if full < num_hits:
+            full = num_hits
+            if held < full:
+                held = full
+        private_from = seq.private_from
+        if private_from is not None and full > private_from:
+            full = private_from
+        pool.free += held + taken - full
+        for chain, start, end in reversed(seq.claims):
+            filled = (full if end is None or full < end else end) - start
+            pool.release_claim(chain, filled if filled > 0 else 0)
+        for chain, end in reversed(seq.ranges):
+            pool.release(chain, end)
+
+    def _preempt_all(self) -> None:
+        for seq in reversed(list(self._running.values())):
+            self._preempt(seq, 0)
+
+    def _forget_cache(self) -> None:
+        self._pool.forget_all()
+
+    # The segment in flight: when it ends and what cuts it short. Nothing here changes the batch.
+
+    def _arrived(self, seq: Any) -> None:
+        """Cut the segment if the next boundary could admit `seq`: what blocks the head goes on blocking it."""
+        if self._steps > 1 and self._waiting[0] is seq and self._num_decoding < self._most_decoding:
+            self._need_boundary()
+
+    def _arrived_unseen(self, seq: Any) -> None:
+        """Cut the segment at the boundary that may admit `seq`, unless others come first."""
+        if self._steps > 1 and self._arriving[0] is seq and self._arrival_matters():
+            self._cut(max(self._steps_until_seen(self._since), self._ended_steps() + 1))
+
+    def _steps_until_seen(self, begin_t: int) -> int:
+        """Steps of the segment that began at `begin_t` up to the boundary at which the first arrival is visible."""
+        visible_t: int = self._arriving[0].visible_t
+        if visible_t <= self._launched_t:
+            return 1
+        span = visible_t - begin_t
+        steps = self._steps_within(span - 1) + 1 if span > 0 else 0
+        return steps + 1 if self._cost.lag or not steps else steps
+
+    def _need_boundary(self) -> None:
+        """End the segment at the next boundary."""
+        if self._steps > 1:
+            self._cut(self._ended_steps() + 1)
+
+    def _cut(self, steps: int) -> None:
+        """End the segment after so many of its steps."""
+        if steps < self._steps:
+            self._steps = steps
+            end = self._since + self._extra + self._alpha * steps + self._beta * (steps * (steps - 1) // 2)
+            self._wake_in(end - self._env._now)
+
+    def _wake_in(self, delay: int) -> None:
+        self._wake_version = version = self._wake_version + 1
+        self._clock.wake(self._wakes, self._priority, delay, version)
+
+    def _on_wake(self, event: Event) -> None:
+        if event._value == self._wake_version and self._state == BUSY:
+            self._boundary()
+
+    # Time inside a segment.
+
+    def _steps_within(self, span: int) -> int:
+        """Steps of the segment in flight that end within `span` ticks of its begin."""
+        span -= self._extra
+        return steps_within(self._alpha, self._beta, span) if span >= self._alpha else 0
+
+    def _ended_steps(self) -> int:
+        """Steps of the segment in flight whose end has passed."""
+        span: int = self._env._now - self._since - self._extra
+        alpha = self._alpha
+        if span < alpha:
+            return 0
+        steps = steps_within(alpha, self._beta, span)
+        if alpha * steps + self._beta * (
+            steps * (steps - 1) // 2
+        ) == span and not self._clock.boundary_passed(self._index):
+            steps -= 1
+        return steps
+
+    def _with_accepted(self, steps: int) -> int:
+        """The iterations of the next `steps` steps of the segment in flight, whose parts enter the carry."""
+        parts = self._carry + self._accepted * steps
+        self._carry = parts % PARTS
+        return steps + parts // PARTS
+
+    def _advance(self, steps: int, tokens: int) -> None:
+        """Count `steps` steps of the segment in flight as ended, which made `tokens` iterations."""
+        batch = self._num_decoding
+        span = self._extra + self._alpha * steps + self._beta * (steps * (steps - 1) // 2)
+        if self._prefilling:
+            self._end_prefills(self._since + self._extra + self._alpha, self._step_version)
+        counters = self.counters
+        counters.num_steps += steps
+        counters.busy_t += span
+        counters.output_tokens += batch * tokens
+        self._since += span
+        self._context += batch * tokens
+        self._version_sum += self._step_version * tokens
+        self._ended_version = self._step_version
+        self._iteration += tokens
+        self._steps -= steps
+        self._alpha += self._beta * steps
+
+    def _end_prefills(self, end_t: int, version: int) -> None:
+        """The first step of the segment in flight has ended, at `end_t`: what its prefills came to."""
+        counters = self.counters
+        self._extra = 0
+        for seq, chunk in self._prefilling:
+            counters.prefill_tokens += chunk
+            request = seq.request
+            if seq.decoding:
+                before = seq.known - chunk
+                if request.first_token_t < 0:
+                    request.first_token_t = end_t
+                    request.version_first = version
+            else:
+                before = seq.computed
+                seq.computed = before + chunk
+            if seq.lost > before:
+                again = min(seq.lost - before, chunk)
+                request.recomputed_tokens += again
+                counters.recomputed_tokens += again
+        self._prefilling.clear()
+
+    def _catch_up(self) -> None:
+        """Count what has ended of a segment in flight; its end and its wake stay."""
+        if self._state == BUSY and self._steps > 1 and not self._in_boundary:
+            steps = self._ended_steps()
+            if steps:
+                tokens = self._with_accepted(steps) if self._accepted else steps
+                growth = self._growth_after(tokens)
+                self._advance(steps, tokens)
+                self._pool.take(growth)
+
+    # KV transfer between replicas (rule E7).
+
+    def cached_blocks(self, path: Path) -> int:
+        """Full blocks from the start of a context that a request could hit now."""
+        if self._state == STOPPED:
+            return 0
+        self._catch_up()
+        return self._resident(path, self._spec.num_blocks)[1]
+
+    def install(self, path: Path, first: int, end: int) -> None:
+        """Blocks [first, end) of a context arrive, computed elsewhere by the same weights."""
+        if self._state == STOPPED or not path:
+            return
+        self._catch_up()
+        pool = self._pool
+        path = leading(path, end)
+        hits, num_hits, unreferenced = self._resident(path, end)
+        room = pool.free + pool.evictable - unreferenced
+        if num_hits < first or num_hits >= end or room <= 0:
+            return
+        block_size = self._block_size
+        seq = SkipSequence(Request(-1, end * block_size, 1, path))
+        seq.num_hits = num_hits
+        self._claim(seq, hits, num_hits)
+        if seq.private_from is not None:
+            end = min(end, seq.private_from)
+        room = pool.free + pool.evictable  # without the hits, with what was forgotten
+        end = min(end, num_hits + room)
+        pool.take(end - num_hits)
+        seq.computed = end * block_size
+        self._release(seq, 0)
+        if self._waiting and self._state == BUSY and not self._in_boundary:
+            self._need_boundary()
+
+    def _resident(self, path: Path, num_blocks: int) -> tuple[Hits, int, int]:
+        """As `_lookup`, between two schedulings: ranges, their blocks, and how many of them nobody references."""
+        hits: Hits = []
+        num_hits = unreferenced = 0
+        if not self._spec.enable_prefix_caching:
+            return hits, 0, 0
+        chains = self._pool.chains
+        left = num_blocks
+        rest = len(path)
+        for chain_id, count in path:
+            rest -= 1
+            wanted = count if rest else left
+            chain = chains.get(chain_id)
+            found = 0
+            if chain is not None:
+                writer = chain.writer
+                if writer is None:
+                    found = min(chain.resident, wanted)
+                    unreferenced += max(0, found - chain.top)
+                else:
+                    found = min(self._filled_end(writer, chain), wanted)
+                if found:
+                    hits.append((chain, found))
+                    num_hits += found
+            if found < wanted:
+                break
+            left -= wanted
+        return hits, num_hits, unreferenced
+
+    def _filled_end(self, writer: SkipSequence, chain: Chain) -> int:
+        """Full blocks of a chain once the step in flight, if any, has ended: its blocks can be hit already."""
+        tokens = writer.computed
+        in_flight = self._state == BUSY and not self._in_boundary
+        if writer.decoding:
+            tokens += self._iteration - writer.begin + in_flight
+        elif in_flight:
+            for seq, chunk in self._prefilling:
+                if seq is writer:
+                    tokens += chunk
+        for claimed, start, end in writer.claims:
+            if claimed is chain:
+                filled = tokens // self._block_size
+                if end is not None and end < filled:
+                    filled = end
+                return max(filled - start, chain.resident)
+        return chain.resident
+
+    # Boundaries: completing one segment and starting the next.
+
+    def settle(self) -> None:
+        """Bring `counters` up to the current tick, counting steps that have ended."""
+        self._catch_up()
+        self._settle_rest()
+
+    def used_blocks(self) -> int:
+        """Blocks referenced by running requests at the current tick."""
+        self._catch_up()
+        return self._spec.num_blocks - self._pool.free - self._pool.evictable
+
+    # E1
+
+    def _complete(self) -> list[Request]:
+        tokens = steps = self._steps
+        if steps > 1:
+            if self._accepted:  # what the last step accepts follows in rounds
+                tokens = self._with_accepted(steps - 1) + 1
+            self._pool.take(self._growth_after(tokens - 1))
+        # `_advance` over the whole segment, of which nothing is left to remember.
+        alpha, beta, batch = self._alpha, self._beta, self._num_decoding
+        last = alpha + beta * (steps - 1)
+        span = (alpha + last) * steps // 2
+        version = self._step_version
+        if self._prefilling:
+            extra = self._extra
+            span += extra
+            self._end_prefills(self._since + alpha + extra, version)
+            if steps == 1:
+                last += extra
+            else:
+                self._head_start = max(0, last - self._cost.decode_host[batch])
+        else:
+            host = self._cost.decode_host[batch]
+            self._head_start = last - host if last > host else 0
+        counters = self.counters
+        counters.num_steps += steps
+        counters.busy_t += span
+        counters.output_tokens += batch * tokens
+        self._since = since = self._since + span
+        self._context += batch * tokens
+        self._version_sum += version * tokens
+        self._ended_version = version
+        self._iteration = iteration = self._iteration + tokens
+        self._steps = 0
+        self._step_began_t = since - last
+        finished: list[Request] = []
+        finishes = self._finishes
+        while finishes and finishes[0][0] <= iteration:
+            finish, admit_no, seq = heappop(finishes)
+            if seq.finish == finish and seq.admit_no == admit_no:
+                self._leave(seq)
+                finished.append(seq.request)
+        return finished
+
+    def _accept_token(self, finished: list[Request]) -> bool:
+        pool, batch = self._pool, self._num_decoding
+        needed = self._growth[self._iteration % self._block_size]
+        if not batch or needed > pool.free + pool.evictable:
+            return False
+        pool.take(needed)
+        self.counters.output_tokens += batch
+        self._context += batch
+        self._version_sum += self._step_version
+        self._iteration += 1
+        finishes = self._finishes
+        while finishes and finishes[0][0] <= self._iteration:
+            finish, admit_no, seq = heappop(finishes)
+            if seq.finish == finish and seq.admit_no == admit_no:
+                self._leave(seq)
+                finished.append(seq.request)
+        return True
+
+    def _join_decoding(self, seq: SkipSequence) -> None:
+        """The step that starts now ends its prefill."""
+        request = seq.request
+        iteration = self._iteration
+        seq.decoding = True
+        seq.computed = computed = seq.known - 1
+        seq.begin = iteration
+        seq.finish = finish = iteration + request.output_tokens - request.num_emitted
+        seq.version_base = self._version_sum
+        seq.phase = phase = (iteration - computed) % self._block_size
+        self._growth[phase] += 1
+        self._num_decoding += 1
+        self._context += computed
+        heappush(self._finishes, (finish, seq.admit_no, seq))
+
+    def _leave(self, seq: SkipSequence, taken: int = 0) -> None:
+        """Out of the running set at a boundary; `taken` blocks of the step being scheduled go back, too."""
+        if seq.decoding:
+            steps = self._iteration - seq.begin
+            seq.decoding = False
+            seq.computed = computed = seq.computed + steps
+            request = seq.request
+            if steps:
+                request.num_emitted += steps
+                request.version_token_sum += self._version_sum - seq.version_base
+                request.version_last = self._ended_version
+            seq.finish = -1
+            self._growth[seq.phase] -= 1
+            self._num_decoding -= 1
+            self._context -= computed
+        elif seq is self._partial:
+            self._partial = None
+        seq.running = False
+        del self._running[seq.admit_no]
+        self._release(seq, taken + self._spec.state_blocks)
+
+    # E4
+
+    def _schedule(self) -> bool:
+        pool = self._pool
+        iteration = self._iteration
+        needed = self._growth[iteration % self._block_size]
+        preempted = False
+        partial = self._partial
+        budget = self._spec.max_num_batched_tokens - self._num_decoding
+        if partial is None:
+            if needed:
+                if needed <= pool.free + pool.evictable:
+                    pool.take(needed)
+                else:
+                    preempted = self._schedule_tight()
+        else:
+            chunk = min(partial.known - partial.computed, budget)
+            chunk_blocks = self._blocks_of_chunk(partial, chunk)
+            if needed + chunk_blocks <= pool.free + pool.evictable:
+                pool.take(needed)
+                pool.take(chunk_blocks)
+                self._schedule_chunk(partial, chunk)
+                budget -= chunk
+            else:
+                preempted = self._schedule_tight()
+        blocked = False
+        if self._waiting and not preempted:
+            blocked = self._admit(budget)
+        return self._start_segment(preempted or (blocked and self._head_may_grow))
+
+    def _start_segment(self, one_step: bool) -> bool:
+        """Rule E6, and how many steps the segment has: one if the queue must be looked at after it."""
+        cost = self._cost
+        self._step_version = self.weight_version
+        self._accepted = accepted = cost.accepted[self._num_decoding]
+        prefills = bool(self._prefilling)
+        first = self._start_prefills() if prefills else 0
+        batch = self._num_decoding
+        if prefills and (self._waiting or self._partial is not None or cost.speculates):
+            alpha, beta, steps = first, 0, 1
+            self._extra = 0
+        elif batch:
+            per_context = cost.per_context[batch]
+            alpha = cost.base[batch] + per_context * (self._context + batch)
+            beta = per_context * batch
+            steps = 1 if one_step and self._waiting else self._segment_steps(batch)
+            if accepted:
+                part = beta // PARTS
+                alpha += part * self._carry
+                beta += part * accepted
+                # The most steps whose last one begins within these iterations.
+                steps = (steps * PARTS - 1 - self._carry) // (PARTS + accepted) + 1
+            host = cost.decode_host[batch]
+            if prefills:
+                self._extra = first - alpha
+                if host > alpha + beta:
+                    steps = 1
+            elif host > alpha:
+                # The host is the slower one until the contexts have grown enough.
+                if beta:
+                    steps = min(steps, (host - alpha + beta - 1) // beta)
+                alpha, beta = host, 0
+        else:
+            return False
+        self._alpha = alpha
+        self._beta = beta
+        if steps > 1 and self._arriving and self._arrival_matters():
+            steps = min(steps, self._steps_until_seen(self._clock.now))
+        self._steps = steps
+        # `_wake_in`, without the call: this runs once a segment.
+        self._wake_version = wake_version = self._wake_version + 1
+        delay = alpha if steps == 1 else alpha * steps + beta * (steps * (steps - 1) // 2)
+        self._clock.wake(self._wakes, self._priority, delay + self._extra, wake_version)
+        return True
+
+    def _start_prefills(self) -> int:
+        """Ticks of a step with prefill that starts now; who ends its prefill in it decodes from here on."""
+        tokens = attention_x2 = num_prefills = 0
+        for seq, chunk in self._prefilling:
+            num_prefills += 1
+            tokens += chunk
+            attention_x2 += chunk * (2 * seq.computed + chunk)
+        batch = self._num_decoding
+        gpu = self._cost.mixed(batch, self._context + batch, tokens, attention_x2)
+        tokens += self._cost.drafted[batch]
+        duration = self._with_host(gpu, batch + tokens, batch + num_prefills, self._prefilling)
+        self.counters.prefill_t += self._cost.beyond_decode(duration, batch, self._context + batch)
+        self._partial = None
+        for seq, chunk in self._prefilling:
+            if seq.computed + chunk == seq.known:
+                self._join_decoding(seq)
+            else:
+                self._partial = seq
+        return duration
+
+    def _segment_steps(self, batch: int) -> int:
+        """Iterations until a sequence finishes or blocks lack."""
+        finishes = self._finishes
+        while True:
+            finish, _, seq = finishes[0]
+            if seq.finish == finish:
+                break
+            heappop(finishes)
+        steps = finish - self._iteration
+        block_size = self._block_size
+        available = self._pool.free + self._pool.evictable
+        if available >= batch * (steps // block_size + 1):
+            return steps
+        return steps_until_blocks_lack(self._growth, self._iteration, batch, available, steps)
+
+    # End of life, and what tests look at.
+
+    def _halt(self) -> list[SkipSequence]:
+        self._catch_up()
+        if self._state == BUSY and not self._in_boundary:
+            self.counters.busy_t += self._clock.now - self._since
+        running = list(self._running.values())
+        for seq in running:
+            self._leave(seq)
+        self._prefilling.clear()
+        self._pool = BlockPool(self._spec.num_blocks)
+        return running
+
+    def check(self) -> None:
+        """Recount all totals from the sequences; AssertionError if one is wrong. Ends no segment."""
+        self._catch_up()
+        recount(self, self._state == BUSY and not self._in_boundary)
+
+
+def recount(engine: SkipEngine, in_flight: bool) -> None:
+    """AssertionError if a total is wrong; `in_flight`: the blocks of the next token are taken already."""
+    block_size = engine._block_size
+    engine._pool.check()
+    decoding = [seq for seq in engine._running.values() if seq.decoding]
+    computed = [seq.computed + engine._iteration - seq.begin for seq in decoding]
+    assert len(decoding) == engine._num_decoding
+    assert sum(computed) == engine._context
+    growth = [0] * block_size
+    for tokens in computed:
+        growth[(engine._iteration - tokens) % block_size] += 1
+    assert growth == engine._growth
+    after = {seq.admit_no: tokens + in_flight for seq, tokens in zip(decoding, computed, strict=True)}
+    after |= {seq.admit_no: seq.computed + chunk for seq, chunk in engine._prefilling if not seq.decoding}
+    users: dict[Chain, list[int]] = {}
+    used = 0
+    for seq in engine._running.values():
+        tokens = after.get(seq.admit_no, seq.computed)
+        shared = max(tokens // block_size, seq.num_hits)
+        held = max(-(-tokens // block_size), shared)
+        if seq.private_from is not None:
+            shared = min(shared, seq.private_from)
+        used += held - shared + engine._spec.state_blocks
+        for chain, end in seq.ranges:
+            users.setdefault(chain, []).append(end)
+        for chain, start, limit in seq.claims:
+            assert chain.writer is seq
+            users.setdefault(chain, []).append(max(min(shared, limit or shared) - start, 0))
+    used += sum([max(ends) for ends in users.values()])
+    assert used == engine._spec.num_blocks - engine._pool.free - engine._pool.evictable
+
+
+# Former base classes, whose names were released.
+Admission = SkipEngine
+Flight = SkipEngine
+Handover = SkipEngine

@@ -1,0 +1,134 @@
+"""What happens to the events of one simulated pipeline, whoever owns the clock.
+
+    event -> controller.handle -> record -> dispatch -> ports -> (later) event
+
+Ports emit into a queue; events are handled one after another, each to the end, in the order of emission. That
+and the fixed order of simultaneous things (`sim.model.clock`) make a run a function of its configuration and seed.
+"""
+
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, cast
+
+from libra.controller import Controller
+from libra.core import events as ev
+from libra.core.actions import Action, SetTimer
+from libra.core.ids import ActionId, EndReason, FailureKind
+from libra.core.step import Step
+from libra.errors import PolicyError
+from libra.ports import Emit, Ports, dispatch
+from sim.model.clock import TICKS_PER_S, Clock, to_seconds, to_ticks
+
+_numbered = cast(Callable[[Sequence[Action], ActionId], Iterable[tuple[ActionId, Action]]], enumerate)
+
+MAX_EVENTS_AT_ONCE: Final = 1_000_000
+"""Events handled without time passing, beyond which policies go in circles (arrivals at once are far fewer)."""
+_MAX_TIMERS_AT_ONCE: Final = 100_000
+_MAX_EMPTY_FETCHES_AT_ONCE: Final = 10_000
+
+
+class SimClockPort:
+    """Timers."""
+
+    def __init__(self, clock: Clock, emit: Emit) -> None:
+        self._clock = clock
+        self._emit = emit
+
+    def set_timer(self, action_id: ActionId, action: SetTimer) -> None:
+        """See `ClockPort`."""
+        delay_t = to_ticks(action.at_s) - self._clock.now
+        if delay_t < 0 and to_seconds(self._clock.now) > action.at_s:
+            self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, "that time has passed"))
+            return
+        self._clock.call_later(max(0, delay_t), lambda: self._emit(ev.TimerFired(action_id, action.key)))
+
+
+class EventLoop:
+    """See the module. `ports` is to be set before the first event, since ports are made with `emit`.
+
+    record: called with every step. at_rest: called with the last event that was handled, when the controller is at
+    rest and nothing is left in the queue.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        controller: Controller,
+        record: Callable[[Step], None],
+        at_rest: Callable[[ev.Event], None] = lambda event: None,
+    ) -> None:
+        self.ports: Ports
+        self._clock = clock
+        self._controller = controller
+        self._record = record
+        self._at_rest = at_rest
+        self._inbox: deque[ev.Event] = deque()
+        self._handling = False
+        self._is_over = False
+        self._now_s = -1.0
+        self._num_at_once = self._num_timers_at_once = self._num_empty_fetches = 0  # handled at that time
+        self._last_acting: Step | None = None
+
+    def begin(self, first: ev.Event, then: Callable[[], None]) -> None:
+        """The first event of a run, then those that `then` emits at once, and after them what they lead to."""
+        self._handling = True
+        then()
+        self._handling = False
+        self.emit(first)
+
+    def emit(self, event: ev.Event) -> None:
+        """Handle an event, and then those that it leads to at once; one of these waits for its turn."""
+        inbox = self._inbox
+        if self._handling:
+            inbox.append(event)
+            return
+        if self._is_over:
+            return
+        self._handling = True
+        controller, record, ports = self._controller, self._record, self.ports
+        now = self._clock.env._now / TICKS_PER_S
+        if now != self._now_s:
+            self._now_s = now
+            self._num_at_once = self._num_timers_at_once = self._num_empty_fetches = 0
+        else:
+            self._count_at_once(now, event)
+        while True:
+            taken = controller.handle(now, event)
+            record(taken)
+            if taken.actions:
+                self._last_acting = taken
+                for action_id, action in _numbered(taken.actions, taken.first_action_id):
+                    dispatch(ports, action_id, action)
+                if controller.follow_up is not None:
+                    inbox.append(controller.follow_up)
+            if not inbox:
+                break
+            event = inbox.popleft()
+            self._count_at_once(now, event)
+        self._handling = False
+        if controller.is_at_rest():
+            self._at_rest(event)
+
+    def _count_at_once(self, now: float, event: ev.Event) -> None:
+        self._num_at_once += 1
+        self._num_timers_at_once += type(event) is ev.TimerFired
+        self._num_empty_fetches += type(event) is ev.PromptsFetched and not event.num_trajectories
+        if self._num_empty_fetches > _MAX_EMPTY_FETCHES_AT_ONCE:
+            fault = "keeps fetching prompts after the last; fetch none once view.source_exhausted"
+        elif self._num_at_once > MAX_EVENTS_AT_ONCE or self._num_timers_at_once > _MAX_TIMERS_AT_ONCE:
+            fault = (
+                "keeps retrying an action that fails immediately, or sets timers without a delay; "
+                "drop it or set a later timer"
+            )
+        else:
+            return
+        last = self._last_acting
+        who = f"policy {last.policies[-1]}" if last is not None else "a policy"
+        raise PolicyError(
+            f"{self._num_at_once - 1:,} events at t={now:.6g}s without time passing, the next {event}: {who} {fault}"
+        )
+
+    def end(self, reason: EndReason) -> None:
+        """The last event; what is emitted after it is not heard."""
+        self._is_over = True
+        self._record(self._controller.handle(to_seconds(self._clock.now), ev.RunEnding(reason)))

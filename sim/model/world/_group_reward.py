@@ -1,0 +1,54 @@
+"""Delays the rewards of each group until a fixed time after its last trajectory has ended."""
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from math import nan
+
+from libra.core import events as ev
+from libra.core.actions import DropTrajectory
+from libra.core.ids import GroupId, TrajectoryId
+from libra.core.step import Step
+from libra.core.views import ClusterView
+from libra.ports import Emit
+from sim.model.clock import Clock, to_ticks
+
+
+class GroupReward:
+    """Stands between the environment and the controller. record: receives every step, as it would without this."""
+
+    send: Emit
+    """Where events go. The driver sets it, because its event loop needs `on_step` first."""
+
+    def __init__(
+        self, clock: Clock, view: ClusterView, duration_s: float, record: Callable[[Step], None]
+    ) -> None:
+        self._clock = clock
+        self._view = view
+        self._duration_t = to_ticks(duration_s)
+        self._record = record
+        self._rewards: dict[GroupId, dict[TrajectoryId, float]] = {}
+
+    def emit(self, event: ev.Event) -> None:
+        """Pass an event of the environment on, and keep its reward back."""
+        if isinstance(event, ev.TrajectoryFinished):
+            group_id = self._view.trajectories[event.trajectory_id].group_id
+            self._rewards.setdefault(group_id, {})[event.trajectory_id] = event.reward
+            event = replace(event, reward=nan, awaits_reward=True)
+        self.send(event)
+
+    def on_step(self, step: Step) -> None:
+        """Start scoring the groups that this step has left without a trajectory in flight."""
+        self._record(step)
+        has_drops = any(isinstance(action, DropTrajectory) for action in step.actions)
+        if not (has_drops or isinstance(step.event, ev.TrajectoryFinished)):
+            return
+        for group_id in list(self._rewards):
+            group = self._view.groups.get(group_id)
+            if group is None or group.num_finished + group.num_dropped == group.size:
+                for pair in self._rewards.pop(group_id).items():
+                    self._clock.call_later(self._duration_t, partial(self._score, *pair))
+
+    def _score(self, trajectory_id: TrajectoryId, reward: float) -> None:
+        if trajectory_id in self._view.trajectories:
+            self.send(ev.TrajectoryScored(trajectory_id, reward))

@@ -1,0 +1,343 @@
+"""The serving engines as the controller meets them: the `RolloutEngines` port over `sim.model.engine`.
+
+It turns actions into requests and ended requests into events, and owns the life of each replica. What happens
+inside a replica is `sim.model.engine`'s business.
+"""
+
+from collections.abc import Callable
+from operator import truediv
+
+from libra.core import actions as act
+from libra.core import events as ev
+from libra.core.ids import NO_ACTION, ActionId, FailureKind, ReplicaId, WeightVersion
+from libra.errors import UserError
+from libra.ports import Emit, turn_unserved
+from sim.model.clock import Clock, to_seconds
+from sim.model.engine import make_engine
+from sim.model.engine.base import Engine, Request
+from sim.model.world.episodes import Episode, Forks
+from sim.model.world.migrations import NO_TRANSFER, KvPrice, Migrations
+from sim.model.world.plan import Cluster, ReplicaPlan
+from sim.model.world.replica import Replica, Unnoticed, went_down
+from sim.model.world.turn_request import TurnRequest, failed_event, finished_event
+
+
+class SimEngines:
+    """The port. `after_turn(episode, turn)` is called when a turn has finished and been reported. `kv_price`: of KV
+    that is copied between replicas; None where it is not. cluster: makes new replicas; None: there are only `plans`.
+    `on_new` hears of each when it is asked for. first_index: of the engines among all on this clock (`Clock`)."""
+
+    def __init__(
+        self,
+        clock: Clock,
+        kind: str,
+        plans: list[ReplicaPlan],
+        episodes: dict[int, Episode],
+        emit: Emit,
+        after_turn: Callable[[Episode, int], None],
+        published_version: Callable[[], WeightVersion],
+        kv_price: KvPrice | None = None,
+        cluster: Cluster | None = None,
+        first_index: int = 0,
+        broadcast: Callable[[Callable[[Callable[[], None]], None]], None] | None = None,
+    ) -> None:
+        self._clock = clock
+        self._first_index = first_index
+        self._broadcast = broadcast  # see `SimTrainer.broadcast`
+        self._receiving: dict[ReplicaId, Callable[[], None]] = {}  # tells the trainer that the load has ended
+        self._kind = kind
+        self._episodes = episodes
+        self._emit = emit
+        self._after_turn = after_turn
+        self._published_version = published_version
+        self._cluster = cluster
+        self.on_new: Callable[[ReplicaId], None] = lambda replica_id: None
+        self._forks = Forks()
+        self._requests: dict[ActionId, TurnRequest] = {}
+        self._pending: dict[ReplicaId, set[ActionId]] = {plan.replica_id: set() for plan in plans}
+        self._migrations = Migrations(clock, emit, kv_price, self._pending)
+        self.num_ended = 0  # turns that ended, well or not
+        self.num_cut_short = 0  # turns that failed with some of their tokens
+        self.replicas = {plan.replica_id: Replica(plan) for plan in plans}
+
+    # -- port ---------------------------------------------------------------------------------------------
+
+    def boot(self) -> None:
+        """The replicas that are there when the run begins."""
+        for replica in self.replicas.values():
+            self.bring_up(replica, NO_ACTION)
+
+    def submit(self, action_id: ActionId, action: act.SubmitTurn) -> None:
+        """See `RolloutEngines`."""
+        replica = self.replicas[action.replica_id]
+        engine = replica.engine
+        if engine is None:  # it died while the action was under way
+            now_s = to_seconds(self._clock.now)
+            if replica.unnoticed is not None:
+                replica.unnoticed.never_begun.append((action_id, action, now_s))
+            else:
+                self._emit(turn_unserved(action_id, action, FailureKind.REPLICA_LOST, now_s, now_s))
+            return
+        episode, turn = self._episodes[action.trajectory_id], action.turn
+        generated = episode.num_generated
+        if turn and not generated:
+            self._forks.enter_turn(episode, turn, replica.plan.spec.block_size)
+        output_tokens = episode.columns.output_tokens[episode.row + turn] - generated
+        is_limited = 0 < action.max_tokens < output_tokens
+        if is_limited:
+            output_tokens = action.max_tokens
+        request = TurnRequest(action_id, action.prompt_tokens, output_tokens, episode.path, action.priority)
+        request.is_limited = is_limited
+        request.action_id = action_id
+        request.episode = episode
+        request.replica_id = action.replica_id
+        request.turn = turn
+        self._requests[action_id] = request
+        engine.submit(request)
+
+    def abort(self, action: act.AbortTurn) -> None:
+        """See `RolloutEngines`. A turn that has ended already is left alone, and a dead replica answers nothing."""
+        request = self._requests.get(action.submit_id)
+        if request is not None:
+            engine = self.replicas[request.replica_id].engine
+            if engine is not None:
+                engine.abort(request)
+
+    def migrate(self, action_id: ActionId, action: act.MigrateTrajectory) -> None:
+        """See `RolloutEngines`, and `sim.model.world.migrations` for the rules."""
+        migrations = self._migrations
+        if not migrations.possible:
+            migrations.refuse(action_id, NO_TRANSFER)
+            return
+        source, target = self.replicas[action.source], self.replicas[action.target]
+        for replica in (source, target):
+            if replica.engine is None:
+                self._cannot(replica, action_id)
+                return
+        migrations.start(action_id, action, self._episodes[action.trajectory_id].path, source, target)
+
+    def load_weights(self, action_id: ActionId, action: act.LoadWeights) -> None:
+        """See `RolloutEngines`."""
+        replica = self.replicas[action.replica_id]
+        engine = replica.engine
+        if engine is None:
+            self._cannot(replica, action_id)
+            return
+        pending = self._pending[action.replica_id]
+        pending.add(action_id)
+
+        def on_loaded(start_t: int) -> None:
+            pending.discard(action_id)
+            self._end_receiving(action.replica_id)
+            self._emit(
+                ev.WeightsLoaded(
+                    action_id,
+                    action.replica_id,
+                    action.version,
+                    to_seconds(start_t),
+                    to_seconds(self._clock.now),
+                )
+            )
+
+        def begin(ended: Callable[[], None]) -> None:
+            if replica.engine is not engine:  # It went down while it waited for the trainer.
+                ended()
+                return
+            self._end_receiving(action.replica_id)
+            self._receiving[action.replica_id] = ended
+            engine.load_weights(action.version, replica.plan.load_t, on_loaded)
+
+        if self._broadcast is None:
+            engine.load_weights(action.version, replica.plan.load_t, on_loaded)
+        else:
+            self._broadcast(begin)
+
+    def _end_receiving(self, replica_id: ReplicaId) -> None:
+        if replica_id in self._receiving:
+            self._receiving.pop(replica_id)()
+
+    def start(self, action_id: ActionId, action: act.StartReplica) -> None:
+        """See `RolloutEngines`. The replica comes up with the published weights."""
+        try:
+            replica = self.replicas.get(action.replica_id) or self._made(action)
+            replica.check_start(action)
+        except UserError as error:
+            self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, str(error)))
+            return
+        replica.starting = True
+        self._clock.call_later(replica.plan.start_t, lambda: self.bring_up(replica, action_id))
+
+    def drain(self, action_id: ActionId, action: act.DrainReplica) -> None:
+        """See `RolloutEngines`."""
+        replica = self.replicas[action.replica_id]
+        engine = replica.engine
+        if engine is None:
+            self._cannot(replica, action_id)
+            return
+        pending = self._pending[action.replica_id]
+        pending.add(action_id)
+
+        def on_drained() -> None:
+            if action_id not in pending:  # it went down, and with it its last turn
+                return
+            pending.discard(action_id)
+            self._emit(ev.ReplicaDrained(action_id, action.replica_id))
+
+        engine.drain(on_drained)
+
+    def stop(self, action_id: ActionId, action: act.StopReplica) -> None:
+        """See `RolloutEngines`."""
+        replica = self.replicas.get(action.replica_id)
+        if replica is None:  # its start was refused
+            self._emit(went_down(action_id, FailureKind.REPLICA_LOST))
+            return
+        engine = replica.engine
+        if engine is None:
+            self._cannot(replica, action_id)
+            return
+        replica.engine = None
+        self._put_down(replica, engine)
+        self._emit(ev.ReplicaStopped(action_id, action.replica_id))
+
+    def put_to_sleep(self, action_id: ActionId, action: act.SleepReplica) -> None:
+        """See `RolloutEngines`."""
+        replica = self.replicas[action.replica_id]
+        engine = replica.engine
+        if engine is None:
+            self._cannot(replica, action_id)
+            return
+        replica.engine = None
+        self._put_down(replica, engine)
+        asleep = ev.ReplicaStopped(action_id, action.replica_id)
+        self._clock.call_later(replica.plan.sleep_t, lambda: self._emit(asleep))
+
+    def wake(self, action_id: ActionId, action: act.WakeReplica) -> None:
+        """See `RolloutEngines`."""
+        replica = self.replicas[action.replica_id]
+        replica.starting = True
+        self._clock.call_later(replica.plan.wake_t, lambda: self.bring_up(replica, action_id))
+
+    # -- what no action asks for --------------------------------------------------------------------------
+
+    def sleep(self, replica_id: ReplicaId) -> None:
+        """A replica that is up gives up its turns, told as `libra.core.reduce` says."""
+        replica = self.replicas[replica_id]
+        engine, replica.engine = replica.engine, None
+        assert engine is not None
+        self._emit(ev.ReplicaStopped(NO_ACTION, replica_id))
+        self._put_down(replica, engine)
+
+    def lose(self, replica_id: ReplicaId, notice_t: int) -> bool:
+        """The replica dies now, which is known `notice_t` ticks later. False if it was down already."""
+        replica = self.replicas[replica_id]
+        engine = replica.engine
+        if engine is None:
+            return False
+        replica.engine = None
+        unnoticed = replica.unnoticed = Unnoticed()
+        unnoticed.actions += self._take_down(replica, engine, FailureKind.REPLICA_LOST)
+        if notice_t:
+            self._clock.call_later(notice_t, lambda: self._notice(replica, unnoticed))
+        else:
+            self._notice(replica, unnoticed)
+        return True
+
+    def _notice(self, replica: Replica, unnoticed: Unnoticed) -> None:
+        """A health check finds the replica dead."""
+        replica.unnoticed = None  # before anybody hears of it: the answer may be to start it again
+        unnoticed.notice(replica.plan.replica_id, self._clock.now, self._emit)
+
+    def set_slow(self, replica_id: ReplicaId, slow: bool) -> None:
+        """Make the replica a straggler, or no longer."""
+        self.replicas[replica_id].set_slow(slow)
+
+    def sample(self) -> ev.MetricsSampled:
+        """Poll every replica that is up."""
+        up = [(r, r.engine) for r in self.replicas.values() if r.engine is not None]
+        return ev.MetricsSampled(
+            tuple(r.plan.replica_id for r, _ in up),
+            tuple(engine.num_running for _, engine in up),
+            tuple(engine.num_waiting for _, engine in up),
+            tuple(truediv(engine.used_blocks(), r.plan.spec.num_blocks) for r, engine in up),
+        )
+
+    def close(self) -> None:
+        """The run is over: settle the counters of what still runs."""
+        for replica in self.replicas.values():
+            if replica.engine is not None:
+                replica.engine.settle()
+                replica.totals.append((replica.ready_s, to_seconds(self._clock.now), replica.engine))
+                replica.engine = None
+            replica.left(to_seconds(self._clock.now))
+
+    # -- inside -------------------------------------------------------------------------------------------
+
+    def _made(self, action: act.StartReplica) -> Replica:
+        """One that has never been there. Raises UserError."""
+        if self._cluster is None:
+            raise UserError("no such replica in this cluster")
+        replica = Replica(self._cluster.replica(action.replica_id, action.tp, action.node_id))
+        self.replicas[action.replica_id] = replica
+        self._pending[action.replica_id] = set()
+        self.on_new(action.replica_id)
+        return replica
+
+    def bring_up(self, replica: Replica, action_id: ActionId) -> None:
+        """It serves from now on, with the published weights."""
+        plan = replica.plan
+        replica.starting = False
+        version = self._published_version()
+        replica.engine = make_engine(
+            self._kind,
+            self._clock,
+            self._first_index + plan.replica_id,
+            plan.spec,
+            replica.cost,
+            self._on_end,
+            version,
+        )
+        replica.came(to_seconds(self._clock.now))
+        self._emit(plan.ready(action_id, version))
+
+    def _cannot(self, replica: Replica, action_id: ActionId) -> None:
+        """The replica is down: the action fails, as soon as that is known."""
+        if replica.unnoticed is not None:
+            replica.unnoticed.actions.append(action_id)
+        else:
+            self._emit(ev.ActionFailed(action_id, FailureKind.REPLICA_LOST, "replica is down"))
+
+    def _put_down(self, replica: Replica, engine: Engine) -> None:
+        """It is not to serve any more: all that was pending on it is aborted."""
+        replica.left(to_seconds(self._clock.now))
+        for pending_id in self._take_down(replica, engine, FailureKind.ABORTED):
+            self._emit(went_down(pending_id, FailureKind.ABORTED))
+
+    def _take_down(self, replica: Replica, engine: Engine, kind: FailureKind) -> list[ActionId]:
+        """End the engine and its turns; what else was pending on it is the caller's to end."""
+        engine.settle()
+        replica.totals.append((replica.ready_s, to_seconds(self._clock.now), engine))
+        pending = self._pending[replica.plan.replica_id]
+        unfinished = sorted(pending)
+        pending.clear()
+        self._migrations.cut(unfinished)
+        self._end_receiving(replica.plan.replica_id)
+        engine.stop(kind)
+        return unfinished
+
+    def _on_end(self, request: Request, failure: FailureKind | None) -> None:
+        assert isinstance(request, TurnRequest)
+        del self._requests[request.action_id]
+        self.num_ended += 1
+        if failure is None:
+            if not request.is_limited:
+                self._emit(finished_event(request))
+                self._after_turn(request.episode, request.turn)
+                return
+            failure = FailureKind.ABORTED
+        if request.num_emitted > 0:
+            self.num_cut_short += 1
+        unnoticed = self.replicas[request.replica_id].unnoticed
+        if unnoticed is not None:
+            unnoticed.turns.append(request)
+        else:
+            self._emit(failed_event(request, failure))

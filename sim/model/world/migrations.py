@@ -1,0 +1,108 @@
+"""KV on its way between simulated replicas.
+
+Rules. What moves are the full blocks from the start of the trajectory's context that the source could hit when it is
+asked and the target could not (rule E7 of `sim.model.engine.base`); the source keeps them. Copies that leave one
+replica go one after another, and so do copies that come to one. When a copy has arrived the target takes in what
+fits, unless it has other weights by then. A copy ends with the replicas that it is between; its links stay booked.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import Final, TypeAlias
+
+from libra.core.actions import MigrateTrajectory
+from libra.core.events import ActionFailed, TrajectoryMigrated
+from libra.core.ids import ActionId, FailureKind, ReplicaId
+from libra.ports import Emit
+from sim.model.clock import Clock, to_seconds
+from sim.model.engine.base import Path
+from sim.model.world.plan import ReplicaPlan
+from sim.model.world.replica import Replica
+
+KvPrice: TypeAlias = Callable[[int, ReplicaPlan, ReplicaPlan], tuple[int, int]]
+"""(tokens, source, target) -> (bytes, ticks of the copy)."""
+
+NO_TRANSFER: Final = "KV is not transferred here; set heterogeneous_rollout.engine.kv_transfer"
+
+
+class Migrations:
+    """price: None where KV is not transferred. pending: actions under way by replica, which end with it."""
+
+    def __init__(
+        self, clock: Clock, emit: Emit, price: KvPrice | None, pending: dict[ReplicaId, set[ActionId]]
+    ) -> None:
+        self._clock = clock
+        self._emit = emit
+        self._price = price
+        self._pending = pending
+        self._moving: dict[ActionId, MigrateTrajectory] = {}
+        self._out_free_t: dict[ReplicaId, int] = {}
+        self._in_free_t: dict[ReplicaId, int] = {}
+
+    @property
+    def possible(self) -> bool:
+        """Whether KV is transferred at all."""
+        return self._price is not None
+
+    def refuse(self, action_id: ActionId, message: str) -> None:
+        """It cannot be done."""
+        self._emit(ActionFailed(action_id, FailureKind.REFUSED, message))
+
+    def start(
+        self, action_id: ActionId, action: MigrateTrajectory, path: Path, source: Replica, target: Replica
+    ) -> None:
+        """Copy what the context `path` has at the source. Both replicas are up."""
+        sender, receiver = source.engine, target.engine
+        assert self._price is not None
+        assert sender is not None
+        assert receiver is not None
+        version = sender.weight_version
+        if receiver.weight_version != version:
+            self.refuse(action_id, f"weights {version} and {receiver.weight_version} differ")
+            return
+        end, first = sender.cached_blocks(path), receiver.cached_blocks(path)
+        num_tokens = max(0, end - first) * source.plan.spec.block_size
+        num_bytes, copy_t = self._price(num_tokens, source.plan, target.plan)
+        out, into = self._out_free_t, self._in_free_t
+        start_t = self._clock.now
+        if num_tokens:
+            start_t = max(start_t, out.get(action.source, 0), into.get(action.target, 0))
+            out[action.source] = into[action.target] = start_t + copy_t
+        self._moving[action_id] = action
+        self._pending[action.source].add(action_id)
+        self._pending[action.target].add(action_id)
+
+        def arrived() -> None:
+            if action_id not in self._moving:
+                return
+            self._forget(action_id)
+            if receiver.weight_version != version:
+                self.refuse(action_id, f"the target has loaded weights {receiver.weight_version} meanwhile")
+                return
+            if num_tokens:
+                receiver.install(path, first, end)
+            started_s, finished_s = to_seconds(start_t), to_seconds(self._clock.now)
+            self._emit(
+                TrajectoryMigrated(
+                    action_id,
+                    action.trajectory_id,
+                    action.source,
+                    action.target,
+                    num_tokens,
+                    num_bytes,
+                    started_s,
+                    finished_s,
+                )
+            )
+
+        self._clock.call_later(start_t + copy_t - self._clock.now, arrived)
+
+    def cut(self, action_ids: Iterable[ActionId]) -> None:
+        """These have ended with a replica: whoever else they were pending on hears no more of them."""
+        for action_id in action_ids:
+            if action_id in self._moving:
+                self._forget(action_id)
+
+    def _forget(self, action_id: ActionId) -> None:
+        action = self._moving.pop(action_id)
+        self._pending[action.source].discard(action_id)
+        self._pending[action.target].discard(action_id)

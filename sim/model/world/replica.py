@@ -1,0 +1,95 @@
+"""A simulated replica across restarts, including the time between its death and the health check that detects it.
+
+Requests hang during that time. Each then ends with its own failure event (I6).
+"""
+
+from libra.core import events as ev
+from libra.core.actions import StartReplica, SubmitTurn
+from libra.core.ids import ActionId, FailureKind, ReplicaId
+from libra.errors import UserError
+from libra.ports import Emit, turn_unserved
+from sim.model.clock import to_seconds
+from sim.model.engine.base import Engine
+from sim.model.engine.cost import CostTable
+from sim.model.world.plan import ReplicaPlan
+from sim.model.world.turn_request import TurnRequest, failed_event
+
+
+class Unnoticed:
+    """What such a replica owes an answer, each kind in the order in which it was asked.
+
+    turns: those that it was generating. never_begun: those sent since, and when (s). actions: loads, drains, stops.
+    """
+
+    __slots__ = ("actions", "never_begun", "turns")
+
+    def __init__(self) -> None:
+        self.turns: list[TurnRequest] = []
+        self.never_begun: list[tuple[ActionId, SubmitTurn, float]] = []
+        self.actions: list[ActionId] = []
+
+    def notice(self, replica_id: ReplicaId, now_t: int, emit: Emit) -> None:
+        """The death is known now, and with it the end of everything."""
+        emit(ev.ReplicaLost(replica_id))
+        for request in self.turns:
+            request.end_t = now_t
+            emit(failed_event(request, FailureKind.REPLICA_LOST))
+        for action_id, action, submitted_s in self.never_begun:
+            emit(turn_unserved(action_id, action, FailureKind.REPLICA_LOST, submitted_s, to_seconds(now_t)))
+        for action_id in self.actions:
+            emit(went_down(action_id, FailureKind.REPLICA_LOST))
+
+
+def went_down(action_id: ActionId, kind: FailureKind) -> ev.ActionFailed:
+    """What else was pending on a replica ends with it."""
+    return ev.ActionFailed(action_id, kind, "the replica went down")
+
+
+class Replica:
+    """A replica over its lives."""
+
+    __slots__ = ("engine", "plan", "present", "ready_s", "since_s", "slow", "starting", "totals", "unnoticed")
+
+    def __init__(self, plan: ReplicaPlan) -> None:
+        self.plan = plan
+        self.engine: Engine | None = None  # None while down
+        self.unnoticed: Unnoticed | None = None  # from its death until that is known
+        self.slow = False
+        self.starting = False
+        self.totals: list[tuple[float, float, Engine]] = []  # (ready, gone, engine) of each life
+        self.ready_s = 0.0
+        self.since_s: float | None = None  # there since; None before it came and once it was stopped
+        self.present: list[tuple[float, float]] = []  # (came, was stopped), over losses, once that has ended
+
+    def check_start(self, action: StartReplica) -> None:
+        """Raise UserError where it cannot be started now."""
+        if self.engine or self.starting or self.unnoticed:
+            raise UserError("it is running or starting")
+        if (action.tp, action.node_id) != (self.plan.tp, self.plan.node_id):
+            raise UserError(
+                f"the replica is registered with TP {self.plan.tp} on node {self.plan.node_id}; use a new id "
+                "to change either"
+            )
+
+    @property
+    def cost(self) -> CostTable:
+        """Of its steps, as fast or slow as it is now."""
+        return self.plan.slow_cost if self.slow else self.plan.cost
+
+    def set_slow(self, slow: bool) -> None:
+        """It becomes a straggler, or is none any more."""
+        self.slow = slow
+        if self.engine is not None:
+            self.engine.set_cost(self.cost)
+
+    def came(self, now_s: float) -> None:
+        """It is up."""
+        self.ready_s = now_s
+        if self.since_s is None:
+            self.since_s = now_s
+
+    def left(self, now_s: float) -> None:
+        """It was stopped, or the run is over."""
+        if self.since_s is not None:
+            self.present.append((self.since_s, now_s))
+            self.since_s = None

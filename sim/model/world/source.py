@@ -1,0 +1,161 @@
+"""Prompts out of a workload: pulled by the controller, or pushed at their own times. The `PromptSource` port.
+
+Chunks are taken from the workload as they are needed, so a long run holds only what is in flight.
+"""
+
+from collections.abc import Callable, Container
+from dataclasses import replace
+from typing import TypeAlias
+
+from libra.core import events as ev
+from libra.core.actions import FetchPrompts, RequeueGroup
+from libra.core.ids import ActionId, FailureKind, GroupId, PromptId, Supply, TrajectoryId
+from libra.ports import Emit
+from libra.workloads._requeued import Resampler
+from libra.workloads.table import Chunk, WorkloadSource
+from sim.model.clock import Clock, to_ticks
+from sim.model.world.episodes import ChunkLists, Episode, path_of
+from sim.model.world.faults import ToolFaults
+
+Opened: TypeAlias = tuple[float, ev.TrajectoryArrived, Episode]
+"""A trajectory that may arrive: when it may (s), the event of its arrival, and its episode."""
+
+
+class SimSource:
+    """See the module.
+
+    live_groups: those that may still be requeued; without it every chunk is kept. columns_of: a prompt's columns.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        workload: WorkloadSource,
+        episodes: dict[int, Episode],
+        block_size: int,
+        tool_faults: ToolFaults,
+        emit: Emit,
+        on_open: Callable[[Chunk, ChunkLists], None] | None = None,
+        live_groups: Container[int] | None = None,
+        columns_of: Callable[[int], str] | None = None,
+    ) -> None:
+        self._resampler = Resampler(workload)
+        self._live_groups = live_groups
+        self._will_forget = False
+        self._columns_of = columns_of
+        self._clock = clock
+        self._workload = workload
+        self._episodes = episodes
+        self._block_size = block_size
+        self._tool_faults = tool_faults
+        self._emit = emit
+        self._on_open = on_open  # hears of each chunk as it is taken from the workload, with its faults
+        self._arrivals: list[Opened] = []  # next one last
+        self._exhausted = False
+        self.supply: Supply = workload.supply
+
+    def fetch(self, action_id: ActionId, action: FetchPrompts) -> None:
+        """See `PromptSource`: whole groups, at least as many trajectories as asked for."""
+        if self.supply is Supply.PUSH:
+            self._emit(
+                ev.ActionFailed(action_id, FailureKind.REFUSED, "this workload arrives at its own times")
+            )
+            return
+        count = 0
+        group_id = None
+        while self._refill():
+            arrival = self._arrivals[-1][1]
+            if count >= action.num_trajectories and arrival.group_id != group_id:
+                break
+            group_id = arrival.group_id
+            self._arrive(self._arrivals.pop())
+            count += 1
+        self._emit(ev.PromptsFetched(action_id, count, self._exhausted and not self._arrivals))
+
+    def requeue(self, action_id: ActionId, action: RequeueGroup) -> None:
+        """See `PromptSource`."""
+        arrivals = self._open(self._resampler.again(action.group_id))
+        for each in arrivals:
+            self._arrive(each)
+        self._emit(ev.PromptsFetched(action_id, len(arrivals), exhausted=False))
+
+    def start_pushing(self) -> None:
+        """Schedule the first arrival of a pushed workload; each arrival schedules the next."""
+        if self.supply is Supply.PUSH:
+            self._schedule_push()
+
+    def _schedule_push(self) -> None:
+        if self._refill():
+            due_t = to_ticks(self._arrivals[-1][0])
+            self._clock.call_later(max(0, due_t - self._clock.now), self._push)
+        else:
+            self._emit(ev.SourceExhausted())
+
+    def _push(self) -> None:
+        self._arrive(self._arrivals.pop())
+        self._schedule_push()
+
+    def _arrive(self, opened: Opened) -> None:
+        _, arrived, episode = opened
+        if self._columns_of is not None:
+            arrived = replace(arrived, columns=self._columns_of(arrived.prompt_id))
+        self._episodes[episode.trajectory_id] = episode
+        self._emit(arrived)
+
+    def _refill(self) -> bool:
+        while not self._arrivals:
+            chunk = None if self._exhausted else self._workload.next_chunk()
+            if chunk is None:
+                self._exhausted = True
+                return False
+            self._arrivals = self._open(chunk)[::-1]
+            self._resampler.keep(chunk)
+            if not self._will_forget:  # Once the controller has heard of all arrivals.
+                self._will_forget = True
+                self._clock.call_later(0, self._forget_chunks)
+        return True
+
+    def _open(self, chunk: Chunk) -> list[Opened]:
+        arrivals, columns = open_chunk(chunk, self._block_size, self._tool_faults)
+        if self._on_open is not None:
+            self._on_open(chunk, columns)
+        return arrivals
+
+    def _forget_chunks(self) -> None:
+        self._will_forget = False
+        if self._live_groups is not None:
+            self._resampler.keep_only(self._live_groups)
+
+
+def open_chunk(chunk: Chunk, block_size: int, tool_faults: ToolFaults) -> tuple[list[Opened], ChunkLists]:
+    """A chunk's arrivals in order, and its turns with the tool faults drawn in."""
+    columns = ChunkLists(chunk)
+    tool_faults.apply(columns, int(chunk.trajectory_id[0]) if chunk.num_trajectories else 0)
+    first_turn: list[int] = chunk.first_turn.tolist()
+    rows = zip(
+        chunk.trajectory_id.tolist(),
+        chunk.group_id.tolist(),
+        chunk.prompt_id.tolist(),
+        chunk.sample_index.tolist(),
+        chunk.group_size.tolist(),
+        chunk.arrival_s.tolist(),
+        chunk.start_latency_s.tolist(),
+        chunk.reward.tolist(),
+        chunk.prefix,
+        strict=True,
+    )
+    opened: list[Opened] = []
+    for i, (tid, gid, pid, sample, size, arrival_s, start_s, reward, prefix) in enumerate(rows):
+        row = first_turn[i]
+        path = path_of(prefix, tid, block_size)
+        episode = Episode(
+            TrajectoryId(tid), gid, columns, row, first_turn[i + 1] - row, start_s, reward, path
+        )
+        arrived = ev.TrajectoryArrived(
+            episode.trajectory_id, GroupId(gid), PromptId(pid), sample, size, columns.prompt_tokens[row]
+        )
+        opened.append((arrival_s, arrived, episode))
+    if chunk.forked_tokens is not None:
+        for (_, _, episode), count in zip(opened, chunk.forked_tokens.tolist(), strict=True):
+            episode.forked_tokens = count
+    return opened, columns

@@ -1,0 +1,240 @@
+"""The trainer: one step at a time, then a publication. The `TrainerPort` of the simulator.
+
+A change of its layout waits until nothing is under way. Steps asked for meanwhile begin after it; a publication that
+is asked for before it has begun goes first, since it is short and replicas wait for it. Accumulated gradients are
+lost in a change other than a loan, so their step computes them again.
+
+Broadcasts of weights take turns with steps and changes, and go first. One serves all the replicas that wait for it.
+"""
+
+from collections.abc import Callable
+
+from libra.core import events as ev
+from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTrainer, StartTrainStep
+from libra.core.ids import ActionId, FailureKind, GroupId, WeightVersion
+from libra.errors import UserError
+from libra.ports import Emit
+from sim.model.clock import Clock, to_seconds, to_ticks
+from sim.model.world._prompts import GroupPrompts
+from sim.model.world.plan import Cluster, TrainerPlan
+
+
+class SimTrainer:
+    """See the module. `plan` comes from the cost model. cluster: None where the trainer keeps its layout.
+
+    prompts: for a plan that prices whole groups (`TrainerPlan.shared_s`).
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        plan: TrainerPlan,
+        emit: Emit,
+        cluster: Cluster | None = None,
+        prompts: GroupPrompts | None = None,
+    ) -> None:
+        self._prompts = prompts
+        self._kept_groups: set[GroupId] = set()  # whose accumulated gradients are not lost
+        self._clock = clock
+        self._plan = plan
+        self._trainers = None if cluster is None else cluster.trainers
+        self._has = ((), ()) if cluster is None else (cluster.train_layout, cluster.node_gpus)
+        self._restart = None if cluster is None else cluster.restart
+        self._emit = emit
+        self._version = 0
+        self._num_running = 0  # steps and publications
+        self._change: Callable[[], None] | None = None  # prepared, and waiting for them
+        self._changing = self._has_loans = False
+        self._held: list[Callable[[], None]] = []  # asked for, and waiting for the change
+        self._computing = False
+        self._sending = 0  # replicas in the broadcast under way
+        self._receivers: list[Callable[[Callable[[], None]], None]] = []  # waiting for a broadcast
+        self._after_broadcast: list[Callable[[], None]] = []
+        self.steps: list[tuple[int, float]] = []  # (trajectories, seconds) of those that ended
+        self.streamed_s: list[float] = []  # seconds of accumulation before each of them
+        self._accumulated: list[int] = []  # lengths of the trajectories in the next step so far
+        self._num_lost = 0  # the first of them have lost their gradients
+        self._accumulated_s = 0.0
+        self.published_version = WeightVersion(0)
+
+    def resume_at(self, version: WeightVersion) -> None:
+        """Count steps from this version on, which is published."""
+        self._version = self.published_version = version
+
+    def accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
+        """See `TrainerPort`."""
+        if self._changing or self._change is not None:
+            self._held.append(lambda: self._accumulate(action_id, action))
+        else:
+            self._accumulate(action_id, action)
+
+    def _accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
+        if self._sending or self._receivers:
+            self._after_broadcast.append(lambda: self.accumulate(action_id, action))
+            return
+        start_t, self._computing = self._clock.now, True
+
+        def done() -> None:
+            self._computing = False
+            self._accumulated_s += to_seconds(self._clock.now - start_t)
+            self._ended(ev.GradientsAccumulated(action_id, to_seconds(start_t), to_seconds(self._clock.now)))
+
+        self._num_running += 1
+        if action.group_ids:
+            self._accumulated += action.trajectory_tokens
+            self._kept_groups.update(action.group_ids)
+            num_ranks = len(action.dp_ranks)
+            if self._prompts and self._plan.shared_s:
+                seconds = self._plan.shared_s(self._prompts.groups(action.group_ids), num_ranks, True, False)
+            else:
+                seconds = self._plan.streamed_part_s(action.trajectory_tokens, num_ranks, last=False)
+        else:
+            self._kept_groups.clear()
+            self._accumulated, self._num_lost, seconds = [], 0, 0.0
+        self._clock.call_later(max(1, to_ticks(seconds)), done)
+
+    def start_step(self, action_id: ActionId, action: StartTrainStep) -> None:
+        """See `TrainerPort`."""
+        if self._changing or self._change is not None:
+            self._held.append(lambda: self._step(action_id, action))
+        else:
+            self._step(action_id, action)
+
+    def _step(self, action_id: ActionId, action: StartTrainStep) -> None:
+        if self._sending or self._receivers:
+            self._after_broadcast.append(lambda: self.start_step(action_id, action))
+            return
+        start_t, self._computing = self._clock.now, True
+
+        def done() -> None:
+            self._computing = False
+            self._version += 1
+            self.steps.append((action.num_trajectories, to_seconds(self._clock.now - start_t)))
+            self.streamed_s.append(self._accumulated_s)
+            self._accumulated, self._num_lost, self._accumulated_s = [], 0, 0.0
+            self._ended(
+                ev.TrainStepFinished(
+                    action_id,
+                    WeightVersion(self._version),
+                    action.num_trajectories,
+                    action.num_tokens,
+                    to_seconds(start_t),
+                    to_seconds(self._clock.now),
+                )
+            )
+
+        self._num_running += 1
+        kept, self._kept_groups = self._kept_groups, set()
+        if self._prompts and self._plan.shared_s:
+            groups = self._prompts.groups(each for each in action.group_ids if each not in kept)
+            step_s = self._plan.shared_s(groups, 0, bool(kept), True)
+        elif self._num_lost < len(self._accumulated):
+            rest = [*self._accumulated[: self._num_lost], *action.trajectory_tokens]
+            step_s = self._plan.streamed_part_s(rest, last=True)
+        else:
+            step_s = self._plan.step_s(action.num_tokens, action.num_trajectories)
+        self._clock.call_later(max(1, to_ticks(step_s)), done)
+
+    def publish(self, action_id: ActionId, action: PublishWeights) -> None:
+        """See `TrainerPort`."""
+        if self._changing:
+            self._held.append(lambda: self._publish(action_id, action))
+        else:
+            self._publish(action_id, action)
+
+    def _publish(self, action_id: ActionId, action: PublishWeights) -> None:
+        start_t = self._clock.now
+
+        def done() -> None:
+            self.published_version = action.version
+            self._ended(
+                ev.WeightsPublished(
+                    action_id, action.version, to_seconds(start_t), to_seconds(self._clock.now)
+                )
+            )
+
+        self._num_running += 1
+        self._clock.call_later(to_ticks(self._plan.publish_s), done)
+
+    def broadcast(self, begin: Callable[[Callable[[], None]], None]) -> None:
+        """Call `begin(ended)` once the trainer is free to send. It starts a load, at whose end it calls `ended`."""
+        self._receivers.append(begin)
+        self._clock.call_later(0, self._send_if_free)  # Other replicas may ask at the same moment.
+
+    def _send_if_free(self) -> None:
+        if self._receivers and not (self._computing or self._sending or self._changing):
+            receivers, self._receivers = self._receivers, []
+            self._sending = len(receivers)
+            for begin in receivers:
+                begin(self._sent)
+
+    def _sent(self) -> None:
+        self._sending -= 1
+        if not self._sending:
+            self._clock.call_later(0, self._resume)  # With serial reloads the next replica asks first.
+
+    def _resume(self) -> None:
+        self._send_if_free()
+        waiting, self._after_broadcast = self._after_broadcast, []
+        for begin in waiting:
+            begin()
+        self._change_if_free()
+
+    def _ended(self, event: ev.Event) -> None:
+        """Whoever hears of it may ask for more, at once."""
+        self._num_running -= 1
+        self._emit(event)
+        self._send_if_free()
+        self._change_if_free()
+
+    def resize(self, action_id: ActionId, action: ResizeTrainer) -> None:
+        """See `TrainerPort`. New members start while the trainer trains on."""
+        try:
+            if self._trainers is None:
+                raise UserError("this backend's trainer cannot change its layout")
+            plan = self._trainers.plan(action.train_layout)
+            layout, node_gpus = self._has
+            moves = action.node_gpus != node_gpus
+            time = self._trainers.resize(layout, action.train_layout, moves=moves)
+            if self._restart is not None and not (action.lent or self._has_loans):
+                time = self._restart
+        except UserError as error:
+            self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, str(error)))
+            return
+
+        def prepared() -> None:
+            self._change = lambda: self._stand_still(action_id, action, plan, time.stall_s)
+            self._change_if_free()
+
+        self._clock.call_later(to_ticks(time.boot_s), prepared)
+
+    def _change_if_free(self) -> None:
+        change = self._change
+        if change is not None and not (self._num_running or self._sending or self._receivers):
+            self._change = None
+            self._changing = True
+            change()
+
+    def _stand_still(
+        self, action_id: ActionId, action: ResizeTrainer, plan: TrainerPlan, stall_s: float
+    ) -> None:
+        start_t = self._clock.now
+
+        def done() -> None:
+            self._plan, self._has = plan, (action.train_layout, action.node_gpus)
+            if not action.lent and not self._has_loans:
+                self._num_lost = len(self._accumulated)
+                self._kept_groups.clear()
+            self._changing, self._has_loans = False, bool(action.lent)
+            self._send_if_free()
+            held, self._held = self._held, []
+            for begin in held:
+                begin()
+            now_s = to_seconds(self._clock.now)
+            self._emit(
+                ev.TrainerResized(
+                    action_id, action.train_layout, action.node_gpus, to_seconds(start_t), now_s
+                )
+            )
+
+        self._clock.call_later(to_ticks(stall_s), done)

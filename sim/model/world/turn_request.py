@@ -1,0 +1,78 @@
+"""One turn on an engine, and the events that tell how it ended."""
+
+from operator import truediv
+from typing import Any, Final
+
+from libra.core import events as ev
+from libra.core.ids import ActionId, FailureKind, NextStep, ReplicaId, WeightVersion
+from sim.model.clock import TICKS_PER_S, to_seconds
+from sim.model.engine.base import Request
+from sim.model.world.episodes import Episode
+
+_TOOL: Final = NextStep.TOOL
+_END: Final = NextStep.END
+
+
+class TurnRequest(Request):
+    """A request that knows which turn it is. Set after construction: an own constructor costs a call a turn."""
+
+    __slots__ = ("action_id", "episode", "is_limited", "replica_id", "turn")
+
+    action_id: ActionId
+    episode: Episode
+    is_limited: bool
+    replica_id: ReplicaId
+    turn: int
+
+
+def finished_event(request: TurnRequest) -> ev.TurnFinished:
+    """The turn has all its tokens."""
+    episode, turn = request.episode, request.turn
+    episode.num_generated = 0
+    columns = episode.columns
+    version_first: Any = request.version_first  # `WeightVersion(...)` is a call
+    version_last: Any = request.version_last
+    return ev.TurnFinished(
+        request.action_id,
+        episode.trajectory_id,
+        turn,
+        request.replica_id,
+        request.prompt_tokens,
+        request.output_tokens,
+        request.cached_tokens,
+        request.recomputed_tokens,
+        request.num_preemptions,
+        version_first,
+        version_last,
+        request.version_token_sum,
+        truediv(request.submitted_t, TICKS_PER_S),  # `to_seconds`, at half its cost
+        truediv(request.started_t, TICKS_PER_S),
+        truediv(request.first_token_t, TICKS_PER_S),
+        truediv(request.end_t, TICKS_PER_S),
+        _END if turn + 1 == episode.num_turns else _TOOL,
+        columns.tool_names[columns.tool[episode.row + turn]],
+    )
+
+
+def failed_event(request: TurnRequest, kind: FailureKind) -> ev.TurnFailed:
+    """The turn ended early; what it has generated stays in the episode's context."""
+    request.episode.num_generated += request.num_emitted
+    return ev.TurnFailed(
+        request.action_id,
+        request.episode.trajectory_id,
+        request.turn,
+        request.replica_id,
+        kind,
+        request.prompt_tokens,
+        request.num_emitted,
+        max(0, request.cached_tokens),
+        request.recomputed_tokens,
+        request.num_preemptions,
+        WeightVersion(request.version_first),
+        WeightVersion(request.version_last),
+        request.version_token_sum,
+        to_seconds(request.submitted_t),
+        to_seconds(request.end_t),
+        to_seconds(request.started_t) if request.num_emitted else -1.0,
+        to_seconds(min(request.first_token_t, request.end_t)) if request.num_emitted else -1.0,
+    )

@@ -1,0 +1,281 @@
+"""Names what limits a run, and a setting to try, by fixed rules on its metrics. The largest cause wins.
+
+`sim.results._explaining.hints` then simulates the suggestion. A metric that a record lacks is nan, so a rule that
+needs it does not apply.
+"""
+
+import json
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from math import nan
+from typing import Any, Final, TypeAlias
+
+from libra.config.schema import DEFAULT_KINDS
+from libra.record.figures import TP_DEGREES
+from libra.record.reader import Run
+from sim.results._explaining.conditions import setting
+
+LARGE_SHARE: Final = 0.2
+"""An overhead counts from this share on."""
+BUSY_SHARE: Final = 0.7
+"""A resource or limit that is used to this share is saturated."""
+
+_TAIL_SHARE: Final = 0.1
+"""The last tenth of the trajectories is a tail if it takes more than this share of the time."""
+_LONG: Final = 1.25
+"""A trajectory is long from this multiple of the median on."""
+
+REAL_SYNC_MODE: Final = "executor.weight_sync.mode"
+_DISK_SHARE: Final = 0.1
+"""A sync through the disk counts from this share of a step on, because one setting removes it."""
+
+_ROLLOUT: Final = "heterogeneous_rollout"
+_ADMISSION: Final = "policies.admission.kind"
+_KEEP: Final = f"{_ROLLOUT}.engine.keep_prefix_cache_on_load"
+_CAP: Final = "max_concurrent_rollouts"
+_STALENESS: Final = "max_head_offpolicyness"
+_PLANNER: Final = "global_resource_planner"
+
+
+@dataclass(frozen=True, slots=True)
+class Bottleneck:
+    """`settings` maps key paths to values, as `set=` takes them; `advice` stands in where no one value is obvious.
+
+    alternatives: settings to simulate if `settings` gains nothing. simulated: the outcome, once they are simulated.
+    untried: the words for a suggestion without an outcome.
+    """
+
+    kind: str
+    cause: str
+    settings: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    advice: str = ""
+    alternatives: tuple[Mapping[str, Any], ...] = ()
+    simulated: str = ""
+    untried: str = "not simulated"
+
+    def __str__(self) -> str:
+        sets = " and ".join(f"{key}={_shown(value)}" for key, value in self.settings.items())
+        if sets:
+            return f"{self.cause}; try {sets} ({self.simulated and 'simulated: '}{self.simulated or self.untried})"
+        tried = f"{self.simulated}; " if self.simulated else ""
+        return f"{self.cause}; {tried}" + (
+            f"consider {self.advice} ({self.untried})" if self.advice else _SEARCH
+        )
+
+
+_Cause: TypeAlias = tuple[float, Bottleneck]
+"""A candidate, after the share of the cluster's GPU time that it takes or holds up."""
+_SEARCH: Final = "`libra search` tries other setups"
+
+
+def _shown(value: Any) -> str:
+    return value if isinstance(value, str) else json.dumps(value)
+
+
+def find_bottleneck(metrics: Mapping[str, float], run: Run) -> Bottleneck | None:
+    """`metrics` may be means over seeds; `run` gives the configuration. None for a record without one."""
+    if _ROLLOUT not in run.config:
+        return None
+    known = defaultdict(lambda: nan, metrics)
+    causes = [*_overheads(known, run), *_stage(known, run)]
+    return max(causes, key=lambda each: each[0])[1] if causes else None
+
+
+def _percent(share: float) -> str:
+    return f"{100 * share:.0f} %"
+
+
+def _stage(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
+    """Training or rollout, whichever holds the other up."""
+    if not setting(run, "train_gpus"):
+        lost = max(0.0, metrics["gpu_rollout_wait_share"], metrics["gpu_recompute_share"])
+        yield lost, _rollout(metrics, run, "Rollout is slow")
+        return
+    assigned = 1 - max(0.0, metrics["gpu_idle_share"])
+    busy, waiting = metrics["train_busy_share"], _of_step(metrics, "step_rollout_wait_s")
+    # New weights that are still on their way hold up the next rollouts, but that is the sync's doing.
+    waited = waiting - max(0.0, _sync_share(metrics) - _of_step(metrics, "step_publish_s"))
+    takes_turns = setting(run, "colocate") or not setting(run, _STALENESS, 0)
+    if busy >= (min(waited, BUSY_SHARE) if takes_turns else BUSY_SHARE):
+        yield assigned * busy, _trainer(busy, run)
+    elif waiting == waiting:
+        lead = "Rollout takes" if setting(run, "colocate") else "The trainer waits for rollouts"
+        yield assigned * waited, _rollout(metrics, run, f"{lead} {_percent(waiting)} of the time")
+
+
+def _of_step(metrics: Mapping[str, float], name: str) -> float:
+    return metrics[name] / metrics["step_s"] if metrics["step_s"] else nan
+
+
+def _sync_share(metrics: Mapping[str, float]) -> float:
+    """The share of a step in which a sync is in progress and the trainer does not compute meanwhile."""
+    idle = _of_step(metrics, "step_publish_s") + _of_step(metrics, "step_rollout_wait_s")
+    return min(_of_step(metrics, "sync_s"), idle)
+
+
+def _overheads(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
+    unassigned, sync, moving = (metrics[f"gpu_{part}_share"] for part in ("idle", "sync", "transition"))
+    if unassigned >= LARGE_SHARE:
+        cause = f"{_percent(unassigned)} of the GPU time belongs to neither the trainer nor a live replica"
+        yield unassigned, Bottleneck("unassigned", cause, advice=f"more replicas in {_ROLLOUT}.instances")
+    interval = 2 * setting(run, "sync_interval", 1)
+    may_wait = not setting(run, "colocate") and interval <= setting(run, _STALENESS, 0) + 1
+    less_often = ({"sync_interval": interval},) if may_wait else ()
+    share = max(sync + moving, _sync_share(metrics) * (1 - unassigned))
+    is_slow_disk = setting(run, "cost.sync.mode") == "disk" and _of_step(metrics, "sync_s") >= _DISK_SHARE
+    if is_slow_disk and not moving > sync:
+        key = REAL_SYNC_MODE if setting(run, "trainer.implementation") == "libra" else "cost.sync.mode"
+        cause = f"Weight sync through the disk takes {metrics['sync_s']:,.1f} s a version"
+        yield share, Bottleneck("sync", cause, {key: "direct"}, alternatives=less_often)
+    elif share >= LARGE_SHARE:
+        cause = f"Weight sync and transitions take {_percent(share)} of the GPU time, with the waits for them"
+        if moving > sync and not setting(run, "colocate"):
+            yield share, _transitions(metrics, run, cause)
+        elif may_wait:
+            yield share, Bottleneck("sync", cause, {"sync_interval": interval})
+        else:
+            yield share, Bottleneck("sync", cause, advice="a larger batch_size, which syncs less often")
+
+
+def _transitions(metrics: Mapping[str, float], run: Run, cause: str) -> Bottleneck:
+    """Name a setting that had a say in the changes: no gain is asked of a forced plan, and loans have their own."""
+    if setting(run, f"{_PLANNER}.force_runtime_reconfigure"):
+        advice = "more total_steps to spread the forced change over"
+        return Bottleneck("transitions", cause, {f"{_PLANNER}.force_runtime_reconfigure": False}, advice)
+    if setting(run, f"{_PLANNER}.enabled") and metrics["num_plan_changes"] != 0:
+        advice = f"a higher {_PLANNER}.min_gain_ratio"
+    elif not setting(run, f"{_PLANNER}.elastic_hybrid_planning_enabled"):
+        advice = "more total_steps, or finding out why replicas restarted"
+    elif setting(run, f"{_PLANNER}.elastic_hybrid_rule") == "published":
+        return Bottleneck("transitions", cause, {f"{_PLANNER}.elastic_hybrid_rule": "paying"})
+    else:
+        advice = f"a higher {_PLANNER}.elastic_hybrid_min_gain_ratio"
+    return Bottleneck("transitions", cause, advice=advice)
+
+
+def _trainer(busy: float, run: Run) -> Bottleneck:
+    cause = f"Training is the limit: the trainer computes {_percent(busy)} of the time"
+    recompute = (
+        {}
+        if setting(run, "trainer.recompute") in ("selective", "none")
+        else {"trainer.recompute": "selective"}
+    )
+    if setting(run, "colocate"):
+        return Bottleneck("trainer", cause, recompute, "more GPUs")
+    if not setting(run, f"{_PLANNER}.enabled"):
+        return Bottleneck("trainer", cause, {f"{_PLANNER}.enabled": True}, "more train_gpus")
+    if not setting(run, f"{_PLANNER}.elastic_hybrid_planning_enabled"):
+        return Bottleneck("trainer", cause, {f"{_PLANNER}.elastic_hybrid_planning_enabled": True})
+    return Bottleneck("trainer", cause, recompute, "more GPUs")
+
+
+def _rollout(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck:
+    """Why trajectories do not finish sooner. `lead` begins the sentence."""
+    generation = metrics["gpu_generation_share"] or nan
+    recompute, prefill = (metrics[f"gpu_{part}_share"] / generation for part in ("recompute", "prefill"))
+    # Replicas also idle while a trainer works, which is no fault of the rollouts.
+    idle = metrics["rollout_idle_share"] - max(0.0, metrics["train_busy_share"])
+    if recompute >= LARGE_SHARE and not idle > recompute * metrics["rollout_busy_share"]:
+        return _recompute(
+            metrics, run, f"{lead} because {_percent(recompute)} of generation recomputes context"
+        )
+    cap, batch = setting(run, _CAP, 0), metrics["decode_batch_mean"]
+    window = min(setting(run, _STALENESS, 0) + 1, metrics["num_train_steps"]) * setting(run, "batch_size", 0)
+    at_cap = metrics["in_flight_mean"] >= BUSY_SHARE * cap
+    is_full = batch >= 0.5 * setting(run, f"{_ROLLOUT}.engine.max_num_seqs", nan) or prefill >= 0.5
+    if is_full and metrics["rollout_busy_share"] >= BUSY_SHARE:
+        cause = f"the engines are saturated ({batch:.0f} sequences a step, {_percent(prefill)} prefill)"
+        return Bottleneck("engines", f"{lead} because {cause}", advice=f"more GPUs in {_ROLLOUT}.instances")
+    if at_cap and (not setting(run, "train_gpus") or cap < window):
+        room = " while the engines have room" * (
+            batch == batch and not is_full
+        )  # A real run has no batch size.
+        cause = f"{lead} {'because' if room else 'while'} admission holds it at {cap:,} trajectories{room}"
+        return Bottleneck("concurrency", cause, {_CAP: 2 * cap})
+    if found := _imbalance(metrics, run, lead):
+        return found
+    if setting(run, "workload.kind") == "requests":
+        cause = f"The engines keep up with the arrivals (busy {_percent(metrics['rollout_busy_share'])} of the time)"
+        return Bottleneck(
+            "arrivals", cause, {"workload.rate_scale": 2 * setting(run, "workload.rate_scale", 1)}
+        )
+    return _tail(metrics, run, lead, at_cap)
+
+
+def _recompute(metrics: Mapping[str, float], run: Run, cause: str) -> Bottleneck:
+    if not setting(run, f"{_ROLLOUT}.engine.enable_prefix_caching", True):
+        return Bottleneck("recompute", cause, {f"{_ROLLOUT}.engine.enable_prefix_caching": True})
+    if metrics["migration_recomputed_tokens"] > 0.5 * (
+        metrics["lost_prefix_tokens"] + metrics["recomputed_tokens"]
+    ):
+        copies = {f"{_ROLLOUT}.engine.kv_transfer": "copy"}
+        return Bottleneck(
+            "migration", f"{cause} after changes of replica", copies, "a router that migrates less"
+        )
+    is_default = setting(run, _ADMISSION, DEFAULT_KINDS["admission"]) == DEFAULT_KINDS["admission"]
+    relief: dict[str, Any] = {_CAP: max(1, int(min(setting(run, _CAP, 1), metrics["in_flight_mean"]) / 2))}
+    if is_default and metrics["num_turns"] >= 2 * metrics["num_finished"]:
+        relief = {_ADMISSION: "kv_aware"}
+    keep = {} if setting(run, "colocate") or setting(run, _KEEP) else {_KEEP: True}
+    # A weight load preempts each turn in flight once, so only further preemptions show a full cache.
+    by_loads = metrics["num_train_steps"] * metrics["in_flight_mean"] if keep else 0
+    if metrics["num_preemptions"] > by_loads or not setting(run, "train_gpus"):
+        return Bottleneck("kv_cache", f"{cause} that the KV cache could not keep", relief)
+    cause += " that was evicted or flushed by weight loads"
+    return Bottleneck("recompute", cause, keep, f"a lower {_CAP}", (relief,) if keep else ())
+
+
+def _imbalance(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck | None:
+    busy = [(tp, share) for tp in TP_DEGREES if (share := metrics[f"rollout_busy_share_tp{tp}"]) >= 0]
+    key = f"{_ROLLOUT}.scheduling"
+    if (
+        len(busy) < 2
+        or busy[0][1] - busy[-1][1] < 0.1
+        or setting(run, f"{key}.scheduler_type") == "cmlfq_cost"
+    ):
+        return None
+    (small, high), (large, low) = busy[0], busy[-1]
+    cause = (
+        f"the load is uneven (TP {small} is busy {_percent(high)} of the time, TP {large} {_percent(low)})"
+    )
+    return Bottleneck("imbalance", f"{lead} because {cause}", {key: {"scheduler_type": "cmlfq_cost"}})
+
+
+def _tail(metrics: Mapping[str, float], run: Run, lead: str, at_cap: bool) -> Bottleneck:
+    idle, batch = metrics["rollout_idle_share"], metrics["decode_batch_mean"]
+    use = f"replicas are idle {_percent(idle)} of the time"
+    if idle < 0.5 and batch == batch:
+        use = f"engines decode only {batch:.0f} sequence{'s' if batch >= 1.5 else ''} a step"
+    has_tail = _has_tail(metrics, run)
+
+    def because(reason: str) -> str:
+        return f"{lead} because {reason} ({use})" if has_tail else f"{lead} ({use})"
+
+    if not setting(run, "train_gpus"):
+        advice = (
+            "shorter tool calls or more trajectories"
+            if idle >= 0.5
+            else f"a larger tp in {_ROLLOUT}.instances"
+        )
+        return Bottleneck("tail", because("the longest trajectories finish alone"), advice=advice)
+    staleness = setting(run, _STALENESS, 0)
+    if staleness + 1 >= metrics["num_train_steps"]:  # the bound held nothing back
+        cause = because("the run is as long as its longest trajectories")
+        return Bottleneck("tail", cause, advice=f"a larger tp in {_ROLLOUT}.instances, or more total_steps")
+    settings = {_STALENESS: staleness + 1}
+    if at_cap:
+        settings[_CAP] = max(setting(run, _CAP), (staleness + 2) * setting(run, "batch_size"))
+    return Bottleneck("staleness", because("long trajectories hold up the staleness window"), settings)
+
+
+def _has_tail(metrics: Mapping[str, float], run: Run) -> bool:
+    """Whether the record shows that a few trajectories finish late, and that some are longer than most."""
+    if not metrics["step_tail_share" if setting(run, "train_gpus") else "tail_share"] > _TAIL_SHARE:
+        return False
+    if run.manifest.get("level") != "full":
+        return True
+    finished = run.trajectories.dropna(subset="finished_s")
+    return any(
+        finished[name].max() >= _LONG * finished[name].median() for name in ("output_tokens", "num_turns")
+    )

@@ -1,0 +1,117 @@
+"""Explains results: where the GPU time went, which metrics moved with a verdict, and what limits each arm."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from math import isfinite, nan
+from typing import TYPE_CHECKING, Final, Protocol
+
+from libra.record.figures import TP_DEGREES
+from libra.record.reader import Run
+from libra.results._gpu_time import GPU_PARTS as GPU_PARTS
+from libra.results._gpu_time import gpu_seconds as gpu_seconds
+from libra.results._gpu_time import gpu_time_frame as gpu_time_frame
+from libra.results._gpu_time import gpu_time_unit as gpu_time_unit
+from libra.results._gpu_time import run_metrics as run_metrics
+from sim.results._explaining.bottleneck import Bottleneck, find_bottleneck
+from sim.results._explaining.hints import checked
+from sim.results.labels import label, number
+from sim.results.stats import DECIDED, PairedDifference
+
+if TYPE_CHECKING:  # It loads pandas, which a run's summary does not need.
+    from libra.record.frames import Frame
+
+_MOVERS: Final[dict[str, str | None]] = {
+    **dict.fromkeys(("step_rollout_wait_s", "step_train_s", "step_publish_s", "step_resize_s"), "step_s"),
+    "queue_mean_s": "turn_latency_p95_s",
+    "turn_latency_p95_s": "turn_latency_p95_s",
+    **dict.fromkeys(f"rollout_busy_share_tp{tp}" for tp in TP_DEGREES),
+    **dict.fromkeys(("prefix_hit_rate", "gpu_recompute_share", "gpu_transition_share", "gpu_lent_share")),
+    **dict.fromkeys(("gpu_trainer_wait_share", "gpu_rollout_wait_share", "wasted_share")),
+}
+"""Metrics that can explain a verdict, each with the whole that its change is weighed against; None for a share."""
+_NUM_MOVERS: Final = 3
+_LEAST_MOVE: Final = 0.01
+
+
+class Sweep(Protocol):
+    """What is needed of `sim.results.sweep.SweepResult`."""
+
+    @property
+    def metrics(self) -> list[str]: ...
+    def differences(self, metric: str | None = None) -> list[PairedDifference]: ...
+
+
+def gpu_time_rows(frame: Frame) -> list[list[str]]:
+    """A `gpu_time_frame` as a table with a column per arm, the head first. Two arms also get their difference."""
+    if frame.empty:
+        return []
+    unit, unit_s = gpu_time_unit(frame)
+    totals = frame.sum(axis=1)
+    head = [cell for name in frame.index for cell in (name, "%")]
+    rows = [[unit, *head, *(["difference"] if len(frame) == 2 else [])]]
+    for part, seconds in frame.assign(total=totals).items():
+        cells: list[str] = []
+        for value, total in zip(seconds, totals, strict=True):
+            cells += [f"{value / unit_s:,.1f}", f"{100 * value / total:.0f}"]
+        change = [f"{(seconds.iloc[1] - seconds.iloc[0]) / unit_s:+z,.1f}"] if len(frame) == 2 else []
+        rows.append([str(part), *cells, *change])
+    return rows
+
+
+def mean_bottleneck(runs: Sequence[Run], *, simulate: bool = True) -> Bottleneck | None:
+    """The bottleneck of one experiment, from the means over its seeds. Its hint is simulated on the first seed."""
+    if not runs:
+        return None
+    found = find_bottleneck(_means([run_metrics(run) for run in runs]), runs[0])
+    if found and runs[0].manifest.get("world") == "executor":
+        return replace(found, untried="untested")
+    return checked(found, runs[0]) if found and simulate else found
+
+
+def _means(summaries: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    """Each metric's mean over the summaries that know it; those that none knows are left out."""
+    known: dict[str, list[float]] = {}
+    for summary in summaries:
+        for name, value in summary.items():
+            if value == value:
+                known.setdefault(name, []).append(value)
+    return {name: sum(values) / len(values) for name, values in known.items()}
+
+
+def featured(sweep: Sweep) -> PairedDifference | None:
+    """The comparison to explain: the largest win, else the largest decided difference, else the largest one."""
+    rows = [
+        row for row in sweep.differences() if row.num_pairs and row.verdict not in ("equal", "unequal work")
+    ]
+
+    def weight(row: PairedDifference) -> tuple[bool, bool, float]:
+        size = row.relative_percent if isfinite(row.relative_percent) else row.difference
+        return row.verdict == "better", row.verdict in DECIDED, abs(size)
+
+    return max(rows, key=weight, default=None)
+
+
+def movers(sweep: Sweep, row: PairedDifference) -> str:
+    """The other metrics that moved most in a decided comparison, each with an interval that excludes 0."""
+    if row.verdict not in DECIDED:
+        return ""
+    position, known = [other.points for other in sweep.differences()].index(row.points), sweep.metrics
+    found: list[tuple[float, PairedDifference]] = []
+    for metric, whole in _MOVERS.items():
+        if metric == row.metric or metric not in known or (whole and whole not in known):
+            continue
+        moved = sweep.differences(metric)[position]
+        scale = sweep.differences(whole)[position].baseline_mean if whole else 1.0
+        size = abs(moved.difference) / scale if scale else nan
+        if moved.verdict in DECIDED and size >= _LEAST_MOVE:
+            found.append((size, moved))
+    found.sort(key=lambda pair: -pair[0])
+    return "; ".join(_from_to(moved) for _, moved in found[:_NUM_MOVERS])
+
+
+def _from_to(row: PairedDifference) -> str:
+    shown = label(row.metric)
+    before, after = (number(value * shown.scale) for value in (row.baseline_mean, row.mean))
+    return f"{shown.name} from {before} to {after} {shown.unit}".rstrip()

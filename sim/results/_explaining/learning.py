@@ -1,0 +1,105 @@
+"""What a real run has learnt, as sentences and a table. The terminal and the report show the same ones."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from libra.record.derived._agent_calls import describe_agent_calls
+from libra.record.derived._evaluations import OTHER_CURVES, last_curve
+from libra.record.derived._learning import (
+    CUT_OFF_REMEDY,
+    REWARD,
+    Row,
+    duration,
+    has_fixed_lengths,
+    is_cut_off,
+    metrics_of,
+)
+from libra.record.derived._left_out import describe_left_out
+from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
+from libra.record.reader import Run
+from sim.results._explaining.conditions import setting, setup_line
+from sim.results._explaining.explanation import mean_bottleneck
+from sim.results._explaining.summary import run_warnings, wrapped
+from sim.results.text import columns_of_text
+
+_PRINTED_STEPS: Final = 6
+
+
+@dataclass(frozen=True, slots=True)
+class Learning:
+    """The rows of `steps.jsonl` and `eval.jsonl`, which cover all attempts. run: the last attempt."""
+
+    steps: list[Row]
+    evaluations: list[Row]
+    run: Run
+
+    @classmethod
+    def read(cls, directory: Path, run: Run) -> "Learning | None":
+        """Return None unless the folder is that of a real run with a step or an evaluation."""
+        found = cls([*read_curve(directory / STEPS_FILE)], [*read_curve(directory / EVAL_FILE)], run)
+        return found if found.steps or found.evaluations else None
+
+    def statements(self) -> dict[str, str]:
+        """Return the first and last rewards and the run's progress, by name."""
+        curve = last_curve(self.evaluations)
+        found = {"training reward": _ends(self.steps), "evaluation reward": _ends(curve)}
+        if len(curve) < len(self.evaluations):
+            found["evaluation reward"] += OTHER_CURVES
+        if self.evaluations and (baseline := self.evaluations[-1].get("baseline_reward")) is not None:
+            found["evaluation reward"] += f"; ignoring the question earns {baseline:.3f}"
+        done, total = self.steps[-1]["version"] if self.steps else 0, setting(self.run, "total_steps", 0)
+        found["progress"] = f"{done:,} of {total:,} steps"
+        if (step_s := self.run.summary.get("step_s", 0.0)) > 0:
+            found["progress"] += f" at {duration(step_s)} a step"
+            found["progress"] += f"; the rest takes about {duration((total - done) * step_s)}" * (
+                done < total
+            )
+        return {name: text for name, text in found.items() if text}
+
+    def notes(self) -> list[str]:
+        """Return sentences on what the rewards leave out, on an agent's calls, and on what changed at a resume."""
+        sentences = (describe_left_out(self.steps, self.evaluations), describe_agent_calls(self.steps))
+        notes = self.run.manifest.get("notes", [])
+        changes = [f"At a resume, {note}" for note in notes if " changed " in note and " after step " in note]
+        return [each for each in (*sentences, *changes) if each]
+
+    def warnings(self) -> list[str]:
+        """Return what kept the run from learning."""
+        found: list[str] = []
+        of_all = f"of {len(self.steps):,} steps"
+        if (count := sum(map(is_cut_off, self.steps))) and not has_fixed_lengths(self.run.config):
+            found.append(f"every answer was cut off in {count:,} {of_all}; {CUT_OFF_REMEDY}")
+        count = sum((row.get("figures") or {}).get("num_tokens") == 0 for row in self.steps)
+        if 2 * count > len(self.steps):
+            found.append(
+                f"{count:,} {of_all} had no token to train on, as when a group's rewards are all equal"
+            )
+        return found
+
+    def table(self, most_steps: int) -> list[list[str]]:
+        """Return a head and a row for each step; of more than `most_steps`, evenly spaced ones."""
+        last, count = len(self.steps) - 1, min(most_steps, len(self.steps))
+        shown = [self.steps[round(i * last / max(1, count - 1))] for i in range(count)]
+        metrics = metrics_of(self.steps)
+        rows = [[f"{row['version']}", *(metric.text(row) for metric in metrics)] for row in shown]
+        return [["step", *(metric.name for metric in metrics)], *rows]
+
+    def text(self, name: str) -> str:
+        """Return the report for a terminal. Its table has a row for each metric, so that many parts fit."""
+        manifest = self.run.manifest
+        lines = [f"{name}: {setup_line([self.run])}; ended {manifest.get('exit_reason')}"]
+        lines = wrapped([*lines, *(f"{key}: {text}" for key, text in self.statements().items())])
+        if self.steps:
+            lines += ["", *columns_of_text(list(zip(*self.table(_PRINTED_STEPS), strict=True)), left=1), ""]
+        notes = [f"warning: {line}" for line in (*self.warnings(), *run_warnings(self.run))]
+        killed = [note for note in manifest.get("notes", []) if "was killed" in note]
+        notes += [f"note: {line}" for line in (*killed, *self.notes())]
+        notes += [f"bottleneck: {found}"] if (found := mean_bottleneck([self.run])) else []
+        return "\n".join([*lines, *wrapped(notes)])
+
+
+def _ends(rows: Sequence[Row]) -> str:
+    ends = dict.fromkeys(f"{REWARD.text(row)} at step {row['version']}" for row in (*rows[:1], *rows[-1:]))
+    return ", ".join(ends)

@@ -1,0 +1,87 @@
+"""The lines that the terminal shows under a result's numbers. Nothing here loads matplotlib."""
+
+import textwrap
+from collections.abc import Iterable
+
+from libra.record._data_text import describe_data
+from libra.record.figures import METRICS
+from libra.record.reader import Run
+from sim.results._explaining.conditions import costs_line, setting, setup_line
+from sim.results._explaining.explanation import mean_bottleneck
+from sim.results._explaining.unused import unused_settings
+from sim.results.labels import number
+from sim.results.text import MAX_WIDTH
+from sim.results.work import Work, work_warnings
+
+_TRAINING_METRICS = (
+    "makespan_s",
+    "step_s",
+    "step_train_s",
+    "trained_tokens_per_s",
+    "train_busy_share",
+    "staleness_mean",
+)
+_ROLLOUT_METRICS = (
+    "makespan_s",
+    "output_tokens_per_s",
+    "turn_latency_p95_s",
+    "ttft_p95_s",
+    "prefix_hit_rate",
+)
+
+
+def conclusion_lines(run: Run, *, hint: bool = True) -> list[str]:
+    """How long the run takes and what limits it. hint: also a setting that helps, which takes further simulations."""
+    summary, training = run.summary, bool(setting(run, "train_gpus"))
+    work = f"{number(summary['num_finished'])} trajectories"
+    if training:
+        work = f"{number(summary['num_train_steps'])} train steps"
+    seconds = summary["makespan_s"]
+    hours = f" ({number(seconds / 3600)} h)" if seconds >= 3600 else ""
+    lines = [f"{work} take {number(seconds)} s{hours} and {number(summary['gpu_time_s'] / 3600)} GPU-hours"]
+    if training and summary["num_train_steps"]:
+        lines[0] += f", with {setting(run, 'cost.sync.mode')} weight sync".replace("none weight", "no weight")
+    lines.append(f"setup: {setup_line([run])}")
+    if found := mean_bottleneck([run], simulate=hint):
+        lines.append(f"bottleneck: {found if hint else found.cause}")
+    return lines + _data_lines(run)
+
+
+def _data_lines(run: Run) -> list[str]:
+    """What the run trained on, against what its workload offered; nothing without a trainer."""
+    return [f"training data: {text}"] if (text := describe_data([run.summary])) else []
+
+
+def main_metric_lines(run: Run) -> list[str]:
+    """The few of `metric_lines` that every reader wants."""
+    names = _TRAINING_METRICS if setting(run, "train_gpus") else _ROLLOUT_METRICS
+    return [line for line in metric_lines(run) if line.split()[0] in names]
+
+
+def metric_lines(run: Run) -> list[str]:
+    """Name, value and unit of every metric that applies to the run."""
+    lines: list[str] = []
+    for name, value in run.summary.items():
+        if value == value:
+            text = f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.4g}"
+            unit = METRICS[name].unit if name in METRICS else "1"
+            lines.append(f"{name:32s} {text:>16s} {'' if unit == '1' else unit}".rstrip())
+    return lines
+
+
+def closing_lines(run: Run) -> list[str]:
+    """The run's training data, the source of its costs, and its bottleneck."""
+    bottleneck = mean_bottleneck([run])
+    lines = (*_data_lines(run), costs_line([run]), bottleneck and f"bottleneck: {bottleneck}")
+    return [line for line in lines if line]
+
+
+def run_warnings(run: Run) -> list[str]:
+    """The work that the run left undone, its settings that never acted, and the model's limits that it ignored."""
+    return [*work_warnings([Work.of(run)]), *unused_settings([run]), *run.manifest.get("warnings", [])]
+
+
+def wrapped(paragraphs: Iterable[str]) -> list[str]:
+    """Lines that fit the terminal; keys and paths stay whole, and empty paragraphs are left out."""
+    wrapper = textwrap.TextWrapper(MAX_WIDTH, subsequent_indent="  ", break_on_hyphens=False)
+    return [line for paragraph in paragraphs for line in wrapper.wrap(paragraph)]

@@ -1,0 +1,45 @@
+"""Names the settings that were switched on and never acted, since such a run is the run without them."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from math import isnan, nan
+from typing import Final
+
+from libra.record.reader import Run
+from sim.results._explaining.conditions import setting
+
+NEVER_ACTED: Final = "never acted"
+_OUTCOME: Final = ("makespan_s", "gpu_time_s", "output_tokens", "ttft_mean_s", "turn_latency_p95_s", "step_s")
+_DROPS: Final = ("num_dropped",)
+_EFFECTS: Final = (
+    ("policies.training.on_stale", "drop", _DROPS, "no group became too stale"),
+    ("policies.training.dynamic_sampling", True, _DROPS, "no group had equal rewards"),
+    ("policies.admission.surplus", "drop", _DROPS, "no group was surplus"),
+    (
+        "heterogeneous_rollout.engine.kv_transfer",
+        "copy",
+        ("num_kv_migrations", "num_failed_migrations"),
+        "the router copied no KV cache",
+    ),
+    ("global_resource_planner.elastic_hybrid_planning_enabled", True, ("gpu_lent_share",), "no GPU was lent"),
+)
+"""A key, its value, the metrics that stay 0 unless it acts, and what that means."""
+
+
+def unused_settings(runs: Sequence[Run]) -> Iterator[str]:
+    """Yield a line for each setting of one experiment that acted on none of its seeds."""
+    for key, value, metrics, meaning in _EFFECTS:
+        if setting(runs[0], key) == value and all(
+            run.summary.get(name) == 0 for run in runs for name in metrics
+        ):
+            yield f"{key}: {str(value).lower()} {NEVER_ACTED}, because {meaning}"
+
+
+def same_outcome(first: Mapping[str, float], second: Mapping[str, float]) -> bool:
+    """Return whether two runs took exactly the same time for the same work."""
+    return all(first.get(name) == second.get(name) for name in _OUTCOME if not isnan(first.get(name, nan)))
+
+
+def stored_warnings(runs: Sequence[Run]) -> list[str]:
+    """Return the warnings of the first seed, but not of a policy that acted on another."""
+    stored = [run.manifest.get("warnings", []) for run in runs]
+    return [line for line in stored[0] if NEVER_ACTED not in line or all(line in each for each in stored)]

@@ -1,0 +1,39 @@
+"""Figures from the record's tables; see the modules. They return matplotlib figures and touch no global state."""
+
+import sys
+
+from libra.results._plots import fonts as fonts  # released as modules of this package
+from libra.results._plots import gantt as gantt
+from libra.results._plots import gpu_time as gpu_time
+from libra.results._plots import latency as latency
+from libra.results._plots import pools as pools
+from libra.results._plots import style as style
+from libra.results._plots.gantt import plot_gantt
+from libra.results._plots.gpu_time import plot_gpu_time
+from libra.results._plots.latency import plot_latency_cdf, turn_latencies
+from libra.results._plots.pools import plot_pools
+from libra.results._plots.style import colours_of, png_bytes, svg_bytes
+from libra.results._plots.utilisation import NO_LOADS, outages, plot_utilisation, utilisation, weight_loads
+from sim.results.plots.differences import plot_differences
+from sim.results.plots.throughput import plot_bars
+
+# Otherwise an import of the module by its old path would replace the function of the same name.
+sys.modules["sim.plots.utilisation"] = sys.modules[utilisation.__module__]
+
+__all__ = [
+    "NO_LOADS",
+    "colours_of",
+    "outages",
+    "plot_bars",
+    "plot_differences",
+    "plot_gantt",
+    "plot_gpu_time",
+    "plot_latency_cdf",
+    "plot_pools",
+    "plot_utilisation",
+    "png_bytes",
+    "svg_bytes",
+    "turn_latencies",
+    "utilisation",
+    "weight_loads",
+]

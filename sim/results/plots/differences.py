@@ -1,0 +1,67 @@
+"""Plots each arm's paired difference from the baseline: its mean, its interval and its seeds."""
+
+from collections.abc import Sequence
+from math import isfinite
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from libra.results._plots.fonts import legible
+from libra.results._plots.style import MUTED, empty, label_rows, note, place, styled
+from sim.results.stats import DECIDED, Floats, PairedDifference, direction
+
+
+@styled
+def plot_differences(
+    rows: Sequence[PairedDifference],
+    seeds: Sequence[Floats],
+    colours: Sequence[str],
+    name: str,
+    *,
+    unit: str = "",
+    scale: float = 1.0,
+    ax: Axes | None = None,
+    remarks: Sequence[str] = (),
+) -> Figure:
+    """One line for each of `rows`, with the differences of its pairs in `seeds` and its colour.
+
+    Differences are in % of the baseline's mean. If a baseline is 0, they are in `unit`, after `scale`.
+    remarks: for each row, a second line under its verdict.
+    """
+    shown = [
+        each
+        for each in zip(rows, seeds, colours, remarks or [""] * len(rows), strict=True)
+        if each[0].num_pairs
+    ]
+    figure, ax = place(ax, 9.0, 1.15 + (0.46 if any(remarks) else 0.36) * max(1, len(shown)))
+    if not shown:
+        empty(ax, "no arm shares a finished seed with a baseline")
+        return figure
+    relative = all(isfinite(row.relative_percent) for row, *_ in shown)
+    unit = "%" if relative else unit
+    for at, (row, pairs, colour, remark) in enumerate(shown):
+        factor = 100.0 / abs(row.baseline_mean) if relative else scale
+        bounds = (row.low_percent, row.high_percent) if relative else (row.low * scale, row.high * scale)
+        mean, decided = row.difference * factor, row.verdict in DECIDED
+        ax.plot(bounds, [at, at], color=colour, linewidth=3.0, solid_capstyle="butt")
+        ax.plot(pairs * factor, np.full(len(pairs), at + 0.24), ".", color=colour, markersize=4, alpha=0.7)
+        ax.plot(mean, at, "o", color=colour, markersize=8, markerfacecolor=colour if decided else "white")
+        text = f"{mean:+.1f} {unit}" if relative else f"{mean:+.3g} {unit}"
+        text += f", {row.verdict}" if row.method != "none" or row.caveat else ""
+        text += f"\n{remark}" if remark else ""
+        style = {"fontweight": "bold"} if decided else {"color": MUTED}
+        ax.text(1.02, at, text, transform=ax.get_yaxis_transform(), va="center", fontdict=style)
+    baselines = list(dict.fromkeys(row.baseline_point for row, *_ in shown))
+    label_rows(ax, range(len(shown)), [", ".join([row.point, *row.others.values()]) for row, *_ in shown])
+    ax.set_ylim(len(shown) - 0.4, -0.6)
+    ax.axvline(0.0, color="black", linewidth=0.9, zorder=1)
+    ax.grid(axis="x")
+    better = direction(shown[0][0].metric)
+    axis_label = f"difference in {name}{f' [{unit}]' if unit else ''}"
+    ax.set_xlabel(axis_label if better == "neutral" else f"{axis_label}; {better} is better")
+    is_name = len(baselines) == 1 and len(baselines[0]) <= 20 and any(map(str.isalpha, baselines[0]))
+    against = baselines[0] if is_name else "the baseline"
+    ax.set_title(legible(f"Against {against}"))
+    note(ax, "circle: mean, line: 95 % interval, dot: one seed")
+    return figure

@@ -1,0 +1,44 @@
+"""The section that opens a real run's report: rewards, warnings, curves and samples."""
+
+from pathlib import Path
+from typing import Final
+
+from libra.record.derived._learning import KL
+from libra.results._plots.style import svg_bytes
+from sim.results._explaining.conditions import setting
+from sim.results._explaining.learning import Learning
+from sim.results.plots.learning import _plot_panel, _plotted
+from sim.results.report import page
+from sim.results.report._samples import sample_rollouts
+from sim.results.text import markup
+
+_MOST_STEPS: Final = 200
+_PANEL_PX: Final = 360
+
+
+def learning_section(learning: Learning, directory: Path) -> str:
+    """Return the HTML. Each curve is an image of its own, so that a phone can stack them."""
+    steps, evaluations = learning.steps, learning.evaluations
+    metrics = _plotted(steps, evaluations)
+    panels = "".join(
+        page.image(svg_bytes(_plot_panel(metric, steps, evaluations)), metric.title, _PANEL_PX)
+        for metric in metrics
+    )
+    notes = ["The curves cover all attempts."]
+    if any(metric.source == "reward_parts" for metric in metrics):
+        notes.append("The parts of the training reward are shown before their weights.")
+    notes += ["Bars are one standard error over the evaluation's tasks."] * bool(evaluations)
+    if KL not in metrics and not setting(learning.run, "executor.trainer.grpo.kl_coef"):
+        notes.append("KL is measured only if executor.trainer.grpo.kl_coef is above 0.")
+    head, *rows = learning.table(_MOST_STEPS)
+    title = "Table of steps" + f" ({len(rows):,} of {len(steps):,})" * (len(rows) < len(steps))
+    return page.section(
+        "Learning",
+        page.statements({name.capitalize(): f"{text}." for name, text in learning.statements().items()}),
+        page.warnings(learning.warnings()),
+        f'<div class="panels">{panels}</div>',
+        page.notes([" ".join([*notes, *(f"{each}." for each in learning.notes())])]),
+        f'<p class="note">{page.links(["figures/learning.svg", "figures/learning.png"])}</p>',
+        page.details(title, page.scroll(markup(head, rows))) if rows else "",
+        sample_rollouts(directory),
+    )

@@ -1,0 +1,127 @@
+"""Chooses and draws the figures of a report."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Literal, TypeAlias
+
+from matplotlib.figure import Figure
+
+from libra.results._plots.steps import plot_steps
+from sim.results import RunResult, SweepResult
+from sim.results._explaining.explanation import featured
+from sim.results._explaining.learning import Learning
+from sim.results.plots.learning import plot_learning
+from sim.results.regret import regret_rows
+from sim.runner.endings import FINISHED
+
+MAX_CDF_FIGURES: Final = 4
+MAX_GPU_TIME_BARS: Final = 24
+
+Place: TypeAlias = Literal["differences", "gpu_time", "timelines", "figures", "regret", "learning"]
+_GPU_TIME: Final = (
+    "Every GPU counts for the whole run, so a shorter bar is a run that ended sooner. An engine step counts as "
+    "decode however small its batch; prefill and recompute are what they add to it."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Picture:
+    """A figure, its file name without ending, and the section of the page that shows it."""
+
+    name: str
+    caption: str
+    figure: Figure
+    place: Place = "figures"
+
+
+def run_pictures(run: RunResult, directory: Path) -> Iterator[Picture]:
+    """`directory` is the folder that was named, which for a real run holds the learning curves."""
+    if learning := Learning.read(directory, run.record):
+        yield Picture(
+            "learning", "Learning curves.", plot_learning(learning.steps, learning.evaluations), "learning"
+        )
+    if not run.gpu_time().empty:
+        yield Picture("gpu_time", _GPU_TIME, run.plot_gpu_time(), "gpu_time")
+    if run.is_full and len(run.turns):
+        yield from _timelines([("", "", run)])
+        yield Picture("latency_cdf", "Turn latency by TP size, and its tail.", run.plot_latency_cdf())
+
+
+def sweep_pictures(sweep: SweepResult) -> Iterator[Picture]:
+    """All figures that the sweep's finished cells allow."""
+    row = featured(sweep)
+    if any(each.num_pairs for each in sweep.differences()):
+        caption = "Each arm against the baseline on the same seeds. An open circle has no verdict."
+        yield Picture("differences", caption, sweep.plot_differences(), "differences")
+    few = len(list(sweep.file.points())) <= MAX_GPU_TIME_BARS
+    points = None if few else row.points if row else [{}]
+    if not sweep.gpu_time(points).empty:
+        yield Picture("gpu_time", f"Means over seeds. {_GPU_TIME}", sweep.plot_gpu_time(points), "gpu_time")
+    yield from _timelines(shown_cells(sweep))
+    if sweep.frame["status"].eq("finished").any():
+        yield Picture(
+            "throughput",
+            "The sweep's metric by arm. These intervals are not paired: two that overlap can still differ on "
+            "every seed.",
+            sweep.plot_throughput(),
+        )
+    if regret_rows(sweep):
+        caption = "Makespan: the bound that no policy undercuts, the oracle where the sweep has it, and the policies."
+        yield Picture("regret", caption, sweep.plot_regret(), "regret")
+    if sweep.representative() is None:
+        return
+    for number, others in enumerate(sweep.places()[:MAX_CDF_FIGURES]):
+        place = ", ".join(f"{axis}: {name}" for axis, name in others.items())
+        yield Picture(
+            f"latency_cdf_{number}" if number else "latency_cdf",
+            f"Turn latency by {sweep.axis or 'sweep'}, all seeds together{f', {place}' if place else ''}.",
+            sweep.plot_latency_cdf(**others),
+        )
+
+
+def shown_cells(sweep: SweepResult) -> list[tuple[str, str, RunResult]]:
+    """Suffix of the file names, caption and run: both arms of the featured comparison on one seed, if possible."""
+    if row := featured(sweep):
+        base, arm = ({run.manifest["seed"]: run for run in sweep.runs(point)} for point in row.points)
+        for seed in sweep.file.seeds:
+            pair = [runs[seed] for runs in (base, arm) if seed in runs]
+            if len(pair) == 2 and all(
+                run.is_full and run.manifest["exit_reason"] in FINISHED for run in pair
+            ):
+                role = "Winner" if row.verdict == "better" else "Compared arm"
+                return [
+                    ("", f"Baseline, {pair[0].cell}. ", pair[0]),
+                    ("_arm", f"{role}, {pair[1].cell}. ", pair[1]),
+                ]
+    shown = sweep.representative()
+    return [("", f"Cell {shown.cell}. ", shown)] if shown else []
+
+
+def _timelines(cells: list[tuple[str, str, RunResult]]) -> Iterator[Picture]:
+    """Each kind of timeline for every cell in turn; several cells share one time axis."""
+    cells = [cell for cell in cells if len(cell[2].turns)]
+    window_s = (0.0, max(run.record.end_s for _, _, run in cells)) if len(cells) > 1 else None
+    if cells:
+        steps = plot_steps({which.rstrip(". ") or "Steps": run.stragglers for _, which, run in cells})
+        caption = "Each step's batch over time. The straggler finished last; its length is on the right."
+        yield Picture("steps", caption, steps, "timelines")
+    for suffix, which, run in cells:
+        caption = "Turns by replica; a gap in a lane is a tool call, a bar's colour the trajectory's age."
+        yield Picture(f"gantt{suffix}", which + caption, run.plot_gantt(window_s=window_s), "timelines")
+    for suffix, which, run in cells:
+        caption = "Use of the GPUs of each TP size over time, and turns running and waiting there."
+        yield Picture(
+            f"utilisation{suffix}", which + caption, _until(run.plot_utilisation(), window_s), "timelines"
+        )
+    for suffix, which, run in cells:
+        if len(run.record.pools) > 1:
+            caption = "Who has the GPUs, as that changed."
+            yield Picture(f"pools{suffix}", which + caption, _until(run.plot_pools(), window_s), "timelines")
+
+
+def _until(figure: Figure, window_s: tuple[float, float] | None) -> Figure:
+    if window_s is not None:
+        for ax in figure.axes:
+            ax.set_xlim(*window_s)
+    return figure

@@ -1,0 +1,1 @@
+"""Builds, runs and records one simulation. Start reading at `sim.runner.simulation`."""

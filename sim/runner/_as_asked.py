@@ -1,0 +1,115 @@
+"""Check a finished run against its experiment, and say where something else was simulated than was asked for."""
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+import numpy as np
+
+from libra.config.resolve import Resolved
+from libra.config.unchecked import origin_at
+from libra.core.ids import EndReason, Place, Supply
+from libra.core.step import Step
+from libra.core.views import ClusterView
+from libra.workloads._groups import size_range
+from libra.workloads._shared_prefixes import SharedPrefixes
+from libra.workloads.opening import trace_of
+from libra.workloads.recorded import RecordedSource
+from libra.workloads.synthetic import SyntheticSource
+from libra.workloads.table import Chunk, WorkloadSource
+from sim.runner.assembly import both
+
+_MOST: Final = 0.9
+"""A run and its drift agree if each covers this share of the other."""
+
+
+class RunCheck:
+    """Notes what a workload delivers to a run, and afterwards compares the two with the experiment.
+
+    keeps_prefixes: collect what `prefixes` needs to write the run's file of shared prefixes.
+    """
+
+    def __init__(self, resolved: Resolved, source: WorkloadSource, *, keeps_prefixes: bool) -> None:
+        self.prefixes = SharedPrefixes()
+        self._resolved, self._trace = resolved, trace_of(source)
+        self._keeps_prefixes = keeps_prefixes and not isinstance(self._trace, SyntheticSource)
+        self._group_sizes: set[int] = set()
+        self._num_groups = 0
+        self._sizes = None
+        if resolved.experiment.cost.fitted_sizes:
+            from sim.runner._fitted_sizes import SizeWatch
+
+            self._sizes = SizeWatch(resolved.experiment)
+
+    def observing(self, record: Callable[[Step], None]) -> Callable[[Step], None]:
+        """Return a function that records a step, and notes its sizes if the costs were fitted to a run."""
+        return both(record, self._sizes.on_step if self._sizes else None)
+
+    def note(self, chunk: Chunk) -> None:
+        """Note the workload's next chunk."""
+        self._group_sizes.update(chunk.group_size.tolist())
+        self._num_groups += len(set(chunk.group_id.tolist()))
+        if self._keeps_prefixes:
+            self.prefixes.add(chunk)
+
+    def explained(self, problem: str) -> str:
+        """Return why a run did not finish, after the groups that may be the cause."""
+        groups = self._groups() if problem and self._resolved.experiment.training else ()
+        return "; ".join([*groups, problem])
+
+    def differences(self, reason: EndReason, view: ClusterView, batches: Sequence[int]) -> list[str]:
+        """Return a warning for each difference. batches: the trajectories of each train step."""
+        found = [*self._batches(view, batches), *self._groups(), *self._prefixes()]
+        found += self._sizes.warnings() if self._sizes else []
+        if reason in (EndReason.COMPLETED, EndReason.STEPS_DONE):  # any other end is reported as unfinished
+            found += [*self._drift(view, len(batches)), *self._time_span(view)]
+        return found
+
+    def _batches(self, view: ClusterView, batches: Sequence[int]) -> Iterator[str]:
+        experiment = self._resolved.experiment
+        others = [size for size in batches if size != experiment.batch_size]
+        if not others:
+            return
+        if self._group_sizes != {experiment.n_samples}:
+            cause = "a step takes batch_size / n_samples groups of any size"
+        elif view.source_exhausted and others == [batches[-1]] and not view.count(Place.DROPPED):
+            cause = "the prompts ran out"
+        else:
+            cause = "trajectories were dropped, or the training policy chose so"
+        yield (
+            f"{len(others):,} of {len(batches):,} steps trained on {size_range(np.array(others))} trajectories, not "
+            f"on batch_size={experiment.batch_size:,}, because {cause}"
+        )
+
+    def _groups(self) -> Iterator[str]:
+        experiment = self._resolved.experiment
+        is_asked = experiment.training or origin_at(self._resolved.document, "n_samples") != "default"
+        if is_asked and self._group_sizes - {experiment.n_samples}:
+            sizes = size_range(np.array(list(self._group_sizes)))
+            yield f"n_samples is {experiment.n_samples}, but the workload was played in its own groups of {sizes}"
+
+    def _prefixes(self) -> Iterator[str]:
+        if isinstance(self._trace, RecordedSource) and self._trace.lost_prefixes:
+            yield self._trace.lost_prefixes
+
+    def _drift(self, view: ClusterView, num_steps: int) -> Iterator[str]:
+        experiment = self._resolved.experiment
+        if not isinstance(self._trace, SyntheticSource) or not (span := self._trace.drift_groups):
+            return
+        used = self._num_groups
+        if experiment.training:
+            used = min(
+                used, num_steps * experiment.batch_size // experiment.n_samples + view.num_groups_discarded
+            )
+        fix = f"set the drift's over_groups to {used} to span the run"
+        if used < _MOST * span:
+            yield f"the run used {used:,} groups and so saw only {used / span:.0%} of its drift; {fix}"
+        elif span < _MOST * used:
+            yield f"the drift ended after {span:,} of the {used:,} groups that the run used; {fix}"
+
+    def _time_span(self, view: ClusterView) -> Iterator[str]:
+        if self._trace.supply is Supply.PUSH and not view.source_exhausted:
+            count = sum(map(view.count, Place))
+            yield (
+                f"the last train step ended the run after {count:,} arrivals, before the end of the trace; raise "
+                "total_steps to play all of it"
+            )

@@ -1,0 +1,122 @@
+"""Warns of a prediction outside the sizes that the fit of its costs saw.
+
+A fit keeps the range of each size. A prediction is judged by its mean.
+"""
+
+from array import array
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, TypeAlias
+
+import numpy as np
+
+from libra.config.resolve import Resolved
+from libra.config.schema import ExperimentConfig
+from libra.core import events as ev
+from libra.core.step import Step
+from libra.planner.evaluation import NUM_STEPS
+from libra.planner.history import TrajectorySizes
+from libra.planner.plan import Plan
+from sim.runner.evaluation.steps import StepSimulator
+
+OUTSIDE: Final = "the costs were fitted to"
+"""How each warning begins."""
+_MARGIN: Final = 1.25
+"""A mean may lie outside the range by this ratio."""
+_STEPS_PER_VERSION: Final = 2
+"""A short simulation makes this many steps for each weight version that can be in flight."""
+TURN: Final = ("replica_id", "started_s", "finished_s", "prompt_tokens", "output_tokens")
+
+Sizes: TypeAlias = dict[str, tuple[Any, Any]]
+"""The values of each size, and their weights."""
+
+
+class SizeWatch:
+    """Collects the same sizes from a simulation as it runs, which may keep no tables.
+
+    share: of each batch that is simulated, on as large a share of the replicas.
+    """
+
+    def __init__(self, experiment: ExperimentConfig, share: float = 1.0) -> None:
+        self._experiment, self._share = experiment, share
+        self._turns, self._steps = array("d"), array("d")
+        self._degrees: set[int] = set()
+
+    def on_step(self, step: Step) -> None:
+        """Note one step of the controller."""
+        match event := step.event:
+            case ev.TurnFinished():
+                self._turns.extend([*(getattr(event, name) for name in TURN), True])
+            case ev.TurnFailed() if event.started_s >= 0:
+                self._turns.extend((event.replica_id, event.started_s, event.failed_s, 0, 0, False))
+            case ev.TrainStepFinished():
+                self._steps.extend((event.num_trajectories / self._share, event.num_tokens / self._share))
+            case ev.ReplicaReady():
+                self._degrees.add(event.tp)
+            case _:
+                pass
+
+    def warnings(self) -> list[str]:
+        """Return what the simulation had that the run behind its costs did not."""
+        cost, speculation = self._experiment.cost, self._experiment.heterogeneous_rollout.engine.speculation
+        turns, steps = np.reshape(self._turns, (-1, len(TURN) + 1)), np.reshape(self._steps, (-1, 2))
+        found = outside(
+            cost.fitted_sizes,
+            sizes_from(turns, steps, speculation.enabled * speculation.num_speculative_tokens),
+        )
+        if others := sorted(self._degrees - cost.rollout.step_time_factors.keys()):
+            found.append(
+                f"{OUTSIDE} a run without engines of TP {', '.join(map(str, others))}, which keep their "
+                "uncalibrated times; calibrate on a run that has them"
+            )
+        return found
+
+
+def plan_warnings(
+    resolved: Resolved, plan: Plan, sizes: TrajectorySizes, settings: Mapping[str, Any] | None = None
+) -> list[str]:
+    """Return the warnings for a prediction that simulates no turns, by simulating a few steps of its plan.
+
+    settings: as for `StepSimulator`. Nothing is simulated unless the costs were fitted to a run.
+    """
+    experiment = resolved.experiment
+    if not experiment.cost.fitted_sizes:
+        return []
+    watch = SizeWatch(experiment)
+    num_steps = min(
+        experiment.total_steps, _STEPS_PER_VERSION * (experiment.max_head_offpolicyness + 1), NUM_STEPS
+    )
+    StepSimulator(resolved, settings)._simulate(plan, sizes, num_steps, watch.on_step)
+    return watch.warnings()
+
+
+def outside(seen: Mapping[str, Sequence[float]], sizes: Sizes) -> list[str]:
+    """Return one warning that names every size outside its range, or none."""
+    parts: list[str] = []
+    for name, (values, weights) in sizes.items():
+        least, most = seen.get(name, (0, np.inf))
+        if not least / _MARGIN <= (mean := np.average(values, weights=weights)) <= most * _MARGIN:
+            span = f"{least:,.0f}" if least == most else f"{least:,.0f} to {most:,.0f}"
+            parts.append(f"{name.replace('_', ' ')} {mean:,.0f} (fitted: {span})")
+    if not parts:
+        return []
+    return [
+        f"{OUTSIDE} other sizes, so times are extrapolated: {', '.join(parts)}; fit to a run more like this one"
+    ]
+
+
+def sizes_from(turns: Any, steps: Any, draft_tokens: int) -> Sizes:
+    """turns: rows of `TURN` and whether the turn finished. steps: rows of trajectories and tokens."""
+    replica_id, started_s, ended_s, prompt_tokens, output_tokens, is_finished = turns.T
+    changes = np.repeat([1, -1], len(turns))
+    times = np.concatenate([started_s, ended_s])
+    order = np.lexsort((times, np.tile(replica_id, 2)))
+    running = np.cumsum(changes[order])[:-1]  # back at 0 after each replica's last turn
+    sizes = {
+        "trajectories_per_step": (steps[:, 0], np.ones(len(steps))),
+        "tokens_per_step": (steps[:, 1], np.ones(len(steps))),
+        "prompt_tokens": (prompt_tokens, is_finished),
+        "output_tokens": (output_tokens, is_finished),
+        "sequences_per_engine": (running, np.where(running > 0, np.diff(times[order]), 0.0)),
+        "draft_tokens": (np.array([draft_tokens]), np.ones(1)),
+    }
+    return {name: (values, weights) for name, (values, weights) in sizes.items() if weights.any()}

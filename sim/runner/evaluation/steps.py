@@ -1,0 +1,84 @@
+"""How long a train step takes under a plan, by simulating a few: the planner's `Evaluator`.
+
+What is simulated is the experiment itself, with its policies, costs and settings, on the plan's GPUs and with
+trajectories like those of the history. All plans get the same ones, so what differs is the plan's doing. Faults are
+left out: a replica that is lost under one plan and not under another would decide between them.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from math import inf
+from typing import Any, Final
+
+from libra.config.document import apply_overrides
+from libra.config.planning import plan_settings
+from libra.config.resolve import Resolved, resolve
+from libra.core.events import TrainStepFinished
+from libra.core.step import Step
+from libra.planner.history import TrajectorySizes
+from libra.planner.plan import Plan
+from sim.model.cluster import build_world
+from sim.runner.assembly import make_driver
+from sim.runner.evaluation.drawn import DrawnSource
+
+FILLING: Final = 1 / 3
+"""Share of the steps that fill the pipeline, and are not counted."""
+
+_MOST_DRAWN: Final = 16
+"""Trajectories that there are, for each that the steps train on. Where so many are given up that these do not do, as
+where none fits the engines, the steps do not come to their end."""
+
+_SETTINGS: Final[dict[str, Any]] = {
+    "global_resource_planner": {},  # the plan stays as it is, and nothing is lent
+    "policies.planning": {},
+    "sim.faults": {},
+    "sim.max_sim_s": 1e9,  # a limit of the run, not of this
+}
+
+
+class StepSimulator:
+    """See the module, and `libra.planner.evaluation.Evaluator`.
+
+    resolved: with the block `sim`. settings: of the experiment, by dotted path, in place of what it says.
+    """
+
+    def __init__(self, resolved: Resolved, settings: Mapping[str, Any] | None = None) -> None:
+        self._resolved = resolved
+        self._settings = {**(settings or {}), **_SETTINGS}
+
+    def __call__(self, plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int) -> tuple[float, ...]:
+        """See `Evaluator`."""
+        return tuple([self._step_s(plan, sizes, num_steps) for plan in plans])
+
+    def _step_s(self, plan: Plan, sizes: TrajectorySizes, num_steps: int) -> float:
+        ends_s = [0.0]
+
+        def note(step: Step) -> None:
+            if type(step.event) is TrainStepFinished:
+                ends_s.append(step.now_s)
+
+        self._simulate(plan, sizes, num_steps, note)
+        if len(ends_s) <= num_steps:
+            return inf
+        first = int(FILLING * num_steps)
+        return (ends_s[-1] - ends_s[first]) / (num_steps - first)
+
+    def _simulate(
+        self, plan: Plan, sizes: TrajectorySizes, num_steps: int, record: Callable[[Step], None]
+    ) -> None:
+        resolved = self._under(plan, num_steps)
+        experiment = resolved.experiment
+        workload = DrawnSource(
+            sizes,
+            seed=experiment.seed,
+            n_samples=experiment.n_samples,
+            least=_MOST_DRAWN * num_steps * experiment.batch_size,
+        )
+        make_driver(resolved, build_world(resolved, workload=workload), record).run()
+
+    def _under(self, plan: Plan, num_steps: int) -> Resolved:
+        """The experiment with this plan, for so many steps."""
+        document = self._resolved.document.copy()
+        settings = {**self._settings, **plan_settings(plan), "total_steps": num_steps}
+        apply_overrides(document, settings, "simulated plan")
+        blocks: dict[str, type[Any]] = {name: type(block) for name, block in self._resolved.private.items()}
+        return resolve(document, blocks)

@@ -1,0 +1,227 @@
+"""One simulated run: from a resolved experiment to a run directory.
+
+`simulate` is all that a sweep's worker, the command line and a notebook call; `sim.model.cluster` builds the world
+that it plays in.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Protocol
+
+from libra import compiled
+from libra.causal.history import CompletedTrajectory
+from libra.config.job._concurrency import concurrency_warnings
+from libra.config.job._fast_rollouts import rollout_warnings
+from libra.config.job._margins import error_of
+from libra.config.job._unpriced import unpriced_warnings
+from libra.config.job.priced_model import model_warnings
+from libra.config.planning import with_initial_plan
+from libra.config.policies._pickling import store
+from libra.config.resolve import Resolved
+from libra.core.ids import EndReason
+from libra.core.invariants import InvariantViolation
+from libra.core.step import Step
+from libra.cost.model_config import context_warnings
+from libra.errors import PolicyError, UserError
+from libra.record.derived.replicas import ReplicaUsage
+from libra.record.evidence import GIVEN_FILE, RunEvidence
+from libra.record.manifest import HostInfo, RunInfo, package_versions
+from libra.record.writer import Level, RunWriter
+from libra.workloads._shared_prefixes import PREFIXES_FILE
+from libra.workloads.opening import NamingSource, workload_files
+from sim.model.bounds import makespan_bounds, most_at_once
+from sim.model.clock import to_seconds
+from sim.model.cluster import build_world
+from sim.model.driver import SimDriver, World
+from sim.model.world.engines import SimEngines
+from sim.runner._as_asked import RunCheck
+from sim.runner.assembly import both, evidence_of, make_driver, warm_evidence
+from sim.runner.endings import ending_problem
+from sim.runner.evaluation.steps import StepSimulator
+from sim.runner.inputs._defaults import Demand, input_notes, sync_warnings
+from sim.runner.locks import only_writer
+from sim.runner.provenance import Provenance
+
+
+class Watcher(Protocol):
+    """Gets a run's driver before it starts, and then each step."""
+
+    def begin(self, driver: SimDriver) -> None: ...
+    def on_step(self, step: Step) -> None: ...
+
+
+def simulate(
+    resolved: Resolved,
+    directory: Path,
+    *,
+    world: World | None = None,
+    level: Level = "full",
+    provenance: Provenance | None = None,
+    on_progress: Callable[[float], None] | None = None,
+    host: Callable[[], HostInfo] = HostInfo,
+    overwrite: bool = False,
+    keep_stalled: bool = True,
+    on_problem: Callable[[str], None] | None = None,
+    on_note: Callable[[str], None] = lambda note: None,
+    evidence: Sequence[CompletedTrajectory] | None = None,
+    watch: Watcher | None = None,
+) -> tuple[EndReason, dict[str, float]]:
+    """Run the experiment and write `directory`. Returns why it ended and its summary figures.
+
+    `world`: in place of the one that the experiment describes (`build_world`).
+    Raises BusyError while another process makes the directory, UserError for what a person can mend, and PolicyError
+    or InvariantViolation for a policy that fails. `keep_stalled` keeps the record of a run that fails, stalls or
+    drops everything; otherwise nothing stays, and the last two raise UserError. `on_problem` hears why a kept run is
+    unfinished (`sim.runner.endings`); one that was cut off at `sim.max_sim_s` is always kept. `on_note` hears what
+    else a person should know. evidence: for policies that ask, in place of the experiment's; then none is written
+    either.
+    """
+    known = provenance or Provenance()
+    if world is None:
+        evaluate = StepSimulator(resolved)
+        resolved = with_initial_plan(resolved, evaluate)
+        world = build_world(resolved, evaluate=evaluate)
+    experiment, limit_s = resolved.experiment, resolved.private["sim"].max_sim_s
+    info = _run_info(resolved, known)
+    notes = [f"workload: {note}" for note in input_notes(resolved, world.workload)]
+    warm = warm_evidence(resolved) if evidence is None else evidence
+    with (
+        only_writer(directory),
+        RunWriter(directory, level, training=experiment.training, overwrite=overwrite) as writer,
+        evidence_of(resolved, writer.folder if evidence is None else None, on_note, warm) as learnt,
+    ):
+        check = RunCheck(resolved, world.workload, keeps_prefixes=level == "full")
+        source = NamingSource(world.workload, writer.add_source_ids, check.note, writer.add_offered_tokens)
+        world = replace(world, workload=source)
+        _add_inputs(writer, resolved, learnt, level, on_note)
+        demand = Demand(experiment, world.workload.supply, lambda: driver.view)
+        record = both(both(check.observing(writer.append), demand.observer), watch.on_step if watch else None)
+        driver = make_driver(resolved, world, record, on_progress, learnt)
+        if watch is not None:
+            watch.begin(driver)
+        try:
+            reason = driver.run()
+        except (PolicyError, InvariantViolation) as error:
+            if keep_stalled and not writer.is_empty:
+                learnt.close()
+                writer.close(
+                    info(EndReason.FAILED, [*notes, str(error)], demand.most()), _host(host, resolved)
+                )
+                error.args = (f"{error}; what happened is in {directory}",)
+            raise
+        problem = ending_problem(reason, driver.view, training=experiment.training, max_sim_s=limit_s)
+        problem = check.explained(problem)
+        if problem and not keep_stalled and reason is not EndReason.TIME_LIMIT:
+            raise UserError(problem)
+        if problem and on_problem is not None:
+            on_problem(problem)
+        learnt.close()
+        ended = info(reason, [*notes, *learnt.notes], demand.most())
+        figures = _close(resolved, writer, driver, check, ended, _host(host, resolved))
+    for note in notes:
+        on_note(note)
+    return reason, figures
+
+
+def _add_inputs(
+    writer: RunWriter, resolved: Resolved, learnt: RunEvidence, level: Level, on_note: Callable[[str], None]
+) -> None:
+    """Store what a replay needs besides the tables."""
+    if learnt.given:
+        writer.add_file(GIVEN_FILE, learnt.content())
+    if level == "full":
+        for note in store((chosen.entry for chosen in resolved.policies.values()), writer.folder):
+            on_note(note)
+
+
+def _host(host: Callable[[], HostInfo], resolved: Resolved) -> HostInfo:
+    return replace(host(), workload_folder=_workload_folder(resolved))
+
+
+def _close(
+    resolved: Resolved, writer: RunWriter, driver: SimDriver, check: RunCheck, ended: RunInfo, host: HostInfo
+) -> dict[str, float]:
+    replicas = most_at_once((each.plan, each.present) for each in driver.engines.replicas.values())
+    done = driver.done()
+    bounds = makespan_bounds(driver.work.work(), replicas, done)
+    differences = check.differences(ended.exit_reason, driver.view, [size for size, _ in done.steps])
+    if prefixes := check.prefixes.content():
+        writer.add_file(PREFIXES_FILE, prefixes)
+    return writer.close(
+        replace(ended, warnings=(*ended.warnings, *differences, *_idle(resolved, driver))),
+        host,
+        _usage(driver.engines),
+        bounds,
+    )
+
+
+def _idle(resolved: Resolved, driver: SimDriver) -> list[str]:
+    """Return a warning for each policy that says that it never acted."""
+    return [
+        f"{chosen.entry.kind} never acted, because {reason}"
+        for chosen, policy in zip(resolved.policies.values(), driver.controller.policies, strict=False)
+        if (reason := getattr(policy, "idle_because", ""))
+    ]
+
+
+def priced_by(resolved: Resolved) -> str:
+    """Where the step times of each TP degree come from, in one line for the manifest."""
+    costs = resolved.experiment.rollout_costs()
+    return "; ".join(f"tp {tp}: {cost.source}" for tp, cost in sorted(costs.items()))
+
+
+def cost_methods(resolved: Resolved) -> dict[str, str]:
+    """Whether the step times of each TP degree are measured, from a table or analytic."""
+    return {str(tp): cost.method for tp, cost in sorted(resolved.experiment.rollout_costs().items())}
+
+
+def _run_info(resolved: Resolved, known: Provenance) -> Callable[[EndReason, Sequence[str], int], RunInfo]:
+    tree, hashes, packages = resolved.tree(), resolved.policy_hashes(), package_versions()
+    experiment = resolved.experiment
+    longest = experiment.heterogeneous_rollout.max_model_len
+    beyond_context = context_warnings(experiment.model_arch_config, longest) + model_warnings(experiment)
+    beyond_context += rollout_warnings(resolved)
+
+    def info(reason: EndReason, notes: Sequence[str], wanted: int) -> RunInfo:
+        defaults = (*concurrency_warnings(resolved, wanted), *sync_warnings(resolved))
+        return RunInfo(
+            world="sim",
+            config=tree,
+            seed=resolved.experiment.seed,
+            exit_reason=reason,
+            commit=known.commit,
+            dirty=known.dirty,
+            policies=hashes,
+            packages=packages,
+            code_hash=known.code_hash,
+            compiled=compiled.in_use,
+            notes=tuple(notes),
+            warnings=(*beyond_context, *unpriced_warnings(resolved.document), *defaults),
+            cell=known.cell,
+            calibration_id=known.calibration_id or priced_by(resolved),
+            cost_methods={} if known.calibration_id else cost_methods(resolved),
+            cost_error=None if known.calibration_id else error_of(experiment),
+        )
+
+    return info
+
+
+def _workload_folder(resolved: Resolved) -> str:
+    """Where a replay that needs the workload finds its files; empty where there are none."""
+    files = workload_files(resolved.experiment.workload, base_dir=resolved.workload_folder)
+    return str(resolved.workload_folder.resolve()) if files else ""
+
+
+def _usage(engines: SimEngines) -> dict[int, ReplicaUsage]:
+    usage: dict[int, ReplicaUsage] = {}
+    for replica_id, replica in engines.replicas.items():
+        counters = [engine.counters for _, _, engine in replica.totals]
+        usage[replica_id] = ReplicaUsage(
+            busy_s=to_seconds(sum(c.busy_t for c in counters)),
+            paused_s=to_seconds(sum(c.paused_t for c in counters)),
+            num_steps=sum(c.num_steps for c in counters),
+            up_s=sum(gone_s - ready_s for ready_s, gone_s, _ in replica.totals),
+            prefill_s=to_seconds(sum(c.prefill_t for c in counters)),
+        )
+    return usage

@@ -1,0 +1,337 @@
+"""Finds the fastest setup of an experiment, confirms it on fresh seeds, and writes it."""
+
+import json
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from numbers import Integral
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+import pandas as pd
+from tqdm import tqdm
+
+from libra import atomic
+from libra.config.document import Document
+from libra.config.job._concurrency import concurrency_warnings, staleness_window
+from libra.config.job._margins import TOO_CLOSE, error_of, margin_percent
+from libra.config.job.planned_file import planned_experiment
+from libra.config.job.priced_model import model_warnings
+from libra.config.planning import configured_plan
+from libra.config.policies._pickling import move_to_files
+from libra.cost.serving.sources import rollout_costs
+from libra.errors import UserError
+from libra.record._data_text import describe_data
+from libra.record.directory import read_json
+from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
+from sim.results._explaining.conditions import describe_costs
+from sim.results._trained_data import DataDifference
+from sim.results._writing import write_whole
+from sim.results.text import columns_of_text
+from sim.runner._fitted_sizes import OUTSIDE
+from sim.runner.inputs._defaults import sync_warnings
+from sim.runner.inputs._starting_split import STARTING_SPLIT
+from sim.search._rollout_notes import rollout_notes
+from sim.search._same_data import SameData
+from sim.search.halving import DEFAULT_STEPS, Standings, fresh_seeds, rounds_of, search
+from sim.search.setups import SPECULATION, Setup, same_trajectories, untried_drafts
+from sim.search.space import Space
+from sim.search.trials import Measurement, Trial, opened_trials, throughput
+from sim.sweeps.execute import Backend
+from sim.sweeps.inputs import Inputs
+from sim.sweeps.opening import check_worlds
+
+BEST_FILE: Final = "best.yaml"
+RESULT_FILE: Final = "search.json"
+_HEADER: Final = "# Written by `python -m sim search`"
+_AS_GIVEN: Final = "as given"
+_SHOWN: Final = 8
+"""Setups in the printed ranking; `search.json` has all."""
+_NEGLIGIBLE_PERCENT: Final = 0.05
+"""A smaller difference prints as 0.0 %. Its interval can exclude zero, for seeds may not change a trace's run."""
+_MOST: Final = {"candidates": 10_000, "seeds": 1_000}
+
+
+@dataclass(frozen=True, slots=True)
+class SearchOptions:
+    """The options of the command, by their names."""
+
+    out: Path | None
+    candidates: int
+    steps: int | None
+    seeds: int
+    keep: Sequence[str]
+    static: bool
+    fp8: bool
+    fresh: bool
+    allow_code_change: bool
+    allow_other_data: bool
+
+
+class SearchResult:
+    """A finished search. winner: its setup in words. job: its experiment file, for `sim.run` or `executor.run`.
+
+    ranking: a row for each setup, the winner first, with its settings and the throughput of each round that it ran.
+    confirmation: the winner's throughput on fresh seeds, that of the experiment as given, and the `verdict`.
+    """
+
+    def __init__(self, directory: Path | str) -> None:
+        self.directory = Path(directory)
+        content = read_json(self.directory / RESULT_FILE)
+        self.job = self.directory / BEST_FILE
+        self.winner: str = content["ranking"][0]["setup"]
+        self.ranking = pd.DataFrame(content["ranking"]).set_index("setup")
+        self.confirmation: dict[str, Any] = content["confirmation"]
+
+    def __repr__(self) -> str:
+        return f"SearchResult({str(self.directory)!r})"
+
+
+def space_of(document: Document, args: SearchOptions) -> Space:
+    """Check the options, and return the setups that they leave to search. Raises UserError."""
+    document.tree.pop("sweep", None)
+    _check_numbers(args)
+    return Space(document, keep=args.keep, static=args.static, fp8=args.fp8)
+
+
+def run_search(
+    original: Document, space: Space, args: SearchOptions, backend: Callable[[Inputs], Backend]
+) -> SearchResult:
+    """Search, confirm, print and write. original: the experiment as it was given. Raises UserError."""
+    document, experiment = space.document, space.given.experiment
+    directory = args.out or Path("runs") / f"{experiment.name}-search"
+    _check_outputs(directory, Path(original.source))
+    num_steps = args.steps or min(experiment.total_steps, DEFAULT_STEPS)
+    rounds = rounds_of(args.candidates, num_steps, experiment.max_head_offpolicyness, experiment.seed)
+    seeds = fresh_seeds(rounds, args.seeds)
+    notes = _notes(space)  # every mistake shows before anything is written
+    space.first(1)
+    backend(Inputs.of([space.given]))
+    move_to_files(original.copy(), directory, by_hash=True)
+    for note in notes:
+        print(f"note: {note}", file=sys.stderr)
+    total = sum(each.num_setups * each.num_steps for each in rounds) + 2 * len(seeds) * num_steps
+    with (
+        tqdm(total=total, unit="step", smoothing=0.1, file=sys.stderr) as bar,
+        opened_trials(
+            directory / "trials",
+            document,
+            space.given,
+            backend,
+            fresh=args.fresh,
+            allow_code_change=args.allow_code_change,
+            on_trial=partial(_advance, bar),
+            warn=lambda warning: bar.write(f"warning: {warning}", file=sys.stderr),
+        ) as trials,
+    ):
+        as_given = _AS_GIVEN, same_trajectories(space.given)
+        same_data = SameData(trials, as_given, partial(_say_barred, bar))
+        standings = search(space, trials if args.allow_other_data else same_data, rounds)
+        winner = standings.ranking()[0]
+        arms = [as_given, (str(winner), space.settings(winner))]
+        found = trials.run([Trial(name, keys, num_steps, seed) for name, keys in arms for seed in seeds])
+        bar.total = bar.n  # a small space has fewer setups than the budget allows
+    given, best = found[: len(seeds)], found[len(seeds) :]
+    if error := next((each.error for each in best if each.error), ""):
+        raise UserError(f"the winner ({winner}) failed on a fresh seed: {error}")
+    print(*_ranking_lines(standings), "", sep="\n")
+    confirmation = _confirm(winner, given, best, num_steps, _margin_percent(space, winner))
+    _warn_of_fit({"as given": given[0], "the winner": best[0]})
+    confirmation |= _duration(best, experiment.total_steps, experiment.cluster.num_gpus)
+    _write(directory, original, space, standings, {"seeds": seeds, "num_steps": num_steps, **confirmation})
+    return SearchResult(directory)
+
+
+def _check_numbers(args: SearchOptions) -> None:
+    for name in ("candidates", "steps", "seeds"):
+        value = getattr(args, name)
+        if value is None:
+            continue
+        if not isinstance(value, Integral):
+            raise UserError(f"{name}={value!r:.40}: must be a whole number")
+        if value < 1:
+            raise UserError(f"--{name} {value}: must be at least 1")
+        if name in _MOST and int(value) > _MOST[name]:
+            raise UserError(f"--{name} {value}: must be at most {_MOST[name]:,}")
+
+
+def _check_outputs(directory: Path, experiment: Path) -> None:
+    """Refuse to replace the input, or a file that no search wrote."""
+    if directory.exists() and not directory.is_dir():
+        raise UserError(f"{directory}: is not a folder; give another --out")
+    if (directory / BEST_FILE).resolve() == experiment.resolve():
+        raise UserError(f"{experiment}: the search would replace its own input; give another --out")
+    for name, mark in ((BEST_FILE, _HEADER), (RESULT_FILE, '"ranking"')):
+        path = directory / name
+        if path.exists() and not (path.is_file() and mark.encode() in path.read_bytes()):
+            raise UserError(f"{path}: exists and was not written by a search; move it, or give another --out")
+
+
+def _notes(space: Space) -> list[str]:
+    """What the search and its comparison rest on. Raises UserError for a workload that cannot be played."""
+    given, experiment = space.given, space.given.experiment
+    notes = [f"workload: {note}" for note in check_worlds([given])]
+    if given.document.origin(("train_gpus",)) == STARTING_SPLIT:
+        notes.append(f"no split is given, so the winner is compared with {configured_plan(experiment)}")
+    defaults = (*concurrency_warnings(given, staleness_window(experiment)), *sync_warnings(given))
+    notes += [f"as given, {line}" for line in defaults]
+    notes += filter(None, [untried_drafts(given)])
+    notes += rollout_notes(given, may_speculate=SPECULATION in space.mechanisms)
+    return [*notes, *_mixed_sources(space), *model_warnings(experiment)]
+
+
+def _mixed_sources(space: Space) -> list[str]:
+    """A note if some TP sizes are calibrated and others are not, because each setup is priced by itself."""
+    experiment = space.given.experiment
+    degrees = sorted({plan.rollout_tp[0] for plan in (*space.splits, *space.colocations)})
+    priced = partial(
+        rollout_costs,
+        experiment.hardware_config,
+        experiment.model,
+        gpu_memory_utilization=experiment.heterogeneous_rollout.gpu_memory_utilization,
+        config=experiment.cost.rollout,
+    )
+    fitted = experiment.cost.rollout.step_time_factors if experiment.cost.fitted_sizes else {}
+    methods = {tp: "fitted to a run" if tp in fitted else priced([tp])[tp].method for tp in degrees}
+    if len(set(methods.values())) < 2:
+        return []
+    sources = ", ".join(f"TP {tp} {method}" for tp, method in methods.items())
+    return [
+        f"step times come from different sources ({sources}), which may decide between TP sizes; "
+        "global_resource_planner.allowed_rollout_tp limits the search"
+    ]
+
+
+def _advance(bar: Any, trial: Trial, error: str) -> None:
+    if error:
+        bar.write(f"failed: {trial.label}: {error}", file=sys.stderr)
+    bar.update(trial.num_steps)
+
+
+def _say_barred(bar: Any, trial: Trial, reason: str) -> None:
+    bar.write(f"left out: {trial.label}: {reason}", file=sys.stderr)
+
+
+def _ranking_lines(standings: Standings) -> list[str]:
+    rows = [["setup", "round 1", "round 2", "round 3"]]
+    for setup in standings.ranking()[:_SHOWN]:
+        rates = [f"{throughput([each]):,.0f}" for each in standings.measured[setup]]
+        rows.append([str(setup), *rates, *[""] * (3 - len(rates))])
+    title = f"trained tokens/s of the best of {len(standings.measured)} setups"
+    return [title, *columns_of_text(rows, left=1, max_cell=120)]
+
+
+def _margin_percent(space: Space, winner: Setup) -> float:
+    """The gain over the experiment as given that the error of the costs could account for."""
+    given, best = space.given, space.resolved(winner)
+    error = max((error_of(each.experiment) for each in (given, best)), key=lambda each: each["percent"])
+    return margin_percent((given.tree(), best.tree()), error)
+
+
+def _confirm(
+    winner: Setup,
+    given: Sequence[Measurement],
+    best: Sequence[Measurement],
+    num_steps: int,
+    margin: float = 0.0,
+) -> dict[str, Any]:
+    """Print how the winner compares with the experiment as given, and return that for the file."""
+    from sim.results.stats import difference_of_pairs  # loads scipy, which a refusal need not wait for
+
+    rates = np.array([throughput([each]) for each in best])
+    print(f"winner: {winner}")
+    done = int(min(each.metrics["num_train_steps"] for each in best))
+    steps = f"{done} of {num_steps}" if done < num_steps else num_steps
+    print(f"{rates.mean():,.0f} trained tokens/s over {steps} steps on {len(best)} fresh seeds")
+    if trained_on := describe_data([each.metrics for each in best]):
+        print(f"training data: {trained_on}")
+    if done < num_steps:
+        print(f"warning: the prompts ran out at step {done}; give the workload more", file=sys.stderr)
+    content: dict[str, Any] = {
+        "num_steps_done": done,
+        "winner_tokens_per_s": rates.tolist(),
+        "given_tokens_per_s": None,
+    }
+    if error := next((each.error for each in given if each.error), ""):
+        print(f"the experiment as given fails: {error}")
+        return content
+    before = np.array([throughput([each]) for each in given])
+    found = difference_of_pairs(before, rates, "higher")
+    low, high = found["low_percent"], found["high_percent"]
+    if found["verdict"] != "undecided" and abs(found["relative_percent"]) < _NEGLIGIBLE_PERCENT:
+        print(f"no gain: the experiment as given is as fast, within {_NEGLIGIBLE_PERCENT} %")
+        return content | {"given_tokens_per_s": before.tolist(), "verdict": "equal"}
+    if found["verdict"] == "better" and found["relative_percent"] < margin:
+        found["verdict"] = TOO_CLOSE
+    data = DataDifference.of([(a.metrics, b.metrics) for a, b in zip(given, best, strict=True)])
+    is_worse = found["verdict"] == "worse"
+    if data:
+        content["data_difference"] = str(data)
+        print(f"warning: the winner trains on other data than the experiment: {data}", file=sys.stderr)
+    found["verdict"] = data.qualified(found["verdict"])
+    interval = f" (95 %: {low:+.1f} to {high:+.1f})" if np.isfinite(low) else ""
+    print(f"{found['relative_percent']:+.1f} %{interval} against the experiment as given: {found['verdict']}")
+    if is_worse:
+        print("warning: keep the experiment as given, or search more with --candidates", file=sys.stderr)
+    return content | {"given_tokens_per_s": before.tolist(), "verdict": found["verdict"]}
+
+
+def _warn_of_fit(arms: dict[str, Measurement]) -> None:
+    """Say which of these setups lie outside the run that the costs were fitted to."""
+    for name, measurement in arms.items():
+        for line in measurement.warnings:
+            if line.startswith(OUTSIDE):
+                print(f"warning: {name}: {line}", file=sys.stderr)
+
+
+def _duration(best: Sequence[Measurement], total_steps: int, num_gpus: int) -> dict[str, float]:
+    """Print the winner's step time, and what the whole job takes at that pace; return that for the file."""
+    step_s = float(np.mean([each.metrics["step_s"] for each in best]))
+    hours = step_s * total_steps / 3600
+    print(
+        f"{step_s:,.1f} s a step: {hours:,.2f} h and {hours * num_gpus:,.1f} GPU-hours for {total_steps:,} steps"
+    )
+    return {"step_s": step_s, "hours": hours, "gpu_hours": hours * num_gpus}
+
+
+def _write_beside_earlier(path: Path, text: str) -> None:
+    """The user may have edited the file that is there, so one that differs is kept under a free name."""
+    if path.exists() and path.read_bytes() != text.encode():
+        kept = next(each for n in count(1) if not (each := path.with_stem(f"{path.stem}.{n}")).exists())
+        path.rename(kept)
+        print(
+            f"note: the earlier {path.name} differs from the new one, and is kept as {kept}", file=sys.stderr
+        )
+    write_whole(path, text)
+
+
+def _write(
+    directory: Path, original: Document, space: Space, standings: Standings, confirmation: dict[str, Any]
+) -> None:
+    ranking = standings.ranking()
+    winner, original = ranking[0], original.copy()
+    for name, pickled in move_to_files(original, directory, by_hash=True).items():
+        atomic.write_file(directory / name, pickled)
+    body = planned_experiment(original, winner.plan, space.settings(winner)).partition("\n")[2]
+    _write_beside_earlier(directory / BEST_FILE, f"{_HEADER}: {winner}.\n{body}")
+    rows = [
+        {
+            "setup": str(setup),
+            "settings": space.settings(setup),
+            "tokens_per_s": [throughput([each]) for each in standings.measured[setup]],
+            "error": standings.measured[setup][-1].error,
+        }
+        for setup in dict.fromkeys([*ranking, *standings.measured])
+    ]
+    content = {VERSION_KEY: OUTPUT_VERSION, "confirmation": confirmation, "ranking": rows}
+    write_whole(directory / RESULT_FILE, json.dumps(content, indent=2, allow_nan=False) + "\n")
+    experiment = space.resolved(winner).experiment
+    methods = [(tp, cost.method) for tp, cost in experiment.rollout_costs().items()]
+    print(
+        describe_costs(methods, training=True, error=error_of(experiment), experiments=[experiment]),
+        file=sys.stderr,
+    )
+    print(f"experiment: {directory / BEST_FILE}", file=sys.stderr)

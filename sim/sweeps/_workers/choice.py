@@ -1,0 +1,29 @@
+"""Chooses where the cells of a sweep or a search run."""
+
+import sys
+
+from tqdm import tqdm
+
+from libra.config._backends import ChosenBackend
+from libra.config.document import Document, apply_overrides
+from libra.config.validate import validate
+from libra.host import cpu_count
+from libra.slurm.config import SlurmConfig
+from sim.sweeps._workers.ray_tasks import RayTasks
+from sim.sweeps._workers.slurm_array import SlurmArray
+from sim.sweeps.execute import Backend, LocalProcesses
+from sim.sweeps.inputs import Inputs
+
+
+def open_backend(
+    chosen: ChosenBackend, jobs: int, document: Document, inputs: Inputs, *, follows: bool = True
+) -> Backend:
+    """jobs: 0 for the backend's default. follows: see `SlurmArray`. Raises UserError where cells cannot run."""
+    if chosen.kind == "slurm":
+        document = document.copy()  # The cells' own job files keep the experiment's site, which has GPUs.
+        apply_overrides(document, chosen.overrides, "backend=")
+        site = validate(SlurmConfig, document.tree.get("slurm") or {}, document, ("slurm",))
+        return SlurmArray(site, jobs, inputs, lambda line: tqdm.write(line, file=sys.stderr), follows=follows)
+    if chosen.kind == "ray":
+        return RayTasks(chosen.address, jobs, inputs)
+    return LocalProcesses(jobs or cpu_count())

@@ -1,0 +1,261 @@
+"""The cells of a sweep as a Slurm job array, on a file system that all nodes share.
+
+Results are read from the sweep's directory; Slurm is asked only whether an element still lives, so no accounting is
+needed. A sweep knows its elements by the path of their script, not by a stored job id: whenever a submitter dies, the
+next one finds what it has queued and follows that.
+"""
+
+import re
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from libra.errors import UserError
+from libra.slurm import script
+from libra.slurm.commands import ask, is_here
+from libra.slurm.config import SlurmConfig
+from sim.sweeps._carrying import with_policies
+from sim.sweeps._workers import element as program
+from sim.sweeps.config import DEFAULT_ELEMENTS
+from sim.sweeps.execute import CellResult, Output, forget_failure, stored_results
+from sim.sweeps.grid import Cell
+from sim.sweeps.inputs import Inputs
+
+ARRAYS: Final = "slurm"
+_POLL_S: Final = (0.5, 15.0)
+"""At first and at most: a short sweep ends promptly, a long one spares a controller that many users share."""
+_OUTAGE_S: Final = 600.0
+"""How long Slurm's controller may be away, as for a restart."""
+_FILE_DELAY_S: Final = 60.0
+"""How long another node's files may take to show: NFS caches a directory this long by default (acdirmax)."""
+_GONE: Final = "no longer in the queue"
+_ENDED: Final = {
+    _GONE, "COMPLETED",
+    "BOOT_FAIL", "CANCELLED", "DEADLINE", "FAILED", "NODE_FAIL", "OUT_OF_MEMORY", "PREEMPTED", "TIMEOUT",
+}  # fmt: skip
+
+
+@dataclass(frozen=True, slots=True)
+class Element:
+    """One job of an array. folder: the array's, with its script, shares and logs."""
+
+    folder: Path
+    index: int
+
+    @property
+    def log(self) -> Path:
+        """Slurm makes it when the element starts."""
+        return self.folder / f"{self.index}.log"
+
+
+@dataclass(frozen=True, slots=True)
+class Status:
+    """What squeue says of an element. job_id: the array's. reason: why it is pending."""
+
+    job_id: str
+    state: str
+    reason: str
+
+
+class SlurmArray:
+    """The `Backend`. jobs: elements at most, one core each; 0 for the default. note: gets lines for the user.
+
+    follows: with False, `map` only queues the cells, and yields nothing.
+    Raises UserError where there is no Slurm, or it would refuse the job.
+    """
+
+    def __init__(
+        self,
+        site: SlurmConfig,
+        jobs: int,
+        inputs: Inputs,
+        note: Callable[[str], None],
+        *,
+        follows: bool = True,
+    ) -> None:
+        if not is_here():
+            raise UserError("--slurm: there is no sbatch here; start on a login node, or leave --slurm out")
+        if any(option.startswith(("--array", "-a")) for option in site.options):
+            raise UserError("slurm.options: a sweep sets --array itself; give its size as --jobs")
+        self._site = replace(site, nodes="")  # those of a real run; each element would take them all
+        self._inputs = inputs
+        self._note, self._follows = note, follows
+        self._max_elements = min([jobs or DEFAULT_ELEMENTS, *_array_limits()])
+        if not self._max_elements:
+            raise UserError("--slurm: this cluster allows no job arrays; submit one job for each --shard i/n")
+        script.check(self._site, self._script(Path(), 1))
+
+    def map(self, output: Output, cells: Sequence[Cell]) -> Generator[CellResult, None, None]:
+        """See `Backend`. A cell whose element ends without its result has failed."""
+        output = replace(output, directory=output.directory.resolve())
+        try:
+            owners = self._adopt(output.directory, cells)
+            if rest := [cell for cell in cells if cell.name not in owners]:
+                owners |= self._submit(output, rest)
+            if self._follows:
+                yield from _follow(output.directory, owners, self._note)
+        except (KeyboardInterrupt, GeneratorExit):
+            self._cancel(output.directory, cells)
+            raise
+
+    def _adopt(self, directory: Path, cells: Sequence[Cell]) -> dict[str, Element]:
+        owners, job_ids = _queued_cells(directory, cells)
+        if owners:
+            self._note(f"job {', '.join(job_ids)} still has {len(owners)} of the cells; following it")
+        return owners
+
+    def _cancel(self, directory: Path, cells: Sequence[Cell]) -> None:
+        _, job_ids = _queued_cells(directory, cells)
+        if job_ids:
+            ask(["scancel", "--quiet", *job_ids])
+            self._note(f"cancelled job {', '.join(job_ids)}")
+
+    def _submit(self, output: Output, cells: Sequence[Cell]) -> dict[str, Element]:
+        """Queue one array; which element has each cell."""
+        cells = with_policies(cells)
+        arrays = output.directory / ARRAYS
+        arrays.mkdir(exist_ok=True)
+        folder = Path(tempfile.mkdtemp(prefix=time.strftime("%Y%m%d-%H%M%S-"), dir=arrays))
+        count = min(len(cells), self._max_elements)
+        owners: dict[str, Element] = {}
+        for index in range(count):
+            share = cells[index::count]  # neighbours in the grid cost alike, so they go to different elements
+            program.write_share(folder, index, output, self._inputs, share)
+            owners |= {cell.name: Element(folder, index) for cell in share}
+        for cell in cells:
+            forget_failure(output.directory, cell)  # it would be taken for this array's result
+        file = folder / "job.sbatch"
+        file.write_text(self._script(folder, count), encoding="utf-8")
+        self._note(f"job {script.submit(file)}: {len(cells)} cells in {count} elements; logs in {folder}")
+        return owners
+
+    def _script(self, folder: Path, num_elements: int) -> str:
+        options = [f"--array=0-{num_elements - 1}", "--ntasks=1", "--cpus-per-task=1", "--requeue"]
+        if not any(option.startswith("--mem") for option in self._site.options):
+            options.append("--mem=4G")  # Slurm's own default is all memory of a node
+        log = Path(str(folder).replace("%", "%%")) / "%a.log"
+        argv = [sys.executable, "-m", program.__name__, str(folder)]
+        return script.render(self._site, "libra-sweep", log, options, argv)
+
+
+def _follow(
+    directory: Path, owners: Mapping[str, Element], note: Callable[[str], None]
+) -> Generator[CellResult, None, None]:
+    """Until each cell has its result and each element has ended."""
+    awaited, elements = dict(owners), set(owners.values())
+    ended_s: dict[Element, float] = {}
+    told = {"None"}  # squeue's word for no reason
+    pause_s = _POLL_S[0]
+    while awaited or len(ended_s) < len(elements):
+        time.sleep(pause_s)
+        pause_s = min(1.1 * pause_s, _POLL_S[1])
+        known = _queue_despite_outage(directory)  # before the files: what had ended has written its own
+        statuses = {each: known.get(each, Status("", _GONE, "")) for each in elements}
+        now_s = time.monotonic()
+        ended_s = {each: ended_s.get(each, now_s) for each in elements if statuses[each].state in _ENDED}
+        for status in statuses.values():
+            if status.state == "PENDING" and status.reason not in told:
+                told.add(status.reason)
+                note(f"job {status.job_id} has pending elements: {status.reason}")
+        for result in stored_results(directory, awaited):
+            del awaited[result.name]
+            yield result
+        for name, element in list(awaited.items()):
+            state = statuses[element].state
+            if element in ended_s and now_s - ended_s[element] >= _patience_s(element, state):
+                del awaited[name]
+                yield CellResult(name, _loss(element, state))
+
+
+def check_no_array(directory: Path) -> None:
+    """Raise UserError where a job may still write into the sweep's directory."""
+    if live := live_elements(directory):
+        job_id = live[0].job_id
+        raise UserError(f"{directory}: job {job_id} is using it; wait for it to finish, or scancel {job_id}")
+
+
+def live_elements(directory: Path) -> list[Status]:
+    """The status of each element of the sweep that is queued or running. Raises UserError."""
+    if not ((directory / ARRAYS).is_dir() and is_here()):
+        return []
+    return [status for status in _queue(directory.resolve()).values() if status.state not in _ENDED]
+
+
+def failures_of_arrays(directory: Path) -> list[CellResult]:
+    """The cells that were submitted and have failed or were lost, once their files have had time to show."""
+    owners: dict[str, Element] = {}
+    for share in sorted(
+        (directory.resolve() / ARRAYS).glob("*/*.cells"), key=lambda path: path.stat().st_mtime
+    ):
+        element = Element(share.parent, int(share.stem))
+        owners |= dict.fromkeys(program.cell_names(element.folder, element.index), element)
+    results = stored_results(directory, owners)
+    if len(results) < len(owners) and is_here():
+        results = list(_follow(directory.resolve(), owners, lambda line: None))
+    return [result for result in results if result.error]
+
+
+def _array_limits() -> list[int]:
+    """The cluster's bounds on the elements of one array whose indices begin at 0."""
+    config = ask(["scontrol", "show", "config"])
+    return [int(limit) for limit in re.findall(r"\b(?:MaxArraySize|max_array_tasks)\s*=\s*(\d+)", config)]
+
+
+def _queue(directory: Path) -> dict[Element, Status]:
+    """This user's elements in the sweep's directory, also those that ended in the last minutes."""
+    options = ["--me", "--all", "--array", "--states=all", "--noheader", "--format=%F|%K|%T|%r|%o"]
+    found: dict[Element, Status] = {}
+    for line in ask(["squeue", *options]).splitlines():
+        if row := re.fullmatch(r"(\d+)\|(\d+)\|(\w+)\|([^|]*)\|(.+)", line):
+            job_id, index, state, reason, file = row.groups()
+            folder = Path(file).parent
+            if folder.parent == directory / ARRAYS:
+                found[Element(folder, int(index))] = Status(job_id, state, reason)
+    return found
+
+
+def _queue_despite_outage(directory: Path) -> dict[Element, Status]:
+    deadline_s = time.monotonic() + _OUTAGE_S
+    while True:
+        try:
+            return _queue(directory)
+        except UserError as error:
+            if time.monotonic() >= deadline_s:
+                raise UserError(
+                    f"{error}; the job continues, and the same command follows it again"
+                ) from None
+        time.sleep(_POLL_S[1])
+
+
+def _queued_cells(directory: Path, cells: Sequence[Cell]) -> tuple[dict[str, Element], list[str]]:
+    """Those of the cells that an element may still run, with that element; and the ids of these arrays."""
+    names = {cell.name for cell in cells}
+    owners: dict[str, Element] = {}
+    job_ids: set[str] = set()
+    for element, status in _queue(directory).items():
+        if status.state not in _ENDED and status.state != "COMPLETING":
+            for name in names.intersection(program.cell_names(element.folder, element.index)):
+                owners[name] = element
+                job_ids.add(status.job_id)
+    return owners, sorted(job_ids)
+
+
+def _patience_s(element: Element, state: str) -> float:
+    """How long results may still show after its end. Slurm forgets at once one that is cancelled while pending."""
+    may_be_done = state == "COMPLETED" or (state == _GONE and element.log.exists())
+    return _FILE_DELAY_S if may_be_done else 0.0
+
+
+def _loss(element: Element, state: str) -> str:
+    """Why a cell has no result, with the last line of its element's log."""
+    log = element.log
+    said = "it left no log: it never started, or its node does not see the sweep's directory"
+    with suppress(OSError):
+        last = log.read_text(encoding="utf-8", errors="replace").strip().rpartition("\n")[2]
+        said = f"{log}: {last or 'empty'}"
+    return f"array element {element.index} ended without it ({state}); {said}"

@@ -1,0 +1,79 @@
+"""`--fresh` and `fresh=True`: replaces a run or a sweep once its successor exists, and only Libra's own files."""
+
+import os
+import shutil
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+from libra.errors import UserError
+from libra.record.own_files import record_files, remove, report_files
+from sim.sweeps._jobs import job_files
+from sim.sweeps._removable import check_removable as check_removable
+from sim.sweeps._removable import is_ours
+from sim.sweeps._workers.slurm_array import ARRAYS, check_no_array
+from sim.sweeps.execute import CELLS, FAILED, SWEEP_FILE
+
+_ASIDE: Final = ".replaced"
+"""In a sweep's directory: the earlier sweep, while the new one runs."""
+
+
+def make_room(directory: Path, marker: str) -> None:
+    """Delete the run or sweep in the directory at once. Raises as `check_removable`."""
+    check_removable(directory, marker)
+    if (directory / marker).exists():
+        remove(_sweep_files(directory) if marker == SWEEP_FILE else record_files(directory), directory)
+        with suppress(OSError):  # other files are left
+            directory.rmdir()
+
+
+@contextmanager
+def replacing_sweep(directory: Path, inputs: Iterable[str]) -> Iterator[None]:
+    """Set the directory's sweep aside. At the end, delete it if a new cell has finished, and else put it back.
+
+    inputs: the files that the new sweep reads. Raises UserError.
+    """
+    check_no_array(directory)
+    check_removable(directory, SWEEP_FILE)
+    if not (directory / SWEEP_FILE).exists():
+        yield
+        return
+    own, needed = _sweep_files(directory), {Path(each).resolve() for each in inputs}
+    if read := [path for path in own if path.resolve() in needed]:
+        raise UserError(
+            f"{read[0]}: the sweep reads this file, which --fresh would delete; give another --out"
+        )
+    aside = directory / _ASIDE
+    shutil.rmtree(aside, ignore_errors=True)  # left by a replacement that was killed
+    _move(own, directory, aside)
+    try:
+        yield
+    finally:
+        if not any((directory / CELLS).glob("[!.]*/manifest.json")):
+            check_no_array(directory)
+            remove(_sweep_files(directory), directory)
+            _move([aside / path.relative_to(directory) for path in own], aside, directory)
+        shutil.rmtree(aside)
+
+
+def _sweep_files(directory: Path) -> list[Path]:
+    """The files that Libra wrote for a sweep, with `sweep.json` last."""
+    files = [*report_files(directory), *job_files(directory)]
+    for cell in (directory / CELLS).glob("*"):
+        if cell.name.startswith(".") and cell.suffix in (".partial", ".lock"):
+            files += [cell, *cell.rglob("*")]
+        elif is_ours(cell / "manifest.json"):
+            files += record_files(cell)
+    files += (directory / FAILED).glob("*seed=*.json")
+    for pattern in ("job.sbatch", "[0-9]*.pickle", "[0-9]*.cells", "[0-9]*.log"):
+        files += (directory / ARRAYS).glob(f"*/{pattern}")
+    return [path for path in (*files, directory / SWEEP_FILE) if path.is_file()]
+
+
+def _move(files: list[Path], source: Path, target: Path) -> None:
+    for path in files:
+        moved = target / path.relative_to(source)
+        os.makedirs(moved.parent, exist_ok=True)
+        shutil.move(path, moved)
+    remove(files, source)  # for the folders that are empty now

@@ -1,0 +1,141 @@
+"""The two measurements: a table of predictors on a trace, and one point of the curve against the optimum."""
+
+import math
+from dataclasses import asdict, dataclass, replace
+from typing import Any, Final, Protocol
+
+import numpy as np
+
+from libra.causal.predictor import PredictorConfig
+from libra.causal.signals import SignalConfig
+from libra.workloads.preset import load_preset
+from libra.workloads.synthetic import PresetWorkload
+from sim.validation.route_accuracy.asked import Asked, rows_of
+from sim.validation.route_accuracy.keyed import KEYS, keyed, majority
+from sim.validation.route_accuracy.learned import learned
+from sim.validation.route_accuracy.optimal import optimal
+from sim.validation.route_accuracy.scores import Score, bucket_of, clustered_error, score, terciles
+
+SWITCHES: Final = ("prompt_id", "turn", "progress", "tool", "outcome", "payload")
+"""Of `PredictorConfig`; each is measured switched off."""
+
+
+class Bar(Protocol):
+    """Progress: how many prompts there are to do, and that one is done."""
+
+    def reset(self, total: float | None = None) -> None:
+        """Start again with so many."""
+        ...
+
+    def update(self, n: float | None = 1) -> bool | None:
+        """So many more are done."""
+        ...
+
+
+@dataclass(frozen=True)
+class Table:
+    """scores: by name of the predictor. shares: of the questions in each bucket."""
+
+    edges: tuple[float, ...]
+    shares: list[float]
+    num_asked: int
+    scores: dict[str, Score]
+
+    def content(self) -> dict[str, Any]:
+        """For a JSON file."""
+        scores = {name: _plain(asdict(each)) for name, each in self.scores.items()}
+        return {"edges": self.edges, "shares": self.shares, "num_asked": self.num_asked, "scores": scores}
+
+
+@dataclass(frozen=True)
+class Curve:
+    """One coupling. Hit rates: shares. bayes_expects: what the optimum expects of itself. bayes_unsure: where two
+    halves of its particles differ. gap: ours less the optimum, on the same questions; gap_error: its standard error,
+    with prompts as units. num_cut: trajectories cut at the context cap."""
+
+    coupling: float
+    failure_lengthens: float
+    edges: tuple[float, ...]
+    num_asked: int
+    majority: float
+    prompt_id: float
+    id_turn: float
+    ours: float
+    bayes: float
+    bayes_expects: float
+    bayes_unsure: float
+    gap: float
+    gap_error: float
+    num_cut: int
+
+    def content(self) -> dict[str, Any]:
+        """For a JSON file."""
+        return _plain(asdict(self))
+
+
+def table_of(
+    asked: Asked, edges: tuple[float, ...] | None, payload_limits: tuple[float, float], bar: Bar
+) -> Table:
+    """All predictors on `asked`. edges: `None` for terciles."""
+    rows = rows_of(asked, payload_limits)
+    edges = edges or terciles(rows.rest)
+    truth = bucket_of(rows.rest, edges)
+    variants = {"ours": PredictorConfig()}
+    for switch in SWITCHES:
+        variants[f"ours without {switch.replace('_', ' ')}"] = replace(PredictorConfig(), **{switch: False})
+    bar.reset(total=len(variants) * len(asked.by_prompt()))
+    answers = {"majority class": majority(rows, edges)}
+    answers |= {name: keyed(rows, edges, columns) for name, columns in KEYS.items()}
+    signals = SignalConfig(*payload_limits)
+    for name, config in variants.items():
+        answers[name] = learned(asked, edges, config, signals, bar.update)
+    scores = {name: score(each, truth, rows.prompt) for name, each in answers.items()}
+    shares = (np.bincount(truth, minlength=len(edges) + 1) / len(truth)).tolist()
+    return Table(edges, shares, len(truth), scores)
+
+
+def curve_point(
+    workload: PresetWorkload,
+    asked: Asked,
+    edges: tuple[float, ...] | None,
+    payload_limits: tuple[float, float],
+    *,
+    seed: int,
+    bar: Bar,
+) -> Curve:
+    """Ours and the optimum on the trajectories of `workload`. edges: `None` for terciles."""
+    preset = load_preset(workload.preset)
+    rows = rows_of(asked, payload_limits)
+    edges = edges or terciles(rows.rest)
+    truth = bucket_of(rows.rest, edges)
+    ours = learned(asked, edges, PredictorConfig(), SignalConfig(*payload_limits), bar.update)
+    best = optimal(asked, workload, edges, seed=seed, on_prompt=bar.update)
+    tables = {name: keyed(rows, edges, columns) for name, columns in KEYS.items() if "prompt" in columns}
+    by_id = next(name for name, columns in KEYS.items() if columns == ("prompt",))
+    by_turn = next(name for name, columns in KEYS.items() if columns == ("prompt", "turn"))
+    gain = (ours.guess == truth).astype(np.float64) - (best.guess == truth)
+    rho, lengthens = workload.group_correlation, workload.failure_lengthens
+    return Curve(
+        coupling=preset.group_correlation if rho is None else rho,
+        failure_lengthens=preset.failure_lengthens if lengthens is None else lengthens,
+        edges=edges,
+        num_asked=len(truth),
+        majority=float((majority(rows, edges).guess == truth).mean()),
+        prompt_id=float((tables[by_id].guess == truth).mean()),
+        id_turn=float((tables[by_turn].guess == truth).mean()),
+        ours=float((ours.guess == truth).mean()),
+        bayes=float((best.guess == truth).mean()),
+        bayes_expects=float(best.certainty.mean()),
+        bayes_unsure=float(best.split.mean()),
+        gap=float(gain.mean()),
+        gap_error=clustered_error(gain, rows.prompt),
+        num_cut=asked.num_cut,
+    )
+
+
+def _plain(figures: dict[str, Any]) -> dict[str, Any]:
+    """JSON has no nan."""
+    return {
+        name: None if isinstance(value, float) and not math.isfinite(value) else value
+        for name, value in figures.items()
+    }
