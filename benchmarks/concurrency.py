@@ -28,11 +28,11 @@ from typing import Any, Final
 import numpy as np
 
 from benchmarks.driver import Load, endpoints
-from executor.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
 from executor.runtime.assembly import RealWorld
 from executor.runtime.attempt import Parts, execute
-from executor.store.run_folder import RunFolder
-from executor.tools.result import ToolResult
+from executor.runtime.store.run_folder import RunFolder
+from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
+from executor.tasks.tools.result import ToolResult
 from executor.trainer.batch import StepResult, TrainBatch
 from libra.core.ids import EndReason, Place, ToolStatus
 from tests.support import fake_run

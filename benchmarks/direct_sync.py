@@ -22,8 +22,8 @@ from unittest.mock import patch
 from safetensors.numpy import load_file  # pyright: ignore[reportMissingImports]
 
 from executor.config import resolve_for_executor
-from executor.store.run_folder import stored_config
-from executor.tiny_model import make_tiny_model
+from executor.runtime.store.run_folder import stored_config
+from executor.testing.tiny_model import make_tiny_model
 from libra.config.document import Document
 from libra.core.events import WeightsLoaded
 from tests.real.slurm.hosts import Hosts, why_unavailable

@@ -30,27 +30,27 @@ import aiohttp
 import numpy as np
 
 from benchmarks.calls import counted
-from executor.clock import WallClock, WallClockPort
-from executor.engines.client import EngineClient, is_up, new_session
+from executor.engines._http.client import EngineClient, is_up, new_session
+from executor.engines._http.wire import GenerateRequest, GenerateResult, generate_body
 from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan, StaticLauncher
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
 from executor.engines.turns import TurnOutcome
 from executor.engines.weights import DiskUpdate, WeightUpdate
-from executor.engines.wire import GenerateRequest, GenerateResult, generate_body
-from executor.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
-from executor.environments.chat import ChatTokens
-from executor.episodes import EpisodeStore, SamplingConfig, TurnPrompt
-from executor.launchers.local import ManagedProcess
-from executor.launchers.port_pool import PortPool
 from executor.runtime.driver import ExecutorDriver
 from executor.runtime.status import Status
-from executor.store.checkpoints import Progress
-from executor.tools.result import ToolResult
-from executor.world.environment import RealEnvironment
-from executor.world.planner import RealPlanner
-from executor.world.source import TaskOrder, TaskSource
+from executor.runtime.store.checkpoints import Progress
+from executor.runtime.world.environment import RealEnvironment
+from executor.runtime.world.planner import RealPlanner
+from executor.runtime.world.source import TaskOrder, TaskSource
+from executor.system.clock import WallClock, WallClockPort
+from executor.system.launchers.local import ManagedProcess
+from executor.system.launchers.port_pool import PortPool
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
+from executor.tasks.episodes import EpisodeStore, SamplingConfig, TurnPrompt
+from executor.tasks.tools.result import ToolResult
 from libra.config.schema import EngineConfig
 from libra.controller import Controller, ControllerConfig
 from libra.core import actions as act

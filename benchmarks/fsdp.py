@@ -22,8 +22,8 @@ from typing import Any, Final
 
 import numpy as np
 
+from executor.trainer._models.shape import read_shape
 from executor.trainer.batch import Sample, TrainBatch, plan_step
-from executor.trainer.shape import read_shape
 from executor.trainer.spec import GrpoConfig, TrainerConfig, TrainerSpec
 from libra.cost._lora import LoraConfig
 

@@ -21,13 +21,13 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from executor.cli.running import host_of
-from executor.engines.client import EngineHttp
+from executor.engines._http.client import EngineHttp
 from executor.fleet.client import Move
 from executor.fleet.folder import open_folders
 from executor.fleet.nodes import open_launchers
 from executor.fleet.plan import FleetPlan, make_fleet_plan, resolve_real_fleet
 from executor.fleet.runner import FleetEnding, FleetRunner, Surroundings
-from executor.store.run_state import Exit
+from executor.runtime.store.run_state import Exit
 from libra.config.document import Document
 from libra.config.examples import EXAMPLES
 from libra.errors import UserError
@@ -102,7 +102,7 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument(
-        "model", type=Path, help="a model's folder, such as that of `python -m executor.tiny_model`"
+        "model", type=Path, help="a model's folder, such as that of `python -m executor.testing.tiny_model`"
     )
     parser.add_argument("--steps", type=int, default=30, help="of both pipelines together")
     args = parser.parse_args()

@@ -26,7 +26,7 @@ import psutil
 
 import executor
 import sim
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from libra import atomic
 from libra.errors import ResultWarning, UserError
 from libra.host import cpu_count

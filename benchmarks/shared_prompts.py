@@ -21,8 +21,8 @@ import numpy as np
 from benchmarks.gpu.shapes import model_config
 from benchmarks.gpu.train import catalogue_gpu
 from benchmarks.gpu.train_step import find_device, join_alone
+from executor.trainer._models.shape import ModelShape, shape_from
 from executor.trainer.batch import Sample, TrainBatch
-from executor.trainer.shape import ModelShape, shape_from
 from executor.trainer.spec import TrainerConfig, TrainerSpec, running_layout
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.training._shared_prompts import sharing_factors

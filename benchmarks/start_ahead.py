@@ -99,7 +99,7 @@ def main() -> int:
         parser.error(f"--out: {out} exists; name a new folder")
     out.mkdir(parents=True)
     _write_turns(out / "turns.csv")
-    subprocess.run([sys.executable, "-m", "executor.tiny_model", out / "model"], check=True)
+    subprocess.run([sys.executable, "-m", "executor.testing.tiny_model", out / "model"], check=True)
     files = {
         name: _write_experiment(out / f"{i}.yaml", each) for i, (name, each) in enumerate(_SETUPS.items())
     }

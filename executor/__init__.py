@@ -13,10 +13,10 @@ import libra as libra  # installs the finder for old import paths
 from libra._moved import moved_attribute
 
 if TYPE_CHECKING:
-    from executor._train import run as run
-    from executor._train import train as train
-    from executor._trained_run import TrainedRun as TrainedRun
-    from executor._trained_run import reopen as reopen
+    from executor._calls.train import run as run
+    from executor._calls.train import train as train
+    from executor._calls.trained_run import TrainedRun as TrainedRun
+    from executor._calls.trained_run import reopen as reopen
 
 __all__ = ["TrainedRun", "reopen", "run", "train"]
 
@@ -25,7 +25,8 @@ def __getattr__(name: str) -> Any:
     if name not in __all__:
         return moved_attribute(__name__, name)
     return getattr(
-        import_module("executor._train" if name in ("run", "train") else "executor._trained_run"), name
+        import_module("executor._calls.train" if name in ("run", "train") else "executor._calls.trained_run"),
+        name,
     )
 
 

@@ -5,8 +5,8 @@ from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any, Final, Literal
 
 from executor.engines.config import EnginesConfig
-from executor.episodes import SamplingConfig
-from executor.overlong import OverlongConfig
+from executor.tasks.episodes import SamplingConfig
+from executor.tasks.overlong import OverlongConfig
 from executor.trainer.spec import TrainerConfig
 from libra.config._launchers import abilities_of
 from libra.config.document import Document

@@ -1,6 +1,6 @@
 # Sums in several turns with a calculator that really runs, on real engines and a real trainer, on two CPU cores. A tiny
 # random model writes digits and operators only, so that some calls succeed and some fail; some dawdle and time out.
-# First make the model: python -m executor.tiny_model runs/models/tiny --initializer-range 0.1
+# First make the model: python -m executor.testing.tiny_model runs/models/tiny --initializer-range 0.1
 name: executor_arithmetic_cpu
 description: Multi-turn arithmetic with tool calls; two vLLM engines on CPU, Megatron TP 2, weights broadcast directly.
 hardware_config: CPU

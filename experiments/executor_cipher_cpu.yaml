@@ -1,5 +1,5 @@
 # A tiny model learns a secret code on real engines and a real trainer, on two CPU cores, in minutes. First make the
-# model: python -m executor.tiny_model runs/models/tiny --initializer-range 0.1
+# model: python -m executor.testing.tiny_model runs/models/tiny --initializer-range 0.1
 name: executor_cipher_cpu
 description: Two vLLM engines on CPU, Megatron with two data-parallel ranks, GRPO on the cipher task.
 hardware_config: CPU

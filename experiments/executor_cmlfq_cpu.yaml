@@ -1,6 +1,6 @@
 # Causality-aware routing on real engines, on two CPU cores: sums in several turns with a calculator, served by an engine
 # of TP 1 (what ends soon) and one of TP 2 (what goes on), which also order their queues by the router's levels.
-# First make the model: python -m executor.tiny_model runs/models/tiny --initializer-range 0.1
+# First make the model: python -m executor.testing.tiny_model runs/models/tiny --initializer-range 0.1
 # A run leaves its evidence in evidence/; another one begins with it by
 #   --set heterogeneous_rollout.scheduling.cmlfq_warm_start_tree=runs/executor_cmlfq_cpu-real/evidence/cmlfq_tree.json
 name: executor_cmlfq_cpu

@@ -1,5 +1,5 @@
 # The planner moves a "GPU" from rollout to training while a tiny model learns on two CPU cores. First make the model:
-# python -m executor.tiny_model runs/models/tiny --initializer-range 0.1
+# python -m executor.testing.tiny_model runs/models/tiny --initializer-range 0.1
 base_config: base/real_cpu.yaml
 name: executor_swap_cpu
 description: Two vLLM engines and one Megatron rank become one engine and two ranks, by the planner's own decision.

@@ -55,7 +55,7 @@ PUBLIC: Final = {
         ),
     },
     "Writing an environment": {
-        "executor.environments.base": (
+        "executor.tasks.environments.base": (
             "StepOutcome Message Observation Task TurnRules ParsedCall ToolCall End EnvironmentEpisode "
             "TakesParsedCalls Environment Prepared Closing"
         ),

@@ -32,8 +32,8 @@ from libra.policies.routing.placement import Placement
 from libra.api import SubmitTurn, TurnFinished        # a shortcut to every libra name below, without static types
 ```
 
-vLLM loads two plug-ins by path: `executor.vllm_plugins.worker_extension.WorkerExtension` and
-`executor.vllm_plugins.kv_connector`.
+vLLM loads two plug-ins by path: `executor.engines.vllm_plugins.worker_extension.WorkerExtension` and
+`executor.engines.vllm_plugins.kv_connector`.
 """
 
 

@@ -10,7 +10,7 @@ from types import NoneType, UnionType
 from typing import Any, get_args, get_type_hints
 
 from executor.config import ExecutorConfig
-from executor.environments.registry import BUILT_IN as ENVIRONMENTS
+from executor.tasks.environments.registry import BUILT_IN as ENVIRONMENTS
 from libra.config.env_table import REFUSALS, ROUTER, SCHEDULER_TYPE, TABLE, TASKS, Variable
 from libra.config.fleet import FleetDocument
 from libra.config.rehearsal import ON_CPU

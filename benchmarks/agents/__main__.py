@@ -30,13 +30,13 @@ from typing import Any, Final
 
 from benchmarks.agents import agent
 from benchmarks.driver import Load, endpoints
-from executor.environments.base import End, Message, Observation, StepOutcome, Task, ToolCall, TurnRules
-from executor.environments.chat import ChatTokens, import_tokenizers_only
 from executor.runtime.assembly import RealWorld
 from executor.runtime.attempt import Parts, execute
-from executor.store.run_folder import RunFolder
-from executor.tiny_model import make_tiny_model
-from executor.tools.result import ToolResult
+from executor.runtime.store.run_folder import RunFolder
+from executor.tasks._prompts.chat import ChatTokens, import_tokenizers_only
+from executor.tasks.environments.base import End, Message, Observation, StepOutcome, Task, ToolCall, TurnRules
+from executor.tasks.tools.result import ToolResult
+from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.batch import Sample, StepResult, TrainBatch
 from libra.core.ids import EndReason, Place, ToolStatus
 from tests.support import fake_run

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks.gpu.progress import Progress
-from executor.launchers import guard
+from executor.system.launchers import guard
 from libra.errors import UserError
 
 _SILENCE_S: Final = 25.0

@@ -22,9 +22,9 @@ import numpy as np
 from benchmarks.gpu.shapes import model_config
 from benchmarks.gpu.step_log import now_s
 from benchmarks.gpu.whole_run.job import write_random_model
+from executor.trainer._models.shape import ModelShape
 from executor.trainer.batch import Sample, TrainBatch
 from executor.trainer.packing import packer_of
-from executor.trainer.shape import ModelShape
 from executor.trainer.spec import TrainerConfig, TrainerSpec
 from libra.cost.hardware import GIB
 

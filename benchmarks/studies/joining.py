@@ -21,13 +21,13 @@ from typing import Any, Final
 
 import numpy as np
 
-from executor.access import new_secret
 from executor.engines.config import EnginesConfig
-from executor.launchers.local import LocalLauncher
-from executor.lending.joiners import JoinerHooks, Joiners, Slots
-from executor.lending.workers import Slot, WorkerLauncher
-from executor.swap.trainer import LaunchedTrainer, Ranks
-from executor.tiny_model import make_tiny_model
+from executor.sharing.lending.joiners import JoinerHooks, Joiners, Slots
+from executor.sharing.lending.workers import Slot, WorkerLauncher
+from executor.sharing.swap.trainer import LaunchedTrainer, Ranks
+from executor.system.access import new_secret
+from executor.system.launchers.local import LocalLauncher
+from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.batch import Sample, TrainBatch
 from executor.trainer.processes import TrainerProcesses
 from executor.trainer.spec import TrainerConfig
@@ -79,7 +79,7 @@ class BusyCore:
             await asyncio.sleep(0.02)
 
     async def ask(self, name: str, **arguments: Any) -> dict[str, Any]:
-        """See `executor.lending.joiners.Core`."""
+        """See `executor.sharing.lending.joiners.Core`."""
         answer = await self.trainer.ask(name, **arguments)
         self.answers[name] = time.monotonic(), answer
         return answer

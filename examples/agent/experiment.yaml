@@ -1,5 +1,5 @@
 # A tiny model learns to call a tool and to use its result, through an ordinary OpenAI agent, on a CPU:
-#   python -m executor.tiny_model runs/models/agent --initializer-range 0.1 --words examples/agent/words.txt
+#   python -m executor.testing.tiny_model runs/models/agent --initializer-range 0.1 --words examples/agent/words.txt
 #   python -m executor run examples/agent/experiment.yaml
 name: agent
 description: An agent on the openai client names the color that only its tool knows.

@@ -10,10 +10,10 @@ from typing import Final
 
 from executor.runtime._dead_job import why_not_started
 from executor.runtime.batch_job import _check_script, job_log
+from executor.startup._checks.preflight import existing_parent
+from executor.startup._checks.submitting import check_reach, cluster_hosts, has_other_hosts
 from executor.startup._hub_copy import with_shared_model
-from executor.startup._submitting import check_reach, cluster_hosts, has_other_hosts
 from executor.startup.plan import RunPlan
-from executor.startup.preflight import existing_parent
 from libra.errors import UserError
 from libra.slurm import commands, script
 from libra.slurm.jobs import Job, find_job

@@ -5,8 +5,8 @@ from pathlib import Path
 
 from executor.fleet.folder import fleet_root
 from executor.runtime.batch_job import job_of, phase_of
-from executor.store.run_folder import RUN_FILE
-from executor.store.run_state import RunState, folder_of_job, request_stop
+from executor.runtime.store.run_folder import RUN_FILE
+from executor.runtime.store.run_state import RunState, folder_of_job, request_stop
 from libra.errors import UserError
 from libra.slurm import commands
 from libra.slurm.jobs import Job, find_job

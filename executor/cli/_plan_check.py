@@ -4,10 +4,10 @@ import shutil
 from contextlib import suppress
 
 from executor.startup import plan as planning
+from executor.startup._checks.memory import Verdict, host_fit, trainer_fit
+from executor.startup._checks.preflight import check_settings
+from executor.startup._checks.site import installed_vllm
 from executor.startup._on_paper import local_source
-from executor.startup._site import installed_vllm
-from executor.startup.memory import Verdict, host_fit, trainer_fit
-from executor.startup.preflight import check_settings
 from libra.config._launchers import abilities_of
 from libra.config.resolve import Resolved
 from libra.errors import UserError

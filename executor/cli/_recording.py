@@ -15,7 +15,7 @@ def main(argv: Sequence[str]) -> int:
     args = _parser().parse_args(argv)
     try:
         _check(args)
-        return import_module("executor.environments._agents.recorder").record(args, _say)
+        return import_module("executor.tasks._agents.recorder").record(args, _say)
     except UserError as error:
         _say(f"error: {error}")
     except OSError as error:

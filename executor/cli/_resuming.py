@@ -3,11 +3,11 @@
 import json
 from pathlib import Path
 
-from executor.environments._weighted_rewards import rewards_of
 from executor.runtime._changes import changed_since_finished, check_resume
+from executor.runtime.store.run_folder import _FINISHED, RUN_FILE, RunFinished, RunFolder
+from executor.runtime.world.source import fingerprint
 from executor.startup.plan import RunPlan
-from executor.store.run_folder import _FINISHED, RUN_FILE, RunFinished, RunFolder
-from executor.world.source import fingerprint
+from executor.tasks._rewards.weighted_rewards import rewards_of
 
 
 def check_folder(plan: RunPlan, root: Path, *, fresh: bool) -> None:

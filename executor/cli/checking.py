@@ -14,19 +14,13 @@ from executor.cli._previewing import brief_preview
 from executor.cli.loading import load, show_config
 from executor.engines.command import supported_versions
 from executor.fleet.folder import default_root
-from executor.launchers._containers import uses_container
-from executor.launchers.allocation import Allocation
 from executor.runtime.batch_job import job_script
-from executor.startup import _speculation
-from executor.startup._algorithm import try_plugins
-from executor.startup._ask_vllm import ask_vllm
-from executor.startup._fp8 import fp8_keys
-from executor.startup._submitting import check_reach, cluster_hosts
-from executor.startup.launching import allocation_for, open_launcher
-from executor.startup.memory import Verdict, host_fit, trainer_fit
-from executor.startup.plan import RunPlan, make_plan
-from executor.startup.planning import planning_note
-from executor.startup.preflight import (
+from executor.startup._checks import speculation as _speculation
+from executor.startup._checks.algorithm import try_plugins
+from executor.startup._checks.ask_vllm import ask_vllm
+from executor.startup._checks.fp8 import fp8_keys
+from executor.startup._checks.memory import Verdict, host_fit, trainer_fit
+from executor.startup._checks.preflight import (
     _check_links,
     check_collective,
     check_disk,
@@ -36,6 +30,12 @@ from executor.startup.preflight import (
     check_settings,
     look_at_environment,
 )
+from executor.startup._checks.submitting import check_reach, cluster_hosts
+from executor.startup.launching import allocation_for, open_launcher
+from executor.startup.plan import RunPlan, make_plan
+from executor.startup.planning import planning_note
+from executor.system.launchers._containers import uses_container
+from executor.system.launchers.allocation import Allocation
 from executor.trainer.spec import running_layout
 from libra.config._launchers import abilities_of
 from libra.config._shipped import install_executor

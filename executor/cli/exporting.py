@@ -9,11 +9,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from executor.environments._serving import serving_notes, write_template_defaults
+from executor.runtime.store.run_folder import CHECKPOINTS, RUN_FILE
 from executor.startup.model_source import find_source
-from executor.store.run_folder import CHECKPOINTS, RUN_FILE
+from executor.tasks.environments._serving import serving_notes, write_template_defaults
+from executor.trainer._models.shape import shape_from
 from executor.trainer.checkpoint_facts import MODEL_FILES, read_facts
-from executor.trainer.shape import shape_from
 from libra.config._shipped import install_executor
 from libra.cost.model_config import ModelConfig
 from libra.errors import UserError
@@ -37,8 +37,8 @@ def export(args: argparse.Namespace) -> int:
     shape = shape_from(ModelConfig.read(model).fields, model, fsdp="fsdp" in facts)
     if importlib.util.find_spec("torch") is None:
         raise UserError(f"export needs torch; run it with the trainer's Python, or {install_executor()}")
+    from executor.trainer._models.hf_folder import write_hf
     from executor.trainer.checkpoint_weights import read_weights
-    from executor.trainer.hf_folder import write_hf
 
     settings = _run_settings(checkpoint)
     if "fsdp" in facts:

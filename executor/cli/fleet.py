@@ -22,24 +22,24 @@ from executor.fleet.nodes import allocation_for_fleet, open_launchers
 from executor.fleet.plan import FleetPlan, make_fleet_plan, of_pipeline, resolve_real_fleet
 from executor.fleet.preflight import check_hosts_before_allocation, check_pool, check_shared_disk
 from executor.fleet.runner import FleetEnding, FleetRunner, Surroundings
-from executor.launchers.allocation import Allocation
-from executor.launchers.base import Node
 from executor.runtime.batch_job import job_script, refusals_kept, refuse_if_taken, time_left_s
+from executor.runtime.store.run_state import Exit, RunState
 from executor.runtime.supervisor import GOES_ON
-from executor.startup._algorithm import try_plugins
-from executor.startup._ask_vllm import ask_vllm
-from executor.startup._freezing import freeze
-from executor.startup._hub_copy import with_shared_model
-from executor.startup._submitting import check_reach, cluster_hosts, has_other_hosts
-from executor.startup.memory import Verdict
-from executor.startup.preflight import (
+from executor.startup._checks.algorithm import try_plugins
+from executor.startup._checks.ask_vllm import ask_vllm
+from executor.startup._checks.memory import Verdict
+from executor.startup._checks.preflight import (
     check_collective,
     check_inputs,
     check_kernels,
     look_at_environment,
     runs_user_code,
 )
-from executor.store.run_state import Exit, RunState
+from executor.startup._checks.submitting import check_reach, cluster_hosts, has_other_hosts
+from executor.startup._freezing import freeze
+from executor.startup._hub_copy import with_shared_model
+from executor.system.launchers.allocation import Allocation
+from executor.system.launchers.base import Node
 from libra.config.document import apply_sets, load_document
 from libra.config.env_table import VARIABLES
 from libra.config.examples import find_experiment

@@ -14,18 +14,18 @@ from executor.cli.loading import load, show_config
 from executor.fleet.status import fleet_status
 from executor.runtime._dead_job import why_dead
 from executor.runtime.batch_job import job_log, job_script, phase_of, refuse_if_taken
-from executor.startup._algorithm import try_plugins
-from executor.startup._ask_vllm import ask_vllm
+from executor.runtime.store.checkpoints import version_reached
+from executor.runtime.store.plan_file import PlanFile
+from executor.runtime.store.run_folder import CHECKPOINTS, RunFolder
+from executor.runtime.store.run_state import RunState
+from executor.startup._checks.algorithm import try_plugins
+from executor.startup._checks.ask_vllm import ask_vllm
+from executor.startup._checks.memory import host_fit, trainer_fit
+from executor.startup._checks.preflight import check_disk, check_inputs, look_at_environment
+from executor.startup._checks.submitting import check_reach, cluster_hosts, has_other_hosts
 from executor.startup._freezing import freeze
 from executor.startup._hub_copy import with_shared_model
-from executor.startup._submitting import check_reach, cluster_hosts, has_other_hosts
-from executor.startup.memory import host_fit, trainer_fit
 from executor.startup.plan import make_plan
-from executor.startup.preflight import check_disk, check_inputs, look_at_environment
-from executor.store.checkpoints import version_reached
-from executor.store.plan_file import PlanFile
-from executor.store.run_folder import CHECKPOINTS, RunFolder
-from executor.store.run_state import RunState
 from libra.config.policies._roles import check_role
 from libra.errors import UserError
 from libra.record.derived._learning import describe_step

@@ -8,7 +8,7 @@ from typing import Final
 
 from executor.config import resolve_for_executor
 from executor.fleet.folder import default_root
-from executor.store.run_folder import stored_config
+from executor.runtime.store.run_folder import stored_config
 from libra.config._hub_config import locate_model
 from libra.config._launchers import abilities_of
 from libra.config._shipped import manual_page

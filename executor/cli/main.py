@@ -12,8 +12,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from executor import _progress
-from executor.importing import lasting_imports
+from executor.system import _progress
+from executor.system.importing import lasting_imports
 from libra import _submitted
 from libra.config._launchers import LAUNCHERS
 from libra.config._shipped import install_executor
@@ -72,9 +72,9 @@ def _dispatch(args: argparse.Namespace) -> int:
     module, function = args.verb
     with _progress.stage("driver", "importing"), lasting_imports() if args.own_process else nullcontext():
         from executor.fleet.folder import is_fleet_file
+        from executor.runtime.store.run_state import Exit
         from executor.runtime.supervisor import GOES_ON
         from executor.startup._hub_copy import copies_first
-        from executor.store.run_state import Exit
 
         verb = getattr(import_module(f"executor.cli.{module}"), function)
     try:

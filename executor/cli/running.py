@@ -10,11 +10,9 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-from executor import _progress, liveness
 from executor.cli._resuming import check_folder
 from executor.cli.checking import PACKAGES, notes_of, run_root, say
 from executor.cli.loading import load, show_config
-from executor.launchers.allocation import Allocation
 from executor.runtime._requeues import requeues_without_progress
 from executor.runtime.attempt import Host, execute
 from executor.runtime.batch_job import (
@@ -24,14 +22,16 @@ from executor.runtime.batch_job import (
     requeue,
     time_left_s,
 )
+from executor.runtime.store.run_folder import SOURCES, STATE_FILE, RunFolder
+from executor.runtime.store.run_state import Exit, RunState
 from executor.runtime.supervisor import GOES_ON, Ending, Supervisor
-from executor.startup._algorithm import try_plugins
+from executor.startup._checks.algorithm import try_plugins
+from executor.startup._checks.preflight import check_disk, check_inputs, check_nodes, look_at_environment
 from executor.startup._hub_copy import with_shared_model
 from executor.startup.launching import allocation_for, open_launcher
 from executor.startup.plan import RunPlan, make_plan
-from executor.startup.preflight import check_disk, check_inputs, check_nodes, look_at_environment
-from executor.store.run_folder import SOURCES, STATE_FILE, RunFolder
-from executor.store.run_state import Exit, RunState
+from executor.system import _progress, liveness
+from executor.system.launchers.allocation import Allocation
 from libra import compiled
 from libra.core.ids import EndReason
 from libra.errors import UserError

@@ -12,21 +12,21 @@ import sys
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
-from executor import access
 from executor.engines import cpu_server
 from executor.engines.config import EnginesConfig
-from executor.launchers.base import import_path, thread_variables
-from executor.vllm_plugins import _scheduler, _token_route
+from executor.engines.vllm_plugins import _scheduler, _token_route
+from executor.system import access
+from executor.system.launchers.base import import_path, thread_variables
 from libra.config._shipped import install_vllm
 from libra.config.job.kv_cache import CPU_KV_BYTES
 from libra.config.schema import EngineConfig
 from libra.errors import UserError
 
 SERVED_NAME = "libra"
-_EXTENSION = "executor.vllm_plugins.worker_extension.WorkerExtension"
-_CONNECTOR = "executor.vllm_plugins.kv_connector"
+_EXTENSION = "executor.engines.vllm_plugins.worker_extension.WorkerExtension"
+_CONNECTOR = "executor.engines.vllm_plugins.kv_connector"
 _CPU_BLOCK = 32
-_GPU_EXTENSION = "executor.vllm_plugins._weight_sync.WeightSyncExtension"
+_GPU_EXTENSION = "executor.engines.vllm_plugins._weight_sync.WeightSyncExtension"
 FP8_WEIGHTS = "fp8_per_channel"
 """vLLM rounds each matrix as it loads it, with a scale for each row. Scales by block need widths that 128 divides."""
 SPECULATIVE_FLAG = re.compile(r"-sc\b|--spec(-|_|u)")

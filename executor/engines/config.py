@@ -4,7 +4,7 @@ import sys
 from dataclasses import dataclass
 from typing import Literal
 
-from executor.launchers.port_pool import parse_ports
+from executor.system.launchers.port_pool import parse_ports
 from libra.errors import UserError
 
 

@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from executor.engines._http.wire import GenerateRequest, GenerateResult
 from executor.engines.errors import EngineError
 from executor.engines.lives import Life
 from executor.engines.replica import RealReplica
 from executor.engines.serving import Surroundings, Tasks
-from executor.engines.wire import GenerateRequest, GenerateResult
-from executor.vllm_plugins import kv_files
-from executor.vllm_plugins.kv_files import FETCH, PARK, VERSION
+from executor.engines.vllm_plugins import kv_files
+from executor.engines.vllm_plugins.kv_files import FETCH, PARK, VERSION
 from libra.core.actions import MigrateTrajectory
 from libra.core.events import ActionFailed, TrajectoryMigrated
 from libra.core.ids import ActionId, FailureKind

@@ -14,8 +14,8 @@ from typing import Protocol
 
 from executor.engines.command import EngineCommand, EngineSpec, Installed, Transfer, engine_command
 from executor.engines.config import EnginesConfig
-from executor.launchers.base import Launcher, Node, Process, Program
-from executor.launchers.guard import _OWN_TMPDIR
+from executor.system.launchers.base import Launcher, Node, Process, Program
+from executor.system.launchers.guard import _OWN_TMPDIR
 from libra.config.schema import EngineConfig
 from libra.core.ids import NodeId, ReplicaId
 from libra.errors import UserError

@@ -5,7 +5,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from executor.engines.client import ModelInfo
+from executor.engines._http.client import ModelInfo
 from executor.engines.launch import ReplicaPlan
 from executor.engines.replica import RealReplica
 from executor.engines.turns import SlotLedger, Turn
@@ -93,7 +93,7 @@ class Lives(dict[ReplicaId, Life]):
     """All replicas by id, also those that are gone.
 
     gpus: by node, indices of the GPUs that replicas may have; empty on a CPU. `allowed` holds them, and follows the
-    trainer's changes (`executor.swap.gpus`). launches_more: see `EngineLauncher`.
+    trainer's changes (`executor.sharing.swap.gpus`). launches_more: see `EngineLauncher`.
     """
 
     def __init__(

@@ -14,7 +14,7 @@ from typing import Final
 
 import aiohttp
 
-from executor.engines.client import EngineClient, ModelInfo, is_up
+from executor.engines._http.client import EngineClient, ModelInfo, is_up
 from executor.engines.command import has_own_worker_extension
 from executor.engines.config import EnginesConfig
 from executor.engines.errors import EngineError, EngineStartError, EngineTimeout, LoadFailed

@@ -13,9 +13,8 @@ from typing import Any
 
 import aiohttp
 
-from executor import _progress
 from executor.engines._group_drafts.exchange import DraftExchange
-from executor.engines.client import EngineClient, EngineMetrics, ModelInfo
+from executor.engines._http.client import EngineClient, EngineMetrics, ModelInfo
 from executor.engines.config import EnginesConfig
 from executor.engines.errors import EngineError, EngineStartError, LoadFailed
 from executor.engines.kv_mover import KvMover
@@ -26,6 +25,7 @@ from executor.engines.replica import RealReplica, VersionBringer
 from executor.engines.serving import Surroundings, Tasks, TurnServer
 from executor.engines.turns import TurnStore
 from executor.engines.weights import WeightSource
+from executor.system import _progress
 from libra.config.schema import EngineConfig
 from libra.core import actions as act
 from libra.core import events as ev

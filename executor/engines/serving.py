@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from executor.engines._group_drafts.exchange import DraftExchange, request_suffix
+from executor.engines._http.wire import GenerateRequest, GenerateResult
 from executor.engines.config import EnginesConfig
 from executor.engines.errors import (
     EngineError,
@@ -22,8 +23,7 @@ from executor.engines.errors import (
 from executor.engines.lives import Life
 from executor.engines.replica import RealReplica
 from executor.engines.turns import Turn, TurnStore
-from executor.engines.wire import GenerateRequest, GenerateResult
-from executor.episodes import TurnPrompt
+from executor.tasks.episodes import TurnPrompt
 from libra.core import actions as act
 from libra.core.ids import ActionId, FailureKind
 from libra.ports import Emit, turn_unserved

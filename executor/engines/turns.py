@@ -10,10 +10,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Protocol
 
-from executor.engines.client import Generation
-from executor.engines.features import ParseRequest
-from executor.engines.wire import GenerateResult, VersionSpan
-from executor.episodes import TurnPrompt
+from executor.engines._http.client import Generation
+from executor.engines._http.features import ParseRequest
+from executor.engines._http.wire import GenerateResult, VersionSpan
+from executor.tasks.episodes import TurnPrompt
 from libra.core import events as ev
 from libra.core.actions import SubmitTurn
 from libra.core.ids import ActionId, FailureKind, NextStep, TrajectoryId, WeightVersion

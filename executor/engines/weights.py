@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Protocol, TypeAlias
 
-from executor.engines.client import EngineClient
+from executor.engines._http.client import EngineClient
 from executor.engines.command import Device, Installed
 from executor.trainer.buckets import BUCKET_BYTES
 from libra.core.ids import ReplicaId, WeightVersion
@@ -97,7 +97,7 @@ class JointUpdate:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotUpdate:
-    """Copy them from a snapshot of the whole model (`executor.colocation.snapshot`). Runs use a `JointUpdate`.
+    """Copy them from a snapshot of the model (`executor.sharing.colocation.snapshot`). Runs use a `JointUpdate`.
 
     release: frees that memory. fall_back(why): gives the same weights on disk, if the engine cannot map it.
     """

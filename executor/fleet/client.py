@@ -15,7 +15,7 @@ from executor.engines.serving import Tasks
 from executor.fleet.engines import EngineLost
 from executor.fleet.nodes import PipelineLauncher
 from executor.fleet.pool import PoolDriver
-from executor.launchers.base import NodeLost
+from executor.system.launchers.base import NodeLost
 from libra.core.ids import ReplicaId
 from libra.fleet import events as ev
 from libra.fleet._pooled import GpuRequests

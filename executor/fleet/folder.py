@@ -3,7 +3,7 @@
 run.json, status.json, stop   as in a single run's folder, for the fleet as a whole
 pool.json                     its pipelines, and who holds which GPUs
 attempts/001/                 the pool's record, with the tables of a simulated fleet and `moves.json`
-pipelines/ID/                 the run folder of each pipeline (`executor.store.run_folder`)
+pipelines/ID/                 the run folder of each pipeline (`executor.runtime.store.run_folder`)
 """
 
 import json
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from executor.fleet.plan import PIPELINES, FleetPlan, PipelinePlan, of_pipeline
-from executor.store.run_folder import RunFinished, RunFolder, stored_config, write_json
+from executor.runtime.store.run_folder import RunFinished, RunFolder, stored_config, write_json
 from libra.config.document import load_document
 from libra.errors import UserError
 from libra.record.versions import VERSION_KEY

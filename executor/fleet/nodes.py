@@ -8,9 +8,9 @@ from dataclasses import replace
 from typing import Any, Final
 
 from executor.fleet.plan import FleetPlan, PipelinePlan
-from executor.launchers.allocation import Allocation, current_allocation
-from executor.launchers.base import Launcher, Node, NodeLost, Process, Program
 from executor.startup.launching import open_launcher
+from executor.system.launchers.allocation import Allocation, current_allocation
+from executor.system.launchers.base import Launcher, Node, NodeLost, Process, Program
 from libra.core.ids import NodeId
 from libra.errors import UserError
 from libra.fleet.gpus import GpuSet, gpu_ids

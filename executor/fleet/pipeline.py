@@ -15,14 +15,14 @@ from executor.fleet.nodes import PipelineLauncher
 from executor.fleet.plan import PipelinePlan
 from executor.fleet.pool import PoolDriver
 from executor.fleet.world import PooledWorld
-from executor.launchers.base import Launcher
 from executor.runtime.assembly import Host, Outcome, RealWorld
 from executor.runtime.attempt import Parts, execute
+from executor.runtime.store.run_folder import RunFolder
+from executor.runtime.store.run_state import Exit, RunState
 from executor.runtime.supervisor import Attempt, Ending, Supervisor
+from executor.sharing.swap.trainer import LaunchedTrainer
 from executor.startup.plan import RunPlan
-from executor.store.run_folder import RunFolder
-from executor.store.run_state import Exit, RunState
-from executor.swap.trainer import LaunchedTrainer
+from executor.system.launchers.base import Launcher
 from libra.core.ids import EndReason
 from libra.errors import UserError
 from libra.fleet.names import Priority, Role

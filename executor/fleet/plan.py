@@ -16,9 +16,9 @@ from executor.config import ExecutorConfig, resolve_for_executor
 from executor.engines.command import check_engines
 from executor.engines.launch import ReplicaPlan
 from executor.fleet.memory import GpuBudget
-from executor.launchers.port_pool import parse_ports
-from executor.shared_load import settings_of
+from executor.runtime.shared_load import settings_of
 from executor.startup.plan import RunLayout, RunPlan, make_plan
+from executor.system.launchers.port_pool import parse_ports
 from executor.trainer.spec import estimate_memory
 from libra.config._launchers import abilities_of
 from libra.config.document import Document

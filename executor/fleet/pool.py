@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from math import inf
 from typing import Any
 
-from executor.clock import WallClock
+from executor.system.clock import WallClock
 from libra.config.fleet import ResolvedFleet
 from libra.core.ids import EndReason
 from libra.fleet import events as ev

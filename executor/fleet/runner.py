@@ -19,7 +19,6 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from executor import liveness
 from executor.fleet.folder import write_pool
 from executor.fleet.nodes import PipelineLauncher
 from executor.fleet.pipeline import PipelineRunner
@@ -27,10 +26,11 @@ from executor.fleet.plan import FleetPlan
 from executor.fleet.pool import PoolDriver
 from executor.runtime.assembly import Host
 from executor.runtime.attempt import Parts
+from executor.runtime.store.run_folder import RunFolder
+from executor.runtime.store.run_state import Exit, Phase, RunState, stop_requested
 from executor.runtime.supervisor import Ending
 from executor.startup.plan import RunPlan
-from executor.store.run_folder import RunFolder
-from executor.store.run_state import Exit, Phase, RunState, stop_requested
+from executor.system import liveness
 from libra.core.ids import EndReason
 from libra.errors import UserError
 from libra.fleet import events as ev

@@ -15,9 +15,9 @@ from typing import Any, Final, TextIO, cast
 
 from executor.fleet.client import Move, PoolClient
 from executor.fleet.engines import PooledEngines
-from executor.results.evaluation import Evaluator
 from executor.runtime.assembly import Host, Outcome, RealWorld
-from executor.store.checkpoints import Progress
+from executor.runtime.results.evaluation import Evaluator
+from executor.runtime.store.checkpoints import Progress
 from executor.trainer.batch import TrainBatch
 from libra.core import events as ev
 from libra.core.ids import EndReason, ReplicaId, WeightVersion

@@ -1,8 +1,9 @@
 """Compares an attempt with the one before it, so that no figure changes its meaning in silence.
 
-`executor.store.run_folder` refuses most changed keys. Here another start model or other prompts are refused, and the
-permitted changes that affect rewards, loss or learning rate get a warning, which the run keeps. An evaluation with
-other tasks or settings starts a new curve. `run.json` has the last attempt's `inputs`, and what defines its `curves`.
+`executor.runtime.store.run_folder` refuses most changed keys. Here another start model or other prompts are refused,
+and the permitted changes that affect rewards, loss or learning rate get a warning, which the run keeps. An
+evaluation with other tasks or settings starts a new curve. `run.json` has the last attempt's `inputs`, and what
+defines its `curves`.
 """
 
 import json
@@ -13,16 +14,16 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from executor.environments._weighted_rewards import rewards_of
-from executor.environments.registry import EnvironmentEntry, find_environment
 from executor.runtime._digests import code_of, environment_code, environment_files, model_files, task_details
+from executor.runtime.store.checkpoints import version_reached
+from executor.runtime.store.run_folder import CHECKPOINTS, RUN_FILE, RunFolder, with_new_defaults
+from executor.runtime.world.source import fingerprint
 from executor.startup._start_adapter import start_folder
 from executor.startup.plan import RunPlan
-from executor.store.checkpoints import version_reached
-from executor.store.run_folder import CHECKPOINTS, RUN_FILE, RunFolder, with_new_defaults
-from executor.trainer._base_model import base_digest
+from executor.tasks._rewards.weighted_rewards import rewards_of
+from executor.tasks.environments.registry import EnvironmentEntry, find_environment
+from executor.trainer._models.base_model import base_digest
 from executor.trainer.checkpoint_facts import MODEL_FILES
-from executor.world.source import fingerprint
 from libra.config.resolve import hash_tree
 from libra.errors import UserError
 from libra.record.derived._evaluations import curve_of

@@ -5,8 +5,8 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-from executor.launchers.local import _last_lines
-from executor.store.run_state import RunState
+from executor.runtime.store.run_state import RunState
+from executor.system.launchers.local import _last_lines
 from libra.slurm.jobs import Job
 
 _FULL_BYTES: Final = 2**20

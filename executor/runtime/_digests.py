@@ -14,13 +14,13 @@ from typing import Any, Final
 
 import numpy as np
 
-from executor.environments._agents.config import AgentConfig
-from executor.environments.base import Environment, Task
-from executor.environments.playback import Playback
-from executor.environments.registry import BUILT_IN
-from executor.repos.files import Files
 from executor.startup._freezing import with_imports
-from executor.trainer.shape import SMALL_FILE_SUFFIXES, TOKENIZER_PREFIXES
+from executor.tasks._agents.config import AgentConfig
+from executor.tasks.environments.base import Environment, Task
+from executor.tasks.environments.playback import Playback
+from executor.tasks.environments.registry import BUILT_IN
+from executor.tasks.repos.files import Files
+from executor.trainer._models.shape import SMALL_FILE_SUFFIXES, TOKENIZER_PREFIXES
 from libra._submitted import as_submitted
 from libra._user_code import is_file
 

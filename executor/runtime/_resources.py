@@ -5,7 +5,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from executor.startup.memory import host_parts_gib
+from executor.startup._checks.memory import host_parts_gib
 from executor.startup.plan import RunPlan
 from libra.errors import UserError
 from libra.slurm._options import option_values

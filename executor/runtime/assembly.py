@@ -13,62 +13,62 @@ from typing import TextIO
 
 import aiohttp
 
-from executor import _progress
-from executor.clock import WallClock, WallClockPort
 from executor.engines.launch import VllmLauncher
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
-from executor.environments._agents.environment import Agent
-from executor.environments._groups import Schedule
-from executor.environments._lifetime import OpenEpisodes
-from executor.environments._serving import serving_notes
-from executor.environments._weighted_rewards import rewards_of
-from executor.environments.chat import ChatTokens
-from executor.episodes import Episode, EpisodeStore
-from executor.launchers.base import Launcher
-from executor.lending.engines import WarmEngines
-from executor.lending.loans import LoanHooks, Loans
-from executor.lending.workers import WorkerLauncher
-from executor.results._acceptance import AcceptanceWatch
-from executor.results._constant_rewards import ConstantRewards
-from executor.results._gap import GapWatch
-from executor.results.dashboards import Dashboard
-from executor.results.evaluation import Evaluator
-from executor.results.final_model import FINAL, write_final_model
-from executor.results.held_out import HeldOut
-from executor.results.player import EpisodePlayer
-from executor.results.run_log import RunLog
-from executor.results.tally import RolloutTally
 from executor.runtime._policy_state import restore_policies
 from executor.runtime._retries import Retries
 from executor.runtime.driver import ExecutorDriver
 from executor.runtime.giving_up import GivingUp, nothing_trained
 from executor.runtime.heap import release_free_pages
+from executor.runtime.results._acceptance import AcceptanceWatch
+from executor.runtime.results._constant_rewards import ConstantRewards
+from executor.runtime.results._gap import GapWatch
+from executor.runtime.results.dashboards import Dashboard
+from executor.runtime.results.evaluation import Evaluator
+from executor.runtime.results.final_model import FINAL, write_final_model
+from executor.runtime.results.held_out import HeldOut
+from executor.runtime.results.player import EpisodePlayer
+from executor.runtime.results.run_log import RunLog
+from executor.runtime.results.tally import RolloutTally
+from executor.runtime.shared_load import LoadFiles, SharedLoad, settings_of
 from executor.runtime.status import Status
-from executor.shared_load import LoadFiles, SharedLoad, settings_of
+from executor.runtime.store.checkpoints import Checkpoints, Progress
+from executor.runtime.store.journal import JournaledRecord
+from executor.runtime.store.removal import remove_in_background
+from executor.runtime.store.run_folder import RunFolder
+from executor.runtime.world._agents import port_type
+from executor.runtime.world._ahead import AheadPort
+from executor.runtime.world._group_rewards import GroupRewards
+from executor.runtime.world._shown import mixed_groups_warning
+from executor.runtime.world.environment import RealEnvironment
+from executor.runtime.world.planner import RealPlanner
+from executor.runtime.world.source import TaskOrder, TaskSource, task_columns
+from executor.runtime.world.trainer import RealTrainer, Resizer, StepLog, TrainerHooks
+from executor.runtime.world.weights import Probe, PublishedWeights
+from executor.sharing.lending.engines import WarmEngines
+from executor.sharing.lending.loans import LoanHooks, Loans
+from executor.sharing.lending.workers import WorkerLauncher
+from executor.sharing.swap.gpus import GpuLedger
+from executor.sharing.swap.history import PlanHistory
+from executor.sharing.swap.last_engine import bring_one_up
+from executor.sharing.swap.restart import RestartHooks, Restarts
+from executor.sharing.swap.trainer import LaunchedTrainer
 from executor.startup._backend import described_backend
-from executor.startup._fp8 import fp8_keys
+from executor.startup._checks.fp8 import fp8_keys
 from executor.startup.launching import empty_kv_folder, engine_launcher
 from executor.startup.plan import RunPlan, train_layout
-from executor.store.checkpoints import Checkpoints, Progress
-from executor.store.journal import JournaledRecord
-from executor.store.removal import remove_in_background
-from executor.store.run_folder import RunFolder
-from executor.swap.gpus import GpuLedger
-from executor.swap.history import PlanHistory
-from executor.swap.last_engine import bring_one_up
-from executor.swap.restart import RestartHooks, Restarts
-from executor.swap.trainer import LaunchedTrainer
-from executor.trainer._any_family import probe_tokens
-from executor.world._agents import port_type
-from executor.world._ahead import AheadPort
-from executor.world._group_rewards import GroupRewards
-from executor.world._shown import mixed_groups_warning
-from executor.world.environment import RealEnvironment
-from executor.world.planner import RealPlanner
-from executor.world.source import TaskOrder, TaskSource, task_columns
-from executor.world.trainer import RealTrainer, Resizer, StepLog, TrainerHooks
-from executor.world.weights import Probe, PublishedWeights
+from executor.system import _progress
+from executor.system.clock import WallClock, WallClockPort
+from executor.system.launchers.base import Launcher
+from executor.tasks._agents.environment import Agent
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks._rewards.groups import Schedule
+from executor.tasks._rewards.weighted_rewards import rewards_of
+from executor.tasks.environments._lifetime import OpenEpisodes
+from executor.tasks.environments._serving import serving_notes
+from executor.tasks.episodes import Episode, EpisodeStore
+from executor.trainer._models.any_family import probe_tokens
 from libra.config.policies._start_ahead import ahead_limits
 from libra.controller import Controller
 from libra.core import events as ev

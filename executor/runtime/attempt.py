@@ -12,31 +12,31 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from executor import _progress
-from executor.engines.client import new_session
+from executor.engines._http.client import new_session
 from executor.engines.command import has_own_worker_extension
 from executor.engines.weights import Packing
-from executor.environments._agents.environment import Agent
-from executor.environments.chat import ChatTokens
-from executor.launchers.base import Launcher, Node
-from executor.results.dashboards import open_dashboards
-from executor.results.final_model import FINAL
 from executor.runtime._changes import check_changes, with_tasks_of
 from executor.runtime.assembly import Host, Outcome, RealWorld
-from executor.shared_load import load_files_of
-from executor.startup._fp8 import MAX_FP8_PROBE_ERROR, fp8_keys
+from executor.runtime.results.dashboards import open_dashboards
+from executor.runtime.results.final_model import FINAL
+from executor.runtime.shared_load import load_files_of
+from executor.runtime.store.checkpoints import Checkpoints
+from executor.runtime.store.evidence import evidence_of
+from executor.runtime.store.plan_file import PlanFile
+from executor.runtime.store.run_folder import _START_MODEL, CHECKPOINTS, RunFolder
+from executor.runtime.world.weights import MAX_PROBE_ERROR, PublishedWeights
+from executor.sharing.swap.trainer import LaunchedTrainer, Ranks
+from executor.startup._checks.fp8 import MAX_FP8_PROBE_ERROR, fp8_keys
+from executor.startup._checks.preflight import close_environment
 from executor.startup._start_adapter import start_folder
 from executor.startup._threads import cpu_threads
 from executor.startup.plan import RunPlan
-from executor.startup.preflight import close_environment
-from executor.store.checkpoints import Checkpoints
-from executor.store.evidence import evidence_of
-from executor.store.plan_file import PlanFile
-from executor.store.run_folder import _START_MODEL, CHECKPOINTS, RunFolder
-from executor.swap.trainer import LaunchedTrainer, Ranks
+from executor.system import _progress
+from executor.system.launchers.base import Launcher, Node
+from executor.tasks._agents.environment import Agent
+from executor.tasks._prompts.chat import ChatTokens
 from executor.trainer.client import TrainerClient, TrainerLost
 from executor.trainer.processes import TrainerProcesses
-from executor.world.weights import MAX_PROBE_ERROR, PublishedWeights
 from libra.core.ids import EndReason, WeightVersion
 from libra.errors import UserError
 

@@ -11,11 +11,11 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from executor import liveness
 from executor.runtime._resources import cores_and_memory, gpus
+from executor.runtime.store.run_state import Exit, RunState
 from executor.startup._freezing import submitted_folder
 from executor.startup.plan import RunPlan
-from executor.store.run_state import Exit, RunState
+from executor.system import liveness
 from libra.config.schema import ClusterConfig
 from libra.errors import UserError
 from libra.slurm import commands, script

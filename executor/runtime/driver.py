@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from executor.clock import WallClock
+from executor.system.clock import WallClock
 from libra.controller import Controller
 from libra.core import events as ev
 from libra.core.ids import ActionId, EndReason

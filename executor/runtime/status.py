@@ -10,8 +10,8 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TextIO
 
-from executor import _progress
-from executor.world.trainer import StepLog
+from executor.runtime.world.trainer import StepLog
+from executor.system import _progress
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory, SubmitTurn
 from libra.core.ids import DropReason, Place

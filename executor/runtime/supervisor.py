@@ -23,12 +23,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeAlias
 
-from executor import _progress, liveness
-from executor.launchers.base import Launcher, NodeLost
 from executor.runtime.assembly import Outcome, RealWorld
-from executor.store.checkpoints import version_reached
-from executor.store.run_folder import CHECKPOINTS
-from executor.store.run_state import Exit, Phase, RunState, stop_requested
+from executor.runtime.store.checkpoints import version_reached
+from executor.runtime.store.run_folder import CHECKPOINTS
+from executor.runtime.store.run_state import Exit, Phase, RunState, stop_requested
+from executor.system import _progress, liveness
+from executor.system.launchers.base import Launcher, NodeLost
 from executor.trainer.client import TrainerLost
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation

@@ -5,11 +5,11 @@ from pathlib import Path
 from executor.config import resolve_for_executor
 from executor.engines.command import Device, Installed, has_own_worker_extension
 from executor.engines.config import EnginesConfig
-from executor.store.run_folder import CHECKPOINTS
+from executor.engines.vllm_plugins._adapter import adapter_flags
+from executor.runtime.store.run_folder import CHECKPOINTS
+from executor.trainer._models.shape import ModelShape, shape_from
 from executor.trainer.checkpoint_facts import _check_resumable
-from executor.trainer.shape import ModelShape, shape_from
 from executor.trainer.spec import TrainerConfig
-from executor.vllm_plugins._adapter import adapter_flags
 from libra.config.job._smallest_job import CHOSEN
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at

@@ -11,10 +11,10 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
-from executor.startup._mounts import mount_of
+from executor.runtime.store.run_folder import _HUB_CACHE as HUB_CACHE
+from executor.startup._checks.mounts import mount_of
 from executor.startup.plan import RunPlan
-from executor.store.run_folder import _HUB_CACHE as HUB_CACHE
-from executor.trainer.shape import SMALL_FILE_SUFFIXES, shard_names
+from executor.trainer._models.shape import SMALL_FILE_SUFFIXES, shard_names
 from libra import atomic
 from libra.config._hub_config import cached_snapshot, looking_first_in
 from libra.config.unchecked import value_at

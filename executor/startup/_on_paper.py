@@ -7,11 +7,11 @@ from typing import Final, cast
 
 from executor.config import ExecutorConfig
 from executor.engines.command import Installed
-from executor.environments.base import Environment, TurnRules
-from executor.results.held_out import Splits
+from executor.runtime.results.held_out import Splits
 from executor.startup.model_source import ModelSource
 from executor.startup.tasks import Tasks, find_tasks
-from executor.trainer.shape import ModelShape, _layered_shape, _shape_with, shape_from
+from executor.tasks.environments.base import Environment, TurnRules
+from executor.trainer._models.shape import ModelShape, _layered_shape, _shape_with, shape_from
 from libra.config.resolve import Resolved
 from libra.config.unchecked import value_at
 from libra.cost.hardware import Model, catalogue_name_of_hub_id, find_model

@@ -4,10 +4,10 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from executor.environments.chat import ChatTokens
 from executor.startup.model_source import TOKENIZER_FILES, ModelSource
-from executor.trainer._any_family import weights_digest
-from executor.trainer.shape import (
+from executor.tasks._prompts.chat import ChatTokens
+from executor.trainer._models.any_family import weights_digest
+from executor.trainer._models.shape import (
     TOKENIZER_PREFIXES,
     ModelShape,
     _check_vocabulary,

@@ -11,14 +11,14 @@ from pathlib import Path
 
 from executor.engines.command import Installed, Transfer
 from executor.engines.launch import EngineLauncher, StaticLauncher, VllmLauncher
-from executor.launchers.allocation import Allocation, current_allocation
-from executor.launchers.base import Launcher
-from executor.launchers.local import LocalLauncher
-from executor.launchers.slurm import StepSettings, slurm_launcher
-from executor.startup._speculation import engine_of
+from executor.runtime.store.run_folder import RunFolder
+from executor.startup._checks.speculation import engine_of
 from executor.startup._threads import cpu_threads
 from executor.startup.plan import RunPlan
-from executor.store.run_folder import RunFolder
+from executor.system.launchers.allocation import Allocation, current_allocation
+from executor.system.launchers.base import Launcher
+from executor.system.launchers.local import LocalLauncher
+from executor.system.launchers.slurm import StepSettings, slurm_launcher
 from libra.config.unchecked import value_at
 
 _KV = "kv"

@@ -15,8 +15,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from executor.trainer._models.shape import (
+    SMALL_FILE_SUFFIXES,
+    ModelShape,
+    read_shape,
+    shape_from,
+    shard_names,
+)
 from executor.trainer.checkpoint_facts import read_facts
-from executor.trainer.shape import SMALL_FILE_SUFFIXES, ModelShape, read_shape, shape_from, shard_names
 from libra.config._hub_config import cached_snapshot
 from libra.config.job._adapter import ADAPTER_CONFIG
 from libra.cost.model_config import ModelConfig, is_hub_id

@@ -13,31 +13,31 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from executor.access import new_secret
 from executor.config import ExecutorConfig
 from executor.config import resolve_for_executor as resolve_for_executor  # released under this module
 from executor.engines.command import Device, Installed, check_engines, find_vllm
 from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan
-from executor.environments.base import Environment
-from executor.episodes import SamplingConfig
-from executor.results.held_out import Splits
-from executor.shared_load import settings_of
+from executor.runtime.results.held_out import Splits
+from executor.runtime.shared_load import settings_of
+from executor.runtime.store.plan_file import PlanFile, StoredPlan
+from executor.runtime.store.run_folder import PLANS_FILE, stored_config
 from executor.startup._backend import check_backend, engine_flags, with_backend_for
-from executor.startup._draft_model import check_draft
-from executor.startup._engine_limits import check_caches
-from executor.startup._fp8 import as_served, check_fp8, check_widths, expert_flags
+from executor.startup._checks.draft_model import check_draft
+from executor.startup._checks.engine_limits import check_caches
+from executor.startup._checks.fp8 import as_served, check_fp8, check_widths, expert_flags
+from executor.startup._checks.site import check_device, installed_vllm
+from executor.startup._checks.speculation import check_speculation, with_lengths_for
 from executor.startup._on_paper import local_source, model_on_paper, tasks_on_paper, vllm_on_paper
-from executor.startup._site import check_device, installed_vllm
-from executor.startup._speculation import check_speculation, with_lengths_for
 from executor.startup._start_adapter import check_adapter
 from executor.startup.model_source import TOKENIZER_FILES, ModelSource, commit_of_run, find_source
 from executor.startup.planning import CPU, forced_plan, real_solver, with_initial_split
 from executor.startup.tasks import find_tasks
 from executor.startup.trainer import _own_trainer, resolve_trainer
-from executor.store.plan_file import PlanFile, StoredPlan
-from executor.store.run_folder import PLANS_FILE, stored_config
-from executor.trainer.shape import ModelShape
+from executor.system.access import new_secret
+from executor.tasks.environments.base import Environment
+from executor.tasks.episodes import SamplingConfig
+from executor.trainer._models.shape import ModelShape
 from executor.trainer.spec import GrpoConfig, MemoryEstimate, TrainerConfig, estimate_memory, running_layout
 from libra.config._launchers import LauncherAbilities, abilities_of
 from libra.config.resolve import Resolved
@@ -309,9 +309,9 @@ def make_plan(resolved: Resolved, resumes: Path | None = None, *, on_paper: bool
     """Find out and check everything. Raises UserError.
 
     resumes: the run's folder, whose checkpoints pin the snapshot of a hub model. The weights of such a model are
-    downloaded later, by `executor.startup.preflight.check_inputs`. The plan's `resolved` has the split that the run
-    began with, and its trainer and replicas are those of the plan in force. on_paper: look for no weights, vLLM or
-    data; such a plan cannot be run.
+    downloaded later, by `executor.startup._checks.preflight.check_inputs`. The plan's `resolved` has the split that
+    the run began with, and its trainer and replicas are those of the plan in force. on_paper: look for no weights,
+    vLLM or data; such a plan cannot be run.
     """
     resolved = with_initial_split(resolved, resumes)
     experiment = resolved.experiment
@@ -503,7 +503,7 @@ def _find_model(
     if not name:
         raise UserError(
             "executor.model_path: is missing; name a folder of a Hugging Face model or its hub id there or in "
-            "MODEL_PATH (`python -m executor.tiny_model FOLDER` makes a tiny one)"
+            "MODEL_PATH (`python -m executor.testing.tiny_model FOLDER` makes a tiny one)"
         )
     if on_paper:
         local = local_source(resolved)

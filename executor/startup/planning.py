@@ -1,7 +1,7 @@
 """Sets up the resource planner for a real run, whose trainer changes only with `runtime_reconfigure_training`.
 
 Settings that could never be applied, or would price another machine or model, are rejected at the start. The search
-(`executor.world.solving`) has candidate plans simulated by a `python -m sim evaluate` child process.
+(`executor.runtime.world.solving`) has candidate plans simulated by a `python -m sim evaluate` child process.
 """
 
 import json
@@ -16,8 +16,8 @@ from typing import Final
 from executor.config import resolve_for_executor
 from executor.config import with_plans_as_applied as with_plans_as_applied  # released under this module
 from executor.engines.command import Device, Installed
-from executor.store.run_folder import stored_config
-from executor.trainer.shape import ModelShape
+from executor.runtime.store.run_folder import stored_config
+from executor.trainer._models.shape import ModelShape
 from libra.config._launchers import abilities_of
 from libra.config.document import Document, Tree
 from libra.config.planning import (

@@ -4,13 +4,13 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from executor.config import ExecutorConfig
-from executor.environments._agents.environment import Agent
-from executor.environments._groups import Schedule
-from executor.environments._weighted_rewards import rewards_of
-from executor.environments.base import Environment
-from executor.environments.playback import Playback
-from executor.environments.registry import find_environment
-from executor.results.held_out import Splits, load_splits
+from executor.runtime.results.held_out import Splits, load_splits
+from executor.tasks._agents.environment import Agent
+from executor.tasks._rewards.groups import Schedule
+from executor.tasks._rewards.weighted_rewards import rewards_of
+from executor.tasks.environments.base import Environment
+from executor.tasks.environments.playback import Playback
+from executor.tasks.environments.registry import find_environment
 from libra.config._workload import workload_of
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at

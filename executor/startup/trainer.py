@@ -4,7 +4,7 @@ from dataclasses import replace
 from math import prod
 
 from executor.config import with_shared_settings
-from executor.trainer.shape import ModelShape
+from executor.trainer._models.shape import ModelShape
 from executor.trainer.spec import TrainerConfig, check_trainer
 from libra._user_code import located
 from libra.config.job._algorithm import SECTION

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from executor.vllm_plugins import kv_files
-from executor.vllm_plugins.kv_files import FETCH, PARK, VERSION, Note
+from executor.engines.vllm_plugins import kv_files
+from executor.engines.vllm_plugins.kv_files import FETCH, PARK, VERSION, Note
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,7 +20,7 @@ class FakeConfig:
 
     tokens_per_s: of each stream; prefill_tokens_per_s: of its prompt. generate, versions: whether it offers
     `/inference/v1/generate` and weight versions, as newer vLLM does. kv_folder: through which it hands prefixes over
-    as `executor.vllm_plugins.kv_connector` does; their KV takes one byte a token.
+    as `executor.engines.vllm_plugins.kv_connector` does; their KV takes one byte a token.
     """
 
     max_model_len: int = 4096

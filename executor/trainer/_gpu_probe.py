@@ -10,7 +10,7 @@ from typing import Final
 import torch
 
 from executor.trainer._common import kernels
-from executor.trainer._fast_kernels import missing_kernels
+from executor.trainer._models.fast_kernels import missing_kernels
 from libra.errors import UserError
 
 _REASON_CHARACTERS: Final = 200

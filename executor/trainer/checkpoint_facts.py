@@ -13,8 +13,8 @@ import json
 from pathlib import Path
 from typing import Any, Final
 
-from executor.trainer._any_family import weights_digest
-from executor.trainer._base_model import base_digest, check_base
+from executor.trainer._models.any_family import weights_digest
+from executor.trainer._models.base_model import base_digest, check_base
 from executor.trainer.spec import TrainerConfig
 from libra.config.job._adapter import ADAPTER_WEIGHTS
 from libra.errors import UserError

@@ -17,8 +17,8 @@ from torch.distributed.checkpoint.api import CheckpointException
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 from torch.distributed.checkpoint.state_dict_loader import load
 
-from executor.trainer import mapping
-from executor.trainer.shape import ModelShape
+from executor.trainer._models import mapping
+from executor.trainer._models.shape import ModelShape
 from libra.errors import UserError
 
 _WEIGHT: Final = re.compile(r"(embedding|decoder|output_layer)\.[\w.]*(weight|bias)")

@@ -16,9 +16,9 @@ import aiohttp
 import numpy as np
 from numpy.typing import NDArray
 
-from executor import access
-from executor.clock import unless_silent
-from executor.launchers._connector import PatientConnector
+from executor.system import access
+from executor.system.clock import unless_silent
+from executor.system.launchers._connector import PatientConnector
 from executor.trainer.batch import Sample, StepResult, TrainBatch, unpack_arrays
 from libra.errors import UserError
 
@@ -222,7 +222,7 @@ class TrainerClient:
         return json.loads(await self._call("score_written", {"folder": str(folder)}, body))
 
     async def ask(self, name: str, **arguments: Any) -> dict[str, Any]:
-        """A command of the hybrid pool (`executor.lending`), whose arguments and answer are JSON."""
+        """A command of the hybrid pool (`executor.sharing.lending`), whose arguments and answer are JSON."""
         return json.loads(await self._call(name, arguments))
 
     async def stop(self) -> None:

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from executor.trainer._models.shape import ModelShape
 from executor.trainer.batch import MicroBatch, Sample
-from executor.trainer.shape import ModelShape
 from executor.trainer.spec import TrainerConfig
 from libra.cost.training._shared_prompts import attention_tokens_of, bundles_of
 

@@ -1,7 +1,7 @@
 """The trainer's ranks, a process each, on the nodes of a launcher.
 
 Guarantees: all ranks run or none does: when one ends unasked, `died` tells which was the cause, and why; `stop` ends
-all of them; a driver that is killed leaves none behind (`executor.launchers.base`).
+all of them; a driver that is killed leaves none behind (`executor.system.launchers.base`).
 """
 
 import asyncio
@@ -12,8 +12,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final, Self
 
-from executor.access import SECRET_VARIABLE
-from executor.launchers.base import Node, Process, Program, import_path, last_words, thread_variables
+from executor.system.access import SECRET_VARIABLE
+from executor.system.launchers.base import Node, Process, Program, import_path, last_words, thread_variables
 from executor.trainer.spec import TrainerConfig, TrainerSpec
 
 NUM_PORTS: Final = 2

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final, Literal, Self
 
-from executor.trainer.shape import ModelShape
+from executor.trainer._models.shape import ModelShape
 from libra.config.job._algorithm import check_name, traits_of
 from libra.cost._lora import LoraConfig
 from libra.cost.hardware import Gpu
@@ -254,7 +254,7 @@ class TrainerSpec:
     master_port, control_port: ports on `master_address`, of the ranks' rendezvous and of rank 0's HTTP server.
     timeout_s: how long a rank waits for the others in one collective operation.
     colocated: engines use its GPUs between steps. writable: folders below which it may write; empty for anywhere.
-    joiner: the ranks are a copy of the model that trains for another trainer (`executor.hybrid`).
+    joiner: the ranks are a copy of the model that trains for another trainer (`executor.sharing.hybrid`).
     on_gpus: a rank refuses to start without a working GPU.
     """
 

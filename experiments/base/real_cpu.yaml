@@ -1,5 +1,5 @@
 # What small real runs on two CPU cores have in common: one vLLM engine and one trainer rank, a tiny random model,
-# five GRPO steps. First make the model: python -m executor.tiny_model runs/models/tiny --initializer-range 0.1
+# five GRPO steps. First make the model: python -m executor.testing.tiny_model runs/models/tiny --initializer-range 0.1
 hardware_config: CPU
 model_arch_config: Qwen3-tiny
 cluster: {num_nodes: 1, gpus_per_node: 2}

@@ -1,6 +1,6 @@
 # Two pipelines of the tiny cipher experiment on real engines and trainers, with CPU processes in place of four GPUs.
 # Each has two of them, unless the MILES_DUAL_* variables say otherwise. First make the model:
-# python -m executor.tiny_model runs/models/tiny --initializer-range 0.1
+# python -m executor.testing.tiny_model runs/models/tiny --initializer-range 0.1
 name: dual_cpu
 description: Two GRPO pipelines on a pool of four CPU stand-ins for GPUs; runs under the executor and the simulator.
 fleet:

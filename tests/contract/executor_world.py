@@ -8,22 +8,22 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from executor.clock import WallClockPort
-from executor.engines.client import new_session
+from executor.engines._http.client import new_session
 from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
-from executor.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
-from executor.environments.chat import ChatTokens
-from executor.episodes import Episode, EpisodeStore, SamplingConfig
-from executor.store.checkpoints import Progress
+from executor.runtime.store.checkpoints import Progress
+from executor.runtime.world.environment import RealEnvironment
+from executor.runtime.world.planner import RealPlanner
+from executor.runtime.world.source import TaskOrder, TaskSource
+from executor.runtime.world.trainer import RealTrainer, TrainerHooks
+from executor.system.clock import WallClockPort
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
+from executor.tasks.episodes import Episode, EpisodeStore, SamplingConfig
+from executor.tasks.tools.result import ToolResult
 from executor.testing.fake_engine import FakeConfig
-from executor.tools.result import ToolResult
-from executor.world.environment import RealEnvironment
-from executor.world.planner import RealPlanner
-from executor.world.source import TaskOrder, TaskSource
-from executor.world.trainer import RealTrainer, TrainerHooks
 from libra.config.schema import EngineConfig
 from libra.core import actions as act
 from libra.core.ids import ActionId, ReplicaId, Supply, ToolStatus

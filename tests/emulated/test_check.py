@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 
 from executor.engines.command import VLLM_RANGE
-from executor.startup._ask_vllm import ask_vllm
+from executor.startup._checks.ask_vllm import ask_vllm
 from libra.cost.serving._speculation import KEY
 from libra.errors import UserError
 from tests.real.test_vllm_range import unpack_wheel

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from executor.startup._ask_vllm import engine_commands
+from executor.startup._checks.ask_vllm import engine_commands
 from tests.support.hostgpu.runs import PYTHON, ROOT, plan_of, tiny_model
 from tests.support.tiny_families import make_family
 

@@ -6,7 +6,7 @@ import re
 import pytest
 import yaml
 
-from executor.store.plan_file import PlanFile
+from executor.runtime.store.plan_file import PlanFile
 from libra.cost.serving._speculation import KEY
 from tests.real.test_loans import checkpoints_of, ranks_of
 from tests.real.test_run import attempts_of, steps_of

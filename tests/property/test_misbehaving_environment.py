@@ -8,9 +8,17 @@ from dataclasses import dataclass
 
 import pytest
 
-from executor.environments.base import End, EnvironmentFailed, Message, Observation, Task, ToolCall, TurnRules
-from executor.startup.prompts import check_prompts
-from executor.tools.result import ToolResult
+from executor.startup._checks.prompts import check_prompts
+from executor.tasks.environments.base import (
+    End,
+    EnvironmentFailed,
+    Message,
+    Observation,
+    Task,
+    ToolCall,
+    TurnRules,
+)
+from executor.tasks.tools.result import ToolResult
 from libra.core.ids import EndReason, ToolStatus
 from libra.record.reader import Run
 from sim.replay import replay

@@ -13,15 +13,15 @@ import pyarrow.parquet as pq
 import pytest
 
 from executor.config import resolve_for_executor
-from executor.datasets.files import read_rows
-from executor.environments.answers import exact_match, f1_score, math_answer, tagged_answer
-from executor.environments.base import ParsedCall
-from executor.environments.builtin.r2e_gym import TOOLS
-from executor.environments.registry import find_environment
-from executor.environments.tool_calls import BadCall, Parameter, Tool, read_calls
-from executor.repos.outcomes import read_outcomes
-from executor.store.checkpoints import read_progress
-from executor.store.journal import JournaledRecord, recover
+from executor.runtime.store.checkpoints import read_progress
+from executor.runtime.store.journal import JournaledRecord, recover
+from executor.tasks._prompts.tool_calls import BadCall, Parameter, Tool, read_calls
+from executor.tasks.builtin.r2e_gym import TOOLS
+from executor.tasks.datasets.files import read_rows
+from executor.tasks.environments.answers import exact_match, f1_score, math_answer, tagged_answer
+from executor.tasks.environments.base import ParsedCall
+from executor.tasks.environments.registry import find_environment
+from executor.tasks.repos.outcomes import read_outcomes
 from libra.config.document import load_document
 from libra.config.resolve import resolve
 from libra.errors import UserError

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from libra.core import events as ev
 from tests.real.test_run import ROOT, Command, assert_replays, attempts_of, events_of, steps_of
 

@@ -4,7 +4,7 @@ import pytest
 import yaml
 
 import executor
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from sim.cli.main import main
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]

@@ -7,10 +7,10 @@ import sys
 
 import pytest
 
-from executor.environments.base import Message, Observation
-from executor.environments.builtin.arithmetic import Arithmetic, ArithmeticConfig
-from executor.environments.chat import ChatTokens
-from executor.tiny_model import make_tiny_model
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks.builtin.arithmetic import Arithmetic, ArithmeticConfig
+from executor.tasks.environments.base import Message, Observation
+from executor.testing.tiny_model import make_tiny_model
 from libra.errors import UserError
 from tests.unit.executor.test_own_data import episode_of, make
 from tests.unit.executor.test_row_prompts import CHAT, TOOL
@@ -75,8 +75,8 @@ def test_a_driver_has_the_same_tokens_without_loading_torch(tmp_path):
     model = make_tiny_model(tmp_path / "tiny")
     code = f"""if True:
         import sys
-        from executor.environments.base import Message, Observation
-        from executor.environments.chat import ChatTokens, import_tokenizers_only
+        from executor.tasks.environments.base import Message, Observation
+        from executor.tasks._prompts.chat import ChatTokens, import_tokenizers_only
         import_tokenizers_only()
         tokens = ChatTokens.load({str(model)!r})
         print(tokens.first_prompt(Observation(messages=(Message("user", "a 1"),))), "torch" in sys.modules)

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from tests.real.test_run import Command, assert_replays, attempts_of, steps_of
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwarnings("default")]

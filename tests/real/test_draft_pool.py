@@ -10,8 +10,8 @@ pytest.importorskip("torch")
 
 import torch
 
-from executor.vllm_plugins._draft_pool import DraftPool
-from executor.vllm_plugins._group_drafts import GroupDrafts
+from executor.engines.vllm_plugins._draft_pool import DraftPool
+from executor.engines.vllm_plugins._group_drafts import GroupDrafts
 from libra.cost.serving._speculation import SpeculationConfig
 from tests.unit.sim import test_group_drafts as searched
 from tests.unit.sim import test_speculation as stock

@@ -15,24 +15,24 @@ import torch
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
-from executor.engines._transport import BATCHED, GENERATE, stock_transport
-from executor.engines.client import new_session
+from executor.engines._http.client import new_session
+from executor.engines._http.features import Features, ParseRequest
+from executor.engines._http.transport import BATCHED, GENERATE, stock_transport
+from executor.engines._http.wire import GenerateRequest, VersionSpan, generate_body
 from executor.engines.command import Transfer, find_vllm
 from executor.engines.config import EnginesConfig
 from executor.engines.errors import EngineStartError, PromptTooLong, RequestRefused
-from executor.engines.features import Features, ParseRequest
 from executor.engines.launch import LaunchedEngine, ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
 from executor.engines.weights import BroadcastUpdate, DiskUpdate
-from executor.engines.wire import GenerateRequest, VersionSpan, generate_body
-from executor.environments.builtin.r2e_gym import TOOLS
-from executor.environments.chat import ChatTokens
-from executor.environments.tool_calls import Call, read_call
-from executor.launchers.local import LocalLauncher
-from executor.launchers.port_pool import PortPool
-from executor.tiny_model import make_tiny_model
+from executor.system.launchers.local import LocalLauncher
+from executor.system.launchers.port_pool import PortPool
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks._prompts.tool_calls import Call, read_call
+from executor.tasks.builtin.r2e_gym import TOOLS
+from executor.testing.tiny_model import make_tiny_model
 from executor.trainer._common.transfer import DirectTransfer
 from libra.config.schema import EngineConfig
 from libra.core import events as ev
@@ -190,7 +190,7 @@ def test_every_route_but_health_refuses_a_request_without_the_secret(served):
 
 
 def test_a_seeded_prompt_may_be_longer_than_a_step(served):
-    """An engine on a CPU died of it: see `executor.vllm_plugins.worker_extension.CpuGenerator`."""
+    """An engine on a CPU died of it: see `executor.engines.vllm_plugins.worker_extension.CpuGenerator`."""
     prompt = [i * 11 % 256 for i in range(3 * ENGINE.max_num_batched_tokens)]
     result = served.run(served.client.generate(served.request(5, prompt, temperature=1.0, seed=5)))
     assert len(result.token_ids) == 5

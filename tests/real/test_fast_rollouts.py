@@ -13,14 +13,14 @@ import yaml
 from safetensors.numpy import load_file
 
 from executor.engines import command
-from executor.engines.client import new_session
+from executor.engines._http.client import new_session
+from executor.engines._http.wire import GenerateRequest
 from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica
 from executor.engines.weights import DiskUpdate
-from executor.engines.wire import GenerateRequest
-from executor.launchers.local import LocalLauncher
-from executor.tiny_model import make_tiny_model
+from executor.system.launchers.local import LocalLauncher
+from executor.testing.tiny_model import make_tiny_model
 from libra.config.schema import EngineConfig
 from libra.core.ids import ReplicaId, WeightVersion
 from libra.cost.serving._speculation import KEY, SpeculationConfig

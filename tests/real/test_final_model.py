@@ -6,11 +6,11 @@ import shutil
 import numpy as np
 import pytest
 
-from executor.environments._serving import write_own_stop_tokens
-from executor.environments.chat import ChatTokens
-from executor.results._final_check import FinalCheck
+from executor.runtime.results._final_check import FinalCheck
 from executor.startup._start_adapter import start_folder
-from executor.tiny_model import make_tiny_model
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks.environments._serving import write_own_stop_tokens
+from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.spec import GrpoConfig, OptimizerConfig, TrainerConfig, TrainerSpec
 from libra.config.job._adapter import read_adapter
 from libra.cost._lora import LoraConfig
@@ -216,7 +216,7 @@ def test_training_continues_an_adapter_which_is_also_the_reference(
 def test_the_trainer_refuses_an_adapter_that_it_would_not_apply_in_full(tmp_path, trainer_of):
     from transformers import AutoModelForCausalLM
 
-    from executor.trainer.hf_folder import write_hf
+    from executor.trainer._models.hf_folder import write_hf
 
     base = make_tiny_model(tmp_path / "base")
     for sizes, message in (

@@ -13,9 +13,9 @@ import pyarrow.parquet as pq
 import pytest
 import yaml
 
-from executor.environments.builtin.cipher import Cipher, CipherConfig, guess_reward
-from executor.store.run_state import RunState
-from executor.tiny_model import make_tiny_model
+from executor.runtime.store.run_state import RunState
+from executor.tasks.builtin.cipher import Cipher, CipherConfig, guess_reward
+from executor.testing.tiny_model import make_tiny_model
 from libra.core.events import GradientsAccumulated
 from libra.fleet.topology import VARIABLES
 from libra.record.reader import Run

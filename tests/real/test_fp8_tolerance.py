@@ -5,9 +5,9 @@ import copy
 import numpy as np
 import pytest
 
-from executor.results._gap import _ROUNDING
-from executor.startup._fp8 import MAX_FP8_PROBE_ERROR
-from executor.trainer._any_family import PROBE_TOKENS, random_sample
+from executor.runtime.results._gap import _ROUNDING
+from executor.startup._checks.fp8 import MAX_FP8_PROBE_ERROR
+from executor.trainer._models.any_family import PROBE_TOKENS, random_sample
 from tests.real.test_colocated import MODEL
 
 pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.filterwarnings("default")]

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from executor.cli.main import main
-from executor.trainer.shape import read_shape
+from executor.trainer._models.shape import read_shape
 from executor.trainer.spec import running_layout
 from libra.cost.hardware import GIB
 from libra.cost.training.memory import train_memory

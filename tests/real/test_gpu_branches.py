@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from executor.launchers.local import LocalLauncher
-from executor.tiny_model import make_tiny_model
+from executor.system.launchers.local import LocalLauncher
+from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.client import TrainerClient
 from executor.trainer.processes import TrainerProcesses, rank_environment
 from executor.trainer.spec import TrainerConfig

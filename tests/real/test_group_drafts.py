@@ -15,15 +15,15 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.gpu.whole_run._speculation import read_counters
-from executor.engines.client import new_session
+from executor.engines._http.client import new_session
 from executor.engines.command import Transfer, find_vllm
 from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
-from executor.episodes import TurnPrompt
 from executor.startup.model_source import find_source
-from executor.tiny_model import make_tiny_model
+from executor.tasks.episodes import TurnPrompt
+from executor.testing.tiny_model import make_tiny_model
 from libra.config.schema import EngineConfig
 from libra.core import events as ev
 from libra.core.ids import ReplicaId

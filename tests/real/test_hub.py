@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from executor.launchers.base import import_path
+from executor.system.launchers.base import import_path
 from executor.trainer.checkpoint_facts import write_facts
 from tests.support.fake_run import EXPERIMENT, write_model
 
@@ -19,8 +19,8 @@ pytestmark = pytest.mark.real
 FIRST, SECOND = "a" * 40, "b" * 40
 # The client reads its endpoint at import, so each check is a process. The mock models have no usable tokenizer.
 CHECK = """
-import executor.startup.preflight
-executor.startup.preflight.load_tokens = lambda plan: None
+import executor.startup._checks.preflight
+executor.startup._checks.preflight.load_tokens = lambda plan: None
 from executor.cli.main import main
 raise SystemExit(main())
 """

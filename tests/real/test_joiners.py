@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.batch import StepResult
 from tests.real.test_layouts import found_in, reference
 from tests.support.joiners import ALL, SCENARIOS, SOAK, TWO_LOANS

@@ -7,7 +7,7 @@ import time
 import psutil
 import pytest
 
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from sim.replay import replay
 from sim.runner.attempts import attempts_of, trained_trajectories
 from tests.real.test_run import Command, steps_of

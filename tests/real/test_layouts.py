@@ -9,10 +9,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
+from executor.trainer._models.shape import read_shape
 from executor.trainer.batch import StepResult
 from executor.trainer.checkpoint_facts import read_facts
-from executor.trainer.shape import read_shape
 from tests.support.examples import IS_SOAK
 from tests.support.layouts import BFLOAT16, CASES, FLOAT32, GATHERED, NUM_RANKS, OWN_FILE
 from tests.support.plain_grpo import (

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 
 pytestmark = pytest.mark.real
 

@@ -52,7 +52,7 @@ class Counting:
 @pytest.fixture
 def wires(monkeypatch):
     """Links are queues. `budgets[member]`: how many messages that joiner moves before it fails."""
-    from executor.hybrid import joiner, link, members
+    from executor.sharing.hybrid import joiner, link, members
 
     wires = SimpleNamespace(queues={}, budgets={})
 
@@ -96,8 +96,8 @@ def wires(monkeypatch):
 
 
 def join(spec, number, wires):
-    from executor.hybrid.joiner import Joiner
-    from executor.hybrid.link import Address, LinkError
+    from executor.sharing.hybrid.joiner import Joiner
+    from executor.sharing.hybrid.link import Address, LinkError
 
     def run():
         joiner = Joiner(spec, Counting(0.0).place)
@@ -112,8 +112,8 @@ def join(spec, number, wires):
 
 
 def play(seed, wires):
-    from executor.hybrid.members import Members
-    from executor.hybrid.share import Work
+    from executor.sharing.hybrid.members import Members
+    from executor.sharing.hybrid.share import Work
 
     rng, core, seen, threads = random.Random(seed), Counting(1.0), Counter(), []
     spec = TrainerSpec(TrainerConfig(train_dp_size=1), "", 0, 0)

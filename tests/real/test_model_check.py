@@ -6,8 +6,8 @@ import json
 import numpy as np
 import pytest
 
-from executor.tiny_model import make_tiny_model
-from executor.trainer._any_family import random_sample
+from executor.testing.tiny_model import make_tiny_model
+from executor.trainer._models.any_family import random_sample
 from executor.trainer.spec import TrainerSpec
 from libra.cost._lora import LoraConfig
 from libra.errors import UserError

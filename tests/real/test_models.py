@@ -1,7 +1,7 @@
 """Every model family against transformers: in the trainer, in an export, and in vLLM after a weight sync.
 
 An engine takes half a minute to start, so outside `make soak` only the tied MoE gets one: it needs both reload
-fixes of `executor.vllm_plugins.worker_extension`.
+fixes of `executor.engines.vllm_plugins.worker_extension`.
 """
 
 import asyncio
@@ -20,16 +20,16 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
 from executor.cli.main import main
-from executor.engines.client import new_session
+from executor.engines._http.client import new_session
+from executor.engines._http.wire import GenerateRequest
 from executor.engines.command import Transfer, find_vllm
 from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica
 from executor.engines.weights import BroadcastUpdate, DiskUpdate
-from executor.engines.wire import GenerateRequest
-from executor.launchers.local import LocalLauncher
+from executor.startup._checks.preflight import check_logprobs_mode
 from executor.startup.plan import PROCESSED_LOGPROBS
-from executor.startup.preflight import check_logprobs_mode
+from executor.system.launchers.local import LocalLauncher
 from executor.trainer._common.transfer import DirectTransfer
 from executor.trainer.batch import RAW
 from executor.trainer.processes import rank_environment

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from executor._job_code import reward_key
+from executor._calls.job_code import reward_key
 
 pytestmark = pytest.mark.real
 

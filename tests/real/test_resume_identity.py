@@ -6,7 +6,7 @@ from collections import defaultdict
 
 import pytest
 
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from libra.errors import UserError
 from tests.real.test_run import Command, steps_of
 from tests.real.test_trainer import running

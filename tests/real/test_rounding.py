@@ -8,7 +8,7 @@ import pytest
 from benchmarks.gpu.shapes import shape_of
 from benchmarks.gpu.whole_run import _layouts
 from benchmarks.gpu.whole_run.job import write_random_model
-from executor.launchers.local import LocalLauncher
+from executor.system.launchers.local import LocalLauncher
 from executor.trainer.client import weights_folder
 from executor.trainer.spec import OptimizerConfig
 

@@ -17,7 +17,7 @@ import numpy as np
 import psutil
 import pytest
 
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from libra.core import events as ev
 from libra.core.ids import ToolStatus
 from libra.record.reader import Run

@@ -20,16 +20,16 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.gpu.whole_run._speculation import read_counters
-from executor.engines._transport import GENERATE
-from executor.engines.client import new_session
+from executor.engines._http.client import new_session
+from executor.engines._http.transport import GENERATE
+from executor.engines._http.wire import GenerateRequest
 from executor.engines.command import Transfer, find_vllm
 from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica
 from executor.engines.weights import DiskUpdate
-from executor.engines.wire import GenerateRequest
-from executor.launchers.local import LocalLauncher
 from executor.startup.model_source import find_source
+from executor.system.launchers.local import LocalLauncher
 from libra.config.schema import EngineConfig
 from libra.core.ids import ReplicaId, WeightVersion
 from libra.cost.serving._speculation import KEY, SpeculationConfig
@@ -189,7 +189,7 @@ import json, sys, torch, types
 from vllm.platforms import current_platform
 from vllm.v1.sample import rejection_sampler as sampler
 current_platform.register_triton_kernel_overrides()
-import executor.vllm_plugins.worker_extension
+import executor.engines.vllm_plugins.worker_extension
 
 count, logits = 20_000, torch.tensor(json.loads(sys.argv[1]))
 torch.manual_seed(0)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from libra.record.reader import Run
 from tests.real.test_colocated import check_run
 from tests.real.test_run import Command, attempts_of, steps_of

@@ -11,9 +11,9 @@ import sys
 import psutil
 import pytest
 
-from executor.store.plan_file import PlanFile
-from executor.store.run_state import request_stop
-from executor.swap.trainer import LaunchedTrainer, Ranks
+from executor.runtime.store.plan_file import PlanFile
+from executor.runtime.store.run_state import request_stop
+from executor.sharing.swap.trainer import LaunchedTrainer, Ranks
 from executor.trainer.processes import TrainerProcesses
 from libra.core import actions as act
 from libra.core import events as ev
@@ -126,7 +126,7 @@ def test_the_planner_moves_a_gpu_to_the_trainer_by_its_own_decision(start):
 @pytest.mark.soak
 def test_a_rank_killed_in_mid_swap_and_a_new_trainer_that_fails_to_start_both_leave_the_old_plan(start):
     run = start(*forced(2, [1]), "executor.weight_sync.mode=disk", "executor.checkpoint.interval_steps=1")
-    run.next_process("executor.world.solving")
+    run.next_process("executor.runtime.world.solving")
     (rank,) = run.running("executor.trainer.worker")
     rank.suspend()  # so that the change cannot get past it
     run.until(lambda: "under way" in run.kinds())

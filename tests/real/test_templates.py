@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from executor.environments.base import Message, Observation
-from executor.environments.chat import ChatTokens
-from executor.environments.tool_calls import Call, Parameter, Tool, read_calls, without_thoughts
-from executor.tiny_model import make_tiny_model
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks._prompts.tool_calls import Call, Parameter, Tool, read_calls, without_thoughts
+from executor.tasks.environments.base import Message, Observation
+from executor.testing.tiny_model import make_tiny_model
 from libra.errors import UserError
 
 TRL = importlib.util.find_spec("trl")

@@ -10,7 +10,7 @@ import sys
 import pytest
 
 import executor
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from sim.results.report.build import write_report
 
 pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.timeout(1800)]

@@ -13,14 +13,14 @@ import numpy as np
 import pytest
 
 from executor.cli.main import main
-from executor.launchers.port_pool import reserve_port
-from executor.results._final_check import FinalCheck
-from executor.tiny_model import make_tiny_model
+from executor.runtime.results._final_check import FinalCheck
+from executor.system.launchers.port_pool import reserve_port
+from executor.testing.tiny_model import make_tiny_model
+from executor.trainer._models.shape import read_shape
 from executor.trainer.batch import TrainBatch
 from executor.trainer.buckets import buckets
 from executor.trainer.client import TrainerClient, weights_folder
 from executor.trainer.processes import TrainerProcesses
-from executor.trainer.shape import read_shape
 from libra.errors import UserError
 from tests.support.fake_run import this_machine
 from tests.support.plain_grpo import (

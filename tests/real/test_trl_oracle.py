@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 
 pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.timeout(1800)]
 

@@ -20,10 +20,10 @@ import pytest
 from executor.engines.command import VLLM_RANGE, EngineSpec, Transfer, engine_command, find_vllm
 from executor.engines.config import EnginesConfig
 from executor.engines.weights import Packing
-from executor.launchers.base import import_path
-from executor.startup._engine_limits import check_shared_memory
-from executor.startup._speculation import proposer_of
+from executor.startup._checks.engine_limits import check_shared_memory
+from executor.startup._checks.speculation import proposer_of
 from executor.startup.plan import PROCESSED_LOGPROBS
+from executor.system.launchers.base import import_path
 from libra.config.job._state_blocks import state_blocks
 from libra.config.schema import EngineConfig
 from libra.cost.hardware import find_model

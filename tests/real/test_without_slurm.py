@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from executor.launchers.port_pool import reserve_port
-from executor.tiny_model import make_tiny_model
+from executor.system.launchers.port_pool import reserve_port
+from executor.testing.tiny_model import make_tiny_model
 from libra.record.reader import Run
 from sim.runner.attempts import last_attempt
 from tests.support import manual
@@ -25,7 +25,8 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwar
 JOB = manual.WITHOUT_SLURM
 CPU_FLAGS = (
     "--tensor-parallel-size 1 --max-model-len 4096 --dtype float32 --block-size 32 --enforce-eager "
-    "--kv-cache-memory-bytes 67108864 --worker-extension-cls executor.vllm_plugins.worker_extension.WorkerExtension"
+    "--kv-cache-memory-bytes 67108864 "
+    "--worker-extension-cls executor.engines.vllm_plugins.worker_extension.WorkerExtension"
 )
 CPU_VARIABLES = {
     "VLLM_CPU_CI_ENV": "1", "VLLM_CPU_OMP_THREADS_BIND": "nobind", "OMP_NUM_THREADS": "1", "TORCHDYNAMO_DISABLE": "1",

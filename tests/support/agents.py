@@ -7,12 +7,12 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from executor.environments.base import End, Environment, Task, call_tool
-from executor.repos.planted import BUGS
+from executor.tasks.environments.base import End, Environment, Task, call_tool
+from executor.tasks.repos.planted import BUGS
+from executor.tasks.tools.isolation import Isolation
+from executor.tasks.tools.result import ToolResult
 from executor.testing.fake_engine import Stream
 from executor.testing.fake_server import FakeServer
-from executor.tools.isolation import Isolation
-from executor.tools.result import ToolResult
 
 FORKS = "import os, time\nfor _ in range(100):\n    if not os.fork(): break\ntime.sleep(5)"
 """A hundred processes for five seconds, which harms no machine if the sandbox fails to stop it."""
@@ -36,7 +36,7 @@ def call(name: str, **arguments: str) -> str:
 
 
 def repair(issue: str, *, right: bool = True) -> list[str]:
-    """Turns that look at the file that an issue of `executor.repos.planted` names, change it, test it and submit."""
+    """Turns that read the file that an issue of `executor.tasks.repos.planted` names, change it, test it and submit."""
     name = re.search(r"In (\w+)\.py", issue)
     assert name is not None
     bug = next(bug for bug in BUGS if bug.name == name[1])

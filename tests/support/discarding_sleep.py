@@ -8,7 +8,7 @@ import hashlib
 import torch
 from vllm.v1.worker.cpu_worker import CPUWorker
 
-from executor.vllm_plugins.worker_extension import WorkerExtension  # noqa: F401
+from executor.engines.vllm_plugins.worker_extension import WorkerExtension  # noqa: F401
 
 
 def sleep(self, level=1):

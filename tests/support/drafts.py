@@ -9,7 +9,7 @@ import json
 import numpy as np
 from safetensors.numpy import load_file, save_file
 
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from tests.support.tiny_families import make_family
 
 WIDTH = 128

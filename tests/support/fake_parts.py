@@ -3,12 +3,12 @@
 import asyncio
 from dataclasses import dataclass, field
 
-from executor.engines.features import ParseRequest
+from executor.engines._http.features import ParseRequest
+from executor.engines._http.wire import GenerateResult
 from executor.engines.launch import ReplicaPlan
 from executor.engines.turns import TurnOutcome
 from executor.engines.weights import BroadcastUpdate, DiskUpdate, WeightUpdate
-from executor.engines.wire import GenerateResult
-from executor.episodes import TurnPrompt
+from executor.tasks.episodes import TurnPrompt
 from executor.testing.fake_engine import FakeConfig
 from executor.testing.fake_server import FakeServer
 from libra.core.ids import NextStep, ReplicaId, TrajectoryId, WeightVersion

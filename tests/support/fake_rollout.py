@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 
-from executor.engines.client import new_session
+from executor.engines._http.client import new_session
 from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan
 from executor.engines.rollout import VllmEngines

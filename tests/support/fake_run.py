@@ -17,14 +17,14 @@ import numpy as np
 
 from executor.config import resolve_for_executor
 from executor.engines.config import EnginesConfig
-from executor.environments.chat import ChatTokens
-from executor.launchers.base import Launcher
-from executor.launchers.local import LocalLauncher
 from executor.runtime.assembly import RealWorld
 from executor.runtime.attempt import Host, Outcome, Parts, execute
 from executor.runtime.driver import ExecutorDriver
+from executor.runtime.store.run_folder import RunFolder
 from executor.startup.plan import RunPlan, make_plan
-from executor.store.run_folder import RunFolder
+from executor.system.launchers.base import Launcher
+from executor.system.launchers.local import LocalLauncher
+from executor.tasks._prompts.chat import ChatTokens
 from executor.testing.fake_engine import FakeConfig
 from executor.testing.fake_server import FakeServer
 from executor.trainer.batch import Sample, TrainBatch

@@ -28,12 +28,12 @@ from executor.config import resolve_for_executor
 from executor.engines import cpu_server
 from executor.engines.command import Device, EngineSpec, _env, engine_command, find_vllm
 from executor.engines.config import EnginesConfig
+from executor.runtime.world.weights import MAX_PROBE_ERROR, PublishedWeights
 from executor.startup.plan import make_plan
-from executor.tiny_model import make_tiny_model
-from executor.trainer._any_family import probe_tokens, random_sample
+from executor.testing.tiny_model import make_tiny_model
+from executor.trainer._models.any_family import probe_tokens, random_sample
 from executor.trainer.batch import TrainBatch
 from executor.trainer.spec import TrainerSpec
-from executor.world.weights import MAX_PROBE_ERROR, PublishedWeights
 from libra.config.document import Document
 from libra.errors import UserError
 from tests.support.every_family import make_tiny, shared_architectures
@@ -170,7 +170,7 @@ class Engine:
         self._engine = vllm.LLMEngine.from_engine_args(vllm.EngineArgs.from_cli_args(given))
         self._adapter = None
         if plan.trainer.lora:
-            from executor.vllm_plugins._adapter import _NOWHERE, _request
+            from executor.engines.vllm_plugins._adapter import _NOWHERE, _request
 
             self._engine.collective_rpc("libra_serve_adapter")
             self._adapter = _request(_NOWHERE)
@@ -348,7 +348,7 @@ def preload():
     for name in (
         "vllm.v1.worker.cpu_worker",
         "vllm.v1.engine.llm_engine",
-        "executor.vllm_plugins.worker_extension",
+        "executor.engines.vllm_plugins.worker_extension",
     ):
         importlib.import_module(name)
     PARSER.append(vllm.EngineArgs.add_cli_args(FlexibleArgumentParser()))

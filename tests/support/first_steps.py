@@ -14,7 +14,7 @@ import weakref
 from pathlib import Path
 from unittest import mock
 
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.spec import GrpoConfig, TrainerSpec
 from libra.cost._lora import LoraConfig
 from tests.support.layouts import EVERYTHING, NUM_RANKS, SHARDED, case

@@ -16,8 +16,8 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from executor.colocation import _in_place
-from executor.colocation._bucket_loader import BucketLoader
+from executor.sharing.colocation import _in_place
+from executor.sharing.colocation._bucket_loader import BucketLoader
 from executor.trainer._byte_stream import PIECES_PER_BUCKET, pack
 
 BUCKET_BYTES = 2**15
@@ -70,7 +70,7 @@ class Stream:
 
 def hand_over(weights, worker, bucket_bytes=BUCKET_BYTES):
     """Send the weights through real shared memory. Returns the worker's peak in buckets, without the buffer."""
-    from executor.colocation import _bucket_sender
+    from executor.sharing.colocation import _bucket_sender
 
     sender, loading = _bucket_sender.BucketSender(Stream(weights), 0, None), Allocations()
     with mock.patch.object(_bucket_sender, "all_gather_json", lambda own, group: [own]):

@@ -16,7 +16,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import NamedTuple
 
-from executor.launchers.port_pool import reserve_port
+from executor.system.launchers.port_pool import reserve_port
 from executor.trainer.batch import TrainBatch
 from executor.trainer.spec import TrainerConfig, TrainerSpec, running_layout
 from libra.errors import UserError
@@ -116,7 +116,7 @@ def wait_for(*paths):
 
 def break_snapshot(kind):
     """In the core: the third tensor of a snapshot is its last, or has a wrong value."""
-    from executor.hybrid.link import _TENSOR, Link
+    from executor.sharing.hybrid.link import _TENSOR, Link
 
     move, sent = Link._move, []
 
@@ -193,8 +193,8 @@ def break_joiner(joiner, fault):
 
 
 def run_joiner(rank, root, name, port, index, core_port):
-    from executor.hybrid.joiner import Joiner
-    from executor.hybrid.link import Address, LinkError
+    from executor.sharing.hybrid.joiner import Joiner
+    from executor.sharing.hybrid.link import Address, LinkError
 
     model, config, faults, _ = ALL[name]
     folder, size = root / name, running_layout(config).copy_gpus
@@ -245,7 +245,7 @@ def run_all(root, names):
     from executor.trainer._megatron import megatron_cpu
 
     megatron_cpu.install()
-    from executor.hybrid import joiner, link  # noqa: F401
+    from executor.sharing.hybrid import joiner, link  # noqa: F401
     from executor.trainer._loop import training  # noqa: F401
 
     link.CHUNK = 20_000  # several messages for a large weight, as for a real model

@@ -1,4 +1,4 @@
-"""Rules L1 to L4 of `executor.launchers.base`, for every kind of launcher.
+"""Rules L1 to L4 of `executor.system.launchers.base`, for every kind of launcher.
 
 A test class inherits `LauncherContract` and gives the fixture `kind`. The run has GPUs 4 to 7 of its nodes.
 """
@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from executor.engines.command import Installed
-from executor.launchers.base import Program
 from executor.startup.launching import allocation_for, open_launcher
+from executor.system.launchers.base import Program
 from libra.core.ids import NodeId
 from libra.errors import UserError
 from tests.support.fake_run import plan_of

@@ -3,7 +3,7 @@
 import asyncio
 from dataclasses import dataclass
 
-from executor.environments.base import End, Observation, Task, TurnRules
+from executor.tasks.environments.base import End, Observation, Task, TurnRules
 
 
 @dataclass(frozen=True)

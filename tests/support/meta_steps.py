@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from executor.launchers.port_pool import reserve_port
+from executor.system.launchers.port_pool import reserve_port
+from executor.trainer._models.shape import ModelShape
 from executor.trainer.batch import Sample, Softmax, TrainBatch
-from executor.trainer.shape import ModelShape
 from executor.trainer.spec import GrpoConfig, OptimizerConfig, TrainerConfig, TrainerSpec, running_layout
 from tests.support.layouts import EVERYTHING, OFFLOADED, SHARDED
 
@@ -88,7 +88,7 @@ def batch_of(shape, prompt_tokens=1):
 def plant(flags):
     import torch
 
-    from executor.colocation.offload import Offloader
+    from executor.sharing.colocation.offload import Offloader
     from executor.trainer._megatron import grpo
 
     if "host-positions" in flags:
@@ -174,8 +174,8 @@ def run_core(name, rank, port):
 
 
 def run_joiner(name, rank, port):
-    from executor.hybrid import joiner
-    from executor.hybrid.link import Address
+    from executor.sharing.hybrid import joiner
+    from executor.sharing.hybrid.link import Address
     from executor.trainer._megatron import backend
 
     shape, config, _, _ = ALL[name]
@@ -231,7 +231,7 @@ if __name__ == "__main__":
     from tests.support import meta_device
 
     DEVICE = meta_device.install()
-    from executor.hybrid import joiner  # noqa: F401
+    from executor.sharing.hybrid import joiner  # noqa: F401
     from executor.trainer._loop import training  # noqa: F401
 
     gc.freeze()

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import numpy as np
 
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.batch import Sample, Softmax, TrainBatch
 from executor.trainer.spec import GrpoConfig, OptimizerConfig, TrainerConfig, TrainerSpec
 

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from executor.environments.base import End, Observation, Task, TurnRules
+from executor.tasks.environments.base import End, Observation, Task, TurnRules
 from libra.core.streams import stream
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import numpy as np
 
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.batch import Sample, TrainBatch
 from executor.trainer.spec import GrpoConfig, OptimizerConfig, TrainerConfig
 from tests.support.papers import objective_of, terms_of

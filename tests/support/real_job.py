@@ -4,7 +4,7 @@ import contextlib
 
 import psutil
 
-from executor.store.plan_file import PlanFile
+from executor.runtime.store.plan_file import PlanFile
 from sim.replay import replay
 from sim.runner.attempts import attempts_of, trained_trajectories
 from tests.support.slurm import ROOT

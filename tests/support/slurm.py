@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import psutil
 
-from executor.launchers.port_pool import can_bind
+from executor.system.launchers.port_pool import can_bind
 from libra.slurm.commands import ask
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import psutil
 
-from executor.store.run_state import RunState
+from executor.runtime.store.run_state import RunState
 from libra.record.reader import Run
 from libra.slurm.commands import ask
 from libra.slurm.jobs import Job, find_job

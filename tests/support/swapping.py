@@ -9,12 +9,12 @@ from pathlib import Path
 
 from executor.cli.loading import load
 from executor.engines.command import Installed
-from executor.environments.builtin.cipher import Cipher, CipherConfig
+from executor.runtime.store.plan_file import PlanFile
+from executor.runtime.world.planner import RealPlanner
 from executor.startup.plan import make_plan
-from executor.store.plan_file import PlanFile
+from executor.tasks.builtin.cipher import Cipher, CipherConfig
 from executor.testing.fake_engine import FakeConfig
 from executor.trainer.client import TrainerLost
-from executor.world.planner import RealPlanner
 from libra.api import Split
 from libra.core import actions as act
 from libra.core.ids import EndReason

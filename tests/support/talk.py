@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from executor.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
-from executor.tools.result import ToolResult
+from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
+from executor.tasks.tools.result import ToolResult
 from libra.core.ids import ToolStatus
 from tests.support.draws import SampleDraws
 

@@ -2,7 +2,7 @@
 
 import shutil
 
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 
 BASE = {
     "vocab_size": 512, "hidden_size": 128, "intermediate_size": 128, "num_hidden_layers": 2,
@@ -56,7 +56,7 @@ FAMILIES = {
 
 
 def make_family(name, folder):
-    """Write the model with `executor.tiny_model`'s tokenizer. Norms, biases and sinks are random too."""
+    """Write the model with `executor.testing.tiny_model`'s tokenizer. Norms, biases and sinks are random too."""
     import torch
     import transformers
 

@@ -10,7 +10,7 @@ import time
 from types import SimpleNamespace
 from typing import Any
 
-from executor import clock
+from executor.system import clock
 
 _SETTLE_S = 0.0005
 """What travels between two sockets of this machine is given so long to arrive before time jumps."""

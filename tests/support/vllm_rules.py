@@ -32,7 +32,7 @@ def missing_names():
                 missing += [
                     f"{node.module}.{each.name}" for each in node.names if not hasattr(module, each.name)
                 ]
-    connector = importlib.import_module("executor.vllm_plugins.kv_connector").LibraKvConnector
+    connector = importlib.import_module("executor.engines.vllm_plugins.kv_connector").LibraKvConnector
     return missing + sorted(connector.__abstractmethods__)
 
 

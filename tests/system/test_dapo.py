@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from executor.config import resolve_for_executor
-from executor.environments.base import End, Observation, Task, TurnRules
-from executor.episodes import Episode
-from executor.overlong import OverlongConfig
+from executor.tasks.environments.base import End, Observation, Task, TurnRules
+from executor.tasks.episodes import Episode
+from executor.tasks.overlong import OverlongConfig
 from libra.config.document import load_document
 from libra.core.ids import EndReason
 from libra.record.reader import Run

@@ -16,8 +16,8 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from executor.runtime import driver
-from executor.startup import preflight
-from executor.store.run_state import RunState
+from executor.runtime.store.run_state import RunState
+from executor.startup._checks import preflight
 from executor.trainer.batch import TrainBatch
 from executor.trainer.client import TrainerClient, TrainerLost
 from libra.core.events import TrajectoryFinished
@@ -34,7 +34,7 @@ WATCHED = """
 import os, re, sys, time
 from pathlib import Path
 from executor import liveness
-from executor.store.run_state import RunState
+from executor.runtime.store.run_state import RunState
 
 def score():
     re.match("(a+)+b", "a" * 64)  # never releases the interpreter's lock

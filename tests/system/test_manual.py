@@ -9,10 +9,10 @@ import pytest
 from executor.cli.loading import load
 from executor.cli.main import main as executor_main
 from executor.engines.command import Installed
+from executor.runtime.world.planner import RealPlanner
 from executor.startup.plan import make_plan
 from executor.startup.planning import planning_note
 from executor.testing.fake_engine import FakeConfig
-from executor.world.planner import RealPlanner
 from libra.core import actions as act
 from libra.core.ids import EndReason
 from libra.cost.hardware import find_gpu

@@ -5,10 +5,10 @@ import asyncio
 import numpy as np
 import pytest
 
-from executor.environments.base import End, Task
-from executor.environments.builtin.dapo_math import DapoMath, DapoMathConfig
-from executor.environments.builtin.gsm8k import Gsm8k, Gsm8kConfig
-from executor.tools.math_grader import GraderConfig, MathGrader
+from executor.tasks.builtin.dapo_math import DapoMath, DapoMathConfig
+from executor.tasks.builtin.gsm8k import Gsm8k, Gsm8kConfig
+from executor.tasks.environments.base import End, Task
+from executor.tasks.tools.math_grader import GraderConfig, MathGrader
 
 GRADER = GraderConfig(time_limit_s=2, max_programs=2)
 

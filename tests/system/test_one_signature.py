@@ -11,7 +11,7 @@ import pytest
 
 import executor
 import sim
-from executor import _train
+from executor._calls import train as _train
 from executor.cli._resuming import check_folder
 from libra.config.document import load_document
 from libra.config.unchecked import value_at

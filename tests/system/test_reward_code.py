@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from executor.environments.reward_function import RewardFailed
+from executor.tasks._rewards.reward_function import RewardFailed
 from tests.unit.executor.test_own_data import episode_of, make
 
 pytestmark = pytest.mark.slow

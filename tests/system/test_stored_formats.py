@@ -12,13 +12,13 @@ import pyarrow.parquet as pq
 import pytest
 import yaml
 
-from executor.clock import SystemClock
 from executor.config import resolve_for_executor
-from executor.shared_load import LoadFiles
+from executor.runtime.shared_load import LoadFiles
+from executor.runtime.store.journal import recover
+from executor.runtime.store.run_state import RunState
 from executor.startup.plan import make_plan
-from executor.store.journal import recover
-from executor.store.run_state import RunState
-from executor.tools.search.fts5 import _ask, open_index
+from executor.system.clock import SystemClock
+from executor.tasks.tools.search.fts5 import _ask, open_index
 from libra.config.document import load_document
 from libra.core.actions import Action
 from libra.core.events import Event

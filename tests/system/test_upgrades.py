@@ -13,10 +13,10 @@ import pyarrow.compute as pc
 import pytest
 
 from executor.config import resolve_for_executor
-from executor.store.checkpoints import read_progress
-from executor.store.journal import recover
-from executor.store.run_folder import RunFolder, identity
-from executor.store.run_state import RunState
+from executor.runtime.store.checkpoints import read_progress
+from executor.runtime.store.journal import recover
+from executor.runtime.store.run_folder import RunFolder, identity
+from executor.runtime.store.run_state import RunState
 from libra.config.document import apply_sets, load_document
 from libra.errors import UserError
 from libra.policies.routing.load_balance import LoadBalance
@@ -39,7 +39,7 @@ NEW_FIELDS = [
     ("libra/cost/serving/step_time.py", "ReplicaCost", "new_s: float = 0.0"),
     ("libra/record/manifest.py", "RunInfo", "new_note: str = ''"),
     ("libra/record/derived/trajectories.py", "StepLife", "new_s = 0.0"),
-    ("executor/store/run_state.py", "RunState", "new_count: int = 0"),
+    ("executor/runtime/store/run_state.py", "RunState", "new_count: int = 0"),
 ]
 REPLACEMENTS = [
     ("libra/policies/train_loop.py", r"\Z", "# A comment.\n"),

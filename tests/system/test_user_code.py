@@ -8,7 +8,7 @@ import sys
 import pytest
 
 import sim
-from executor.environments.registry import find_environment
+from executor.tasks.environments.registry import find_environment
 from libra._user_code import load_module
 from libra.errors import UserError
 from tests.support.fake_run import run_fake

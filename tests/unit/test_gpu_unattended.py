@@ -18,7 +18,7 @@ from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.whole_run._one_gpu import OneGpuLauncher
 from benchmarks.gpu.whole_run._trl_steps import Steps
 from benchmarks.gpu.whole_run.e2e import write_experiment
-from executor.launchers.base import Program
+from executor.system.launchers.base import Program
 from executor.trainer.processes import rank_environment
 from libra.config.document import load_document
 from libra.errors import UserError

@@ -13,8 +13,8 @@ from benchmarks.gpu.shapes import shape_of
 from benchmarks.gpu.train_step import Cell, batch_of, join_alone
 from benchmarks.gpu.trainer._oracle import compared
 from benchmarks.gpu.whole_run.job import write_random_model
+from executor.trainer._models.shape import read_shape
 from executor.trainer.batch import plan_step
-from executor.trainer.shape import read_shape
 from executor.trainer.spec import GrpoConfig, OptimizerConfig, TrainerConfig, TrainerSpec
 from libra.cost._lora import LoraConfig
 from libra.errors import UserError

@@ -19,8 +19,8 @@ from benchmarks.gpu.train import own_process
 from benchmarks.gpu.train_step import Cell, batch_of, join_alone
 from benchmarks.gpu.trainer._fsdp import fsdp_against_transformers
 from benchmarks.gpu.trainer._oracle import compared
+from executor.trainer._models.shape import shape_from
 from executor.trainer.batch import plan_step
-from executor.trainer.shape import shape_from
 from executor.trainer.spec import OptimizerConfig, TrainerConfig, TrainerSpec, estimate_memory
 from libra import atomic
 from libra.cost.hardware import GIB

@@ -24,15 +24,15 @@ from benchmarks.gpu.train import own_process
 from benchmarks.gpu.whole_run._emulation import Emulation, emulation_of
 from benchmarks.gpu.whole_run.e2e import figures_line, new_folder, write_json
 from benchmarks.gpu.whole_run.host_cpu import cpu_times_s
-from executor.access import new_secret
-from executor.engines.client import EngineClient, new_session
+from executor.engines._http.client import EngineClient, new_session
+from executor.engines._http.wire import GenerateRequest
 from executor.engines.command import Transfer, find_vllm
 from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica
-from executor.engines.wire import GenerateRequest
-from executor.launchers.local import LocalLauncher
-from executor.tiny_model import make_tiny_model
+from executor.system.access import new_secret
+from executor.system.launchers.local import LocalLauncher
+from executor.testing.tiny_model import make_tiny_model
 from libra.config.schema import EngineConfig
 from libra.core.ids import ReplicaId, WeightVersion
 from libra.errors import UserError

@@ -9,14 +9,14 @@ from typing import Any, Final
 
 import numpy as np
 
-from executor.access import new_secret
 from executor.engines.config import EnginesConfig
-from executor.launchers.base import Node
-from executor.launchers.local import LocalLauncher
+from executor.system.access import new_secret
+from executor.system.launchers.base import Node
+from executor.system.launchers.local import LocalLauncher
+from executor.trainer._models.shape import weight_files
 from executor.trainer.batch import Sample, TrainBatch
 from executor.trainer.client import TrainerClient, weights_folder
 from executor.trainer.processes import TrainerProcesses
-from executor.trainer.shape import weight_files
 from executor.trainer.spec import OptimizerConfig, TrainerConfig
 from libra.errors import UserError
 

@@ -7,8 +7,8 @@ hosts, and joins them by sockets. They take turns on the GPU, so their times mea
 import uuid
 from dataclasses import replace
 
-from executor.launchers.base import Program
-from executor.launchers.local import LocalLauncher, ManagedProcess
+from executor.system.launchers.base import Program
+from executor.system.launchers.local import LocalLauncher, ManagedProcess
 
 
 class OneGpuLauncher(LocalLauncher):

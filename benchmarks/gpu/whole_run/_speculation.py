@@ -23,15 +23,15 @@ from benchmarks.gpu.plan import fits
 from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.shapes import shape_of, write_random_draft
 from benchmarks.gpu.whole_run.e2e import device_and_model, figures_line, new_folder, write_json
-from executor.access import new_secret
-from executor.engines.client import EngineClient, new_session
+from executor.engines._http.client import EngineClient, new_session
+from executor.engines._http.wire import GenerateRequest
 from executor.engines.command import Device, Installed, Transfer, find_vllm
 from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica
-from executor.engines.wire import GenerateRequest
-from executor.launchers.local import LocalLauncher
-from executor.startup._speculation import proposer_of
+from executor.startup._checks.speculation import proposer_of
+from executor.system.access import new_secret
+from executor.system.launchers.local import LocalLauncher
 from libra.config.schema import EngineConfig
 from libra.core.ids import ReplicaId, WeightVersion
 from libra.cost.hardware import Gpu, Model, find_gpu

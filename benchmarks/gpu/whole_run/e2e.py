@@ -26,12 +26,12 @@ from benchmarks.gpu.whole_run._emulation import Emulation, emulation_of
 from benchmarks.gpu.whole_run.host_cpu import cpu_times_s
 from benchmarks.gpu.whole_run.job import Job, write_random_model
 from executor.config import resolve_for_executor
-from executor.launchers.local import LocalLauncher
 from executor.runtime.assembly import Host, RealWorld
 from executor.runtime.attempt import execute
+from executor.runtime.store.run_folder import RunFolder
+from executor.startup._checks.preflight import trainer_fit
 from executor.startup.plan import RunPlan, make_plan, train_layout
-from executor.startup.preflight import trainer_fit
-from executor.store.run_folder import RunFolder
+from executor.system.launchers.local import LocalLauncher
 from libra.config.document import Document, apply_sets, load_document
 from libra.config.resolve import resolve
 from libra.core.ids import EndReason

@@ -32,9 +32,9 @@ from benchmarks.gpu.whole_run.e2e import (
 )
 from benchmarks.gpu.whole_run.job import Job, JobEnvironment, reward_of
 from benchmarks.handover import run_shared, step_ends
-from executor.environments.base import End, Observation, Task, ToolCall
 from executor.fleet.plan import make_fleet_plan, resolve_real_fleet
-from executor.tools.result import ToolResult
+from executor.tasks.environments.base import End, Observation, Task, ToolCall
+from executor.tasks.tools.result import ToolResult
 from libra.config.document import apply_overrides, apply_sets, load_document
 from libra.config.fleet import resolve_fleet
 from libra.config.resolve import resolve

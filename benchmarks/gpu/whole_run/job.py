@@ -12,10 +12,10 @@ from typing import Final
 import numpy as np
 
 from benchmarks.gpu.shapes import model_config
-from executor.environments.base import End, Observation, Task, TurnRules
-from executor.tiny_model import make_tiny_model
-from executor.tools.result import ToolResult
-from executor.trainer.shape import shape_from
+from executor.tasks.environments.base import End, Observation, Task, TurnRules
+from executor.tasks.tools.result import ToolResult
+from executor.testing.tiny_model import make_tiny_model
+from executor.trainer._models.shape import shape_from
 from libra.cost.hardware import Model
 
 _TAIL_SIGMA: Final = 0.9

@@ -21,9 +21,9 @@ from benchmarks.gpu.train import own_process
 from benchmarks.gpu.whole_run.e2e import new_folder, write_json
 from executor.config import resolve_for_executor
 from executor.engines.command import Device, find_vllm
-from executor.environments.base import Task
-from executor.environments.builtin.compare import CompareConfig, compare_reward
 from executor.startup.tasks import find_tasks
+from executor.tasks.builtin.compare import CompareConfig, compare_reward
+from executor.tasks.environments.base import Task
 from libra.config.document import apply_sets, load_document
 from libra.errors import UserError
 from sim.replay import replay

@@ -26,8 +26,8 @@ from benchmarks.gpu.whole_run._one_gpu import OneGpuLauncher
 from benchmarks.gpu.whole_run.e2e import device_and_model, new_folder, run_until, write_experiment, write_json
 from benchmarks.gpu.whole_run.job import Job
 from executor.config import resolve_for_executor
-from executor.launchers.local import LocalLauncher
 from executor.startup.plan import make_plan
+from executor.system.launchers.local import LocalLauncher
 from libra.config.document import Document, apply_overrides, apply_sets, load_document
 from libra.core.views import ClusterView
 from libra.errors import UserError

@@ -13,7 +13,7 @@ from executor.engines.errors import EngineError, EngineStartError, EngineUnreach
 from executor.engines.lives import Life
 from executor.engines.replica import RealReplica
 from executor.engines.turns import Turn
-from executor.episodes import TurnPrompt
+from executor.tasks.episodes import TurnPrompt
 from libra.cost.serving._group_drafts import CHUNK_TOKENS, DELIVERY_PERIOD_S, WINDOW_TOKENS
 from libra.cost.serving._speculation import KEY
 

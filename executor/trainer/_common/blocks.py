@@ -18,8 +18,8 @@ from torch.distributed.checkpoint.planner import LoadPlan, SavePlan, TensorWrite
 from torch.distributed.checkpoint.planner_helpers import create_read_items_for_chunk_list
 
 from executor.trainer._common.exchange import broadcast_bytes
+from executor.trainer._models.hf_folder import copy_small_files
 from executor.trainer.checkpoint_facts import MODEL_FILES
-from executor.trainer.hf_folder import copy_small_files
 from libra import atomic
 from libra.errors import UserError
 

@@ -15,10 +15,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from executor.launchers.cgroups import memory_limit_bytes
+from executor.system.launchers.cgroups import memory_limit_bytes
 from executor.trainer._common.pretrained import from_pretrained
+from executor.trainer._models.shape import float32_weights
 from executor.trainer.batch import Sample
-from executor.trainer.shape import float32_weights
 from executor.trainer.spec import TrainerSpec
 from libra.config.job._adapter import ADAPTER_WEIGHTS, matrix_key
 from libra.cost.model_config import ModelConfig

@@ -16,7 +16,6 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from executor.trainer._any_family import probe_tokens
 from executor.trainer._common.backend import Backend, Place
 from executor.trainer._common.blocks import writer
 from executor.trainer._common.loss import Tokens, micro_batch_loss, total_sums
@@ -24,10 +23,11 @@ from executor.trainer._fsdp.check import ModelCheck, random_adapter
 from executor.trainer._fsdp.loading import ShardedModel, local
 from executor.trainer._fsdp.optimizer import ShardAdam, read_state
 from executor.trainer._fsdp.weights import ShardStream
+from executor.trainer._models.any_family import probe_tokens
+from executor.trainer._models.shape import ModelShape
 from executor.trainer.batch import Softmax
 from executor.trainer.checkpoint_facts import _check_resumable, _fsdp_facts, read_facts, write_facts
 from executor.trainer.packing import Packed, packer_of
-from executor.trainer.shape import ModelShape
 from executor.trainer.spec import OptimizerConfig, TrainerConfig, TrainerSpec
 from libra.cost._lora import target_names
 

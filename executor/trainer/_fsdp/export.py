@@ -5,12 +5,12 @@ from pathlib import Path
 import torch
 import torch.distributed as dist
 
-from executor.environments._serving import write_own_stop_tokens
+from executor.tasks.environments._serving import write_own_stop_tokens
 from executor.trainer._fsdp.loading import ShardedModel
 from executor.trainer._fsdp.optimizer import read_state
 from executor.trainer._fsdp.weights import ShardStream
+from executor.trainer._models.shape import read_shape, refuse_adapter
 from executor.trainer.checkpoint_facts import _check_resumable, read_facts
-from executor.trainer.shape import read_shape, refuse_adapter
 from executor.trainer.spec import TrainerConfig
 from libra.cost._lora import LoraConfig, target_names
 

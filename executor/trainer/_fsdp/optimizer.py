@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 
-from executor.colocation.offload import host_tensor
+from executor.sharing.colocation.offload import host_tensor
 from executor.trainer._common.adam import adam_update, dither
 from executor.trainer._common.blocks import Block, read_blocks
 from executor.trainer._fsdp.loading import local, own_rows

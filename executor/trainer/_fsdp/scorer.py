@@ -10,10 +10,10 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from executor.trainer._any_family import random_sample
 from executor.trainer._common.kernels import VocabLogprobs
 from executor.trainer._common.loss import Tokens, on_device, restricted
 from executor.trainer._fsdp import attention
+from executor.trainer._models.any_family import random_sample
 from executor.trainer.batch import RAW, Softmax
 from executor.trainer.packing import Packed, Packer
 from executor.trainer.spec import TrainerConfig

@@ -20,8 +20,8 @@ from transformers.core_model_loading import revert_weight_conversion
 from executor.trainer._byte_stream import ALIGNMENT
 from executor.trainer._common.blocks import write_gathered
 from executor.trainer._fsdp.loading import ShardedModel, local
-from executor.trainer.hf_folder import copy_small_files, stream_hf
-from executor.trainer.shape import TOKENIZER_PREFIXES, float32_weights, weight_files
+from executor.trainer._models.hf_folder import copy_small_files, stream_hf
+from executor.trainer._models.shape import TOKENIZER_PREFIXES, float32_weights, weight_files
 from libra.errors import UserError
 
 

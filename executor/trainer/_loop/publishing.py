@@ -9,8 +9,8 @@ from typing import Any
 
 from torch import Tensor
 
-from executor.colocation._bucket_sender import BucketSender
-from executor.colocation.offload import host_tensor
+from executor.sharing.colocation._bucket_sender import BucketSender
+from executor.sharing.colocation.offload import host_tensor
 from executor.trainer._common.backend import Stream
 from executor.trainer._common.transfer import DirectTransfer, Snapshot
 from libra.errors import UserError

@@ -19,9 +19,9 @@ from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any
 
-from executor.access import SECRET_VARIABLE
-from executor.importing import lasting_imports
-from executor.trainer._fast_kernels import missing_kernels
+from executor.system.access import SECRET_VARIABLE
+from executor.system.importing import lasting_imports
+from executor.trainer._models.fast_kernels import missing_kernels
 from executor.trainer.batch import TrainBatch, pack_arrays
 from executor.trainer.spec import TrainerSpec
 from libra.errors import UserError
@@ -130,8 +130,8 @@ def _serve(spec: TrainerSpec) -> None:
 
 def _serve_joiner(spec: TrainerSpec) -> None:
     """`fetch` begins a loan. The core then gives the orders, and `rest` is answered once the GPUs are free again."""
-    from executor.hybrid.joiner import Joiner
-    from executor.hybrid.link import Address
+    from executor.sharing.hybrid.joiner import Joiner
+    from executor.sharing.hybrid.link import Address
     from executor.trainer._common.transfer import DirectTransfer
     from executor.trainer._loop.server import Server
     from executor.trainer._megatron.model import init_ranks

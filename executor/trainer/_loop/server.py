@@ -15,7 +15,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
-from executor import access
+from executor.system import access
 from executor.trainer._common.transfer import DirectTransfer
 from libra.errors import UserError
 
@@ -55,7 +55,7 @@ class Command(NamedTuple):
 class Server:
     """See the module. health() tells what `GET /health` answers. secret: what other requests must carry.
 
-    members() tells which joiners train (`executor.hybrid`).
+    members() tells which joiners train (`executor.sharing.hybrid`).
     """
 
     def __init__(

@@ -21,8 +21,8 @@ import torch.distributed as dist
 from numpy.typing import NDArray
 from torch import Tensor
 
-from executor.colocation.snapshot import Snapshot
-from executor.hybrid.members import Members
+from executor.sharing.colocation.snapshot import Snapshot
+from executor.sharing.hybrid.members import Members
 from executor.trainer._algorithms import losses
 from executor.trainer._algorithms.advantages import load_estimator
 from executor.trainer._common.backend import Backend, Place
@@ -31,6 +31,7 @@ from executor.trainer._common.exchange import all_gather_json
 from executor.trainer._common.loss import SUMS
 from executor.trainer._common.reload import score_written
 from executor.trainer._common.work import Split, Work, add_sums
+from executor.trainer._models.shape import ModelShape, read_shape, refuse_adapter
 from executor.trainer._plans import parts_of, plan_of
 from executor.trainer.batch import (
     Sample,
@@ -41,7 +42,6 @@ from executor.trainer.batch import (
     TrainBatch,
     divisor_of,
 )
-from executor.trainer.shape import ModelShape, read_shape, refuse_adapter
 from executor.trainer.spec import GrpoConfig, TrainerSpec
 from libra.config.job._algorithm import ESTIMATORS, LOSSES
 from libra.cost.hardware import GIB

@@ -8,8 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from executor.colocation.offload import Offloader
-from executor.trainer._base_model import base_digest, check_base
+from executor.sharing.colocation.offload import Offloader
 from executor.trainer._common.backend import Backend, Place
 from executor.trainer._common.blocks import write_gathered
 from executor.trainer._megatron import checkpoint, grpo
@@ -17,11 +16,12 @@ from executor.trainer._megatron.export import WeightStream
 from executor.trainer._megatron.model import build_model, for_training, unwrapped
 from executor.trainer._megatron.optimizer import ShardedAdam
 from executor.trainer._megatron.shards import shards_of
+from executor.trainer._models.base_model import base_digest, check_base
+from executor.trainer._models.hf_folder import stream_hf
+from executor.trainer._models.shape import ModelShape
 from executor.trainer.batch import Softmax
 from executor.trainer.checkpoint_facts import read_facts
-from executor.trainer.hf_folder import stream_hf
 from executor.trainer.packing import Packed, packer_of
-from executor.trainer.shape import ModelShape
 from executor.trainer.spec import OptimizerConfig, TrainerConfig, TrainerSpec, decide
 
 

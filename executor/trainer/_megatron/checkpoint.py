@@ -14,15 +14,15 @@ from megatron.core import dist_checkpointing, parallel_state
 from torch import Tensor
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 
-from executor.trainer import mapping
 from executor.trainer._common.blocks import Block, read_blocks, writer
 from executor.trainer._common.blocks import on_rank_0 as on_rank_0  # released under this module
 from executor.trainer._megatron.model import Place, unwrapped
 from executor.trainer._megatron.optimizer import MASTER, MOMENTS, Piece, ShardedAdam, set_rates, spread
 from executor.trainer._megatron.shards import shards_of
+from executor.trainer._models import mapping
+from executor.trainer._models.shape import ModelShape
 from executor.trainer.checkpoint_facts import read_facts, write_facts
 from executor.trainer.checkpoint_weights import DAMAGE, damaged, stored_name
-from executor.trainer.shape import ModelShape
 from executor.trainer.spec import OptimizerConfig
 from libra.errors import UserError
 

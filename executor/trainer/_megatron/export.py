@@ -13,14 +13,14 @@ import torch.distributed as dist
 from megatron.core import parallel_state
 from torch import Tensor
 
-from executor.trainer import mapping
 from executor.trainer._byte_stream import ALIGNMENT
 from executor.trainer._common.blocks import keep_gathered
 from executor.trainer._common.exchange import all_gather_json
 from executor.trainer._megatron.model import Place, unwrapped
 from executor.trainer._megatron.shards import Shard, shards_of
-from executor.trainer.hf_folder import write_hf
-from executor.trainer.shape import ModelShape
+from executor.trainer._models import mapping
+from executor.trainer._models.hf_folder import write_hf
+from executor.trainer._models.shape import ModelShape
 
 __all__ = ["WeightStream", "gather_hf", "write_hf"]
 

@@ -21,7 +21,7 @@ from torch.utils.checkpoint import checkpoint
 
 from executor.trainer._common import kernels
 from executor.trainer._megatron.attention import FlashAttention, Sequences
-from executor.trainer.shape import ModelShape
+from executor.trainer._models.shape import ModelShape
 from executor.trainer.spec import TrainerConfig
 
 

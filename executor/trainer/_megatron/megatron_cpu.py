@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch.overrides import TorchFunctionMode
 
-from executor.importing import without_module
+from executor.system.importing import without_module
 
 _CPU = torch.device("cpu")
 

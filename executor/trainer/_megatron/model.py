@@ -29,11 +29,11 @@ from megatron.core.transformer.moe import moe_utils
 from safetensors import safe_open
 from torch import Tensor
 
-from executor.trainer import mapping
 from executor.trainer._common.backend import Place
 from executor.trainer._megatron.layers import block_spec
 from executor.trainer._megatron.shards import shards_of
-from executor.trainer.shape import ModelShape, weight_files
+from executor.trainer._models import mapping
+from executor.trainer._models.shape import ModelShape, weight_files
 from executor.trainer.spec import TrainerConfig
 from libra.errors import UserError
 

@@ -14,7 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from executor.colocation.offload import host_tensor
+from executor.sharing.colocation.offload import host_tensor
 from executor.trainer._common.adam import adam_update, dither
 from executor.trainer._megatron.model import unwrapped
 from executor.trainer._megatron.shards import Shard, shards_of

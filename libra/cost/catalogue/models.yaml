@@ -496,4 +496,4 @@ Qwen3-tiny:
   tied_embeddings: false
   qkv_bias: false
   qk_norm: true
-  source: made on the spot by `python -m executor.tiny_model`
+  source: made on the spot by `python -m executor.testing.tiny_model`

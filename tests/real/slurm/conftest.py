@@ -68,7 +68,7 @@ def slurm(slurm_cluster, monkeypatch, tmp_path):
 
 @pytest.fixture
 def model(tmp_path) -> Path:
-    from executor.tiny_model import make_tiny_model
+    from executor.testing.tiny_model import make_tiny_model
 
     return make_tiny_model(tmp_path / "tiny", initializer_range=0.1)
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from executor.launchers.base import NodeLost
+from executor.system.launchers.base import NodeLost
 from libra.core.ids import NodeId
 from libra.slurm.commands import ask
 from tests.support.launcher_contract import LauncherContract, until

@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from executor.startup.model_source import find_source
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from libra.core import events as ev
 from sim.replay import replay
 from sim.runner.attempts import trained_trajectories

@@ -6,9 +6,9 @@ from pathlib import Path
 import openai
 
 from examples.agent.agent import HTTP, TOOLS, open_box
-from executor.datasets.loading import load
-from executor.environments.base import End, Observation, Task, ToolCall, TurnRules
-from executor.tools.result import ToolResult
+from executor.tasks.datasets.loading import load
+from executor.tasks.environments.base import End, Observation, Task, ToolCall, TurnRules
+from executor.tasks.tools.result import ToolResult
 from libra.core.ids import ToolStatus
 
 

@@ -6,9 +6,9 @@ import os
 import signal
 
 from executor.config import resolve_for_executor
+from executor.runtime.store.run_state import request_stop
 from executor.startup.plan import make_plan
-from executor.store.run_state import request_stop
-from executor.tiny_model import make_tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from libra.config.document import apply_sets, load_document
 from sim.replay import replay
 from tests.real.test_run import ROOT, Command, attempts_of, steps_of

@@ -27,9 +27,9 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
-from executor.access import SECRET_VARIABLE
-from executor.importing import lasting_imports
-from executor.launchers.guard import descendants
+from executor.system.access import SECRET_VARIABLE
+from executor.system.importing import lasting_imports
+from executor.system.launchers.guard import descendants
 from tests.support.preloaded.sitecustomize import FOLDER_VARIABLE
 
 ROOT = Path(__file__).resolve().parents[3]

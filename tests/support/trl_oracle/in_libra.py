@@ -12,16 +12,16 @@ import torch.distributed as dist
 
 import executor
 from executor.config import resolve_for_executor
-from executor.environments._groups import Schedule
-from executor.environments.chat import ChatTokens
-from executor.episodes import Episode, TurnTokens
+from executor.runtime.world._group_rewards import await_group, score_groups
+from executor.runtime.world.trainer import _samples_of
 from executor.startup.plan import make_plan
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks._rewards.groups import Schedule
+from executor.tasks.episodes import Episode, TurnTokens
 from executor.trainer._fsdp.loading import local
 from executor.trainer._plans import plan_of
 from executor.trainer.batch import Softmax, TrainBatch
 from executor.trainer.spec import TrainerSpec
-from executor.world._group_rewards import await_group, score_groups
-from executor.world.trainer import _samples_of
 from libra.config.document import load_document
 from libra.config.job._smallest_job import complete_job
 
@@ -35,7 +35,7 @@ def planned(name, case):
         f"{Path(__file__).with_name('rewards.py')}:{each}" for each in ("shortest_first", "even_tokens")
     ]
     own = {"trainer.fsdp": BACKEND == "fsdp", "heterogeneous_rollout.max_model_len": 128}
-    with mock.patch("executor._train._run"):
+    with mock.patch("executor._calls.train._run"):
         run = executor.train(
             ROOT / "model",
             case["rows"],

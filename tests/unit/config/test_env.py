@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from executor.config import resolve_for_executor
-from executor.environments.registry import find_environment
+from executor.tasks.environments.registry import find_environment
 from libra.config import env_table as kinds
 from libra.config.document import load_document
 from libra.config.env import configure

@@ -4,7 +4,7 @@ import copy
 
 import pytest
 
-from executor.store.run_folder import identity, with_new_defaults
+from executor.runtime.store.run_folder import identity, with_new_defaults
 from libra.config.document import Document
 from libra.config.problem import planning_problem
 from libra.config.resolve import resolve

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from executor.config import resolve_for_executor
+from executor.runtime.store.run_folder import identity, with_new_defaults
 from executor.startup.trainer import resolve_trainer
-from executor.store.run_folder import identity, with_new_defaults
-from executor.trainer.shape import read_shape
+from executor.trainer._models.shape import read_shape
 from executor.trainer.spec import running_layout
 from libra.config.document import Document, load_document
 from libra.config.job.trainer_spec import ALIASES, MIRRORED

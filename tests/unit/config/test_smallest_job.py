@@ -6,7 +6,7 @@ import pytest
 
 import sim
 from executor.cli.loading import load
-from executor.store.run_folder import RunFolder, identity
+from executor.runtime.store.run_folder import RunFolder, identity
 from libra.config.document import load_document
 from libra.config.job import _this_machine
 from libra.config.job._smallest_job import complete_job

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 from aiohttp import web
 
-from executor import access
 from executor.engines.command import EngineSpec, Installed, engine_command
 from executor.engines.config import EnginesConfig
-from executor.startup.preflight import knock
+from executor.startup._checks.preflight import knock
+from executor.system import access
 from executor.testing.fake_engine import FakeConfig
 from executor.testing.fake_server import FakeServer
 from libra.config.schema import EngineConfig
@@ -36,7 +36,7 @@ def test_the_secret_is_in_an_engines_environment_and_nowhere_else():
     spec = EngineSpec("model", 1, 18100, 64, secret=KEY)
     command = engine_command(Installed("vllm", "0.32.0"), EnginesConfig(), EngineConfig(), spec)
     assert (command.env[access.SECRET_VARIABLE], command.env["VLLM_API_KEY"]) == (KEY, "")
-    assert command.argv[-2:] == ("--middleware", "executor.access.RequireSecret")
+    assert command.argv[-2:] == ("--middleware", "executor.system.access.RequireSecret")
     assert KEY not in f"{command.argv} {command} {spec}"
 
 

@@ -6,10 +6,10 @@ import urllib.error
 
 import pytest
 
-from executor.environments._agents.config import AgentConfig
-from executor.environments._agents.environment import Agent
-from executor.environments._faults import INFRASTRUCTURE, REFUSED, UNKNOWN, kind_of
-from executor.world.source import fingerprint
+from executor.runtime.world.source import fingerprint
+from executor.tasks._agents.config import AgentConfig
+from executor.tasks._agents.environment import Agent
+from executor.tasks.environments._faults import INFRASTRUCTURE, REFUSED, UNKNOWN, kind_of
 from tests.support import outside_agents
 from tests.unit.executor.test_agents import plan_for, play, sequences, train
 

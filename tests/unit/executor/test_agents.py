@@ -15,12 +15,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from executor.environments._agents.protocol import read_chat
-from executor.environments._agents.replies import reply_of
-from executor.environments.base import End, Message, Observation, ParsedCall, Task, ToolCall, TurnRules
-from executor.startup.prompts import check_prompts
+from executor.startup._checks.prompts import check_prompts
+from executor.tasks._agents.protocols.protocol import read_chat
+from executor.tasks._agents.protocols.replies import reply_of
+from executor.tasks.environments.base import End, Message, Observation, ParsedCall, Task, ToolCall, TurnRules
+from executor.tasks.tools.result import ToolResult
 from executor.testing.fake_engine import FakeConfig
-from executor.tools.result import ToolResult
 from executor.trainer.batch import Sample, TrainBatch, divisor_of, plan_step
 from libra.config.document import apply_sets
 from libra.config.resolve import resolve

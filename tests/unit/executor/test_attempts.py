@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from executor.store.checkpoints import Checkpoints, version_reached
-from executor.store.journal import recover
-from executor.store.run_state import RunState
+from executor.runtime.store.checkpoints import Checkpoints, version_reached
+from executor.runtime.store.journal import recover
+from executor.runtime.store.run_state import RunState
 from executor.trainer.client import TrainerLost
 from libra.core.ids import EndReason
 from libra.errors import UserError

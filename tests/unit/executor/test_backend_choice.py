@@ -10,9 +10,9 @@ from hypothesis import strategies as st
 
 from executor.config import resolve_for_executor
 from executor.engines.command import Installed
+from executor.runtime.store.run_folder import identity
+from executor.startup._checks.preflight import disk_needed_gib
 from executor.startup.plan import make_plan
-from executor.startup.preflight import disk_needed_gib
-from executor.store.run_folder import identity
 from executor.trainer.checkpoint_facts import _fsdp_facts, write_facts
 from executor.trainer.packing import Packer
 from executor.trainer.spec import TrainerSpec

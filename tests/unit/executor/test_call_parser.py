@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
-from executor.engines.client import EngineClient
+from executor.engines._http.client import EngineClient
+from executor.engines._http.features import first_call
 from executor.engines.errors import RequestRefused
-from executor.engines.features import first_call
-from executor.environments.base import ParsedCall
-from executor.environments.builtin.r2e_gym import TOOLS
-from executor.environments.tool_calls import BadCall, Call, read_call
+from executor.tasks._prompts.tool_calls import BadCall, Call, read_call
+from executor.tasks.builtin.r2e_gym import TOOLS
+from executor.tasks.environments.base import ParsedCall
 from libra.core import events as ev
 from libra.core.ids import FailureKind
 from tests.support.fake_rollout import fake_rollout, run

@@ -6,10 +6,10 @@ import socket
 
 import pytest
 
-from executor.environments.builtin.code_agent import CodeAgent, CodeAgentConfig
-from executor.programs.made import solutions
-from executor.tools.result import EnvironmentFailed
-from executor.tools.sandbox import Sandbox, SandboxConfig
+from executor.tasks.builtin.code_agent import CodeAgent, CodeAgentConfig
+from executor.tasks.programs.made import solutions
+from executor.tasks.tools.result import EnvironmentFailed
+from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
 from libra.core.ids import ToolStatus
 from tests.support.agents import FORKS, WRITES_OUTSIDE, call, play, require_containment
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from executor.engines.command import Installed
-from executor.startup.memory import check_host_memory, host_parts_gib, trainer_fit
+from executor.startup._checks.memory import check_host_memory, host_parts_gib, trainer_fit
 from executor.startup.plan import lay_out
 from executor.testing.fake_engine import FakeConfig
 from libra.config.schema import ClusterConfig

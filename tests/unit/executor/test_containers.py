@@ -9,12 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from executor.environments.base import call_tool
-from executor.environments.builtin.r2e_gym import R2EGym, R2EGymConfig
-from executor.repos.containers import ContainerCommands
-from executor.startup._trial import Trial
-from executor.tools.result import EnvironmentFailed
-from executor.tools.sandbox import SandboxConfig
+from executor.startup._checks.trial import Trial
+from executor.tasks.builtin.r2e_gym import R2EGym, R2EGymConfig
+from executor.tasks.environments.base import call_tool
+from executor.tasks.repos.containers import ContainerCommands
+from executor.tasks.tools.result import EnvironmentFailed
+from executor.tasks.tools.sandbox import SandboxConfig
 from libra.core.ids import ToolStatus
 from libra.errors import UserError
 from tests.support.agents import call, play

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from executor.launchers.base import thread_variables
 from executor.startup import _threads
+from executor.system.launchers.base import thread_variables
 from tests.support.fake_run import plan_of
 
 

@@ -7,8 +7,8 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from executor.datasets.loading import load
-from executor.datasets.rows import LeftOut
+from executor.tasks.datasets.loading import load
+from executor.tasks.datasets.rows import LeftOut
 from libra.errors import UserError
 
 

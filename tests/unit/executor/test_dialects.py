@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from executor.environments._dialects import _DIALECTS, dialect_of
-from executor.environments.tool_calls import BadCall, Call, Parameter, Tool, read_calls, without_thoughts
+from executor.tasks._prompts.dialects import _DIALECTS, dialect_of
+from executor.tasks._prompts.tool_calls import BadCall, Call, Parameter, Tool, read_calls, without_thoughts
 
 TOOLS = [Tool("calc", "", {"text": Parameter(""), "exact": Parameter("", "boolean", required=False)})]
 TEXT = 'a<b, {c: "é"}'

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from executor.clock import WallClockPort
 from executor.runtime.driver import ExecutorDriver
+from executor.system.clock import WallClockPort
 from libra.controller import Controller, ControllerConfig
 from libra.core import actions as act
 from libra.core import events as ev

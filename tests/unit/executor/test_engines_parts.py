@@ -7,7 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from executor.engines.client import kv_capacity_tokens, read_metrics
+from executor.engines._http.client import kv_capacity_tokens, read_metrics
+from executor.engines._http.features import Features, from_openapi
+from executor.engines._http.wire import GenerateRequest, generate_body, read_messages, refusal
 from executor.engines.command import (
     Device,
     EngineSpec,
@@ -19,12 +21,10 @@ from executor.engines.command import (
 )
 from executor.engines.config import EnginesConfig
 from executor.engines.errors import FeatureMissing, PromptTooLong, RequestRefused
-from executor.engines.features import Features, from_openapi
 from executor.engines.launch import StaticLauncher
 from executor.engines.turns import SlotLedger
-from executor.engines.wire import GenerateRequest, generate_body, read_messages, refusal
-from executor.launchers.port_pool import PortPool, check_host, parse_ports, reserve_port
-from executor.vllm_plugins import kv_files
+from executor.engines.vllm_plugins import kv_files
+from executor.system.launchers.port_pool import PortPool, check_host, parse_ports, reserve_port
 from libra.config.schema import EngineConfig
 from libra.errors import UserError
 
@@ -125,7 +125,7 @@ def test_the_command_of_a_cpu_engine():
     assert argv[-1] == "--more"
     assert json.loads(value_of(argv, "--weight-transfer-config")) == {"backend": "libra_gloo"}
     module, _, name = value_of(argv, "--worker-extension-cls").rpartition(".")
-    assert (module, name) == ("executor.vllm_plugins.worker_extension", "WorkerExtension")
+    assert (module, name) == ("executor.engines.vllm_plugins.worker_extension", "WorkerExtension")
     assert command.env["TORCHDYNAMO_DISABLE"] == "1"
     assert command.env["VLLM_HOST_IP"] == "127.0.0.1"
     assert "CUDA_VISIBLE_DEVICES" not in command.env
@@ -292,7 +292,7 @@ def test_the_connector_is_there_only_where_kv_is_transferred():
     engine = EngineConfig(block_size=32, kv_transfer="copy")
     argv = engine_command(CPU, EnginesConfig(), engine, replace(SPEC, kv_folder="/there")).argv
     given = json.loads(argv[argv.index("--kv-transfer-config") + 1])
-    assert given["kv_connector_module_path"] == "executor.vllm_plugins.kv_connector"
+    assert given["kv_connector_module_path"] == "executor.engines.vllm_plugins.kv_connector"
     assert given["kv_load_failure_policy"] == "recompute"
     assert given["kv_connector_extra_config"] == {"folder": "/there"}
 

@@ -10,18 +10,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from executor.environments.base import End, Message, Observation, Task, ToolCall, TurnRules, call_tool
-from executor.environments.builtin import arithmetic
-from executor.environments.builtin.arithmetic import (
+from executor.tasks.builtin import arithmetic
+from executor.tasks.builtin.arithmetic import (
     Arithmetic,
     ArithmeticConfig,
     answer_credit,
     read_expression,
 )
-from executor.environments.builtin.cipher import CODE_CHARACTERS, Cipher, CipherConfig, guess_reward
-from executor.environments.registry import find_environment
-from executor.tools.calculator import CalculatorError, evaluate
-from executor.tools.result import ToolResult
+from executor.tasks.builtin.cipher import CODE_CHARACTERS, Cipher, CipherConfig, guess_reward
+from executor.tasks.environments.base import End, Message, Observation, Task, ToolCall, TurnRules, call_tool
+from executor.tasks.environments.registry import find_environment
+from executor.tasks.tools.calculator import CalculatorError, evaluate
+from executor.tasks.tools.result import ToolResult
 from libra.config.document import Document, apply_sets, load_document
 from libra.core.ids import ToolStatus
 from libra.errors import UserError

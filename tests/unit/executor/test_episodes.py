@@ -5,8 +5,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from executor.episodes import PROMPT_VERSION, Episode, EpisodeStore, SamplingConfig, TurnTokens
-from executor.world.trainer import sample_of
+from executor.runtime.world.trainer import sample_of
+from executor.tasks.episodes import PROMPT_VERSION, Episode, EpisodeStore, SamplingConfig, TurnTokens
 
 
 def store_of(max_new_tokens=10, max_model_len=40, seed=0):

@@ -7,10 +7,10 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from executor.environments.base import End, Observation, Task, ToolCall, TurnRules
-from executor.environments.builtin.compare import Compare, CompareConfig, compare_reward
+from executor.tasks.builtin.compare import Compare, CompareConfig, compare_reward
+from executor.tasks.environments.base import End, Observation, Task, ToolCall, TurnRules
+from executor.tasks.tools.result import ToolResult
 from executor.testing import fake_engine
-from executor.tools.result import ToolResult
 from libra.core.ids import EndReason, ToolStatus
 from libra.record.derived.curves import read_curve
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from executor.environments.base import End, EnvironmentFailed, Observation, Task, ToolCall, TurnRules
-from executor.tools.result import ToolResult
+from executor.tasks.environments.base import End, EnvironmentFailed, Observation, Task, ToolCall, TurnRules
+from executor.tasks.tools.result import ToolResult
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory, StopRun
 from libra.core.ids import EndReason, ToolStatus

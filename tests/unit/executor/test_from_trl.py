@@ -11,13 +11,13 @@ import numpy as np
 import pytest
 
 import executor
-from executor import _train
+from executor._calls import train as _train
 from executor.cli._resuming import check_folder
 from executor.config import resolve_for_executor
+from executor.engines._http.wire import _sampling
 from executor.engines.serving import request_for
-from executor.engines.wire import _sampling
-from executor.episodes import Episode, EpisodeStore
-from executor.startup._algorithm import check_loss, try_plugins
+from executor.startup._checks.algorithm import check_loss, try_plugins
+from executor.tasks.episodes import Episode, EpisodeStore
 from executor.trainer._algorithms.advantages import load_estimator
 from executor.trainer._plans import parts_of, plan_of
 from executor.trainer.batch import Sample, TrainBatch, divisor_of

@@ -13,10 +13,10 @@ import pandas as pd
 import pytest
 
 import sim
-from executor.environments._reward_identity import identity
-from executor.environments._reward_pool import RewardPool
-from executor.startup.preflight import look_at_environment
-from executor.startup.prompts import check_prompts
+from executor.startup._checks.preflight import look_at_environment
+from executor.startup._checks.prompts import check_prompts
+from executor.tasks._rewards.identity import identity
+from executor.tasks._rewards.pool import RewardPool
 from executor.testing import fake_engine
 from libra.errors import UserError
 from sim.replay import replay

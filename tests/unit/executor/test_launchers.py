@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from executor.launchers.guard import _OWN_TMPDIR
-from executor.launchers.local import ManagedProcess
+from executor.system.launchers.guard import _OWN_TMPDIR
+from executor.system.launchers.local import ManagedProcess
 from libra.errors import UserError
 from tests.support.launcher_contract import STUBBORN, is_running, until
 
@@ -70,7 +70,7 @@ def test_a_guard_that_is_killed_takes_all_with_it(tmp_path):
 def test_a_killed_starter_leaves_nothing_behind(tmp_path):
     code = f"""if True:
         import asyncio
-        from executor.launchers.local import ManagedProcess
+        from executor.system.launchers.local import ManagedProcess
         async def main():
             argv = ["bash", "-c", {STUBBORN!r}]
             process = await ManagedProcess.start("x", argv, {{}}, {str(tmp_path / "log")!r}, orphan_grace_s=0.2)

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from executor.tools.line_programs import LinePrograms
+from executor.tasks.tools.line_programs import LinePrograms
 from libra.errors import UserError
 
 PROGRAM = """

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 
 import executor
-from executor import _train
+from executor._calls import train as _train
 from executor.startup._start_adapter import check_adapter
 from executor.startup.model_source import ModelSource
-from executor.tiny_model import make_tiny_model
-from executor.trainer.shape import read_shape
+from executor.testing.tiny_model import make_tiny_model
+from executor.trainer._models.shape import read_shape
 from libra.config.document import load_document
 from libra.config.job._adapter import read_adapter
 from libra.config.unchecked import value_at

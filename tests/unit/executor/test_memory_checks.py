@@ -7,7 +7,7 @@ import pytest
 
 from executor.cli.main import main as executor_main
 from executor.engines.command import Installed
-from executor.startup.memory import host_fit, host_parts_gib
+from executor.startup._checks.memory import host_fit, host_parts_gib
 from libra.errors import UserError
 from tests.support import manual
 from tests.support.full_size import ROOT, slurm_plan, write_full_model
@@ -23,7 +23,7 @@ def command(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("executor.startup.plan.find_vllm", lambda *_: Installed("vllm", "0.32.0"))
     for module in ("cli._previewing", "startup.preflight"):
         monkeypatch.setattr(f"executor.{module}.load_tokens", lambda plan: None)
-    monkeypatch.setattr("executor.startup.preflight.import_tokenizers_only", lambda: None)
+    monkeypatch.setattr("executor.startup._checks.preflight.import_tokenizers_only", lambda: None)
     monkeypatch.setattr("executor.cli.checking.look_at_environment", lambda environment: [])
     monkeypatch.setattr("libra.slurm.commands.is_here", lambda: False)
     monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=2**42))

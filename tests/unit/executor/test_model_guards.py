@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 
 from executor.engines.errors import EngineUnreachable
-from executor.results._gap import GapWatch
-from executor.trainer._any_family import probe_tokens
-from executor.vllm_plugins._adapter import AdapterLoader
-from executor.world.weights import PublishedWeights
+from executor.engines.vllm_plugins._adapter import AdapterLoader
+from executor.runtime.results._gap import GapWatch
+from executor.runtime.world.weights import PublishedWeights
+from executor.trainer._models.any_family import probe_tokens
 from libra.errors import UserError
 from tests.support.fake_run import FakeTrainer, run_fake
 

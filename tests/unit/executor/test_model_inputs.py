@@ -8,12 +8,12 @@ import pytest
 from executor.cli.checking import notes_of
 from executor.cli.main import main
 from executor.engines.command import Installed
-from executor.startup.preflight import check_correction, check_logprobs_mode, check_pricing
+from executor.startup._checks.preflight import check_correction, check_logprobs_mode, check_pricing
 from executor.testing.fake_engine import FakeConfig
 from executor.testing.fake_server import FakeServer
+from executor.trainer._models.shape import read_shape
 from executor.trainer.batch import RAW
 from executor.trainer.checkpoint_facts import read_facts
-from executor.trainer.shape import read_shape
 from executor.trainer.spec import OptimizerConfig
 from libra.config.env import configure
 from libra.config.resolve import resolve

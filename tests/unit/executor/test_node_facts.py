@@ -7,9 +7,9 @@ import pytest
 
 from executor.engines.command import EngineSpec, Installed, engine_command
 from executor.engines.config import EnginesConfig
-from executor.launchers.agent import Agent
-from executor.launchers.base import Program
-from executor.launchers.cgroups import memory_limit_bytes
+from executor.system.launchers.agent import Agent
+from executor.system.launchers.base import Program
+from executor.system.launchers.cgroups import memory_limit_bytes
 from libra.config.schema import EngineConfig
 from tests.support.fake_run import this_machine
 
@@ -40,7 +40,7 @@ def test_host_memory_is_the_smallest_limit_above_the_process(tmp_path, groups, f
 
 
 def test_the_agent_reports_the_jobs_memory(monkeypatch):
-    monkeypatch.setattr("executor.launchers.agent.memory_limit_bytes", lambda: 3 << 30)
+    monkeypatch.setattr("executor.system.launchers.agent.memory_limit_bytes", lambda: 3 << 30)
     with closing(Agent("127.0.0.1", "18100-18199")) as agent:
         assert agent.look(())["memory_gib"] == 3
         assert "NCCL_SOCKET_IFNAME" not in agent.network_env(with_nccl=False)

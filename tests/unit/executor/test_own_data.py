@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 
 from executor.config import EvaluationConfig
-from executor.environments.registry import find_environment
-from executor.results.held_out import load_splits
-from executor.startup.preflight import look_at_environment
+from executor.runtime.results.held_out import load_splits
+from executor.startup._checks.preflight import look_at_environment
+from executor.tasks.environments.registry import find_environment
 from libra.config.document import Document, load_document
 from libra.errors import UserError
 

@@ -7,8 +7,8 @@ import pytest
 
 from executor.cli._previewing import brief_preview
 from executor.cli.main import main
-from executor.environments.builtin.lookup import Lookup, LookupConfig
-from executor.environments.chat import ChatTokens
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks.builtin.lookup import Lookup, LookupConfig
 from tests.support.fake_run import EXPERIMENT, plan_of, run_fake, tokens_of, write_model
 from tests.unit.executor.test_own_data import reward
 

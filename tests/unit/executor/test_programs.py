@@ -8,11 +8,11 @@ import zlib
 
 import pytest
 
-from executor.datasets.rows import BadRow, Row
-from executor.environments.builtin.code_agent import CodeAgent, CodeAgentConfig
-from executor.programs.judge import Case, same
-from executor.programs.made import made_tasks, solutions
-from executor.programs.tasks import read_task
+from executor.tasks.builtin.code_agent import CodeAgent, CodeAgentConfig
+from executor.tasks.datasets.rows import BadRow, Row
+from executor.tasks.programs.judge import Case, same
+from executor.tasks.programs.made import made_tasks, solutions
+from executor.tasks.programs.tasks import read_task
 from libra.errors import UserError
 
 

@@ -5,12 +5,12 @@ import json
 import threading
 from contextlib import closing
 
-from executor import _progress
 from executor.cli.main import main
+from executor.runtime.store.plan_file import Entry, PlanFile, StoredPlan
+from executor.runtime.store.run_folder import RunFolder
+from executor.runtime.store.run_state import RunState
 from executor.runtime.supervisor import Supervisor
-from executor.store.plan_file import Entry, PlanFile, StoredPlan
-from executor.store.run_folder import RunFolder
-from executor.store.run_state import RunState
+from executor.system import _progress
 from tests.support import fake_run
 from tests.support.virtual_time import use_virtual_time
 

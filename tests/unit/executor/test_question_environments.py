@@ -6,15 +6,15 @@ import json
 import numpy as np
 import pytest
 
-from executor.datasets.__main__ import FILES, main, write_samples
-from executor.environments.base import End, Message, Observation
-from executor.environments.builtin import dapo_math, gsm8k
-from executor.environments.builtin.dapo_math import CHECKER, DapoMath, DapoMathConfig
-from executor.environments.builtin.gsm8k import Gsm8k, Gsm8kConfig
-from executor.environments.builtin.search_r1 import SearchR1, SearchR1Config
-from executor.environments.dialogue import DialogueConfig
-from executor.environments.registry import find_environment
-from executor.repos.tiny import main as write_tiny
+from executor.tasks.builtin import dapo_math, gsm8k
+from executor.tasks.builtin.dapo_math import CHECKER, DapoMath, DapoMathConfig
+from executor.tasks.builtin.gsm8k import Gsm8k, Gsm8kConfig
+from executor.tasks.builtin.search_r1 import SearchR1, SearchR1Config
+from executor.tasks.datasets.__main__ import FILES, main, write_samples
+from executor.tasks.environments.base import End, Message, Observation
+from executor.tasks.environments.dialogue import DialogueConfig
+from executor.tasks.environments.registry import find_environment
+from executor.tasks.repos.tiny import main as write_tiny
 from libra.core.ids import ToolStatus
 from libra.errors import UserError
 

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from executor.environments.base import EnvironmentFailed, call_tool
-from executor.environments.builtin.r2e_gym import R2EGym, R2EGymConfig
-from executor.repos.planted import BUGS
-from executor.repos.tiny import main as write_tiny
+from executor.tasks.builtin.r2e_gym import R2EGym, R2EGymConfig
+from executor.tasks.environments.base import EnvironmentFailed, call_tool
+from executor.tasks.repos.planted import BUGS
+from executor.tasks.repos.tiny import main as write_tiny
+from executor.tasks.tools.sandbox import SandboxConfig
 from executor.testing.fake_engine import FakeConfig
-from executor.tools.sandbox import SandboxConfig
 from libra.core import events as ev
 from libra.core.ids import ToolStatus
 from libra.record.reader import Run
@@ -125,7 +125,7 @@ def test_waiting_for_a_slot_is_not_the_episodes_time():
 
 
 def test_a_repository_that_is_not_ready_in_time_ends_without_a_reward(monkeypatch):
-    monkeypatch.setattr("executor.repos.places.LocalPlace.open", lambda self: asyncio.Event().wait())
+    monkeypatch.setattr("executor.tasks.repos.places.LocalPlace.open", lambda self: asyncio.Event().wait())
     environment = make(num_tasks=1)
     episode = environment.reset(environment.tasks[0], None)
     result = asyncio.run(call_tool(episode.step(call("shell", command="true"), ()), 0.01))

@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from executor.config import resolve_for_executor
-from executor.episodes import EpisodeStore, SamplingConfig
+from executor.runtime.store.checkpoints import Progress
+from executor.runtime.world.environment import RealEnvironment
+from executor.runtime.world.source import TaskOrder, TaskSource
 from executor.startup.plan import make_plan
-from executor.store.checkpoints import Progress
-from executor.world.environment import RealEnvironment
-from executor.world.source import TaskOrder, TaskSource
+from executor.tasks.episodes import EpisodeStore, SamplingConfig
 from libra.config.document import apply_sets, load_document
 from libra.core.actions import FetchPrompts, RequeueGroup
 from libra.errors import UserError

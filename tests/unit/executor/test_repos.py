@@ -10,14 +10,14 @@ from pathlib import Path
 
 import pytest
 
-from executor.datasets.rows import BadRow, Row
-from executor.environments.builtin.r2e_gym import R2EGymConfig
-from executor.repos.files import Files
-from executor.repos.outcomes import credit, read_expected, read_outcomes
-from executor.repos.tasks import IMAGE_HIDDEN_TESTS, load_tasks, read_task
-from executor.repos.tiny import tiny_tasks, write_data_set
-from executor.tools.edit_file import edit
-from executor.tools.workspace import Workspaces, remove_tree
+from executor.tasks.builtin.r2e_gym import R2EGymConfig
+from executor.tasks.datasets.rows import BadRow, Row
+from executor.tasks.repos.files import Files
+from executor.tasks.repos.outcomes import credit, read_expected, read_outcomes
+from executor.tasks.repos.tasks import IMAGE_HIDDEN_TESTS, load_tasks, read_task
+from executor.tasks.repos.tiny import tiny_tasks, write_data_set
+from executor.tasks.tools.edit_file import edit
+from executor.tasks.tools.workspace import Workspaces, remove_tree
 from libra.errors import UserError
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -169,7 +169,7 @@ def test_a_workspace_goes_with_its_last_holder(tmp_path):
 
 def test_what_a_killed_process_left_is_removed_by_the_next(tmp_path):
     code = (
-        "import sys, time; from pathlib import Path; from executor.tools.workspace import Workspaces; "
+        "import sys, time; from pathlib import Path; from executor.tasks.tools.workspace import Workspaces; "
         f"w = Workspaces(Path({str(tmp_path)!r})); one = w.new(); print(one.path, flush=True); time.sleep(99)"
     )
     with subprocess.Popen([sys.executable, "-c", code], cwd=ROOT, stdout=subprocess.PIPE, text=True) as other:

@@ -24,16 +24,16 @@ from unittest import mock
 import pytest
 import yaml
 
-from executor._job_code import algorithm_key
+from executor._calls.job_code import algorithm_key
 from executor.cli._resuming import check_folder
 from executor.config import ExecutorConfig, resolve_for_executor
 from executor.engines.command import Installed
-from executor.environments.registry import BUILT_IN as ENVIRONMENTS
 from executor.runtime._changes import check_changes
+from executor.runtime.store import run_folder
+from executor.runtime.store.checkpoints import Checkpoints
+from executor.runtime.store.run_folder import RunFolder
 from executor.startup.plan import make_plan
-from executor.store import run_folder
-from executor.store.checkpoints import Checkpoints
-from executor.store.run_folder import RunFolder
+from executor.tasks.environments.registry import BUILT_IN as ENVIRONMENTS
 from executor.testing.fake_engine import FakeConfig
 from executor.trainer.checkpoint_facts import _fsdp_facts, write_facts
 from libra.config.job.trainer_spec import ALIASES

@@ -7,12 +7,12 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from executor.datasets.loading import load
-from executor.datasets.rows import BadRow, Row
-from executor.environments._references import accepted_answers
-from executor.environments.answers import choice_of
-from executor.environments.base import Message
-from executor.environments.task_data import ColumnsConfig
+from executor.tasks.datasets.loading import load
+from executor.tasks.datasets.rows import BadRow, Row
+from executor.tasks.environments._references import accepted_answers
+from executor.tasks.environments.answers import choice_of
+from executor.tasks.environments.base import Message
+from executor.tasks.environments.task_data import ColumnsConfig
 from libra.errors import UserError
 from tests.unit.executor.test_own_data import episode_of, make
 

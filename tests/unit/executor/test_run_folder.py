@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from executor.store.checkpoints import Checkpoints, Progress, read_progress
-from executor.store.run_folder import RunFolder
+from executor.runtime.store.checkpoints import Checkpoints, Progress, read_progress
+from executor.runtime.store.run_folder import RunFolder
 from libra.core.ids import EndReason
 from libra.errors import UserError
 
@@ -63,7 +63,9 @@ def test_changed_source_code_is_a_warning_that_the_run_keeps(tmp_path, monkeypat
     save(checkpoints_of(tmp_path), 3)
     edited, first = {"routing": "abd"}, "the source code of the routing policy changed after step 3"
     assert warnings(policies=edited) == warnings(policies=edited) == [first]
-    monkeypatch.setattr("executor.store.run_folder.code_hash", lambda packages: "a helper module was edited")
+    monkeypatch.setattr(
+        "executor.runtime.store.run_folder.code_hash", lambda packages: "a helper module was edited"
+    )
     assert warnings(policies=edited) == [first, "the source code of Libra changed after step 3"]
     assert warnings(fresh=True) == []
 

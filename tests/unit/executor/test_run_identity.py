@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from executor.store.run_folder import RunFolder, identity
+from executor.runtime.store.run_folder import RunFolder, identity
 from libra.core.ids import EndReason
 from libra.errors import UserError
 from sim.replay import replay

@@ -8,8 +8,8 @@ from collections import Counter
 import pytest
 
 from executor.runtime.assembly import RealWorld
+from executor.runtime.world.trainer import RealTrainer
 from executor.testing.fake_engine import FakeConfig
-from executor.world.trainer import RealTrainer
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import EndReason, FailureKind, ToolStatus

@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from executor.environments.base import End, Task
-from executor.environments.builtin.arithmetic import Arithmetic, ArithmeticConfig
-from executor.tools import isolation
-from executor.tools.process import OutputLimits, run_program
-from executor.tools.python_tool import calculate, run_python
-from executor.tools.sandbox import Sandbox, SandboxConfig
+from executor.tasks.builtin.arithmetic import Arithmetic, ArithmeticConfig
+from executor.tasks.environments.base import End, Task
+from executor.tasks.tools import isolation
+from executor.tasks.tools.process import OutputLimits, run_program
+from executor.tasks.tools.python_tool import calculate, run_python
+from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
 from libra.core.ids import ToolStatus
 from libra.errors import UserError
 from tests.support.agents import FORKS, require_containment
@@ -261,7 +261,7 @@ def test_a_cancelled_call_and_a_killed_driver_leave_nothing():
     asyncio.run(cancelled())
     assert gone(mark, 10)
     code = (
-        "import asyncio; from executor.tools.sandbox import *; "
+        "import asyncio; from executor.tasks.tools.sandbox import *; "
         f"asyncio.run(Sandbox(SandboxConfig(time_limit_s=1)).run(['sleep', '8640{os.getpid()}']))"
     )
     mark = f"8640{os.getpid()}"

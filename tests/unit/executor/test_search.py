@@ -10,13 +10,13 @@ from aiohttp import web
 from hypothesis import given
 from hypothesis import strategies as st
 
-from executor.datasets.__main__ import main
-from executor.datasets.corpus import open_corpus
-from executor.tools.result import EnvironmentFailed
-from executor.tools.search import fts5
-from executor.tools.search.base import Hit, search_tool, shown
-from executor.tools.search.fts5 import Fts5Search, build_index
-from executor.tools.search.searxng import SearxngConfig, SearxngSearch
+from executor.tasks.datasets.__main__ import main
+from executor.tasks.datasets.corpus import open_corpus
+from executor.tasks.tools.result import EnvironmentFailed
+from executor.tasks.tools.search import fts5
+from executor.tasks.tools.search.base import Hit, search_tool, shown
+from executor.tasks.tools.search.fts5 import Fts5Search, build_index
+from executor.tasks.tools.search.searxng import SearxngConfig, SearxngSearch
 from libra.core.ids import ToolStatus
 from libra.errors import UserError
 
@@ -197,7 +197,7 @@ def test_what_may_pass_is_tried_again(passing):
 
 @pytest.mark.slow
 def test_searches_wait_together_for_a_server_that_comes_back(monkeypatch):
-    monkeypatch.setattr("executor.tools.search.searxng._PROBE_PERIOD_S", 0.0)
+    monkeypatch.setattr("executor.tasks.tools.search.searxng._PROBE_PERIOD_S", 0.0)
 
     async def body():
         async with server([(503, "")] * 12 + [(200, FOUND)], num_tries=1) as (client, asked):

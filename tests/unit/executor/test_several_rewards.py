@@ -11,9 +11,9 @@ import pandas as pd
 import pytest
 
 import executor
-from executor import _train
-from executor.environments.registry import find_environment
-from executor.environments.reward_function import RewardFailed
+from executor._calls import train as _train
+from executor.tasks._rewards.reward_function import RewardFailed
+from executor.tasks.environments.registry import find_environment
 from libra.config.document import load_document
 from libra.errors import UserError
 from sim.results.report._samples import sample_rollouts

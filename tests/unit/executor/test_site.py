@@ -12,15 +12,15 @@ import pytest
 from executor.cli import running
 from executor.cli.main import main
 from executor.engines.command import Installed
-from executor.launchers._containers import step_command
-from executor.launchers.base import Program
 from executor.runtime._requeues import requeues_without_progress
 from executor.runtime.batch_job import job_script
+from executor.runtime.store.run_folder import RunFolder
+from executor.runtime.store.run_state import RunState
+from executor.startup._checks.preflight import check_settings
 from executor.startup._freezing import submitted_folder
 from executor.startup.plan import make_plan
-from executor.startup.preflight import check_settings
-from executor.store.run_folder import RunFolder
-from executor.store.run_state import RunState
+from executor.system.launchers._containers import step_command
+from executor.system.launchers.base import Program
 from libra._submitted import VARIABLE
 from libra.errors import UserError
 from libra.slurm.config import SlurmConfig
@@ -154,9 +154,9 @@ def test_later_edits_of_settings_and_code_do_not_reach_a_submitted_job(tmp_path,
 import asyncio, sys
 from pathlib import Path
 sys.path += [{str(tmp_path)!r}]
-from executor._job_code import reward_key
+from executor._calls.job_code import reward_key
 from executor.config import resolve_for_executor
-from executor.environments._weighted_rewards import rewards_of
+from executor.tasks._rewards.weighted_rewards import rewards_of
 from executor.startup._freezing import freeze
 from executor.startup.plan import make_plan
 from libra.config.document import load_document

@@ -14,14 +14,14 @@ from hypothesis import strategies as st
 
 from executor.cli.main import main
 from executor.engines.command import Installed
-from executor.launchers.agent import visible_gpus
-from executor.launchers.allocation import current_allocation
-from executor.launchers.steps import srun_command, step_environment
-from executor.launchers.watchdog import Watchdog
 from executor.runtime.batch_job import job_script, phase_of, refuse_if_taken
+from executor.runtime.store.run_state import RunState
+from executor.startup._checks.preflight import check_disk, check_gpus, check_nodes, trainer_fit
 from executor.startup.plan import lay_out
-from executor.startup.preflight import check_disk, check_gpus, check_nodes, trainer_fit
-from executor.store.run_state import RunState
+from executor.system.launchers.agent import visible_gpus
+from executor.system.launchers.allocation import current_allocation
+from executor.system.launchers.steps import srun_command, step_environment
+from executor.system.launchers.watchdog import Watchdog
 from executor.trainer.client import TrainerClient, TrainerLost
 from executor.trainer.processes import TrainerProcesses
 from libra.config.schema import ClusterConfig
@@ -104,8 +104,8 @@ def test_steps_are_unbound_only_where_slurm_can_bind_them(monkeypatch, plugin, u
     }
     job = dataclasses.replace(JOB, shares=(NodeShare("gpu01", 8),))
     monkeypatch.setenv("SLURM_JOB_ID", "7")
-    monkeypatch.setattr("executor.launchers.allocation.find_job", lambda _: job)
-    monkeypatch.setattr("executor.launchers.allocation.ask", lambda argv: answers[argv[-1]])
+    monkeypatch.setattr("executor.system.launchers.allocation.find_job", lambda _: job)
+    monkeypatch.setattr("executor.system.launchers.allocation.ask", lambda argv: answers[argv[-1]])
     (node,) = current_allocation({}).nodes
     assert ("--cpu-bind=none" in srun_command("7", node, "engine")) is unbinds
 
@@ -264,7 +264,7 @@ def test_a_job_does_not_outlive_its_batch_node(monkeypatch, running_on, node, re
         if refusal and "requeue" in argv:
             raise UserError(refusal)
 
-    monkeypatch.setattr("executor.launchers.watchdog.ask", ask)
+    monkeypatch.setattr("executor.system.launchers.watchdog.ask", ask)
     watchdog = Watchdog("7", "a", node)
     watchdog.look()
     assert not ordered  # the driver was heard

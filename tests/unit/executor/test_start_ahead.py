@@ -13,7 +13,7 @@ from typing import ClassVar
 
 import pytest
 
-from executor.environments.base import End, EnvironmentFailed, Observation, Task, TurnRules
+from executor.tasks.environments.base import End, EnvironmentFailed, Observation, Task, TurnRules
 from executor.testing.fake_engine import FakeConfig
 from libra.core import actions as act
 from libra.core.ids import EndReason
@@ -229,7 +229,7 @@ def test_an_episode_that_calls_no_tool_scores_as_without_a_sandbox(tmp_path, mon
         judged.append(place)
         return 1.0
 
-    monkeypatch.setattr("executor.environments.builtin.r2e_gym.RepairEpisode._judge", judge)
+    monkeypatch.setattr("executor.tasks.builtin.r2e_gym.RepairEpisode._judge", judge)
     run = repairs(tmp_path, {"made": "digits"}, "max_head_offpolicyness=0", "total_steps=2")
     assert [(each[0], each[1]) for each in trained(run)] == [(0, 1.0), (1, 0.0), (2, 1.0), (3, 0.0)]
     assert len(judged) == 2

@@ -11,7 +11,7 @@ from executor.cli import running
 from executor.runtime.attempt import Outcome
 from executor.runtime.status import Status
 from executor.runtime.supervisor import ending_of
-from executor.world.trainer import StepLog
+from executor.runtime.world.trainer import StepLog
 from libra.core import events as ev
 from libra.core.ids import EndReason, Place
 from libra.core.invariants import InvariantViolation

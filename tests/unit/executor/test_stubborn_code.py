@@ -12,10 +12,10 @@ from dataclasses import dataclass
 
 import pytest
 
-from executor.environments import _deadline
-from executor.environments._deadline import call_in_time
-from executor.environments._lifetime import OpenEpisodes, close_environment, reset_in_time
-from executor.environments.base import (
+from executor.tasks.environments import _deadline
+from executor.tasks.environments._deadline import call_in_time
+from executor.tasks.environments._lifetime import OpenEpisodes, close_environment, reset_in_time
+from executor.tasks.environments.base import (
     End,
     EnvironmentFailed,
     Observation,
@@ -24,8 +24,8 @@ from executor.environments.base import (
     TurnRules,
     call_tool,
 )
-from executor.tools.queueing import Slots
-from executor.tools.result import ToolResult
+from executor.tasks.tools.queueing import Slots
+from executor.tasks.tools.result import ToolResult
 from libra.core.ids import EndReason, ToolStatus
 from tests.support.fake_run import plan_with, run_fake
 

@@ -8,11 +8,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from executor.clock import unless_silent
-from executor.launchers.base import NodeLost
 from executor.runtime.assembly import Outcome
+from executor.runtime.store.run_state import Exit, RunState, request_stop
 from executor.runtime.supervisor import Supervisor
-from executor.store.run_state import Exit, RunState, request_stop
+from executor.system.clock import unless_silent
+from executor.system.launchers.base import NodeLost
 from executor.trainer.client import TrainerLost
 from libra.core.ids import EndReason
 from libra.errors import PolicyError, UserError

@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 
-from executor.environments.base import End, EnvironmentFailed, ToolCall, call_tool
-from executor.environments.registry import find_environment
-from executor.environments.tool_calls import Call, in_order
-from executor.tools.queueing import Slots, WorkLimit, queued
-from executor.tools.result import ToolResult
+from executor.tasks._prompts.tool_calls import Call, in_order
+from executor.tasks.environments.base import End, EnvironmentFailed, ToolCall, call_tool
+from executor.tasks.environments.registry import find_environment
+from executor.tasks.tools.queueing import Slots, WorkLimit, queued
+from executor.tasks.tools.result import ToolResult
 from libra.core.ids import ToolStatus
 from tests.support.virtual_time import VirtualLoop
 

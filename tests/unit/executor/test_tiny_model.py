@@ -6,8 +6,8 @@ import struct
 import numpy as np
 import pytest
 
-from executor import tiny_model
-from executor.tiny_model import make_tiny_model
+from executor.testing import tiny_model
+from executor.testing.tiny_model import make_tiny_model
 from libra.errors import UserError
 
 

@@ -10,19 +10,19 @@ import numpy as np
 import pytest
 from aiohttp import web
 
-from executor import access
-from executor.engines.client import EngineClient, new_session
+from executor.engines._http.client import EngineClient, new_session
+from executor.engines._http.wire import GenerateRequest, generate_body, read_messages
 from executor.engines.command import Device, EngineSpec, Installed, check_engines, engine_command
 from executor.engines.config import EnginesConfig
 from executor.engines.errors import RequestRefused
-from executor.engines.wire import GenerateRequest, generate_body, read_messages
-from executor.episodes import Episode, EpisodeStore, SamplingConfig, TurnTokens
+from executor.engines.vllm_plugins import _scheduler
+from executor.engines.vllm_plugins._token_route import PATH
+from executor.runtime.world.trainer import sample_of
+from executor.system import access
+from executor.tasks.episodes import Episode, EpisodeStore, SamplingConfig, TurnTokens
 from executor.testing import fake_server
 from executor.testing.fake_engine import FakeConfig
 from executor.testing.fake_server import FakeServer
-from executor.vllm_plugins import _scheduler
-from executor.vllm_plugins._token_route import PATH
-from executor.world.trainer import sample_of
 from libra.config.schema import EngineConfig
 from libra.core import events as ev
 from libra.core.ids import FailureKind

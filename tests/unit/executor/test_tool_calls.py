@@ -7,8 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from executor.environments.base import ParsedCall
-from executor.environments.tool_calls import (
+from executor.tasks._prompts.tool_calls import (
     MAX_CALLS,
     BadCall,
     Call,
@@ -19,7 +18,8 @@ from executor.environments.tool_calls import (
     tool_call,
     tool_messages,
 )
-from executor.tools.result import ToolResult
+from executor.tasks.environments.base import ParsedCall
+from executor.tasks.tools.result import ToolResult
 from libra.core.ids import ToolStatus
 
 SEARCH = Tool("search", "Find pages.", {"query": Parameter("words")})

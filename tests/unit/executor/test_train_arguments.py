@@ -17,19 +17,20 @@ import pytest
 from tqdm import tqdm
 
 import executor
-from executor import _job_data, _train
-from executor._job import Job
+from executor._calls import job_data as _job_data
+from executor._calls import train as _train
+from executor._calls.job import Job
 from executor.cli import running
 from executor.cli.main import main
 from executor.config import EvaluationConfig, resolve_for_executor
 from executor.engines.command import Installed
-from executor.environments.registry import find_environment
-from executor.results.held_out import load_splits
-from executor.startup._fp8 import check_fp8
+from executor.runtime.results.held_out import load_splits
+from executor.runtime.store.run_folder import RunFolder
+from executor.runtime.world.source import task_columns
+from executor.startup._checks.fp8 import check_fp8
 from executor.startup.plan import _check_sampling
-from executor.store.run_folder import RunFolder
-from executor.tiny_model import make_tiny_model
-from executor.world.source import task_columns
+from executor.tasks.environments.registry import find_environment
+from executor.testing.tiny_model import make_tiny_model
 from libra.config._trl.table import LORA, LORA_ONLY, MODIFIERS, NEUTRAL, ONLY, SETTINGS
 from libra.config.document import load_document
 from libra.config.job._smallest_job import complete_job

@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from executor.trainer.shape import ModelShape, read_shape
+from executor.trainer._models.shape import ModelShape, read_shape
 from executor.trainer.spec import (
     GrpoConfig,
     OptimizerConfig,

@@ -5,8 +5,8 @@ import json
 
 import pytest
 
-from executor.store.checkpoints import Checkpoints, Progress
-from executor.world.turn_taking import TrainerTurns
+from executor.runtime.store.checkpoints import Checkpoints, Progress
+from executor.runtime.world.turn_taking import TrainerTurns
 from libra.errors import UserError
 
 

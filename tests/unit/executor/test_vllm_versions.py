@@ -4,8 +4,8 @@ import venv
 
 import pytest
 
+from executor.engines._http.wire import GenerateRequest, completions_body, generate_body
 from executor.engines.command import Device, find_vllm
-from executor.engines.wire import GenerateRequest, completions_body, generate_body
 from libra.errors import UserError
 
 

@@ -7,16 +7,16 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from executor.engines.client import new_session
+from executor.engines._http.client import new_session
 from executor.engines.command import Device, EngineSpec, Installed, Transfer, check_engines, engine_command
 from executor.engines.config import EnginesConfig
 from executor.engines.errors import LoadFailed
 from executor.engines.launch import ReplicaPlan
 from executor.engines.replica import RealReplica, VersionBringer
 from executor.engines.weights import UNPACKED, DiskUpdate, Packing
+from executor.runtime.world.weights import PublishedWeights
 from executor.testing.fake_engine import FakeConfig
 from executor.trainer.client import TrainerLost
-from executor.world.weights import PublishedWeights
 from libra.config.schema import EngineConfig
 from libra.errors import UserError
 from tests.support.fake_parts import FakeLauncher, FakeRunning

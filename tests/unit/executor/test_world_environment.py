@@ -5,14 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from executor.engines.wire import GenerateResult, VersionSpan
-from executor.environments.base import End, ParsedCall, TurnRules
-from executor.environments.builtin.arithmetic import Arithmetic, ArithmeticConfig
-from executor.environments.builtin.search_r1 import SearchR1, SearchR1Config
-from executor.environments.chat import ChatTokens
-from executor.episodes import Episode, EpisodeStore, SamplingConfig
-from executor.store.checkpoints import Progress
-from executor.world.environment import RealEnvironment
+from executor.engines._http.wire import GenerateResult, VersionSpan
+from executor.runtime.store.checkpoints import Progress
+from executor.runtime.world.environment import RealEnvironment
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks.builtin.arithmetic import Arithmetic, ArithmeticConfig
+from executor.tasks.builtin.search_r1 import SearchR1, SearchR1Config
+from executor.tasks.environments.base import End, ParsedCall, TurnRules
+from executor.tasks.episodes import Episode, EpisodeStore, SamplingConfig
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import ActionId, DropReason, NextStep, ToolStatus

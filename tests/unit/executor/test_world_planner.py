@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from executor.world import planner
-from executor.world.planner import RealPlanner
-from executor.world.solving import solve_apart
+from executor.runtime.world import planner
+from executor.runtime.world.planner import RealPlanner
+from executor.runtime.world.solving import solve_apart
 from libra.core.actions import SolvePlan
 from libra.core.events import ActionFailed, PlanReady
 from libra.core.ids import ActionId, FailureKind

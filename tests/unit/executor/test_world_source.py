@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from executor.episodes import EpisodeStore, SamplingConfig
-from executor.store.checkpoints import Progress
-from executor.world.source import TaskOrder, TaskSource
+from executor.runtime.store.checkpoints import Progress
+from executor.runtime.world.source import TaskOrder, TaskSource
+from executor.tasks.episodes import EpisodeStore, SamplingConfig
 from libra.core import events as ev
 from libra.core.actions import FetchPrompts
 

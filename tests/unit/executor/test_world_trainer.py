@@ -10,11 +10,11 @@ import pytest
 from executor.engines.launch import ReplicaPlan
 from executor.engines.replica import VersionBringer
 from executor.engines.weights import BroadcastUpdate, DiskUpdate
-from executor.episodes import Episode, EpisodeStore, SamplingConfig, TurnTokens
-from executor.store.checkpoints import Progress
+from executor.runtime.store.checkpoints import Progress
+from executor.runtime.world.trainer import RealTrainer, TrainerHooks
+from executor.runtime.world.weights import PublishedWeights
+from executor.tasks.episodes import Episode, EpisodeStore, SamplingConfig, TurnTokens
 from executor.trainer.client import weights_folder
-from executor.world.trainer import RealTrainer, TrainerHooks
-from executor.world.weights import PublishedWeights
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import ActionId, FailureKind

@@ -8,10 +8,10 @@ import types
 import pytest
 
 import executor
-from executor import _train
-from executor.environments.base import Task
-from executor.environments.registry import find_environment
-from executor.environments.reward_function import RewardFunction
+from executor._calls import train as _train
+from executor.tasks._rewards.reward_function import RewardFunction
+from executor.tasks.environments.base import Task
+from executor.tasks.environments.registry import find_environment
 from libra.config.document import load_document
 
 TASK = Task(0, "Say it.", meta={"answer": "it", "row": {"prompt": "Say it.", "level": 2}})

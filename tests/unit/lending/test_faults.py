@@ -10,11 +10,11 @@ import pytest
 
 from executor.engines.launch import ReplicaPlan
 from executor.engines.lives import Lives
-from executor.lending.loans import MAX_FAILED_JOINS, LoanHooks, Loans
-from executor.swap.gpus import GpuLedger
+from executor.runtime.world.trainer import ResizeFailed
+from executor.sharing.lending.loans import MAX_FAILED_JOINS, LoanHooks, Loans
+from executor.sharing.swap.gpus import GpuLedger
 from executor.trainer.client import TrainerLost
 from executor.trainer.spec import TrainerConfig
-from executor.world.trainer import ResizeFailed
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind, ReplicaStatus

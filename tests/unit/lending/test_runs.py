@@ -7,13 +7,13 @@ from functools import partial
 import pytest
 
 from executor.cli.main import main
-from executor.engines.client import EngineClient, is_up, new_session
+from executor.engines._http.client import EngineClient, is_up, new_session
 from executor.engines.command import EngineSpec, Installed, engine_command
-from executor.launchers.local import LocalLauncher
+from executor.runtime.world.planner import RealPlanner
+from executor.startup._checks.preflight import check_nodes
 from executor.startup.planning import planning_note
-from executor.startup.preflight import check_nodes
+from executor.system.launchers.local import LocalLauncher
 from executor.testing.fake_engine import FakeConfig
-from executor.world.planner import RealPlanner
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import EndReason

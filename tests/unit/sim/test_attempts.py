@@ -4,7 +4,7 @@ import shutil
 
 import pytest
 
-from executor.store.run_state import RunState
+from executor.runtime.store.run_state import RunState
 from libra.errors import UserError
 from sim.replay import runs_below
 from sim.results import RunResult, compare_runs, open_result

@@ -8,10 +8,10 @@ import pytest
 from executor.engines.launch import ReplicaPlan
 from executor.engines.lives import Lives
 from executor.engines.replica import together
-from executor.episodes import EpisodeStore, SamplingConfig
-from executor.store.checkpoints import Progress
-from executor.swap.gpus import GpuLedger
-from executor.world.trainer import RealTrainer, ResizeFailed, TrainerHooks
+from executor.runtime.store.checkpoints import Progress
+from executor.runtime.world.trainer import RealTrainer, ResizeFailed, TrainerHooks
+from executor.sharing.swap.gpus import GpuLedger
+from executor.tasks.episodes import EpisodeStore, SamplingConfig
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.errors import UserError

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from executor.store.plan_file import PlanFile, StoredPlan
-from executor.swap.history import PlanHistory
+from executor.runtime.store.plan_file import PlanFile, StoredPlan
+from executor.sharing.swap.history import PlanHistory
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind

@@ -10,11 +10,11 @@ import pytest
 
 from executor.cli.main import main
 from executor.engines.command import Installed
-from executor.startup.preflight import _check_forced
-from executor.store.plan_file import PlanFile
-from executor.store.run_folder import RunFolder
+from executor.runtime.store.plan_file import PlanFile
+from executor.runtime.store.run_folder import RunFolder
+from executor.runtime.world.planner import RealPlanner
+from executor.startup._checks.preflight import _check_forced
 from executor.testing.fake_engine import FakeConfig
-from executor.world.planner import RealPlanner
 from libra.core import events as ev
 from libra.core.ids import EndReason
 from libra.errors import UserError

@@ -8,7 +8,7 @@ import pytest
 from executor.cli.main import main
 from executor.fleet import pipeline as pipeline_module
 from executor.fleet import runner as runner_module
-from executor.store.run_state import Exit, RunState, request_stop
+from executor.runtime.store.run_state import Exit, RunState, request_stop
 from executor.testing.fake_engine import Faults
 from libra.core.ids import EndReason
 from libra.errors import UserError

@@ -1,0 +1,49 @@
+"""The released way to make the files of a job in memory. `executor.train` uses `_job_writer`."""
+
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from executor._calls.job_folder import JobFolder
+from executor._calls.job_model import JobModel
+from executor._calls.job_writer import JobWriter
+from executor._calls.trl_objects import TrlArguments, check_tokenizer
+from libra.config._trl.table import GRPO
+
+
+class Job:
+    """files, notes: filled by `as_yaml`. values: the settings under TRL's names. Raises UserError."""
+
+    def __init__(self, model: str, trl: Mapping[str, Any]) -> None:
+        self.files: dict[str, bytes] = {}
+        self.notes: list[str] = []
+        self._model, self._trl = model, TrlArguments(trl)
+        self.values = self._trl.values
+        if self._trl.tokenizer is not None:
+            check_tokenizer(self._trl.tokenizer, model)
+
+    def add_tasks(self, data: Any, reward: Any, eval_data: Any) -> None:
+        """Add data and rewards, which may have come under TRL's names instead."""
+        self._tasks = data, reward, eval_data
+
+    def as_yaml(
+        self, name: str, own: Mapping[str, Any], algorithm: Mapping[str, Any], peft_config: Any
+    ) -> str:
+        """Return the experiment file. own: Libra's keys, which override TRL's. algorithm: by role."""
+        model = JobModel(self._model, None, peft_config, self.values.get("model_init_kwargs"))
+        chosen = {f"{GRPO}{role}": each for role, each in algorithm.items() if each is not None}
+        with (
+            tempfile.TemporaryDirectory() as scratch,
+            JobFolder(Path(scratch, "job"), Path(scratch)) as folder,
+        ):
+            self._writer = JobWriter(model, self._trl, {**own, **chosen}, folder, None)
+            self._writer.add_tasks(*self._tasks)
+            text = self._writer.as_yaml(name)
+            self.files |= {each.name: each.read_bytes() for each in folder.draft.iterdir()}
+        self.notes += self._writer.notes
+        return text
+
+    def origin_of(self, message: str) -> str:
+        """Return a remark that names TRL's settings behind the keys in an error, if there are any."""
+        return self._writer.origin_of(message)

@@ -1,0 +1,133 @@
+"""Writes the rows that a caller gives to a file of the job, one at a time. A stream is read only as far as needed."""
+
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final, cast
+
+import pandas as pd
+
+from executor._calls.trl_objects import plain
+from libra.errors import UserError
+
+_FEWEST_STREAMED: Final = 10_000
+"""So many rows of a stream are taken even for a short run: they are shuffled, and allow for more steps later."""
+_MOST_UNBOUNDED: Final = 100_000
+"""A stream that must be read to its end counts as endless beyond this."""
+_NUM_COMPARED: Final = 100
+_FRAME_ROWS: Final = 1000
+
+
+@dataclass
+class WrittenRows:
+    """is_cut: the stream had more. converted: the columns whose values are others after JSON has stored them."""
+
+    count: int = 0
+    is_cut: bool = False
+    converted: list[str] = field(default_factory=list[str])
+
+
+def stream_limit(num_prompts: int | None, num_stored: int) -> int:
+    """Return how many rows to take of a stream.
+
+    num_prompts: those that the run trains on, or None if it needs all rows. num_stored: the rows that a run which
+    is resumed began with. Its checkpoints know prompts by their position among these, so it keeps them.
+    """
+    if num_prompts is None:
+        return max(_MOST_UNBOUNDED, num_stored)
+    if num_stored >= _FEWEST_STREAMED:
+        return num_stored
+    return max(_FEWEST_STREAMED, 2 * num_prompts)  # Some prompts are skipped or dropped.
+
+
+def count_rows(path: Path) -> int:
+    """Return the rows in a file of `write_rows`, or 0 without one."""
+    if not path.is_file():
+        return 0
+    with path.open("rb") as file:
+        return sum(1 for _ in file)
+
+
+def write_rows(argument: str, data: Any, path: Path, limit: int) -> WrittenRows:
+    """Write the data as JSON Lines. limit: the most rows of data that has no length. Raises UserError."""
+    if callable(data) and not isinstance(data, Iterable):
+        raise UserError(
+            f"{argument}: is a function; give rows here, and a reward as reward= or reward_funcs="
+        )
+    has_length = _has_length(data)
+    is_indexed = has_length and hasattr(data, "__getitem__")
+    if isinstance(data, Mapping | bytes) or not (isinstance(data, Iterable) or is_indexed):
+        raise UserError(
+            f"{argument}: is a {type(data).__name__}; give a path, rows, or one split such as data['train']"
+        )
+    written = WrittenRows()
+    with path.open("w", encoding="ascii") as file:
+        for row in _rows_of(argument, data):
+            if written.count == limit and not has_length:
+                written.is_cut = True
+                break
+            line = _line_of(row, f"{argument}[{written.count}]")
+            if written.count < _NUM_COMPARED and not written.converted and isinstance(row, Mapping):
+                stored = json.loads(line)
+                written.converted = [str(key) for key in row if repr(row[key]) != repr(stored.get(key))]
+            file.write(f"{line}\n")
+            written.count += 1
+    if not written.count:
+        raise UserError(f"{argument}: has no rows; give some, or a new generator if this one is used up")
+    return written
+
+
+def _has_length(data: Any) -> bool:
+    """A loader or a progress bar around a stream has `__len__`, but that raises."""
+    try:
+        len(data)
+    except (TypeError, NotImplementedError):
+        return False
+    return True
+
+
+def _rows_of(argument: str, data: Any) -> Iterator[Any]:
+    try:
+        if isinstance(data, pd.DataFrame):
+            for start in range(0, len(data), _FRAME_ROWS):
+                part = data.iloc[start : start + _FRAME_ROWS]
+                yield from part.astype(object).where(part.notna(), None).to_dict("records")
+        elif isinstance(data, Iterable):
+            yield from data
+        else:  # A data set of torch has only a length and items.
+            yield from (data[number] for number in range(len(data)))
+    except Exception as error:
+        raise UserError(
+            f"{argument}: reading it raised {error!r:.200}; fix that, so that a for loop can read it"
+        ) from error
+
+
+def _line_of(row: Any, place: str) -> str:
+    try:
+        return json.dumps({"prompt": row} if isinstance(row, str) else row, default=storable)
+    except (TypeError, ValueError) as error:
+        columns = cast(Mapping[str, Any], row).items() if isinstance(row, Mapping) else ()
+        column = next((f"the column {key}" for key, each in columns if not _is_storable(each)), "it")
+        raise UserError(f"{place}: {error}; convert {column}, or leave it out") from None
+
+
+def _is_storable(value: Any) -> bool:
+    try:
+        json.dumps(value, default=storable)
+    except (TypeError, ValueError):
+        return False
+    return True
+
+
+def storable(value: Any) -> Any:
+    """Convert what JSON lacks: arrays, paths, dates, sets, enumerations and other mappings. Raises TypeError."""
+    if isinstance(value, Mapping):
+        return dict(value)
+    if isinstance(value, set | frozenset):
+        return sorted(value)
+    if hasattr(value, "isoformat"):
+        return value.isoformat()
+    if (converted := plain(value)) is not value:
+        return converted
+    raise TypeError(f"a {type(value).__name__} cannot be stored as JSON")

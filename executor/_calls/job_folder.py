@@ -1,0 +1,90 @@
+"""Writes the folder of a job that Python starts, so that a refused call leaves everything as it was."""
+
+import contextlib
+import shutil
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final, Self
+
+from executor.runtime.store.run_state import RunState
+from libra import atomic
+from libra.attempts import ATTEMPTS, LOCK_FILE
+from libra.errors import UserError
+from libra.locks import take_lock
+
+_EARLIER: Final = ".earlier"
+
+
+class JobFolder:
+    """A context in which the files of a job are written to `draft`, and then moved to `path`.
+
+    An exception that ends it before the run in `root` has begun puts back what was there, and removes the folders
+    that are new. An OSError becomes a UserError.
+    """
+
+    def __init__(self, path: Path, root: Path) -> None:
+        self.path, self.root = path, root
+        self.draft = atomic.partial_path(path)
+        self._created = [each for each in (root, path, *path.parents) if not each.exists()]
+        self._state = RunState.read(root)
+        self._installed: list[str] = []
+
+    def __enter__(self) -> Self:
+        try:
+            atomic.begin_folder(self.path)
+        except OSError as error:
+            self.__exit__(type(error), error, None)
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        if error is not None and not self._has_begun():
+            self.undo()
+        shutil.rmtree(self.draft, ignore_errors=True)
+        for folder in self._created:
+            with contextlib.suppress(OSError):
+                folder.rmdir()
+        if isinstance(error, OSError):
+            why = error.strerror or error
+            raise UserError(f"out: {self.path} cannot be written ({why}); name another folder") from error
+
+    def _has_begun(self) -> bool:
+        """A run that cannot write its state goes on without, so the attempts of a new run count too."""
+        has_attempts = self.root in self._created and any(self.root.glob(f"{ATTEMPTS}/*"))
+        return has_attempts or RunState.read(self.root) != self._state
+
+    def write(self, files: Mapping[str, bytes]) -> None:
+        """Add files to the draft."""
+        for name, content in files.items():
+            (self.draft / name).write_bytes(content)
+
+    def install(self) -> None:
+        """Move the draft's files into place, and keep those that they replace for `undo`."""
+        names = [each.name for each in self.draft.iterdir()]
+        self.path.mkdir(exist_ok=True)
+        (self.draft / _EARLIER).mkdir()
+        for name in names:
+            if (self.path / name).exists():
+                (self.path / name).rename(self.draft / _EARLIER / name)
+            (self.draft / name).rename(self.path / name)
+            self._installed.append(name)
+
+    def keep_if_new(self) -> None:
+        """Move the draft's files into place for good, unless a job or a run was there before."""
+        if self.path in self._created and self.root in self._created:
+            self.install()
+            self._installed = []
+
+    def undo(self) -> None:
+        """Put back what was there before `install`, unless another call is using the run's folder."""
+        if self.root in self._created and self.root.is_dir():  # Slurm refuses a job after the folder is made.
+            if (lock := take_lock(self.root / LOCK_FILE)) is None:
+                return
+            shutil.rmtree(self.root, ignore_errors=True)
+            lock.let_go()
+        while self._installed:
+            name = self._installed.pop()
+            (self.path / name).rename(self.draft / name)
+        for earlier in list((self.draft / _EARLIER).glob("*")):
+            earlier.rename(self.path / earlier.name)
+        if self.path in self._created:  # Python has cached the job's functions there.
+            shutil.rmtree(self.path / "__pycache__", ignore_errors=True)

@@ -1,0 +1,316 @@
+"""Turns the arguments of `executor.train` into the files of a job."""
+
+import json
+import os
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from executor._calls.job_code import algorithm_key, reward_key
+from executor._calls.job_data import count_rows, storable, stream_limit, write_rows
+from executor._calls.job_folder import JobFolder
+from executor._calls.job_model import JobModel
+from executor._calls.trl_objects import TrlArguments
+from executor.tasks.datasets.files import data_files
+from executor.tasks.datasets.loading import load
+from libra.config._messages import ALSO
+from libra.config._trl.table import GRPO, LORA, SETTINGS
+from libra.config._trl.translation import DEFAULTS, Translation
+from libra.config.document import Document, apply_overrides
+from libra.config.job.planned_file import _absolute_yaml
+from libra.config.resolve import flatten
+from libra.config.schema import ExperimentConfig
+from libra.config.unchecked import value_at
+from libra.errors import UserError
+
+_UNLIKE_LIBRAS: Final = (
+    "num_train_epochs", "per_device_train_batch_size", "num_generations", "max_completion_length",
+    "lr_scheduler_type", "adam_beta2", "loss_type",
+)  # fmt: skip
+"""The defaults of TRL that a user of Libra would not expect."""
+_OWN_NAMES: Final = {"train_dataset": "data", "reward_funcs": "reward", "eval_dataset": "eval_data"}
+_TASKS: Final = "workload.environment."
+_EVAL_PATH: Final = "executor.evaluation.data_path"
+_ARGUMENT_OF: Final = {
+    **dict.fromkeys(("model", "executor.model_path"), "model"),
+    **dict.fromkeys(("data", f"{_TASKS}data_path"), "data"),
+    **dict.fromkeys(("reward", f"{_TASKS}reward_function", f"{_TASKS}rewards"), "reward"),
+}
+_MANY_ROWS: Final = 2**40
+_SECTIONS: Final = ("executor.", "heterogeneous_rollout.", "trainer.", "workload.")
+_HOW_TO_SET: Final = " (give a key as set={'its.path': value})"
+
+
+class JobWriter:
+    """The job of one call. notes: lines for the user. Raises UserError.
+
+    own: Libra's keys, which override TRL's settings. resumed: the stored configuration of the run that it continues.
+    """
+
+    def __init__(
+        self,
+        model: JobModel,
+        trl: TrlArguments,
+        own: Mapping[str, Any],
+        folder: JobFolder,
+        resumed: dict[str, Any] | None,
+    ) -> None:
+        self.notes: list[str] = []
+        self._model, self._trl, self._folder, self._is_resumed = model, trl, folder, resumed is not None
+        self._files: dict[str, bytes] = {}
+        self._files_keys: dict[str, Any] = {}
+        self._own = Document(source="")
+        for key, each in own.items():  # Sections add to each other, and later to the translated keys.
+            (one := Document(source="")).replace(key, self._stored(key, each), "set=")
+            self._own.merge(one)
+        rows: list[tuple[str, Any, str]] = []
+        flatten(self._own.tree, (), self._own, rows)
+        self._leaves = {key: value for key, value, _ in rows if key}
+        for key in self._leaves.keys() & _ARGUMENT_OF:
+            raise UserError(f"set=: {key}: is given by the argument {_ARGUMENT_OF[key]}; leave that key out")
+        model.check_keys(self._leaves)
+        self._is_trls = trl.is_trls or (bool(trl.values) and _began_as_trls(resumed))
+        if self._is_trls and os.environ.get("WORLD_SIZE", "1") != "1":
+            raise UserError(
+                "WORLD_SIZE: Libra starts its own ranks; run this script with python, not with a launcher"
+            )
+        self._num_rows = _MANY_ROWS
+        self._converted: list[str] = []
+        self._translated: dict[str, Any] = {}
+
+    def add_tasks(self, data: Any, reward: Any, eval_data: Any) -> None:
+        """Add data and rewards, which may have come under TRL's names instead."""
+        given = {"data": data, "reward": reward, "eval_data": eval_data}
+        for theirs, own in _OWN_NAMES.items():
+            if self._trl.tasks[theirs] is not None:
+                if given[own] is not None:
+                    raise UserError(
+                        f"{theirs}: is another name for {own}; give one of them, "
+                        "and name every argument after the model"
+                    )
+                given[own] = self._trl.tasks[theirs]
+            if given[own] is None and own != "eval_data":
+                raise UserError(f"{own}: is missing; give it, or {theirs}")
+        is_evaluated = not self._is_trls or self._trl.values.get("eval_strategy", "no") != "no"
+        if given["eval_data"] is not None and (is_evaluated or eval_data is not None):
+            if _EVAL_PATH in self._leaves:
+                raise UserError(f"set=: {_EVAL_PATH}: is given by the argument eval_data; leave that key out")
+            self._files_keys[_EVAL_PATH] = self._eval_file(given["eval_data"])
+        elif given["eval_data"] is not None:
+            self.notes.append("note: eval_dataset is not used, as in TRL, because eval_strategy is 'no'")
+        num_prompts = self._num_prompts()  # which refuses wrong settings before the data is read
+        weights, is_named = (
+            self._trl.values.get("reward_weights"),
+            self._trl.tasks["reward_funcs"] is not None,
+        )
+        self._files_keys["reward"] = reward_key(
+            given["reward"], weights, self._files, self.notes, self._is_trls, as_in_trl=is_named
+        )
+        self._files_keys["data"] = self._train_file(given["data"], num_prompts)
+
+    def _num_prompts(self) -> int | None:
+        """Return how many prompts the run trains on, or None if the number of rows decides that."""
+        keys = self._translation().keys | self._leaves
+        has_steps = "total_steps" in self._leaves or (self._trl.values.get("max_steps") or 0) > 0
+        if self._is_trls and not has_steps:
+            return None
+        steps, batch, group = (_size(keys, name) for name in ("total_steps", "batch_size", "n_samples"))
+        return steps * max(1, batch // group)
+
+    def _train_file(self, data: Any, num_prompts: int | None) -> str:
+        if isinstance(data, str | os.PathLike):
+            path = _data_path("data", data)
+            if self._is_trls:
+                self._num_rows = load(path, lambda row: 0).num_rows
+            return path
+        name = "data.jsonl"
+        limit = stream_limit(num_prompts, count_rows(self._folder.path / name) if self._is_resumed else 0)
+        written = write_rows("data", data, self._folder.draft / name, limit)
+        self._num_rows, self._converted = written.count, written.converted
+        if not written.is_cut:
+            return name
+        if num_prompts is None:
+            raise UserError(
+                f"data: is a stream of more than {limit:,} rows, so its epochs cannot be counted; give max_steps"
+            )
+        if num_prompts > limit:
+            self.notes.append(
+                f"warning: data: the run began with the stream's first {limit:,} rows and keeps them, so its "
+                f"{num_prompts:,} prompts repeat these; for later rows, begin a new run from this one's model"
+            )
+        else:
+            self.notes.append(
+                f"note: the run draws its prompts from the stream's first {limit:,} rows; for all rows of a "
+                "stream that ends, pass list(data)"
+            )
+        return name
+
+    def _eval_file(self, data: Any) -> str:
+        if isinstance(data, str | os.PathLike):
+            return _data_path("eval_data", data)
+        name = "eval_data.jsonl"
+        limit = stream_limit(None, count_rows(self._folder.path / name))
+        if write_rows("eval_data", data, self._folder.draft / name, limit).is_cut:
+            raise UserError(
+                f"eval_data: is a stream of more than {limit:,} rows, and an evaluation plays them all; give "
+                "itertools.islice(eval_data, 1000)"
+            )
+        return name
+
+    def as_yaml(self, name: str) -> str:
+        """Write the job's other files, and return the experiment file."""
+        translation = self._translation()
+        self._translated = translation.keys
+        document = Document({"name": name, "model": ""})
+        apply_overrides(
+            document, {key: self._stored(key, each) for key, each in translation.keys.items()}, "args"
+        )
+        document.merge(self._own)
+        self._drop_overridden(document)
+        apply_overrides(document, self._model.store(self._folder, fresh=not self._is_resumed), "model")
+        self._folder.write(self._files)
+        self.notes += self._model.notes
+        self._describe(translation)
+        return _absolute_yaml(document, self._files_keys)
+
+    def _drop_overridden(self, document: Document) -> None:
+        """Remove TRL's scaling of rewards where another estimator takes the place of its own."""
+        scaling = f"{GRPO}normalize_advantage_std"
+        is_other = self._leaves.get(f"{GRPO}advantage", "grpo") != "grpo"
+        if is_other and self._is_trls and value_at(document, scaling):
+            del value_at(document, GRPO.rstrip("."))["normalize_advantage_std"]
+
+    def _translation(self) -> Translation:
+        values = self._trl.values | {"model_init_kwargs": self._model.loading}
+        values["project"] = os.environ.get("WANDB_PROJECT") or values.get("project")
+        if opened := getattr(sys.modules.get("wandb"), "run", None):  # transformers would log to it.
+            values |= {"project": opened.project, "run_name": opened.name}
+        translation = Translation(values, self._leaves)
+        if self._is_trls:
+            steps = _size(self._leaves, "total_steps") if "total_steps" in self._leaves else 0
+            translation.add_run(self._num_rows, _EVAL_PATH in self._files_keys | self._leaves, steps)
+        else:
+            translation.add_only_given()
+        if opened and "executor.logging.wandb.project" in translation.keys:
+            translation.keys["executor.logging.wandb.entity"] = opened.entity or ""
+            translation.notes.append(f"W&B gets a second run in {opened.project}")
+        if self._model.lora is not None:
+            translation.add_lora(self._model.lora)
+        if translation.refused:
+            raise UserError(ALSO.join(translation.refused.values()))
+        return translation
+
+    def _describe(self, translation: Translation) -> None:
+        """Add the notes on TRL's settings, as they stand after Libra's own keys."""
+        changed = [
+            name for name, value in self._trl.values.items() if value not in (None, DEFAULTS.get(name))
+        ]
+        if overridden := [
+            name for name in changed if name in SETTINGS and SETTINGS[name].key in self._leaves
+        ]:
+            self.notes.append(f"note: Libra's own keys override {', '.join(overridden)}")
+        if self._is_trls:
+            self._describe_conventions(translation)
+        else:
+            self.notes += [f"note: {each}" for each in translation.notes]
+        if translation.unused:
+            self.notes.append(f"note: these have no effect: {'; '.join(translation.unused)}")
+
+    def _describe_conventions(self, translation: Translation) -> None:
+        kept = [
+            f"{name}={DEFAULTS[name]}"
+            for name in _UNLIKE_LIBRAS
+            if name not in self._trl.values and SETTINGS[name].key not in self._leaves
+        ]
+        if (self._trl.values.get("max_steps") or 0) > 0:
+            kept = [each for each in kept if not each.startswith("num_train_epochs")]
+        if f"{_TASKS}chat" not in self._leaves:
+            kept.append("no chat template for text prompts")
+        size = f"a batch has {translation.keys['batch_size']} completions on any number of GPUs"
+        if "batch_size" not in self._leaves:
+            size += " (num_processes= scales it)"
+        calls = "a reward runs in its own process, on made-up completions first, then once for each prompt's group"
+        unlike = [size, calls, *translation.notes]
+        if self._converted:
+            unlike.append(f"rewards get {', '.join(self._converted)} as JSON stores it")
+        if kept:
+            self.notes.append(f"note: TRL's defaults apply in place of Libra's: {', '.join(kept)}")
+        self.notes.append(f"note: unlike TRL, {'; '.join(unlike)}")
+
+    def _stored(self, key: str, value: Any) -> Any:
+        """Return a value as a file can hold it. An estimator or a loss goes to a file of its own."""
+        if isinstance(value, Mapping):
+            return {str(name): self._stored(f"{key}.{name}", each) for name, each in value.items()}
+        if callable(value) and key in (f"{GRPO}advantage", f"{GRPO}loss"):
+            self._files_keys[key] = algorithm_key(key.removeprefix(GRPO), value, self._files, self.notes)
+            return self._files_keys[key]
+        try:
+            return json.loads(json.dumps(value, default=storable))
+        except (TypeError, ValueError) as error:
+            fix = (
+                "pass a LoraConfig as peft_config="
+                if key.endswith("lora")
+                else "give a number, text, a list or a dict"
+            )
+            raise UserError(f"set=: {key}: {error}; {fix}") from None
+
+    def in_callers_terms(self, message: str, given: Document) -> str:
+        """Return an error of the job's command with the call's arguments as its places, and with remarks.
+
+        given: the keys of arguments other than `set`, with their origins.
+        """
+        for file in self._files:  # Functions keep their own names.
+            message = message.replace(f"{self._folder.path / file}:", "")
+        errors = [[self._place(part, given) for part in each.split(": ")] for each in message.split(ALSO)]
+        said = ALSO.join(": ".join(filter(None, parts)) for parts in errors)
+        names_keys = "=: " not in said and any(word.startswith(_SECTIONS) for word in said.split())
+        return said + _HOW_TO_SET * names_keys + self.origin_of(said) + self._model.explain(said)
+
+    def _place(self, part: str, given: Document) -> str:
+        """Return the argument behind a key or a line of the job's files, and any other text as it is."""
+        file, _, line = part.removeprefix(f"{self._folder.path}{os.sep}").partition(":")
+        if file == "job.yaml":
+            return ""
+        if file in ("data.jsonl", "eval_data.jsonl"):
+            return file.removesuffix(".jsonl") + (f"[{int(line) - 1}]" if line.isdecimal() else "")
+        key = tuple(part.partition(" ")[0].split("."))
+        argument = given.origin(key) or self._own.origin(key)
+        return _ARGUMENT_OF.get(part) or (f"{argument}: {part}" if argument else part)
+
+    def origin_of(self, message: str) -> str:
+        """Return a remark that names TRL's settings behind the keys in an error, if there are any."""
+        rows = (SETTINGS | LORA).items()
+        names = [
+            name
+            for name, each in rows
+            if each.key in message and each.key in self._translated and each.key not in self._leaves
+            if each.is_copied or name in self._trl.values
+        ]
+        return f" (TRL's names: {', '.join(names)})" if names else ""
+
+
+def _data_path(argument: str, data: str | os.PathLike[str]) -> str:
+    """Return the absolute path of a data set. Raises UserError unless it has files."""
+    if not os.fspath(data):  # It would mean every data file in the current folder.
+        raise UserError(f"{argument}: is empty text; give a path or rows")
+    path = os.path.abspath(os.path.expanduser(data))
+    try:
+        data_files(Path(path))
+    except (UserError, OSError) as error:
+        raise UserError(f"{argument}: {error}") from None
+    return path
+
+
+def _began_as_trls(config: dict[str, Any] | None) -> bool:
+    """Return whether a run has TRL's conventions, which any of TRL's names chose in earlier releases."""
+    document = Document(config or {})
+    tasks = value_at(document, _TASKS.rstrip(".")) or {}
+    return value_at(document, f"{GRPO}convention") == "trl" and tasks.get("chat", True) is None
+
+
+def _size(keys: Mapping[str, Any], name: str) -> int:
+    """Return a top-level number or its default. Validation reports one that is malformed."""
+    given = keys.get(name)
+    default: Any = ExperimentConfig.__dataclass_fields__[name].default
+    return given if type(given) is int and given > 0 else default

@@ -1,0 +1,316 @@
+"""`executor.run` and `executor.train`: write a job from Python objects, and give it to `python -m executor`."""
+
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+import numpy as np
+import pandas as pd
+
+from executor._calls.hub_push import push
+from executor._calls.job_folder import JobFolder
+from executor._calls.job_model import JobModel
+from executor._calls.job_writer import JobWriter
+from executor._calls.trained_run import TrainedRun, job_file_of
+from executor._calls.trl_objects import TrlArguments
+from executor.fleet.folder import default_root
+from executor.runtime import attempt
+from executor.runtime.batch_job import refuse_if_taken
+from executor.runtime.store.run_folder import _FINISHED, stored_config
+from executor.runtime.store.run_state import Exit, RunState, request_stop
+from executor.system.launchers.base import import_path
+from executor.system.launchers.local import guarded
+from libra.attempts import RUN_FILE
+from libra.config._arguments import Experiment, Policy, given_document, put_policies, with_python_names
+from libra.config._backends import BackendName, chosen_backend
+from libra.config._trl.table import GRPO
+from libra.config.document import Document, apply_overrides
+from libra.config.env_table import VARIABLES
+from libra.config.job._cell_files import find_cell_file
+from libra.config.job._smallest_job import name_after_file
+from libra.config.job.planned_file import _dumped, _standing_alone, may_replace
+from libra.config.policies._pickling import move_to_files
+from libra.config.unchecked import value_at
+from libra.errors import UserError
+from libra.slurm._waiting import require_slurm
+
+_Data: TypeAlias = str | os.PathLike[str] | pd.DataFrame | Iterable[Mapping[str, Any] | str]
+_Reward: TypeAlias = str | Callable[..., Any]
+_Rewards: TypeAlias = _Reward | Sequence[_Reward] | Mapping[_Reward, float]
+_OUT: Final = "runs/train"
+_HEADER: Final = "# Written by executor."
+_BACKENDS: Final = ("local", "slurm")
+_GRACE_S: Final = 30.0
+_LONGEST_NAME: Final = 240
+"""File systems allow 255 bytes, and the job's folder adds some."""
+
+
+def run(
+    experiment: Experiment,
+    policy: Policy | None = None,
+    *,
+    config: Any = None,
+    set: Mapping[str, Any] | None = None,
+    seed: int | None = None,
+    out: str | os.PathLike[str] | None = None,
+    admission: Policy | None = None,
+    planner: Policy | None = None,
+    training: Policy | None = None,
+    fresh: bool = False,
+    backend: BackendName = "local",
+    wait: bool = True,
+) -> TrainedRun:
+    """Run an experiment on real engines, or resume the run in `out`, or return it if it is finished.
+
+    The experiment, the policies, `config`, `set` and `seed` are those of `sim.run`. out: by default
+    `runs/NAME-real`. The job's files are written to `<out>.job`. fresh: first delete the run in `out`.
+    backend: `local`, `slurm`, or `{"kind": "slurm", "partition": ...}` with keys of the experiment's `slurm:` block.
+    wait: with False, return as soon as Slurm has queued the job.
+
+    An interrupt stops a local run after its current step, with a checkpoint, and a second one stops it at once. A
+    Slurm job continues. Raises UserError, also if the run fails.
+    """
+    _check_types(out, set, fresh, wait)
+    chosen = chosen_backend(backend, _BACKENDS, wait=wait)
+    if isinstance(experiment, str | os.PathLike):
+        experiment = find_cell_file(Path(experiment), None) or experiment
+    document = given_document(experiment, set, seed)
+    if "fleet" in document.tree:
+        raise UserError(f"{document.source}: is a fleet file; run it with `python -m executor run`")
+    put_policies(
+        document,
+        {"routing": policy, "admission": admission, "planning": planner, "training": training},
+        config,
+    )
+    apply_overrides(document, chosen.overrides, "backend=")
+    name_after_file(document)
+    root = Path(out or default_root(str(document.tree.get("name") or "job"))).expanduser().absolute()
+    file = _free_job_file(root, chosen.kind)
+    files = move_to_files(document, file.parent, by_hash=False)
+    files[file.name] = f"{_HEADER}run.\n{_dumped(_standing_alone(document.copy()))}".encode()
+    with JobFolder(file.parent, root) as folder:
+        folder.write(files)
+        trained = _start(folder, _given(document), chosen.kind, fresh=fresh)
+    return trained.wait() if chosen.kind == "slurm" and wait else trained
+
+
+# For programs that use `executor.run` as the module that it was.
+vars(run).update({name: value for name, value in vars(attempt).items() if not name.startswith("_")})
+
+
+def train(
+    model: str | os.PathLike[str] | Any,
+    data: _Data | None = None,
+    reward: _Rewards | None = None,
+    *,
+    eval_data: _Data | None = None,
+    out: str | os.PathLike[str] = _OUT,
+    set: Mapping[str, Any] | None = None,
+    fresh: bool = False,
+    advantage: _Reward | None = None,
+    loss: _Reward | None = None,
+    peft_config: Any = None,
+    policy: Policy | None = None,
+    config: Any = None,
+    admission: Policy | None = None,
+    planner: Policy | None = None,
+    training: Policy | None = None,
+    backend: BackendName = "local",
+    wait: bool = True,
+    **trl: Any,
+) -> TrainedRun:
+    """Train a model, or resume the run in `out`, or return it if it is finished. Raises UserError.
+
+    model: a hub id, a folder, or a loaded transformers or peft model, which then gets the trained weights.
+    data, eval_data: a file or folder, rows, prompts, a DataFrame, a `datasets` object or a stream.
+    reward: a function, a list of them, or a mapping of them to weights. set: further keys, by dotted path.
+    fresh: first delete the run in `out`. The job's files are written to `<out>.job`.
+    advantage, loss: a function or a built-in name. peft_config: a `LoraConfig`.
+    policy, config, admission, planner, training, backend, wait: as in `run`, which also says what an interrupt does.
+    trl: arguments of `GRPOTrainer` and `GRPOConfig`. TRL's defaults apply with `args`, `train_dataset`,
+    `reward_funcs` or a setting of its algorithm. `seed`, and any other name that Libra has too, sets only its key.
+    """
+    _check_types(out, set, fresh, wait)
+    chosen = chosen_backend(backend, _BACKENDS, wait=wait)
+    own = Document(source="")
+    put_policies(
+        own, {"routing": policy, "admission": admission, "planning": planner, "training": training}, config
+    )
+    apply_overrides(own, chosen.overrides, "backend=")
+    given = TrlArguments(trl)
+    if given.values.get("push_to_hub") and not wait:
+        raise UserError("push_to_hub: the caller uploads the model when the run ends; leave out wait=False")
+    start = JobModel(model, given.tokenizer, peft_config, given.values.get("model_init_kwargs"))
+    asked, root = _folders(out, given.values.get("output_dir"))
+    file = _free_job_file(root, chosen.kind)
+    files = move_to_files(own, file.parent, by_hash=False)
+    for role, chosen_one in (("advantage", advantage), ("loss", loss)):
+        if chosen_one is not None:
+            own.replace(f"{GRPO}{role}", chosen_one, f"{role}=")
+    keys = {**(set or {}), **_given(own)}
+    with JobFolder(file.parent, root) as folder:
+        job = JobWriter(start, given, keys, folder, None if fresh else _stored_config(root))
+        job.add_tasks(data, reward, eval_data)
+        text = job.as_yaml(root.name)
+        folder.write({**files, file.name: f"{_HEADER}train.\n{text}".encode()})
+        for line in job.notes:
+            _say(line)
+        if start.is_empty_folder:
+            folder.keep_if_new()
+            raise UserError(f"model: the folder {start.name} is empty; put the model there, and call again")
+        try:
+            with start.out_of_the_way():
+                trained = _start(folder, keys, chosen.kind, fresh=fresh)
+        except UserError as error:
+            raise UserError(job.in_callers_terms(str(error), own)) from None
+        start.remove_earlier_copies()
+    if chosen.kind == "slurm" and wait:
+        trained.wait()
+    _hand_over(trained, start, given, asked.name)
+    return trained
+
+
+def _hand_over(trained: TrainedRun, start: JobModel, given: TrlArguments, name: str) -> None:
+    """Give a loaded model its trained weights, and upload them if that was asked for."""
+    if line := start.take_result(trained.model):
+        _say(line)
+    if given.values.get("push_to_hub") and trained.model:
+        _say(push(trained.model, name, given.values))
+
+
+def _check_types(out: Any, keys: Any, fresh: Any, wait: Any) -> None:
+    """Raise UserError for the arguments that no later step checks."""
+    if out is not None:
+        _check_folder_name("out", out)
+    if keys is not None and not (isinstance(keys, Mapping) and all(isinstance(key, str) for key in keys)):
+        raise UserError(
+            f"set=: give a mapping of key paths to values, such as {{'seed': 2}}, not {keys!r:.80}"
+        )
+    for name, value in (("fresh", fresh), ("wait", wait)):
+        if not isinstance(value, int | np.bool_ | None):
+            raise UserError(f"{name}={value!r:.40}: give True or False")
+
+
+def _check_folder_name(argument: str, name: Any) -> None:
+    path = os.fspath(name) if isinstance(name, str | os.PathLike) else None
+    if not isinstance(path, str) or "\0" in path or os.path.abspath(path) == os.sep:
+        raise UserError(f"{argument}={name!r:.40}: give the name of a folder, such as 'runs/mine'")
+    if any(len(os.fsencode(part)) > _LONGEST_NAME for part in Path(path).parts):
+        raise UserError(f"{argument}={name!r:.40}: has a name of over {_LONGEST_NAME} bytes; shorten it")
+
+
+def _folders(out: str | os.PathLike[str], output_dir: Any) -> tuple[Path, Path]:
+    """Return the folder that the caller names, and that of the run."""
+    if output_dir is not None:
+        _check_folder_name("output_dir", output_dir)
+    if output_dir and out is not _OUT and out is not None:
+        _say("note: out= overrides output_dir")
+        output_dir = None
+    asked = Path(output_dir or out or _OUT).expanduser().absolute()
+    if output_dir and not (asked / RUN_FILE).exists() and any(asked.glob("*")):
+        _say(f"note: output_dir holds other files, so the run's folder is {asked / 'run'}")
+        return asked, asked / "run"
+    return asked, asked
+
+
+def _stored_config(root: Path) -> dict[str, Any] | None:
+    try:
+        return stored_config(root)
+    except UserError as error:
+        raise UserError(with_python_names(str(error))) from None
+
+
+def _given(document: Document) -> dict[str, Any]:
+    """Return the key paths and values that come from the call's arguments."""
+    keys = (".".join(map(str, path)) for path, origin in document.origins.items() if origin.endswith("="))
+    return {key: value_at(document, key) for key in keys}
+
+
+def _free_job_file(root: Path, backend: str) -> Path:
+    """Return the path of the job's file. Raises UserError unless a job can be written and started there."""
+    if backend == "slurm":
+        require_slurm()
+    file = job_file_of(root)
+    if any(os.path.lexists(each) and not os.path.isdir(each) for each in (root, *file.parents)):
+        raise UserError(f"out: {root} is a file, or below one; name a folder")
+    if not may_replace(file, _HEADER) or (not file.exists() and any(file.parent.glob("*"))):
+        raise UserError(f"out: {file.parent} holds files that Libra did not write; name another folder")
+    try:
+        refuse_if_taken(root, "")
+    except UserError as error:
+        again = f"executor.reopen({str(root)!r}) returns it, to wait() or cancel()"
+        raise UserError(
+            with_python_names(str(error).replace("`python -m executor stop` it", again))
+        ) from None
+    return file
+
+
+def _start(folder: JobFolder, given: Iterable[str], backend: str, *, fresh: bool) -> TrainedRun:
+    """Put the job's files in place, and run or submit it. given: the keys that arguments set."""
+    root = folder.root
+    trained = TrainedRun(root, job_file_of(root))
+    folder.install()
+    argv = [*_without_variables_of(given), sys.executable, "-m", "executor"]
+    argv += ["submit" if backend == "slurm" else "run", str(trained.job), "--out", str(root)]
+    try:
+        _run([*argv, "--fresh"] if fresh else argv, root)
+    except UserError as error:
+        if not str(error).startswith(f"{root}{_FINISHED};"):
+            said = str(error).replace("`python -m executor submit`", "backend='slurm'")
+            raise UserError(with_python_names(said)) from None
+        folder.undo()  # The run keeps the files that describe it.
+        _say(f"{root}: this run is finished already; fresh=True would train it again")
+    return trained
+
+
+def _without_variables_of(keys: Iterable[str]) -> list[str]:
+    """Return a command prefix that unsets the variables which would override these keys of a file."""
+    sections = tuple(f"{key}." for key in keys)
+    prefix = ["env"]
+    for row in VARIABLES.values():
+        if row.name in os.environ and any(f"{key}.".startswith(sections) for key in row.keys.split()):
+            prefix += ["-u", row.name]
+    return prefix if prefix[1:] else []
+
+
+def _run(argv: list[str], root: Path) -> None:
+    """Run the command in a session of its own, and print its lines here, where a notebook shows them."""
+    # A pickled function may import the caller's own modules.
+    paths = os.pathsep.join([import_path(), *map(os.path.abspath, sys.path)])
+    env = os.environ | {"PYTHONPATH": paths, "PYTHONUNBUFFERED": "1"}
+    last, num_interrupts = "", 0
+    pipes: dict[str, Any] = {
+        "stdin": subprocess.DEVNULL,
+        "stdout": subprocess.PIPE,
+        "stderr": subprocess.STDOUT,
+    }
+    with subprocess.Popen(guarded(argv, _GRACE_S), env=env, start_new_session=True, **pipes) as process:
+        while process.returncode is None:
+            try:
+                for line in process.stdout or ():
+                    text = line.decode(errors="replace").rstrip("\n")
+                    if not text.startswith("error: "):  # which is raised
+                        _say(text)
+                    if text.startswith("error: ") or not last.startswith("error: "):
+                        last = text
+                process.wait()
+            except KeyboardInterrupt:
+                num_interrupts += 1
+                if (
+                    num_interrupts == 1
+                    and (state := RunState.read(root)).has_driver
+                    and state.phase == "running"
+                ):
+                    _say("stopping after this step, with a checkpoint; interrupt again to stop now")
+                    request_stop(root, save=True)
+                else:
+                    process.terminate()
+    if process.returncode not in (Exit.DONE, Exit.STOPPED, Exit.CUT_OFF) and not num_interrupts:
+        raise UserError(last.removeprefix("error: ") or f"the run ended with status {process.returncode}")
+
+
+def _say(text: str) -> None:
+    print(text, flush=True)  # noqa: T201 - the caller waits for it

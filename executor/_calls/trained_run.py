@@ -1,0 +1,148 @@
+"""A real run as Python sees it: its results, and a handle on its job while that is queued or running."""
+
+import os
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Self
+
+import pandas as pd
+
+from executor.cli._control import find_run, stop_run
+from executor.runtime._dead_job import why_dead
+from executor.runtime.batch_job import job_of, phase_of
+from executor.runtime.store.run_state import Exit, RunState
+from libra.errors import UserError
+from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
+from libra.record.reader import Run
+from libra.results._attempts import attempts_of
+from libra.results.run import RecordedRun
+from libra.slurm._waiting import wait_while
+
+_ACTIVE: Final = ("queued", "starting", "running", "saving")
+
+
+@dataclass(frozen=True)
+class TrainedRun(RecordedRun):
+    """A real run, finished or not. folder: its results. job: its experiment file, which every command takes.
+
+    `steps` and `evaluations` cover the whole run. The tables, `summary` and plots that it shares with a simulated
+    run are those of its last attempt; a run that was resumed has the others in `attempts`.
+    """
+
+    folder: Path
+    job: Path
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether it made its last step. If not, the same call resumes it."""
+        return RunState.read(self.folder).exit_status == Exit.DONE
+
+    @property
+    def directory(self) -> Path:
+        """The same as `folder`."""
+        return self.folder
+
+    @property
+    def status(self) -> str:
+        """`queued`, `starting`, `running`, `saving`, `done`, `stopped`, `failed`, or `dead` if it was killed."""
+        state = RunState.read(self.folder)
+        return phase_of(state, job_of(state), time.time())
+
+    @property
+    def job_id(self) -> str:
+        """The id of its newest Slurm job; empty for a local run."""
+        return RunState.read(self.folder).job_id
+
+    @property
+    def steps(self) -> pd.DataFrame:
+        """A row for each train step, by weight version."""
+        return _curve(self.folder / STEPS_FILE)
+
+    @property
+    def evaluations(self) -> pd.DataFrame:
+        """A row for each evaluation, by weight version."""
+        return _curve(self.folder / EVAL_FILE)
+
+    @property
+    def model(self) -> Path | None:
+        """The final model as a Hugging Face folder, or None until the run is finished."""
+        return self.folder / "final" if self.is_finished else None
+
+    @property
+    def attempts(self) -> list[RecordedRun]:
+        """The records from its start and from each resume, in order. Raises UserError before the first has ended."""
+        return [RecordedRun(path) for path in attempts_of(self.folder)]
+
+    @property
+    def record(self) -> Run:  # pyright: ignore[reportIncompatibleVariableOverride]
+        """The record of its last attempt. Raises UserError before the first has ended."""
+        return Run.open((attempts_of(self.folder) or [self.folder])[-1])
+
+    def wait(self, timeout_s: float | None = None) -> Self:
+        """Print the job's log until the run has ended, and return the run. An interrupt leaves the job running.
+
+        Raises TimeoutError, and UserError if the run failed or was killed.
+        """
+        log = _LogFollower()
+
+        def is_active() -> bool:
+            state = RunState.read(self.folder)
+            job = job_of(state)
+            log.print_new_lines(state.log)
+            if job is not None and job.is_batch:  # A run that has ended may still requeue its job.
+                return not job.has_ended
+            return phase_of(state, job, time.time()) in _ACTIVE
+
+        wait_while(is_active, timeout_s, str(self.folder), f"executor.reopen({str(self.folder)!r})")
+        state, status = RunState.read(self.folder), self.status
+        if status == "dead":
+            raise UserError(why_dead(state, job_of(state), self.folder))
+        if status == "failed":
+            raise UserError(state.first_error + (f" (log: {state.log})" if state.log else ""))
+        return self
+
+    def cancel(self, *, now: bool = False) -> None:
+        """Take the job out of the queue, or stop the run after its current step, with a checkpoint.
+
+        now: stop without a checkpoint. `wait` returns when it has ended, and the call that began it resumes it.
+        """
+        print(stop_run(self.folder, job_of(RunState.read(self.folder)), now=now))  # noqa: T201
+
+
+def reopen(run: str | int | os.PathLike[str]) -> TrainedRun:
+    """Return the run in a folder, or that of a Slurm job's id, as `run` or `train` did. Raises UserError.
+
+    Its `job` exists only if one of these began it.
+    """
+    root, _ = find_run(os.path.expanduser(str(run)))
+    if root is None:
+        raise UserError(f"job {run}: no run of yours has begun in it; name the run's folder")
+    return TrainedRun(root.absolute(), job_file_of(root.absolute()))
+
+
+def job_file_of(root: Path) -> Path:
+    """Return where Python writes the experiment of the run in `root`."""
+    return root.with_name(f"{root.name}.job") / "job.yaml"
+
+
+class _LogFollower:
+    """Prints each whole line of a log once."""
+
+    def __init__(self) -> None:
+        self._read: dict[str, int] = {}
+
+    def print_new_lines(self, path: str) -> None:
+        try:
+            with open(path, "rb") as file:
+                file.seek(self._read.setdefault(path, 0))
+                lines, newline, _ = file.read().rpartition(b"\n")
+        except OSError:  # A local run has no log, and a queued job has none yet.
+            return
+        self._read[path] += len(lines + newline)
+        print((lines + newline).decode(errors="replace"), end="", flush=True)  # noqa: T201
+
+
+def _curve(path: Path) -> pd.DataFrame:
+    frame = pd.json_normalize(read_curve(path))
+    return frame if frame.empty else frame.set_index("version")

@@ -1,0 +1,599 @@
+"""The HTTP client of one engine: streamed generation, control endpoints and Prometheus metrics.
+
+It sends and receives token ids, never text, and chooses endpoints by the engine's `features`. Every failure except
+cancellation is a one-line `EngineError` that begins with the engine's address. `so_far` returns the tokens and
+log-probs received, also after a failure. Times come from the caller's clock.
+"""
+
+import asyncio
+import contextlib
+import json
+import uuid
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any, Final, Literal
+
+import aiohttp
+from prometheus_client.parser import text_string_to_metric_families
+from prometheus_client.samples import Sample
+from pydantic_core import PydanticSerializationError, to_json
+
+from executor.engines._http.features import (
+    DERENDER,
+    Features,
+    ParseRequest,
+    derender_body,
+    first_call,
+    from_openapi,
+)
+from executor.engines._http.transport import BATCHED, GENERATE, Transport, stock_transport
+from executor.engines._http.wire import (
+    GenerateRequest,
+    GenerateResult,
+    read_messages,
+    read_scores,
+    read_version,
+    refusal,
+    score_body,
+    score_completions_body,
+)
+from executor.engines.errors import EngineError, EngineTimeout, EngineUnreachable, RequestRefused
+from executor.system import access
+from executor.system.launchers._connector import PatientConnector
+from executor.tasks.environments.base import ParsedCall
+
+
+@dataclass(frozen=True, slots=True)
+class EngineMetrics:
+    """Gauges now, and totals since the engine started. Gauges keep their last value while it is paused.
+
+    kv_used_fraction lies in 0..1; prefix_queries and prefix_hits count tokens. The last four count speculation.
+    """
+
+    num_running: int
+    num_waiting: int
+    kv_used_fraction: float
+    num_preemptions: int
+    prefix_queries: int
+    prefix_hits: int
+    prompt_tokens: int
+    generation_tokens: int
+    num_drafts: int = 0
+    drafted_tokens: int = 0
+    accepted_tokens: int = 0
+    accepted_by_position: tuple[int, ...] = ()
+
+
+def read_metrics(text: str) -> EngineMetrics:
+    """Sums over the engines behind one address; 0 for what is not there."""
+    totals = {name: 0.0 for name in _FIELDS.values()}
+    by_position: dict[str, int] = {}
+    for sample in _samples(text, *totals, _BY_POSITION):
+        if sample.name == _BY_POSITION:
+            position = sample.labels.get("position", "")
+            by_position[position] = by_position.get(position, 0) + int(sample.value)
+        else:
+            totals[sample.name] += sample.value
+    values = {field: totals[name] for field, name in _FIELDS.items()}
+    fraction = values.pop("kv_used_fraction")
+    return EngineMetrics(
+        kv_used_fraction=fraction,
+        accepted_by_position=tuple(by_position.get(str(each), 0) for each in range(len(by_position))),
+        **{field: int(value) for field, value in values.items()},
+    )
+
+
+def kv_capacity_tokens(text: str) -> int:
+    """Tokens of KV cache that the engine has; -1 where it does not tell."""
+    for sample in _samples(text, "vllm:cache_config_info"):
+        with suppress(KeyError, ValueError):
+            return int(sample.labels["num_gpu_blocks"]) * int(sample.labels["block_size"])
+    return -1
+
+
+def _samples(text: str, *names: str) -> Iterator[Sample]:
+    """Yield the well-formed samples of these metrics.
+
+    Only their lines are parsed: the page has hundreds of histogram lines, which would stall the driver's loop.
+    """
+    for line in text.splitlines():
+        if line.startswith(names):
+            with suppress(ValueError, IndexError):
+                for family in text_string_to_metric_families(line):
+                    yield from (sample for sample in family.samples if sample.name in names)
+
+
+_FIELDS = {
+    "num_running": "vllm:num_requests_running",
+    "num_waiting": "vllm:num_requests_waiting",
+    "kv_used_fraction": "vllm:kv_cache_usage_perc",
+    "num_preemptions": "vllm:num_preemptions_total",
+    "prefix_queries": "vllm:prefix_cache_queries_total",
+    "prefix_hits": "vllm:prefix_cache_hits_total",
+    "prompt_tokens": "vllm:prompt_tokens_total",
+    "generation_tokens": "vllm:generation_tokens_total",
+    "num_drafts": "vllm:spec_decode_num_drafts_total",
+    "drafted_tokens": "vllm:spec_decode_num_draft_tokens_total",
+    "accepted_tokens": "vllm:spec_decode_num_accepted_tokens_total",
+}
+_BY_POSITION = "vllm:spec_decode_num_accepted_tokens_per_pos_total"
+
+
+CONNECT_TIMEOUT_S: Final = 10.0
+_IDLE_S: Final = 2.0
+"""An idle connection is let go before the server loses patience with it (5 s for uvicorn): a request on one that is
+being closed fails, and a POST must not be repeated blindly."""
+
+
+def new_session(secret: str = "", patience_s: float = 0.0) -> aiohttp.ClientSession:
+    """A session for all engines: as many connections as there are turns, no overall time limit of its own.
+
+    patience_s: how long a request keeps trying to connect to a silent host.
+    """
+    return aiohttp.ClientSession(
+        connector=PatientConnector(patience_s, limit=0, keepalive_timeout=_IDLE_S),
+        timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_TIMEOUT_S),
+        trust_env=False,
+        headers=access.headers(secret),
+    )
+
+
+class EngineHttp:
+    """Calls to one address."""
+
+    def __init__(self, base_url: str, session: aiohttp.ClientSession) -> None:
+        self.base_url = base_url.rstrip("/")
+        self._session = session
+
+    @contextlib.asynccontextmanager
+    async def open(
+        self,
+        method: str,
+        path: str,
+        *,
+        timeout_s: float | None,
+        body: Any = None,
+        params: Mapping[str, str] | None = None,
+    ) -> AsyncIterator[aiohttp.ClientResponse]:
+        """A response with status 200, its content still to be read inside the block. Raises `EngineError`."""
+        try:
+            async with (
+                asyncio.timeout(timeout_s),
+                self._session.request(
+                    method, self.base_url + path, data=_payload(body), params=params
+                ) as response,
+            ):
+                if response.status >= 400:
+                    raise _refusal(self.base_url + path, response.status, await response.read())
+                yield response
+        except TimeoutError:
+            what = "the connection timed out" if timeout_s is None else f"no answer within {timeout_s:g} s"
+            raise EngineTimeout(f"{self.base_url}{path}: {what}") from None
+        except (aiohttp.ClientError, ConnectionError, OSError) as error:
+            raise EngineUnreachable(f"{self.base_url}{path}: {_reason(error)}") from None
+
+    async def read(
+        self,
+        method: str,
+        path: str,
+        *,
+        timeout_s: float | None,
+        body: Any = None,
+        params: Mapping[str, str] | None = None,
+    ) -> bytes:
+        """The whole answer. Raises `EngineError`."""
+        async with self.open(method, path, timeout_s=timeout_s, body=body, params=params) as response:
+            return await response.read()
+
+    async def json(
+        self,
+        method: str,
+        path: str,
+        *,
+        timeout_s: float | None,
+        body: Any = None,
+        params: Mapping[str, str] | None = None,
+    ) -> Any:
+        """The whole answer as JSON, None where it is empty. Raises `EngineError`."""
+        raw = await self.read(method, path, timeout_s=timeout_s, body=body, params=params)
+        try:
+            return json.loads(raw) if raw else None
+        except ValueError:
+            raise RequestRefused(f"{self.base_url}{path}: answered with no JSON", 200) from None
+
+
+def _refusal(where: str, status: int, raw: bytes) -> RequestRefused:
+    try:
+        answer: object = json.loads(raw)
+    except ValueError:
+        answer = raw.decode(errors="replace")
+    return refusal(where, answer, status)
+
+
+def _reason(error: BaseException) -> str:
+    lines = str(error).strip().splitlines()
+    return lines[0] if lines else type(error).__name__
+
+
+_DATA = b"data: "
+_NO_DATA = (b":", b"event:", b"id:", b"retry:")
+"""Comments and fields that a proxy may add. Any other message is kept, since a damaged one may have held tokens."""
+_DONE = b"[DONE]"
+_NAN = float("nan")
+
+
+class Generation:
+    """Made by `EngineClient.open`. Cancelling `run` closes the connection, upon which the engine gives it up."""
+
+    def __init__(
+        self,
+        http: EngineHttp,
+        path: str,
+        body: dict[str, Any],
+        request: GenerateRequest,
+        now: Callable[[], float],
+    ) -> None:
+        self.request = request
+        self._http = http
+        self._path = path
+        self._body = body
+        self._now = now
+        self._messages: list[bytes] = []
+        self._rest = bytearray()
+        self.submitted_at = _NAN
+        self.first_token_at = _NAN
+
+    @property
+    def num_messages(self) -> int:
+        """Messages so far; `GenerateResult.message_ends` tells how many tokens they held."""
+        return len(self._messages)
+
+    def token_ids_from(self, first_message: int) -> tuple[int, ...]:
+        """Return the tokens that have arrived from this message on. Those of the last message may be missing."""
+        return read_messages(self._messages[first_message:], self._http.base_url)["token_ids"]
+
+    async def run(self, timeout_s: float | None = None) -> GenerateResult:
+        """Generate to the end. Raises `EngineError`; EngineUnreachable also where the stream breaks off."""
+        self.submitted_at = self._now()
+        complete = False
+        async with self._http.open("POST", self._path, timeout_s=timeout_s, body=self._body) as response:
+            if response.content_type == "text/event-stream":
+                async for data in response.content.iter_any():
+                    complete = self._take(data) or complete
+            else:  # an engine that does not stream here
+                self._messages.append(await response.read())
+                complete = True
+        fields = self._fields()
+        if "error" in fields:
+            raise fields["error"]
+        result = self._result(fields)
+        if not complete and result.finish_reason == "broken":
+            raise EngineUnreachable(f"{self._http.base_url}{self._path}: the answer broke off")
+        wants_experts = self.request.routed_experts_from is not None
+        if wants_experts and result.routed_experts is None and result.finish_reason in ("stop", "length"):
+            raise RequestRefused(
+                f"{self._http.base_url}: did not return the routed experts of every token, which "
+                "executor.trainer.routing_replay needs; start it with --enable-return-routed-experts",
+                200,
+            )
+        return result
+
+    def so_far(self) -> GenerateResult:
+        """What has arrived; `finish_reason` is `broken` where the end has not."""
+        fields = self._fields()
+        fields.pop("error", None)
+        return self._result(fields)
+
+    def _result(self, fields: dict[str, Any]) -> GenerateResult:
+        return GenerateResult(
+            submitted_at=self.submitted_at,
+            first_token_at=self.first_token_at,
+            ended_at=self._now(),
+            **fields,
+        )
+
+    def _fields(self) -> dict[str, Any]:
+        if not self._messages:
+            return {}
+        fields, request = read_messages(self._messages, self._http.base_url), self.request
+        experts, first = fields.pop("routed_experts", None), request.routed_experts_from
+        num_inputs = len(request.token_ids) + len(fields["token_ids"]) - 1
+        if experts is not None and first is not None and len(experts) == num_inputs - first:
+            fields["routed_experts"] = experts
+        return fields
+
+    def _take(self, data: bytes) -> bool:
+        """Cut into messages; whether the end mark was among them."""
+        rest = self._rest
+        rest += data
+        done = False
+        while (end := rest.find(b"\n\n")) >= 0:
+            message = bytes(rest[:end])
+            del rest[: end + 2]
+            if not message or message.startswith(_NO_DATA):
+                continue
+            message = message.removeprefix(_DATA)
+            if message == _DONE:
+                done = True
+                continue
+            if not self._messages:
+                self.first_token_at = self._now()
+            self._messages.append(message)
+        return done
+
+
+_GENERATE = GENERATE.path
+_COMPLETIONS = "/v1/completions"
+_TRIAL = GenerateRequest("route-trial", (0,), 3, temperature=0.0, ignore_eos=True)
+_TRIAL_TIMEOUT_S = 300.0
+"""An engine's first request with log-probs compiles kernels."""
+_HEALTH_TIMEOUT_S = 10.0
+_CALL_TIMEOUT_S = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class ModelInfo:
+    """What an engine serves. kv_capacity_tokens: -1 where it does not tell."""
+
+    name: str
+    max_model_len: int
+    kv_capacity_tokens: int
+
+
+class EngineClient:
+    """Speaks to the engine at `base_url`. The session is the caller's, to share and to close.
+
+    fallback: after `prepare`, why Libra's token route failed on an engine that has it; else empty.
+    """
+
+    def __init__(self, base_url: str, session: aiohttp.ClientSession, now: Callable[[], float]) -> None:
+        self.base_url = base_url.rstrip("/")
+        self._http = EngineHttp(base_url, session)
+        self._now = now
+        self._features: Features | None = None
+        self._model: ModelInfo | None = None
+        self._transport: Transport | None = None
+        self._choosing = asyncio.Lock()
+        self.fallback = ""
+
+    # -- what it is ---------------------------------------------------------------------------------------
+
+    async def health(self, timeout_s: float = _HEALTH_TIMEOUT_S) -> None:
+        """Return if it is up and its engine process lives. Raises `EngineError`."""
+        await self._http.read("GET", "/health", timeout_s=timeout_s)
+
+    async def features(self) -> Features:
+        """What it offers; asked once."""
+        if self._features is None:
+            self._features = from_openapi(await self._json("GET", "/openapi.json"))
+        return self._features
+
+    async def model_info(self) -> ModelInfo:
+        """Which model, how long a context, how large a KV cache; asked once."""
+        if self._model is None:
+            models = (await self._json("GET", "/v1/models"))["data"]
+            if not models:
+                raise RequestRefused(f"{self.base_url}: it serves no model", 200)
+            metrics = await self._http.read("GET", "/metrics", timeout_s=_CALL_TIMEOUT_S)
+            self._model = ModelInfo(
+                name=models[0]["id"],
+                max_model_len=int(models[0].get("max_model_len") or 0),
+                kv_capacity_tokens=kv_capacity_tokens(metrics.decode(errors="replace")),
+            )
+        return self._model
+
+    async def metrics(self, timeout_s: float = _HEALTH_TIMEOUT_S) -> EngineMetrics:
+        """Its counters now."""
+        text = await self._http.read("GET", "/metrics", timeout_s=timeout_s)
+        return read_metrics(text.decode(errors="replace"))
+
+    # -- turns --------------------------------------------------------------------------------------------
+
+    async def prepare(self) -> ModelInfo:
+        """Learn what it is and offers; before the first `open`."""
+        features, model = await self.features(), await self.model_info()
+        async with self._choosing:
+            if self._transport is None:
+                fits = features.token_route and await self._try_token_route()
+                self._transport = BATCHED if fits else stock_transport(features, model.name)
+        return model
+
+    async def _try_token_route(self) -> bool:
+        """Generate three tokens by Libra's route, which depends on vLLM's internals."""
+        request = replace(_TRIAL, request_id=f"{_TRIAL.request_id}-{uuid.uuid4().hex}")
+        try:
+            result = await self._open(BATCHED, request).run(_TRIAL_TIMEOUT_S)
+        except RequestRefused as error:
+            self.fallback = str(error)
+        else:
+            if (len(result.token_ids), result.finish_reason) != (request.max_tokens, "length"):
+                self.fallback = (
+                    f"{self.base_url}{BATCHED.path}: gave {len(result.token_ids)} of {request.max_tokens} tokens "
+                    f"and ended with {result.finish_reason}"
+                )
+        return not self.fallback
+
+    def _open(self, transport: Transport, request: GenerateRequest) -> Generation:
+        return Generation(self._http, transport.path, transport.body(request), request, self._now)
+
+    def open(self, request: GenerateRequest) -> Generation:
+        """A turn, not yet sent: `run` it. After `prepare`."""
+        if self._transport is None:
+            raise RuntimeError("prepare() comes before open()")
+        return self._open(self._transport, request)
+
+    async def generate(self, request: GenerateRequest, timeout_s: float | None = None) -> GenerateResult:
+        """Generate a turn to its end. PromptTooLong, RequestRefused, EngineUnreachable, EngineTimeout."""
+        await self.prepare()
+        return await self.open(request).run(timeout_s)
+
+    async def abort(self, request_id: str) -> None:
+        """End a turn early: its open `generate` returns with `abort` and the tokens so far.
+
+        Without effect on a turn that has ended, or has not yet reached the engine (then ask again).
+        """
+        features = await self.features()
+        transport = self._transport or stock_transport(features, "")
+        body = {"request_ids": [transport.engine_id.format(request_id)]}
+        if features.generate and features.abort:
+            await self._http.read(
+                "POST", "/inference/v1/abort_requests", timeout_s=_CALL_TIMEOUT_S, body=body
+            )
+            return
+        features.need(self.base_url, "abort_any")
+        await self._http.read("POST", "/abort_requests", timeout_s=_CALL_TIMEOUT_S, body=body)
+
+    async def parse_call(self, request: ParseRequest) -> ParsedCall | None:
+        """The first tool call that its parser finds; None also where it has no parser. Raises `EngineError`."""
+        await self._need("derender")
+        return first_call(await self._json("POST", DERENDER, derender_body(request)), self.base_url)
+
+    async def score(self, token_ids: Sequence[int], request_id: str = "score") -> list[float]:
+        """Log-prob of each token but the first, given those before it, under the weights that it serves now."""
+        if (await self.features()).generate:
+            answer = await self._json("POST", _GENERATE, score_body(token_ids, request_id))
+        else:
+            name = (await self.model_info()).name
+            answer = await self._json(
+                "POST", _COMPLETIONS, score_completions_body(token_ids, request_id, name)
+            )
+        return read_scores(answer, token_ids)
+
+    # -- weights ------------------------------------------------------------------------------------------
+
+    async def pause(
+        self, mode: Literal["keep", "wait", "abort"] = "keep", timeout_s: float | None = None
+    ) -> None:
+        """Stop stepping. keep: requests freeze and go on at `resume`; wait: once none runs; abort: they end."""
+        await self._need("pause")
+        params = {"mode": mode, "clear_cache": "false"}
+        await self._http.read("POST", "/pause", timeout_s=timeout_s, params=params)
+
+    async def resume(self) -> None:
+        """Go on."""
+        await self._need("pause")
+        await self._http.read("POST", "/resume", timeout_s=_CALL_TIMEOUT_S)
+
+    async def sleep(self) -> None:
+        """Discard weights and KV cache, and free their GPU memory. On a CPU it only stops and forgets its cache."""
+        await self._need("sleep")
+        await self._http.read("POST", "/sleep", timeout_s=None, params={"level": "2"})
+
+    async def wake(self, part: Literal["weights", "kv_cache"]) -> None:
+        """Allocate one part again, with arbitrary content. It resumes serving as soon as it has both."""
+        await self._http.read("POST", "/wake_up", timeout_s=None, params={"tags": part})
+
+    async def load_snapshot(self, snapshot: str) -> str:
+        """Load the weights that a colocated trainer shares. Returns why a worker could not map them, or ""."""
+        return await self.call_workers("libra_load_snapshot", snapshot=snapshot)
+
+    async def call_workers(self, method: str, **arguments: str) -> str:
+        """Call a method of Libra's worker extension on every worker. Returns the first error they report, or ""."""
+        await self._need("reload")
+        body = {"method": method, "kwargs": arguments}
+        results = (await self._json("POST", "/collective_rpc", body, None))["results"]
+        return next((result["error"] for result in results if result), "")
+
+    async def reload_from_disk(self, path: str, timeout_s: float | None = None) -> None:
+        """Replace the weights by those of a HF folder that the engine's machine sees. Pause it before."""
+        await self._need("reload")
+        body = {"method": "reload_weights", "kwargs": {"weights_path": path}}
+        await self._http.read("POST", "/collective_rpc", timeout_s=timeout_s, body=body)
+
+    async def init_weight_transfer(
+        self,
+        master_address: str,
+        master_port: int,
+        rank_offset: int,
+        world_size: int,
+        timeout_s: float | None = None,
+        more: Mapping[str, object] | None = None,
+    ) -> None:
+        """Join the trainer's group; returns once the trainer (rank 0) and all workers have."""
+        await self._need("transfer")
+        info = {
+            "master_address": master_address,
+            "master_port": master_port,
+            "rank_offset": rank_offset,
+            "world_size": world_size,
+            **(more or {}),
+        }
+        await self._json("POST", "/init_weight_transfer_engine", {"init_info": info}, timeout_s)
+
+    async def receive_weights(
+        self,
+        names: Sequence[str],
+        dtypes: Sequence[str],
+        shapes: Sequence[Sequence[int]],
+        version: int,
+        timeout_s: float | None = None,
+        more: Mapping[str, object] | None = None,
+    ) -> None:
+        """Take what the trainer broadcasts meanwhile, in this order, and stamp it. Pause it before.
+
+        dtypes: names of torch types, `float32`.
+        """
+        await self._need("transfer")
+        info = {
+            "names": list(names),
+            "dtype_names": list(dtypes),
+            "shapes": [list(shape) for shape in shapes],
+            **(more or {}),
+        }
+        await self._json("POST", "/start_weight_update", None, timeout_s)
+        await self._json("POST", "/update_weights", {"update_info": info}, timeout_s)
+        await self._json("POST", "/finish_weight_update", {"weight_version": str(version)}, timeout_s)
+
+    async def set_version(self, version: int) -> None:
+        """Stamp the weights that it serves; tokens made from now on carry it."""
+        await self._need("weight_versions")
+        await self._json("POST", "/update_weight_version", {"new_version": str(version)})
+
+    async def version(self) -> int:
+        """The stamp, -1 if there is none."""
+        await self._need("weight_versions")
+        return read_version((await self._json("GET", "/weight_info"))["weight_version"])
+
+    async def reset_prefix_cache(self, running_too: bool = True) -> None:
+        """Forget cached KV. running_too: also that of turns under way, which are computed again."""
+        await self._need("reset_cache")
+        params = {"reset_running_requests": "true" if running_too else "false"}
+        answer = await self._json("POST", "/reset_prefix_cache", params=params)
+        if isinstance(answer, dict) and answer.get("success") is False:
+            raise RequestRefused(f"{self.base_url}: its prefix cache is in use and was not reset", 200)
+
+    # -- inside -------------------------------------------------------------------------------------------
+
+    async def _need(self, *names: str) -> None:
+        (await self.features()).need(self.base_url, *names)
+
+    async def _json(
+        self,
+        method: str,
+        path: str,
+        body: Any = None,
+        timeout_s: float | None = _CALL_TIMEOUT_S,
+        params: dict[str, str] | None = None,
+    ) -> Any:
+        return await self._http.json(method, path, timeout_s=timeout_s, body=body, params=params)
+
+
+def _payload(body: Any) -> aiohttp.Payload | None:
+    """Encode a JSON body. For a long prompt's token ids, `to_json` is four times as fast as `json.dumps`."""
+    if body is None:
+        return None
+    try:
+        data = to_json(body)
+    except PydanticSerializationError:  # Text with a lone surrogate is not UTF-8, and needs escapes.
+        data = json.dumps(body).encode()
+    return aiohttp.BytesPayload(data, content_type="application/json")
+
+
+async def is_up(client: EngineClient, timeout_s: float = _HEALTH_TIMEOUT_S) -> bool:
+    """Whether it answers that it is healthy."""
+    try:
+        await client.health(timeout_s)
+    except EngineError:
+        return False
+    return True

@@ -1,0 +1,148 @@
+"""Detects an engine's optional endpoints from its `/openapi.json`, which omits disabled ones, and reads tool calls.
+
+Turns are generated as token ids. vLLM's derender endpoint runs the engine's own tool-call parser on them afterwards.
+Only the call is used; the context keeps the generated tokens.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from executor.engines.errors import FeatureMissing, RequestRefused
+from executor.engines.vllm_plugins import _token_route
+from executor.tasks.environments.base import ParsedCall
+
+DERENDER: Final = "/v1/chat/completions/derender"
+
+
+@dataclass(frozen=True, slots=True)
+class ParseRequest:
+    """What a model said in one turn, and the tools that it was offered, in the form of OpenAI's API."""
+
+    token_ids: Sequence[int]
+    tools: Sequence[Mapping[str, Any]]
+
+
+def derender_body(request: ParseRequest) -> dict[str, Any]:
+    """For `DERENDER`. Parsers read the chat's tools, not its messages."""
+    return {
+        "generate_response": {"choices": [{"index": 0, "token_ids": list(request.token_ids)}]},
+        "chat_request": {
+            "messages": [{"role": "user", "content": ""}],
+            "tools": [dict(tool) for tool in request.tools],
+            "tool_choice": "auto",
+        },
+    }
+
+
+def first_call(answer: Any, base_url: str) -> ParsedCall | None:
+    """Of a chat response, with the later ones in it; None where it has none. Else raises RequestRefused."""
+    match answer:
+        case {"choices": [{"message": {"tool_calls": [first, *later]}}]}:
+            if call := _call_of(first):
+                return ParsedCall(call.name, call.arguments, tuple(filter(None, map(_call_of, later))))
+        case {"choices": [{"message": {}}]}:
+            return None
+    raise RequestRefused(f"{base_url}{DERENDER}: answered with no chat response", 200)
+
+
+def _call_of(entry: Any) -> ParsedCall | None:
+    match entry:
+        case {"function": {"name": str(name), "arguments": str(arguments)}}:
+            return ParsedCall(name, arguments)
+    return None
+
+
+_DEV = "start it with VLLM_SERVER_DEV_MODE=1"
+_SCALE_OUT = "start it with --enable-scale-out"
+_NEWER = "use a vLLM that has it"
+
+
+@dataclass(frozen=True, slots=True)
+class Features:
+    """One field for each thing the executor asks for.
+
+    generate: token ids in and out (`/inference/v1/generate`), else `/v1/completions` serves. weight_versions: it
+    tells which weights made each token. abort, abort_any: end one request early, by the paths of scale-out and dev
+    mode. pause, reload (from disk), transfer (from the trainer), reset_cache: parts of an in-place refresh.
+    derender: it makes a chat response, with tool calls, of token ids. sleep: it frees its GPU on request.
+    token_route: Libra's own route for turns runs inside it.
+    """
+
+    generate: bool = False
+    completions: bool = False
+    weight_versions: bool = False
+    abort: bool = False
+    abort_any: bool = False
+    pause: bool = False
+    reload: bool = False
+    transfer: bool = False
+    reset_cache: bool = False
+    derender: bool = False
+    sleep: bool = False
+    token_route: bool = False
+
+    def missing(self, *names: str) -> list[str]:
+        """One line for each of the named features that is absent: what is missing and the mend."""
+        return [f"no {_WHAT[name]}; {_MEND[name]}" for name in names if not getattr(self, name)]
+
+    def need(self, base_url: str, *names: str) -> None:
+        """FeatureMissing where one is absent."""
+        missing = self.missing(*names)
+        if missing:
+            raise FeatureMissing(f"{base_url}: {missing[0]}")
+
+
+_WHAT = {
+    "generate": "/inference/v1/generate",
+    "completions": "/v1/completions",
+    "weight_versions": "weight versions (/weight_info)",
+    "abort": "/inference/v1/abort_requests",
+    "abort_any": "/abort_requests",
+    "pause": "/pause and /resume",
+    "reload": "/collective_rpc",
+    "transfer": "weight transfer (/init_weight_transfer_engine, /update_weights)",
+    "reset_cache": "/reset_prefix_cache",
+    "derender": DERENDER,
+    "sleep": "/sleep and /wake_up",
+    "token_route": _token_route.PATH,
+}
+_MEND = {
+    "generate": _SCALE_OUT,
+    "completions": _NEWER,
+    "weight_versions": f"{_NEWER}, and {_DEV}",
+    "abort": _SCALE_OUT,
+    "abort_any": _DEV,
+    "pause": _DEV,
+    "reload": _DEV,
+    "transfer": _DEV,
+    "reset_cache": _DEV,
+    "sleep": _DEV,
+    "token_route": "let Libra launch the engine",
+    "derender": f"{_NEWER}, and {_SCALE_OUT}",
+}
+_PATHS = {
+    "generate": ("/inference/v1/generate",),
+    "completions": ("/v1/completions",),
+    "weight_versions": ("/weight_info", "/update_weight_version"),
+    "abort": ("/inference/v1/abort_requests",),
+    "abort_any": ("/abort_requests",),
+    "pause": ("/pause", "/resume"),
+    "reload": ("/collective_rpc",),
+    "transfer": (
+        "/init_weight_transfer_engine",
+        "/start_weight_update",
+        "/update_weights",
+        "/finish_weight_update",
+    ),
+    "reset_cache": ("/reset_prefix_cache",),
+    "derender": (DERENDER,),
+    "sleep": ("/sleep", "/wake_up"),
+    "token_route": (_token_route.PATH,),
+}
+
+
+def from_openapi(document: Mapping[str, Any]) -> Features:
+    """The features that an engine's own description shows."""
+    paths = document.get("paths", {})
+    return Features(**{name: all(path in paths for path in wanted) for name, wanted in _PATHS.items()})

@@ -1,0 +1,140 @@
+"""Extends vLLM's n-gram proposers with drafts from the tokens that the driver delivers. It runs in vLLM's workers.
+
+Only the choice of drafts changes. vLLM verifies them as it does its own, so the sampled distribution is the same.
+"""
+
+# pyright: reportMissingImports=false
+
+import base64
+import re
+from typing import Any, Final
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from executor.engines.vllm_plugins._draft_pool import DraftPool
+
+_PROMPT: Final = re.compile(r"\.prompt(\d+)")
+"""Finds the number of its prompt in a request's id."""
+
+
+class _Proposer:
+    """Wraps the `propose` method of one of vLLM's proposers."""
+
+    def __init__(self, stock: Any, pool: DraftPool) -> None:
+        self.pool = pool
+        self._stock, self._propose = stock, stock.propose
+        self._names: list[str] = []
+        self._numbers: dict[str, int] = {}
+        self._prompts = pool.on_device(np.zeros(0, np.int64))
+
+    def _prompts_of(self, names: list[str]) -> Tensor:
+        """Return the number of each request's prompt, or 0. Most steps have the requests of the step before."""
+        if names != self._names:
+            known = self._numbers
+            self._numbers = {name: known[name] if name in known else _prompt_of(name) for name in names}
+            self._names = list(names)
+            self._prompts = self.pool.on_device(np.array([self._numbers[name] for name in names], np.int64))
+        return self._prompts
+
+
+def _prompt_of(name: str) -> int:
+    found = _PROMPT.search(name)
+    return int(found[1]) % 2**31 if found else 0
+
+
+class _OnDevice(_Proposer):
+    """Extends `ngram_gpu`."""
+
+    @torch.inference_mode()
+    def __call__(self, input_batch: Any, *args: Any, **kwargs: Any) -> Tensor:
+        own = self._propose(input_batch, *args, **kwargs)
+        if kwargs.get("dummy_run") or kwargs.get("num_speculative_tokens") == 0:
+            return own
+        stock, rows = self._stock, input_batch.idx_mapping
+        # vLLM scores a match as n * (max_model_len + 1) + position + 1, and no match as 0.
+        scores, base = (stock.scratch[: len(own)].amax(1) - 1).clamp_(min=0), stock.max_model_len + 1
+        states = stock.req_states
+        is_better, drafts = self.pool.lookup(
+            states.all_token_ids.gpu,
+            rows,
+            states.total_len.gpu[rows],
+            scores // base + scores % base,
+            self._prompts_of(input_batch.req_ids),
+        )
+        return torch.where(is_better[:, None], drafts.clamp_(min=0), own)
+
+
+class _OnHost(_Proposer):
+    """Extends `ngram`."""
+
+    def __init__(self, runner: Any, pool: DraftPool) -> None:
+        super().__init__(runner.drafter, pool)
+        self._runner = runner
+
+    @torch.inference_mode()
+    def __call__(
+        self, length: int, sampled: list[list[int]], counts: NDArray[Any], tokens: NDArray[Any], **kwargs: Any
+    ) -> list[list[int]]:
+        own: list[list[int]] = self._propose(length, sampled, counts, tokens, **kwargs)
+        rows = [row for row, new in enumerate(sampled) if new]
+        if not length or not rows:
+            return own
+        stock, names = self._stock, self._runner.input_batch.req_ids
+        sources = [_source(tokens[row, : counts[row]], stock.max_n) if own[row] else 0 for row in rows]
+        is_better, drafts = self.pool.lookup(
+            torch.from_numpy(tokens),
+            torch.tensor(rows),
+            torch.from_numpy(counts[rows]),
+            torch.tensor(sources),
+            self._prompts_of([names[row] for row in rows]),
+        )
+        for row, wins, draft in zip(rows, is_better.tolist(), drafts.tolist(), strict=True):
+            if wins:
+                end = next((place for place, token in enumerate(draft) if token < 0), length)
+                own[row] = draft[: min(end, length, stock.max_model_len - counts[row])]
+        return own
+
+
+def _source(context: NDArray[Any], longest: int) -> int:
+    """Return where `ngram` copied its draft from: after the earliest occurrence of the longest matching n-gram."""
+    ends = np.flatnonzero(context[:-1] == context[-1]) + 1
+    for n in range(2, min(longest, len(context)) + 1):
+        longer = ends[(ends >= n) & (context[ends - n] == context[-n])]
+        if not len(longer):
+            break
+        ends = longer
+    return int(ends[0])
+
+
+def _extend(runner: Any) -> _Proposer:
+    pool = DraftPool(runner.device, runner.speculative_config.num_speculative_tokens)
+    if stock := getattr(runner, "speculator", None):
+        proposer = stock.propose = _OnDevice(stock, pool)
+    else:
+        proposer = runner.drafter.propose = _OnHost(runner, pool)
+    return proposer
+
+
+class GroupDrafts:
+    """A mixin for vLLM's worker. Its method is called through /collective_rpc, so all ranks run it between the same
+    two steps."""
+
+    _libra_proposer: _Proposer | None = None
+
+    @torch.inference_mode()
+    def libra_add_drafts(self: Any, chunks: str) -> dict[str, str]:
+        """Store chunks, given as base64 of int32. The first call allocates the pool, and may have none."""
+        try:
+            self._libra_proposer = self._libra_proposer or _extend(self.model_runner)
+            if chunks:
+                self._libra_proposer.pool.add(np.frombuffer(base64.b64decode(chunks), np.int32))
+        except (
+            AttributeError,
+            RuntimeError,
+            ValueError,
+        ) as error:  # see `_weight_sync` on why it must not raise
+            return {"error": str(error).partition("\n")[0] or type(error).__name__}
+        return {}

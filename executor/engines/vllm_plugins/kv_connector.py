@@ -1,0 +1,199 @@
+# vLLM and torch are only there inside an engine, and the first ships no types that hold.
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
+# pyright: reportMissingImports=false, reportUntypedBaseClass=false, reportUnknownParameterType=false
+# pyright: reportMissingTypeStubs=false, reportUnknownLambdaType=false
+"""A KV connector for vLLM that hands the prefix of a context to another engine through a shared folder.
+
+Guarantees: a request is like any other unless its `kv_transfer_params` say `libra_park` or `libra_fetch`. Parking
+writes the blocks that the request *found in the prefix cache*, when it ends, and nothing that it had to compute.
+Fetching takes parked blocks beyond those that the engine has itself, and refuses KV of other tokens, weights, block
+size or TP degree; what cannot be read is computed again (`kv_load_failure_policy: recompute`). Who parks deletes.
+
+Loaded by the engine (`kv_connector_module_path`). The scheduler has one, every worker another.
+"""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import torch
+from safetensors.torch import load_file, save_file
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorMetadata
+from vllm.distributed.parallel_state import get_tensor_model_parallel_rank
+from vllm.logger import init_logger
+
+from executor.engines.vllm_plugins import kv_files
+from executor.engines.vllm_plugins.kv_files import FETCH, PARK, VERSION, Note
+
+log = init_logger("vllm.libra_kv")
+
+
+@dataclass
+class Job:
+    """Blocks of a request that go to a file or come from one; `first` is the number of the first of them."""
+
+    request_id: str
+    name: str
+    block_ids: list[int]
+    first: int
+    digest: str
+    weights: int
+
+
+@dataclass
+class Jobs(KVConnectorMetadata):
+    """What the workers have to do in a step."""
+
+    loads: list[Job] = field(default_factory=list)
+    stores: list[Job] = field(default_factory=list)
+
+
+class LibraKvConnector(KVConnectorBase_V1):
+    """See the module."""
+
+    def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
+        super().__init__(vllm_config=vllm_config, role=role, kv_cache_config=kv_cache_config)
+        self._block_size: int = vllm_config.cache_config.block_size
+        self._num_blocks: int = kv_cache_config.num_blocks
+        self._tp: int = vllm_config.parallel_config.tensor_parallel_size
+        self._folder = Path(self._kv_transfer_config.get_from_extra_config("folder", ""))
+        # Of the scheduler:
+        self._found: dict[str, int] = {}  # parking requests: tokens found in the prefix cache
+        self._loads: list[Job] = []
+        self._stores: list[Job] = []
+        # Of a worker:
+        self._caches: dict[str, Any] = {}
+        self._stored: set[str] = set()
+        self._failed_blocks: set[int] = set()
+
+    # -- in the scheduler ---------------------------------------------------------------------------------
+
+    def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int, bool]:
+        """How many tokens beyond the engine's own hits are parked for this request."""
+        params = request.kv_transfer_params or {}
+        if PARK in params:
+            self._found.setdefault(request.request_id, num_computed_tokens)
+        note = self._parked(request, params)
+        if note is None or note.num_tokens <= num_computed_tokens:
+            return 0, False
+        return note.num_tokens - num_computed_tokens, False
+
+    def _parked(self, request: Any, params: dict[str, Any]) -> Note | None:
+        if FETCH not in params:
+            return None
+        note = kv_files.read_note(self._folder, params[FETCH])
+        if note is None:
+            return None
+        tokens = list(request.all_token_ids)
+        wanted = (self._block_size, self._tp, params[VERSION])
+        if (note.block_size, note.tp, note.weights) != wanted or note.num_tokens >= len(tokens):
+            return None
+        return note if kv_files.digest(tokens[: note.num_tokens]) == note.digest else None
+
+    def update_state_after_alloc(self, request: Any, blocks: Any, num_external_tokens: int) -> None:
+        """Its blocks are known: have the workers fill them."""
+        if num_external_tokens > 0:
+            params = request.kv_transfer_params
+            note = self._parked(request, params)
+            assert note is not None
+            end = note.num_tokens // self._block_size
+            first = end - num_external_tokens // self._block_size
+            ids = list(blocks.get_block_ids()[0])[first:end]
+            self._loads.append(Job(request.request_id, params[FETCH], ids, first, note.digest, note.weights))
+
+    def build_connector_meta(self, scheduler_output: Any) -> Jobs:
+        """Hand over what there is to do."""
+        jobs = Jobs(self._loads, self._stores)
+        self._loads, self._stores = [], []
+        return jobs
+
+    def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
+        """Park what a parking request had found. Its blocks are freed when all workers have written theirs."""
+        params = request.kv_transfer_params or {}
+        found = self._found.pop(request.request_id, 0) // self._block_size
+        if PARK not in params or not found or len(block_ids) < found:
+            return False, None
+        tokens = list(request.all_token_ids)[: found * self._block_size]
+        mark = kv_files.digest(tokens)
+        self._stores.append(
+            Job(request.request_id, params[PARK], list(block_ids[:found]), 0, mark, params[VERSION])
+        )
+        return True, None
+
+    # -- in a worker --------------------------------------------------------------------------------------
+
+    def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
+        """The cache of each layer."""
+        self._caches = kv_caches
+
+    def _jobs(self) -> Jobs:
+        jobs = self._get_connector_metadata()
+        assert isinstance(jobs, Jobs)
+        return jobs
+
+    def _dimension(self, cache: Any) -> int:
+        """Along which the blocks of a layer lie: backends differ."""
+        return list(cache.shape).index(self._num_blocks)
+
+    def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
+        """Fill the blocks of this step's fetching requests."""
+        for job in self._jobs().loads:
+            try:
+                self._load(job)
+            except Exception as error:  # the engine computes these blocks instead
+                log.warning("parked KV %s cannot be read: %s", job.name, error)
+                self._failed_blocks.update(job.block_ids)
+
+    def _load(self, job: Job) -> None:
+        rank = get_tensor_model_parallel_rank()
+        parts = load_file(kv_files.data_path(self._folder, job.name, rank))
+        if parts.keys() != self._caches.keys():
+            raise ValueError("the cached KV has different layers")
+        for layer, cache in self._caches.items():
+            dim = self._dimension(cache)
+            part = parts[layer].narrow(dim, job.first, len(job.block_ids))
+            if part.dtype != cache.dtype:
+                raise ValueError(f"{layer} has dtype {part.dtype}")
+            index = torch.tensor(job.block_ids, device=cache.device)
+            cache.index_copy_(dim, index, part.to(cache.device))
+        if rank == 0:
+            taken = str(len(job.block_ids) * self._block_size)
+            kv_files.taken_path(self._folder, job.name).write_text(taken, encoding="utf-8")
+
+    def get_block_ids_with_load_errors(self) -> set[int]:
+        """Blocks that could not be filled since the last call."""
+        failed, self._failed_blocks = self._failed_blocks, set()
+        return failed
+
+    def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
+        """Write what is to be parked; those requests may let their blocks go."""
+        for job in self._jobs().stores:
+            try:
+                self._store(job)
+            except Exception as error:  # whoever waits for it gives up
+                log.warning("KV %s cannot be parked: %s", job.name, error)
+            self._stored.add(job.request_id)
+        stored, self._stored = self._stored, set()
+        return stored or None, None
+
+    def _store(self, job: Job) -> None:
+        rank = get_tensor_model_parallel_rank()
+        parts = {}
+        for layer, cache in self._caches.items():
+            index = torch.tensor(job.block_ids, device=cache.device)
+            parts[layer] = cache.index_select(self._dimension(cache), index).cpu().contiguous()
+        path = kv_files.data_path(self._folder, job.name, rank)
+        save_file(parts, path)
+        num_bytes = sum(part.numel() * part.element_size() for part in parts.values())
+        num_tokens = len(job.block_ids) * self._block_size
+        note = Note(job.digest, num_tokens, num_bytes, job.weights, self._block_size, self._tp)
+        kv_files.write_note(self._folder, job.name, rank, note)
+
+    def wait_for_layer_load(self, layer_name: str) -> None:
+        """Nothing: loads are done before the layers run."""
+
+    def save_kv_layer(self, layer_name: str, kv_layer: Any, attn_metadata: Any, **kwargs: Any) -> None:
+        """Nothing: blocks are written when their request has ended."""
+
+    def wait_for_save(self) -> None:
+        """Nothing."""

@@ -1,1 +1,0 @@
-"""The built-in environments, one in each module. `executor.environments.registry` names them."""

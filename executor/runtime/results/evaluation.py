@@ -1,0 +1,177 @@
+"""Decides when to evaluate, and spreads an evaluation over the engines that serve its weight version.
+
+An engine joins when it has loaded that version and keeps those weights until the evaluation is over, so a result
+never mixes versions. The episodes of a lost engine start again on the others. If none is left, the evaluation is
+abandoned and the next version that an engine loads is evaluated instead. An episode whose environment fails is played
+again, and in the end left out and counted.
+"""
+
+import asyncio
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final
+
+from executor.engines.errors import EngineError
+from executor.engines.replica import RealReplica
+from executor.engines.rollout import VllmEngines
+from executor.runtime.results.player import EpisodePlayer
+from executor.tasks.episodes import Episode
+from libra.core.ids import ReplicaId, WeightVersion
+
+_MAX_TRIES: Final = 3
+
+
+class _Evaluation:
+    """One evaluation in progress. holders: one task per engine that takes part."""
+
+    def __init__(self, version: int, num_episodes: int) -> None:
+        self.version = version
+        self.started_at = time.monotonic()
+        self.waiting: asyncio.Queue[int] = asyncio.Queue()
+        for index in range(num_episodes):
+            self.waiting.put_nowait(index)
+        self.played: dict[int, Episode] = {}
+        self.failures: Counter[int] = Counter()
+        self.holders: set[asyncio.Task[None]] = set()
+        self.over = asyncio.Event()
+        self.problem = "no engine with these weights is left"
+
+
+class Evaluator:
+    """last_version: the newest one evaluated, or None. concurrency: episodes at a time on each engine.
+
+    on_result: receives the version, its episodes and the seconds taken.
+    """
+
+    def __init__(
+        self,
+        player: EpisodePlayer,
+        engines: VllmEngines,
+        on_result: Callable[[int, Sequence[Episode], float], None],
+        warn: Callable[[str], None],
+        *,
+        interval_steps: int,
+        concurrency: int,
+        last_version: int | None,
+    ) -> None:
+        self.last_version = last_version
+        self._player = player
+        self._engines = engines
+        self._on_result = on_result
+        self._warn = warn
+        self._interval = interval_steps
+        self._concurrency = concurrency
+        self._current: _Evaluation | None = None
+        self._follows_loads = False
+
+    async def start(self, replicas: Sequence[ReplicaId], version: int) -> None:
+        """Evaluate the weights that the attempt starts with if that is due, and follow weight loads from now on."""
+        self._follows_loads = True
+        if self._is_due(version):
+            await self._evaluate(replicas, version)
+
+    def on_loaded(self, replica_id: ReplicaId, version: int) -> None:
+        """Call this before the controller learns of the load, so that nothing it orders reaches the engine first."""
+        current = self._current
+        if self._follows_loads and (current.version == version if current else self._is_due(version)):
+            self._join(replica_id, version)
+
+    async def finish(self, replicas: Sequence[ReplicaId], version: int) -> bool:
+        """Load and evaluate the last published version after the controller has ended. Return whether it worked."""
+        self._follows_loads = False
+        await self.wait()
+        if self.last_version != version:
+            await self._evaluate(replicas, version)
+        return self.last_version == version
+
+    async def _evaluate(self, replicas: Sequence[ReplicaId], version: int) -> None:
+        for replica_id in replicas:
+            self._join(replica_id, version)
+        await self.wait()
+
+    async def wait(self) -> None:
+        """Return when no evaluation is in progress."""
+        while self._current is not None:
+            await asyncio.wait(self._current.holders)
+
+    def stop(self) -> None:
+        """Abandon the evaluation in progress and follow no more loads."""
+        self._follows_loads = False
+        if self._current is not None:
+            self._current.problem = ""
+            self._current.over.set()
+
+    def _is_due(self, version: int) -> bool:
+        if self.last_version is None:
+            return True
+        return self._interval > 0 and version // self._interval > self.last_version // self._interval
+
+    def _join(self, replica_id: ReplicaId, version: int) -> None:
+        evaluation = self._current or _Evaluation(version, self._player.num_episodes)
+        holder = self._engines.hold(replica_id, WeightVersion(version), partial(self._use, evaluation))
+        if holder is not None:
+            self._current = evaluation
+            evaluation.holders.add(holder)
+            holder.add_done_callback(partial(self._leave, evaluation))
+
+    def _leave(self, evaluation: _Evaluation, holder: asyncio.Task[None]) -> None:
+        evaluation.holders.discard(holder)
+        if not evaluation.holders:
+            self._current = None
+            if evaluation.problem:
+                self._warn(f"the evaluation of step {evaluation.version} was abandoned: {evaluation.problem}")
+
+    async def _use(self, evaluation: _Evaluation, replica: RealReplica) -> None:
+        try:
+            async with asyncio.TaskGroup() as group:
+                workers = [
+                    group.create_task(self._work(evaluation, replica)) for _ in range(self._concurrency)
+                ]
+                await evaluation.over.wait()
+                for worker in workers:
+                    worker.cancel()
+        except ExceptionGroup as errors:  # Any other error ends the run.
+            self.stop()
+            raise errors.exceptions[0] from errors.exceptions[0].__cause__
+
+    async def _work(self, evaluation: _Evaluation, replica: RealReplica) -> None:
+        played = evaluation.played
+        while not evaluation.over.is_set():
+            index = await evaluation.waiting.get()
+            try:
+                episode = await self._player.play(index, replica.client)
+                evaluation.failures[index] += bool(episode.error)
+                if not episode.error or evaluation.failures[index] >= _MAX_TRIES:
+                    # If this task is cancelled meanwhile, another plays the last episode again.
+                    if len(played) + 1 == self._player.num_episodes:
+                        await self._player._score_groups([*played.values(), episode], evaluation.version)
+                    played[index] = episode
+            except EngineError as error:
+                await replica.suspect()  # This task is cancelled here if the engine is dead.
+                evaluation.failures[index] += 1
+                if evaluation.failures[index] >= _MAX_TRIES:
+                    evaluation.problem = str(error)
+                    evaluation.over.set()
+            finally:
+                if index not in played:
+                    evaluation.waiting.put_nowait(index)
+            if len(played) == self._player.num_episodes:
+                self._complete(evaluation)
+            await asyncio.sleep(0)  # An episode that fails at its start has awaited nothing.
+
+    def _complete(self, evaluation: _Evaluation) -> None:
+        evaluation.over.set()
+        episodes = [evaluation.played[i] for i in sorted(evaluation.played)]
+        errors = [episode.error for episode in episodes if episode.error]
+        if len(errors) > sum(episode.finished for episode in episodes):
+            evaluation.problem = (
+                f"{len(errors):,} of {len(episodes):,} episodes failed, the first with: {errors[0]}"
+            )
+            return
+        if not any(episode.finished for episode in episodes):
+            evaluation.problem = "no prompt fits into heterogeneous_rollout.max_model_len"
+            return
+        self.last_version, evaluation.problem = evaluation.version, ""
+        self._on_result(evaluation.version, episodes, time.monotonic() - evaluation.started_at)

@@ -1,0 +1,95 @@
+"""Writes and checks `final/`, the Hugging Face folder of a completed run. A folder of that name is complete."""
+
+import asyncio
+import json
+import shutil
+from dataclasses import asdict
+from pathlib import Path
+from typing import Any, Final
+
+from executor.runtime.results._final_check import LEAST_KEPT, FinalCheck, kept_samples
+from executor.runtime.store.run_folder import _REJECTED
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks.environments._serving import write_stop_tokens, write_template_defaults
+from executor.trainer.client import TrainerClient, weights_folder
+from libra.errors import UserError
+
+FINAL: Final = "final"
+STEP_FILE: Final = "STEP"
+"""Holds the number of the step. An extended run keeps its earlier `final/` until it completes again."""
+_CHECK_FILE: Final = "check_results.json"
+_WEIGHTS: Final = {
+    "trained": "the trained weights",
+    "merged": "the adapter merged in float32",
+    "stochastic": "the adapter merged into bfloat16 by stochastic rounding",
+}
+
+
+async def write_final_model(
+    trainer: TrainerClient,
+    version: int,
+    root: Path,
+    lora: bool = False,
+    *,
+    tokens: ChatTokens | None = None,
+    dtype: str = "bfloat16",
+) -> list[str]:
+    """Export the trainer's weights, which are `version`, into the run folder `root`. Raises UserError.
+
+    lora: the trainer has an adapter, which is merged into the model and also kept in `adapter/`.
+    tokens: the run's, whose stop tokens and template variables the model then carries. dtype: the trainer's.
+    Returns lines about the check.
+    """
+    final, staging = root / FINAL, root / f".{FINAL}.partial"
+    written, lines = weights_folder(staging, version), list[str]()
+    check = await _write_and_check(trainer, version, root, staging, "final", dtype)
+    weights = "trained" if not lora else "merged" if dtype == "float32" else "stochastic"
+    if weights == "stochastic" and check.loses_gain():
+        lines.append(
+            f"warning: merged into {dtype}, the model kept {check.gain_kept:.0%} of the gain, so it is float32; load "
+            f"it in float32, or serve {final / 'adapter'}"
+        )
+        check, weights = (
+            await _write_and_check(trainer, version, root, staging, "final_float32", dtype),
+            "merged",
+        )
+    # Under bfloat16, the share of a model without an adapter rests on noisy log-probs, and only warns.
+    error = check.error or (check.described() if (lora or dtype == "float32") and check.loses_gain(3) else "")
+    target = root / _REJECTED if error else final
+    try:
+        if tokens is not None:
+            write_stop_tokens(written, tokens.stop_token_ids)
+            write_template_defaults(written, tokens.template_options)
+        record = asdict(check) | {"weights": weights, "error": error}
+        (written / _CHECK_FILE).write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
+        (written / STEP_FILE).write_text(f"{version}\n", encoding="utf-8")
+        for earlier in filter(Path.exists, dict.fromkeys((target, root / _REJECTED))):
+            earlier.rename(staging / earlier.name)
+        written.rename(target)
+    except OSError as failure:
+        raise UserError(
+            f"{final}: cannot be written ({failure.strerror}); fix that and run again"
+        ) from failure
+    await asyncio.to_thread(shutil.rmtree, staging, ignore_errors=True)
+    if error:
+        raise UserError(
+            f"{target}: is not the trained model: {error}; the checkpoint{' and adapter/ are' if lora else ' is'} "
+            "kept, so run the same command again with another version of transformers"
+        )
+    if check.skipped:
+        return [
+            *lines,
+            f"warning: the final model has {_WEIGHTS[weights]}, and was not checked: {check.skipped}",
+        ]
+    warning = f"warning: less than {LEAST_KEPT:.0%} of the gain is confirmed: " * check.loses_gain()
+    return [*lines, f"{warning}the final model has {_WEIGHTS[weights]}; {check.described()}"]
+
+
+async def _write_and_check(
+    trainer: TrainerClient, version: int, root: Path, staging: Path, mode: Any, dtype: str
+) -> FinalCheck:
+    await asyncio.to_thread(shutil.rmtree, staging, ignore_errors=True)
+    await trainer.publish(version, mode, staging)
+    if not (samples := kept_samples(root)):
+        return FinalCheck(skipped="the run has kept no trajectories")
+    return FinalCheck.of(await trainer._score_written(weights_folder(staging, version), samples), dtype)

@@ -1,0 +1,154 @@
+"""Builds the held-out tasks: a second instance of the run's environment, on other data."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Final, cast
+
+from executor.config import EvaluationConfig
+from executor.tasks.datasets.files import data_files
+from executor.tasks.datasets.splits import held_out_path, split_notes
+from executor.tasks.environments._oversized import most_characters
+from executor.tasks.environments.base import Environment, Task
+from executor.tasks.environments.registry import BUILT_IN, PLACE, EnvironmentEntry, find_environment
+from libra.config.document import Document
+from libra.core.streams import stream
+from libra.errors import UserError
+
+_BLOCK: Final = ("executor", "evaluation")
+
+
+@dataclass(frozen=True)
+class HeldOut:
+    """The tasks to evaluate on. source: where they come from. num_overlapping: how many are training tasks too."""
+
+    environment: Environment
+    tasks: Sequence[Task]
+    source: str
+    num_overlapping: int
+    _config: Any = field(default=None, compare=False, repr=False)
+
+    @property
+    def baseline_reward(self) -> float | None:
+        """The reward of the best policy that ignores the question, if the environment knows it."""
+        method = getattr(self.environment, "baseline_reward", None)
+        return cast(float, method(self.tasks)) if callable(method) else None
+
+
+@dataclass(frozen=True)
+class Splits:
+    """held_out: None if the run does not evaluate. notes: what is trained and evaluated on, for the user."""
+
+    held_out: HeldOut | None = None
+    notes: tuple[str, ...] = ()
+    _in_version_1: "Splits | None" = field(default=None, compare=False, repr=False)
+    """For a run folder of version 1, whose `max_tasks` takes the first tasks. None if that is the same."""
+
+
+def load_splits(
+    settings: Mapping[str, Any], document: Document, training: Environment, config: EvaluationConfig
+) -> Splits:
+    """Load the held-out tasks for `training`, which was made from `settings`. Raises UserError."""
+    entry = find_environment(settings, document)
+    path = getattr(entry.config, "data_path", "")
+    notes = split_notes(Path(path)) if path and entry.kind in BUILT_IN else []
+    if getattr(entry.config, "split", "") == "test":
+        notes.append("warning: training on the test split (workload.environment.split)")
+    if not config.is_on:
+        return Splits(None, tuple(notes))
+    try:
+        whole, trained = _load(_with_overrides(settings, document, config), document, training, config)
+    except UserError as error:
+        raise UserError(f"executor.evaluation: {error}") from error
+    total, count = len(whole.tasks), config.max_tasks
+    if not 0 < count < total:
+        return _splits(whole, whole.tasks, trained, notes, "")
+    drawn = sorted(stream(config.seed, "evaluation.tasks").permutation(total)[:count].tolist())
+    sample = _splits(
+        whole, [whole.tasks[i] for i in drawn], trained, notes, f", a random sample of {total:,}"
+    )
+    first = _splits(
+        whole, whole.tasks[:count], trained, notes, f", the first of {total:,} as when this run began"
+    )
+    return replace(sample, _in_version_1=first)
+
+
+def _splits(whole: HeldOut, tasks: Sequence[Task], trained: set[str], notes: list[str], cut: str) -> Splits:
+    """Evaluate on these of the tasks. cut: how they were chosen."""
+    num_overlapping = sum(_prompt_key(task) in trained for task in tasks)
+    notes = [*notes, f"evaluating on {len(tasks):,} tasks of {whole.source}{cut}"]
+    if num_overlapping:
+        notes.append(
+            f"warning: {num_overlapping:,} of {len(tasks):,} evaluation tasks are also training tasks"
+        )
+    return Splits(replace(whole, tasks=tasks, num_overlapping=num_overlapping), tuple(notes))
+
+
+def _load(
+    entry: EnvironmentEntry, document: Document, training: Environment, config: EvaluationConfig
+) -> tuple[HeldOut, set[str]]:
+    """Return all held-out tasks, and the keys of those that are training tasks too."""
+    changes = _held_out_settings(entry, document, config)
+    try:
+        entry = replace(entry, config=replace(entry.config, **changes))
+        environment = entry.make()
+    except ValueError as error:
+        raise UserError(str(error)) from error
+    tasks = list(environment.tasks)
+    trained = set(map(_prompt_key, tasks)).intersection(map(_prompt_key, training.tasks))
+    if "task_seed" in changes:  # Another seed may draw some of the same tasks.
+        tasks = [task for task in tasks if _prompt_key(task) not in trained] or tasks
+    source = changes.get("data_path") or ", ".join([entry.kind, *(f"{k} {v}" for k, v in changes.items())])
+    return HeldOut(environment, tasks, source, 0, entry.config), trained
+
+
+def _held_out_settings(
+    entry: EnvironmentEntry, document: Document, config: EvaluationConfig
+) -> dict[str, Any]:
+    """Return the fields of the environment's config that select held-out tasks."""
+    own = entry.config
+    if config.data_path:
+        if not hasattr(own, "data_path"):
+            raise UserError(
+                f"data_path is {config.data_path}, but {entry.kind} reads no data file; remove it"
+            )
+        path = document.folder_of((*_BLOCK, "data_path")) / config.data_path
+        if entry.kind in BUILT_IN:
+            data_files(path)  # The environment would blame its own key for a missing file.
+            path = held_out_path(path) or path
+        return {"data_path": str(path)}
+    if hasattr(own, "split"):
+        return {"split": config.environment.get("split", "test")}
+    if getattr(own, "data_path", ""):
+        if (found := held_out_path(Path(own.data_path))) is None:
+            raise UserError(
+                f"{own.data_path} is not a folder with a validation or test file; set executor.evaluation.data_path"
+            )
+        return {"data_path": str(found)}
+    if hasattr(own, "task_seed"):
+        return {"task_seed": config.environment.get("task_seed", own.task_seed + 1)}
+    return {}
+
+
+def _with_overrides(
+    settings: Mapping[str, Any], document: Document, config: EvaluationConfig
+) -> EnvironmentEntry:
+    """Apply `config.environment`. Its keys keep their own origins, for error messages and relative paths."""
+    block = (*_BLOCK, "environment")
+    origins = {(*PLACE, key): document.origin((*block, key)) for key in config.environment}
+    return find_environment(
+        _merged(settings, config.environment), replace(document, origins={**document.origins, **origins})
+    )
+
+
+def _merged(base: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    merged = dict(base)
+    for key, value in overrides.items():
+        nested = isinstance(value, dict) and isinstance(base.get(key), dict)
+        merged[key] = _merged(base[key], value) if nested else value
+    return merged
+
+
+def _prompt_key(task: Task) -> str:
+    """A huge text stands for itself, because splitting it would take gigabytes."""
+    return task.text if len(task.text) > most_characters(0) else " ".join(task.text.casefold().split())

@@ -1,0 +1,144 @@
+"""Plays held-out episodes directly on an engine, with the episode logic that training uses."""
+
+import asyncio
+import contextlib
+import uuid
+from collections.abc import Sequence
+from dataclasses import replace
+
+from executor.config import ExecutorConfig
+from executor.engines._http.client import EngineClient
+from executor.engines.errors import EngineError, FeatureMissing, RequestRefused
+from executor.engines.serving import request_for
+from executor.runtime.results.held_out import HeldOut
+from executor.runtime.store.checkpoints import Progress
+from executor.runtime.world._agents import port_type
+from executor.runtime.world._group_rewards import score_groups
+from executor.runtime.world.environment import RealEnvironment
+from executor.system.clock import WallClock
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks._rewards.groups import Schedule
+from executor.tasks.environments._lifetime import OpenEpisodes
+from executor.tasks.episodes import Episode, EpisodeStore
+from libra.core.ids import GroupId, TrajectoryId
+from libra.core.streams import stream
+from libra.errors import UserError
+
+
+class EpisodePlayer:
+    """Episode `i` has the same task and the same seeds in every evaluation, and none of the seeds of training."""
+
+    _schedule = Schedule()
+    _has_own_streams = True
+    """False in a run folder of version 1."""
+
+    def __init__(
+        self,
+        held_out: HeldOut,
+        tokens: ChatTokens,
+        config: ExecutorConfig,
+        max_model_len: int,
+        open_episodes: OpenEpisodes | None = None,
+    ) -> None:
+        self._open_episodes = open_episodes
+        self._slots: asyncio.Semaphore | None = None
+        self._held_out = held_out
+        self._tokens = tokens
+        self._config = config
+        self._max_model_len = max_model_len
+        rules = held_out.environment.turn_rules
+        sampling = config.evaluation.sampling(config.sampling).bounded(rules.max_tokens, rules.stop)
+        self._sampling = replace(sampling, seeded=True)  # evaluations are compared with each other
+        self.num_episodes = len(held_out.tasks) * config.evaluation.n_samples
+
+    def limit(self, max_open: int) -> None:
+        """Keep at most this many episodes open, counting those that are being closed."""
+        self._slots = asyncio.Semaphore(max_open)
+
+    async def play(self, index: int, client: EngineClient) -> Episode:
+        """Play one episode. It is returned unfinished if it fails or its prompt is too long. Raises EngineError."""
+        episode, port = self._new(index)
+        if self._slots is not None and self._open_episodes is not None:
+            await self._slots.acquire()
+            self._open_episodes.when_closed(episode, self._slots.release)
+        try:
+            if reset := port.open(episode):
+                await reset
+            await port.launch(episode)
+            await self._play(episode, port, client)
+        finally:
+            port.close_episode(episode)
+            episode.state = None
+        return episode
+
+    async def _play(self, episode: Episode, port: RealEnvironment, client: EngineClient) -> None:
+        trajectory_id = episode.trajectory_id
+        while not (episode.finished or episode.error) and len(episode.tokens) < self._max_model_len:
+            request = request_for(port.prompt_of(trajectory_id), f"eval-{uuid.uuid4().hex}")
+            result = await client.generate(request, self._config.engines.request_timeout_s)
+            if result.finish_reason in ("abort", "error", "broken"):
+                raise EngineError(f"{client.base_url}: a turn ended with {result.finish_reason}")
+            if self._config.engines.tool_call_parser and (parse := port.parse_request(trajectory_id, result)):
+                with contextlib.suppress(
+                    RequestRefused, FeatureMissing
+                ):  # The call is then read from the text.
+                    result = replace(result, call=await client.parse_call(parse))
+            port.on_turn_end(trajectory_id, episode.turn, result)
+            await port.respond(trajectory_id, episode.turn)
+
+    async def _score_groups(self, episodes: Sequence[Episode], version: int) -> None:
+        """Give those of an evaluation's episodes that await their group's reward that reward, or an error."""
+        groups: dict[int, list[Episode]] = {}
+        for episode in sorted(episodes, key=lambda each: each.trajectory_id):
+            if episode.awaited:
+                groups.setdefault(episode.group_id, []).append(episode)
+        if groups:
+            await score_groups(list(groups.values()), self._schedule.state_at(version))
+
+    def check_prompts(self) -> None:
+        """Raise UserError if no prompt leaves room for an answer."""
+        if all(map(self._is_too_long, range(self.num_episodes))):
+            raise UserError(
+                f"executor.evaluation: no prompt of {self._held_out.source} fits into {self._max_model_len} tokens; "
+                "raise heterogeneous_rollout.max_model_len"
+            )
+
+    def _is_too_long(self, index: int) -> bool:
+        """The prompt of an asynchronous `reset` is not known yet, so it counts as fitting."""
+        episode, port = self._new(index)
+        if reset := port.open(episode):
+            reset.cancel()
+        port.close_episode(episode)
+        return len(episode.tokens) >= self._max_model_len
+
+    def _new(self, index: int) -> tuple[Episode, RealEnvironment]:
+        """Each episode has its own store and its events are discarded, so it cannot reach controller or trainer."""
+        seed = self._config.evaluation.seed
+        if self._has_own_streams:
+            seed = int(stream(seed, "evaluation").integers(2**63))
+        store = EpisodeStore(
+            self._sampling,
+            max_model_len=self._max_model_len,
+            seed=seed,
+            stop_token_ids=self._tokens.stop_token_ids,
+        )
+        port = port_type(self._held_out.environment)(
+            self._held_out.environment,
+            self._tokens,
+            store,
+            Progress(),
+            lambda event: None,
+            lambda work, name: asyncio.create_task(work, name=name),
+            WallClock(),
+            seed=seed,
+            tool_timeout_s=self._config.tool_timeout_s,
+            score_timeout_s=self._config.score_timeout_s,
+            open_episodes=self._open_episodes,
+            step_timeout_s=self._config.step_timeout_s,
+            limit_reward=self._config.limit_reward,
+        )
+        port._groups, port._shares_problems = None, self._has_own_streams
+        task, sample = divmod(index, self._config.evaluation.n_samples)
+        episode = Episode(TrajectoryId(index), GroupId(task), sample, self._held_out.tasks[task])
+        store.add(episode)
+        return episode, port

@@ -1,0 +1,208 @@
+"""Records the results of evaluations and train steps, and sums them up when the run ends."""
+
+import json
+import logging
+import math
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from statistics import fmean, stdev
+from typing import Any
+
+from executor.config import ExecutorConfig
+from executor.runtime.results._final_check import keep_samples
+from executor.runtime.results.dashboards import Dashboard
+from executor.runtime.results.held_out import HeldOut
+from executor.runtime.results.samples import SampleWriter
+from executor.runtime.world._shown import count_trained, prompts_by_group
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks.episodes import Episode, _mean_parts, truncated_fraction
+from libra import atomic
+from libra.config.resolve import hash_tree
+from libra.record.derived._agent_calls import describe_agent_calls
+from libra.record.derived._evaluations import OTHER_CURVES, curve_of, last_curve
+from libra.record.derived._left_out import left_out_of
+from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
+
+
+class RunLog:
+    """Results of steps after `start_version` are discarded, because a resumed run repeats those steps.
+
+    curve: of this attempt's evaluations. Only those of one curve share their tasks and settings, and are compared.
+    """
+
+    def __init__(
+        self,
+        root: Path,
+        config: ExecutorConfig,
+        start_version: int,
+        tokens: ChatTokens,
+        dashboards: Sequence[Dashboard],
+        curve: int = 0,
+    ) -> None:
+        self._curve = curve
+        self._has_warned_of_prompts = False
+        self._root = root
+        self._config = config
+        self._evaluations = [row for row in read_curve(root / EVAL_FILE) if row["version"] <= start_version]
+        if (root / EVAL_FILE).exists():
+            self._write_evaluations()
+        self._samples = SampleWriter(root / "samples", tokens, config.logging, start_version)
+        self._dashboards = dashboards
+        self._seen: dict[str, dict[str, int]] = {"dropped": {}, "limits": {}}
+        for row in read_curve(root / STEPS_FILE):
+            self.add_step(row)
+        for row in self._evaluations:
+            self._plot_evaluation(row)
+
+    @property
+    def last_evaluated(self) -> int | None:
+        """The newest version that has an evaluation; None if a new curve begins, which needs a first point."""
+        last = self._evaluations[-1] if self._evaluations else None
+        return last["version"] if last and curve_of(last) == self._curve else None
+
+    def add_step(self, row: Mapping[str, Any]) -> None:
+        """Send a row of `steps.jsonl` to the dashboards."""
+        self._plot("train", row)
+        self._plot("trainer", {**row.get("figures", {}), "version": row["version"]})
+        if row.get("agent_calls"):
+            self._plot("agent_calls", {**row["agent_calls"], "version": row["version"]})
+        for name, seen in self._seen.items():
+            if name in row:
+                seen |= dict.fromkeys(row[name], 0)
+                self._plot(name, {**seen, **row[name], "version": row["version"]})
+
+    def add_batch(self, version: int, episodes: Sequence[Episode]) -> None:
+        """Dump samples of the episodes that a step trained on, and keep some for the check of the final model."""
+        keep_samples(self._root, episodes)
+        self._samples.write("train", version, episodes)
+
+    def add_evaluation(
+        self, held_out: HeldOut, version: int, episodes: Sequence[Episode], duration_s: float
+    ) -> str:
+        """Record an evaluation and return a line for the terminal."""
+        finished = [episode for episode in episodes if episode.finished]
+        by_task: defaultdict[int, list[float]] = defaultdict(list)
+        for episode in finished:
+            by_task[episode.group_id].append(episode.reward)
+        means = [fmean(rewards) for rewards in by_task.values()]
+        shown = prompts_by_group(finished)
+        row: dict[str, Any] = {
+            "version": version,
+            "curve": self._curve,
+            "reward_mean": fmean(means),
+            "reward_stderr": stdev(means) / len(means) ** 0.5 if len(means) > 1 else 0.0,
+            "output_tokens_mean": fmean(episode.num_generated for episode in finished),
+            "turns_mean": fmean(len(episode.finish_reasons) for episode in finished),
+            "truncated_fraction": truncated_fraction(finished),
+            "num_tasks": len(means),
+            "num_too_long": len(
+                {each.group_id for each in episodes if not (each.finished or each.error)} - set(by_task)
+            ),
+            "num_failed": sum(bool(episode.error) for episode in episodes),
+            "num_at_limit": sum(bool(episode.limit) for episode in finished),
+            "num_overlapping": self._overlap(held_out, shown, version),
+            "n_samples": self._config.evaluation.n_samples,
+            "temperature": self._config.evaluation.temperature,
+            "source": held_out.source,
+            "duration_s": duration_s,
+        }
+        if parts := _mean_parts(finished):
+            row["reward_parts"] = parts
+        if (baseline := held_out.baseline_reward) is not None:
+            row["baseline_reward"] = baseline
+        if len(finished) == len(episodes):
+            row["prompts_digest"] = hash_tree([sorted(shown[task]) for task in sorted(shown)])[:16]
+            self._check_prompts(row)
+        self._samples.write("eval", version, finished)
+        self._plot_evaluation(row)
+        self._evaluations.append(row)
+        self._write_evaluations()
+        skipped = f" ({row['num_too_long']:,} more are too long)" if row["num_too_long"] else ""
+        skipped += f" ({row['num_failed']:,} episodes failed)" if row["num_failed"] else ""
+        skipped += f" ({row['num_at_limit']:,} episodes got limit_reward)" if row["num_at_limit"] else ""
+        skipped += f" ({row['num_overlapping']:,} were trained on)" if row["num_overlapping"] else ""
+        return (
+            f"evaluation of step {version}: reward {row['reward_mean']:.3f} +/- {row['reward_stderr']:.3f} on "
+            f"{len(means):,} tasks{skipped} | {row['output_tokens_mean']:.1f} tokens | "
+            f"{row['truncated_fraction']:.0%} truncated | {duration_s:.1f} s"
+        )
+
+    def _overlap(self, held_out: HeldOut, shown: Mapping[int, set[str]], version: int) -> int:
+        """The steps of earlier releases did not record their prompts, so the tasks' texts stand in for them."""
+        steps = read_curve(self._root / STEPS_FILE)
+        by_text = 0 if all("prompt_digests" in row for row in steps) else held_out.num_overlapping
+        return max(by_text, count_trained(shown, steps, version))
+
+    def _check_prompts(self, row: Mapping[str, Any]) -> None:
+        earlier = [
+            each for each in self._evaluations if curve_of(each) == self._curve and "prompts_digest" in each
+        ]
+        if (
+            earlier
+            and earlier[-1]["prompts_digest"] != row["prompts_digest"]
+            and not self._has_warned_of_prompts
+        ):
+            self._has_warned_of_prompts = True
+            logging.getLogger(__name__).warning(
+                "warning: the evaluations of steps %d and %d showed different first prompts, so they may not be "
+                "comparable; let the prompt depend only on the task, and on the rng of reset",
+                earlier[-1]["version"],
+                row["version"],
+            )
+
+    def summary(self) -> list[str]:
+        """Return the closing lines, which cover all attempts of the run."""
+        lines: list[str] = []
+        if len(self._evaluations) > 1:
+            curve = last_curve(self._evaluations)
+            ends = curve[:1] + curve[1:][-1:]
+            rewards = ", ".join(
+                f"{row['reward_mean']:.3f} at step {row['version']}"
+                + (f" ({left_out} left out)" if (left_out := left_out_of(row)) else "")
+                for row in ends
+            )
+            rewards += OTHER_CURVES if len(curve) < len(self._evaluations) else ""
+            lines.append(f"evaluation reward: {rewards} ({self._root / EVAL_FILE})")
+            if (baseline := ends[-1].get("baseline_reward")) is not None:
+                lines.append(
+                    f"baseline: the best policy that ignores the question earns {baseline:.3f}; the model is "
+                    f"{ends[-1]['reward_mean'] - baseline:+.3f} from that"
+                )
+        rows = read_curve(self._root / STEPS_FILE)
+        if calls := describe_agent_calls(rows):
+            lines.append(f"agents: {calls}")
+        steps = [row.get("figures", {}) for row in rows]
+        if steps and not any(map(_changed_weights, steps)):
+            if self._config.trainer.optimizer.lr == 0:
+                why = "the learning rate is 0"
+            elif any(step.get("num_tokens") for step in steps):
+                why = f"see grad_norm and lr in {self._root / STEPS_FILE}"
+            else:
+                why = "within every group all rewards were equal"
+            lines.append(f"warning: no step changed a weight: {why}")
+        return lines
+
+    def _plot_evaluation(self, row: Mapping[str, Any]) -> None:
+        self._plot(f"eval_{curve_of(row)}" if curve_of(row) else "eval", row)
+
+    def _plot(self, section: str, row: Mapping[str, Any]) -> None:
+        parts = {f"reward/{name}": value for name, value in row.get("reward_parts", {}).items()}
+        parts |= {f"logged/{name}": value for name, value in (row.get("logged") or {}).items()}
+        metrics = {
+            f"{section}/{name}": float(value)
+            for name, value in {**row, **parts}.items()
+            if name not in ("version", "curve") and isinstance(value, int | float) and math.isfinite(value)
+        }
+        for dashboard in self._dashboards:
+            dashboard.log(row["version"], metrics)
+
+    def _write_evaluations(self) -> None:
+        path = self._root / EVAL_FILE
+        partial = path.with_suffix(".partial")
+        atomic.write_file(path, "".join(json.dumps(row) + "\n" for row in self._evaluations), partial=partial)
+
+
+def _changed_weights(metrics: Mapping[str, Any]) -> bool:
+    """Rows of the first release have no `updated`."""
+    return bool(metrics.get("updated", metrics.get("num_tokens")))

@@ -1,0 +1,346 @@
+"""Shares replica load between routers in several processes, through files in one directory.
+
+    rank_<R>.json    what the process of rank R has on each replica; nobody else writes it
+    rank_<R>.lock    held while that process lives
+
+Files are replaced atomically by a separate thread, so no decision waits for I/O. A second process of the same rank is
+rejected. A peer's load expires when its file has not changed for the time to live, or the file server hangs that
+long. An unreadable file is reported once and left in place, and its previous content holds until it expires.
+
+Expiry uses the reader's monotonic clock. Only a file seen for the first time is judged by its mtime, against that of
+our own file. A jump of the server's clock can therefore hide a peer for one heartbeat or keep a dead one for one time
+to live. `updated_s` is informational.
+"""
+
+import asyncio
+import json
+import os
+import re
+import secrets
+import socket
+import stat
+import threading
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, TypeAlias, cast
+
+from executor.runtime.store.run_folder import RunFolder
+from executor.system.clock import SystemClock
+from libra import atomic
+from libra.config.resolve import Resolved
+from libra.config.router_files import SharedLoadSettings, shared_load_settings
+from libra.core import events as ev
+from libra.core.ids import ReplicaId
+from libra.core.views import ClusterView
+from libra.errors import UserError
+from libra.locks import take_lock
+from libra.ports import Emit
+
+VERSION: Final = 1
+_NAME: Final = re.compile(r"rank_(0|[1-9][0-9]*)\.json")
+MAX_BYTES: Final = 1_000_000
+"""Of a file: room for ten thousand replicas."""
+MAX_COUNT: Final = 100_000
+"""Of one process on one replica. An engine runs some hundreds at a time; an index of loads has a level for each."""
+_CLOSE_S: Final = 2.0
+"""How long the end of a run waits for a file server that does not answer; then the file is left to expire."""
+
+Counts: TypeAlias = dict[ReplicaId, tuple[int, int]]
+"""Resident trajectories and turns in flight by replica; a replica without either is not in it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Told:
+    """What a file says. `beat` rises with each writing of the same `writer`, one life of one process."""
+
+    writer: str
+    beat: int
+    counts: Counts
+
+
+@dataclass(slots=True)
+class _Seen:
+    told: Told
+    since_s: float
+
+
+@dataclass(frozen=True, slots=True)
+class Reading:
+    """peers: sums over the others that live, None where they were not asked. news: lines for a person."""
+
+    peers: Counts | None
+    news: tuple[str, ...]
+
+
+class UnusableError(Exception):
+    """What is wrong with a file."""
+
+
+class LoadFiles:
+    """This process's file and its sight of the others'. For any thread; one operation at a time."""
+
+    def __init__(self, folder: Path, rank: int, *, ttl_s: float, clock: SystemClock) -> None:
+        self.ttl_s = ttl_s
+        self._folder, self._rank, self._clock = folder, rank, clock
+        self._path = folder / f"rank_{rank}.json"
+        self._partial = folder / f"rank_{rank}.json.partial"
+        self._host = socket.gethostname()
+        self._writer = f"{self._host}-{os.getpid()}-{secrets.token_hex(4)}"
+        self._beat = 0
+        self._written_ns = 0
+        self._seen: dict[str, _Seen] = {}
+        self._said: dict[str, str] = {}
+        self._lock = threading.Lock()
+        self._closed = False
+        self.num_unusable = 0
+
+    def exchange(self, counts: Counts, *, read: bool) -> Reading:
+        """Write the own load and, if asked to, read the others'. A failing disk is news, no error."""
+        with self._lock:
+            news: list[str] = []
+            if self._closed:
+                return Reading(None, ())
+            try:
+                self._write(counts)
+                self._said.pop("", None)
+            except OSError as error:
+                self._say_once("", f"{self._path}: cannot be written ({error.strerror}); tried again", news)
+            peers = self._read(news) if read else None
+            return Reading(peers, tuple(news))
+
+    def close(self) -> None:
+        """Take the file away; nothing is written any more. Harmless a second time."""
+        free = self._lock.acquire(timeout=_CLOSE_S)
+        self._closed = True
+        if free:
+            self.remove()
+            self._lock.release()
+
+    def remove(self) -> None:
+        """Remove what this rank has written, also in an earlier life."""
+        for path in (self._path, self._partial):
+            with suppress(OSError):
+                path.unlink()
+
+    def _write(self, counts: Counts) -> None:
+        self._beat += 1
+        told = {
+            "version": VERSION,
+            "writer": self._writer,
+            "rank": self._rank,
+            "pid": os.getpid(),
+            "host": self._host,
+            "updated_s": self._clock.unix_s(),
+            "beat": self._beat,
+            "counts": {str(replica_id): list(pair) for replica_id, pair in sorted(counts.items())},
+        }
+        atomic.write_file(self._path, json.dumps(told), partial=self._partial)
+        self._written_ns = self._path.stat().st_mtime_ns
+
+    def _read(self, news: list[str]) -> Counts:
+        now_s = self._clock.monotonic_s()
+        try:
+            names = sorted(entry for entry in os.listdir(self._folder) if _NAME.fullmatch(entry))
+            self._seen = {name: seen for name, seen in self._seen.items() if name in names}
+            self._said.pop("/", None)
+        except OSError as error:
+            self._say_once("/", f"{self._folder}: cannot be read ({error.strerror}); tried again", news)
+            names = []
+        for name in names:
+            if name != self._path.name:
+                self._look_at(name, now_s, news)
+        resident: Counter[ReplicaId] = Counter()
+        turns: Counter[ReplicaId] = Counter()
+        for seen in self._seen.values():
+            if now_s - seen.since_s < self.ttl_s:
+                for replica_id, (num_resident, num_turns) in seen.told.counts.items():
+                    resident[replica_id] += num_resident
+                    turns[replica_id] += num_turns
+        return {replica_id: (resident[replica_id], turns[replica_id]) for replica_id in sorted(resident)}
+
+    def _look_at(self, name: str, now_s: float, news: list[str]) -> None:
+        try:
+            content, mtime_ns = _content(self._folder / name)
+            told = parse(content, int(name.removeprefix("rank_").removesuffix(".json")))
+        except FileNotFoundError:  # its writer has just ended
+            self._seen.pop(name, None)
+            return
+        except (OSError, UnusableError) as error:
+            why = str(error.strerror if isinstance(error, OSError) else error)
+            self._say_once(name, f"{self._folder / name}: {why}; its load is not counted", news)
+            return
+        self._said.pop(name, None)
+        seen = self._seen.get(name)
+        if seen is None:
+            age_s = max(0.0, (self._written_ns - mtime_ns) / 1e9)
+            self._seen[name] = _Seen(told, now_s - age_s)
+        elif (told.writer, told.beat) != (seen.told.writer, seen.told.beat):
+            self._seen[name] = _Seen(told, now_s)
+
+    def _say_once(self, about: str, line: str, news: list[str]) -> None:
+        if self._said.get(about) != line:
+            self._said[about] = line
+            news.append(line)
+            self.num_unusable += bool(_NAME.fullmatch(about))
+
+
+def parse(content: bytes, rank: int) -> Told:
+    """A file of the process of this rank. Raises UnusableError."""
+    try:
+        fields: Any = json.loads(content)
+    except (ValueError, RecursionError) as error:
+        raise UnusableError("is damaged (no JSON)") from error
+    if not isinstance(fields, dict):
+        raise UnusableError("is damaged (no mapping)")
+    told = cast("dict[str, Any]", fields)
+    if told.get("version") != VERSION:
+        raise UnusableError(f"has version {told.get('version')!r:.20}, this program reads {VERSION}")
+    writer, beat, counts = told.get("writer"), told.get("beat"), told.get("counts")
+    if told.get("rank") != rank or not isinstance(writer, str) or not isinstance(beat, int):
+        raise UnusableError("is damaged (rank, writer or beat)")
+    if not isinstance(counts, dict):
+        raise UnusableError("is damaged (counts)")
+    return Told(writer, beat, dict(_pairs(cast("dict[str, Any]", counts))))
+
+
+def _pairs(counts: Mapping[str, Any]) -> Iterator[tuple[ReplicaId, tuple[int, int]]]:
+    for name, pair in counts.items():
+        numbers = cast("list[Any]", pair) if isinstance(pair, list) else []
+        if not re.fullmatch(r"[0-9]{1,9}", name) or len(numbers) != 2:
+            raise UnusableError("is damaged (counts)")
+        if not all(type(number) is int and 0 <= number <= MAX_COUNT for number in numbers):
+            raise UnusableError(f"is damaged (replica {name} has {numbers!r:.40})")
+        yield ReplicaId(int(name)), (numbers[0], numbers[1])
+
+
+_NO_FILE: Final = "is damaged (no file, or too long)"
+
+
+def _without_waiting(path: str, flags: int) -> int:
+    """Opener for `open`. It refuses directories itself, since `open` would leave their descriptor behind."""
+    descriptor = os.open(path, flags | os.O_NONBLOCK)
+    if stat.S_ISREG(os.fstat(descriptor).st_mode):
+        return descriptor
+    os.close(descriptor)
+    raise UnusableError(_NO_FILE)
+
+
+def _content(path: Path) -> tuple[bytes, int]:
+    """And mtime in ns, of the same file. Never waits for a writer, as a pipe of that name would have it."""
+    with open(path, "rb", opener=_without_waiting) as file:
+        known = os.fstat(file.fileno())
+        if known.st_size > MAX_BYTES:
+            raise UnusableError(_NO_FILE)
+        return file.read(MAX_BYTES), known.st_mtime_ns
+
+
+@contextmanager
+def open_load_files(folder: Path, rank: int, ttl_s: float) -> Iterator[LoadFiles]:
+    """The place of a process among those that share their load. Raises UserError."""
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        lock = take_lock(folder / f"rank_{rank}.lock")
+    except OSError as error:
+        raise UserError(
+            f"{folder}: cannot be written ({error.strerror}); give another cmlfq_shared_load_dir"
+        ) from error
+    if lock is None:
+        raise UserError(
+            f"{folder}: another process reports the load of rank {rank} there; give each its own executor.rank"
+        )
+    files = LoadFiles(folder, rank, ttl_s=ttl_s, clock=SystemClock())
+    try:
+        files.remove()
+        yield files
+    finally:
+        files.close()
+        with suppress(OSError):
+            (folder / f"rank_{rank}.lock").unlink()
+        lock.let_go()
+
+
+LOOK_S: Final = 1.0
+"""Between two looks at the own load; one that has changed is written, so at most one writing a second."""
+
+Aside: TypeAlias = Callable[[Callable[[], Reading]], Awaitable[Reading]]
+"""Runs a function where it keeps nobody waiting, such as `asyncio.to_thread`."""
+
+
+class SharedLoad:
+    """The task that exchanges load with other routers. Memory: counts by replica."""
+
+    def __init__(
+        self,
+        files: LoadFiles,
+        view: ClusterView,
+        emit: Emit,
+        say: Callable[[str], None],
+        *,
+        heartbeat_s: float,
+        aside: Aside = asyncio.to_thread,
+    ) -> None:
+        self._files, self._view, self._emit, self._say = files, view, emit, say
+        self._heartbeat_s, self._aside = heartbeat_s, aside
+        self._told: Counts = {}
+
+    async def run(self) -> None:
+        """Until it is cancelled: write and read at each heartbeat, and write when the own load has changed."""
+        now_s = asyncio.get_running_loop().time
+        due_s = now_s()
+        written: Counts | None = None
+        while True:
+            counts, beat = self._counts(), now_s() >= due_s
+            if beat:
+                due_s = now_s() + self._heartbeat_s
+            if beat or counts != written:
+                await self._exchange(counts, beat)
+                written = counts
+            await asyncio.sleep(LOOK_S)
+
+    def _counts(self) -> Counts:
+        return {
+            replica.replica_id: (replica.num_resident, replica.num_turns)
+            for replica in self._view.replicas.values()
+            if replica.num_resident or replica.num_turns
+        }
+
+    async def _exchange(self, counts: Counts, read: bool) -> None:
+        work = asyncio.ensure_future(self._aside(lambda: self._files.exchange(counts, read=read)))
+        done, _ = await asyncio.wait({work}, timeout=self._files.ttl_s)
+        if not done:
+            self._say("the directory of shared loads does not answer; other routers' loads are not counted")
+            self._tell({})
+        reading = await work
+        for line in reading.news:
+            self._say(line)
+        if reading.peers is not None:
+            self._tell(reading.peers)
+
+    def _tell(self, peers: Counts) -> None:
+        if peers != self._told:
+            self._told = peers
+            pairs = peers.values()
+            self._emit(
+                ev.PeerLoadsSampled(
+                    tuple(peers), tuple(pair[0] for pair in pairs), tuple(p[1] for p in pairs)
+                )
+            )
+
+
+def settings_of(resolved: Resolved) -> SharedLoadSettings | None:
+    """Of the router that was chosen; None where it shares nothing. Raises UserError."""
+    return shared_load_settings(resolved.policies["routing"].config)
+
+
+@contextmanager
+def load_files_of(resolved: Resolved, folder: RunFolder, rank: int) -> Iterator[LoadFiles | None]:
+    """This process's place in the directory that its router names; None where it names none. Raises UserError."""
+    settings = settings_of(resolved)
+    if settings is None:
+        yield None
+        return
+    with open_load_files(settings.folder(folder.logs), rank, settings.ttl_s) as files:
+        yield files

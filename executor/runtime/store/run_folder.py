@@ -1,0 +1,476 @@
+"""The folder of a real run, across all its attempts.
+
+    run.json            what is run: configuration, its hash, hashes of the sources, warnings; whether it is done
+    attempts/001/       the record of the first attempt, a run directory as the simulator writes them
+    checkpoints/        `executor.runtime.store.checkpoints`
+    weights/v000012/    published weights (weight_sync.mode disk)
+    logs/               one file per engine and trainer rank
+    evidence/           what a router that learns has seen, over all attempts (`libra.record.evidence`)
+    final/              the trained model as a Hugging Face folder
+    eval.jsonl          held-out evaluations; samples/, tensorboard/ and wandb/ hold the other logs
+    status.json, stop   `executor.runtime.store.run_state`
+    plans.json          `executor.runtime.store.plan_file`
+    steps.jsonl         a line per train step: prompts, reward, loss, times; the steps that led to the weights of now
+
+One driver uses a folder at a time, and files that Libra did not write are never touched. Only the same experiment may
+resume a run. Its `identity` includes whatever affects learning, and excludes addresses, time limits, save intervals
+and the number of steps. `executor.runtime._changes` compares the files' contents, and announces the permitted changes
+that alter what a figure means.
+"""
+
+import copy
+import json
+import math
+import os
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import Any, Final
+
+from executor.config import resolve_for_executor
+from executor.runtime.store.checkpoints import Checkpoints, Progress, read_progress, version_reached
+from executor.runtime.store.journal import recover
+from libra import atomic
+from libra.attempts import ATTEMPTS, RUN_FILE, STATE_FILE
+from libra.attempts import LOCK_FILE as LOCK_FILE  # released under this module
+from libra.config.document import Document
+from libra.config.job.trainer_spec import ALIASES
+from libra.config.router_files import EVIDENCE_FOLDER
+from libra.core.ids import EndReason
+from libra.errors import UserError
+from libra.host import WORLD_PACKAGES, code_hash
+from libra.locks import HeldLock, take_lock
+from libra.record.manifest import config_sha256
+from libra.record.own_files import remove, report_files
+from libra.record.versions import VERSION_KEY, stored_version
+
+_OPERATIONAL: Final = (
+    ("total_steps",),
+    ("slurm",),
+    ("start_ahead",),
+    ("workload", "simulated"),
+    ("workload", "environment", "sandbox", "max_concurrent"),
+    *(("workload", "environment", "searxng", key) for key in ("max_requests_per_s", "outage_limit_s")),
+    *(("workload", "environment", f"reward_{key}") for key in ("on_error", "timeout_s", "concurrency")),
+    *(("workload", "environment", key) for key in ("timeout_s", "max_body_bytes", "interpreter_path")),
+    *(("workload", "environment", key) for key in ("anthropic_variables", "all_nodes")),
+    *(("executor", key) for key in ("evaluation", "logging", "limit_reward")),
+    # What is changed to get a failed run going again: patience, and memory traded for time.
+    *(("executor", "weight_sync", key) for key in ("deadline_s", "keep_versions")),
+    *(("policies", "recovery", key) for key in ("max_restarts", "restart_delay_s")),
+    *(("policies", "recovery", key) for key in ("max_failure_rate", "failure_window")),
+    ("policies", "training", "max_filtered_groups"),
+    ("global_resource_planner", "runtime_dynamic_reconfiguration_enabled"),
+    ("global_resource_planner", "correct_by_measured_steps"),
+    # A checkpoint loads under any layout. What in `trainer` affects learning is stored under `executor` too.
+    ("trainer",),
+    *(tuple(alias.split(".")) for alias in ALIASES),
+    *(("executor", "trainer", key) for key in ("micro_batch_size", "max_seq_length_tokens", "seed")),
+    ("cost", "sync", "mode"),
+    ("cost", "rollout", "kv_cache_bytes"),
+    ("cost", "rollout", "api_server_per_token_s"),
+    ("cost", "train", "recompute_logprobs"),
+    ("cost", "train", "skip_equal_rewards"),
+    ("executor", "trainer", "grpo", "max_empty_batches"),
+    ("executor", "trainer", "optimizer", "lr_decay_steps"),
+    ("heterogeneous_rollout", "gpu_memory_utilization"),
+    *(("heterogeneous_rollout", "engine", key) for key in ("speculation", "max_num_seqs")),
+    *(("heterogeneous_rollout", "engine", key) for key in ("quantization", "kv_cache_dtype")),
+    ("cost", "rollout", "verification_s"),
+    *(("executor", key) for key in ("trainer_python", "max_trainer_restarts", "heartbeat_timeout_s")),
+    *(("executor", f"{key}_timeout_s") for key in ("hang", "trainer", "collective", "score")),
+    *(
+        ("executor", key)
+        for key in ("max_run_s", "metrics_period_s", "debug", "tool_timeout_s", "checkpoint", "rank")
+    ),
+    *(
+        ("executor", "engines", key)
+        for key in (
+            "ports",
+            "host",
+            "python",
+            "api_key_variable",
+            "startup_timeout_s",
+            "health_period_s",
+            "request_timeout_s",
+            "stop_grace_s",
+            "lost_after_failures",
+            "omp_threads",
+            "sleeping_gib",
+            "transport",
+            "endpoints",
+        )
+    ),
+    *(
+        ("heterogeneous_rollout", "scheduling", f"cmlfq_shared_load_{key}")
+        for key in ("dir", "ttl_s", "heartbeat_s")
+    ),
+)
+_BEYOND_THE_RUN: Final = (("sync_interval",), ("max_head_offpolicyness",))
+"""Without weight sync these follow from `total_steps` (`libra.config.resolve`)."""
+
+
+def identity(config: Mapping[str, Any]) -> dict[str, Any]:
+    """The resolved configuration without what may change while a run is continued."""
+    kept = copy.deepcopy(dict(config))
+    sync = _at(kept, ("executor", "weight_sync"))
+    syncs = not (isinstance(sync, dict) and sync.get("mode") == "none")
+    for path in _OPERATIONAL if syncs else (*_OPERATIONAL, *_BEYOND_THE_RUN):
+        holder = _at(kept, path[:-1])
+        if isinstance(holder, dict):
+            holder.pop(path[-1], None)
+    if _at(config, ("trainer", "fsdp")) and not _at(config, ("global_resource_planner", "enabled")):
+        kept.pop("train_gpus", None)  # With a planner, the stored plan in force decides that.
+    environment = _at(kept, ("workload", "environment"))
+    for block in ("sandbox", "searxng"):  # stored as written, so an empty block must equal an absent one
+        if _at(environment, (block,)) == {}:
+            del environment[block]
+    return kept
+
+
+def with_new_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Resolve a stored configuration again, so that keys added since it was written have their defaults.
+
+    One that no longer resolves, for example because a file that it names is gone, is returned as it was stored.
+    """
+    try:
+        return resolve_for_executor(Document(copy.deepcopy(dict(stored)))).tree()
+    except UserError:
+        return dict(stored)
+
+
+def stored_config(root: Path) -> dict[str, Any] | None:
+    """The configuration of the run in this folder; None if there is no run. Raises UserError for a damaged one."""
+    known = _refuse_foreign(root) if (root / RUN_FILE).exists() else None
+    return None if known is None else known["config"]
+
+
+def first_difference(known: Any, wanted: Any, place: str = "") -> str:
+    """Path and both values of the first value that differs. Keys that `known` lacks are named last."""
+    found = min(
+        _differences(known, wanted, place), key=lambda each: each[1] is None, default=(place, known, wanted)
+    )
+    return "{} was {!r}, is {!r}".format(*found)
+
+
+def _differences(known: Any, wanted: Any, place: str) -> Iterator[tuple[str, Any, Any]]:
+    if isinstance(known, dict) and isinstance(wanted, dict):
+        for key in wanted | known:
+            yield from _differences(known.get(key), wanted.get(key), f"{place}.{key}" if place else str(key))
+    elif known != wanted:
+        yield place, known, wanted
+
+
+def _at(tree: Any, path: tuple[str, ...]) -> Any:
+    for key in path:
+        tree = tree.get(key) if isinstance(tree, dict) else None
+    return tree
+
+
+RUN_VERSION = 2
+"""The format of `run.json`, of `steps.jsonl` and of the folder's layout. A run keeps the version that it began with.
+
+In version 1, each trajectory has a random stream, evaluation shares those, and `max_tasks` takes the first tasks.
+"""
+SOURCES = WORLD_PACKAGES["executor"]
+PLANS_FILE = "plans.json"
+STOP_FILE = "stop"
+CHECKPOINTS = "checkpoints"
+_HUB_CACHE = "hub-cache"
+_START_MODEL = "start-model"
+_REJECTED = "final-rejected"
+_DONE = (EndReason.STEPS_DONE, EndReason.COMPLETED)
+_FOLDERS = (ATTEMPTS, CHECKPOINTS, "weights", "logs", EVIDENCE_FOLDER, _HUB_CACHE, _START_MODEL, _REJECTED)
+_OUTPUTS = ("final", ".final.partial", "samples", "tensorboard", "wandb", "eval.jsonl", "eval.partial")
+_FILES = ("steps.jsonl", "steps.partial", STATE_FILE, STOP_FILE, PLANS_FILE)
+_FRESH = "--fresh, which deletes this run and its checkpoints"
+
+
+_FINISHED = ": this run is finished"
+"""Follows the folder's name in `RunFinished`. A semicolon follows it only for the very same job."""
+
+
+class RunFinished(UserError):
+    """The run in a folder has no steps left."""
+
+
+class RunFolder:
+    """Make it with `open`. `progress`: where the run goes on; `checkpoint`: the folder it goes on from, if any.
+
+    `warnings` lists every announced change since the run began, one line each.
+    """
+
+    def __init__(self, root: Path, lock: HeldLock) -> None:
+        self.root = root
+        self.logs = root / "logs"
+        self.weights = root / "weights"
+        self.steps = root / "steps.jsonl"
+        self.progress = Progress()
+        self.checkpoint: Path | None = None
+        self.warnings: list[str] = []
+        self._lock = lock
+        self._is_version_1 = False
+        self._curve = 0
+
+    @classmethod
+    def open(
+        cls, root: Path, config: Mapping[str, Any], policies: Mapping[str, str], *, fresh: bool
+    ) -> "RunFolder":
+        """A new folder, or the one of an unfinished run of the same experiment. Raises UserError.
+
+        fresh: remove what is there first, if it is a run and nobody is at work on it. The configuration of a run
+        that goes on is stored anew: what is no part of its identity may have changed.
+        """
+        folder = cls._locked(root)
+        try:
+            known, code = _refuse_foreign(root), code_hash(SOURCES)
+            if known is not None and fresh:
+                folder._clear()
+            elif known is not None:
+                folder._check_identity(known, config)
+                folder.warnings = [*known.get("warnings", ()), *folder._code_changes(known, policies, code)]
+                folder._is_version_1 = stored_version(known, root / RUN_FILE, newest=RUN_VERSION) == 1
+            write_json(
+                root / RUN_FILE,
+                {
+                    VERSION_KEY: 1 if folder._is_version_1 else RUN_VERSION,
+                    "done": False,
+                    "config_sha256": config_sha256(config),
+                    "policies": dict(policies),
+                    "code_hash": code,
+                    "warnings": folder.warnings,
+                    **_remembered({} if known is None or fresh else known, folder._is_version_1),
+                    "config": dict(config),
+                },
+            )
+        except (UserError, OSError):
+            folder.close()
+            raise
+        return folder
+
+    @classmethod
+    def check(
+        cls, root: Path, config: Mapping[str, Any], policies: Mapping[str, str], *, fresh: bool
+    ) -> None:
+        """Raise the UserError that `open` would for what is there, and change nothing."""
+        if (known := _refuse_foreign(root)) is not None:
+            with closing(cls._locked(root)) as folder:
+                if not fresh:
+                    folder._check_identity(known, config)
+
+    @classmethod
+    def _locked(cls, root: Path) -> "RunFolder":
+        try:
+            _refuse_foreign(root)  # before anything is written there
+            root.mkdir(parents=True, exist_ok=True)
+            lock = take_lock(root / LOCK_FILE)
+        except OSError as error:
+            raise UserError(f"{root}: cannot be made ({error.strerror}); give a writable --out") from error
+        if lock is None:
+            raise UserError(
+                f"{root}: another executor is using this folder; wait for it, or give another --out"
+            )
+        return cls(root, lock)
+
+    def _clear(self) -> None:
+        """Remove the run, and nothing else. `run.json` stays, so that what an interrupted removal leaves is a run."""
+        for path in _own_entries(self.root):
+            if path.is_dir() and not path.is_symlink():
+                shutil.rmtree(path)
+            else:
+                path.unlink(missing_ok=True)
+        remove(report_files(self.root), self.root)
+
+    def _code_changes(self, known: Mapping[str, Any], policies: Mapping[str, str], code: str) -> list[str]:
+        """A warning if the run resumes with other code than it last ran with."""
+        before = known.get("policies", {})
+        changed = [f"the {role} policy" for role, digest in policies.items() if before.get(role) != digest]
+        if known.get("code_hash") != code:
+            changed.insert(0, "Libra")
+        step = version_reached(self.root / CHECKPOINTS)
+        return [f"the source code of {' and '.join(changed)} changed after step {step}"] if changed else []
+
+    def _check_identity(self, known: Mapping[str, Any], config: Mapping[str, Any]) -> None:
+        stored_version(known, self.root / RUN_FILE, newest=RUN_VERSION)
+        before, now = identity(known["config"]), identity(config)
+        if before != now:
+            before = identity(with_new_defaults(known["config"]))
+        if before != now:
+            raise UserError(
+                f"{self.root}: belongs to another configuration ({first_difference(before, now)}); "
+                f"restore that value to resume, give another --out, or {_FRESH}"
+            )
+        steps, reached = int(config.get("total_steps", 0)), version_reached(self.root / CHECKPOINTS)
+        was = known["config"].get("total_steps")
+        grows = isinstance(was, int) and steps > was
+        if known.get("done") and not (known.get("end_reason") == EndReason.STEPS_DONE and grows):
+            mend = (
+                f"give another --out, or {_FRESH}"
+                if known.get("end_reason") == EndReason.COMPLETED
+                else f"raise total_steps to resume, give another --out, or {_FRESH}"
+            )
+            raise RunFinished(f"{self.root}{_FINISHED}; {mend}")
+        if steps < reached:
+            raise UserError(
+                f"{self.root}: step {reached} is reached already, so total_steps cannot be {steps}; "
+                f"give at least {reached}, another --out, or {_FRESH}"
+            )
+
+    def resume(self, checkpoints: Checkpoints) -> None:
+        """Find where to go on. Steps after the newest checkpoint are forgotten: they are made again."""
+        self.checkpoint = checkpoints.latest()
+        self.progress = Progress() if self.checkpoint is None else read_progress(self.checkpoint)
+        if self.steps.exists():
+            lines = self.steps.read_text(encoding="utf-8", errors="replace").splitlines()
+            kept = [line for line in lines if _version_of(line) <= self.progress.version]
+            partial = self.steps.with_suffix(".partial")
+            atomic.write_file(self.steps, "".join(line + "\n" for line in kept), partial=partial)
+
+    def check_tasks(
+        self, tasks: Mapping[str, Any], *, allow_change: bool, same: Mapping[str, Any] | None = None
+    ) -> list[str]:
+        """Compare the tasks' fingerprint with the stored one and store it. Returns warnings, or raises UserError.
+
+        Call it after `resume`. A checkpoint knows prompts by position only, so it needs the same ones.
+        same: the fingerprint that an earlier release gave these tasks.
+        """
+        changed = self.checkpoint and self._changed_tasks(self.root, tasks, same, allow_change=allow_change)
+        step = self.progress.version
+        warnings = [f"the training data changed in its {changed} after step {step}"] if changed else []
+        self._store({"tasks": dict(tasks)}, warnings)
+        return warnings
+
+    @staticmethod
+    def _changed_tasks(
+        root: Path, tasks: Mapping[str, Any], same: Mapping[str, Any] | None, *, allow_change: bool
+    ) -> str:
+        """Name what differs from the stored tasks, if anything does. Raises UserError for other prompts."""
+        before = json.loads((root / RUN_FILE).read_bytes()).get("tasks")
+        if not isinstance(before, dict) or before in (tasks, same):
+            return ""
+        if before.get("prompts") == tasks["prompts"]:
+            return "answers"
+        changed = f"prompts or their order ({before.get('count')} tasks then, {tasks['count']} now)"
+        if not allow_change:
+            raise UserError(
+                f"{root}: the training data has changed in its {changed}, so prompts would repeat or be "
+                "skipped; restore the data, give another --out, or set executor.checkpoint.allow_changed_data"
+            )
+        return changed
+
+    def _check_rewards(self, digests: Mapping[str, str]) -> list[str]:
+        """Store what identifies the reward functions, and return a warning if a checkpoint had others."""
+        path = self.root / RUN_FILE
+        known = json.loads(path.read_bytes())
+        changed = _changed_rewards(known, digests) if self.checkpoint is not None else ""
+        warnings = [f"the reward {changed} changed after step {self.progress.version}"] if changed else []
+        self._store({"rewards": dict(digests)}, warnings)
+        return warnings
+
+    def _store(self, values: Mapping[str, Any], warnings: Sequence[str]) -> None:
+        """Add values and warnings to `run.json`."""
+        path = self.root / RUN_FILE
+        self.warnings += warnings
+        write_json(path, {**json.loads(path.read_bytes()), **values, "warnings": self.warnings})
+
+    @staticmethod
+    def _changed_since_finished(
+        root: Path, total_steps: int, tasks: Mapping[str, Any], digests: Mapping[str, str]
+    ) -> str:
+        """Name what differs between a finished run and a job of the same configuration, if anything does."""
+        known = json.loads((root / RUN_FILE).read_bytes())
+        if changed := _changed_rewards(known, digests):
+            return f"another reward {changed}"
+        if known.get("tasks") not in (None, tasks):
+            return "other data"
+        was = known["config"].get("total_steps")
+        return "" if was == total_steps else f"total_steps {was}"
+
+    def next_attempt(self) -> Path:
+        """Directory for the record of this attempt."""
+        attempts = self.root / ATTEMPTS
+        attempts.mkdir(exist_ok=True)
+        recover(attempts)
+        for leftover in attempts.glob(".*.partial"):  # of an attempt that was killed
+            shutil.rmtree(leftover)
+        numbers = [int(path.name) for path in attempts.iterdir() if path.name.isdecimal()]
+        return attempts / f"{max(numbers, default=0) + 1:03d}"
+
+    def log_step(self, row: Mapping[str, Any]) -> None:
+        """Append to steps.jsonl."""
+        with self.steps.open("a", encoding="utf-8") as file:
+            file.write(json.dumps(row) + "\n")
+
+    def finish(self, reason: EndReason, *, failed: bool = False) -> None:
+        """The run ended; one that is done is not continued. failed: it is not done, whatever the reason."""
+        path = self.root / RUN_FILE
+        known = json.loads(path.read_bytes())
+        write_json(path, {**known, "done": reason in _DONE and not failed, "end_reason": reason.value})
+
+    def close(self) -> None:
+        """Let others use it."""
+        self._lock.let_go()
+
+
+def _remembered(known: Mapping[str, Any], is_version_1: bool) -> dict[str, Any]:
+    """Return what `run.json` knows of the last attempt. In version 1, its configuration stands in for `inputs`."""
+    kept = {name: known.get(name) for name in ("tasks", "rewards", "inputs", "curves")}
+    if is_version_1 and kept["inputs"] is None:
+        kept["earlier_config"] = known.get("earlier_config", known["config"])
+    return kept
+
+
+def _changed_rewards(known: Mapping[str, Any], digests: Mapping[str, str]) -> str:
+    before = known.get("rewards") or {}
+    return " and ".join(label for label, digest in digests.items() if before.get(label, digest) != digest)
+
+
+def _refuse_foreign(root: Path) -> dict[str, Any] | None:
+    """The content of `run.json`, None where there is none. UserError where the folder is somebody else's."""
+    if not root.is_dir():
+        return None
+    path = root / RUN_FILE
+    if not path.exists():
+        ours = {LOCK_FILE, *(part.name for part in _half_written(root))}
+        if any(entry.name not in ours for entry in root.iterdir()):
+            raise UserError(f"{root}: is not empty and holds no run; give another --out")
+        return None
+    try:
+        known = json.loads(path.read_bytes())
+    except OSError as error:
+        raise UserError(f"{path}: cannot be read ({error.strerror}); give another --out") from error
+    except ValueError:
+        known = None
+    if (
+        not isinstance(known, dict)
+        or not isinstance(known.get("config_sha256"), str)
+        or not isinstance(known.get("config"), dict)
+    ):
+        raise UserError(f"{path}: is not a run of this program; give another --out")
+    return known
+
+
+def _half_written(root: Path) -> Iterator[Path]:
+    """What `write_json` leaves where it is killed."""
+    return (path for path in root.glob(f".{RUN_FILE}.*") if path.suffix[1:].isdecimal())
+
+
+def _own_entries(root: Path) -> list[Path]:
+    """What runs put into the folder, `run.json` and the lock aside."""
+    named = [root / name for name in (*_FOLDERS, *_OUTPUTS, *_FILES)]
+    return [path for path in (*named, *_half_written(root)) if path.exists() or path.is_symlink()]
+
+
+def _version_of(line: str) -> float:
+    """Of a line of steps.jsonl; later than any for the half of a line that a killed driver left."""
+    try:
+        return int(json.loads(line)["version"])
+    except (ValueError, TypeError, KeyError):
+        return math.inf
+
+
+def write_json(path: Path, content: Mapping[str, Any]) -> None:
+    """Whole or not at all."""
+    partial = path.with_name(f".{path.name}.{os.getpid()}")
+    atomic.write_file(path, json.dumps(content, indent=2) + "\n", partial=partial)

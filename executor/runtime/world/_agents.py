@@ -1,0 +1,102 @@
+"""The environment port for outside agents: it reports each turn of a `Conversation` to the controller."""
+
+from executor.engines._http.wire import GenerateResult
+from executor.engines.turns import TurnOutcome
+from executor.runtime.world.environment import RealEnvironment
+from executor.tasks._agents.conversation import Conversation
+from executor.tasks._agents.environment import Agent
+from executor.tasks._rewards.groups import GroupEnd, Reward
+from executor.tasks._rewards.weighted_rewards import rewards_of
+from executor.tasks.environments._lifetime import fault_of
+from executor.tasks.environments.base import End, Environment
+from executor.tasks.episodes import Episode
+from libra.core import events as ev
+from libra.core.actions import StartTrajectory
+from libra.core.ids import ActionId, FailureKind, NextStep, ToolStatus, TrajectoryId
+
+
+class AgentPort(RealEnvironment):
+    """The environment port of a run whose environment is `Agent`."""
+
+    def open(self, episode: Episode) -> None:
+        """Do nothing yet: a trajectory in the backlog has no process and no prompt."""
+
+    async def launch(self, episode: Episode) -> None:
+        """Start the agent, and wait for its first call."""
+        agent, store = self._environment, self._store
+        assert isinstance(agent, Agent)
+        state = episode.state = Conversation(agent, self._tokens, store.max_model_len, store.temperature)
+        try:
+            state.session = await agent.start(episode.task, state.prepare, state.count)
+            self._open_episodes.add(episode, state.session)
+            if (
+                episode.trajectory_id in store
+            ):  # It may have been dropped while the agent's file was imported.
+                state.begin_turn(episode, call := await state.session.first_call())
+                state.first_messages = call.request.body["messages"]
+        except BaseException as error:
+            episode.error = fault_of(error)
+
+    def start(self, action_id: ActionId, action: StartTrajectory) -> None:
+        """See `EnvironmentPort`."""
+        if action.trajectory_id in self._store:
+            episode = self._store[action.trajectory_id]
+            self._spawn(self._start(action_id, episode), f"start of {action.trajectory_id}")
+        else:
+            super().start(action_id, action)
+
+    async def _start(self, action_id: ActionId, episode: Episode) -> None:
+        await self.launch(episode)
+        is_live = episode.trajectory_id in self._store
+        if episode.error or not is_live:
+            self.close_episode(episode)
+        if episode.error and is_live:
+            self._emit(ev.ActionFailed(action_id, FailureKind.ENGINE_ERROR, episode.error))
+        else:
+            self._emit(ev.TrajectoryStarted(action_id, episode.trajectory_id, len(episode.tokens)))
+
+    def _end_turn(self, episode: Episode, result: GenerateResult) -> TurnOutcome:
+        text = self._keep_turn(episode, result)
+        name = episode.state.end_turn(episode, text, result.call, result.cached_tokens)
+        self._outcomes[episode.trajectory_id] = name
+        return TurnOutcome(NextStep.UNKNOWN, name)
+
+    async def respond(self, trajectory_id: TrajectoryId, turn: int) -> None:
+        """Send the answer, and wait for the agent's next call or its reward."""
+        episode, called = self._store[trajectory_id], self._outcomes.pop(trajectory_id)
+        state: Conversation = episode.state
+        try:
+            if (following := await state.next_turn(episode)) is not None:
+                episode.turn, size = turn + 1, len(episode.tokens)
+                name, is_ok, wait_s, shared = following
+                status = ToolStatus.SUCCESS if is_ok else ToolStatus.FAILURE
+                self._emit(
+                    ev.ToolReturned(trajectory_id, turn, called or name, status, size - shared, wait_s, size)
+                )
+                return
+            end = self._end_of(episode, state)
+        except BaseException as error:
+            episode.error, end = fault_of(error), End()
+            state.finish(episode, error)
+        else:
+            state.finish(episode, None)
+        await self._end(trajectory_id, end)
+        episode.state = None  # Its messages are not kept while it waits for its train step.
+
+    def _end_of(self, episode: Episode, state: Conversation) -> End:
+        """Return the end of an agent that has exited. Raises EnvironmentFailed."""
+        if (rewards := rewards_of(self._environment)) is None:
+            return End(state.session.reward())
+        own = None
+        if (value := state.session._agent.result()) is not None:
+            reward = Reward(value)
+            reward.parts, own = {"agent": value}, End(reward)
+        last, prompt = state.session.last_delivered or state._call, state.first_messages
+        chat = [*last.request.body["messages"], last.prepared.response["choices"][-1]["message"]]
+        added = chat[len(prompt) :] if chat[: len(prompt)] == prompt else chat
+        return GroupEnd(score_group=rewards.score_group, task=episode.task, own=own, chat=(prompt, added))
+
+
+def port_type(environment: Environment) -> type[RealEnvironment]:
+    """Return the class that plays this environment's episodes."""
+    return AgentPort if isinstance(environment, Agent) else RealEnvironment

@@ -1,0 +1,168 @@
+"""One broadcast of the weights to all replicas of a round, in a group that the trainer shares with their workers.
+
+The group is kept while the same engines ask together. If one of them fails, the group is aborted and the others get
+the whole model again in a new one, so only that engine is lost.
+"""
+
+import asyncio
+import contextlib
+import json
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+from executor.engines._http.client import EngineClient
+from executor.engines.weights import Packing
+from executor.runtime.world._rounds import Receiver
+from executor.system.launchers.base import Node
+from executor.trainer.client import TrainerLost
+from libra.core.ids import ReplicaId
+from libra.errors import UserError
+
+_GRACE_S: Final = 60.0
+"""The longest that a healthy engine may take to come out of an aborted transfer."""
+_ABORT_TIMEOUT_S: Final = 10.0
+
+
+async def abort_group(trainer: Any, port: int) -> None:
+    """Make the trainer abort and free the group on `port`. A trainer that does not answer is reported elsewhere."""
+    with contextlib.suppress(UserError, TimeoutError):
+        await asyncio.wait_for(trainer.abort_direct(port), _ABORT_TIMEOUT_S)
+
+
+@dataclass
+class _Group:
+    """error: the first reason to abort it that cannot be laid to one engine."""
+
+    port: int
+    clients: dict[ReplicaId, EngineClient]
+    error: BaseException | None = None
+
+
+class Broadcasts:
+    """trainer: its client. master: the node of rank 0. deadline_s: for joining, and again for the transfer.
+
+    `weights` must hold the name, dtype and shape of every tensor before the first transfer.
+    """
+
+    def __init__(self, trainer: Any, master: Node, backend: str, packing: Packing, deadline_s: float) -> None:
+        self._trainer, self._master, self._backend = trainer, master, backend
+        self._packing, self._deadline_s = packing, deadline_s
+        self._groups: list[_Group] = []
+        self.weights: Sequence[tuple[str, str, list[int]]] = ()
+
+    def restart(self, master: Node) -> None:
+        """Forget the groups of a trainer that has ended."""
+        self._master, self._groups = master, []
+
+    async def leave(self, replica_id: ReplicaId) -> None:
+        """Close the group that a replica is in, if any."""
+        for group in [each for each in self._groups if replica_id in each.clients]:
+            await self._close(group)
+
+    async def _close(self, group: _Group) -> None:
+        self._groups = [each for each in self._groups if each is not group]
+        await abort_group(self._trainer, group.port)
+
+    async def transfer(self, version: int, receivers: list[Receiver]) -> None:
+        """Finish or fail every receiver."""
+        error = await self._attempt(version, receivers)
+        rest = [each for each in receivers if each.waits]
+        if isinstance(error, TrainerLost) or len(receivers) == 1:
+            pass
+        elif 0 < len(rest) < len(receivers):
+            await self.transfer(version, rest)
+        elif not isinstance(error, TimeoutError):  # No engine has failed visibly, so try each alone.
+            for each in rest:
+                if each.waits:
+                    await self.transfer(version, [each])
+        for each in rest:
+            each.fail(error or UserError("the transfer was aborted"))
+
+    async def _attempt(self, version: int, receivers: list[Receiver]) -> BaseException | None:
+        clients = {each.replica_id: each.client for each in receivers}
+        key = int(receivers[0].replica_id)
+        group = next((each for each in self._groups if each.clients == clients), None)
+        if group is None:
+            for replica_id in clients:
+                await self.leave(replica_id)
+            group = _Group(await self._master.any_port(), clients)
+            self._groups.append(group)
+            world_size, packing = 1 + sum(each.tp for each in receivers), self._packing
+            joining = self._trainer.init_direct(
+                *(key, self._master.address, group.port, world_size, self._backend, self._deadline_s),
+                *(packing.bucket_bytes, packing.splits),
+            )
+            if not await self._together(group, joining, partial(self._join, group, receivers), receivers):
+                return group.error
+        sending = self._trainer.push(key, version)
+        await self._together(group, sending, partial(self._receive, group, version), receivers)
+        return group.error
+
+    async def _join(self, group: _Group, receivers: list[Receiver], receiver: Receiver) -> None:
+        info = {
+            "master_address": self._master.address,
+            "master_port": group.port,
+            "rank_offset": 1 + sum(each.tp for each in receivers[: receivers.index(receiver)]),
+            "world_size": 1 + sum(each.tp for each in receivers),
+            **self._packing.fields(init=True),
+        }
+        if problem := await receiver.client.call_workers("libra_join_group", init_info=json.dumps(info)):
+            group.error = group.error or UserError(problem)
+
+    async def _receive(self, group: _Group, version: int, receiver: Receiver) -> None:
+        names, dtypes, shapes = zip(*self.weights, strict=True)
+        more = self._packing.fields(init=False)
+        await receiver.client.receive_weights(names, dtypes, shapes, version, more=more)
+        if problem := await receiver.client.call_workers("libra_end_transfer"):
+            group.error = group.error or UserError(problem)
+        else:
+            receiver.finish()
+
+    async def _together(
+        self,
+        group: _Group,
+        sender: Awaitable[object],
+        work: Callable[[Receiver], Awaitable[None]],
+        receivers: list[Receiver],
+    ) -> bool:
+        """Run the trainer's side and each engine's. Tell whether all worked; if not, the group has been aborted."""
+
+        async def send() -> bool:
+            try:
+                await sender
+            except UserError as error:
+                group.error = error if isinstance(error, TrainerLost) else group.error or error
+                return False
+            return True
+
+        calls = {each: asyncio.create_task(each.call(work(each))) for each in receivers}
+        tasks = {asyncio.create_task(send()), *calls.values()}
+        try:
+            try:
+                for ended in asyncio.as_completed(tasks, timeout=self._deadline_s):
+                    if not await ended or group.error:
+                        break
+                else:
+                    return True
+            except TimeoutError as error:
+                group.error = error
+            await self._abort(group, tasks)
+            for receiver, call in calls.items():
+                if not call.done():
+                    receiver.fail(TimeoutError())
+            return False
+        finally:
+            for task in tasks:
+                task.cancel()
+
+    async def _abort(self, group: _Group, tasks: set[asyncio.Task[bool]]) -> None:
+        """Abort until all sides have ended. The first request can overtake the one that opens the group."""
+        clock = asyncio.get_running_loop().time
+        end_s = clock() + min(self._deadline_s, _GRACE_S)
+        while True:
+            await self._close(group)
+            _, pending = await asyncio.wait(tasks, timeout=min(1.0, self._deadline_s))
+            if not pending or clock() >= end_s:
+                return

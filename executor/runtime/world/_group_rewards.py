@@ -1,0 +1,94 @@
+"""Scores a group as a whole once all its trajectories have ended.
+
+A trajectory that waits for this has finished, so it holds no slot of admission, no environment and no KV cache.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from dataclasses import replace
+from itertools import compress
+from typing import Any, NamedTuple
+
+from executor.runtime.store.checkpoints import Progress
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks._rewards.groups import Completion, GroupEnd, Reward, Schedule
+from executor.tasks.environments.base import End
+from executor.tasks.episodes import Episode, EpisodeStore
+from libra.core import events as ev
+from libra.core.ids import GroupId
+from libra.ports import Emit
+
+
+class _Awaited(NamedTuple):
+    end: GroupEnd
+    completion: Completion
+
+
+async def await_group(episode: Episode, end: GroupEnd, tokens: ChatTokens, limit_s: float) -> None:
+    """Compute the part of the reward that needs no group, and keep what the rest needs. Raises as that part does."""
+    own = None if end.own is None else await end.own.final_reward(limit_s)
+    assert own is None or isinstance(own, Reward)
+    token_ids = [token for each in episode.sequences for token in compress(each.tokens, each.generated)]
+    if end.chat is not None:
+        completion = Completion(*end.chat, token_ids)
+    else:
+        prompt = episode.tokens[: episode.turn_start] if end.task.messages else None
+        completion = Completion.of(end.task, tokens._as_in_trl(token_ids, prompt), token_ids)
+    episode.awaited = _Awaited(end, replace(completion, own=own))
+
+
+async def score_groups(groups: Sequence[Sequence[Episode]], state: Mapping[str, Any]) -> None:
+    """Give each episode of these groups its reward or an error. If this is cancelled, it has changed none."""
+    clock = asyncio.get_running_loop().time
+
+    async def score(members: Sequence[Episode]) -> list[tuple[Episode, Reward | Exception, float]]:
+        end, began_s = members[0].awaited.end, clock()
+        rewards = await end.score_group(end.task, [each.awaited.completion for each in members], state)
+        try:
+            for reward in rewards:
+                await End(reward if isinstance(reward, Reward) else 0.0).final_reward()
+        except ValueError as error:  # One is out of range.
+            rewards = [error] * len(members)
+        return [(each, reward, clock() - began_s) for each, reward in zip(members, rewards, strict=True)]
+
+    for scored in await asyncio.gather(*map(score, groups)):
+        for episode, reward, duration_s in scored:
+            episode.awaited, episode.group_reward_s = None, duration_s
+            if isinstance(reward, Reward):
+                episode.reward, episode.reward_parts = float(reward), reward.parts
+                episode.logged, episode.logged_columns = reward.metrics, reward.columns
+            else:
+                episode.finished, episode.error = False, str(reward)
+
+
+class GroupRewards:
+    """The groups of a run that await their rewards."""
+
+    def __init__(
+        self,
+        store: EpisodeStore,
+        progress: Progress,
+        emit: Emit,
+        spawn: Callable[[Coroutine[Any, Any, None], str], object],
+        schedule: Schedule,
+    ) -> None:
+        self._schedule = schedule
+        self._store, self._progress, self._emit, self._spawn = store, progress, emit, spawn
+        self._scoring: set[GroupId] = set()
+
+    def look_at(self, group_id: GroupId) -> None:
+        """Start scoring the group if the end or drop of a member has left none in flight."""
+        members = self._store.group(group_id)
+        is_ready = all(each.finished or each.error for each in members)
+        if is_ready and group_id not in self._scoring and any(each.awaited for each in members):
+            self._scoring.add(group_id)
+            self._spawn(self._score(group_id), f"reward of group {group_id}")
+
+    async def _score(self, group_id: GroupId) -> None:
+        if members := [each for each in self._store.group(group_id) if each.awaited]:
+            await score_groups([members], self._schedule.state_at(self._progress.version))
+        self._scoring.discard(group_id)
+        for each in members:
+            if each.trajectory_id in self._store:
+                self._emit(ev.TrajectoryScored(each.trajectory_id, each.reward, each.error))
+        self.look_at(group_id)  # It may have been requeued, and have ended again meanwhile.

@@ -1,0 +1,427 @@
+"""Episodes in their environments: starts, tool calls, rewards; and the tokens of their turns.
+
+The `EnvironmentPort` of a real run, and the `TurnStore` that the engines ask. Guarantees that a trajectory that was
+dropped makes no further event, also not from a tool call under way; that a tool call ends within its time limit; and
+that a turn that has no room left in the context ends the episode instead of being refused later.
+Whatever the environment's code raises or returns ends only that episode, and every episode that was opened is closed
+once. An episode without a reward gets `limit_reward` if the policy drove it into a limit, and an error otherwise.
+"""
+
+import asyncio
+import inspect
+import math
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any, Final
+
+from executor.engines._http.features import ParseRequest
+from executor.engines._http.wire import GenerateResult
+from executor.engines.turns import TurnOutcome
+from executor.runtime.store.checkpoints import Progress
+from executor.runtime.world._group_rewards import GroupRewards, await_group
+from executor.system.clock import WallClock
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks._rewards.groups import GroupEnd, Schedule
+from executor.tasks.environments._deadline import call_in_time
+from executor.tasks.environments._lifetime import (
+    DeferredReset,
+    OpenEpisodes,
+    checked,
+    fault_of,
+    reset_in_time,
+)
+from executor.tasks.environments._limits import limit_behind
+from executor.tasks.environments._oversized import is_oversized
+from executor.tasks.environments.base import (
+    End,
+    Environment,
+    EnvironmentFailed,
+    Observation,
+    StepOutcome,
+    TakesParsedCalls,
+    ToolCall,
+    call_tool,
+)
+from executor.tasks.environments.playback import Playback, PlayedEpisode
+from executor.tasks.episodes import Episode, EpisodeStore, TurnPrompt, TurnTokens
+from executor.tasks.tools.result import ToolResult
+from libra.core import events as ev
+from libra.core.actions import DropTrajectory, PrepareEnvironment, StartTrajectory
+from libra.core.ids import (
+    REQUEUE_ID_STEP,
+    ActionId,
+    DropReason,
+    FailureKind,
+    NextStep,
+    ToolStatus,
+    TrajectoryId,
+)
+from libra.core.streams import stream
+from libra.ports import Emit
+
+MIN_ROOM_TOKENS: Final = 1
+"""A turn begins only where the context has room for this many generated tokens."""
+_PROMPT_END_TOKENS: Final = 16
+
+
+class RealEnvironment:
+    """See the module. tool_timeout_s, score_timeout_s: whatever the environment's own limits are.
+
+    open_episodes: shared with whoever closes those that are left when the run ends. step_timeout_s: for each call of
+    the environment's synchronous code. on_limit: receives the limit and the fault of each episode that gets
+    `limit_reward`.
+    """
+
+    defers_resets = False
+    """Whether an asynchronous `reset` waits for `bring_up`, so that it counts against the limit of `start_ahead`."""
+    _shares_problems = True
+    """False in a run folder of version 1, where each trajectory has a stream of its own."""
+
+    def __init__(
+        self,
+        environment: Environment,
+        tokens: ChatTokens,
+        store: EpisodeStore,
+        progress: Progress,
+        emit: Emit,
+        spawn: Callable[[Coroutine[Any, Any, None], str], "asyncio.Task[None]"],
+        clock: WallClock,
+        *,
+        seed: int,
+        tool_timeout_s: float,
+        score_timeout_s: float = math.inf,
+        open_episodes: OpenEpisodes | None = None,
+        step_timeout_s: float = math.inf,
+        limit_reward: float = 0.0,
+    ) -> None:
+        self._limit_reward = limit_reward
+        self.on_limit: Callable[[str, str], None] = lambda limit, fault: None
+        self._step_timeout_s = step_timeout_s
+        self._open_episodes = open_episodes or OpenEpisodes()
+        self._environment = environment
+        self._tokens = tokens
+        self._store = store
+        self._progress = progress
+        self._emit = emit
+        self._spawn = spawn
+        self._clock = clock
+        self._seed = seed
+        self._tool_timeout_s = tool_timeout_s
+        self._score_timeout_s = score_timeout_s
+        rules = environment.turn_rules
+        longest_tokens = store.max_model_len - MIN_ROOM_TOKENS
+        self._longest_prompt_tokens = min(longest_tokens, rules.max_prompt_tokens or longest_tokens)
+        allowed = rules.allowed_characters
+        self._allowed = tokens.allowed_token_ids(allowed) if allowed else None
+        self._outcomes: dict[TrajectoryId, Any] = {}
+        self._tasks: dict[TrajectoryId, asyncio.Task[None]] = {}
+        self._coming_up: set[TrajectoryId] = set()
+        self._groups: GroupRewards | None = GroupRewards(store, progress, emit, spawn, Schedule())
+        """None where the owner scores the groups."""
+
+    def open(self, episode: Episode) -> "asyncio.Task[None] | None":
+        """Reset a new trajectory's environment and write its first prompt. Return the task of an async `reset`."""
+        if self._shares_problems:  # A group keeps its id when it is requeued or resumed.
+            rng = stream(self._seed, "environment.group", int(episode.group_id))
+        else:
+            rng = stream(self._seed, "environment.episode", int(episode.trajectory_id))
+        episode.allowed_token_ids = self._allowed
+        try:
+            if isinstance(self._environment, Playback):
+                draw = episode.trajectory_id // REQUEUE_ID_STEP
+                state = self._environment.reset(episode.task, rng, episode.sample_index, draw)
+            else:
+                state = self._in_time(episode, "reset", self._environment.reset, episode.task, rng)
+            if inspect.isawaitable(state) and self.defers_resets:
+                episode.state = DeferredReset(state)
+                self._open_episodes.add(episode, episode.state)
+                return None
+            if inspect.isawaitable(state):
+                task = self._spawn(self._begin_later(episode, state), f"reset of {episode.trajectory_id}")
+                if inspect.iscoroutine(state):  # The task may be cancelled before it begins.
+                    task.add_done_callback(lambda _: state.close())
+                return task
+            self._begin(episode, state)
+        except BaseException as error:
+            episode.error = fault_of(error)
+        return None
+
+    async def launch(self, episode: Episode) -> None:
+        """Start what has to wait for the trajectory's admission. Only an outside agent does."""
+
+    async def bring_up(self, episode: Episode) -> None:
+        """Do all that comes before an opened episode's first turn. A failure is left in its `error`.
+
+        A drop does not interrupt this, because a sandbox that is half started cannot be closed reliably.
+        """
+        self._coming_up.add(episode.trajectory_id)
+        episode.has_late_prompt = not episode.tokens
+        try:
+            if isinstance(episode.state, DeferredReset):
+                await self._begin_later(episode, episode.state.take())
+            await self.launch(episode)
+            if isinstance(episode.state, PlayedEpisode):
+                await asyncio.sleep(episode.state.start_latency_s)
+            elif not episode.error and (start := getattr(episode.state, "start_sandbox", None)):
+                started = self._in_time(episode, "start_sandbox", start)
+                if inspect.isawaitable(started):
+                    await reset_in_time(started, self._tool_timeout_s, "start_sandbox")
+        except BaseException as error:
+            episode.error = fault_of(error)
+        self._coming_up.remove(episode.trajectory_id)
+        if episode.error or episode.trajectory_id not in self._store:
+            self.close_episode(episode)
+
+    def _in_time(self, episode: Episode, name: str, function: Callable[..., Any], *arguments: Any) -> Any:
+        what = (
+            f"{name} of trajectory {episode.trajectory_id} (task {getattr(episode.task, 'prompt_id', '?')})"
+        )
+        return call_in_time(what, self._step_timeout_s, function, *arguments)
+
+    async def _begin_later(self, episode: Episode, pending: Awaitable[Any]) -> None:
+        try:
+            state = await reset_in_time(pending, self._tool_timeout_s, on_late=self._open_episodes.discard)
+            self._begin(episode, state)
+        except BaseException as error:
+            episode.error = fault_of(error)
+
+    def _begin(self, episode: Episode, state: Any) -> None:
+        episode.state = state
+        self._open_episodes.add(episode, state)
+        prompt: Observation = checked(state.first_prompt, (Observation,), "first_prompt")
+        if is_oversized(prompt, self._store.max_model_len):
+            episode.extend_prompt([0] * self._store.max_model_len)  # It is skipped like any that is too long.
+            return
+        if not (token_ids := self._tokens.first_prompt(prompt)):
+            raise EnvironmentFailed("first_prompt is empty")
+        episode.extend_prompt(token_ids)
+        if prompt.tools and isinstance(state, TakesParsedCalls):
+            episode.parsed_tools = prompt.tools
+
+    def close_episode(self, episode: Episode) -> None:
+        """Close an episode that will not be played to its end."""
+        self._open_episodes.close(episode)
+
+    # -- port ---------------------------------------------------------------------------------------------
+
+    def start(self, action_id: ActionId, action: StartTrajectory) -> None:
+        """See `EnvironmentPort`. Episodes are made when they arrive, so only a played one has to wait."""
+        trajectory_id = action.trajectory_id
+        started = ev.TrajectoryStarted(action_id, trajectory_id)
+        if trajectory_id not in self._store:
+            self._emit(started)
+        elif error := self._store[trajectory_id].error:
+            self._emit(ev.ActionFailed(action_id, FailureKind.ENGINE_ERROR, error))
+        elif isinstance(state := self._store[trajectory_id].state, PlayedEpisode):
+            self._spawn(self._emit_after(state.start_latency_s, started), f"start of {trajectory_id}")
+        else:
+            self._emit(started)
+
+    def prepare(self, action_id: ActionId, action: PrepareEnvironment) -> None:
+        """See `EnvironmentPort`. A run with `start_ahead` wraps this port in one that can."""
+        self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, "start_ahead is off"))
+
+    async def _emit_after(self, delay_s: float, event: ev.Event) -> None:
+        await asyncio.sleep(delay_s)
+        self._emit(event)
+
+    def drop(self, action: DropTrajectory) -> None:
+        """See `EnvironmentPort`."""
+        trajectory_id = action.trajectory_id
+        self._outcomes.pop(trajectory_id, None)
+        task = self._tasks.pop(trajectory_id, None)
+        if task is not None:
+            task.cancel()
+        episode = self._store.remove(trajectory_id)
+        if trajectory_id not in self._coming_up:
+            self._open_episodes.close(episode, after=task)
+        if action.drop_reason is DropReason.REQUEUED:
+            return
+        # A group nobody of which is left has been given up: a resumed run does not play it again.
+        if episode is not None and not self._store.group(episode.group_id):
+            self._progress.finish([int(episode.group_id)])
+        elif episode is not None and self._groups is not None:
+            self._groups.look_at(episode.group_id)
+
+    # -- turns of the engines -----------------------------------------------------------------------------
+
+    def prompt_of(self, trajectory_id: TrajectoryId) -> TurnPrompt:
+        """See `TurnStore`."""
+        episode = self._store[trajectory_id]
+        if isinstance(episode.state, PlayedEpisode):
+            episode.forced_tokens = episode.state.output_tokens
+        return self._store.prompt_of(trajectory_id)
+
+    def context_of(self, trajectory_id: TrajectoryId) -> Sequence[int]:
+        """See `TurnStore`."""
+        return tuple(self._store[trajectory_id].tokens)
+
+    def parse_request(self, trajectory_id: TrajectoryId, result: GenerateResult) -> ParseRequest | None:
+        """See `TurnStore`. Thoughts are left out: a parser would take a call in them for one that is meant."""
+        if trajectory_id not in self._store or not (episode := self._store[trajectory_id]).parsed_tools:
+            return None
+        turn = self._tokens.without_stop([*episode.turn_tokens, *result.token_ids])
+        if self._in_prompted_thought(episode, turn):
+            return None
+        said = self._tokens.after_thoughts(turn)
+        return ParseRequest(said, episode.parsed_tools) if said else None
+
+    def on_turn_end(self, trajectory_id: TrajectoryId, turn: int, result: GenerateResult) -> TurnOutcome:
+        """See `TurnStore`: keep the tokens, and decide what comes of the turn."""
+        if trajectory_id not in self._store:  # It was dropped, and the turn ended before its abort.
+            return TurnOutcome(NextStep.UNKNOWN)
+        return self._end_turn(self._store[trajectory_id], result)
+
+    def _end_turn(self, episode: Episode, result: GenerateResult) -> TurnOutcome:
+        text = self._keep_turn(episode, result)
+        outcome: StepOutcome
+        try:
+            if result.call is None:
+                outcome = self._in_time(episode, "step", episode.state.step, text, episode.turn_tokens)
+            else:
+                outcome = self._in_time(episode, "step", episode.state.step_parsed, text, result.call)
+            outcome = _checked_outcome(outcome)
+        except BaseException as error:
+            outcome = self._fail_on_answer(episode, error)
+        self._outcomes[episode.trajectory_id] = outcome
+        if isinstance(outcome, End):
+            return TurnOutcome(NextStep.END)
+        return TurnOutcome(NextStep.TOOL, outcome.name)
+
+    def _fail_on_answer(self, episode: Episode, error: BaseException) -> End:
+        """Note what `step` or the reward has raised, and the limit behind it, if any."""
+        episode.error = fault_of(error)
+        start, end = episode.turn_spans[-1] if episode.turn_spans else (0, 0)
+        answer = self._tokens._turn_text(self._tokens.without_stop(episode.tokens[start:end]))
+        episode.limit = limit_behind(error, episode, answer, self._environment.turn_rules.max_tokens)
+        return End()
+
+    def _keep_turn(self, episode: Episode, result: GenerateResult) -> str:
+        """Append the tokens that complete a turn, and return the whole turn's text."""
+        episode.extend_generated(_tokens_of(result))
+        episode.finish_reasons.append("stop" if episode.forced_tokens else result.finish_reason)
+        episode.turn_spans.append((episode.turn_start, len(episode.tokens)))
+        said = episode.turn_tokens
+        text = self._tokens._turn_text(self._tokens.without_stop(said))
+        return f"<think>{text}" if self._in_prompted_thought(episode, said) else text
+
+    def _in_prompted_thought(self, episode: Episode, turn: Sequence[int]) -> bool:
+        """Whether the prompt ends by opening a thought, as some chat templates do, and the turn never closes it."""
+        start, decode = episode.turn_start, self._tokens._turn_text
+        prompt_end = decode(episode.tokens[max(0, start - _PROMPT_END_TOKENS) : start])
+        return prompt_end.rstrip().endswith("<think>") and "</think>" not in decode(turn)
+
+    def on_turn_failed(self, trajectory_id: TrajectoryId, turn: int, result: GenerateResult) -> None:
+        """See `TurnStore`: what there is stays in the context, and the next attempt goes on after it."""
+        if trajectory_id in self._store:
+            self._store[trajectory_id].extend_generated(_tokens_of(result))
+
+    def after_turn(self, trajectory_id: TrajectoryId, turn: int) -> None:
+        """See `TurnStore`: the tool is called, or the episode ends."""
+        if trajectory_id not in self._outcomes:  # it was dropped in answer to the event
+            return
+        task = self._spawn(self.respond(trajectory_id, turn), f"trajectory {trajectory_id}")
+        self._tasks[trajectory_id] = task
+        task.add_done_callback(lambda done: self._forget(trajectory_id, done))
+
+    async def respond(self, trajectory_id: TrajectoryId, turn: int) -> None:
+        """Carry out what `on_turn_end` decided: call the tool and append its result, or compute the reward."""
+        outcome = self._outcomes.pop(trajectory_id)
+        if isinstance(outcome, End):
+            await self._end(trajectory_id, outcome)
+        else:
+            await self._call(trajectory_id, turn, outcome)
+
+    def _forget(self, trajectory_id: TrajectoryId, task: "asyncio.Task[None]") -> None:
+        if self._tasks.get(trajectory_id) is task:
+            del self._tasks[trajectory_id]
+
+    async def _call(self, trajectory_id: TrajectoryId, turn: int, call: ToolCall) -> None:
+        episode = self._store[trajectory_id]
+        begin_s = self._clock.now_s()
+        try:
+            result = checked(
+                await call_tool(call, self._tool_timeout_s), (ToolResult,), f"the tool {call.name}"
+            )
+            latency_s = self._clock.now_s() - begin_s
+            if trajectory_id not in self._store:  # It was dropped, and the tool ignored its cancellation.
+                return
+            status = ToolStatus(result.status)
+            payload = self._observed(episode, result)
+        except BaseException as error:
+            episode.error, payload, status, latency_s = fault_of(error), End(), ToolStatus.FAILURE, 0.0
+        if isinstance(payload, End):
+            await self._end(trajectory_id, payload)
+            return
+        episode.extend_prompt(payload)
+        episode.turn = turn + 1
+        self._emit(
+            ev.ToolReturned(
+                trajectory_id, turn, call.name, status, len(payload), latency_s, len(episode.tokens)
+            )
+        )
+
+    def _observed(self, episode: Episode, result: ToolResult) -> list[int] | End:
+        """Return the tokens that the next turn sees of a tool's result, or the end of the episode."""
+        seen = self._in_time(episode, "observe", episode.state.observe, result)
+        checked(seen, (Observation, End), "observe")
+        if isinstance(seen, End):
+            return seen
+        called = self._tokens._called_tools(episode.tokens[slice(*episode.turn_spans[-1])])
+        payload = self._tokens.next_prompt(seen, episode.tokens, called)
+        if len(episode.tokens) + len(payload) <= self._longest_prompt_tokens:
+            return payload
+        episode.out_of_context = True
+        if hasattr(episode.state, "on_context_full"):
+            end = self._in_time(episode, "on_context_full", episode.state.on_context_full)
+            return checked(end, (End,), "on_context_full")
+        try:
+            outcome = _checked_outcome(self._in_time(episode, "step", episode.state.step, "", ()))
+        except BaseException as error:
+            return self._fail_on_answer(episode, error)
+        if isinstance(outcome, End):
+            return outcome
+        episode.limit = "context"
+        episode.error = f"a tool's result of {len(payload):,} tokens does not fit into the context"
+        return End()
+
+    async def _end(self, trajectory_id: TrajectoryId, outcome: End) -> None:
+        if trajectory_id not in self._store:
+            return
+        episode = self._store[trajectory_id]
+        if not episode.error:
+            try:
+                if isinstance(outcome, GroupEnd):
+                    await await_group(episode, outcome, self._tokens, self._score_timeout_s)
+                else:
+                    reward = await outcome.final_reward(self._score_timeout_s)
+                    episode.reward, episode.reward_parts = float(reward), getattr(reward, "parts", {})
+            except BaseException as error:
+                self._fail_on_answer(episode, error)
+        if episode.limit:
+            self.on_limit(episode.limit, episode.error)
+            episode.reward, episode.error = self._limit_reward, ""
+        self._open_episodes.close(episode)
+        if trajectory_id in self._store:
+            episode.finished = not episode.error
+            forked = sum(len(each.tokens) for each in episode.sequences) - len(episode.tokens)
+            ended = trajectory_id, episode.turn + 1, episode.reward, episode.error, forked
+            self._emit(ev.TrajectoryFinished(*ended, awaits_reward=episode.awaited is not None))
+            if self._groups is not None:
+                self._groups.look_at(episode.group_id)
+
+
+def _checked_outcome(value: Any) -> StepOutcome:
+    """Raise EnvironmentFailed for what `step` must not return. A tool's name goes into the record."""
+    outcome: StepOutcome = checked(value, (ToolCall, End), "step")
+    if isinstance(outcome, ToolCall):
+        name: str = checked(outcome.name, (str,), "a ToolCall's name")
+        if not callable(outcome.call):
+            if inspect.iscoroutine(outcome.call):
+                outcome.call.close()
+            raise EnvironmentFailed("a ToolCall's call must be a function; pass it without calling it")
+        return ToolCall(name.encode(errors="replace").decode(), outcome.call)
+    return outcome
+
+
+def _tokens_of(result: GenerateResult) -> TurnTokens:
+    return TurnTokens(result.token_ids, result.logprobs, result.versions(), result.routed_experts)

@@ -1,0 +1,56 @@
+"""The solver as the controller meets it: the `PlannerPort` of a real run."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Final, TypeAlias
+
+from executor.runtime.world.solving import solve_apart
+from executor.system.clock import WallClock
+from libra.core.actions import SolvePlan
+from libra.core.events import ActionFailed
+from libra.core.ids import ActionId, FailureKind
+from libra.errors import UserError
+from libra.ports import Emit, Solution, Solve
+
+SOLVE_LIMIT_S: Final = 600.0
+"""No plan is worth waiting for longer: what it was made for has passed."""
+
+Apart: TypeAlias = Callable[[Solve, SolvePlan], Awaitable[Solution]]
+
+
+class RealPlanner:
+    """solve: None where the experiment plans nothing. apart: runs it where it holds nobody up."""
+
+    def __init__(
+        self,
+        solve: Solve | None,
+        clock: WallClock,
+        emit: Emit,
+        spawn: Callable[[Coroutine[Any, Any, None], str], Any],
+        apart: Apart = solve_apart,
+    ) -> None:
+        self._solve = solve
+        self._clock = clock
+        self._emit = emit
+        self._spawn = spawn
+        self._apart = apart
+
+    def solve(self, action_id: ActionId, action: SolvePlan) -> None:
+        """See `PlannerPort`."""
+        if self._solve is None:
+            self._emit(ActionFailed(action_id, FailureKind.REFUSED, "this run has no solver"))
+            return
+        self._spawn(self._find(self._solve, action_id, action), "search for a plan")
+
+    async def _find(self, solve: Solve, action_id: ActionId, action: SolvePlan) -> None:
+        started_s = self._clock.now_s()
+        try:
+            async with asyncio.timeout(SOLVE_LIMIT_S):
+                solution = await self._apart(solve, action)
+        except TimeoutError:
+            message = f"no plan within {SOLVE_LIMIT_S:g} s"
+            self._emit(ActionFailed(action_id, FailureKind.TIMEOUT, message))
+        except UserError as error:
+            self._emit(ActionFailed(action_id, FailureKind.REFUSED, str(error)))
+        else:
+            self._emit(solution.event(action_id, self._clock.now_s() - started_s))

@@ -1,0 +1,219 @@
+"""Prompts out of a dataset of tasks, group by group: the `PromptSource` port of a real run.
+
+Prompt number n of a run (n = 0, 1, ...) is fixed by the seed: the tasks are gone through in epochs, each in an order
+of its own. It is also the group's id, so a resumed run can say which of them are done; it goes on with the first
+that is not, and none is trained on twice or left out. A prompt that leaves no room for an answer is skipped.
+"""
+
+import asyncio
+import hashlib
+from collections import Counter
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any, NamedTuple
+
+from executor.runtime.store.checkpoints import Progress
+from executor.tasks.datasets.rows import Row
+from executor.tasks.environments.base import Task
+from executor.tasks.environments.playback import PlayedEpisode
+from executor.tasks.episodes import Episode, EpisodeStore
+from libra.core import events as ev
+from libra.core.actions import FetchPrompts, RequeueGroup
+from libra.core.ids import REQUEUE_ID_STEP, ActionId, GroupId, PromptId, Supply, TrajectoryId
+from libra.core.streams import stream
+from libra.errors import UserError
+from libra.ports import Emit
+from libra.workloads._prompt_columns import by_prompt, missing_column
+
+
+def fingerprint(tasks: Sequence[Task]) -> dict[str, Any]:
+    """Identify the tasks and their order, so that a resume notices changed data."""
+    prompts, answers = hashlib.sha256(), hashlib.sha256()
+    for task in tasks:
+        prompts.update(ascii((task.text, [(each.role, each.content) for each in task.messages])).encode())
+        answers.update(ascii(task.answer).encode())
+    return {"count": len(tasks), "prompts": prompts.hexdigest(), "answers": answers.hexdigest()}
+
+
+def task_columns(tasks: Sequence[Task], names: Sequence[str]) -> Callable[[int], str]:
+    """Return the named columns of each task, from its row of the data or else its `meta`. Raises UserError."""
+    columns: dict[str, list[Any]] = {name: [] for name in names}
+    for row in map(_row_of, tasks):
+        for name, cells in columns.items():
+            cells.append(row.value(name) if row.has(name) else None)
+    for name, cells in columns.items():
+        if all(cell is None for cell in cells):
+            known = _row_of(tasks[0]).values if tasks else ()
+            raise missing_column(
+                name, "workload.environment", known, "add it to the data, or to each Task's meta"
+            )
+    return by_prompt(range(len(tasks)), columns)
+
+
+def _row_of(task: Task) -> Row:
+    return Row(dict(task.meta.get("row", task.meta)))
+
+
+class TaskOrder:
+    """Which task is prompt n. max_prompts: where the run's supply ends; None for never.
+
+    seed: None keeps the tasks' own order.
+    """
+
+    def __init__(self, num_tasks: int, seed: int | None, max_prompts: int | None = None) -> None:
+        self._num_tasks = num_tasks
+        self._seed = seed
+        self._max_prompts = max_prompts
+        self._epoch = -1
+        self._order: Any = ()
+
+    def task_of(self, number: int) -> int | None:
+        """Index of the task of prompt `number`; None past the end."""
+        if self._max_prompts is not None and number >= self._max_prompts:
+            return None
+        epoch, position = divmod(number, self._num_tasks)
+        if self._seed is None:
+            return position
+        if epoch != self._epoch:
+            order = stream(self._seed, "dataset.epoch", epoch).permutation(self._num_tasks)
+            self._epoch, self._order = epoch, order
+        return int(self._order[position])
+
+
+class _Group(NamedTuple):
+    """resets: those that are asynchronous."""
+
+    number: int
+    task_index: int
+    episodes: list[Episode]
+    resets: list[asyncio.Future[None]]
+
+
+class TaskSource:
+    """See the module. on_too_long: receives the size of each skipped group. on_skipped: each of its episodes.
+
+    first_prompt: opens an episode, and returns a task if that is still under way. spawn: runs the wait for those.
+    columns_of: a prompt's columns by its id, where policies ask for any.
+    """
+
+    supply = Supply.PULL
+
+    def __init__(
+        self,
+        tasks: Sequence[Any],
+        order: TaskOrder,
+        group_size: int,
+        store: EpisodeStore,
+        progress: Progress,
+        emit: Emit,
+        first_prompt: Any,
+        on_too_long: Callable[[int], None] = lambda num_trajectories: None,
+        *,
+        on_skipped: Callable[[Episode], None] = lambda episode: None,
+        spawn: Callable[[Coroutine[Any, Any, None], str], object] = lambda work, name: asyncio.create_task(
+            work
+        ),
+        columns_of: Callable[[int], str] | None = None,
+    ) -> None:
+        self._columns_of = columns_of
+        self._num_requeues: Counter[int] = Counter()
+        self._on_skipped = on_skipped
+        self._spawn = spawn
+        self._tasks = tasks
+        self._order = order
+        self._group_size = group_size
+        self._store = store
+        self._progress = progress
+        self._emit = emit
+        self._first_prompt = first_prompt
+        self._on_too_long = on_too_long
+        self._too_long: set[int] = set()
+        self._next = 0
+
+    def fetch(self, action_id: ActionId, action: FetchPrompts) -> None:
+        """See `PromptSource`: whole groups, at least as many trajectories as asked for."""
+        self._fetch(action_id, action.num_trajectories, 0)
+
+    def requeue(self, action_id: ActionId, action: RequeueGroup) -> None:
+        """See `PromptSource`. The prompt is not done, so a resumed run fetches it again too."""
+        number = action.group_id
+        self._num_requeues[number] += 1
+        index = self._order.task_of(number)
+        assert index is not None
+        if (group := self._open(number, index)).resets:
+            self._spawn(self._fetch_later(action_id, 0, 0, [group]), "resets of new episodes")
+        else:
+            self._fetch(action_id, 0, self._arrive(group))
+
+    def _fetch(self, action_id: ActionId, wanted: int, count: int) -> None:
+        waiting: list[_Group] = []
+        while count + len(waiting) * self._group_size < wanted:
+            number = self._next
+            if (index := self._order.task_of(number)) is None:
+                break
+            self._next += 1
+            if self._progress.is_done(number):
+                continue
+            if (group := self._open(number, index)).resets:
+                waiting.append(group)
+            else:
+                count += self._arrive(group)
+        if waiting:
+            self._spawn(self._fetch_later(action_id, wanted, count, waiting), "resets of new episodes")
+        else:
+            # A requeue wants nothing new, and may end while the last fetch still opens its groups.
+            exhausted = wanted > 0 and self._order.task_of(self._next) is None
+            self._emit(ev.PromptsFetched(action_id, count, exhausted))
+
+    async def _fetch_later(self, action_id: ActionId, wanted: int, count: int, groups: list[_Group]) -> None:
+        """Each group arrives as soon as all its episodes are open."""
+        opened: asyncio.Queue[int] = asyncio.Queue()
+        waiting = {group.number: group for group in groups}
+        for number, group in waiting.items():
+            resets = asyncio.gather(*group.resets, return_exceptions=True)
+            resets.add_done_callback(lambda _, number=number: opened.put_nowait(number))
+        while waiting:
+            count += self._arrive(waiting.pop(await opened.get()))
+        self._fetch(action_id, wanted, count)
+
+    def _open(self, number: int, index: int) -> _Group:
+        first = number * self._group_size + self._num_requeues[number] * REQUEUE_ID_STEP
+        episodes = [
+            Episode(TrajectoryId(first + sample), GroupId(number), sample, self._tasks[index])
+            for sample in range(self._group_size)
+        ]
+        opened = [self._first_prompt(episode) for episode in episodes]
+        return _Group(number, index, episodes, [each for each in opened if asyncio.isfuture(each)])
+
+    def _arrive(self, group: _Group) -> int:
+        number, index, episodes, _ = group
+        task, group_id = self._tasks[index], GroupId(number)
+        if all(len(episode.tokens) >= self._store.max_model_len for episode in episodes):
+            for episode in episodes:
+                self._on_skipped(episode)
+            self._skip(number, index)
+            return 0
+        for episode in episodes:
+            self._store.add(episode)
+            prompt_id = PromptId(task.prompt_id if isinstance(episode.state, PlayedEpisode) else index)
+            self._emit(
+                ev.TrajectoryArrived(
+                    episode.trajectory_id,
+                    group_id,
+                    prompt_id,
+                    episode.sample_index,
+                    self._group_size,
+                    len(episode.tokens),
+                    self._columns_of(prompt_id) if self._columns_of else "",
+                )
+            )
+        return self._group_size
+
+    def _skip(self, number: int, index: int) -> None:
+        self._progress.finish([number])
+        self._on_too_long(self._group_size)
+        self._too_long.add(index)
+        if len(self._too_long) == len(self._tasks):
+            raise UserError(
+                f"heterogeneous_rollout.max_model_len: {self._store.max_model_len} leaves no room for an answer to "
+                f"any of the {len(self._tasks):,} prompts; raise it"
+            )

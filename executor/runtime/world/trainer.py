@@ -1,0 +1,385 @@
+"""The trainer as the controller meets it: the `TrainerPort` over trainer processes.
+
+A step takes the finished trajectories of its groups out of the episode store, trains on them and, when one is due,
+takes a checkpoint before anybody hears that the step is done: what a checkpoint holds is then the state between two
+steps, and the prompts that led to it are known exactly (`executor.runtime.store.checkpoints`).
+"""
+
+import asyncio
+import dataclasses
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from dataclasses import dataclass, field
+from itertools import chain
+from statistics import fmean
+from typing import Any, Protocol, TypeAlias
+
+import numpy as np
+
+from executor.runtime.store.checkpoints import Progress
+from executor.runtime.world._shown import prompts_by_group
+from executor.system.clock import WallClock
+from executor.tasks.episodes import Episode, EpisodeStore, _mean_parts, truncated_fraction
+from executor.tasks.overlong import OverlongConfig
+from executor.trainer.batch import Sample, Softmax, TrainBatch
+from libra.core import events as ev
+from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTrainer, StartTrainStep
+from libra.core.ids import ActionId, FailureKind, GroupId, WeightVersion
+from libra.errors import UserError
+from libra.ports import Emit
+
+
+class StepFigures(Protocol):
+    """What a train step tells; see `executor.trainer.client.StepResult`."""
+
+    @property
+    def num_zero_variance_groups(self) -> int: ...
+
+
+class Trainer(Protocol):
+    """What this port needs of the trainer's client."""
+
+    async def step(self, batch: TrainBatch, version: int) -> StepFigures: ...
+    async def accumulate(self, piece: TrainBatch, version: int, dp_ranks: tuple[int, ...]) -> None: ...
+
+
+BetweenSteps: TypeAlias = Callable[[], AbstractAsyncContextManager[float]]
+"""See `RealTrainer.between_steps`."""
+
+
+class ResizeFailed(UserError):
+    """The trainer works on under its old layout."""
+
+    def __init__(self, message: str, kind: FailureKind = FailureKind.ENGINE_ERROR) -> None:
+        super().__init__(message)
+        self.kind = kind
+
+
+class Resizer(Protocol):
+    """Carries out `ResizeTrainer`, one at a time."""
+
+    async def resize(self, action: ResizeTrainer, between_steps: BetweenSteps) -> float:
+        """Return when the trainer stopped training for the change, as `between_steps` gave it.
+
+        Raises ResizeFailed where the old layout stands. Any other exception ends the attempt.
+        """
+        ...
+
+
+@dataclass
+class StepLog:
+    """A row for the run's `steps.jsonl` and the status line. prompts: numbers of those trained on, `TaskOrder`'s.
+
+    reward_mean: of the step's trajectories. truncated_fraction: share of their turns cut off at a token limit.
+    masked_fraction, length_penalty_mean: what `executor.overlong` did; reward_mean is without the penalty.
+    agent_calls: for outside agents, the calls that began a trajectory (`first`), extended a sequence (`merged`),
+    began another (`forked`) or were answered again (`retried`). reward_parts: the mean of each reward function.
+    logged: the mean of each metric that they logged. group_reward_s: the mean duration of a group's reward.
+    prompt_digests: of its different first prompts. num_mixed_groups: groups whose samples did not share one.
+    """
+
+    version: int
+    prompts: list[int]
+    reward_mean: float
+    reward_std: float
+    num_trajectories: int
+    num_groups: int
+    started_s: float
+    finished_s: float
+    staleness_mean: float
+    output_tokens_mean: float
+    figures: dict[str, Any] = field(default_factory=dict)
+    truncated_fraction: float = 0.0
+    masked_fraction: float = 0.0
+    length_penalty_mean: float = 0.0
+    agent_calls: dict[str, int] = field(default_factory=dict)
+    reward_parts: dict[str, float] = field(default_factory=dict)
+    logged: dict[str, float] = field(default_factory=dict)
+    group_reward_s: float = 0.0
+    prompt_digests: list[str] = field(default_factory=list)
+    num_mixed_groups: int = 0
+
+
+@dataclass(frozen=True)
+class TrainerHooks:
+    """What happens around steps. checkpoint(version, progress): write one if due. logged(row): a step is done.
+
+    trained(version, episodes): receives the batch of that step. may_begin(version): holds that step back, while a
+    change of the trainer can still go first.
+    """
+
+    checkpoint: Callable[[int, Progress], Awaitable[None]]
+    logged: Callable[[StepLog], None]
+    trained: Callable[[int, list[Episode]], None] = lambda version, episodes: None
+    may_begin: Callable[[int], Awaitable[None]] | None = None
+
+
+class RealTrainer:
+    """See the module. publish(version): makes the current weights loadable, or raises UserError.
+
+    max_empty_batches: steps without any signal (all rewards of each group equal) in a row that are borne.
+    before_step: waits until the GPUs of a colocated trainer are free. turn: held during each step.
+    resizer: None where the trainer keeps its layout. settle: returns when what the controller has decided has begun.
+    sorts_groups: a batch is one sum, so its groups go in the order of their ids, which rounds alike in every run.
+    """
+
+    def __init__(
+        self,
+        trainer: Trainer,
+        store: EpisodeStore,
+        progress: Progress,
+        clock: WallClock,
+        emit: Emit,
+        spawn: Callable[[Coroutine[Any, Any, None], str], Any],
+        hooks: TrainerHooks,
+        publish: Callable[[int], Awaitable[None]],
+        *,
+        max_empty_batches: int,
+        before_step: Callable[[], Awaitable[None]] | None = None,
+        temperature: float = 1.0,
+        turn: Callable[[], AbstractAsyncContextManager[None]] = nullcontext,
+        overlong: OverlongConfig | None = None,
+        resizer: Resizer | None = None,
+        settle: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0),
+        sorts_groups: bool = False,
+    ) -> None:
+        self._trainer = trainer
+        self._store = store
+        self._progress = progress
+        self._clock = clock
+        self._emit = emit
+        self._spawn = spawn
+        self._hooks = hooks
+        self._make_loadable = publish
+        self._max_empty_batches = max_empty_batches
+        self._temperature = temperature
+        self._overlong = overlong or OverlongConfig()
+        self._before_step = before_step
+        self._turn = turn
+        self._resizer = resizer
+        self._settle = settle
+        self._sorts_groups = sorts_groups
+        self._num_empty = 0
+        self._stepping = asyncio.Lock()
+        self._publishing = asyncio.Lock()
+        self._version = progress.version
+
+    def start_step(self, action_id: ActionId, action: StartTrainStep) -> None:
+        """See `TrainerPort`."""
+        group_ids = tuple(sorted(action.group_ids)) if self._sorts_groups else action.group_ids
+        self._spawn(self._step(action_id, group_ids), f"train step {self._version + 1}")
+
+    def accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
+        """See `TrainerPort`."""
+        self._spawn(self._accumulate(action_id, action), f"gradients of step {self._version + 1}")
+
+    async def _accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
+        """The episodes stay in the store, so the step gets its whole batch whatever the trainer loses."""
+        async with self._stepping:
+            if self._before_step is not None:
+                await self._before_step()
+            piece = self._batch(action.group_ids)[0]
+            async with self._turn():
+                started_s = self._clock.now_s()
+                await self._trainer.accumulate(piece, self._version + 1, action.dp_ranks)
+            self._emit(ev.GradientsAccumulated(action_id, started_s, self._clock.now_s()))
+
+    def _batch(
+        self, group_ids: tuple[GroupId, ...]
+    ) -> tuple[TrainBatch, list[Episode], list[float], list[float]]:
+        """These groups as the trainer takes them; also each episode, its length penalty and its masked share."""
+        episodes = [e for group_id in group_ids for e in self._store.group(group_id) if e.finished]
+        softmax = Softmax.of_engines(self._temperature, episodes[0].allowed_token_ids if episodes else None)
+        limits = self._store.max_new_tokens, self._store.max_model_len
+        penalties = [self._overlong.penalty_of(episode, *limits) for episode in episodes]
+        masked = [self._overlong._masked_sequences(episode) for episode in episodes]
+        samples = chain.from_iterable(map(_samples_of, episodes, penalties, masked))
+        return TrainBatch(tuple(samples), softmax), episodes, penalties, [fmean(each) for each in masked]
+
+    async def hold(self) -> None:
+        """Wait for the end of the step under way; no other will begin."""
+        await self._stepping.acquire()
+
+    async def _step(self, action_id: ActionId, group_ids: tuple[GroupId, ...]) -> None:
+        if self._hooks.may_begin is not None:
+            await self._hooks.may_begin(self._version + 1)
+        async with self._stepping:
+            if self._before_step is not None:
+                await self._before_step()
+            await self._train(action_id, group_ids)
+
+    async def _train(self, action_id: ActionId, group_ids: tuple[GroupId, ...]) -> None:
+        asked_s = self._clock.now_s()
+        batch, episodes, penalties, masked = self._batch(group_ids)
+        version, batching_s = self._version + 1, self._clock.now_s() - asked_s
+        async with self._turn():
+            started_s = self._clock.now_s() - batching_s  # The wait for a weight sync is no part of the step.
+            result = await self._trainer.step(batch, version)
+        self._count_empty(result, len(group_ids), truncated_fraction(episodes), min(masked, default=1) == 1)
+        self._version = version
+        self._progress.version = version
+        self._progress.finish(int(group_id) for group_id in group_ids)
+        for episode in episodes:
+            self._store.remove(episode.trajectory_id)
+        finished_s = self._clock.now_s()
+        log = _log_of(version, episodes, group_ids, started_s, finished_s, result)
+        log.masked_fraction = sum(masked) / max(1, len(episodes))
+        log.length_penalty_mean = sum(penalties) / max(1, len(episodes))
+        self._hooks.logged(log)
+        if count := log.figures.get("num_unusable_logprobs"):
+            logging.getLogger(__name__).warning(
+                "warning: step %d: the engines gave no usable log-prob for %d of %d trained tokens; these have "
+                "importance weight 1",
+                version,
+                count,
+                log.figures["num_tokens"],
+            )
+        self._hooks.trained(version, episodes)
+        await self._hooks.checkpoint(version, self._progress)
+        self._emit(
+            ev.TrainStepFinished(
+                action_id,
+                WeightVersion(version),
+                len(episodes),
+                sum(len(sample.tokens) for sample in batch.samples),
+                started_s,
+                self._clock.now_s(),
+            )
+        )
+
+    def _count_empty(self, result: StepFigures, num_groups: int, truncated: float, all_masked: bool) -> None:
+        all_equal = result.num_zero_variance_groups >= num_groups
+        self._num_empty = self._num_empty + 1 if all_equal or all_masked else 0
+        if self._num_empty >= self._max_empty_batches and not all_equal:
+            raise UserError(
+                f"{self._num_empty} train steps in a row had nothing to learn from: executor.overlong.mask left out "
+                "every trajectory, because all were cut off. Raise executor.sampling.max_new_tokens, or switch it off"
+            )
+        if self._num_empty >= self._max_empty_batches:
+            cut_off = (
+                f". {truncated:.0%} of the turns were cut off: raise executor.sampling.max_new_tokens, or switch "
+                "thinking off in executor.chat_template_kwargs"
+            )
+            raise UserError(
+                f"{self._num_empty} train steps in a row had nothing to learn from: within each group all "
+                "rewards were equal. Use a task of another difficulty, a larger n_samples or a higher "
+                "temperature (executor.trainer.grpo.max_empty_batches sets this limit)"
+                + (cut_off if truncated > 0.5 else "")
+            )
+
+    def publish(self, action_id: ActionId, action: PublishWeights) -> None:
+        """See `TrainerPort`."""
+        self._spawn(self._publish(action_id, action.version), f"publication of version {action.version}")
+
+    def resize(self, action_id: ActionId, action: ResizeTrainer) -> None:
+        """See `TrainerPort`."""
+        if self._resizer is None:
+            message = "the trainer's processes keep the layout that they were started with"
+            self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, message))
+        else:
+            self._spawn(self._resize(self._resizer, action_id, action), "change of the trainer")
+
+    async def _resize(self, resizer: Resizer, action_id: ActionId, action: ResizeTrainer) -> None:
+        try:
+            started_s = await resizer.resize(action, self.between_steps)
+        except ResizeFailed as error:
+            self._emit(ev.ActionFailed(action_id, error.kind, str(error)))
+            return
+        now_s = self._clock.now_s()
+        self._emit(ev.TrainerResized(action_id, action.train_layout, action.node_gpus, started_s, now_s))
+
+    @asynccontextmanager
+    async def between_steps(self) -> AsyncIterator[float]:
+        """Keep the trainer idle, and give the time from which it is.
+
+        The step in flight ends first, then its publication, then the direct transfers that have asked for their turn.
+        Later steps, publications and transfers wait for the end of the block.
+        """
+        async with self._stepping:
+            await self._settle()
+            async with self._publishing:
+                pass
+            async with self._turn(), self._publishing:
+                yield self._clock.now_s()
+
+    async def _publish(self, action_id: ActionId, version: WeightVersion) -> None:
+        try:
+            async with self._publishing:
+                started_s = self._clock.now_s()
+                await self._make_loadable(int(version))
+        except UserError as error:
+            self._emit(ev.ActionFailed(action_id, FailureKind.ENGINE_ERROR, str(error)))
+            return
+        self._emit(ev.WeightsPublished(action_id, version, started_s, self._clock.now_s()))
+
+
+def sample_of(episode: Episode, penalty: float = 0.0, masked: bool = False) -> Sample:
+    """A finished trajectory as the trainer takes it. A masked one only counts for its group's mean."""
+    (sample,) = _samples_of(episode, penalty, [masked])
+    return sample
+
+
+def _samples_of(episode: Episode, penalty: float, masked: list[bool]) -> list[Sample]:
+    """Return a sample for each sequence. Only an outside agent's trajectory can have several."""
+    return [
+        Sample(
+            trajectory_id=int(episode.trajectory_id),
+            group_id=int(episode.group_id),
+            tokens=np.asarray(each.tokens, np.int32),
+            loss_mask=np.asarray(each.generated, np.bool_) & (not masked[number]),
+            rollout_logprobs=np.asarray(each.logprobs, np.float32),
+            reward=float(episode.reward) - penalty,
+            routed_experts=np.concatenate(each.routed_experts) if each.routed_experts else None,
+            is_fork=number > 0,
+        )
+        for number, each in enumerate(episode.sequences)
+    ]
+
+
+def _agent_calls(episodes: list[Episode]) -> dict[str, int]:
+    if not (num_calls := sum(len(e.turn_sequences) for e in episodes)):
+        return {}
+    num_sequences = sum(len(e.sequences) for e in episodes)
+    return {
+        "first": len(episodes),
+        "merged": num_calls - num_sequences,
+        "forked": num_sequences - len(episodes),
+        "retried": sum(e.num_retries for e in episodes),
+    }
+
+
+def _log_of(
+    version: int,
+    episodes: list[Episode],
+    group_ids: tuple[GroupId, ...],
+    started_s: float,
+    finished_s: float,
+    result: StepFigures,
+) -> StepLog:
+    rewards = np.array([e.reward for e in episodes])
+    generated = np.array([e.num_generated for e in episodes])
+    trained_at = version - 1
+    sequences = [each for e in episodes for each in e.sequences]
+    lag = [trained_at - v for s in sequences for v, own in zip(s.versions, s.generated, strict=True) if own]
+    shown = prompts_by_group(episodes).values()
+    return StepLog(
+        version=version,
+        prompts=[int(group_id) for group_id in group_ids],
+        reward_mean=float(rewards.mean()) if len(rewards) else float("nan"),
+        reward_std=float(rewards.std()) if len(rewards) else float("nan"),
+        num_trajectories=len(episodes),
+        num_groups=len(group_ids),
+        started_s=started_s,
+        finished_s=finished_s,
+        staleness_mean=float(np.mean(lag)) if lag else float("nan"),
+        output_tokens_mean=float(generated.mean()) if len(generated) else float("nan"),
+        truncated_fraction=truncated_fraction(episodes),
+        agent_calls=_agent_calls(episodes),
+        reward_parts=_mean_parts(episodes),
+        logged=_mean_parts(episodes, "logged"),
+        group_reward_s=fmean([e.group_reward_s for e in episodes if e.group_reward_s] or [0.0]),
+        prompt_digests=sorted({each for prompts in shown for each in prompts}),
+        num_mixed_groups=sum(len(prompts) > 1 for prompts in shown),
+        figures={f.name: getattr(result, f.name) for f in dataclasses.fields(result)},  # type: ignore[arg-type]
+    )

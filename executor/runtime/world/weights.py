@@ -1,0 +1,368 @@
+"""Published weights: which version engines may load, from where, and whether what they serve is it.
+
+Guarantees that an engine is never told to load what was not published whole, and that what it was told to load
+stays until it has: a folder is kept while it is one of the `keep_versions` newest or an engine's latest, and no train
+step begins during a broadcast. Engines are launched from the first weights, which nobody removes, and
+then brought up to date in place: a launch takes longer than a published folder may live.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Protocol
+
+import numpy as np
+
+from executor.engines._http.client import EngineClient
+from executor.engines.errors import EngineError
+from executor.engines.weights import (
+    UNPACKED,
+    BroadcastUpdate,
+    DiskUpdate,
+    JointUpdate,
+    Packing,
+    SnapshotUpdate,
+    WeightUpdate,
+)
+from executor.runtime.store.removal import remove_in_background
+from executor.runtime.world._broadcast import Broadcasts, abort_group
+from executor.runtime.world._handover import Handover
+from executor.runtime.world._rounds import Rounds
+from executor.runtime.world.turn_taking import TrainerTurns
+from executor.sharing.colocation.handover import Snapshots
+from executor.system.launchers.base import Node
+from executor.trainer._models.any_family import MAX_PROBE_ERROR, PROBE_TOKENS, random_sample, short_tokens
+from executor.trainer.batch import Sample
+from executor.trainer.buckets import BUCKET_BYTES
+from executor.trainer.client import weights_folder
+from libra.core.ids import ReplicaId, WeightVersion
+from libra.errors import UserError
+
+_PROBES_KEPT: Final = 8
+_ADAPTER_ROUNDING: Final = 0.25
+"""A random adapter makes a pretrained model sensitive to rounding, so bfloat16 may miss this share of its effect. On
+SmolLM2-135M it moved log-probs by 3.1, and an engine in bfloat16 differed from a float32 trainer by 0.14."""
+
+
+class PublishingTrainer(Protocol):
+    """What this needs of the trainer's client."""
+
+    async def publish(self, version: int, mode: Any, folder: str | Path | None = None) -> None: ...
+    async def init_direct(
+        self,
+        replica_id: int,
+        host: str,
+        port: int,
+        world_size: int,
+        backend: str = "gloo",
+        timeout_s: float = 120.0,
+        bucket_bytes: int = 0,
+        splits: bool = False,
+    ) -> None: ...
+    async def push(self, replica_id: int, version: int) -> int: ...
+    async def weight_info(self) -> list[tuple[str, str, list[int]]]: ...
+    async def logprobs(self, samples: Sequence[Sample], trial_adapter: str = "") -> list[Any]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """Token ids whose log-probs are compared after a load, and what the trainer found for them at `version`.
+
+    adapter: the folder of a random adapter, and the probe for that.
+    """
+
+    version: int
+    samples: tuple[Sample, ...]
+    expected: tuple[Any, ...]
+    adapter: "tuple[Path, Probe] | None" = None
+
+
+class PublishedWeights:
+    """The `WeightSource` of the engines, and where the trainer publishes.
+
+    mode: `none` is `disk` here; all that is published under it is what a resumed run begins with. start_path: model
+    folder that holds `start_version`. backend: of direct transfers, gloo or nccl. master: the node of rank 0.
+    num_probes: 0 for no verification. deadline_s: of one load; a broadcast takes no longer.
+    colocated_ranks: the trainer ranks on each replica's GPUs, which hand the weights over in buckets; a folder is
+    written only if an engine cannot take them, and `say` warns of it. snapshots: share the whole model instead.
+    dedicated: replicas beside a colocated trainer, which get a broadcast. joint: the engines have Libra's worker
+    extension, so one broadcast can serve them all; otherwise they get one after another.
+    """
+
+    def __init__(
+        self,
+        trainer: PublishingTrainer,
+        *,
+        mode: str,
+        folder: Path,
+        start_path: Path,
+        start_version: int,
+        keep_versions: int,
+        vocab_size: int,
+        num_probes: int,
+        tolerance: float,
+        master: Node,
+        deadline_s: float = 300.0,
+        backend: str = "gloo",
+        snapshots: Snapshots | None = None,
+        packing: Packing = UNPACKED,
+        dedicated: tuple[ReplicaId, ...] = (),
+        joint: bool = False,
+        colocated_ranks: Mapping[ReplicaId, Sequence[int]] | None = None,
+        say: Callable[[str], None] = lambda text: None,
+    ) -> None:
+        self._trainer = trainer
+        self._mode = "disk" if mode == "none" or snapshots or colocated_ranks else mode
+        self._snapshots = snapshots
+        self._dedicated = dedicated if snapshots or colocated_ranks else ()
+        self._say = say
+        self._broadcasts = Broadcasts(trainer, master, backend, packing, deadline_s)
+        self._broadcast_rounds = Rounds(self._broadcasts.transfer) if joint else None
+        self._one_by_one = asyncio.Lock()
+        handover = Handover(trainer, colocated_ranks or {}, BUCKET_BYTES, deadline_s, self._fall_back)
+        self._handover_rounds = Rounds(handover.transfer) if colocated_ranks else None
+        self._unwritten = False  # the published version has no folder yet
+        self._writing = asyncio.Lock()
+        self._folder = folder
+        self._start_path = start_path
+        self._start_version = start_version
+        self._published = start_version
+        self._keep = keep_versions
+        self._master = master
+        self._backend = backend
+        self._tolerance = tolerance
+        self._deadline_s = deadline_s
+        self._told: dict[ReplicaId, int] = {}  # version of a replica's latest load
+        self._packing = packing
+        self._num_restarts = 0
+        self._rescued: int | None = (
+            None  # the version that direct sync has on disk, from a trainer that is gone
+        )
+        self.turns = TrainerTurns()
+        self._info: list[tuple[str, str, list[int]]] = []
+        rng = np.random.default_rng(0)
+        self._probe_samples = tuple(random_sample(rng, vocab_size, 24) for _ in range(num_probes))
+        self._probes: dict[int, Probe] = {}
+
+    # -- trainer's side -----------------------------------------------------------------------------------
+
+    async def publish(self, version: int) -> None:
+        """Make the trainer's weights, which are `version`, loadable. Raises UserError."""
+        shared = self._snapshots is not None and await self._snapshots.publish(version)
+        self._unwritten = shared or self._handover_rounds is not None
+        if not self._unwritten:
+            await self._trainer.publish(version, self._mode, self._folder if self._mode == "disk" else None)
+        if self._dedicated:
+            await self._trainer.publish(version, "direct")
+        if (self._mode == "direct" or self._dedicated) and not self._info:
+            self._info = self._broadcasts.weights = await self._trainer.weight_info()
+        if self._probe_samples:
+            expected = await self._trainer.logprobs(self._probe_samples)
+            self._probes[version] = Probe(version, self._probe_samples, tuple(expected))
+            for old in sorted(self._probes)[:-_PROBES_KEPT]:
+                del self._probes[old]
+        self._published = version
+        if self._mode == "disk":
+            self._prune()
+        elif self._rescued is not None and self._rescued not in self._told.values():
+            remove_in_background(weights_folder(self._folder, self._rescued))
+            self._rescued = None
+
+    async def before_restart(self, version: int, write: Callable[[int, Path], Awaitable[None]]) -> None:
+        """The next trainer will only have `version`, so an older one that direct sync still serves goes to disk."""
+        if self._mode == "direct" and self._published not in (self._start_version, version, self._rescued):
+            await write(self._published, self._folder)
+            self._rescued = self._published
+
+    async def after_restart(self, version: int, master: Node) -> None:
+        """Other ranks hold `version` now, and engines have to join them anew. Raises UserError."""
+        self._master, self._num_restarts = master, self._num_restarts + 1
+        self._broadcasts.restart(master)
+        if self._mode == "direct" and self._published == version != self._start_version:
+            await self._trainer.publish(version, "direct")
+
+    def _prune(self) -> None:
+        """Newer folders are of an attempt that was interrupted after its last checkpoint."""
+        folders = {path.name: path for path in self._folder.glob("v*") if path.is_dir()}
+        newest = weights_folder(self._folder, self._published).name
+        kept = set(sorted(name for name in folders if name <= newest)[-self._keep :])
+        kept |= {weights_folder(self._folder, version).name for version in self._told.values()}
+        for name in folders.keys() - kept:
+            remove_in_background(folders[name])
+
+    # -- engines' side ------------------------------------------------------------------------------------
+
+    def launch_from(self) -> tuple[str, WeightVersion]:
+        """See `WeightSource`."""
+        return str(self._start_path), WeightVersion(self._start_version)
+
+    def published_version(self) -> WeightVersion:
+        """See `WeightSource`."""
+        return WeightVersion(self._published)
+
+    async def update(self, replica_id: ReplicaId, version: WeightVersion, tp: int) -> WeightUpdate:
+        """See `WeightSource`."""
+        self._told[replica_id] = int(version)
+        if self._snapshots and (snapshot := self._snapshots.held_for(replica_id)):
+            return SnapshotUpdate(snapshot, partial(self.release, replica_id), self._fall_back)
+        handover = None if replica_id in self._dedicated else self._handover_rounds
+        if self._mode == "disk" and replica_id not in self._dedicated and not handover:
+            return await self._from_disk(int(version))
+        done = await self.turns.begin_transfer()  # the trainer may be restarted meanwhile
+        try:
+            if version != self._rescued and (rounds := handover or self._broadcast_rounds):
+                return await self._joint(rounds, replica_id, version, tp, done)
+            if version != self._rescued:
+                return await self._broadcast(replica_id, version, tp, done)
+        except BaseException:
+            done()
+            raise
+        done()
+        return await self._from_disk(int(version))
+
+    def forget(self, replica_id: ReplicaId) -> None:
+        """The replica has stopped, and needs its last folder no more."""
+        self._told.pop(replica_id, None)
+
+    async def _joint(
+        self,
+        rounds: Rounds,
+        replica_id: ReplicaId,
+        version: WeightVersion,
+        tp: int,
+        end_turn: Callable[[], None],
+    ) -> JointUpdate:
+        receiver = await rounds.enter(replica_id, int(version), tp)
+
+        def done() -> None:
+            receiver.leave()
+            end_turn()
+
+        colocated = rounds is not self._broadcast_rounds
+        return JointUpdate(receiver.load, done, colocated, partial(self._broadcasts.leave, replica_id))
+
+    async def _broadcast(
+        self, replica_id: ReplicaId, version: WeightVersion, tp: int, end_turn: Callable[[], None]
+    ) -> BroadcastUpdate:
+        """Returns when it is this replica's turn, so that it serves until then and its deadline has not begun."""
+        world_size = 1 + tp
+        host, port = self._master.address, await self._master.any_port()
+        names, dtypes, shapes = zip(*self._info, strict=True)
+        joining = (host, port, world_size, self._backend, self._deadline_s, self._packing.bucket_bytes)
+        splits = {"splits": True} if self._packing.splits else {}
+        turn = ExitStack()
+        turn.callback(end_turn)
+        await self._one_by_one.acquire()
+        turn.callback(self._one_by_one.release)
+        return BroadcastUpdate(
+            host,
+            port,
+            world_size,
+            join=partial(self._trainer.init_direct, int(replica_id), *joining, **splits),
+            send=partial(self._trainer.push, int(replica_id), int(version)),
+            names=tuple(names),
+            dtypes=tuple(dtypes),
+            shapes=tuple(tuple(shape) for shape in shapes),
+            packing=self._packing,
+            done=turn.close,
+            sender=self._num_restarts,
+            leave=partial(abort_group, self._trainer, port),
+        )
+
+    async def _from_disk(self, version: int) -> DiskUpdate:
+        if version == self._start_version:  # a replica that slept before any step was made
+            return DiskUpdate(str(self._start_path))
+        async with self._writing:
+            if self._unwritten:  # no step begins while a colocated replica starts or wakes
+                await self._trainer.publish(version, "disk", self._folder)
+                self._unwritten = False
+        path = weights_folder(self._folder, version)
+        if not path.is_dir():
+            raise UserError(f"weights version {version}: {path} is gone; raise weight_sync.keep_versions")
+        return DiskUpdate(str(path))
+
+    async def _fall_back(self, why: str) -> DiskUpdate:
+        if self._snapshots is not None:
+            self._snapshots.disable(why)
+        elif self._handover_rounds is not None:
+            self._handover_rounds = None
+            self._say(f"warning: weights cannot be shared in memory, so they go through the disk: {why}")
+        return await self._from_disk(self._published)
+
+    async def release(self, replica_id: ReplicaId) -> None:
+        """Free the snapshot on a replica's GPUs, if there is one."""
+        if self._snapshots is not None:
+            await self._snapshots.release(replica_id)
+
+    async def verify(self, replica_id: ReplicaId, version: WeightVersion, client: EngineClient) -> None:
+        """Compare the engine's log-probs with the trainer's, if that was asked for. Raises UserError."""
+        probe = self._probes.get(int(version))
+        if probe is None:
+            return
+        if gap := await self._disagreement(probe, client):
+            raise UserError(f"replica {replica_id}: serves other weights than version {version}: {gap}")
+
+    async def probe_model(self, vocab_size: int, length: int, tries_adapter: bool = False) -> Probe:
+        """Score a short and a long sequence of random tokens together on the trainer, for `check_model`.
+
+        tries_adapter: score short ones with a random adapter too, because zeros would hide an engine's faults.
+        """
+        rng, adapter = np.random.default_rng(0), None
+        samples = tuple(random_sample(rng, vocab_size, each) for each in (short_tokens(length), length))
+        if tries_adapter:
+            folder = self._folder.resolve() / "probe"
+            short = (samples[0], random_sample(rng, vocab_size, min(length, PROBE_TOKENS)))
+            expected = await self._trainer.logprobs(short, str(folder))
+            adapter = folder, Probe(self._published, short, tuple(expected))
+        return Probe(self._published, samples, tuple(await self._trainer.logprobs(samples)), adapter)
+
+    async def check_model(self, probe: Probe, client: EngineClient) -> None:
+        """Raise UserError if engine and trainer compute different models from the same weights."""
+        try:
+            await self._check_model(probe, client)
+        except EngineError as error:
+            raise UserError(
+                f"model {self._start_path}: vLLM cannot score a probe ({str(error).partition(chr(10))[0]}); see the "
+                "engine's log, and use another version of vLLM or another model"
+            ) from error
+
+    async def _check_model(self, probe: Probe, client: EngineClient) -> None:
+        if gap := await self._disagreement(probe, client):
+            if self._tolerance > MAX_PROBE_ERROR["bfloat16"]:
+                raise UserError(
+                    f"model {self._start_path}: the engines in FP8 and the trainer disagree, so training would be "
+                    f"wrong: {gap}; leave out kv_cache_dtype or quantization under heterogeneous_rollout.engine"
+                )
+            raise UserError(
+                f"model {self._start_path}: vLLM and transformers disagree, so training would be wrong: {gap}; "
+                "use other versions of them, or another model"
+            )
+        if probe.adapter is None:
+            return
+        folder, adapted = probe.adapter
+        error = await client.call_workers("libra_try_adapter", folder=str(folder))
+        effect = float(np.abs(adapted.expected[0] - probe.expected[0]).mean())
+        if why := error or await self._disagreement(adapted, client, _ADAPTER_ROUNDING * effect):
+            raise UserError(
+                f"trainer.lora: vLLM does not apply an adapter to {self._start_path} as the trainer does: {why}; "
+                "name other layers in trainer.lora.target_modules, or train all weights"
+            )
+        await client.call_workers("libra_try_adapter", folder="")
+        await client.reset_prefix_cache()
+
+    async def _disagreement(self, probe: Probe, client: EngineClient, in_bfloat16: float = 0.0) -> str:
+        """Compare each sample's last tokens, which lie beyond any window. in_bfloat16: a wider tolerance for it."""
+        found = [await client.score(sample.tokens.tolist()) for sample in probe.samples]
+        pairs = zip(found, probe.expected, strict=True)
+        errors = np.concatenate([np.abs(own - expected[1:])[-PROBE_TOKENS:] for own, expected in pairs])
+        by_mean = self._tolerance >= MAX_PROBE_ERROR["bfloat16"]
+        tolerance = max(self._tolerance, in_bfloat16 * by_mean)
+        if (errors.mean() if by_mean else errors.max()) <= tolerance:
+            return ""
+        return (
+            f"log-probs of a probe differ by up to {errors.max():.3g} and by {errors.mean():.3g} on average "
+            f"(rounding explains {tolerance:.3g} {'on average' if by_mean else 'at most'})"
+        )

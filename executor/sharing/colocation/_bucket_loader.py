@@ -1,0 +1,69 @@
+"""The engine's side of the colocated handover: a mixin for vLLM's workers. See `_bucket_sender` for the protocol."""
+
+import json
+import socket
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from executor.sharing.colocation._in_place import arriving_weights, loading_in_place
+from executor.sharing.colocation.buffers import mapped
+
+
+class BucketLoader:
+    """Its methods are called through /collective_rpc, and return `{"error": why}` or `{}`."""
+
+    _libra_handover: tuple[ExitStack, socket.socket, Tensor] | None = None
+
+    def libra_open_handover(self: Any, handles: str) -> dict[str, str]:
+        """Connect to the trainer rank on this worker's device and map its buffer. handles: JSON, by worker."""
+        self.libra_close_handover()
+        handle = json.loads(handles)[self.rank]
+        with ExitStack() as stack:
+            try:
+                trainer = stack.enter_context(socket.socket(socket.AF_UNIX))
+                trainer.connect(f"\0{handle['socket']}")
+                trainer.sendall(handle["token"].encode())
+                buffer = stack.enter_context(mapped(handle, self.device))
+            except OSError as error:
+                return {"error": str(error)}
+            self._libra_handover = stack.pop_all(), trainer, buffer
+        return {}
+
+    def libra_load_handover(self: Any, weights: str) -> dict[str, str]:
+        """Load the weights while the trainer sends them, and close the handover. weights: JSON, as `open` gave it."""
+        stack, trainer, buffer = self._libra_handover
+        self._libra_handover, num_read = None, 0
+
+        def refill() -> None:
+            nonlocal num_read
+            if num_read:
+                if buffer.is_cuda:
+                    torch.cuda.synchronize(buffer.device)  # The copies out of the buffer are asynchronous.
+                trainer.sendall(b"r")
+            if not trainer.recv(1):
+                raise ConnectionError("the trainer ended the handover")
+            num_read += 1
+
+        with stack, trainer.dup() as last_word, loading_in_place(self.get_model()) as targets:
+            self.reload_weights(
+                weights_iterator=arriving_weights(json.loads(weights), buffer, refill, targets)
+            )
+            stack.close()  # The trainer frees the buffer once it hears of the last bucket, so unmap it first.
+            last_word.sendall(b"r")
+        return self.libra_empty_cache()
+
+    def libra_close_handover(self: Any) -> dict[str, str]:
+        """Let go of a handover that is not going to be loaded."""
+        opened, self._libra_handover = self._libra_handover, None
+        if opened is not None:
+            opened[0].close()
+        return {}
+
+    def libra_empty_cache(self: Any) -> dict[str, str]:
+        """Return what a load left in torch's cache, because the KV cache is mapped outside torch's allocator."""
+        if self.device.type == "cuda":
+            torch.cuda.empty_cache()
+        return {}

@@ -1,0 +1,31 @@
+"""The engine's side of a weight snapshot: a mixin for vLLM's workers, named by `--worker-extension-cls`."""
+
+import json
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+
+from executor.sharing.colocation.buffers import Entry, mapped
+
+
+class SnapshotLoader:
+    """Its method is called through /collective_rpc."""
+
+    def libra_load_snapshot(self: Any, snapshot: str) -> dict[str, str]:
+        """Load the weights that the trainer rank on this worker's device shares.
+
+        snapshot: JSON with `entries`, and `handles` by worker. Returns `{"error": why}`, with the model untouched,
+        if the buffer cannot be mapped.
+        """
+        given = json.loads(snapshot)
+        entries = [Entry(*row) for row in given["entries"]]
+        with ExitStack() as stack:
+            try:
+                buffer = stack.enter_context(mapped(given["handles"][self.rank], self.device))
+            except OSError as error:
+                return {"error": str(error)}
+            self.reload_weights(weights_iterator=((entry.name, entry.view(buffer)) for entry in entries))
+        if self.device.type == "cuda":
+            torch.cuda.empty_cache()  # the KV cache is mapped next, outside torch's allocator
+        return {}

@@ -1,0 +1,115 @@
+"""One rank of a joiner: a copy of the model without an optimizer, which computes a share of the core's passes.
+
+Between loans it keeps its process, its groups and its compiled kernels, and holds no tensor on its GPU. Any failure
+ends the rank, and with it the joiner: the core has then dropped it whole.
+"""
+
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from executor.sharing.colocation.offload import Offloader
+from executor.sharing.hybrid.link import FOREVER_S, Address, Link
+from executor.sharing.hybrid.share import ShareWorker, Split, Work
+from executor.trainer._common.exchange import all_gather_json
+from executor.trainer._megatron.model import Place
+from executor.trainer._models.shape import read_shape
+from executor.trainer.spec import TrainerSpec
+from libra.errors import UserError
+
+
+class Joiner:
+    """All ranks call `fetch` and then `follow` together, once for each loan."""
+
+    def __init__(self, spec: TrainerSpec, place: Place) -> None:
+        self._spec, self._place = spec, place
+        self.worker = ShareWorker(read_shape(spec.model_path), spec.config, place, None, spec.model_path)
+        self._offloader = Offloader(self.worker.model, self.worker.reference)
+        self._sizes = [
+            (each.untyped_storage(), each.untyped_storage().nbytes()) for each in self.worker.weights
+        ]
+        self.link: Link | None = None
+        self._newest = self._epoch = 0
+        self._offload()
+
+    @property
+    def resident_bytes(self) -> int:
+        """Of weights and gradients on the device."""
+        tensors = (*self.worker.weights, *self.worker.gradients)
+        return sum(
+            {each.untyped_storage().data_ptr(): each.untyped_storage().nbytes() for each in tensors}.values()
+        )
+
+    def fetch(self, address: Address, timeout_s: float) -> int:
+        """Take the core's snapshot and make a pass whose gradients are zero; the snapshot's version.
+
+        Raises UserError for an earlier membership, and LinkError.
+        """
+        if address.member <= self._newest:
+            raise UserError(f"joiner: {address.member} belongs to an earlier membership")
+        self._newest, self._epoch = address.member, 0
+        for storage, size in self._sizes:
+            storage.resize_(size)
+        self._offloader.restore()
+        link = self.link = Link(address, self._place.rank, is_core=False, timeout_s=timeout_s)
+        version = link.receive_snapshot(self.worker.weights)
+        if set(all_gather_json(version, self._place.control)) != {version}:
+            raise link.reject("the joiner's ranks fetched different versions")
+        link.timeout_s = self._spec.timeout_s  # the core may be busy with other joiners
+        self.worker.model.zero_grad_buffer()
+        self.worker.accumulate(Work.weightless(), Split(self._place.dp_size, 0, 1))
+        return version
+
+    def follow(self) -> None:
+        """Carry out the core's orders until it says to leave, then free the GPU. Raises LinkError."""
+        link = self.link
+        assert link is not None
+        while True:
+            order = link.receive(FOREVER_S)
+            if order["epoch"] < self._epoch:
+                raise link.reject(
+                    f"an order of membership epoch {order['epoch']} came in epoch {self._epoch}"
+                )
+            self._epoch = order["epoch"]
+            self.obey(link, order["do"], {"epoch": order["epoch"], "order": order["order"]})
+            if order["do"] == "leave":
+                break
+        link.close()
+        self.link = None
+        self._offload()
+
+    def obey(self, link: Link, name: str, answer: dict[str, Any]) -> None:
+        """Carry out one order. answer: what names it in the reply."""
+        worker = self.worker
+        if name == "weights":
+            link.receive_into(worker.weights)
+        elif name == "gradients":
+            split, work = Split(**link.receive()), Work.receive(link)
+            worker.model.zero_grad_buffer()
+            link.send(answer | {"sums": worker.accumulate(work, split)})
+            link.send_tensors(worker.gradients)
+        elif name == "logprobs":
+            split, work = Split(**link.receive()), Work.receive(link)
+            flat = worker.logprobs(work, split)
+            link.send(answer)
+            link.send_tensors([flat])
+        elif name == "zero_sync":
+            link.send(answer)
+            link.send_tensors(worker.gradients)
+        elif name == "activate":
+            dist.barrier(group=self._place.control)
+            link.send(answer)
+        elif name in ("roll_call", "leave"):
+            link.send(answer)
+        else:
+            raise link.reject(f"no order {name!r}")
+
+    def _offload(self) -> None:
+        """The weights are dropped, since the next loan brings newer ones."""
+        if torch.cuda.is_available():
+            torch.cuda.synchronize()
+        for storage, _ in self._sizes:
+            storage.resize_(0)
+        self._offloader.offload()
+        dist.barrier(group=self._place.control)

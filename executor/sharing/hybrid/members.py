@@ -1,0 +1,275 @@
+"""The core trainer's side of the hybrid pool: the joiners that train with it, and those that are about to.
+
+A joiner is a whole copy of the model in a world of its own, without an optimizer. Each of its ranks has a link to a
+core rank with the same shard. That rank adds the joiner's gradients to its own before the core's usual reduction, and
+sends the weights back after the update. So the core's process groups, optimizer and checkpoints never change.
+
+All core ranks call the same methods in the same order. A rank only notes the failure of a link; the ranks then agree
+on which joiners are lost and drop them whole, before any gradient is applied. The membership epoch rises whenever a
+joiner begins or ceases to train. Each order names its epoch and its number, and an answer to any other is rejected.
+"""
+
+import threading
+import time
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import asdict, dataclass
+from functools import partial
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from executor.sharing.hybrid.link import Address, Link, LinkError
+from executor.trainer._common.backend import Backend
+from executor.trainer._common.exchange import all_gather_json
+from executor.trainer._common.work import Split, Work, add_sums
+from executor.trainer.spec import TrainerSpec, running_layout
+from libra.errors import UserError
+
+_SLOWER: Final = 2.0
+"""Beyond the allowed silence, a joiner may take this many times the core's own time for its equal share."""
+
+
+@dataclass(slots=True, eq=False)
+class _Member:
+    """copy: the core's copy of the model that it is linked to. link, fetch: only on the ranks of that copy.
+
+    updates: how many of the core's optimizer steps its weights contain. error: as this rank saw it.
+    """
+
+    number: int
+    copy: int
+    updates: int
+    silence_s: float
+    link: Link | None = None
+    fetch: threading.Thread | None = None
+    error: str = ""
+
+
+class Members:
+    """`num_repeated`: passes that were made again because a joiner was lost in them."""
+
+    def __init__(self, spec: TrainerSpec, worker: Backend) -> None:
+        self._spec, self._worker, self._place = spec, worker, worker.place
+        layout = running_layout(spec.config)
+        self._joiner_dp = layout.copy_gpus // layout.model_gpus
+        self._num_copies = layout.num_gpus // layout.copy_gpus
+        # Ranks are numbered stage by stage, and within a stage copy by copy.
+        stage, index = divmod(self._place.rank, layout.num_gpus // layout.pp)
+        self._copy, index = divmod(index, layout.copy_gpus // layout.pp)
+        self._position = stage * layout.copy_gpus // layout.pp + index
+        self._invited: dict[int, _Member] = {}
+        self._active: list[_Member] = []
+        self._lost: dict[int, str] = {}
+        self._newest = self._epoch = self._order = self._updates = 0
+        self.num_repeated = 0
+
+    def __len__(self) -> int:
+        return len(self._active)
+
+    def status(self) -> dict[str, Any]:
+        """Who trains, and why each lost joiner was dropped. May be called from any thread."""
+        active, lost = [member.number for member in self._active], list(self._lost.items())
+        return {"epoch": self._epoch, "active": active, "lost": lost}
+
+    # Joining and leaving
+
+    def invite(self, numbers: Sequence[int], version: int, timeout_s: float, silence_s: float) -> None:
+        """Copy the weights to the host and return; threads send them to these joiners while training goes on.
+
+        timeout_s: for a joiner to connect and take each part. silence_s: for each answer later. Raises UserError.
+        """
+        if min(numbers) <= self._newest:
+            raise UserError(f"trainer: joiner {min(numbers)} belongs to an earlier membership")
+        self._newest, snapshot = max(numbers), list[Tensor]()
+        for number in numbers:
+            linked = Counter(member.copy for member in (*self._active, *self._invited.values()))
+            copy = min(range(self._num_copies), key=linked.__getitem__)
+            member = self._invited[number] = _Member(number, copy, self._updates, silence_s)
+            if copy == self._copy:
+                snapshot = snapshot or [each.detach().to("cpu", copy=True) for each in self._worker.weights]
+                send = partial(self._send_snapshot, member, version, snapshot, timeout_s)
+                member.fetch = threading.Thread(target=send, name=f"joiner {number}", daemon=True)
+                member.fetch.start()
+
+    def _send_snapshot(self, member: _Member, version: int, snapshot: list[Tensor], timeout_s: float) -> None:
+        address = Address(self._spec.master_address, self._spec.master_port, member.number)
+        try:
+            link = member.link = Link(address, self._position, is_core=True, timeout_s=timeout_s)
+            if member.error:  # it was dismissed meanwhile
+                raise link.reject(member.error)
+            link.send_snapshot(version, snapshot)
+            link.timeout_s = member.silence_s
+        except LinkError as error:
+            member.error = str(error)
+
+    def admit(self, numbers: Sequence[int]) -> None:
+        """Zero-sync and activate joiners that have their snapshot: all of them, or none and UserError."""
+        if late := [number for number in numbers if number not in self._invited]:
+            raise UserError(f"trainer: joiner {late[0]} is not invited, or belongs to an earlier membership")
+        joining = [self._invited.pop(number) for number in numbers]
+        for member in joining:
+            if member.fetch is not None:
+                member.fetch.join(member.silence_s)
+                if member.fetch.is_alive():
+                    member.error = "it has not fetched the snapshot"
+        self._tell(joining, "zero_sync")
+        self._each(joining, self._take_zeros)
+        self._send_weights([member for member in joining if member.updates != self._updates])
+        self._tell(joining, "activate")
+        self._each(joining, lambda _, link: self._answer(link))
+        if errors := self._errors(joining):
+            for member in joining:
+                _close(member)
+            number, why = min(errors.items())
+            raise UserError(f"trainer: joiner {number} did not join: {why}")
+        self._active, self._epoch = [*self._active, *joining], self._epoch + 1
+
+    def _take_zeros(self, member: _Member, link: Link) -> None:
+        self._answer(link)
+        if sum(arrived.count_nonzero() for _, arrived in link.receive_like(self._worker.gradients)):
+            raise link.reject("its gradients in the zero-sync are not zero")
+
+    def dismiss(self, numbers: Sequence[int]) -> None:
+        """Let these joiners go, however far they have come. A later invitation of one is rejected."""
+        self._newest = max([self._newest, *numbers])
+        leaving = [member for member in self._active if member.number in numbers]
+        self._tell(leaving, "leave")
+        self._each(leaving, lambda _, link: self._answer(link))
+        self._drop(leaving)
+        for number in numbers:
+            self._lost.pop(number, None)
+            if number in self._invited:
+                _close(self._invited.pop(number))
+
+    # Training
+
+    def gradients(self, work: Work) -> dict[str, float]:
+        """Set the gradient buffers to this rank's share of `work` plus its joiners', unreduced; their metrics."""
+        while True:
+            self._worker.zero_gradients()
+            if (sums := self.accumulate(work)) is not None:
+                return sums
+
+    def accumulate(self, work: Work) -> dict[str, float] | None:
+        """The same, added to the buffers. None on all ranks if a joiner was lost: the buffers are then invalid."""
+        split, start_s = self._deal("gradients", work), time.monotonic()
+        sums = self._worker.accumulate(work, split)
+        allowed_s = _SLOWER * (time.monotonic() - start_s)
+
+        def add(member: _Member, link: Link) -> None:
+            nonlocal sums
+            sums = add_sums(sums, self._answer(link, allowed_s)["sums"])
+            for own, arrived in link.receive_like(self._worker.gradients):
+                own += arrived
+
+        self._each(self._active, add)
+        return sums if self._is_complete() else None
+
+    def logprobs(self, work: Work) -> Tensor:
+        """`Work.before` under the current weights, whole on every rank, so that it outlasts any joiner."""
+        while (flat := self._try_logprobs(work)) is None:
+            pass
+        dist.all_reduce(flat, group=self._place.control)
+        return flat
+
+    def _try_logprobs(self, work: Work) -> Tensor | None:
+        split, start_s = self._deal("logprobs", work), time.monotonic()
+        flat = self._worker.logprobs(work, split)
+        allowed_s = _SLOWER * (time.monotonic() - start_s)
+
+        def add(member: _Member, link: Link) -> None:
+            self._answer(link, allowed_s)
+            for own, arrived in link.receive_like([flat]):
+                own += arrived
+
+        self._each(self._active, add)
+        return flat if self._is_complete() else None
+
+    def updated(self) -> None:
+        """The optimizer has changed the weights: send them to the joiners."""
+        self._updates += 1
+        self._send_weights(self._active)
+        self._drop_lost()
+
+    def _send_weights(self, members: list[_Member]) -> None:
+        self._tell(members, "weights")
+        self._each(members, lambda _, link: link.send_tensors(self._worker.weights))
+
+    def _deal(self, name: str, work: Work) -> Split:
+        """Give each joiner its share; the core's own. A roll call first spares a pass that would be in vain."""
+        self._tell(self._active, "roll_call")
+        self._each(self._active, lambda _, link: self._answer(link))
+        self._drop_lost()
+        core_dp, active = self._place.dp_size, self._active
+        count = core_dp + len(active) * self._joiner_dp
+
+        def give(member: _Member, link: Link) -> None:
+            link.send(asdict(Split(count, core_dp + active.index(member) * self._joiner_dp, core_dp)))
+            work.send(link)
+
+        self._tell(active, name)
+        self._each(active, give)
+        return Split(count, 0, core_dp)
+
+    def _is_complete(self) -> bool:
+        lost = self._drop_lost()
+        self.num_repeated += lost
+        return not lost
+
+    # Messages and agreement
+
+    def _each(self, members: Iterable[_Member], talk: Callable[[_Member, Link], object]) -> None:
+        """Talk to those that this rank is linked to. A failure is only noted, so that all ranks stay in step."""
+        for member in members:
+            if member.link is not None and not member.error:
+                try:
+                    talk(member, member.link)
+                except LinkError as error:
+                    member.error = str(error)
+
+    def _tell(self, members: Iterable[_Member], name: str) -> None:
+        self._order += 1
+        self._each(
+            members, lambda _, link: link.send({"do": name, "epoch": self._epoch, "order": self._order})
+        )
+
+    def _answer(self, link: Link, more_s: float = 0.0) -> dict[str, Any]:
+        answer = link.receive(link.timeout_s + more_s)
+        if (answer.get("epoch"), answer.get("order")) != (self._epoch, self._order):
+            raise link.reject(
+                f"it answered order {answer.get('order')} of membership epoch {answer.get('epoch')}, not order "
+                f"{self._order} of epoch {self._epoch}"
+            )
+        return answer
+
+    def _errors(self, members: list[_Member]) -> dict[int, str]:
+        """Of the members that any rank has seen fail; the same on all ranks."""
+        if not members:
+            return {}
+        own = [(member.number, member.error) for member in members if member.error]
+        count = torch.tensor([len(own)], device="cpu")
+        dist.all_reduce(count, group=self._place.control)
+        found = all_gather_json(own, self._place.control) if count.item() else []
+        return {number: why for pairs in reversed(found) for number, why in pairs}
+
+    def _drop_lost(self) -> bool:
+        errors = self._errors(self._active)
+        self._lost = self._lost | errors
+        self._drop([member for member in self._active if member.number in errors])
+        return bool(errors)
+
+    def _drop(self, members: list[_Member]) -> None:
+        if members:
+            self._active = [member for member in self._active if member not in members]
+            self._epoch += 1
+        for member in members:
+            _close(member)
+
+
+def _close(member: _Member) -> None:
+    member.error = member.error or "it was dismissed"
+    if member.link is not None:
+        member.link.close()

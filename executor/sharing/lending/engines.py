@@ -1,0 +1,89 @@
+"""Engines of a run that lends replicas: a stopped one sleeps, so that it comes back without a new process.
+
+To the controller a sleeping engine is a stopped replica whose GPUs are free. If they were lent, starting the replica
+wakes the engine with the newest weights, and launches another only if that fails. Any other sleeper is ended when a
+change of plans starts a replica or the trainer.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Collection
+from typing import Any
+
+from executor.engines._http.client import ModelInfo, is_up
+from executor.engines.errors import LoadFailed
+from executor.engines.lives import Life
+from executor.engines.replica import RealReplica
+from executor.engines.rollout import VllmEngines
+from libra.core import actions as act
+from libra.core.ids import ActionId, FailureKind, ReplicaId
+
+
+class WarmEngines(VllmEngines):
+    """`before_new_replica`: awaited before a replica's first launch, to clear its GPUs of idle processes.
+
+    `were_lent`: the sleepers that are to be woken.
+    """
+
+    def __init__(self, *arguments: Any, **settings: Any) -> None:
+        super().__init__(*arguments, **settings)
+        self._asleep: dict[ReplicaId, RealReplica] = {}
+        self._models: dict[ReplicaId, ModelInfo] = {}
+        self.were_lent: set[ReplicaId] = set()
+        self.before_new_replica: Callable[[], Awaitable[None]] = lambda: self.end_sleepers(())
+
+    def stop(self, action_id: ActionId, action: act.StopReplica) -> None:
+        """See `RolloutEngines`. A load of weights in flight is finished first."""
+        if action.replica_id in self._lives:
+            self._on_replica(action.replica_id, action_id, self._park)
+        else:
+            super().stop(action_id, action)
+
+    async def _park(self, life: Life, replica: RealReplica, action_id: ActionId) -> None:
+        await self._sleep(life, replica, action_id)
+        if life.replica is replica:
+            life.replica, self._asleep[life.plan.replica_id] = None, replica
+            self.were_lent.discard(life.plan.replica_id)
+            self._take_down(life, FailureKind.ABORTED, "the replica was stopped")
+
+    async def _bring_up(self, life: Life) -> tuple[RealReplica, ModelInfo]:
+        replica_id = life.plan.replica_id
+        if replica_id not in self._models:
+            await self.before_new_replica()
+        elif (replica := self._asleep.pop(replica_id, None)) is not None:
+            try:
+                if replica_id in self.were_lent and replica.plan == life.plan and await self._woken(replica):
+                    return replica, self._models[replica_id]
+            except BaseException:
+                await replica.stop(0.0)
+                raise
+            await replica.stop(0.0)
+        replica, self._models[replica_id] = await super()._bring_up(life)
+        return replica, self._models[replica_id]
+
+    async def _woken(self, replica: RealReplica) -> bool:
+        if not await is_up(replica.client):
+            self._note(f"{replica.name}: died in its sleep, and is launched again")
+            return False
+        try:
+            path, first = self._weights.launch_from()
+            if self._weights.published_version() == first:
+                await self._bring_version.from_folder(replica, path, first)
+            await self._bring_version.catch_up(replica)
+        except LoadFailed as error:
+            self._note(f"{error}; it is launched again")
+            return False
+        return True
+
+    async def end_sleepers(self, but: Collection[ReplicaId]) -> None:
+        """Returns when nothing is left of the other sleeping engines."""
+        ending = [self._lives[replica_id] for replica_id in self._asleep if replica_id not in but]
+        for life in ending:
+            life.going = self._tasks.spawn(self._asleep.pop(life.plan.replica_id).stop())
+        await asyncio.gather(*(life.wait_gone() for life in ending))
+
+    async def close(self) -> None:
+        """See `VllmEngines`."""
+        for replica_id, replica in self._asleep.items():
+            self._lives[replica_id].replica = replica
+        self._asleep.clear()
+        await super().close()

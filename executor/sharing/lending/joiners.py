@@ -1,0 +1,208 @@
+"""Takes joiners through the states of a loan (`libra.elastic.loan`), and keeps their processes for the next one.
+
+| State | What happens | The core |
+|---|---|---|
+| `requested` | Processes start, unless idle ones are on these GPUs | trains |
+| `fetching_state` | It fetches a snapshot and makes a pass with gradients of zero | copies its weights, trains on |
+| `zero_sync`, `activating` | The zeros go to the core, newer weights come back, and all ranks meet | pauses |
+| `returning` | The joiner leaves, and frees its GPUs | pauses for one message |
+
+Joiners that come together become active together or not at all. Whatever goes wrong with one, its processes are
+killed before anybody else may use its GPUs; only a joiner that has left in order stays warm.
+"""
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Protocol, TypeAlias
+
+from executor.engines.replica import together
+from executor.runtime.world.trainer import BetweenSteps, ResizeFailed
+from executor.sharing.lending.workers import Slot, Worker
+from executor.trainer.client import TrainerLost
+from libra.core.ids import FailureKind
+from libra.elastic.loan import LoanState
+from libra.errors import UserError
+
+Slots: TypeAlias = tuple[Slot, ...]
+_POLL_S: Final = 1.0
+
+
+class Core(Protocol):
+    """The trainer's client. The commands are those of `executor.sharing.hybrid.members.Members`."""
+
+    async def ask(self, name: str, **arguments: Any) -> dict[str, Any]: ...
+
+
+@dataclass(eq=False)
+class _Joiner:
+    """number: under which the core knows it in this loan. watch: while it is active. end: once it is being killed."""
+
+    slots: Slots
+    worker: Worker
+    number: int = 0
+    watch: asyncio.Task[None] | None = None
+    end: asyncio.Task[None] | None = None
+
+
+@dataclass(frozen=True)
+class JoinerHooks:
+    """start(slots): launch a joiner. lost(slots, why): an active one has failed. spawn: see `ExecutorDriver`."""
+
+    start: Callable[[Slots], Awaitable[Worker]]
+    lost: Callable[[Slots, str], None]
+    spawn: Callable[[Coroutine[Any, Any, None], str], "asyncio.Task[None]"]
+
+
+class Joiners:
+    """timeout_s: for start and fetch together, without the wait for a train step. silence_s: for any other answer."""
+
+    def __init__(self, core: Core, hooks: JoinerHooks, *, timeout_s: float, silence_s: float) -> None:
+        self._core, self._hooks = core, hooks
+        self._timeout_s, self._silence_s = timeout_s, silence_s
+        self._all: list[_Joiner] = []  # that may have a process
+        self._idle: list[_Joiner] = []
+        self._active: list[_Joiner] = []  # those that were lost too, until they leave
+        self._number = 0
+
+    @property
+    def active(self) -> list[Slots]:
+        """Of those that have joined and not left."""
+        return [joiner.slots for joiner in self._active]
+
+    async def join(self, groups: Sequence[Slots], between_steps: BetweenSteps) -> float:
+        """A joiner for each group; returns when the core's pause began. Raises ResizeFailed once all are gone."""
+        loop, state, joining, numbers = (
+            asyncio.get_running_loop(),
+            LoanState.REQUESTED,
+            list[_Joiner](),
+            list[int](),
+        )
+        try:
+            deadline_s = loop.time() + self._timeout_s
+            async with asyncio.timeout_at(deadline_s):
+                await self._gather_workers(groups, joining)
+                await together(
+                    *(_of_worker(joiner.worker.wait_ready, 2 * self._timeout_s) for joiner in joining)
+                )
+            state, left_s = LoanState.FETCHING_STATE, deadline_s - loop.time()
+            for joiner in joining:
+                self._number = joiner.number = self._number + 1
+                numbers.append(joiner.number)
+            limits = {"timeout_s": self._timeout_s, "silence_s": self._silence_s}
+            invited = await self._core.ask("invite", numbers=numbers, **limits)
+            async with asyncio.timeout(left_s):
+                await together(*(self._fetch(joiner, invited) for joiner in joining))
+            state = LoanState.ZERO_SYNC
+            async with between_steps() as started_s:
+                await self._core.ask("admit", numbers=numbers)
+        except BaseException as error:
+            await self._kill(joining)
+            if isinstance(error, TrainerLost) or not isinstance(error, UserError | OSError):
+                raise
+            if numbers:  # The GPUs are free, so the loan need not wait for the train step in flight.
+                self._hooks.spawn(self._forget(numbers), "end of an invitation")
+            if isinstance(error, TimeoutError):
+                late = f"{state} took longer than elastic_hybrid_join_timeout_s ({self._timeout_s:g} s)"
+                raise ResizeFailed(late, FailureKind.TIMEOUT) from None
+            raise ResizeFailed(f"{state} failed: {error}") from error
+        for joiner in joining:
+            joiner.watch = self._hooks.spawn(self._watch(joiner), f"watch of joiner {joiner.number}")
+        self._active += joining
+        return started_s
+
+    async def _gather_workers(self, groups: Sequence[Slots], found: list[_Joiner]) -> None:
+        """Add an idle or a new joiner for each group. Idle ones that are grouped otherwise or have died are ended."""
+        wanted = {slot for slots in groups for slot in slots}
+        there = [joiner for joiner in self._idle if wanted.intersection(joiner.slots)]
+        self._idle = [joiner for joiner in self._idle if joiner not in there]
+        found += there
+        fits = await asyncio.gather(*(self._rests(joiner) for joiner in there))
+        unfit = [
+            joiner for joiner, fit in zip(there, fits, strict=True) if not (fit and joiner.slots in groups)
+        ]
+        await self._kill(unfit)
+        found[:] = [joiner for joiner in there if joiner not in unfit]
+        for slots in groups:
+            if all(joiner.slots != slots for joiner in found):
+                found.append(_Joiner(slots, await self._hooks.start(slots)))
+                self._all.append(found[-1])
+
+    async def _fetch(self, joiner: _Joiner, invited: dict[str, Any]) -> None:
+        address = invited["host"], invited["port"], joiner.number
+        if (version := await _of_worker(joiner.worker.fetch, *address, self._timeout_s)) != invited[
+            "version"
+        ]:
+            raise UserError(f"joiner {joiner.number} has fetched version {version}, not {invited['version']}")
+
+    async def _forget(self, numbers: list[int]) -> None:
+        with contextlib.suppress(UserError):  # the core has a watch of its own
+            await self._core.ask("dismiss", numbers=numbers)
+
+    async def _watch(self, joiner: _Joiner) -> None:
+        try:
+            await together(joiner.worker.watch(), self._until_dropped(joiner.number))
+        except UserError as error:
+            self._hooks.lost(joiner.slots, str(error))
+            await self._kill([joiner])  # which also ends the core's wait for it
+
+    async def _until_dropped(self, number: int) -> None:
+        """Only the core notices a rank that hangs while the joiner's first rank still answers."""
+        while True:
+            await asyncio.sleep(_POLL_S)
+            lost: dict[int, str] = {}
+            with contextlib.suppress(UserError):
+                lost = dict((await self._core.ask("members"))["lost"])
+            if number in lost:
+                raise UserError(f"the trainer has dropped joiner {number}: {lost[number]}")
+
+    async def leave(self, groups: Collection[Slots], between_steps: BetweenSteps) -> float:
+        """Returns when their GPUs are free, with the time at which the core's pause began."""
+        leaving = [joiner for joiner in self._active if joiner.slots in groups]
+        async with between_steps() as started_s:
+            self._active = [joiner for joiner in self._active if joiner not in leaving]
+            for joiner in leaving:
+                assert joiner.watch is not None
+                joiner.watch.cancel()
+            await self._core.ask("dismiss", numbers=[joiner.number for joiner in leaving])
+        rested = await asyncio.gather(*map(self._rests, leaving))
+        self._idle += [joiner for joiner, rests in zip(leaving, rested, strict=True) if rests]
+        await self._kill([joiner for joiner in leaving if joiner not in self._idle])
+        return started_s
+
+    async def _rests(self, joiner: _Joiner) -> bool:
+        if joiner.end is None:
+            with contextlib.suppress(UserError, TimeoutError):
+                await asyncio.wait_for(joiner.worker.rest(), self._silence_s)
+                return True
+        return False
+
+    async def end_idle(self) -> None:
+        """Kill those that are kept warm."""
+        idle, self._idle = self._idle, []
+        await self._kill(idle)
+
+    async def close(self) -> None:
+        """Kill all of them."""
+        for joiner in self._active:
+            assert joiner.watch is not None
+            joiner.watch.cancel()
+        await self._kill(list(self._all))
+
+    async def _kill(self, joiners: Collection[_Joiner]) -> None:
+        """A kill goes on if the caller is cancelled, and `close` waits for it."""
+        ends: list[asyncio.Task[None]] = []
+        for joiner in joiners:
+            joiner.end = joiner.end or asyncio.create_task(joiner.worker.kill())
+            ends.append(joiner.end)
+        await asyncio.shield(asyncio.gather(*ends))
+        self._all = [joiner for joiner in self._all if joiner not in joiners]
+
+
+async def _of_worker(call: Callable[..., Awaitable[Any]], *arguments: object) -> Any:
+    """A joiner's death is no loss of the trainer."""
+    try:
+        return await call(*arguments)
+    except TrainerLost as error:
+        raise UserError(str(error)) from error

@@ -1,0 +1,174 @@
+"""Carries out the `ResizeTrainer` of loans, which `libra.policies.planning.lending` decides on.
+
+With decoupled communication domains the lent GPUs become joiners beside a core that stays as it is. Otherwise they
+join the trainer's own data-parallel group, which takes a restart, as a change of plans does.
+
+The loss of an active joiner is reported as `ReplicaLost` of the replicas whose GPUs it had, and the policy then
+recalls their whole loan. A failed join ends as `ActionFailed`, when its GPUs are free again.
+"""
+
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final, Protocol
+
+from executor.runtime.world.trainer import BetweenSteps, ResizeFailed, Resizer
+from executor.sharing.lending.engines import WarmEngines
+from executor.sharing.lending.joiners import Core, JoinerHooks, Joiners, Slots
+from executor.sharing.lending.workers import Slot, Worker
+from executor.sharing.swap.gpus import GpuLedger
+from executor.system import _progress
+from executor.trainer.spec import TrainerConfig, running_layout
+from libra.core import events as ev
+from libra.core.actions import ResizeTrainer
+from libra.core.ids import FailureKind, ReplicaId
+from libra.errors import UserError
+from libra.planner.config import PlannerConfig
+from libra.ports import Emit
+
+MAX_FAILED_JOINS: Final = 3
+"""After so many in a row the attempt lends no more, since each try takes replicas from rollout."""
+
+
+class CoreResizer(Resizer, Protocol):
+    """What restarts the core. config: of the core that runs."""
+
+    config: TrainerConfig
+
+
+@dataclass(frozen=True)
+class LoanHooks:
+    """start(core's config, slots): launch a joiner. say: hears of failures. spawn: see `ExecutorDriver`."""
+
+    start: Callable[[TrainerConfig, Slots], Awaitable[Worker]]
+    emit: Emit
+    say: Callable[[str], None]
+    spawn: Callable[[Coroutine[Any, Any, None], str], Any]
+
+
+class Loans:
+    """A `Resizer`. silence_s: after which a joiner that does not answer is lost."""
+
+    def __init__(
+        self,
+        core: Core,
+        restarts: CoreResizer,
+        engines: WarmEngines,
+        gpus: GpuLedger,
+        config: PlannerConfig,
+        hooks: LoanHooks,
+        *,
+        silence_s: float,
+    ) -> None:
+        self._restarts, self._engines, self._gpus, self._hooks = restarts, engines, gpus, hooks
+        self._decoupled = config.decouple_communication_domains
+        self._joiners = Joiners(
+            core,
+            JoinerHooks(lambda slots: hooks.start(restarts.config, slots), self._on_lost, hooks.spawn),
+            timeout_s=config.elastic_hybrid_join_timeout_s,
+            silence_s=silence_s,
+        )
+        self._lent: tuple[ReplicaId, ...] = ()
+        self._slots: dict[ReplicaId, list[Slot]] = {}
+        self._lost: set[ReplicaId] = set()
+        self._num_failed = 0
+        engines.before_new_replica = self._end_idle
+
+    async def resize(self, action: ResizeTrainer, between_steps: BetweenSteps) -> float:
+        """See `Resizer`."""
+        coming, going = sorted({*action.lent} - {*self._lent}), sorted({*self._lent} - {*action.lent})
+        if not (coming or going):
+            await self._end_idle()
+            return await self._restarts.resize(action, between_steps)
+        self._engines.were_lent.update(coming)
+        if not self._decoupled:
+            started_s = await self._restarts.resize(action, between_steps)
+        elif coming and going:
+            raise ResizeFailed("one resize either lends replicas or returns them", FailureKind.REFUSED)
+        elif coming:
+            started_s = await self._lend(coming, between_steps)
+        else:
+            started_s = await self._give_back(going, between_steps)
+        self._lent = action.lent
+        return started_s
+
+    async def close(self) -> None:
+        """The run is over; returns when no joiner is left."""
+        await self._joiners.close()
+
+    async def _end_idle(self) -> None:
+        """Another plan has other replicas or another trainer, so what was kept warm is of no use."""
+        await self._joiners.end_idle()
+        await self._engines.end_sleepers(but={*self._lent, *self._slots})
+
+    async def _lend(self, coming: Sequence[ReplicaId], between_steps: BetweenSteps) -> float:
+        try:
+            for replica_id in coming:
+                await self._take(replica_id)
+            groups = self._grouped(slot for replica_id in coming for slot in self._slots[replica_id])
+            log = f"joiner_{groups[0][0].replica_id}_{groups[0][0].part}/trainer_rank0.log"
+            with _progress.stage(f"loan of {_named(coming)}", "joining the trainer", log):
+                started_s = await self._joiners.join(groups, between_steps)
+        except ResizeFailed as error:
+            self._release(coming)
+            self._num_failed += 1
+            self._hooks.say(f"{_named(coming)} did not join the trainer: {error}")
+            if self._num_failed < MAX_FAILED_JOINS:
+                raise
+            self._hooks.say(
+                f"warning: {self._num_failed} joins in a row have failed, so no more replicas are lent"
+            )
+            raise ResizeFailed(str(error), FailureKind.REFUSED) from error
+        self._num_failed = 0
+        return started_s
+
+    async def _take(self, replica_id: ReplicaId) -> None:
+        (node_id, had), tp = self._gpus.left_by(replica_id), self._engines.lives[replica_id].plan.tp
+        try:
+            gpus = self._gpus.take(node_id, tp, had)
+        except UserError as error:
+            raise ResizeFailed(str(error)) from error
+        self._slots[replica_id] = [
+            Slot(node_id, replica_id, part, gpus[part : part + 1]) for part in range(tp)
+        ]
+        await self._gpus.vacated(node_id, gpus)
+
+    def _grouped(self, slots: Iterable[Slot]) -> list[Slots]:
+        """Whole copies of the model. Loans have whole copies on each node if one fits a node, so none is split."""
+        ordered, size = sorted(slots), running_layout(self._restarts.config).copy_gpus
+        if len(ordered) % size:
+            message = f"{len(ordered)} GPUs make no whole replicas of {size}"
+            raise ResizeFailed(message, FailureKind.REFUSED)
+        return [tuple(ordered[first : first + size]) for first in range(0, len(ordered), size)]
+
+    async def _give_back(self, going: Sequence[ReplicaId], between_steps: BetweenSteps) -> float:
+        leaving = [slots for slots in self._joiners.active if any(slot.replica_id in going for slot in slots)]
+        started_s = await self._joiners.leave(leaving, between_steps)
+        self._release(going)
+        # Small replicas of several loans may have made one joiner. Those that stay are grouped anew, unless more of
+        # them are about to be recalled.
+        busy = {slot for slots in self._joiners.active for slot in slots}
+        spare = [slot for slots in self._slots.values() for slot in slots if slot not in busy]
+        if spare and not self._lost:
+            try:
+                started_s = await self._joiners.join(self._grouped(spare), between_steps)
+            except ResizeFailed as error:
+                self._on_lost(tuple(spare), str(error))
+        return started_s
+
+    def _release(self, replica_ids: Collection[ReplicaId]) -> None:
+        self._lost.difference_update(replica_ids)
+        for replica_id in replica_ids:
+            for slot in self._slots.pop(replica_id, ()):
+                self._gpus.give_back(slot.node_id, slot.gpus)
+
+    def _on_lost(self, slots: Slots, why: str) -> None:
+        replica_ids = sorted({slot.replica_id for slot in slots})
+        self._hooks.say(f"the joiner on {_named(replica_ids)} is lost, and its loan returns: {why}")
+        for replica_id in replica_ids:
+            if replica_id not in self._lost:
+                self._lost.add(replica_id)
+                self._hooks.emit(ev.ReplicaLost(replica_id))
+
+
+def _named(replica_ids: Sequence[ReplicaId]) -> str:
+    return f"replica{'s' * (len(replica_ids) > 1)} {', '.join(map(str, replica_ids))}"

@@ -1,0 +1,189 @@
+"""`ResizeTrainer` by checkpoint and restart. Engines serve meanwhile, and nothing that was trained is lost.
+
+| Stage | If it fails |
+|---|---|
+| Check the new layout and take its GPUs | Nothing has changed |
+| Wait for the step in flight, then write a checkpoint | The old ranks train on |
+| Stop the old ranks, and start the new ones from the checkpoint | The old layout starts from the same checkpoint |
+
+If the old layout does not come back either, or a rank dies before the checkpoint is complete, the trainer is lost,
+and the supervisor begins another attempt. The checkpoint is one of the run's own, so a killed run resumes from it.
+"""
+
+import asyncio
+import shutil
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from executor.runtime.store.checkpoints import Checkpoints, Progress
+from executor.runtime.world.trainer import BetweenSteps, ResizeFailed
+from executor.runtime.world.weights import PublishedWeights
+from executor.sharing.swap.gpus import GpuLedger
+from executor.sharing.swap.trainer import LaunchedTrainer, Ranks
+from executor.system.launchers.base import Launcher
+from executor.trainer.client import TrainerLost
+from executor.trainer.spec import TrainerConfig, running_layout
+from libra.core.actions import ResizeTrainer
+from libra.core.ids import FailureKind, NodeId
+from libra.errors import UserError
+
+
+@dataclass(frozen=True)
+class RestartHooks:
+    """configure(layout): the trainer's settings under it, or UserError. sync_record: comes before a checkpoint.
+
+    say: hears of a failure. spawn: see `ExecutorDriver`.
+    """
+
+    configure: Callable[[tuple[int, ...]], TrainerConfig]
+    sync_record: Callable[[], None]
+    say: Callable[[str], None]
+    spawn: Callable[[Coroutine[Any, Any, None], str], "asyncio.Task[None]"]
+
+
+class Restarts:
+    """See the module. config, ranks: of the trainer that runs."""
+
+    def __init__(
+        self,
+        trainer: LaunchedTrainer,
+        config: TrainerConfig,
+        ranks: dict[NodeId, int],
+        launcher: Launcher,
+        gpus: GpuLedger,
+        weights: PublishedWeights,
+        checkpoints: Checkpoints,
+        progress: Progress,
+        hooks: RestartHooks,
+        *,
+        startup_timeout_s: float,
+        last_step: int,
+    ) -> None:
+        self.config, self.ranks = config, ranks
+        self._trainer = trainer
+        self._launcher = launcher
+        self._gpus = gpus
+        self._weights = weights
+        self._checkpoints = checkpoints
+        self._progress = progress
+        self._hooks = hooks
+        self._startup_timeout_s = startup_timeout_s
+        self._last_step = last_step
+        self._watching: asyncio.Task[None] | None = None
+
+    def watch(self) -> None:
+        """From now on the end of a rank ends the attempt, except during a restart."""
+        self._watching = self._hooks.spawn(self._trainer.watch(), "watch of the trainer")
+
+    async def resize(self, action: ResizeTrainer, between_steps: BetweenSteps) -> float:
+        """See `Resizer`."""
+        try:
+            return await self._resize(action, between_steps)
+        except ResizeFailed as error:
+            self._hooks.say(f"the trainer stays at {running_layout(self.config)}: {error}")
+            raise
+
+    async def _resize(self, action: ResizeTrainer, between_steps: BetweenSteps) -> float:
+        ranks = {NodeId(node): count for node, count in enumerate(action.node_gpus) if count}
+        old_gpus = {node: self._gpus.of_trainer(node) for node in {*self.ranks, *ranks}}
+        gpus = old_gpus
+        try:
+            config, new_gpus = self._prepare(action.train_layout, ranks, old_gpus)
+            for node, indices in new_gpus.items():
+                await self._gpus.vacated(node, indices)
+            async with between_steps() as started_s:
+                if self._progress.version >= self._last_step:
+                    await asyncio.Event().wait()  # The run is ending, and needs its trainer for that.
+                checkpoint = await self._save()
+                await self._replace(config, ranks, new_gpus, old_gpus, checkpoint)
+                gpus = new_gpus
+                return started_s
+        finally:
+            for node in old_gpus:
+                self._gpus.give_back(node, set(self._gpus.of_trainer(node)).difference(gpus.get(node, ())))
+
+    def _prepare(
+        self, layout: tuple[int, ...], ranks: dict[NodeId, int], had: dict[NodeId, tuple[int, ...]]
+    ) -> tuple[TrainerConfig, dict[NodeId, tuple[int, ...]]]:
+        """The settings and GPUs of the new ranks. The trainer owns these GPUs from now on."""
+        gpus: dict[NodeId, tuple[int, ...]] = {}
+        try:
+            config = self._hooks.configure(layout)
+            for node, count in ranks.items():
+                self._launcher.node(node)
+                more = self._gpus.take(node, max(0, count - len(had[node])))
+                gpus[node] = tuple(sorted((*had[node][:count], *more)))
+        except UserError as error:
+            raise ResizeFailed(str(error), FailureKind.REFUSED) from error
+        return config, gpus
+
+    async def _save(self) -> Path | None:
+        """The trainer's part of a checkpoint of the current step; None before the first."""
+        version = self._progress.version
+        await self._checkpoints.finish()
+        try:
+            await self._weights.before_restart(version, self._trainer.write_kept)
+            if version and not self._checkpoints.has(version):
+                self._hooks.sync_record()
+                await self._checkpoints.save(self._progress, self._save_trainer)
+        except TrainerLost:
+            raise
+        except (UserError, OSError) as error:
+            raise ResizeFailed(f"its state could not be saved: {error}", FailureKind.ABORTED) from error
+        latest = self._checkpoints.latest()
+        return latest and latest / "trainer"
+
+    async def _save_trainer(self, folder: Path) -> None:
+        try:
+            await self._trainer.save(folder)
+        except UserError:  # The run goes on, and needs the space.
+            await asyncio.to_thread(shutil.rmtree, folder.parent, ignore_errors=True)
+            raise
+
+    async def _replace(
+        self,
+        config: TrainerConfig,
+        ranks: dict[NodeId, int],
+        gpus: dict[NodeId, tuple[int, ...]],
+        old_gpus: dict[NodeId, tuple[int, ...]],
+        checkpoint: Path | None,
+    ) -> None:
+        if self._watching is not None:
+            self._watching.cancel()
+            await asyncio.wait({self._watching})
+        try:
+            await self._start(config, ranks, gpus, checkpoint)
+        except (UserError, OSError) as error:
+            failure = f"it did not start as {running_layout(config)}: {error}"
+            try:
+                await self._start(self.config, self.ranks, old_gpus, checkpoint)
+            except (UserError, OSError) as again:
+                raise TrainerLost(f"trainer: {failure}; nor under its old layout: {again}") from again
+            self.watch()
+            raise ResizeFailed(failure) from error
+        self.config, self.ranks = config, ranks
+        self.watch()
+
+    async def _start(
+        self,
+        config: TrainerConfig,
+        ranks: dict[NodeId, int],
+        gpus: dict[NodeId, tuple[int, ...]],
+        checkpoint: Path | None,
+    ) -> None:
+        await self._trainer.shut_down()
+        nodes = {node_id: self._launcher.node(node_id) for node_id in ranks}
+        version = self._progress.version
+        await self._trainer.launch(
+            Ranks(
+                config,
+                {node: ranks[node_id] for node_id, node in nodes.items()},
+                {node: gpus[node_id] for node_id, node in nodes.items()},
+                version,
+                checkpoint,
+            )
+        )
+        await self._trainer.wait_ready(self._startup_timeout_s)
+        await self._weights.after_restart(version, nodes[min(ranks)])

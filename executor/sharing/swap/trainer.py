@@ -1,0 +1,77 @@
+"""A trainer whose ranks can be replaced by others while everybody keeps the same client."""
+
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from executor.system import _progress
+from executor.system.launchers.base import Node
+from executor.trainer.client import TrainerClient, weights_folder
+from executor.trainer.processes import TrainerProcesses
+from executor.trainer.spec import TrainerConfig
+from libra.errors import UserError
+
+
+@dataclass(frozen=True)
+class Ranks:
+    """What to start. nodes: the number of ranks on each, in their order. gpus: by node; the first ones where empty.
+
+    checkpoint: the trainer's part of one, which holds `version`; None for the start model.
+    """
+
+    config: TrainerConfig
+    nodes: Mapping[Node, int]
+    gpus: Mapping[Node, tuple[int, ...]]
+    version: int
+    checkpoint: Path | None
+
+
+class LaunchedTrainer(TrainerClient):
+    """Commands are refused from `shut_down` until the next `launch`."""
+
+    def __init__(
+        self, start: Callable[[Ranks], Awaitable[TrainerProcesses]], silence_s: float, secret: str
+    ) -> None:
+        super().__init__("", None, silence_s, secret)
+        self._start = start
+        self.processes: TrainerProcesses | None = None
+        self._starting: _progress.Stage | None = None
+
+    async def launch(self, ranks: Ranks) -> None:
+        """Start the ranks; `wait_ready` tells when they are there. Raises UserError."""
+        assert self.processes is None
+        num_ranks = sum(ranks.nodes.values())
+        source = f"the checkpoint of step {ranks.version}" if ranks.checkpoint else "the model"
+        doing = f"starting {num_ranks} rank{'s' * (num_ranks > 1)} and loading {source}"
+        self._starting = _progress.Stage("trainer", doing, "trainer_rank0.log")
+        self._starting.announce()
+        processes = self.processes = await self._start(ranks)
+        self._url, self._died = processes.base_url, processes.died
+
+    async def wait_ready(self, timeout_s: float = 300.0) -> int:
+        """See `TrainerClient`."""
+        version = await super().wait_ready(timeout_s)
+        if self._starting is not None:
+            self._starting.close(is_ready=True)
+        return version
+
+    async def shut_down(self) -> None:
+        """End the ranks, if there are any. What they have not saved is gone."""
+        processes, self.processes, self._died = self.processes, None, None
+        if self._starting is not None:
+            self._starting.close()
+        try:
+            await self.close()
+        finally:
+            if processes is not None:
+                await processes.stop()
+
+    async def write_kept(self, version: int, folder: Path) -> None:
+        """Write a version that was published for direct sync as `publish` does with mode disk."""
+        await self._call("write_kept", {"version": version, "folder": str(weights_folder(folder, version))})
+
+    async def _send(self, name: str, arguments: dict[str, Any], body: bytes = b"") -> bytes:
+        if self.processes is None:  # its port may be somebody else's by now
+            raise UserError(f"trainer: {name}: it is stopped for a change of its layout")
+        return await super()._send(name, arguments, body)

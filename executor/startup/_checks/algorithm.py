@@ -1,0 +1,66 @@
+"""Checks a job's estimator and loss before anything starts."""
+
+import json
+import os
+import re
+import subprocess
+from dataclasses import asdict
+from typing import Final
+
+from executor.startup._checks.memory import Verdict
+from executor.startup.plan import RunPlan
+from executor.system.launchers._containers import uses_container
+from executor.system.launchers.base import import_path
+from libra.config.job._algorithm import ESTIMATORS, LOSSES, SECTION
+from libra.errors import UserError
+
+_NEEDS_GPU: Final = re.compile(r"cuda|nvidia|triton", re.IGNORECASE)
+
+
+def try_plugins(plan: RunPlan) -> list[Verdict]:
+    """Run a user's estimator and loss on a small batch, on the CPU in the trainer's Python. Raises UserError."""
+    grpo, limit_s = plan.trainer.grpo, plan.config.engines.startup_timeout_s
+    if grpo.advantage in ESTIMATORS and grpo.loss in LOSSES:
+        return []
+    if plan.on_slurm and uses_container(plan.slurm):
+        return [Verdict("plug-ins", "skipped", "they run in the job's container")]
+    argv = [plan.config.trainer_python, "-m", "executor.trainer._algorithms.trial", json.dumps(asdict(grpo))]
+    argv.append(str(plan.resolved.experiment.n_samples))
+    try:
+        env = os.environ | {"PYTHONPATH": import_path()}
+        done = subprocess.run(argv, env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=limit_s)
+    except subprocess.TimeoutExpired:
+        raise UserError(
+            f"{SECTION}: {grpo.advantage} or {grpo.loss} hung for {limit_s:g} s; fix it"
+        ) from None
+    except OSError as error:
+        return [
+            Verdict("plug-ins", "skipped", f"executor.trainer_python does not start here ({error.strerror})")
+        ]
+    if done.returncode or not done.stdout.endswith(b"}\n"):
+        said = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        raise UserError(
+            f"{SECTION}: {grpo.advantage} or {grpo.loss} ended with status {done.returncode} ({said}); fix it"
+        )
+    answer = json.loads(done.stdout.splitlines()[-1])
+    if error := answer.get("error"):
+        if plan.layout.on_gpus and _NEEDS_GPU.search(error):
+            return [Verdict("plug-ins", "warning", f"it may need a GPU: {error}")]
+        raise UserError(error)
+    return [Verdict("plug-ins", *note.split(": ", 1)) for note in answer["notes"]]
+
+
+def check_loss(plan: RunPlan) -> list[Verdict]:
+    """Warn if a built-in loss cannot differ from the default, or lacks a term of TRL's."""
+    grpo, lacks = plan.trainer.grpo, list[Verdict]()
+    if grpo.convention == "trl" and plan.shape.num_experts:
+        lacks.append(
+            Verdict("loss", "warning", "unlike TRL, Libra adds no load-balancing loss for the router")
+        )
+    if grpo.loss not in ("gspo", "cispo") or grpo.mini_batches > 1 or not grpo.recompute_logprobs:
+        return lacks
+    found = (
+        f"{grpo.loss} gives each token the default loss's gradient, because with one mini-batch every ratio is 1; "
+        f"set trainer.mini_batches to 2 or more, or {SECTION}.recompute_logprobs to false"
+    )
+    return [*lacks, Verdict("loss", "warning", found)]

@@ -1,0 +1,42 @@
+"""Checks that a trained draft belongs to the model, from their files alone."""
+
+from pathlib import Path
+
+from executor.trainer._models.shape import shard_names, weight_files
+from libra.config._draft_files import draft_problem
+from libra.cost._families import has_mtp_head, text_part
+from libra.cost.hardware import Model
+from libra.cost.model_config import ModelConfig
+from libra.cost.serving._speculation import KEY, SpeculationConfig
+from libra.errors import UserError
+
+
+def check_draft(
+    speculation: SpeculationConfig, model: Model, folder: Path, max_model_len: int, *, on_paper: bool
+) -> None:
+    """Raise UserError unless vLLM can draft for the model in `folder`. on_paper: files may be elsewhere."""
+    if not (speculation.enabled and speculation.is_trained):
+        return
+    if speculation.method == "mtp":
+        if (folder / "config.json").is_file():
+            _check_head(model, folder)
+    elif not speculation.draft_model:
+        raise UserError(f"{KEY}.draft_model: is missing; name the folder of an EAGLE-3 draft of this model")
+    else:
+        draft = Path(speculation.draft_model)
+        if (draft.exists() or not on_paper) and (problem := draft_problem(draft, model, max_model_len)):
+            raise UserError(f"{KEY}.draft_model: {problem}")
+
+
+def _check_head(model: Model, folder: Path) -> None:
+    if not has_mtp_head(text_part(ModelConfig.read(folder))):
+        raise UserError(f"{KEY}.method: mtp, but {folder} has no multi-token prediction head; use eagle3")
+    if not all((folder / name).exists() for name in shard_names(folder)) and not any(
+        folder.glob("*.index.json")
+    ):
+        return  # The weights are still on the hub.
+    if not any("mtp." in name or f"layers.{model.num_layers}." in name for name in weight_files(folder)):
+        raise UserError(
+            f"{KEY}.method: mtp, but the weights in {folder} lack the head that its config.json names, as after "
+            "saving with transformers; use the original release, or eagle3"
+        )

@@ -1,0 +1,54 @@
+"""Warns of engine settings under which a run starts, but does not do what they suggest."""
+
+from pathlib import Path
+from typing import Final
+
+from executor.engines.command import Device
+from executor.startup._checks.fp8 import rounding_warnings
+from executor.startup._checks.memory import Verdict
+from executor.startup.plan import RunPlan
+from libra.config.job._fast_rollouts import unused_draft
+from libra.cost.model_config import ModelConfig
+
+_LAYERS: Final = "eagle_aux_hidden_state_layer_ids"
+_VISIBLE_LR: Final = 1e-3
+"""From this learning rate on, one step of Adam changes a weight below 0.5 in bfloat16."""
+
+
+def check_engine_settings(plan: RunPlan) -> list[Verdict]:
+    """Return the warnings about drafts and precision."""
+    speculation = plan.resolved.experiment.heterogeneous_rollout.engine.speculation
+    lines = (*unused_draft(speculation), *_ignored_layers(plan), *rounding_warnings(plan.config))
+    return [*(Verdict("engines", "warning", line) for line in lines), *_check_precision(plan)]
+
+
+def _ignored_layers(plan: RunPlan) -> list[str]:
+    """Warn if vLLM may give an EAGLE-3 draft the hidden states of other layers than it was trained on."""
+    speculation, installed = plan.resolved.experiment.heterogeneous_rollout.engine.speculation, plan.installed
+    file = Path(speculation.draft_model, "config.json")
+    if not (speculation.enabled and speculation.draft_model and file.is_file()):
+        return []
+    if installed is None or installed.device is Device.CPU or not installed._is_before(0, 32):
+        return []
+    draft = ModelConfig.read(file.parent).fields
+    nested, depth = draft.get("eagle_config"), plan.shape.priced.num_layers
+    layers = nested.get(_LAYERS) if isinstance(nested, dict) else None
+    if draft.get(_LAYERS) or layers in (None, [2, depth // 2, depth - 3]):  # The last are vLLM's default.
+        return []
+    return [
+        f"vllm {installed.version} may ignore {_LAYERS} under eagle_config in {file}, and then accepts fewer "
+        "drafts; copy that key to the top level"
+    ]
+
+
+def _check_precision(plan: RunPlan) -> list[Verdict]:
+    """Warn if the engines would round small updates away. A trainer in bfloat16 rounds them without bias."""
+    trainer = plan.trainer
+    is_coarser = trainer.dtype == "float32" != plan.engine_dtype
+    if not is_coarser or trainer.lora or trainer.optimizer.lr >= _VISIBLE_LR:
+        return []
+    found = (
+        "the trainer has float32, but the engines round its weights to bfloat16, which drops most updates at lr "
+        f"{trainer.optimizer.lr:g}; set executor.trainer.dtype: bfloat16, or executor.engines.dtype: float32"
+    )
+    return [Verdict("precision", "warning", found)]

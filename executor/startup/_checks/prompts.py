@@ -1,0 +1,149 @@
+"""Checks the first prompts before a run: whether they can be rendered, fit the context and describe their tools."""
+
+import logging
+from typing import Final
+
+from executor.startup._checks.trial import Trial
+from executor.startup.plan import RunPlan
+from executor.tasks._agents.environment import Agent
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks.environments._lifetime import fault_of
+from executor.tasks.environments._oversized import is_oversized, most_characters
+from executor.tasks.environments.base import Observation, Task
+from libra.errors import UserError
+
+_LOG: Final = logging.getLogger(__name__)
+NUM_PROMPTS_LOOKED_AT: Final = 256
+_NUM_SLOW_RESETS: Final = 8
+_NUM_AGENTS: Final = 3
+"""A row says nothing about the length of an agent's prompt, so only the first few agents are started."""
+
+
+def check_prompts(plan: RunPlan, tokens: ChatTokens | None) -> None:
+    """Warn of prompts that leave no room for an answer or do not start. Raises UserError if no prompt is left.
+
+    Tokenising a large data set takes minutes. A token has at least one byte, so after the first tasks have shown what
+    the template adds, only those with enough bytes to be too long, or with a new sequence of roles, are measured.
+    """
+    if tokens is None:
+        return
+    experiment, kind = plan.resolved.experiment, plan.environment_kind
+    trial = Trial(plan.environment, experiment.seed, plan.config.tool_timeout_s, tokens)
+    # TRL gives every prompt the whole completion length, so its users must hear of those that get less.
+    room = plan.config.sampling.max_new_tokens if plan.trainer.grpo.convention == "trl" else 1
+    survey = _Survey(trial, tokens, experiment.heterogeneous_rollout.max_model_len, room)
+    trial.run(survey.look)
+    for warning, place in survey.warnings.items():
+        _LOG.warning("warning: %s (first in %s)", warning, place)
+    if survey.faults:
+        index, fault = next(iter(survey.faults.items()))
+        first = f"{_place(plan.environment.tasks[index], index)} does not start: {fault}"
+        if len(survey.faults) == survey.num_opened:
+            raise UserError(f"{kind}: {first}")
+        counts = f"{len(survey.faults):,} of {survey.num_opened:,} tasks tried"
+        _LOG.warning("warning: %s: %s; a run drops such episodes (%s)", kind, first, counts)
+    _report_lengths(survey, plan)
+
+
+def _report_lengths(survey: "_Survey", plan: RunPlan) -> None:
+    kind, tasks = plan.environment_kind, plan.environment.tasks
+    if huge := survey.oversized:
+        found = f"{_place(tasks[huge[0]], huge[0])}: its prompt exceeds {most_characters(survey.limit):,} characters"
+        if len(huge) == len(tasks):
+            raise UserError(f"{found}; shorten it")
+        _LOG.warning("warning: %s; such tasks are skipped (%d of %d)", found, len(huge), len(tasks))
+    enough = max([*survey.cramped, *survey.too_long.values()], default=0) + survey.room
+    if survey.cramped:
+        _LOG.warning(
+            "warning: heterogeneous_rollout.max_model_len: %d leaves %d of %d prompts less room than max_new_tokens; "
+            "%d would fit all",
+            *(survey.limit, len(survey.cramped), len(tasks), enough),
+        )
+    if not (too_long := survey.too_long):
+        return
+    problem = f"heterogeneous_rollout.max_model_len: {survey.limit} leaves no room for an answer to"
+    remedy = f"{enough} would fit all"
+    if len(too_long) + len(huge) == len(tasks):
+        raise UserError(f"{problem} any task of {kind}; raise it ({remedy})")
+    counts = f"{len(too_long):,} of {len(plan.environment.tasks):,} tasks"
+    _LOG.warning(
+        "warning: %s %s, which are skipped (the first is task %d; %s)", problem, counts, min(too_long), remedy
+    )
+
+
+class _Survey:
+    """too_long: tokens by task. faults: why a task does not start. warnings: each with its first place.
+
+    oversized: tasks that were not tokenised. cramped: the lengths of prompts that leave less than `room` tokens.
+    """
+
+    def __init__(self, trial: Trial, tokens: ChatTokens, limit: int, room: int = 1) -> None:
+        self._trial, self._tokens, self.limit, self.room = trial, tokens, limit, room
+        self.oversized: list[int] = []
+        self.cramped: list[int] = []
+        self.too_long: dict[int, int] = {}
+        self.faults: dict[int, str] = {}
+        self.warnings: dict[str, str] = {}
+        self.num_opened = 0
+
+    async def look(self) -> None:
+        added_tokens = 0
+        shapes: set[tuple[object, ...]] = set()
+        environment = self._trial.environment
+        tasks = environment.tasks[:_NUM_AGENTS] if isinstance(environment, Agent) else environment.tasks
+        for index, task in enumerate(tasks):
+            is_sample = index < (_NUM_SLOW_RESETS if self._trial.is_slow else NUM_PROMPTS_LOOKED_AT)
+            shape = (bool(_tools(task)), *((each.role, *each.extra) for each in task.messages))
+            is_new = shape not in shapes
+            shapes.add(shape)
+            may_be_long = (
+                len(self.too_long) == index or added_tokens + _num_bytes(task) + self.room > self.limit
+            )
+            if not (is_sample or is_new or may_be_long):
+                continue
+            length = await self._measure(index, task, is_new)
+            if is_sample and length:
+                added_tokens = max(
+                    added_tokens, length - len(self._tokens.encode(str(task.text), plain=True))
+                )
+            if length >= self.limit:
+                self.too_long[index] = length
+            elif length and length + self.room > self.limit:
+                self.cramped.append(length)
+
+    async def _measure(self, index: int, task: Task, is_new: bool) -> int:
+        """Return the first prompt's tokens, or 0 if it has none. Raises UserError for a row of a data file."""
+        self.num_opened += 1
+        prompt: Observation | None = None
+        try:
+            async with self._trial.episode(index) as (_, prompt):
+                if is_oversized(prompt, self.limit):
+                    self.oversized.append(index)
+                    return 0
+                if not (length := len(self._tokens.first_prompt(prompt))):
+                    raise UserError("first_prompt is empty")
+                for warning in self._tokens.prompt_warnings(prompt) if is_new else ():
+                    self.warnings.setdefault(warning, _place(task, index))
+                return length
+        except BaseException as error:
+            self.faults[index] = fault_of(error)
+        may_skip = getattr(getattr(self._trial.environment, "config", None), "skip_bad_rows", False)
+        if prompt is not None and getattr(task, "place", "") and not may_skip:
+            raise UserError(
+                f"{task.place}: {self.faults[index]}; fix its prompt, or set workload.environment.skip_bad_rows: true"
+            )
+        return 0
+
+
+def _place(task: Task, index: int) -> str:
+    return getattr(task, "place", "") or f"task {index}"
+
+
+def _tools(task: Task) -> object:
+    return getattr(task, "tools", ())
+
+
+def _num_bytes(task: Task) -> int:
+    texts = [message.content for message in task.messages] or [str(task.text)]
+    texts += [str(each) for each in (_tools(task), *(message.extra for message in task.messages)) if each]
+    return sum(len(text.encode("utf-8", "replace")) for text in texts)

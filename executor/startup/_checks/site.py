@@ -1,0 +1,96 @@
+"""Checks that a Slurm job's engines, container and devices fit together."""
+
+import asyncio
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Final
+
+from executor.engines.command import Device, Installed
+from executor.startup._on_paper import vllm_on_paper
+from executor.system.launchers._containers import uses_container
+from executor.system.launchers.base import Node, Program, import_path
+from libra.config._launchers import abilities_of
+from libra.config.resolve import Resolved
+from libra.config.unchecked import value_at
+from libra.errors import UserError
+from libra.slurm._options import for_containers
+from libra.slurm.config import SlurmConfig
+
+_IMAGE_S: Final = 1800.0
+"""The first start of a container may download and unpack its image."""
+
+
+def installed_vllm(resolved: Resolved, find_vllm: Callable[..., Installed]) -> Installed:
+    """Return the engines' vLLM. One of no version stands for that in a container which cannot start here.
+
+    Raises UserError.
+    """
+    config, site = resolved.private["executor"], resolved.private["slurm"]
+    python, job_id = config.engines.python, os.environ.get("SLURM_JOB_ID")
+    if not (abilities_of(config.launcher).needs_allocation and uses_container(site)):
+        return find_vllm(python)
+    pyxis = for_containers(site.options)
+    if not job_id and (pyxis or not shutil.which(site.container[0])):
+        return vllm_on_paper(resolved)
+    if pyxis:
+        srun = ["srun", "--quiet", f"--jobid={job_id}", "--nodes=1", "--ntasks=1", "--overlap", "--mpi=none"]
+        return find_vllm(python, *srun, *pyxis, timeout_s=_IMAGE_S)
+    if not shutil.which(site.container[0]):
+        raise UserError(
+            f"slurm.container: there is no program {site.container[0]} in this job; load its module in "
+            "slurm.prologue, or give its whole path"
+        )
+    return find_vllm(python, *site.container, timeout_s=_IMAGE_S)
+
+
+def device_mismatch(resolved: Resolved, installed: Installed | None) -> str:
+    """Return a line if the job is for GPUs and its engines are built for CPUs."""
+    hardware = resolved.experiment.hardware_config
+    if installed is None or installed.device is not Device.CPU or hardware == "CPU":
+        return ""
+    name = hardware if isinstance(hardware, str) else "a GPU"
+    return (
+        f"{name}, but executor.engines.python has {installed.package} {installed.version}, so the job would get no "
+        "GPUs and train on CPUs; name a Python with vLLM for GPUs, or set hardware_config: CPU"
+    )
+
+
+def check_device(resolved: Resolved, installed: Installed | None) -> None:
+    """Raise UserError for a new job that names its GPU and would train on CPUs."""
+    if value_at(resolved.document, "hardware_config") and (line := device_mismatch(resolved, installed)):
+        raise UserError(f"hardware_config: {line}")
+
+
+async def check_mounts(site: SlurmConfig, nodes: Sequence[Node], paths: Sequence[str]) -> None:
+    """Raise UserError unless the container starts on every node, and sees Libra and these paths."""
+    libra = Path(import_path().partition(os.pathsep)[0]) / "libra"
+    with tempfile.TemporaryDirectory() as logs:
+        looks = (_unseen(node, [str(libra), *paths], Path(logs, node.name)) for node in nodes)
+        problems = await asyncio.gather(*looks, return_exceptions=True)
+    for node, problem in zip(nodes, problems, strict=True):
+        if isinstance(problem, BaseException):
+            raise problem
+        if problem:
+            key, flag = ("container", "--bind") if site.container else ("options", "--container-mounts")
+            raise UserError(
+                f"slurm.{key}: the container cannot be used on {node.name} ({problem}); it needs "
+                f"executor.trainer_python, and {flag} for Libra's checkout, the model and the run's folder, "
+                "under the same paths"
+            )
+
+
+async def _unseen(node: Node, paths: Sequence[str], log: Path) -> str:
+    """Return the last words of a step that could not list the paths."""
+    step = await node.start(Program("container check", ["ls", "-dL", *paths], log))
+    try:
+        status = await asyncio.wait_for(step.wait(), _IMAGE_S)
+    except TimeoutError:
+        return f"it did not start within {_IMAGE_S:g} s"
+    finally:
+        await step.stop(0.0)
+    lines = [line for line in step.log_tail(len(paths) + 20).splitlines() if not line.startswith("/")]
+    said = [line for line in lines if not line.startswith("srun:")] or lines
+    return "" if not status else said[-1] if said else f"status {status}"

@@ -1,0 +1,60 @@
+"""Checks of a job that the submitting host can make before the job waits in the queue."""
+
+import socket
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from executor.startup._checks.memory import Verdict
+from executor.startup._checks.mounts import mount_of, own_scratch
+from executor.startup.plan import RunPlan
+from libra.errors import UserError
+from libra.slurm.commands import ask
+
+
+def cluster_hosts() -> dict[str, str]:
+    """Return the short host name of each of Slurm's nodes, by the node's name. Raises UserError."""
+    rows = (
+        line.split()
+        for line in ask(["sinfo", "--all", "--Node", "--noheader", "--format=%N %n"]).splitlines()
+    )
+    return {row[0]: row[-1].partition(".")[0] for row in rows if row}
+
+
+def has_other_hosts(hosts: dict[str, str]) -> bool:
+    """Whether a job may run on another host than this one."""
+    return bool(set(hosts.values()) - {_this_host()})
+
+
+def check_reach(
+    plans: Sequence[RunPlan], experiment: Path, root: Path, hosts: dict[str, str]
+) -> list[Verdict]:
+    """Warn of what nodes may not see, and refuse what they cannot. Raises UserError."""
+    verdicts, here = list[Verdict](), _this_host()
+    if unknown := sorted(plans[0].slurm.addresses.keys() - hosts.keys()):
+        found = f"Slurm has no node {unknown[0]}, so that address is not used; use the names that `sinfo -N` shows"
+        verdicts.append(Verdict("slurm.addresses", "warning", found))
+    if not has_other_hosts(hosts):
+        return verdicts
+    needed = [("--out", root), ("the experiment", experiment), ("Python", Path(sys.prefix))]
+    needed += [("executor.model_path", plan.model_path) for plan in plans if not plan.repo_id]
+    adapters = (plan.trainer.lora.adapter_path for plan in plans if plan.trainer.lora)
+    needed += [("trainer.lora.adapter_path", Path(each)) for each in adapters if each]
+    named = ((key, getattr(plan.trainer.grpo, key)) for plan in plans for key in ("advantage", "loss"))
+    needed += [(f"executor.trainer.grpo.{key}", Path(name)) for key, name in named if ".py:" in name]
+    for place, path in needed if here not in hosts.values() else ():
+        if scratch := own_scratch(path):
+            raise UserError(
+                f"{place}: {path} is in {scratch} of {here}, which the nodes cannot see; "
+                "use a file system that all nodes share"
+            )
+    if (mount := mount_of(root)).is_local:
+        found = (
+            f"{root} is on {here}'s own disk ({mount.kind}); the job fails unless its nodes mount that too"
+        )
+        verdicts.append(Verdict("--out", "warning", found))
+    return verdicts
+
+
+def _this_host() -> str:
+    return socket.gethostname().partition(".")[0]

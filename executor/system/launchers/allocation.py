@@ -1,0 +1,97 @@
+"""The Slurm allocation that this process runs in: its nodes, what the job has of each, and where each is found."""
+
+import os
+import re
+import socket
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+
+from executor.system.launchers._network import address_towards, is_loopback
+from libra.errors import UserError
+from libra.slurm.commands import ask
+from libra.slurm.jobs import Job, find_job
+
+
+@dataclass(frozen=True, slots=True)
+class AllocatedNode:
+    """address: IPv4. num_gpus: the job's share. binds_cpus: whether Slurm has a task plugin that can bind tasks."""
+
+    name: str
+    address: str
+    num_gpus: int
+    binds_cpus: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Allocation:
+    """nodes: the batch node last. The driver and its tools run there and its loss ends the job, so it is the last
+    to be given programs, and then the trainer's, which has the plan's last nodes and is as vital."""
+
+    job: Job
+    nodes: tuple[AllocatedNode, ...]
+
+    @property
+    def num_gpus(self) -> int:
+        """All that the job is charged for."""
+        return sum(node.num_gpus for node in self.nodes)
+
+    def require(self, num_nodes: int, gpus_per_node: int) -> None:
+        """Raise UserError where it is smaller than this."""
+        if len(self.nodes) < num_nodes:
+            raise UserError(
+                f"cluster.num_nodes: {num_nodes}, and job {self.job.job_id} has {len(self.nodes)}; "
+                f"ask for --nodes={num_nodes}, or configure fewer"
+            )
+        for node in self.nodes:
+            if node.num_gpus < gpus_per_node:
+                raise UserError(
+                    f"cluster.gpus_per_node: {gpus_per_node}, and job {self.job.job_id} has {node.num_gpus} on "
+                    f"{node.name}; ask for --gres=gpu:{gpus_per_node}, or configure fewer"
+                )
+
+
+def current_allocation(addresses: Mapping[str, str]) -> Allocation | None:
+    """None outside of one. addresses: see `SlurmConfig`. Raises UserError where it is no longer there."""
+    job_id = os.environ.get("SLURM_JOB_ID")
+    if not job_id:
+        return None
+    job = find_job(job_id)
+    if job is None or job.state != "RUNNING":
+        raise UserError(
+            f"SLURM_JOB_ID: job {job_id} is {job.state if job else 'unknown to Slurm'}, so it has no nodes; "
+            "get a new allocation (salloc), or use `python -m executor submit`"
+        )
+    binds_cpus = _binds_cpus(ask(["scontrol", "show", "config"]))
+    nodes = [
+        AllocatedNode(name, _resolved(name, addresses.get(name, address)), share.num_gpus, binds_cpus)
+        for share in job.shares
+        for name, address in re.findall(
+            r"NodeName=(\S+).*? NodeAddr=(\S+)", ask(["scontrol", "--oneliner", "show", "node", share.nodes])
+        )
+    ]
+    # Debian maps a host's own name to 127.0.1.1. Its peers reach it at the address from which it reaches them.
+    own = address_towards(node.address for node in nodes if not is_loopback(node.address))
+    local = [node for node in nodes if is_loopback(node.address)]
+    if own and len(local) == 1 and local[0].name not in addresses:
+        nodes[nodes.index(local[0])] = replace(local[0], address=own)
+    hidden = [node for node in nodes if is_loopback(node.address)]
+    if 0 < len(hidden) < len(nodes):
+        raise UserError(
+            f"slurm.addresses: {hidden[0].name} resolves to {hidden[0].address}, where other nodes cannot reach it; "
+            "give its address here"
+        )
+    return Allocation(job, tuple(sorted(nodes, key=lambda node: node.name == job.batch_host)))
+
+
+def _binds_cpus(config: str) -> bool:
+    """Read the output of `scontrol show config`. Without one of these plugins, `srun --cpu-bind` only warns."""
+    return re.search(r"^TaskPlugin\s*=.*\b(affinity|cgroup)\b", config, re.MULTILINE) is not None
+
+
+def _resolved(name: str, address: str) -> str:
+    try:
+        return socket.gethostbyname(address)
+    except (OSError, UnicodeError):
+        raise UserError(
+            f"slurm.addresses: {address!r} of {name} does not resolve to an IPv4 address; give one here"
+        ) from None

@@ -1,0 +1,271 @@
+"""The `Launcher` of a Slurm allocation: every program is a step, and every node has an agent.
+
+A node is lost when its agent ends or stays silent, which is known long before Slurm says so (SlurmdTimeout is 300 s
+by default). Its programs end then, and a node that had none takes its place in the plan: policies see replicas
+that die and come back where they were, as in the simulator.
+"""
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import sys
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from executor.system.clock import unless_silent
+from executor.system.launchers._containers import StepCommand, step_command
+from executor.system.launchers.allocation import AllocatedNode, Allocation
+from executor.system.launchers.base import NodeLost, Program, import_path
+from executor.system.launchers.local import ManagedProcess
+from executor.system.launchers.steps import (
+    SlurmStep,
+    cancel_steps,
+    next_record,
+    srun_command,
+    step_environment,
+)
+from libra.core.ids import NodeId
+from libra.errors import UserError
+from libra.slurm.config import SlurmConfig
+from libra.slurm.jobs import find_job
+
+_BEAT_S: Final = 2.0
+_FIRST_ANSWER_S: Final = 180.0
+"""A site's prolog and a cold file system come before it."""
+_END_S: Final = 5.0
+_CANCEL_AGAIN_S: Final = 15.0
+
+
+@dataclass(frozen=True)
+class StepSettings:
+    """prefix: of the names of this run's steps. ports: `executor.engines.ports`. logs: folder for what agents say.
+    silence_s: after which a node is lost. report: hears of that, in one line. python: an interpreter inside the
+    container."""
+
+    site: SlurmConfig
+    prefix: str
+    ports: str
+    logs: Path
+    silence_s: float
+    report: Callable[[str], None]
+    python: str = sys.executable
+
+
+class SlurmNode:
+    """A `Node`, between `open` and `close`. why_lost: empty while it is not."""
+
+    def __init__(self, job_id: str, share: AllocatedNode, settings: StepSettings) -> None:
+        self.name, self.address = share.name, share.address
+        self.why_lost = self._cause = ""
+        self._job_id, self._share, self._settings = job_id, share, settings
+        self._inherited = step_environment(os.environ, settings.site.keep_env)
+        self._env = {"PYTHONPATH": import_path()}
+        self._steps: list[SlurmStep] = []
+        self._agent: ManagedProcess | None = None
+        self._beating: asyncio.Task[None] | None = None
+        self._asking = asyncio.Lock()
+        self._num_unanswered = 0
+
+    async def open(self, batch_node: str, peers: Sequence[str] = ()) -> None:
+        """Start its agent, which watches that node. peers: addresses of the job's other nodes. Raises NodeLost."""
+        argv = [sys.executable, "-P", "-m", "executor.system.launchers.agent"]
+        argv += [self.address, self._settings.ports, batch_node]
+        log_path = self._settings.logs / f"agent_{self.name}.log"
+        self._agent = await self._srun(f"agent {self.name}", StepCommand([], argv, {}), log_path)
+        is_given = self.name in self._settings.site.addresses
+        with_nccl, routed_to = is_given or bool(peers), () if is_given else peers
+        self._env |= await self._ask("network_env", with_nccl, routed_to, silence_s=_FIRST_ANSWER_S)
+        self._beating = asyncio.create_task(self._beat())
+
+    async def start(self, program: Program) -> SlurmStep:
+        """See `Node`."""
+        await self._ask("ping")  # srun takes ten seconds and more to find out that a node is dead
+        command = step_command(self._settings.site, program, self._env, self._settings.python)
+        step = SlurmStep(self._job_id, await self._srun(program.name, command, program.log_path))
+        self._steps = [*(each for each in self._steps if each.returncode is None), step]
+        return step
+
+    async def take_port(self) -> int:
+        """See `Node`."""
+        return await self._ask("take_port")
+
+    async def give_back(self, port: int) -> None:
+        """See `Node`."""
+        with contextlib.suppress(NodeLost):
+            await self._ask("give_back", port)
+
+    async def any_port(self) -> int:
+        """See `Node`."""
+        return await self._ask("any_port")
+
+    async def look(self, paths: Sequence[str]) -> dict[str, Any]:
+        """See `Node`."""
+        return await self._ask("look", paths, silence_s=_FIRST_ANSWER_S)
+
+    async def is_alive(self) -> bool:
+        """Whether it answers now."""
+        with contextlib.suppress(NodeLost):
+            await self._ask("ping")
+        return not self.why_lost
+
+    async def close(self) -> None:
+        """End what still runs there."""
+        if self._beating is not None:
+            self._beating.cancel()
+        await asyncio.gather(*(step.stop(0.0) for step in self._steps))
+        if self._agent is not None:
+            self._agent.write_line(json.dumps(["close"]))
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(self._agent.wait(), _END_S)
+            await self._agent.stop(_END_S)
+
+    async def _srun(self, name: str, command: StepCommand, log_path: Path) -> ManagedProcess:
+        srun = srun_command(self._job_id, self._share, self._settings.prefix + name.replace(" ", "-"))
+        argv, inherited = [*srun, *command.options, *command.argv], self._inherited | self._env
+        return await ManagedProcess.start(name, argv, command.env, log_path, inherited=inherited, talks=True)
+
+    async def _beat(self) -> None:
+        while await self.is_alive():
+            await asyncio.sleep(_BEAT_S)
+        # It may only have been silent, and then its programs run on until Slurm reaches it again.
+        while await cancel_steps(self._job_id, self._settings.prefix, self.name):
+            await asyncio.sleep(_CANCEL_AGAIN_S)
+
+    async def _ask(self, *call: object, silence_s: float = 0.0) -> Any:
+        silence_s = silence_s or self._settings.silence_s
+        async with self._asking:
+            if self.why_lost:
+                raise NodeLost(self.why_lost)
+            try:
+                answer = await unless_silent(self._exchange(call), silence_s)
+            except TimeoutError:
+                raise self._lose(f"no heartbeat for {silence_s:g} s") from None
+        if "error" in answer:
+            raise UserError(f"node {self.name}: {answer['error']}")
+        return answer["result"]
+
+    async def _exchange(self, call: Sequence[object]) -> dict[str, Any]:
+        assert self._agent is not None
+        self._agent.write_line(json.dumps(call))
+        self._num_unanswered += 1
+        while (answer := await next_record(self._agent)) is not None:
+            self._num_unanswered -= 1
+            if not self._num_unanswered:  # those before were for callers that were cancelled
+                return answer
+        raise self._lose(self._agent.log_tail(1) or "its agent ended")
+
+    def _lose(self, why: str) -> NodeLost:
+        assert self._agent is not None
+        self.why_lost, self._cause = f"node {self.name} is lost: {why}", why
+        if self._beating is not None:  # before, it is an error of the start
+            self._settings.report(self.why_lost)
+        self._agent.kill()
+        for step in self._steps:
+            step.abandon(self.why_lost)
+        return NodeLost(self.why_lost)
+
+
+class SlurmLauncher:
+    """See `Launcher`. used: nodes of the plan that have programs from the start. batch_node: that of the driver."""
+
+    def __init__(self, nodes: Sequence[SlurmNode], used: Iterable[NodeId], batch_node: str = "") -> None:
+        self._all, self._batch_node = nodes, batch_node
+        self._standing_for = dict(zip(sorted(used), nodes, strict=False))
+
+    @property
+    def nodes(self) -> list[SlurmNode]:
+        """See `Launcher`."""
+        return [node for node in self._all if not node.why_lost]
+
+    def node(self, node_id: NodeId) -> SlurmNode:
+        """See `Launcher`."""
+        known = self._standing_for.get(node_id)
+        if known is None or known.why_lost:
+            spares = [node for node in self.nodes if node not in self._standing_for.values()]
+            if not spares:
+                lost = ", ".join(f"{node.name} ({node._cause})" for node in self._all if node.why_lost)
+                raise NodeLost(f"the allocation has no spare node to take the place of {lost}")
+            known = self._standing_for[node_id] = spares[0]
+        return known
+
+    async def roll_call(self) -> None:
+        """See `Launcher`."""
+        await asyncio.gather(*(node.is_alive() for node in self._all))
+        await self._notice_isolation()
+
+    async def _notice_isolation(self) -> None:
+        """Give up the driver's node if that is the one that is cut off, since Slurm will start the job elsewhere."""
+        if len(self._all) == 1 or [node.name for node in self.nodes] != [self._batch_node]:
+            return
+        (own,) = self.nodes
+        try:
+            await asyncio.to_thread(find_job, own._job_id)
+        except UserError:
+            with contextlib.suppress(NodeLost, ProcessLookupError):
+                agent = await own._ask("_pid")
+                own._lose("it runs the driver, and reaches neither Slurm nor another node")
+                for step in own._steps:
+                    step._kill_on_this_host()
+                os.kill(agent, signal.SIGKILL)
+
+    async def _watch_isolation(self) -> None:
+        while len(self.nodes) > 1:
+            await asyncio.sleep(_BEAT_S)
+        while self.nodes:
+            await self._notice_isolation()
+            await asyncio.sleep(_CANCEL_AGAIN_S)
+
+    async def _check_links(self) -> str:
+        """Connect from every node to one of the run's ports on every other; what was found. Raises UserError."""
+        nodes = self.nodes
+        targets = [(node.address, await node._ask("listen")) for node in nodes]
+        asked = (node._ask("first_unreachable", targets, silence_s=_FIRST_ANSWER_S) for node in nodes)
+        for node, failure in zip(nodes, await asyncio.gather(*asked), strict=True):
+            if failure:
+                (address, port), other = targets[failure[0]], nodes[failure[0]]
+                raise UserError(
+                    f"{node.name} cannot connect to {other.name} at {address}:{port} ({failure[1]}); open "
+                    "executor.engines.ports between the nodes, or give other addresses in slurm.addresses"
+                )
+        uses = (
+            f"{name} uses {env.get('GLOO_SOCKET_IFNAME', 'its default')} for gloo and "
+            f"{env.get('NCCL_SOCKET_IFNAME', 'its default').removeprefix('=')} for NCCL"
+            for name, env in ((node.name, node._inherited | node._env) for node in nodes)
+        )
+        return f"every node reaches the others' ports; {', '.join(uses)}"
+
+
+@contextlib.asynccontextmanager
+async def slurm_launcher(
+    allocation: Allocation, used: Iterable[NodeId], settings: StepSettings
+) -> AsyncIterator[SlurmLauncher]:
+    """No step with the run's prefix is left afterwards, nor, at the start, one of a dead driver. Raises UserError."""
+    job_id = allocation.job.job_id
+    batch_node = allocation.job.batch_host if allocation.job.is_batch else ""
+    if left := await cancel_steps(job_id, settings.prefix):
+        settings.report(f"cancelled steps that a dead driver of this run had left: {', '.join(left)}")
+    nodes = [SlurmNode(job_id, share, settings) for share in allocation.nodes]
+    try:
+        opening = (
+            node.open(batch_node, [peer.address for peer in nodes if peer is not node]) for node in nodes
+        )
+        for error in await asyncio.gather(*opening, return_exceptions=True):
+            if isinstance(error, NodeLost):
+                raise UserError(
+                    f"{error}; {sys.executable} must run on every node, or name this one in slurm.exclude"
+                )
+            if error is not None:
+                raise error
+        launcher = SlurmLauncher(nodes, used, batch_node)
+        watching = asyncio.create_task(launcher._watch_isolation())
+        try:
+            yield launcher
+        finally:
+            watching.cancel()
+    finally:
+        await asyncio.gather(*(node.close() for node in nodes))
+        await cancel_steps(job_id, settings.prefix)

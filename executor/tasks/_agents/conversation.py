@@ -1,0 +1,256 @@
+"""Makes an agent's calls the turns of an episode. A call with `n` choices is that many turns.
+
+A call that repeats an earlier call's messages and answer continues from that call's sampled tokens, and only its new
+messages are tokenised. Any other call begins another sequence. Every sampled token is trained on once, in the
+sequence that it was sampled in, unless the agent never received it.
+"""
+
+import json
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Any, Final, NamedTuple
+
+from executor.tasks._agents.environment import Agent
+from executor.tasks._agents.history import History, Node, tool_outcome
+from executor.tasks._agents.protocols import protocol
+from executor.tasks._agents.protocols.protocol import ApiError, ChatMessage, ChatRequest, ContextFull
+from executor.tasks._agents.protocols.replies import first_stop, fits_its_tool, reply_of
+from executor.tasks._agents.protocols.system_messages import with_system_joined
+from executor.tasks._agents.session import Call, Session
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks._prompts.tool_calls import INVALID
+from executor.tasks.environments._faults import INFRASTRUCTURE, REFUSED
+from executor.tasks.environments._limits import blamed_limit, has_malformed_call, is_quoted
+from executor.tasks.environments.base import Observation, ParsedCall
+from executor.tasks.episodes import Episode, _is_side_call, _TokenSequence
+from libra.errors import UserError
+
+_PIECE_CHARACTERS: Final = 32_768
+_MAX_NAME_CHARACTERS: Final = 64
+
+
+class _Answered(NamedTuple):
+    """An earlier call with its answer is the first `end` tokens of `sequence`."""
+
+    sequence: _TokenSequence
+    end: int
+
+
+@dataclass(slots=True)
+class _Prompt:
+    """A call's tokens: those of `earlier`, then `added`. node: the messages that its answer follows in the history.
+
+    turns: the number of the turn of each choice so far, with its text and its reply. response: with those choices.
+    """
+
+    node: Node[_Answered]
+    earlier: _Answered | None
+    added: list[int]
+    turns: list[tuple[int, str, ChatMessage]] = field(default_factory=list)
+    response: dict[str, Any] = field(default_factory=dict)
+
+
+class NextTurn(NamedTuple):
+    """What came between two turns. shared_tokens: of its prompt, which the turn before it had too."""
+
+    tool_name: str
+    is_ok: bool
+    wait_s: float
+    shared_tokens: int
+
+
+class Conversation:
+    """The state of an agent's episode."""
+
+    session: Session
+    first_messages: list[dict[str, Any]]
+    _call: Call
+
+    def __init__(self, agent: Agent, tokens: ChatTokens, max_model_len: int, temperature: float) -> None:
+        self._agent, self._tokens = agent, tokens
+        self._max_model_len, self._temperature = max_model_len, temperature
+        self._history: History[_Answered] = History()
+        self._overflowed: _Answered | None = None
+
+    def prepare(self, request: ChatRequest) -> _Prompt:
+        """Tokenise what is new in a request. Raises ApiError."""
+        for name in protocol.overridden(request.body, self._temperature):
+            self._agent.note_overridden(name, request.body[name])
+        variables, request = self._template_variables(request), with_system_joined(request, self._tokens)
+        path = self._history.path((request.tools, variables), request.messages)
+        known, earlier = _last_answered(path[:-1])
+        before = earlier.end if earlier else 0
+        try:
+            self._refuse_if_far_too_long(request, known, before)
+            added = self._new_tokens(request, variables, known, earlier)
+            self._refuse_if_too_long(before + len(added))
+        except ContextFull:
+            self._overflowed = earlier
+            raise
+        return _Prompt(path[-1 - request.continues], earlier, added)
+
+    def count(self, request: ChatRequest) -> int:
+        """Return the length of the prompt that `prepare` would make, and keep nothing. Raises ApiError."""
+        variables, request = self._template_variables(request), with_system_joined(request, self._tokens)
+        path = self._history.known_path((request.tools, variables), request.messages[:-1])
+        known, earlier = _last_answered(path)
+        self._refuse_if_far_too_long(request, known, 0)
+        return (earlier.end if earlier else 0) + len(self._new_tokens(request, variables, known, earlier))
+
+    def _new_tokens(
+        self, request: ChatRequest, variables: dict[str, Any], known: int, earlier: _Answered | None
+    ) -> list[int]:
+        """Tokenise the messages after the first `known`, which `earlier` holds. Raises ApiError."""
+        try:
+            tokens = self._tokens._for_call(json.dumps(variables), request.continues)
+            messages = request.for_template(known)
+            if earlier is None:
+                return tokens.first_prompt(Observation(messages, tools=tuple(request.tools)))
+            called = [name for name, _ in request.messages[known - 1].calls]
+            return tokens.next_prompt(
+                Observation(messages), [earlier.sequence.tokens[earlier.end - 1]], called
+            )
+        except UserError as error:
+            raise ApiError(str(error).removesuffix("; set chat: false"), param="messages") from None
+
+    def _template_variables(self, request: ChatRequest) -> dict[str, Any]:
+        """Return those that the template reads, and that differ from the run's. Raises ApiError."""
+        variables: dict[str, Any] = {}
+        if (effort := request.body.get("reasoning_effort")) is not None:
+            meant = {"reasoning_effort": effort, "enable_thinking": effort != "none"}
+            variables = {name: value for name, value in meant.items() if self._tokens._reads(name)}
+            if not variables:
+                self._agent.note_unread("reasoning_effort", effort)
+        for name, value in (request.body.get("chat_template_kwargs") or {}).items():
+            if self._tokens._is_reserved(name):
+                raise protocol.unsupported(
+                    f"chat_template_kwargs.{name}", value, "it is no variable of a template"
+                )
+            if self._tokens._reads(name):
+                variables[name] = value
+            else:
+                self._agent.note_unread(name, value)
+        own = self._tokens.template_options
+        return {name: value for name, value in variables.items() if name not in own or own[name] != value}
+
+    def _refuse_if_too_long(self, num_tokens: int) -> None:
+        if num_tokens >= self._max_model_len:
+            raise protocol.context_length_exceeded(self._max_model_len, num_tokens)
+
+    def _refuse_if_far_too_long(self, request: ChatRequest, known: int, num_tokens: int) -> None:
+        """Tokenising megabytes would stall the driver for seconds, so a huge text is counted piece by piece."""
+        messages = request.messages[known:]
+        self._refuse_if_too_long(num_tokens + len(messages))
+        texts = [text for each in messages for text in (each.content, *chain(*each.calls))]
+        text = "".join(texts) + ("" if known else json.dumps(request.tools, ensure_ascii=False))
+        if len(text) > max(_PIECE_CHARACTERS, 8 * self._max_model_len):
+            for start in range(0, len(text), _PIECE_CHARACTERS):
+                num_tokens += len(self._tokens.encode(text[start : start + _PIECE_CHARACTERS], plain=True))
+                self._refuse_if_too_long(num_tokens)
+
+    def begin_turn(self, episode: Episode, call: Call) -> int:
+        """Make a call the episode's next turn. Return how many of its tokens the turn before it had too."""
+        prompt: _Prompt = call.prepared
+        earlier, before = prompt.earlier, episode.tokens
+        if earlier is not None and earlier.end == len(earlier.sequence.tokens):
+            episode.begin_turn_in(earlier.sequence)
+            episode.extend_prompt(prompt.added)
+        else:
+            episode.begin_turn_in(None)
+            episode.extend_prompt((earlier.sequence.tokens[: earlier.end] if earlier else []) + prompt.added)
+        self._call, request = call, call.request
+        episode.max_turn_tokens, episode.stop = request.max_tokens, request.stop
+        episode.turn_limits.append(request.max_tokens)
+        episode.parsed_tools = request.callable_tools
+        if episode.tokens is before:
+            return len(before) - len(prompt.added)
+        return min(_common_prefix(before, episode.tokens), len(episode.tokens) - 1)
+
+    def end_turn(self, episode: Episode, text: str, parsed: ParsedCall | None, cached_tokens: int) -> str:
+        """Add the turn to the call's response, and return the name of the tool that it calls, if any."""
+        request, (start, end) = self._call.request, episode.turn_spans[-1]
+        prompt: _Prompt = self._call.prepared
+        reply = whole = reply_of(text, request, parsed)
+        if request.continues:
+            begun = request.messages[-1]
+            whole = reply._replace(content=begun.content + reply.content, reasoning=begun.reasoning)
+        prompt.node.child(whole).value = _Answered(episode.turn_sequences[-1], end)
+        usage = start, end - start, min(start, max(0, cached_tokens))
+        response = protocol.completion(request, reply, episode.finish_reasons[-1] == "length", usage)
+        if stop := first_stop(text, request):
+            response["choices"][0]["stop_reason"] = stop
+        if request.body.get("logprobs"):
+            texts = (self._tokens.decode([token], special=True) for token in episode.tokens[start:end])
+            response["choices"][0]["logprobs"] = protocol.logprobs(texts, episode.logprobs[start:end])
+        prompt.response = protocol.with_choice(prompt.response, response) if prompt.turns else response
+        prompt.turns.append((len(episode.turn_spans) - 1, text, reply))
+        if not reply.calls:
+            return ""
+        name = reply.calls[0][0]
+        return _storable(name) if any(tool["function"]["name"] == name for tool in request.tools) else INVALID
+
+    async def next_turn(self, episode: Episode) -> NextTurn | None:
+        """Send the answer if it is whole, and begin the next turn. Return None if the agent has ended."""
+        call, session = self._call, self.session
+        if len(call.prepared.turns) < call.request.n and not call.answer.done():
+            return NextTurn("", True, 0.0, self.begin_turn(episode, call))
+        answered_s = call.answer.get_loop().time()
+        if not call.answer.done():
+            call.answer.set_result(call.prepared.response)
+        if (following := await session.next_call()) is None:
+            return None
+        answer = call.prepared.response["choices"][-1]["message"]
+        name, is_ok = tool_outcome(answer, following.request.body["messages"])
+        wait_s = max(0.0, following.arrived_s - answered_s)
+        return NextTurn(_storable(name), is_ok, wait_s, self.begin_turn(episode, following))
+
+    def finish(self, episode: Episode, error: BaseException | None) -> None:
+        """Note in the episode how it ended. error: why the agent gave no reward."""
+        session = self.session
+        for (
+            call
+        ) in session.undelivered:  # An answer that the agent never received had no effect on its reward.
+            for turn, _, _ in call.prepared.turns:
+                start, end = episode.turn_spans[turn]
+                episode.turn_sequences[turn].generated[start:end] = [False] * (end - start)
+        episode.num_retries = session.num_retries
+        kind = getattr(error, "fault_kind", INFRASTRUCTURE)
+        # With parallel calls, another one may have been accepted after the refusal that the agent died of.
+        refused_for = session.last_limit if kind == REFUSED else session.open_limit
+        if error is not None:
+            episode.limit = self._limit_behind(episode, kind, refused_for, getattr(error, "unparsed", ""))
+        if refused_for == "context":
+            episode.out_of_context = True
+            (
+                self._overflowed.sequence if self._overflowed else episode.turn_sequences[-1]
+            ).out_of_context = True
+
+    def _limit_behind(self, episode: Episode, kind: str, refused_for: str, unparsed: str) -> str:
+        is_cut_off = is_unparsable = False
+        if (last := self.session.last_delivered) is not None:
+            request = last.request
+            is_meant_short = _is_side_call(request.max_tokens, episode.turn_limits)
+            for turn, text, reply in last.prepared.turns:
+                is_cut_off |= episode.finish_reasons[turn] == "length" and not is_meant_short
+                is_unparsable |= is_quoted(unparsed, text) or has_malformed_call(text)
+                is_unparsable |= not all(fits_its_tool(n, given, request.tools) for n, given in reply.calls)
+        return blamed_limit(kind, refused_for=refused_for, is_cut_off=is_cut_off, is_unparsable=is_unparsable)
+
+
+def _last_answered(path: list[Node[_Answered]]) -> tuple[int, _Answered | None]:
+    """Return how many messages the longest answered call on a path has, and that call."""
+    known = next((i for i in range(len(path), 0, -1) if path[i - 1].value is not None), 0)
+    return known, path[known - 1].value if known else None
+
+
+def _storable(name: str) -> str:
+    return name[:_MAX_NAME_CHARACTERS].encode(errors="replace").decode()
+
+
+def _common_prefix(first: list[int], second: list[int]) -> int:
+    """Compare by halves, which keeps the work in C."""
+    low, high = 0, min(len(first), len(second))
+    while low < high:
+        middle = (low + high + 1) // 2
+        low, high = (middle, high) if first[low:middle] == second[low:middle] else (low, middle - 1)
+    return low

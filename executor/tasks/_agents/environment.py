@@ -1,0 +1,136 @@
+"""The user's own agent, as an environment. Every row is a task.
+
+The agent drives the conversation, so its episodes have no `step`.
+"""
+
+import json
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from executor.tasks._agents.config import AgentConfig
+from executor.tasks._agents.protocols.protocol import _SAMPLING, ApiError, ChatRequest
+from executor.tasks._agents.protocols.system_messages import with_system_joined
+from executor.tasks._agents.runner import AgentRunner
+from executor.tasks._agents.session import Session, StartedAgent
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks._rewards.weighted_rewards import WeightedRewards
+from executor.tasks.datasets.loading import load
+from executor.tasks.datasets.rows import Row
+from executor.tasks.environments.base import Observation, Task, TurnRules
+from libra._user_code import is_file
+from libra.errors import UserError
+
+_MAX_NOTES: Final = 32
+_NUM_JUDGES: Final = 8
+"""Concurrent calls of each reward function."""
+
+
+class Agent:
+    """The `agent` environment."""
+
+    turn_rules = TurnRules()
+    trial_tokens: ChatTokens | None = None
+    """The model's tokenizer, with which `reset` joins system messages and counts tokens as a run does."""
+
+    def __init__(self, config: AgentConfig) -> None:
+        if not config.data_path:
+            raise UserError("workload.environment.data_path: is missing; set it, for example to train.jsonl")
+        source = config.function.rpartition(":")[0]
+        if is_file(source) and not Path(source).is_file():
+            raise UserError(f"agent {config.name}: no such file; correct its path")
+        if not Path(config.cwd_path).is_dir():
+            raise UserError(f"workload.environment.cwd_path: {config.cwd_path} is not a folder; create it")
+        self.config = config
+        self.runner = AgentRunner(config)
+        self._noted: set[str] = set()
+        self._reward = None
+        if config.rewards:
+            self._reward = WeightedRewards.load(
+                config.rewards, config.reward_timeout_s, _NUM_JUDGES, None, False
+            )
+            if self._reward.of_responses:
+                raise UserError(
+                    f"workload.environment.rewards: {self._reward.of_responses[0]} does not name `completions`; "
+                    "give it TRL's form, or call it in the agent"
+                )
+        data = load(config.data_path, _task_of, skip_bad_rows=config.skip_bad_rows)
+        self._summary = data.summary
+        self.tasks = tuple(replace(task, prompt_id=i) for i, task in enumerate(data.items))
+
+    async def start(
+        self,
+        task: Task,
+        prepare: Callable[[ChatRequest], Any] = lambda request: None,
+        count: Callable[[ChatRequest], int] | None = None,
+    ) -> Session:
+        """Start the agent on a task. The import of its file does not count against its time."""
+        await self.runner.start()
+        return Session(self.runner, self.config, task.meta["row"], prepare, count)
+
+    async def reset(self, task: Task, rng: np.random.Generator) -> StartedAgent:
+        """Run the agent up to its first call, for a look at its prompt."""
+        session = await self.start(task, count=self._count if self.trial_tokens else None)
+        try:
+            request = (await session.first_call()).request
+        except BaseException:
+            await session.close()
+            raise
+        return StartedAgent(self._first_prompt(request), session.close)
+
+    def _first_prompt(self, request: ChatRequest) -> Observation:
+        request = with_system_joined(request, self.trial_tokens) if self.trial_tokens else request
+        return Observation(request.for_template(0), tools=tuple(request.tools))
+
+    def _count(self, request: ChatRequest) -> int:
+        assert self.trial_tokens is not None
+        try:
+            return len(self.trial_tokens.first_prompt(self._first_prompt(request)))
+        except UserError as error:
+            raise ApiError(str(error), param="messages") from None
+
+    @property
+    def tasks_in_key_order(self) -> list[Task]:
+        """The tasks as 35b1faf made them, whose fingerprint its run folders hold."""
+        return [
+            replace(task, text=json.dumps(task.meta["row"], ensure_ascii=False, default=str))
+            for task in self.tasks
+        ]
+
+    def note_overridden(self, name: str, value: Any) -> None:
+        """Say once for each parameter that it has no effect."""
+        if name in _SAMPLING:
+            why = "is overridden: every call is sampled as executor.sampling says, because the loss assumes that"
+        else:
+            why = "has no effect: Libra does not know that key"
+        self._note(name, value, why)
+
+    def note_unread(self, name: str, value: Any) -> None:
+        """Say once for each variable that this model's template lacks it."""
+        self._note(name, value, "has no effect: the model's chat template has no such variable")
+
+    def _note(self, name: str, value: Any, why: str) -> None:
+        if name not in self._noted and len(self._noted) < _MAX_NOTES:
+            self._noted.add(name)
+            logging.getLogger(__name__).warning("note: the agent's %.40s=%.60r %s", name, value, why)
+
+    async def preflight(self) -> list[str]:
+        """Count the data. The checks of the prompts run the agent."""
+        trial = [await self._reward.try_group(self.tasks[0], as_chat=True)] if self._reward else []
+        return [self._summary, *trial]
+
+    async def close(self) -> None:
+        """End the agents and the endpoint."""
+        await self.runner.close()
+        if self._reward:
+            await self._reward.close()
+
+
+def _task_of(row: Row) -> Task:
+    """A task's text stands for the whole row, so that changed or overlapping data is noticed."""
+    text = json.dumps(row.values, ensure_ascii=False, default=str, sort_keys=True)
+    return Task(0, text, meta={"row": row.values}, place=row.place)

@@ -1,0 +1,1 @@
+"""The APIs of OpenAI and Anthropic, as the endpoint speaks them."""

@@ -1,0 +1,128 @@
+"""The APIs that agents may speak. Each is translated to Chat Completions and back, so all give the same tokens."""
+
+import json
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from executor.tasks._agents.protocols import protocol
+from executor.tasks._agents.protocols.protocol import ApiError, invalid, unsupported
+
+Json = dict[str, Any]
+
+
+class Api:
+    """Chat Completions, and the base of the other APIs. An instance serves one trajectory."""
+
+    def to_chat(self, body: Json) -> Json:
+        """Return the request as one of Chat Completions. Raises ApiError."""
+        return body
+
+    def from_chat(self, body: Json, chat: Json, completion: Json) -> Json:
+        """Return the response to `body`. chat: its translation, which `completion` answers."""
+        return completion
+
+    def from_count(self, num_tokens: int) -> Json:
+        """Return the response of the route that counts a prompt's tokens."""
+        return {"input_tokens": num_tokens}
+
+    def stream(self, body: Json, response: Json) -> bytes:
+        """Return a whole response as server-sent events."""
+        return protocol.as_stream(response, protocol.wants_usage(body))
+
+    @staticmethod
+    def error_body(error: ApiError) -> Json:
+        """Return an error in this API's form."""
+        return error.body()
+
+    def error_event(self, error: ApiError) -> bytes:
+        """Return an error as an event of a stream that has begun."""
+        return protocol.event(error.body())
+
+
+class Translation:
+    """Translates a list of items to messages. It skips the items that the previous request began with too.
+
+    add: appends the messages of an item, given with its place in the request.
+    """
+
+    def __init__(self, name: str, add: Callable[[list[Json], Any, str], None]) -> None:
+        self._name, self._add = name, add
+        self._items: list[Any] = []
+        self._messages: list[Json] = []
+
+    def messages(self, items: Any) -> list[Json]:
+        """Raises ApiError."""
+        protocol.check_messages(self._name, items)
+        known = len(self._items) if items[: len(self._items)] == self._items else 0
+        messages = self._messages.copy() if known else []
+        for index in range(known, len(items)):
+            self._add(messages, items[index], f"{self._name}[{index}]")
+        if messages and messages[-1]["role"] != "assistant":  # Later items may still extend an assistant's.
+            self._items, self._messages = items, messages
+        return messages
+
+
+def field(holder: Mapping[str, Any], key: str, kind: type, place: str = "", default: Any = None) -> Any:
+    """Return a value of this type, or the default if there is one. Raises ApiError."""
+    value = default if holder.get(key) is None else holder[key]
+    if type(value) is not kind:
+        wanted = {
+            str: "a string",
+            dict: "an object",
+            list: "a list",
+            int: "an integer",
+            bool: "true or false",
+        }
+        raise invalid(f"{place}.{key}" if place else key, value, wanted[kind])
+    return value
+
+
+def as_object(value: Any, place: str) -> Json:
+    """Raises ApiError for any other value."""
+    if type(value) is not dict:
+        raise invalid(place, value, "an object")
+    return value
+
+
+def text_of(content: Any, place: str) -> str:
+    """Join a list of text parts. Raises ApiError for an image, a file or any other part."""
+    if type(content) is str:
+        return content
+    if type(content) is not list:
+        raise invalid(place, content, "a string or a list of text parts")
+    texts: list[str] = []
+    for index, part in enumerate(content):
+        at = f"{place}[{index}]"
+        if (kind := as_object(part, at).get("type")) not in ("text", "input_text", "output_text"):
+            raise unsupported(f"{at}.type", kind, "only text can be trained on")
+        texts.append(field(part, "text", str, at))
+    return "".join(texts)
+
+
+def function_tools(body: Json, kinds: tuple[str | None, ...], schema_key: str) -> list[Json]:
+    """Return the tools as Chat Completions describes them. Raises ApiError for a hosted tool."""
+    tools: list[Json] = []
+    for index, tool in enumerate(field(body, "tools", list, default=[])):
+        place = f"tools[{index}]"
+        if (kind := as_object(tool, place).get("type")) not in kinds:
+            raise unsupported(
+                f"{place}.type", kind, "only functions that the agent runs itself can be called"
+            )
+        function = {
+            "name": field(tool, "name", str, place),
+            "description": tool.get("description"),
+            "parameters": tool.get(schema_key),
+            "strict": tool.get("strict") or None,
+        }
+        tools.append({"type": "function", "function": {k: v for k, v in function.items() if v is not None}})
+    return tools
+
+
+def tool_call(call_id: str, name: str, arguments: str) -> Json:
+    """Return an item of an assistant message's `tool_calls`."""
+    return {"id": call_id, "type": "function", "function": {"name": name, "arguments": arguments}}
+
+
+def named_events(events: Iterable[Json]) -> bytes:
+    """Return server-sent events that are named by their type."""
+    return "".join(f"event: {each['type']}\ndata: {json.dumps(each)}\n\n" for each in events).encode()

@@ -1,0 +1,30 @@
+"""Joins a request's system messages where vLLM's server would, so that training and serving see one prompt."""
+
+from dataclasses import replace
+from typing import Final
+
+from executor.tasks._agents.protocols.protocol import ChatMessage, ChatRequest
+from executor.tasks._prompts.chat import ChatTokens
+
+SEPARATOR: Final = "separator"
+"""A key of a translated system message: the text that goes before it in a join, if not a blank line."""
+
+
+def with_system_joined(request: ChatRequest, tokens: ChatTokens) -> ChatRequest:
+    """Join the system messages at the front, if the template refuses a later one or lacks its role."""
+    if not any(message.role == "system" for message in request.messages[1:]):
+        return request
+    pairs = list(zip(request.messages, request.body["messages"], strict=True))
+    lacks_role = any(raw["role"] == "developer" for _, raw in pairs) and not tokens._names_role("developer")
+    if not lacks_role and tokens._takes_late_system:
+        return request
+    text = ""
+    for message, raw in pairs:
+        if message.role == "system" and message.content:
+            text += ("\n\n" if text and raw.get(SEPARATOR) != "" else "") + message.content
+    others = [pair for pair in pairs if pair[0].role != "system"]
+    return replace(
+        request,
+        messages=[ChatMessage("system", text), *(message for message, _ in others)],
+        body=request.body | {"messages": [{"role": "system", "content": text}, *(raw for _, raw in others)]},
+    )

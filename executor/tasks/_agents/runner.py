@@ -1,0 +1,225 @@
+"""Runs the user's agent once for each trajectory, with a key to the endpoint, and returns its reward."""
+
+import asyncio
+import base64
+import itertools
+import json
+import os
+import pickle
+import sys
+import tempfile
+from collections.abc import Collection
+from pathlib import Path
+from typing import IO, Any, Final
+from urllib.parse import urlsplit
+
+from executor.system.access import SECRET_VARIABLE
+from executor.system.launchers.base import Launcher, Node, NodeLost
+from executor.system.launchers.local import ManagedProcess
+from executor.tasks._agents import nodes, worker
+from executor.tasks._agents.config import AgentConfig
+from executor.tasks._agents.endpoint import Endpoint, Handler
+from executor.tasks.environments._faults import INFRASTRUCTURE
+from executor.tasks.tools.queueing import queued
+from executor.tasks.tools.result import EnvironmentFailed
+from libra._user_code import is_file
+
+_IMPORT_S: Final = 600.0
+_ENDED: Final = "the process that starts the agents has ended, or its node was lost"
+_NO_KEY: Final = "set-for-each-trajectory"
+_STOP_S: Final = worker.GRACE_S + 3
+
+
+class AgentFailed(EnvironmentFailed):
+    """An agent gave no reward. fault_kind: see `_faults.kind_of`. unparsed: the text that it took for JSON."""
+
+    fault_kind = INFRASTRUCTURE
+    unparsed = ""
+
+
+class _ForkServer:
+    """The driver's side of one `worker` process. Its guard ends all agents if the driver is killed."""
+
+    def __init__(self, process: ManagedProcess | nodes.RemoteProcess, log_path: Path) -> None:
+        self.process, self.log_path = process, log_path
+        self._numbers = itertools.count()
+        self._waiting: dict[int, asyncio.Future[dict[str, Any]]] = {}
+        self._reader = asyncio.create_task(self._read(), name="reports of the agents")
+
+    @property
+    def is_alive(self) -> bool:
+        return not self._reader.done()
+
+    @property
+    def num_agents(self) -> int:
+        return len(self._waiting)
+
+    async def ask(self, request: dict[str, Any]) -> dict[str, Any]:
+        """Return the report on a request. Cancelling this stops the agent."""
+        if not self.is_alive:
+            return {"error": _ENDED}
+        number = next(self._numbers)
+        report = self._waiting[number] = asyncio.get_running_loop().create_future()
+        self.process.write_line(json.dumps(request | {"id": number}))
+        try:
+            return await asyncio.shield(report)
+        except asyncio.CancelledError:
+            if not report.done():
+                self.process.write_line(json.dumps({"id": number}))
+            raise
+
+    async def _read(self) -> None:
+        while line := await self.process.read_line():
+            report = json.loads(line)
+            if waiting := self._waiting.pop(report["id"], None):
+                waiting.set_result(report)
+        while self._waiting:
+            self._waiting.popitem()[1].set_result({"error": _ENDED})
+
+    async def close(self) -> None:
+        """Give the agents that are being stopped their time to clean up, then end everything."""
+        try:
+            if self._waiting:
+                await asyncio.wait(self._waiting.values(), timeout=_STOP_S)
+        finally:
+            await self.process.stop(_STOP_S)
+            await self._reader
+
+
+class AgentRunner:
+    """Starts the endpoint and the fork servers when first needed, and again after `close`.
+
+    log_path: receives the agents' output. Without one, an error quotes its last line.
+    hidden_variables: those that agents do not inherit. launcher: the job's nodes, once there is a job.
+    """
+
+    def __init__(self, config: AgentConfig) -> None:
+        self._config = config
+        self.log_path: Path | None = None
+        self.hidden_variables: Collection[str] = ()
+        self._endpoint: Endpoint | None = None
+        self.launcher: Launcher | None = None
+        self._servers: dict[Node | None, _ForkServer] = {}
+        self._starting = asyncio.Lock()
+        self._own_log: IO[bytes] | None = None
+
+    async def start(self) -> tuple[Endpoint, _ForkServer]:
+        """Import the agent where that is not done, and return the server with the fewest agents. Raises UserError."""
+        with queued():
+            async with self._starting:
+                if self._endpoint is None:
+                    self._endpoint = Endpoint(self._config.max_body_bytes)
+                    await self._endpoint.start()
+                places = self.launcher.nodes if self.launcher and self._config.all_nodes else [None]
+                missing = [
+                    each for each in places if not (each in self._servers and self._servers[each].is_alive)
+                ]
+                if missing:
+                    starts = (self._start_server(self._endpoint, each) for each in missing)
+                    for error in await asyncio.gather(*starts, return_exceptions=True):
+                        if error is not None and not isinstance(error, NodeLost):
+                            raise error
+                if not (servers := [self._servers[each] for each in places if each in self._servers]):
+                    raise self.failure("no node of the job is left for it")
+                return self._endpoint, min(servers, key=lambda server: server.num_agents)
+
+    async def run(self, row: dict[str, Any], handler: Handler) -> float | None:
+        """Return the reward that the agent returned or posted, if any. Raises EnvironmentFailed."""
+        endpoint, server = await self.start()
+        with endpoint.grant(handler) as grant:
+            report = await server.ask({"row": base64.b64encode(pickle.dumps(row)).decode(), "key": grant.key})
+        if report["error"]:
+            failure = self.failure(report["error"], report.get("kind", INFRASTRUCTURE), server.log_path)
+            failure.unparsed = report.get("unparsed", "")
+            raise failure
+        return report.get("reward", grant.reward)
+
+    def failure(self, why: str, kind: str = INFRASTRUCTURE, log_path: Path | None = None) -> AgentFailed:
+        """Return an error that names the agent and its log."""
+        log = f"; see {log_path or self._log_of('*' * self._config.all_nodes)}" if self.log_path else ""
+        process = self._servers[None].process if None in self._servers else None
+        if not log and isinstance(process, ManagedProcess) and (line := process.log_tail(1)[:200].strip()):
+            log = "" if line[:40] in why else f"; its output ends with {line!r}"
+        error = AgentFailed(f"agent {self._config.name}: {why}{log}")
+        error.fault_kind = kind
+        return error
+
+    async def close(self) -> None:
+        """End all agents and the endpoint."""
+        endpoint, self._endpoint, self._starting = self._endpoint, None, asyncio.Lock()
+        servers, self._servers = self._servers, {}
+        try:
+            await asyncio.gather(*(server.close() for server in servers.values()))
+        finally:
+            if self._own_log is not None:
+                self._own_log.close()
+                self._own_log = None
+            if endpoint is not None:
+                await endpoint.close()
+
+    def _log_of(self, node_name: str) -> Path:
+        if self.log_path is None:
+            self._own_log = self._own_log or tempfile.NamedTemporaryFile(prefix="libra-agents-")  # noqa: SIM115
+            return Path(self._own_log.name)
+        suffix = f"_{node_name.replace(' ', '_')}" if node_name else ""
+        return self.log_path.with_stem(self.log_path.stem + suffix)
+
+    async def _start_server(self, endpoint: Endpoint, node: Node | None) -> None:
+        if (dead := self._servers.pop(node, None)) is not None:
+            await dead.close()
+        python = os.path.abspath(self._config.interpreter_path or sys.executable)
+        argv, hidden = (python, "-P", "-u", worker.__file__), [SECRET_VARIABLE, *self.hidden_variables]
+        if node is None or self.launcher is None:
+            base_url, log = endpoint.base_url, self._log_of("")
+            inherited = {name: value for name, value in os.environ.items() if name not in hidden}
+            process = await ManagedProcess.start("agents", argv, {}, log, inherited=inherited, talks=True)
+        else:
+            address = await asyncio.to_thread(nodes.address_seen_from, node)
+            base_url, log = await endpoint.base_url_at(address), self._log_of(node.name)
+            process = await nodes.start_on(self.launcher, node, address, argv, log)
+        server = _ForkServer(process, log)
+        await self._import_agent(server, base_url, hidden)
+        self._servers[node] = server
+
+    async def _import_agent(self, server: _ForkServer, base_url: str, hidden: list[str]) -> None:
+        config = self._config
+        source, _, attribute = config.function.rpartition(":")
+        settings = {
+            "source": os.path.abspath(source) if is_file(source) else source,
+            "attribute": attribute,
+            "kwargs": config.function_kwargs,
+            "command": config.command,
+            "folder": os.path.abspath(config.cwd_path),
+            "path": None if config.interpreter_path else [*map(os.path.abspath, sys.path)],
+            "base_url": base_url,
+            "variables": _variables(base_url, config.anthropic_variables),
+            "hidden_variables": [name for name in hidden if name],
+            "key_variables": ["OPENAI_API_KEY", *["ANTHROPIC_API_KEY"] * config.anthropic_variables],
+        }
+        error = "it was interrupted"
+        try:
+            async with asyncio.timeout(_IMPORT_S):
+                error = (await server.ask({"settings": settings}))["error"]
+        except TimeoutError:
+            error = f"importing it took more than {_IMPORT_S:g} s"
+        finally:
+            if error:
+                server.process.kill()
+                await server.close()
+        if error:
+            raise self.failure(error, log_path=server.log_path)
+
+
+def _variables(base_url: str, with_anthropic: bool) -> dict[str, str]:
+    """Point clients at the endpoint, past any HTTP proxy. A client that is made at import gets no valid key."""
+    exempt = os.environ.get("no_proxy") or os.environ.get("NO_PROXY")
+    direct = ",".join(filter(None, (exempt, urlsplit(base_url).hostname)))
+    anthropic = {"ANTHROPIC_BASE_URL": base_url.removesuffix("/v1"), "ANTHROPIC_API_KEY": _NO_KEY}
+    return (anthropic if with_anthropic else {}) | {
+        "OPENAI_BASE_URL": base_url,
+        "OPENAI_API_BASE": base_url,
+        "OPENAI_API_KEY": _NO_KEY,
+        "OPENAI_AGENTS_DISABLE_TRACING": os.environ.get("OPENAI_AGENTS_DISABLE_TRACING", "1"),
+        "no_proxy": direct,
+        "NO_PROXY": direct,
+    }

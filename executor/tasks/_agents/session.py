@@ -1,0 +1,275 @@
+"""One running agent, seen as a queue of model calls.
+
+The controller serves one turn of a trajectory at a time, so parallel calls wait in the order of their arrival.
+A retry takes over one earlier attempt with the same body whose client is gone, so it gets that attempt's answer, and
+no answer reaches two callers.
+"""
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from aiohttp import web
+
+from executor.tasks._agents.config import AgentConfig
+from executor.tasks._agents.endpoint import APIS, COUNTS, Handler, json_response, local_models, path_of
+from executor.tasks._agents.protocols import protocol
+from executor.tasks._agents.protocols.apis import Api, Json
+from executor.tasks._agents.protocols.protocol import ApiError, ChatRequest
+from executor.tasks._agents.runner import AgentRunner
+from executor.tasks.environments._faults import INFRASTRUCTURE, UNKNOWN
+from executor.tasks.environments.base import Observation
+
+_KEEP_ALIVE_S: Final = 10.0
+_RETRY_HEADER: Final = "X-Stainless-Retry-Count"
+"""Set by the clients of OpenAI and Anthropic."""
+_MAX_UNCONFIRMED: Final = 64
+_LIMITS: Final = {
+    "context_length_exceeded": "context",
+    "request_too_large": "context",
+    "max_calls_exceeded": "calls",
+}
+
+
+@dataclass(slots=True, eq=False)
+class Call:
+    """prepared: what the session's `prepare` returned for it. answer: a chat completion, or an error.
+
+    body, response: in the form of its `api`. attempt: the retry count of its latest client.
+    """
+
+    data: bytes
+    request: ChatRequest
+    prepared: Any
+    answer: asyncio.Future[dict[str, Any] | ApiError]
+    arrived_s: float
+    num_clients: int = 0
+    is_delivered: bool = False
+    api: Api = field(default_factory=Api)
+    body: Json = field(default_factory=dict)
+    response: Json | None = None
+    attempt: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class _Handler:
+    """See `Handler`."""
+
+    handle: Handler
+    on_too_large: Callable[[ApiError], None]
+
+    async def __call__(self, http: web.BaseRequest, data: bytes) -> web.StreamResponse:
+        return await self.handle(http, data)
+
+
+class Session:
+    """Starts the agent. prepare: is called when a request arrives, and may refuse it with ApiError.
+
+    count: returns the length of a request's prompt, for the routes that count tokens without a turn.
+    undelivered: the calls whose answer no client has received. last_refusal: unless a call was accepted after it.
+    last_limit: the limit behind the last call that was refused for one. open_limit: the same, of `last_refusal`.
+    """
+
+    def __init__(
+        self,
+        runner: AgentRunner,
+        config: AgentConfig,
+        row: dict[str, Any],
+        prepare: Callable[[ChatRequest], Any] = lambda request: None,
+        count: Callable[[ChatRequest], int] | None = None,
+    ) -> None:
+        self._count = count
+        self._runner, self._config, self._prepare = runner, config, prepare
+        self._loop = asyncio.get_running_loop()
+        self._queue: deque[Call] = deque()
+        self._apis = {path: api() for path, api in APIS.items()}
+        self._withdrawn: Counter[int] = Counter()
+        self._unconfirmed: dict[asyncio.BaseTransport, Call] = {}
+        self.last_delivered: Call | None = None
+        self.last_limit = self.open_limit = ""
+        self._changed = asyncio.Event()
+        self._num_calls = 0
+        self._left_s = config.timeout_s
+        self.undelivered: list[Call] = []
+        self.last_refusal: ApiError | None = None
+        self.num_retries = 0
+        self._agent = asyncio.create_task(
+            runner.run(row, _Handler(self._handle, self._note_refusal)), name="agent"
+        )
+        self._agent.add_done_callback(self._on_exit)
+
+    async def first_call(self) -> Call:
+        """Wait for the first call. Raises EnvironmentFailed."""
+        if (call := await self.next_call()) is None:
+            self._agent.result()
+            why = "use its base_url, or set anthropic_variables: true if it reads ANTHROPIC_BASE_URL"
+            why = f"its last call was refused: {self.last_refusal}" if self.last_refusal else why
+            raise self._runner.failure(f"it ended without a call to the model; {why}")
+        return call
+
+    async def next_call(self) -> Call | None:
+        """Wait for the next call, or return None if the agent has ended. Raises EnvironmentFailed after its time."""
+        began_s = self._loop.time()
+        try:
+            async with asyncio.timeout(self._left_s):
+                while not (self._queue or self._agent.done()):
+                    self._changed.clear()
+                    await self._changed.wait()
+        except TimeoutError:
+            why = f"it took more than timeout_s, {self._config.timeout_s:g} s"
+            # It may have spent the time on repeating a call that is refused.
+            raise self._runner.failure(why, UNKNOWN if self.open_limit else INFRASTRUCTURE) from None
+        self._left_s -= self._loop.time() - began_s
+        if self._agent.cancelled():
+            raise self._runner.failure("it was stopped")
+        return self._queue.popleft() if self._queue else None
+
+    def reward(self) -> float:
+        """Return the reward of an agent that has ended. Raises EnvironmentFailed."""
+        if (reward := self._agent.result()) is None:
+            raise self._runner.failure("it neither returned nor posted a reward", UNKNOWN)
+        return reward
+
+    async def close(self) -> None:
+        """Stop the agent, and let its key expire."""
+        self._agent.cancel()
+        await asyncio.wait([self._agent])
+
+    def _on_exit(self, agent: "asyncio.Task[float | None]") -> None:
+        if not agent.cancelled():
+            agent.exception()  # It is of no interest if the trajectory was dropped.
+        self._queue.clear()
+        self._unconfirmed.clear()
+        for call in self.undelivered:
+            if not call.answer.done():
+                call.answer.set_result(_ended())
+        self._changed.set()
+
+    async def _handle(self, http: web.BaseRequest, data: bytes) -> web.StreamResponse:
+        if http.transport is not None:  # A client that uses a connection again has read its last answer.
+            self._unconfirmed.pop(http.transport, None)
+        if http.method == "POST" and self._count and (path := COUNTS.get(path_of(http))):
+            request = _to_count(self._apis[path].to_chat(protocol.read_body(data)))
+            return json_response(self._apis[path].from_count(self._count(request)))
+        if http.method != "POST" or (api := self._apis.get(path_of(http))) is None:
+            return local_models(http)
+        count = http.headers.get(_RETRY_HEADER, "")
+        attempt = int(count) if count.isdecimal() and len(count) < 9 else 0
+        call = self._earlier_attempt(api, data, attempt) or self._accept(api, data)
+        call.num_clients, call.attempt = call.num_clients + 1, attempt
+        try:
+            return await self._answer(http, call)
+        finally:
+            call.num_clients -= 1
+            if call in self._queue:
+                self._queue.remove(call)
+                self.undelivered.remove(call)
+                self._num_calls -= call.request.n
+                self._withdrawn[hash(data)] += 1
+
+    def _earlier_attempt(self, api: Api, data: bytes, attempt: int) -> Call | None:
+        """Return the call that a request takes over, or None if it needs a turn of its own."""
+
+        def is_same(call: Call) -> bool:
+            return not call.num_clients and call.api is api and call.data == data
+
+        found = next(filter(is_same, self.undelivered), None)
+        if found is None and self._withdrawn and self._withdrawn[hash(data)]:
+            self._withdrawn[hash(data)] -= 1  # That attempt hung up before its turn, so it has no answer.
+        elif found is None and attempt:  # The client may have timed out while its answer was being written.
+            for transport, call in reversed(self._unconfirmed.items()):
+                if transport.is_closing() and call.attempt < attempt and is_same(call):
+                    found = self._unconfirmed.pop(transport)
+                    break
+        self.num_retries += found is not None
+        return found
+
+    def _accept(self, api: Api, data: bytes) -> Call:
+        if self._agent.done():
+            raise _ended()
+        try:
+            body = protocol.read_body(data)
+            request = protocol.read_served(
+                api.to_chat(body), self.last_delivered and self.last_delivered.request
+            )
+            if self._num_calls + request.n > self._config.max_calls:
+                raise ApiError(
+                    f"This trajectory has made {self._num_calls} of its {self._config.max_calls} calls (max_calls), "
+                    f"and this request needs {request.n} more.",
+                    code="max_calls_exceeded",
+                )
+            prepared, answer = self._prepare(request), self._loop.create_future()
+        except ApiError as error:
+            self._note_refusal(error)
+            raise
+        call = Call(data, request, prepared, answer, self._loop.time(), api=api, body=body)
+        self.last_refusal, self.open_limit = None, ""
+        self._num_calls += request.n
+        self._queue.append(call)
+        self.undelivered.append(call)
+        self._changed.set()
+        return call
+
+    def _note_refusal(self, error: ApiError) -> None:
+        self.last_refusal, self.open_limit = error, _LIMITS.get(error.code or "", "")
+        self.last_limit = self.open_limit
+
+    async def _answer(self, http: web.BaseRequest, call: Call) -> web.StreamResponse:
+        """A stream's answer comes in one piece too, since a turn may be paused or moved before it is complete."""
+        if not call.body.get("stream"):
+            await asyncio.shield(call.answer)
+            if isinstance(answer := call.answer.result(), ApiError):
+                raise answer
+            self._note_delivery(http, call)
+            return json_response(_response_to(call, answer))
+        response = web.StreamResponse(headers={"Content-Type": "text/event-stream"})
+        try:
+            await response.prepare(http)
+            while not (await asyncio.wait([call.answer], timeout=_KEEP_ALIVE_S))[0]:
+                await response.write(b": waiting\n\n")
+            if isinstance(answer := call.answer.result(), ApiError):
+                await response.write(call.api.error_event(answer))
+            else:
+                await response.write(call.api.stream(call.body, _response_to(call, answer)))
+                self._note_delivery(http, call)
+        except ConnectionError:
+            pass
+        return response
+
+    def _note_delivery(self, http: web.BaseRequest, call: Call) -> None:
+        if http.transport is None or http.transport.is_closing():
+            return
+        self._unconfirmed[http.transport] = call
+        if len(self._unconfirmed) > _MAX_UNCONFIRMED:
+            del self._unconfirmed[next(iter(self._unconfirmed))]
+        if not call.is_delivered:
+            call.is_delivered, self.last_delivered = True, call
+            self.undelivered.remove(call)
+
+
+def _to_count(chat: Json) -> ChatRequest:
+    """Agents also count histories that no answer could continue, such as one that ends in a tool call."""
+    messages = chat["messages"]
+    if len(messages) < 2 or messages[-1].get("tool_calls"):
+        chat["continue_final_message"] = False
+    return protocol.read_served(chat)
+
+
+def _response_to(call: Call, completion: Json) -> Json:
+    """Translate the answer once, so that a retry gets the same ids."""
+    call.response = call.response or call.api.from_chat(call.body, call.request.body, completion)
+    return call.response
+
+
+def _ended() -> ApiError:
+    return ApiError("This trajectory has ended, and its key has expired.", status=401, code="invalid_api_key")
+
+
+@dataclass(frozen=True, slots=True)
+class StartedAgent:
+    """An agent that waits for the answer to its first call, which is as far as `check` runs it."""
+
+    first_prompt: Observation
+    close: Callable[[], Any]

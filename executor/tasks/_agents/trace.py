@@ -1,0 +1,140 @@
+"""Turns the calls that `libra record` sees into a turn table. It keeps counts and times, and stores no text."""
+
+import csv
+import io
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from itertools import takewhile
+from typing import Any, Final
+
+from executor.tasks._agents.history import History, Node, tool_outcome
+from executor.tasks._agents.protocols.protocol import ChatMessage, ChatRequest
+from libra.workloads.formats.tokens import CHARS_PER_TOKEN
+
+_COLUMNS: Final = (
+    *("trajectory_id", "task", "turn", "prompt_tokens", "output_tokens", "shared_tokens", "forked_tokens"),
+    *("tool_name", "tool_ok", "tool_latency_s", "reward"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Exchange:
+    """One answered call. answer: the message as the server sent it. usage: prompt and output tokens, if it told."""
+
+    request: ChatRequest
+    answer: dict[str, Any]
+    reply: ChatMessage
+    usage: tuple[int, int] | None
+    asked_s: float
+    answered_s: float
+
+
+@dataclass(slots=True, eq=False)
+class Trajectory:
+    """rows: one for each call. ends: the row that ends each sequence, by the node of its last answer."""
+
+    task: str
+    rows: list[dict[str, Any]] = field(default_factory=list)
+    ends: dict[Node[Any], dict[str, Any]] = field(default_factory=dict)
+    last_path: Sequence[Node[Any]] = ()
+    last_answer: dict[str, Any] = field(default_factory=dict)
+    answered_s: float = 0.0
+    reward: float | None = None
+
+
+def _characters(messages: Sequence[ChatMessage]) -> int:
+    return sum(len(m.role) + len(m.content) + sum(len(a) + len(b) for a, b in m.calls) for m in messages)
+
+
+class Trace:
+    """counts: of calls, by kind. A node's value lists the trajectories whose last prompt or answer ends there."""
+
+    def __init__(self) -> None:
+        self.trajectories: list[Trajectory] = []
+        self.counts: Counter[str] = Counter()
+        self._history: History[list[Trajectory]] = History()
+        self._tasks: dict[Node[Any], str] = {}
+        self._sessions: dict[str, Trajectory] = {}
+
+    def add(self, exchange: Exchange, trajectory: Trajectory | None = None, session: str = "") -> None:
+        """Add a call. Without a trajectory or a session, it joins the one whose last call it continues."""
+        request = exchange.request
+        path = self._history.path(request.tools, request.messages)
+        if trajectory is None:
+            trajectory = self._sessions.get(session) if session else self._continued(path)
+        if trajectory is None:
+            trajectory = Trajectory(self._tasks.setdefault(path[-1], str(len(self._tasks))))
+            if session:
+                self._sessions[session] = trajectory
+            else:
+                self.trajectories.append(trajectory)
+        self._append(trajectory, exchange, path)
+
+    def _continued(self, path: Sequence[Node[list[Trajectory]]]) -> Trajectory | None:
+        """A call also continues one whose answer it has changed, for example by dropping its thinking."""
+        return next((node.value[0] for node in reversed(path[:-1]) if node.value), None)
+
+    def _append(self, trajectory: Trajectory, exchange: Exchange, path: list[Node[list[Trajectory]]]) -> None:
+        request, rows = exchange.request, trajectory.rows
+        tools, size = len(str(request.tools)) if request.tools else 0, _characters(request.messages)
+        estimate = (tools + size) / CHARS_PER_TOKEN, _characters([exchange.reply]) / CHARS_PER_TOKEN
+        prompt, output = (max(1, round(each)) for each in exchange.usage or estimate)
+        row: dict[str, Any] = {"prompt_tokens": prompt, "output_tokens": output}
+        row |= {
+            "tool_name": next((name for name, _ in exchange.reply.calls), ""),
+            "tool_ok": 1,
+            "tool_latency_s": 0,
+        }
+        self.counts["estimated"] += exchange.usage is None
+        if rows:
+            name, is_ok = tool_outcome(trajectory.last_answer, request.body["messages"])
+            wait_s = round(max(0.0, exchange.asked_s - trajectory.answered_s), 4)
+            rows[-1] |= {"tool_name": name, "tool_ok": int(is_ok), "tool_latency_s": wait_s}
+            pairs = zip(path, trajectory.last_path, strict=False)
+            count = sum(1 for _ in takewhile(lambda pair: pair[0] is pair[1], pairs))
+            if count == len(trajectory.last_path) - 1:
+                row["shared_tokens"] = rows[-1]["prompt_tokens"]
+            elif count < len(trajectory.last_path):
+                shared = tools * bool(count) + _characters(request.messages[:count])
+                row["shared_tokens"] = round(prompt * shared / (tools + size))
+            extended = next((node for node in reversed(path) if node in trajectory.ends), None)
+            self.counts["merged" if extended else "forked"] += 1
+            if extended:
+                del trajectory.ends[extended]
+        for node in trajectory.last_path[-2:]:
+            assert node.value is not None
+            node.value.remove(trajectory)
+        trajectory.last_path = [*path, path[-1].child(exchange.reply)]
+        for node in trajectory.last_path[-2:]:
+            node.value = [*(node.value or ()), trajectory]
+        # Two equal answers to one prompt are two sequences, of which only the later can be continued.
+        if (twin := trajectory.ends.pop(trajectory.last_path[-1], None)) is not None:
+            trajectory.ends[Node()] = twin
+        trajectory.ends[trajectory.last_path[-1]] = row
+        trajectory.last_answer, trajectory.answered_s = exchange.answer, exchange.answered_s
+        rows.append(row)
+
+    def finish(self, trajectory: Trajectory, reward: float | None, now_s: float) -> None:
+        """Keep the trajectory of an agent that has ended."""
+        trajectory.rows[-1]["tool_latency_s"] = round(now_s - trajectory.answered_s, 4)
+        trajectory.reward = reward
+        self.trajectories.append(trajectory)
+
+    @property
+    def kept(self) -> list[Trajectory]:
+        """The trajectories to write."""
+        return [*self.trajectories, *self._sessions.values()]
+
+    def as_csv(self) -> str:
+        """Return the table."""
+        out = io.StringIO()
+        writer = csv.DictWriter(out, _COLUMNS, lineterminator="\n")
+        writer.writeheader()
+        for number, trajectory in enumerate(self.kept):
+            left = {id(row) for row in trajectory.ends.values() if row is not trajectory.rows[-1]}
+            head = {"trajectory_id": number, "task": trajectory.task, "reward": trajectory.reward}
+            for turn, row in enumerate(trajectory.rows):
+                forked = row["prompt_tokens"] + row["output_tokens"] if id(row) in left else 0
+                writer.writerow(head | row | {"turn": turn, "forked_tokens": forked})
+        return out.getvalue().encode(errors="replace").decode()

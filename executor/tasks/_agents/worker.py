@@ -1,0 +1,282 @@
+"""The fork server that runs agents. It imports the user's file once, and forks for each trajectory.
+
+    server -> keeper -> agent
+
+The agent runs on the main thread of its own process, so its threads end with it. Its keeper adopts whatever it
+starts, ends all of that, and only then reports. Requests and reports are lines of JSON on stdin and stdout; each
+report is one short write, so those of different keepers never mix. Linux and standard library only, and run by path.
+"""
+
+import atexit
+import base64
+import contextlib
+import ctypes
+import gc
+import importlib
+import inspect
+import json
+import math
+import os
+import pickle
+import runpy
+import select
+import signal
+import socket
+import sys
+import tempfile
+import time
+import traceback
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import IO, Any, NoReturn, SupportsFloat
+
+GRACE_S = 2.0
+"""The time between SIGTERM and SIGKILL, in which an agent can clean up."""
+DRIVER_VARIABLE = "LIBRA_AGENTS_DRIVER"
+"""The address, port and token of a connection that replaces stdin and stdout on another node."""
+_WATCHED = {signal.SIGTERM, signal.SIGCHLD}
+_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+_MAX_ERROR_CHARACTERS = 300
+_MAX_UNPARSED_CHARACTERS = 200
+"""Like an error, it is short enough for a report to be one atomic write."""
+_TAIL_BYTES = 65_536
+
+
+def reward_in(value: Any) -> float | str:
+    """Return the reward in what an agent returned, or why there is none."""
+    found = value.get("reward") if isinstance(value, Mapping) else value
+    with contextlib.suppress(TypeError, ValueError, OverflowError):
+        if isinstance(found, SupportsFloat) and math.isfinite(reward := float(found)):
+            return reward
+    return f"returned {value!r:.80}, not a finite number or a dict with one as reward"
+
+
+def _described(error: BaseException) -> str:
+    traceback.print_exception(error)
+    frames = [each for each in traceback.extract_tb(error.__traceback__)[1:] if each.filename[:1] != "<"]
+    frames = [each for each in frames if "-packages" not in each.filename and each.filename != __file__]
+    frames = [each for each in frames if not each.filename.startswith(os.path.dirname(os.__file__))]
+    text = str(error).strip().partition("\n")[0][:200]
+    return f"{type(error).__name__}: {text}" + "".join(f" (at {f.filename}:{f.lineno})" for f in frames[-1:])
+
+
+def _load(source: str, attribute: str) -> Callable[..., Any] | str:
+    """Return the function, or why it cannot be used."""
+    runpy.run_path(str(Path(__file__).parents[3] / "libra/_submitted.py"))["redirect_imports"]()
+    loader = runpy.run_path(str(Path(__file__).parents[3] / "libra/_user_code.py"))
+    try:
+        module = loader["load_module"](source, shadows=True)
+    except BaseException as error:
+        return f"importing it failed with {_described(error)}"
+    function = getattr(module, attribute, None)
+    return function if callable(function) else f"it has no function {attribute!r}"
+
+
+def _exit(status: int) -> NoReturn:
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(Exception):
+            stream.flush()
+    os._exit(status)
+
+
+class _Server:
+    def __init__(self) -> None:
+        if driver := os.environ.pop(DRIVER_VARIABLE, ""):
+            address, port, token = driver.split()
+            with socket.create_connection((address, int(port))) as connection:
+                connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                connection.sendall(token.encode())
+                self._requests, self._reports = os.dup(connection.fileno()), os.dup(connection.fileno())
+        else:
+            self._requests, self._reports = os.dup(0), os.dup(1)
+        with open(os.devnull) as nothing:
+            os.dup2(nothing.fileno(), 0)
+        os.dup2(2, 1)
+        self._unread = b""
+        self._keepers: dict[int, int] = {}
+        self._prctl = ctypes.CDLL(None).prctl
+        self._descendants = runpy.run_path(str(Path(__file__).parents[2] / "system/launchers/guard.py"))[
+            "descendants"
+        ]
+        self._faults = runpy.run_path(str(Path(__file__).parents[1] / "environments/_faults.py"))
+        self._function: Any = None
+        self._settings: dict[str, Any] = {}
+
+    def serve(self) -> None:
+        """Follow the driver's requests until it closes the pipe."""
+        while True:
+            if select.select([self._requests], [], [], 0.5)[0]:
+                if not (data := os.read(self._requests, 1 << 20)):
+                    return
+                *lines, self._unread = (self._unread + data).split(b"\n")
+                for line in lines:
+                    self._obey(json.loads(line))
+            for number, pid in list(self._keepers.items()) if self._has_ended_child() else ():
+                if (ended := os.waitpid(pid, os.WNOHANG))[0]:
+                    del self._keepers[number]
+                    if ended[1]:
+                        self._report(number, {"error": "its parent process was killed"})
+
+    def _has_ended_child(self) -> bool:
+        return bool(self._keepers and os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT))
+
+    def _obey(self, request: dict[str, Any]) -> None:
+        number = request["id"]
+        if "settings" in request:
+            self._report(number, {"error": self._prepare(request["settings"])})
+        elif "row" in request:
+            try:
+                self._keepers[number] = self._fork(self._keep, request, os.getpid())
+            except OSError as error:
+                self._report(number, {"error": f"it could not be started: {error}"})
+        elif number in self._keepers:
+            os.kill(self._keepers[number], signal.SIGTERM)
+
+    def _prepare(self, settings: dict[str, Any]) -> str:
+        self._settings = settings
+        for name in settings["hidden_variables"]:
+            os.environ.pop(name, None)
+        os.environ.update(settings["variables"])
+        sys.path[:] = [*map(os.path.abspath, settings["path"] or sys.path), settings["folder"]]
+        os.chdir(settings["folder"])
+        if settings["command"]:
+            return ""
+        if isinstance(function := _load(settings["source"], settings["attribute"]), str):
+            return function
+        try:
+            inspect.signature(function).bind({}, "", "", **settings["kwargs"])
+        except TypeError as error:
+            return f"it must take (row, base_url, api_key) and the keys of function_kwargs: {error}"
+        self._function = function
+        gc.freeze()  # The collector would otherwise copy every page into every child.
+        return ""
+
+    def _report(self, number: int, outcome: Mapping[str, Any]) -> None:
+        error = outcome.get("error", "")[:_MAX_ERROR_CHARACTERS]
+        line = json.dumps({**outcome, "id": number, "error": error}, ensure_ascii=False)
+        with contextlib.suppress(ConnectionError):
+            os.write(self._reports, line.encode(errors="replace") + b"\n")
+
+    def _fork(self, work: Callable[..., None], *arguments: Any) -> int:
+        """The child starts with the watched signals blocked, so that it misses none."""
+        before = signal.pthread_sigmask(signal.SIG_BLOCK, _WATCHED)
+        try:
+            if pid := os.fork():
+                return pid
+            try:
+                work(*arguments)
+            except BaseException:
+                traceback.print_exc()
+                _exit(1)
+            _exit(0)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+    def _keep(self, request: dict[str, Any], server: int) -> None:
+        """Run one agent, end everything that it started, and report."""
+        os.close(self._requests)
+        self._prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+        self._prctl(_PR_SET_PDEATHSIG, int(signal.SIGTERM), 0, 0, 0)
+        if os.getppid() != server:
+            return
+        with tempfile.TemporaryFile() as output:
+            agent = self._fork(self._run, request, output)
+            status = self._wait_for(agent)
+            self._end_descendants()
+            output.seek(max(0, output.seek(0, os.SEEK_END) - _TAIL_BYTES))
+            self._report(request["id"], self._outcome(status, output.read()))
+
+    def _outcome(self, status: int | None, output: bytes) -> dict[str, Any]:
+        if self._function is None:
+            os.write(2, output)
+        if status != 0:
+            how = (
+                "was stopped"
+                if status is None
+                else f"ended with status {status if status > 0 else 128 - status}"
+            )
+            # A shell reports a signal as 128 and more, and a program that cannot be run as 126 or 127.
+            is_own = status is not None and 0 < status < 126
+            return {"error": f"its process {how}"} | ({"kind": self._faults["UNKNOWN"]} if is_own else {})
+        try:
+            last = json.loads(output.strip().rpartition(b"\n")[2])
+        except (ValueError, RecursionError):
+            return {}
+        if self._function is not None:
+            return last
+        if not (isinstance(last, dict) and "reward" in last):
+            return {}
+        return self._rewarded(last)
+
+    def _rewarded(self, value: Any) -> dict[str, Any]:
+        if isinstance(reward := reward_in(value), str):
+            return {"error": reward, "kind": self._faults["UNKNOWN"]}
+        return {"reward": reward}
+
+    def _wait_for(self, agent: int) -> int | None:
+        """Return the agent's exit status, or None if it is to be stopped."""
+        while signal.sigwait(_WATCHED) == signal.SIGCHLD:
+            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                if ended[0] == agent:
+                    return os.waitstatus_to_exitcode(ended[1])
+        return None
+
+    def _end_descendants(self) -> None:
+        """Reading /proc is slow with thousands of agents, so it is done only while there is a child."""
+        number, due_s = signal.SIGTERM, 0.0
+        with contextlib.suppress(ChildProcessError):
+            while True:
+                while os.waitpid(-1, os.WNOHANG)[0]:
+                    pass
+                if time.monotonic() >= due_s:
+                    for pid in self._descendants(os.getpid()):
+                        with contextlib.suppress(ProcessLookupError, PermissionError):
+                            os.kill(pid, number)
+                    due_s = time.monotonic() + (GRACE_S if number == signal.SIGTERM else 0.1)
+                    number = signal.SIGKILL
+                signal.sigtimedwait({signal.SIGCHLD}, 0.1)
+
+    def _run(self, request: dict[str, Any], output: IO[bytes]) -> None:
+        """Be the agent. A function's outcome is written to `output`, and so is a command's stdout."""
+        os.close(self._reports)
+        os.setpgid(0, 0)
+        self._prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
+        signal.pthread_sigmask(signal.SIG_SETMASK, set())
+        os.environ.update(dict.fromkeys(self._settings["key_variables"], request["key"]))
+        row = pickle.loads(base64.b64decode(request["row"]))
+        if self._function is None:
+            with tempfile.TemporaryFile() as given:
+                given.write(json.dumps(row, ensure_ascii=False, default=str).encode(errors="replace") + b"\n")
+                given.seek(0)
+                os.dup2(given.fileno(), 0)
+            os.dup2(output.fileno(), 1)
+            signal.signal(signal.SIGPIPE, signal.SIG_DFL)
+            os.execv("/bin/sh", ["sh", "-c", self._settings["command"]])
+        atexit._clear()  # Those from the import belong to the server.
+        if (numpy_random := sys.modules.get("numpy.random")) is not None:
+            numpy_random.seed()  # Unlike Python's own generator, it is not seeded again in a fork.
+        os.write(output.fileno(), json.dumps(self._call(row, request["key"])).encode())
+        atexit._run_exitfuncs()
+
+    def _call(self, row: Any, key: str) -> dict[str, Any]:
+        try:
+            value = self._function(row, self._settings["base_url"], key, **self._settings["kwargs"])
+            if inspect.isawaitable(value):
+                value = importlib.import_module("asyncio").run(_awaited(value))
+        except SystemExit as error:
+            failure = {"error": f"it called sys.exit({error.code!r})", "kind": self._faults["kind_of"](error)}
+            return failure if error.code else {}
+        except BaseException as error:
+            unparsed = self._faults["unparsed_text"](error).strip()[:_MAX_UNPARSED_CHARACTERS]
+            return {"error": _described(error), "kind": self._faults["kind_of"](error), "unparsed": unparsed}
+        return {} if value is None else self._rewarded(value)
+
+
+async def _awaited(value: Any) -> Any:
+    return await value
+
+
+if __name__ == "__main__":
+    with contextlib.suppress(ConnectionError):
+        _Server().serve()

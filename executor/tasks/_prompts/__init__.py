@@ -1,0 +1,1 @@
+"""Chat templates and tool calls: from messages to tokens, and back."""

@@ -1,0 +1,1 @@
+"""Reward functions, which run in processes of their own."""

@@ -1,0 +1,181 @@
+"""Sums reward functions by weight, and keeps each one's score for the logs."""
+
+import asyncio
+import logging
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from statistics import fmean
+from typing import Any, Final, Self
+
+from executor.tasks._rewards.groups import Completion, Schedule, Scores
+from executor.tasks._rewards.groups import Reward as Reward  # released here
+from executor.tasks._rewards.reward_function import RewardFailed, RewardFunction
+from executor.tasks.environments.base import Task
+from libra.errors import UserError
+
+_TRIAL_TEXTS: Final = ("I am not sure.", "Let me think about it.\nThe answer is 42.", "Yes")
+_LOG: Final = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """One of several reward functions."""
+
+    function: str = field(metadata={"function": True})
+    """The function, as `file.py:function` or `package.module:function`."""
+    weight: float = 1.0
+    """Its factor in the sum."""
+    kwargs: dict[str, Any] = field(default_factory=dict[str, Any])
+    """Extra keyword arguments for the function."""
+
+
+class WeightedRewards:
+    """functions: each with its name and weight. on_error: the reward where a call fails; None raises instead.
+
+    is_all: nothing else adds to the reward, so a single function's score needs no name.
+    """
+
+    schedule = Schedule()
+    """The run's, for trial calls."""
+
+    def __init__(
+        self,
+        functions: Sequence[tuple[str, float, RewardFunction]],
+        on_error: float | None = None,
+        is_all: bool = True,
+    ) -> None:
+        self.name = " + ".join(name for name, _, _ in functions)
+        self.needs_answer = any(function.needs_answer for _, _, function in functions)
+        labels = [name.rpartition(":")[2] for name, _, _ in functions]
+        self._functions = {
+            label if labels.count(label) == 1 else f"{label}_{number}": (weight, function)
+            for number, (label, (_, weight, function)) in enumerate(zip(labels, functions, strict=True))
+        }
+        self.of_groups = [label for label, (_, each) in self._functions.items() if each._is_trls]
+        self.of_responses = [label for label in self._functions if label not in self.of_groups]
+        self.is_single = is_all and len(functions) == 1
+        self._on_error, self._num_failures = on_error, 0
+
+    @classmethod
+    def load(
+        cls, parts: Sequence[Part], timeout_s: float, concurrency: int, on_error: float | None, is_all: bool
+    ) -> Self:
+        """Start a process for each function. Raises UserError."""
+        limits: dict[str, Any] = {"timeout_s": timeout_s, "max_concurrent": concurrency}
+        functions = [(e.function, e.weight, RewardFunction(e.function, e.kwargs, **limits)) for e in parts]
+        return cls(functions, on_error, is_all)
+
+    @property
+    def weighted(self) -> list[str]:
+        """The labels of the functions that count towards the reward."""
+        return [label for label, (weight, _) in self._functions.items() if weight]
+
+    @property
+    def digests(self) -> dict[str, str]:
+        """What identifies each function's code, by label."""
+        return {label: function._runner.digest for label, (_, function) in self._functions.items()}
+
+    async def __call__(self, task: Task, text: str, token_ids: Sequence[int]) -> Reward:
+        """Return the weighted sum of the functions that apply to one response alone. Raises RewardFailed."""
+        return await self._sum_of(list(self._functions), task, text, token_ids)
+
+    async def own_part(self, task: Task, text: str) -> Reward:
+        """Return the sum of the functions that need no group. Raises RewardFailed."""
+        return await self._sum_of(self.of_responses, task, text, ())
+
+    async def _sum_of(self, labels: list[str], task: Task, text: str, token_ids: Sequence[int]) -> Reward:
+        try:
+            scores = {
+                label: await self._functions[label][1]._scores(task, text, token_ids) for label in labels
+            }
+            return self._summed(task, scores, None)
+        except RewardFailed as error:
+            if isinstance(fallback := self._instead_of(error), RewardFailed):
+                raise
+            return fallback
+
+    async def score_group(self, task: Task, group: Sequence[Completion], state: Mapping[str, Any]) -> Scores:
+        """Return each member's whole reward, or why it has none. If one call fails, no member is scored."""
+        calls = (self._functions[label][1]._group_scores(task, group, state) for label in self.of_groups)
+        answers: list[Any] = await asyncio.gather(*calls, return_exceptions=True)
+        if failure := next((each for each in answers if isinstance(each, BaseException)), None):
+            if not isinstance(failure, RewardFailed):
+                raise failure
+            return [self._instead_of(failure)] * len(group)
+        metrics = {name: fmean(values) for answer in answers for name, values in answer["metrics"].items()}
+        rewards: Scores = []
+        for number, member in enumerate(group):
+            scores = {
+                label: each["scores"][number] for label, each in zip(self.of_groups, answers, strict=True)
+            }
+            try:
+                own = member.own
+                reward = own if own is not None and own.is_fallback else self._summed(task, scores, own)
+            except RewardFailed as error:
+                rewards.append(self._instead_of(error))
+                continue
+            reward.metrics = metrics
+            reward.columns = {name: each[number] for a in answers for name, each in a["columns"].items()}
+            rewards.append(reward)
+        return rewards
+
+    def _summed(self, task: Task, scores: Mapping[str, Mapping[str, float]], own: Reward | None) -> Reward:
+        terms, parts = ([], {}) if own is None else ([float(own)], dict(own.parts))
+        for label, found in scores.items():
+            if "score" in found:
+                terms.append(self._functions[label][0] * found["score"])
+            if self.is_single:
+                parts = {key: value for key, value in found.items() if key != "score"}
+            else:
+                parts |= {
+                    label if key == "score" else f"{label}/{key}": value for key, value in found.items()
+                }
+        if not terms:
+            raise RewardFailed(f"reward_function {self.name}, task {task.prompt_id}: returned only None")
+        reward = Reward(sum(terms))
+        reward.parts = parts
+        return reward
+
+    def _instead_of(self, error: RewardFailed) -> Reward | RewardFailed:
+        if self._on_error is None:
+            return error
+        self._num_failures += 1
+        if self._num_failures.bit_count() == 1:
+            _LOG.warning("warning: %s; scored %g (failure %d)", error, self._on_error, self._num_failures)
+        reward = Reward(self._on_error)
+        reward.parts, reward.is_fallback = {}, True
+        return reward
+
+    async def try_group(self, task: Task, *, as_chat: bool = False) -> str:
+        """Score a group of made-up completions, and return a line for `check`. Raises UserError.
+
+        as_chat: pass messages even if the task has none. The token ids are the texts' bytes.
+        """
+        size = self.schedule.group_size
+        texts = [*filter(str.strip, [task.answer[:2000]]), *_TRIAL_TEXTS]
+        group: list[Completion] = []
+        for text in (texts[number % len(texts)] for number in range(size)):
+            member = Completion.of(task, text, list(text.encode(errors="replace")))
+            if as_chat:
+                chats = [{"role": "user", "content": task.text}], [{"role": "assistant", "content": text}]
+                member = Completion(*chats, member.token_ids)
+            group.append(member)
+        try:
+            for label in self.of_groups:
+                await self._functions[label][1]._group_scores(task, group, self.schedule.state_at(0))
+        except RewardFailed as error:
+            if self._on_error is None:
+                raise UserError(f"scoring a trial group: {error}; fix it") from error
+            self._instead_of(error)
+        return f"each prompt's {size} completions go to {', '.join(self.of_groups)} in one call, as a group"
+
+    async def close(self) -> None:
+        """End the functions' processes."""
+        for _, function in self._functions.values():
+            await function.close()
+
+
+def rewards_of(environment: object) -> WeightedRewards | None:
+    """Return the reward functions of a `dataset` or `agent` environment."""
+    found = getattr(environment, "_reward", None)
+    return found if isinstance(found, WeightedRewards) else None

@@ -1,0 +1,1 @@
+"""The built-in environments, one in each module. `executor.tasks.environments.registry` names them."""

@@ -1,0 +1,121 @@
+"""A secret code: each key letter has a code word, and only the reward tells which. One turn, no tool.
+
+The task with which the whole machine is tried: a tiny random model learns it within minutes on a CPU, and only if
+sampling, reward, log-probabilities, training and weight loading all do what they should.
+
+Guarantees: the code words share no character, so whatever a policy writes that does not look at the prompt earns at
+most 1 / num_keys on average. A mean reward clearly above that has been learnt from the prompt.
+"""
+
+import string
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+
+from executor.tasks.environments.base import End, Message, Observation, StepOutcome, Task, TurnRules
+from executor.tasks.tools.result import ToolResult
+from libra.core.streams import stream
+
+KEY_LETTERS: Final = string.ascii_uppercase
+CODE_CHARACTERS: Final = string.ascii_lowercase + string.digits + string.ascii_uppercase
+
+
+@dataclass(frozen=True, slots=True)
+class CipherConfig:
+    """A toy task that maps each key letter to a code word."""
+
+    num_keys: int = 8
+    """Number of distinct prompts."""
+    answer_length: int = 4
+    """Characters per code word, which is also the token limit per turn."""
+    key_repeats: int = 8
+    """Repetitions of the letter in the prompt, which help a tiny model."""
+    elsewhere_credit: float = 0.5
+    """Partial credit for a correct character in the wrong position, which makes early rewards frequent."""
+    code_seed: int = 0
+    """Seed for generating the code words."""
+    chat: bool = False
+    """Apply the model's chat template; false sends plain text."""
+
+    def __post_init__(self) -> None:
+        if not 2 <= self.num_keys <= len(KEY_LETTERS):
+            raise ValueError(f"num_keys must lie between 2 and {len(KEY_LETTERS)}, got {self.num_keys}")
+        if self.answer_length < 1:
+            raise ValueError(f"answer_length must be at least 1, got {self.answer_length}")
+        if self.num_keys * self.answer_length > len(CODE_CHARACTERS):
+            raise ValueError(
+                f"num_keys times answer_length must be at most {len(CODE_CHARACTERS)}: code words share no "
+                f"character, got num_keys={self.num_keys}, answer_length={self.answer_length}"
+            )
+        if self.key_repeats < 1:
+            raise ValueError(f"key_repeats must be at least 1, got {self.key_repeats}")
+        if not 0 <= self.elsewhere_credit < 1:
+            raise ValueError(f"elsewhere_credit must lie in [0, 1), got {self.elsewhere_credit}")
+
+
+class Cipher:
+    """The environment. See the module."""
+
+    def __init__(self, config: CipherConfig) -> None:
+        self.config = config
+        length = config.answer_length
+        # The first characters only: small codes stay within letters and digits.
+        used = CODE_CHARACTERS[: max(36, config.num_keys * length)]
+        order = stream(config.code_seed, "environment.cipher").permutation(len(used))
+        shuffled = "".join(used[i] for i in order)
+        self._tasks = tuple(
+            Task(i, KEY_LETTERS[i] * config.key_repeats, shuffled[i * length : (i + 1) * length])
+            for i in range(config.num_keys)
+        )
+
+    @property
+    def tasks(self) -> Sequence[Task]:
+        """One for each key letter."""
+        return self._tasks
+
+    @property
+    def turn_rules(self) -> TurnRules:
+        """No token can be worth anything after the word's length."""
+        return TurnRules(max_tokens=self.config.answer_length)
+
+    @property
+    def blind_reward(self) -> float:
+        """The most that a policy can earn on average without looking at the prompt."""
+        return 1 / self.config.num_keys
+
+    def reset(self, task: Task, rng: np.random.Generator) -> "CipherEpisode":
+        """See `Environment`."""
+        return CipherEpisode(self.config, task)
+
+
+class CipherEpisode:
+    """One guess."""
+
+    def __init__(self, config: CipherConfig, task: Task) -> None:
+        self._config = config
+        self._task = task
+
+    @property
+    def first_prompt(self) -> Observation:
+        """See `EnvironmentEpisode`."""
+        text = self._task.text
+        return Observation(messages=(Message("user", text),)) if self._config.chat else Observation(text=text)
+
+    def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
+        """See `EnvironmentEpisode`."""
+        return End(guess_reward(turn_text, self._task.answer, self._config.elsewhere_credit))
+
+    def observe(self, result: ToolResult) -> Observation:
+        """Never asked for: there is no tool."""
+        raise AssertionError("the cipher has no tool")
+
+
+def guess_reward(guess: str, word: str, elsewhere_credit: float) -> float:
+    """Mean over the word's places: 1 for the right character, `elsewhere_credit` for another one of the word."""
+    credits = [
+        1.0 if said == meant else elsewhere_credit if said in word else 0.0
+        for said, meant in zip(guess, word, strict=False)
+    ]
+    return sum(credits) / len(word)

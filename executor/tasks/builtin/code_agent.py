@@ -1,0 +1,275 @@
+"""Programming with a machine at hand: the agent writes, runs, reads the error, and repairs.
+
+A turn that calls `python` runs a program and sees its output. Any other turn hands in a program (by `submit`, in a
+code block, or as it stands): it is tried on the examples, and the first that goes wrong is shown. When the examples
+are right, when a turn says nothing, or after `max_turns`, hidden cases decide.
+
+Guarantees: programs run in the sandbox, and what comes of them is a result. Expected answers never come near a
+program.
+"""
+
+import re
+import textwrap
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+import numpy as np
+
+from executor.tasks._prompts.tool_calls import (
+    BadCall,
+    Call,
+    Parameter,
+    ReadCall,
+    Tool,
+    closing_tags,
+    in_order,
+    read_calls,
+    tool_messages,
+    unfinished_thought,
+    without_thoughts,
+)
+from executor.tasks.datasets.loading import load
+from executor.tasks.datasets.rows import Row
+from executor.tasks.environments.base import (
+    End,
+    Observation,
+    ParsedCall,
+    StepOutcome,
+    Task,
+    TurnRules,
+)
+from executor.tasks.environments.dialogue import described_tools, opening_messages
+from executor.tasks.environments.task_data import ColumnsConfig
+from executor.tasks.programs.judge import judge, long_integers
+from executor.tasks.programs.made import MadeKind, made_tasks
+from executor.tasks.programs.tasks import ProgramTask, read_task
+from executor.tasks.tools.python_tool import run_python
+from executor.tasks.tools.result import ToolResult
+from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
+from libra.core.ids import ToolStatus
+
+TOOLS: Final = (
+    Tool(
+        "python",
+        "Run a Python program and see what it prints.",
+        {"code": Parameter("the program"), "stdin": Parameter("its standard input", required=False)},
+    ),
+    Tool(
+        "submit",
+        "Hand in the solution. Its first mistake is shown.",
+        {"code": Parameter("the whole program")},
+    ),
+)
+_SYSTEM: Final = (
+    "Solve the programming task in Python. Try your program with the tools, read its errors and repair it. "
+    "Then submit."
+)
+_BLOCK = re.compile(r"```([\w+-]*)[ \t]*\r?\n(.*?)(?:```|\Z)", re.DOTALL)
+_PYTHON: Final = ("python", "python3", "py", "py3")
+
+
+@dataclass(frozen=True, slots=True)
+class CodeAgentConfig:
+    """Programming tasks with hidden test cases."""
+
+    data_path: str = ""
+    """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
+    skip_bad_rows: bool = False
+    """Skip unusable rows instead of refusing the data set."""
+    made: MadeKind = "functions"
+    """Kind of synthetic task: write short `functions`, or fill in missing `characters`."""
+    num_tasks: int = 10
+    """Number of synthetic tasks to generate."""
+    task_seed: int = 0
+    """Seed for generating synthetic tasks."""
+    max_turns: int = 5
+    """Maximum turns, after which the last submitted program is graded."""
+    complete_starter: bool = False
+    """Treat text outside a tool call or code block as a continuation of the starter code."""
+    partial_credit: bool = False
+    """Reward the share of hidden cases that pass; false requires all."""
+    case_time_limit_s: float = 10.0
+    """Time limit per test case."""
+    cases_time_limit_s: float = 120.0
+    """Time limit for all test cases together."""
+    max_turn_tokens: int = 0
+    """Token limit per turn; 0 uses `executor.sampling.max_new_tokens`."""
+    allowed_characters: str = ""
+    """Sample only tokens made of these characters; empty allows all."""
+    chat: bool = True
+    """Apply the model's chat template; false sends plain text."""
+    sandbox: SandboxConfig = field(default_factory=lambda: SandboxConfig(memory_limit_bytes=1 << 30))
+    python_packages: bool = False
+    """Let programs import installed packages, such as numpy."""
+
+    def __post_init__(self) -> None:
+        for name in ("num_tasks", "max_turns"):
+            if getattr(self, name) < 1:
+                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
+        for name in ("case_time_limit_s", "cases_time_limit_s"):
+            if not getattr(self, name) > 0:
+                raise ValueError(f"{name} must be positive, got {getattr(self, name)}")
+        if self.max_turn_tokens < 0:
+            raise ValueError(
+                "max_turn_tokens must not be negative (0 for the experiment's own bound), got "
+                f"{self.max_turn_tokens}"
+            )
+
+
+class CodeAgent:
+    """The environment. See the module."""
+
+    def __init__(self, config: CodeAgentConfig) -> None:
+        self.config = config
+        self._sandbox = Sandbox(config.sandbox)
+        if config.data_path:
+            with long_integers():
+                loaded = load(config.data_path, self._read, skip_bad_rows=config.skip_bad_rows)
+            tasks, self._programs = zip(*loaded.items, strict=True)
+            self._about = loaded.summary
+        else:
+            self._programs = made_tasks(config.made, config.num_tasks, config.task_seed)
+            self._about = f"{config.num_tasks} programming tasks made here ({config.made})"
+            tasks = [Task(0, program.question) for program in self._programs]
+        self._tasks = tuple(replace(task, prompt_id=i) for i, task in enumerate(tasks))
+
+    def _read(self, row: Row) -> tuple[Task, ProgramTask]:
+        """A question may be a chat, which is then sent as it is."""
+        column = "question_content" if row.has("question_content") else "question"
+        program = read_task(Row(row.values | {column: "?"}) if row.has(column) else row)
+        task = ColumnsConfig().read_prompt(row, (column,), chat=self.config.chat)
+        return replace(task, solution=program.solution or task.solution), replace(program, question=task.text)
+
+    @property
+    def tasks(self) -> Sequence[Task]:
+        """The questions, in the order of the data set."""
+        return self._tasks
+
+    @property
+    def turn_rules(self) -> TurnRules:
+        """See `CodeAgentConfig`."""
+        stop = () if self.config.chat else closing_tags(TOOLS)
+        return TurnRules(self.config.max_turn_tokens, self.config.allowed_characters, stop=stop)
+
+    async def preflight(self) -> Sequence[str]:
+        """See `Prepared`: counts of the data, and what contains the programs."""
+        return self._about, f"programs run in {await self._sandbox.isolation()}"
+
+    def reset(self, task: Task, rng: np.random.Generator) -> "ProgramEpisode":
+        """See `Environment`."""
+        return ProgramEpisode(self.config, self._sandbox, self._programs[task.prompt_id], task)
+
+
+class ProgramEpisode:
+    """One program on its way. row: has the chat and the tools of the data, if it gives any."""
+
+    def __init__(
+        self, config: CodeAgentConfig, sandbox: Sandbox, task: ProgramTask, row: Task | None = None
+    ) -> None:
+        self._row = row or Task(0, task.question)
+        self._config = config
+        self._sandbox = sandbox
+        self._task = task
+        self._num_turns = 0
+        self._code = ""
+        self._examples_are_right = False
+
+    @property
+    def first_prompt(self) -> Observation:
+        """See `EnvironmentEpisode`."""
+        task = self._task
+        if self._config.complete_starter and not self._config.chat:
+            return Observation(text=f"{task.question}\n{task.starter_code}")
+        question = (
+            f"{task.question}\n\nBegin with this:\n{task.starter_code}"
+            if task.starter_code
+            else task.question
+        )
+        if not self._config.chat:
+            usage = " ".join(tool.plain_usage for tool in TOOLS)
+            return Observation(text=f"{_SYSTEM} {usage}\n\n{question}\n\n")
+        messages = opening_messages(question, self._row.messages, "" if self._row.messages else _SYSTEM)
+        return Observation(messages=messages, tools=described_tools(self._row.tools, TOOLS))
+
+    def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
+        """See `EnvironmentEpisode`."""
+        return self.step_parsed(turn_text, None)
+
+    def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
+        """See `TakesParsedCalls`."""
+        self._num_turns += 1
+        is_last = self._num_turns >= self._config.max_turns
+        calls: list[ReadCall] = read_calls(turn_text, TOOLS, parsed)
+        if not calls and (said := self._said_code(turn_text)):
+            calls = [Call("submit", {"code": said})]
+        elif not calls and (cut_off := unfinished_thought(turn_text)):
+            calls = [cut_off]
+        submits = [i for i, call in enumerate(calls) if isinstance(call, Call) and call.name == "submit"]
+        for i in submits:
+            if isinstance(call := calls[i], Call):
+                self._code = call.arguments["code"] or self._code
+            if i != submits[-1]:
+                calls[i] = BadCall("submit", "only the last submit of a turn counts")
+        return End(score=self._score) if is_last or not calls else in_order(calls, self._run)
+
+    def observe(self, result: ToolResult) -> Observation | End:
+        """See `EnvironmentEpisode`."""
+        if self._examples_are_right:
+            return End(score=self._score)
+        if self._config.chat:
+            return tool_messages(result)
+        return Observation(text=f"\n{result.payload.rstrip()}\n")
+
+    def _said_code(self, turn_text: str) -> str:
+        said = without_thoughts(turn_text)
+        blocks = _BLOCK.findall(said)
+        # A block without a language after the program usually shows its output.
+        for languages in (_PYTHON, ("",)):
+            if found := [code for language, code in blocks if language.lower() in languages]:
+                return textwrap.dedent(found[-1]) if found[-1][:1] in " \t" else found[-1]
+        if not said.strip():
+            return ""
+        return self._task.starter_code + said if self._config.complete_starter else said
+
+    async def _run(self, call: Call) -> ToolResult:
+        if call.name == "submit":
+            return await self._try_examples()
+        code, stdin = call.arguments["code"], call.arguments.get("stdin", "")
+        return await run_python(self._sandbox, code, stdin=stdin, packages=self._config.python_packages)
+
+    async def _try_examples(self) -> ToolResult:
+        """Success means that all examples are right; the payload says what is wrong with the first that is not."""
+        task, config = self._task, self._config
+        if not task.examples:
+            self._examples_are_right = True
+            return ToolResult(ToolStatus.SUCCESS, "", 0.0)
+        verdict, run = await judge(
+            self._sandbox,
+            self._code,
+            task.function,
+            task.examples,
+            case_limit_s=config.case_time_limit_s,
+            time_limit_s=config.cases_time_limit_s,
+            packages=config.python_packages,
+        )
+        self._examples_are_right = all(verdict.right)
+        if self._examples_are_right:
+            return ToolResult(ToolStatus.SUCCESS, "", run.latency_s, 0)
+        status = ToolStatus.TIMEOUT if verdict.late else ToolStatus.FAILURE
+        return ToolResult(status, verdict.remark, run.latency_s)
+
+    async def _score(self) -> float:
+        if not self._code:
+            return 0.0
+        task, config = self._task, self._config
+        verdict, _ = await judge(
+            self._sandbox,
+            self._code,
+            task.function,
+            task.hidden,
+            case_limit_s=config.case_time_limit_s,
+            time_limit_s=config.cases_time_limit_s,
+            packages=config.python_packages,
+        )
+        return verdict.share if config.partial_credit else float(all(verdict.right))

@@ -1,0 +1,150 @@
+"""DAPO-Math-17K: competition problems whose answers are checked by math-verify; the reward is 1 for an equal
+answer.
+
+Data: the public columns `prompt` (a chat, or its text) and `reward_model.ground_truth`; or `answer` or `solution`
+in the latter's place. The public file has each problem about a hundred times; here each is one task.
+
+A problem may be given a tool: `python` runs programs; `checker` tells a wrong answer and lets the model try again,
+and ends the episode with a right one, so that every call which is followed by a turn has failed.
+"""
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Final, Literal
+
+import numpy as np
+
+from executor.tasks._prompts.tool_calls import Call, Parameter, Tool
+from executor.tasks.datasets import samples
+from executor.tasks.datasets.rows import LeftOut, Row
+from executor.tasks.environments._references import accepted_answers
+from executor.tasks.environments.answers import math_score
+from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
+from executor.tasks.environments.dialogue import Dialogue, DialogueConfig, Toolbox
+from executor.tasks.environments.task_data import GROUND_TRUTH, ColumnsConfig, load_tasks
+from executor.tasks.tools.math_grader import GraderConfig, MathGrader
+from executor.tasks.tools.python_tool import run_python
+from executor.tasks.tools.result import ToolResult
+from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
+from libra.core.ids import ToolStatus
+
+PYTHON: Final = Tool("python", "Run a program.", {"code": Parameter("the program")})
+CHECKER: Final = "answer_checker"
+_ANSWERS: Final = (GROUND_TRUTH, "answer", "ground_truth", "solution")
+
+
+@dataclass(frozen=True, slots=True)
+class DapoMathConfig:
+    """Competition mathematics."""
+
+    data_path: str = ""
+    """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
+    skip_bad_rows: bool = False
+    """Skip unusable rows instead of refusing the data set."""
+    num_tasks: int = 64
+    """Number of synthetic tasks to generate."""
+    task_seed: int = 0
+    """Seed for generating synthetic tasks."""
+    max_prompt_characters: int = 0
+    """Skip problems longer than this; 0 means no limit."""
+    tool: Literal["none", "python", "checker"] = "none"
+    """The tool offered to the model; a tool needs `dialogue.max_turns` of at least 2."""
+    python_packages: bool = False
+    """Let the `python` tool import installed packages, such as sympy."""
+    dialogue: DialogueConfig = field(default_factory=DialogueConfig)
+    grader: GraderConfig = field(default_factory=GraderConfig)
+    sandbox: SandboxConfig = field(default_factory=SandboxConfig)
+    columns: ColumnsConfig = field(default_factory=ColumnsConfig)
+
+    def __post_init__(self) -> None:
+        if self.num_tasks < 1:
+            raise ValueError(f"num_tasks must be at least 1, got {self.num_tasks}")
+        if self.max_prompt_characters < 0:
+            raise ValueError(
+                "max_prompt_characters must not be negative (0 for no limit), got "
+                f"{self.max_prompt_characters}"
+            )
+        if (self.tool != "none") != (self.dialogue.max_turns > 1):
+            raise ValueError(
+                f"tool is {self.tool} with dialogue.max_turns {self.dialogue.max_turns}: a tool needs at least 2 "
+                "turns, and without one there is only the answer"
+            )
+
+
+class DapoMath:
+    """The environment. See the module."""
+
+    def __init__(self, config: DapoMathConfig) -> None:
+        self.config = config
+        self._grader = MathGrader(config.grader)
+        self._sandbox = Sandbox(config.sandbox)
+        made_up = samples.dapo_math_rows(config.num_tasks, config.task_seed)
+        self._data = load_tasks(config.data_path, made_up, self._task_of, skip_bad_rows=config.skip_bad_rows)
+
+    @property
+    def tasks(self) -> Sequence[Task]:
+        """The problems, each once."""
+        return self._data.tasks
+
+    @property
+    def turn_rules(self) -> TurnRules:
+        """See `DialogueConfig`."""
+        return self.config.dialogue.rules_with((PYTHON,) if self.config.tool == "python" else ())
+
+    def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
+        """See `Environment`."""
+        score = math_score(self._grader, task.answer, task.meta.get("accepted", ()))
+        # The data set's prompts say themselves how to answer.
+        if self.config.tool == "checker":
+            return CheckedDialogue(
+                self.config.dialogue, task.text, "", Toolbox(), score, task.messages, task.tools
+            )
+        toolbox = Toolbox((PYTHON,), self._run) if self.config.tool == "python" else Toolbox()
+        return Dialogue(self.config.dialogue, task.text, "", toolbox, score, task.messages, task.tools)
+
+    async def preflight(self) -> list[str]:
+        """See `Prepared`: counts of the data, and that answers can be graded."""
+        await self._grader.check()
+        return [self._data.summary]
+
+    async def close(self) -> None:
+        """See `Closing`."""
+        await self._grader.close()
+
+    async def _run(self, call: Call) -> ToolResult:
+        return await run_python(self._sandbox, call.arguments["code"], packages=self.config.python_packages)
+
+    def _task_of(self, row: Row) -> Task:
+        columns = self.config.columns
+        task = columns.read_prompt(row, ("prompt", "problem", "messages"), chat=self.config.dialogue.chat)
+        if 0 < self.config.max_prompt_characters < len(task.text):
+            raise LeftOut("too long")
+        chat = task.messages if len(task.messages) > 1 else ()  # A lone message is the same task as its text.
+        answer, *others = accepted_answers(row, columns.answer_column(row, _ANSWERS))
+        return replace(task, answer=answer, messages=chat, meta={"accepted": tuple(others)} if others else {})
+
+
+class CheckedDialogue(Dialogue):
+    """Every turn is an answer; a wrong one is told, and may be mended while there are turns left."""
+
+    def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
+        """See `EnvironmentEpisode`."""
+        outcome = super().step(turn_text, turn_token_ids)
+        assert isinstance(outcome, End)
+        assert outcome.score is not None
+        if self.turns_left == 0:
+            return outcome
+        return ToolCall(CHECKER, _checked(outcome.score))
+
+    def observe(self, result: ToolResult) -> Observation | End:
+        """See `EnvironmentEpisode`."""
+        return End(1.0) if result.status is ToolStatus.SUCCESS else super().observe(result)
+
+
+def _checked(score: Callable[[], Awaitable[float]]) -> Callable[[], Awaitable[ToolResult]]:
+    async def check() -> ToolResult:
+        if await score() == 1.0:
+            return ToolResult(ToolStatus.SUCCESS, "The answer is right.", 0.0)
+        return ToolResult(ToolStatus.FAILURE, "The answer is not right. Try again.", 0.0)
+
+    return check

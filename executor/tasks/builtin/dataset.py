@@ -1,0 +1,162 @@
+"""The user's own prompts, scored by the user's own function: one turn, no tools. Every row is a task."""
+
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, Final
+
+import numpy as np
+
+from executor.tasks._rewards.groups import GroupEnd
+from executor.tasks._rewards.weighted_rewards import Part, WeightedRewards
+from executor.tasks.datasets.loading import load
+from executor.tasks.datasets.rows import BadRow, Row
+from executor.tasks.environments._stored_tasks import StoredTasks
+from executor.tasks.environments.base import End, Observation, Task, TurnRules
+from executor.tasks.environments.dialogue import opening_messages
+from executor.tasks.environments.task_data import GROUND_TRUTH, ColumnsConfig
+from executor.tasks.tools.result import ToolResult
+from libra.errors import UserError
+
+_PROMPTS: Final = ("prompt", "messages", "question", "problem")
+_ANSWERS: Final = ("answer", "ground_truth", "solution", "label")
+
+
+@dataclass(frozen=True, slots=True)
+class DatasetConfig:
+    """Your own prompts and reward function."""
+
+    data_path: str = ""
+    """A JSON Lines, Parquet, JSON or CSV file, or a folder of them."""
+    skip_bad_rows: bool = False
+    """Skip unusable rows instead of refusing the data set."""
+    columns: ColumnsConfig = field(default_factory=ColumnsConfig)
+    reward_function: str = field(default="", metadata={"function": True})
+    """The function, as `file.py:function` relative to the experiment file, or `package.module:function`."""
+    reward_kwargs: dict[str, Any] = field(default_factory=dict[str, Any])
+    """Extra keyword arguments for the reward function."""
+    reward_timeout_s: float = 60.0
+    """Time limit of one call, for each completion that it scores."""
+    reward_concurrency: int = 8
+    """Maximum concurrent calls of the reward function; each has a process of its own."""
+    reward_on_error: float | None = None
+    """The reward of every completion of a call that fails; null drops them instead."""
+    system_prompt: str = ""
+    """System message for rows that have none."""
+    chat: bool | None = True
+    """Apply the model's chat template; false sends plain text. Null does as TRL does: only messages get the
+    template, and they may not end with the assistant's."""
+    rewards: tuple[Part, ...] = field(default=(), metadata={"parts": True})
+    """Several functions in place of `reward_function`, each as `{function, weight, kwargs}`; the reward is their
+    weighted sum."""
+
+    def __post_init__(self) -> None:
+        if self.rewards and (self.reward_function or self.reward_kwargs):
+            raise ValueError("rewards replaces reward_function and reward_kwargs; move those into its list")
+        for name in filter(None, (self.reward_function, *(each.function for each in self.rewards))):
+            if not all(name.rpartition(":")):
+                raise ValueError(
+                    f"reward_function must be file.py:function or package.module:function, got {name!r}"
+                )
+        for name in ("reward_timeout_s", "reward_concurrency"):
+            if not (value := getattr(self, name)) > 0:
+                raise ValueError(f"{name} must be positive, got {value}")
+        if self.reward_on_error is not None and not math.isfinite(self.reward_on_error):
+            raise ValueError(f"reward_on_error must be finite, got {self.reward_on_error}")
+
+
+class Dataset:
+    """The `dataset` environment."""
+
+    turn_rules = TurnRules()
+
+    def __init__(self, config: DatasetConfig) -> None:
+        for name, example in (("data_path", "train.jsonl"), ("reward_function", "reward.py:score")):
+            if not getattr(config, name) and not (config.rewards and name == "reward_function"):
+                raise UserError(f"workload.environment.{name}: is missing; set it, for example to {example}")
+        self.config = config
+        parts = config.rewards or (Part(config.reward_function, 1.0, config.reward_kwargs),)
+        self._reward = WeightedRewards.load(
+            parts, config.reward_timeout_s, config.reward_concurrency, config.reward_on_error, True
+        )
+        tasks = StoredTasks()
+        data = load(
+            config.data_path, lambda row: tasks.add(self._task_of(row)), skip_bad_rows=config.skip_bad_rows
+        )
+        self._summary = data.summary
+        self.tasks = tasks.finished()
+
+    def reset(self, task: Task, rng: np.random.Generator) -> "SingleTurn":
+        """Start an episode of one prompt."""
+        messages = opening_messages(task.text, task.messages, self.config.system_prompt)
+        if self.config.chat or (self.config.chat is None and task.messages):
+            prompt = Observation(messages=messages, tools=task.tools)
+        else:
+            prompt = Observation(text="\n".join(message.content for message in messages), formatted=True)
+        return _Turn(prompt, partial(self._reward, task, token_ids=()), self._reward, task)
+
+    async def preflight(self) -> list[str]:
+        """Count the data, and score an empty response or a trial group. Raises UserError."""
+        lines, rewards = [self._summary], self._reward
+        if rewards.of_responses:
+            try:
+                reward = await rewards.own_part(self.tasks[0], "")
+            except UserError as error:
+                raise UserError(
+                    f"scoring an empty response: {error}; fix it, or set workload.environment.reward_on_error"
+                ) from error
+            name = " + ".join(rewards.of_responses) if rewards.of_groups else rewards.name
+            lines.append(f"{name} gives {reward:g} for an empty response")
+        return [*lines, await rewards.try_group(self.tasks[0])] if rewards.of_groups else lines
+
+    async def close(self) -> None:
+        """End the reward function's processes."""
+        await self._reward.close()
+
+    def _task_of(self, row: Row) -> Task:
+        columns = self.config.columns
+        task = columns.read_prompt(row, _PROMPTS, chat=self.config.chat is not False)
+        if self.config.chat is None and task.solution:
+            raise BadRow(
+                "its chat ends with the assistant's message; remove that, or give the prompt as text"
+            )
+        column = columns.answer_column(row, (GROUND_TRUTH,) if row.has(GROUND_TRUTH) else _ANSWERS)
+        answer = row.value(column) if columns.answer or self._reward.needs_answer or row.has(column) else None
+        if answer is None and self._reward.needs_answer:
+            raise BadRow(f"{column} is null")
+        return replace(
+            task, answer="" if answer is None else str(answer), meta={"answer": answer, "row": row.values}
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class SingleTurn:
+    """An episode that ends after the first response."""
+
+    first_prompt: Observation
+    score: Callable[[str], Awaitable[float]]
+
+    def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> End:
+        """Score the response."""
+        return End(score=partial(self.score, turn_text))
+
+    def observe(self, result: ToolResult) -> Observation:
+        """Never called, because `step` calls no tool."""
+        raise AssertionError("a single turn has no tool result")
+
+
+@dataclass(frozen=True, slots=True)
+class _Turn(SingleTurn):
+    """A single turn whose reward also gets the response's token ids, and perhaps its group."""
+
+    rewards: WeightedRewards
+    task: Task
+
+    def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> End:
+        rewards, task = self.rewards, self.task
+        score = partial(rewards, task, turn_text, tuple(turn_token_ids))
+        if not rewards.of_groups:
+            return End(score=score)
+        own = End(score=partial(rewards.own_part, task, turn_text)) if rewards.of_responses else None
+        return GroupEnd(score=score, score_group=rewards.score_group, task=task, own=own)

@@ -1,0 +1,96 @@
+"""GSM8K: school sums in words, one turn, no tool; the reward is 1 for the right number.
+
+Data: the public columns `question` and `answer`, whose last line is `####` and the number; or verl's layout.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Final
+
+import numpy as np
+
+from executor.tasks.datasets import samples
+from executor.tasks.datasets.rows import BadRow, Row
+from executor.tasks.environments._references import accepted_answers
+from executor.tasks.environments.answers import math_score
+from executor.tasks.environments.base import Task, TurnRules
+from executor.tasks.environments.dialogue import Dialogue, DialogueConfig, Toolbox
+from executor.tasks.environments.task_data import GROUND_TRUTH, ColumnsConfig, load_tasks
+from executor.tasks.tools.math_grader import GraderConfig, MathGrader
+
+INSTRUCTIONS: Final = (
+    'Solve the problem step by step. The last line of your response is "Answer: " and the number.'
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Gsm8kConfig:
+    """Grade-school word problems."""
+
+    data_path: str = ""
+    """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
+    skip_bad_rows: bool = False
+    """Skip unusable rows instead of refusing the data set."""
+    num_tasks: int = 64
+    """Number of synthetic tasks to generate."""
+    task_seed: int = 0
+    """Seed for generating synthetic tasks."""
+    dialogue: DialogueConfig = field(default_factory=DialogueConfig)
+    grader: GraderConfig = field(default_factory=GraderConfig)
+    columns: ColumnsConfig = field(default_factory=ColumnsConfig)
+
+    def __post_init__(self) -> None:
+        if self.num_tasks < 1:
+            raise ValueError(f"num_tasks must be at least 1, got {self.num_tasks}")
+
+
+class Gsm8k:
+    """The environment. See the module."""
+
+    def __init__(self, config: Gsm8kConfig) -> None:
+        self.config = config
+        self._grader = MathGrader(config.grader)
+        made_up = samples.gsm8k_rows(config.num_tasks, config.task_seed)
+        self._data = load_tasks(
+            config.data_path, made_up, partial(_task_of, config), skip_bad_rows=config.skip_bad_rows
+        )
+
+    @property
+    def tasks(self) -> Sequence[Task]:
+        """The problems, each once."""
+        return self._data.tasks
+
+    @property
+    def turn_rules(self) -> TurnRules:
+        """See `DialogueConfig`."""
+        return self.config.dialogue.turn_rules
+
+    def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
+        """See `Environment`."""
+        score = math_score(self._grader, task.answer, task.meta.get("accepted", ()))
+        return Dialogue(
+            self.config.dialogue, task.text, INSTRUCTIONS, Toolbox(), score, task.messages, task.tools
+        )
+
+    async def preflight(self) -> list[str]:
+        """See `Prepared`: counts of the data, and that answers can be graded."""
+        await self._grader.check()
+        return [self._data.summary]
+
+    async def close(self) -> None:
+        """See `Closing`."""
+        await self._grader.close()
+
+
+def _task_of(config: Gsm8kConfig, row: Row) -> Task:
+    columns = config.columns
+    column = columns.answer_column(row, ("answer", GROUND_TRUTH))
+    _, mark, answer = row.texts(column)[0].rpartition("####")
+    may_be_bare = columns.answer or column == GROUND_TRUTH
+    if not (mark or may_be_bare) or not answer.strip():
+        raise BadRow(f"{column} has no #### with a number after it")
+    answer, *others = (answer.strip(),) if mark else accepted_answers(row, column)
+    task = columns.read_prompt(row, ("question", "prompt", "messages"), chat=config.dialogue.chat)
+    meta = {"accepted": tuple(others)} if others else {}
+    return replace(task, text=task.text.strip(), answer=answer, meta=meta)

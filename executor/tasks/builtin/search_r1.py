@@ -1,0 +1,142 @@
+"""Search-R1: questions that are answered by searching, in several turns; the answer stands in `<answer>` tags.
+
+Data: the public columns `question` and `golden_answers`, or `reward_model.ground_truth.target` in their place.
+Searched is a SearXNG server or a corpus with SQLite's full-text index; both give the same results to a model.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Final, Literal
+
+import numpy as np
+
+from executor.tasks._prompts.tool_calls import Call, Parameter, Tool
+from executor.tasks.datasets import samples
+from executor.tasks.datasets.corpus import open_corpus, page_of
+from executor.tasks.datasets.rows import Row
+from executor.tasks.environments.answers import exact_match, f1_score, tagged_answer
+from executor.tasks.environments.base import Task, TurnRules
+from executor.tasks.environments.dialogue import Dialogue, DialogueConfig, Toolbox
+from executor.tasks.environments.task_data import GROUND_TRUTH, ColumnsConfig, load_tasks
+from executor.tasks.tools.result import ToolResult
+from executor.tasks.tools.search.base import SearchBackend, search_tool
+from executor.tasks.tools.search.fts5 import Fts5Search, build_index
+from executor.tasks.tools.search.searxng import SearxngConfig, SearxngSearch
+
+INSTRUCTIONS: Final = (
+    "Answer the question. Whenever you lack some knowledge, search for it, as often as you want. When you know the "
+    "answer, write it in <answer> and </answer>, in as few words as possible, such as <answer>Beijing</answer>."
+)
+SEARCH: Final = Tool("search", "Search for pages.", {"query": Parameter("what to look for")})
+_REWARDS: Final[dict[str, Callable[[str, Iterable[str]], float]]] = {
+    "exact_match": exact_match,
+    "f1": f1_score,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class SearchR1Config:
+    """Question answering with a search tool."""
+
+    data_path: str = ""
+    """A JSON Lines, Parquet, JSON or CSV file, or a folder of them; empty generates synthetic tasks."""
+    skip_bad_rows: bool = False
+    """Skip unusable rows instead of refusing the data set."""
+    num_tasks: int = 64
+    """Number of synthetic tasks to generate."""
+    task_seed: int = 0
+    """Seed for generating synthetic tasks."""
+    reward: Literal["exact_match", "f1"] = "exact_match"
+    """Score answers by `exact_match` (0 or 1) or by word-level `f1`."""
+    backend: Literal["fts5", "searxng"] = "fts5"
+    """Search a local SQLite index (`fts5`) or a SearXNG server."""
+    corpus_path: str = ""
+    """A data file of documents or an index (`.sqlite`) for `fts5`; empty uses a synthetic corpus."""
+    num_hits: int = 3
+    """Results shown per search."""
+    max_hit_characters: int = 1000
+    """Maximum characters shown per result."""
+    search_limit_s: float = 30.0
+    """Time limit of one `fts5` search."""
+    searxng: SearxngConfig = field(default_factory=SearxngConfig)
+    dialogue: DialogueConfig = field(default_factory=lambda: DialogueConfig(max_turns=5))
+    columns: ColumnsConfig = field(default_factory=ColumnsConfig)
+
+    def __post_init__(self) -> None:
+        for name in ("num_tasks", "num_hits", "max_hit_characters"):
+            if getattr(self, name) < 1:
+                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
+        if not self.search_limit_s > 0:
+            raise ValueError(f"search_limit_s must be positive, got {self.search_limit_s}")
+        if self.backend == "fts5" and self.data_path and not self.corpus_path:
+            raise ValueError(
+                "corpus_path is missing: the synthetic corpus does not answer the questions of data_path"
+            )
+        if self.backend == "searxng" and not self.searxng.url:
+            raise ValueError("searxng.url is missing: name the server, such as http://searxng-host:8080")
+
+
+class SearchR1:
+    """The environment. See the module."""
+
+    def __init__(self, config: SearchR1Config) -> None:
+        self.config = config
+        made_up = samples.search_rows(config.num_tasks, config.task_seed)
+        self._data = load_tasks(
+            config.data_path, made_up, partial(_task_of, config), skip_bad_rows=config.skip_bad_rows
+        )
+        self._search = _backend(config)
+        self._toolbox = Toolbox((SEARCH,), self._run, result_tag="information")
+
+    @property
+    def tasks(self) -> Sequence[Task]:
+        """The questions, each once."""
+        return self._data.tasks
+
+    @property
+    def turn_rules(self) -> TurnRules:
+        """See `DialogueConfig`."""
+        return self.config.dialogue.rules_with((SEARCH,))
+
+    def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
+        """See `Environment`."""
+
+        async def score(text: str) -> float:
+            return _REWARDS[self.config.reward](tagged_answer(text) or "", task.meta["golden"])
+
+        return Dialogue(
+            self.config.dialogue, task.text, INSTRUCTIONS, self._toolbox, score, task.messages, task.tools
+        )
+
+    async def preflight(self) -> list[str]:
+        """See `Prepared`: counts of the data, and whether somebody searches."""
+        return [self._data.summary, await self._search.check()]
+
+    async def close(self) -> None:
+        """See `Closing`."""
+        await self._search.close()
+
+    async def _run(self, call: Call) -> ToolResult:
+        query, config = call.arguments["query"], self.config
+        return await search_tool(
+            self._search, query, num_hits=config.num_hits, max_characters=config.max_hit_characters
+        )
+
+
+def _backend(config: SearchR1Config) -> SearchBackend:
+    if config.backend == "searxng":
+        return SearxngSearch(config.searxng)
+    if config.corpus_path:
+        index = open_corpus(config.corpus_path)
+    else:
+        rows = samples.corpus_rows(config.num_tasks, config.task_seed)
+        index = [build_index(page_of(Row(row)) for row in rows)]
+    return Fts5Search(index, config.corpus_path or "made-up corpus", time_limit_s=config.search_limit_s)
+
+
+def _task_of(config: SearchR1Config, row: Row) -> Task:
+    columns = config.columns
+    golden = row.texts(columns.answer_column(row, ("golden_answers", f"{GROUND_TRUTH}.target", GROUND_TRUTH)))
+    task = columns.read_prompt(row, ("question", "prompt", "messages"), chat=config.dialogue.chat)
+    return replace(task, text=task.text.strip(), answer=golden[0], meta={"golden": golden})

@@ -1,0 +1,126 @@
+"""A data set as tasks: every row is looked at, and what becomes of each is counted.
+
+Guarantees that a data set is refused in one line that names the first row that cannot be used, and how many there
+are; or, where the user wants to go on without them, that the counts say so. `check` prints `Loaded.summary`.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, Generic, TypeVar
+
+from executor.tasks.datasets.files import read_rows
+from executor.tasks.datasets.rows import BadRow, LeftOut, Row
+from executor.tasks.datasets.splits import task_files
+from libra.errors import UserError
+from libra.tables.names import folded
+
+T = TypeVar("T")
+
+_TOTAL: Final = re.compile(r"(?:(?:grand |sub-? ?)?totals?|summe|gesamt|合计|总计|合計)\s*:?", re.IGNORECASE)
+_SKIP: Final = "set workload.environment.skip_bad_rows: true"
+_NUMBER: Final = re.compile(r"[-+(]?[\d.,' ]+[%)]?")
+
+
+@dataclass(frozen=True, slots=True)
+class Loaded(Generic[T]):
+    """items: what rows became, in their order. left_out: how many became none, by reason. first_bad: the first row
+    that could not be used, and why."""
+
+    name: str
+    items: tuple[T, ...]
+    num_rows: int
+    left_out: Mapping[str, int]
+    first_bad: str = ""
+
+    @property
+    def summary(self) -> str:
+        """Such as `train.parquet: 1,200 rows, 1,000 tasks; left out: 200 repeated`."""
+        left_out = ", ".join(f"{count:,} {reason}" for reason, count in self.left_out.items())
+        return (
+            f"{self.name}: {self.num_rows:,} rows, {len(self.items):,} tasks"
+            + (f"; left out: {left_out}" if left_out else "")
+            + (f"; the first unusable row is {self.first_bad}" if self.first_bad else "")
+        )
+
+
+def load(
+    path: str | Path,
+    make: Callable[[Row], T],
+    *,
+    key: Callable[[T], Hashable] | None = None,
+    skip_bad_rows: bool = False,
+) -> Loaded[T]:
+    """Read the data set at `path`, without the held-out files of a folder; see `collect`. Raises UserError."""
+    rows = (row for file in task_files(Path(path)) for row in read_rows(file))
+    return collect(str(path), rows, make, key=key, skip_bad_rows=skip_bad_rows)
+
+
+def collect(
+    name: str,
+    rows: Iterable[tuple[str, Row | BadRow]],
+    make: Callable[[Row], T],
+    *,
+    key: Callable[[T], Hashable] | None = None,
+    skip_bad_rows: bool = False,
+) -> Loaded[T]:
+    """Make an item of every row. `make` raises BadRow for one that cannot be used, LeftOut for one not wanted.
+
+    key: of items with equal keys only the first is kept; others count as repeated, or as contradictory where they
+    differ from it. Raises UserError where a row cannot be used, unless `skip_bad_rows`, and where no item is left.
+    """
+    items: list[T] = []
+    left_out: Counter[str] = Counter()
+    seen: dict[Hashable, T] = {}
+    num_rows, first_bad = 0, ""
+    for place, row in rows:
+        num_rows += 1
+        try:
+            if isinstance(row, BadRow):
+                raise row
+            _leave_out_if_no_data(row)
+            item = make(row)
+        except BadRow as error:
+            left_out["unusable"] += 1
+            first_bad = first_bad or f"{place}: {error}"
+            continue
+        except LeftOut as reason:
+            left_out[str(reason)] += 1
+            continue
+        if key is not None:
+            first = seen.setdefault(key(item), item)
+            if first is not item:
+                left_out["repeated" if first == item else "contradictory"] += 1
+                continue
+        items.append(item)
+    if first_bad and not (skip_bad_rows and items):
+        mend = f"fix them, or {_SKIP}" if items else "name a data set with these columns"
+        count = left_out["unusable"]
+        raise UserError(f"{first_bad}; {count:,} of {num_rows:,} rows cannot be used: {mend}")
+    if not items:
+        reasons = ", ".join(f"{count:,} {reason}" for reason, count in left_out.items())
+        raise UserError(
+            f"{name}: has no task ({reasons or 'no row'}); use a data set with at least one usable row"
+        )
+    return Loaded(name, tuple(items), num_rows, dict(left_out), first_bad)
+
+
+def _leave_out_if_no_data(row: Row) -> None:
+    """Raise LeftOut for what spreadsheets and joined files add: a header again, or a row of sums."""
+    if row.container != "delimited":
+        return
+    cells = ((name, cell) for name, cell in row.values.items() if cell is not None and cell != "")
+    name, first = next(cells, ("", None))
+    if not isinstance(first, str) or len(first) > len(name) + 16:
+        return
+    if folded(first.lstrip("\ufeff").strip('"')) == folded(name):
+        if all(isinstance(cell, str) and folded(cell) == folded(other) for other, cell in cells):
+            raise LeftOut("repeated headers")
+    elif (
+        len(row.values) > 1
+        and _TOTAL.fullmatch(first.strip())
+        and all(_NUMBER.fullmatch(str(cell)) for _, cell in cells)
+    ):
+        raise LeftOut("total rows")

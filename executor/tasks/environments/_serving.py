@@ -1,0 +1,74 @@
+"""Makes a written model stop and render its prompts as it did in training."""
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from executor.tasks._prompts.chat import ChatTokens, _declared_end_tokens
+from libra import atomic
+
+_TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json")
+
+
+def write_own_stop_tokens(folder: Path) -> None:
+    """Add the tokens at which a run on this model's tokenizer ends its turns. Raises UserError or OSError."""
+    if all((folder / name).is_file() for name in _TOKENIZER_FILES):
+        write_stop_tokens(folder, ChatTokens.load(folder).stop_token_ids)
+
+
+def write_stop_tokens(folder: Path, stop_token_ids: Sequence[int]) -> None:
+    """Add these to `eos_token_id` in `generation_config.json`, which transformers, vLLM and SGLang stop at."""
+    path = folder / "generation_config.json"
+    config = _read(folder / "config.json")
+    settings = _read(path) or {
+        name: part[name]
+        for part in (config.get("text_config") or {}, config)
+        for name in ("bos_token_id", "pad_token_id")
+        if part.get(name) is not None
+    }
+    known = _declared_end_tokens(folder)
+    missing = [token for token in stop_token_ids if token not in known]
+    if missing or (
+        config.get("text_config") and not path.is_file()
+    ):  # Loaders read only one of a wrapper's two.
+        settings.pop("_from_model_config", None)  # With it, transformers may take config.json's value again.
+        _write(path, settings | {"eos_token_id": [*known, *missing]})
+
+
+def write_template_defaults(folder: Path, options: Mapping[str, Any]) -> None:
+    """Make these variables the defaults of every chat template in the folder. A caller can still set them."""
+    if not options:
+        return
+    defaults = "".join(
+        f"{{% if {name} is not defined %}}{{% set {name} = {value!r} %}}{{% endif +%}}"
+        for name, value in options.items()
+    )
+    for path in (*folder.glob("chat_template.jinja"), *folder.glob("additional_chat_templates/*.jinja")):
+        atomic.write_file(path, defaults + path.read_text(encoding="utf-8"))
+    for path in (folder / "tokenizer_config.json", folder / "chat_template.json"):
+        if templates := (settings := _read(path)).get("chat_template"):
+            _write(
+                path, settings | {"chat_template": _each_template(templates, lambda text: defaults + text)}
+            )
+
+
+def serving_notes(stop: Sequence[str]) -> list[str]:
+    """Name what a model's files cannot carry: with `stop_strings`, transformers' plain `generate` would fail."""
+    return (
+        [f"in training, turns also ended at {json.dumps(list(stop))}; pass these as `stop`"] if stop else []
+    )
+
+
+def _each_template(templates: Any, change: Callable[[str], str]) -> Any:
+    if isinstance(templates, str):
+        return change(templates)
+    return [each | {"template": change(each["template"])} for each in templates]
+
+
+def _read(path: Path) -> dict[str, Any]:
+    return json.loads(path.read_bytes()) if path.is_file() else {}
+
+
+def _write(path: Path, settings: Mapping[str, Any]) -> None:
+    atomic.write_file(path, json.dumps(settings, indent=2) + "\n")

@@ -1,0 +1,154 @@
+"""The final answer in what a model wrote, and how well a short text answers a question.
+
+Guarantees that an answer is found where the model marks it, and nowhere else: a number in passing is none, so that
+there is nothing to gain by writing many.
+"""
+
+import re
+import string
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
+
+from executor.tasks._prompts.tool_calls import without_thoughts
+from executor.tasks.tools.math_grader import MathGrader
+
+_LABEL = re.compile(
+    r"(?P<hashes>#{4,})|(?<![^\W_])answer[*_]*(?:\s*(?P<verb>is\b[*_]*\s*[:\uff1a]?)|\s*[:=\uff1a])"
+    r"|^[#*_ ]*(?:final )?answer[*_ ]*$",
+    re.IGNORECASE | re.MULTILINE,
+)
+_BOX = re.compile(r"\\(?:f?boxed|fbox)\s*\{")
+_LABEL_IN_BOX = re.compile(
+    r"\A(?:\\[a-z]+\s*\{)?\s*(?:the )?(?:final )?answer(?: is)?\s*[:=]?\s*(?:\}\s*:?)?", re.IGNORECASE
+)
+_DISPLAY = re.compile(r"\$\$(.*?)\$\$|\\\[(.*?)\\\]|```\w*\n(.*?)```", re.DOTALL)
+_EMPHASIS = re.compile(r"(?<![\w)}])\*\*+|\*\*+(?![\w({-])|__+|`")
+"""Not the `**` of a power."""
+_ITALICS = re.compile(r"\A([*_])([^*_]+)\1(?!\w)")
+_REMARK = re.compile(r"\.\s+[A-Z]|,? (?:which|because|since)\b|\s\([A-Za-z]{2,} [A-Za-z ]+\)")
+_PROSE = re.compile(r"(?!(?:pi|sqrt|sin|cos|tan|log|ln)\b)(?:[A-Za-z]{2,}(?![\w^(])|[aI] [a-z]{2})")
+_NUMBERED_HEADING = re.compile(r"\d+[.):]\s+\W*[A-Za-z]")
+_MAX_MARKS = 64
+_STYLE = re.compile(r"\\(?:text(?:bf|it|rm)?|math(?:bf|rm)|mbox)\s*\{([^{}]*)\}")
+_SPACING = re.compile(r"\\[ ,;:!]|\\q?quad|~")
+_CHOICE = re.compile(
+    r"(?:(?i:option|choice)\s+)?"
+    r"(?:\(\s*(?P<enclosed>[A-J])\s*\)[.:]?|(?P<bare>[A-J])(?:[.:)\uff1a]|\Z|(?=\s+\([^A-Z])))(?P<text>.*)",
+    re.DOTALL,
+)
+_OTHER_CHOICE = re.compile(
+    r"(?<![\w)])\(\s*[A-J]\s*\)|(?:\A|[\s,;])[A-J][.:)]\s|\b(?:or|and)\s+[A-J]\b|\A[\s,;/&A-J]*[A-J]\W*\Z|\A\s*[*^_=/]"
+)
+_TAGGED = re.compile(r"<answer>(.*?)(?:</answer>|\Z)", re.DOTALL)
+_ARTICLES = re.compile(r"\b(?:a|an|the)\b")
+_PUNCTUATION = str.maketrans("", "", string.punctuation)
+
+
+def math_answer(text: str) -> str | None:
+    """What stands in the last `\\boxed{}`, or after the last `Answer:`, `answer is` or `####`; None without either.
+
+    What a model only thinks does not count. The marks are those that DAPO-Math's prompts, MATH and GSM8K ask for.
+    Words after a label, as in "this answer is correct" or a Markdown heading, count only if nothing else is marked.
+    """
+    said = without_thoughts(text)
+    box = max(_BOX.finditer(said), key=lambda match: match.start(), default=None)
+    boxed = _in_braces(said, box.end()) if box else None
+    if box and boxed is None:
+        return None
+    start = said.index(boxed, box.end()) + len(boxed) if box and boxed else 0
+    words = None
+    for label in reversed(list(_LABEL.finditer(said, start))[-_MAX_MARKS:]):
+        rest = said[label.end() :]
+        answer = _after_label(rest)
+        is_heading = label["hashes"] and _NUMBERED_HEADING.match(rest.lstrip(" *"))
+        is_prose = _PROSE.match(answer) and (label["hashes"] or label["verb"] or " " in answer)
+        if answer and not is_heading and not is_prose:
+            return answer
+        words = words or answer
+    return (words or None) if boxed is None else _without_label(boxed)
+
+
+def _after_label(rest: str) -> str:
+    """The formula or line that follows, without Markdown and without a remark after it."""
+    rest = re.sub(r"\A[*_]*(?:\s+|\Z)", "", rest)
+    if display := _DISPLAY.match(rest):
+        return " ".join(display[display.lastindex or 0].split()).rstrip(".")
+    line = _ITALICS.sub(r"\2", _EMPHASIS.sub("", rest.partition("\n")[0]).strip())
+    line = _REMARK.split(line, maxsplit=1)[0] if " " in line else line
+    return line.strip().strip("*").rstrip(".\u3002").strip()
+
+
+def _without_label(boxed: str) -> str:
+    label = _LABEL_IN_BOX.match(boxed)
+    if label is None:
+        return boxed
+    rest = boxed[label.end() :]
+    is_open = label[0].count("{") > label[0].count("}")
+    return (rest.removesuffix("}") if is_open else rest).strip()
+
+
+def choice_of(answer: str) -> tuple[str, str] | None:
+    """Split a multiple-choice answer such as `(B) 12` into letter and text. None unless it names one choice."""
+    plain = answer.strip().strip("$")
+    for _ in range(2):
+        plain = _STYLE.sub(r"\1", plain)
+    found = _CHOICE.fullmatch(_SPACING.sub(" ", plain).strip())
+    if found is None or _OTHER_CHOICE.search(found["text"]):
+        return None
+    return found["enclosed"] or found["bare"], found["text"].strip()
+
+
+def math_score(grader: MathGrader, meant: str, also: Iterable[str] = ()) -> Callable[[str], Awaitable[float]]:
+    """The reward of a turn for a task whose answer is `meant`, or any of `also`: 1 for an equal one, else 0."""
+    accepted = tuple(dict.fromkeys((meant, *also)))
+    letters = {each for each in accepted if len(each) == 1} | {
+        choice[0] for each in accepted if (choice := choice_of(each)) and not choice[1]
+    }
+
+    async def score(text: str) -> float:
+        said = math_answer(text)
+        if said and letters & set("ABCDEFGHIJ") and (choice := choice_of(said)):
+            return float(choice[0] in letters)
+        for each in accepted:
+            if await grader.is_equal(said, each):
+                return 1.0
+        return 0.0
+
+    return score
+
+
+def tagged_answer(text: str) -> str | None:
+    """What stands in the last `<answer>` tags; None without them. Thoughts do not count."""
+    found = _TAGGED.findall(without_thoughts(text))
+    return found[-1].strip() if found else None
+
+
+def exact_match(said: str, golden: Iterable[str]) -> float:
+    """1 if the answer is one of the golden ones, but for case, punctuation, articles and blanks (SQuAD's rule)."""
+    words = normalized(said)
+    return float(bool(words) and any(words == normalized(answer) for answer in golden))
+
+
+def f1_score(said: str, golden: Iterable[str]) -> float:
+    """The harmonic mean of precision and recall of the answer's words, for the best golden answer (SQuAD's rule)."""
+    return max((_f1(normalized(said), normalized(answer)) for answer in golden), default=0.0)
+
+
+def normalized(answer: str) -> list[str]:
+    """The words that count, as SQuAD's evaluation script takes them."""
+    return _ARTICLES.sub(" ", answer.lower().translate(_PUNCTUATION)).split()
+
+
+def _f1(said: list[str], golden: list[str]) -> float:
+    common = sum((Counter(said) & Counter(golden)).values())
+    return 2 * common / (len(said) + len(golden)) if common else 0.0
+
+
+def _in_braces(text: str, start: int) -> str | None:
+    """What stands from `start` to the brace that closes the one before it; None where none does."""
+    depth = 1
+    for match in re.finditer(r"\\.|[{}]", text[start:], re.DOTALL):
+        depth += {"{": 1, "}": -1}.get(match[0], 0)
+        if depth == 0:
+            return text[start : start + match.start()].strip()
+    return None

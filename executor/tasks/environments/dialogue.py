@@ -1,0 +1,166 @@
+"""A question, calls of tools, an answer: what the environments with questions from a data set have in common.
+
+Guarantees that a turn which calls a tool is answered by its result, as long as there are turns left; and that any
+other turn, and the last one, is the answer and is scored as it stands.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from executor.tasks._prompts.tool_calls import Call, Tool, closing_tags, tool_call, tool_messages
+from executor.tasks.environments.base import (
+    End,
+    Message,
+    Observation,
+    ParsedCall,
+    StepOutcome,
+    ToolCall,
+    TurnRules,
+)
+from executor.tasks.tools.result import ToolResult
+from libra.tables.names import value_at
+
+
+@dataclass(frozen=True, slots=True)
+class DialogueConfig:
+    """The prompt format. `turn_start`, `loose_calls` and `allowed_characters` are for very weak models."""
+
+    max_turns: int = 1
+    """Maximum turns per episode, including the last answer."""
+    max_turn_tokens: int = 0
+    """Token limit per turn; 0 uses `executor.sampling.max_new_tokens`."""
+    chat: bool = True
+    """Apply the model's chat template; false sends plain text."""
+    instructions: bool = True
+    """Add instructions on how to answer and call tools."""
+    turn_start: str = ""
+    """Prefix assumed at the start of each turn, such as `Answer: `."""
+    loose_calls: bool = False
+    """Treat every turn but the last as a tool call."""
+    allowed_characters: str = ""
+    """Sample only tokens made of these characters; empty allows all."""
+    system_prompt: str = ""
+    """Text that replaces the built-in instructions, for rows without a system message."""
+
+    def __post_init__(self) -> None:
+        if self.max_turns < 1:
+            raise ValueError(f"max_turns must be at least 1, got {self.max_turns}")
+        if self.max_turn_tokens < 0:
+            raise ValueError(
+                "max_turn_tokens must not be negative (0 for the experiment's own bound), got "
+                f"{self.max_turn_tokens}"
+            )
+        if self.chat and self.turn_start:
+            raise ValueError(
+                "turn_start is for plain text: with chat: true the template says how a turn begins"
+            )
+
+    @property
+    def turn_rules(self) -> TurnRules:
+        """For the environment."""
+        return TurnRules(self.max_turn_tokens, self.allowed_characters)
+
+    def rules_with(self, tools: Sequence[Tool]) -> TurnRules:
+        """Return the rules for an environment with these tools. In plain text a call ends the turn."""
+        return replace(self.turn_rules, stop=() if self.chat else closing_tags(tools))
+
+
+def opening_messages(question: str, chat: Sequence[Message], system_prompt: str) -> tuple[Message, ...]:
+    """Return the row's chat, or else its question, after `system_prompt` unless it has a system message."""
+    messages = tuple(chat) or (Message("user", question),)
+    if system_prompt and all(message.role != "system" for message in messages):
+        return (Message("system", system_prompt), *messages)
+    return messages
+
+
+def described_tools(
+    row_tools: Sequence[Mapping[str, Any]], tools: Sequence[Tool]
+) -> tuple[Mapping[str, Any], ...]:
+    """Return a row's tool descriptions, and then those of the environment's tools that it does not name."""
+    named = [value_at(each, "function.name") or each.get("name") for each in row_tools]
+    return (*row_tools, *(tool.schema for tool in tools if tool.name not in named))
+
+
+@dataclass(frozen=True, slots=True)
+class Toolbox:
+    """What an episode may call, and who carries it out. result_tag: stands around results in plain text."""
+
+    tools: tuple[Tool, ...] = ()
+    run: Callable[[Call], Awaitable[ToolResult]] | None = None
+    result_tag: str = "result"
+
+
+class Dialogue:
+    """One question under way. score: the reward for the answer's whole turn.
+
+    chat: the row's own messages. They replace question and instructions, since such data says how to answer.
+    row_tools: the row's own tool descriptions.
+    """
+
+    def __init__(
+        self,
+        config: DialogueConfig,
+        question: str,
+        instructions: str,
+        toolbox: Toolbox,
+        score: Callable[[str], Awaitable[float]],
+        chat: Sequence[Message] = (),
+        row_tools: Sequence[Mapping[str, Any]] = (),
+    ) -> None:
+        self._config = config
+        built_in = instructions if config.instructions and not chat else ""
+        self._messages = opening_messages(question, chat, config.system_prompt or built_in)
+        self._toolbox = toolbox
+        self._row_tools = tuple(row_tools)
+        self._score = score
+        self._num_turns = 0
+
+    @property
+    def turns_left(self) -> int:
+        """After the turns so far."""
+        return self._config.max_turns - self._num_turns
+
+    @property
+    def first_prompt(self) -> Observation:
+        """See `EnvironmentEpisode`."""
+        config, tools = self._config, self._toolbox.tools
+        if config.chat:
+            return Observation(messages=self._messages, tools=described_tools(self._row_tools, tools))
+        usage = [tool.plain_usage for tool in tools] if config.instructions else []
+        *before, question = (message.content for message in self._messages)
+        parts = [part for part in (*before, *usage, question) if part]
+        return Observation(text="\n".join([*parts, config.turn_start]), formatted=True)
+
+    def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
+        """See `EnvironmentEpisode`."""
+        return self.step_parsed(turn_text, None)
+
+    def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
+        """See `TakesParsedCalls`."""
+        self._num_turns += 1
+        if self.turns_left > 0 and (call := self._call_in(turn_text, parsed)):
+            return call
+        return End(score=lambda: self._score(self._config.turn_start + turn_text))
+
+    def observe(self, result: ToolResult) -> Observation | End:
+        """See `EnvironmentEpisode`."""
+        if self._config.chat:
+            return tool_messages(result)
+        tag = self._toolbox.result_tag
+        return Observation(text=f"\n<{tag}>\n{result.payload.strip()}\n</{tag}>\n{self._config.turn_start}")
+
+    def on_context_full(self) -> End:
+        """Score an episode that had no room to answer as an empty answer."""
+        return End(score=lambda: self._score(self._config.turn_start))
+
+    def _call_in(self, turn_text: str, parsed: ParsedCall | None) -> ToolCall | None:
+        tools, run = self._toolbox.tools, self._toolbox.run
+        if not tools or run is None:
+            return None
+        if self._config.loose_calls:
+            first = tools[0]
+            return ToolCall(
+                first.name, lambda: run(Call(first.name, {next(iter(first.parameters)): turn_text}))
+            )
+        return tool_call(turn_text, tools, run, parsed)

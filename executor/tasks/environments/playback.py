@@ -1,0 +1,149 @@
+"""Plays a simulated workload on real engines: random prompts, turns of forced length, and timed tool waits.
+
+Engines and trainer then do the work that the simulator predicts, whatever the weights are. Nothing is learned.
+"""
+
+import asyncio
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+
+from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
+from executor.tasks.tools.result import ToolResult
+from libra.core.ids import Supply, ToolStatus
+from libra.core.streams import stream
+from libra.errors import UserError
+from libra.workloads._requeued import sample_again
+from libra.workloads.table import TOOL_STATUS_CODES, Chunk, WorkloadSource
+
+_KEY: Final = "executor.playback"
+_NUM_TOKEN_IDS: Final = 256
+"""Every tokenizer has these."""
+_REWARD_STEP: Final = 1e-3
+
+
+@dataclass(slots=True)
+class PlayedEpisode:
+    """Trajectory `index` of `chunk`. bonus: added to its reward."""
+
+    chunk: Chunk
+    index: int
+    bonus: float
+    turn: int = 0
+
+    @property
+    def start_latency_s(self) -> float:
+        """The time that its environment takes to start."""
+        return float(self.chunk.start_latency_s[self.index])
+
+    @property
+    def output_tokens(self) -> int:
+        """The length of the turn that is next."""
+        return int(self.chunk.output_tokens[self._row])
+
+    @property
+    def first_prompt(self) -> Observation:
+        """Begins with the same tokens as the trajectories with which it shares a prefix."""
+        shared = [token for chain, count in self.chunk.prefix[self.index] for token in _tokens(chain, count)]
+        count = int(self.chunk.prompt_tokens[self.chunk.first_turn[self.index]]) - len(shared)
+        return Observation(token_ids=(*shared, *_tokens(self._id, count)))
+
+    def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
+        """Wait as long as the turn's tool does, whatever the model wrote."""
+        chunk, row = self.chunk, self._row
+        latency_s = float(chunk.tool_latency_s[row])
+        if row + 1 == chunk.first_turn[self.index + 1]:
+            reward = float(chunk.reward[self.index])
+            reward = self.bonus + (0.0 if math.isnan(reward) else reward)
+            return End(score=lambda: asyncio.sleep(latency_s, reward))
+        result = ToolResult(ToolStatus(TOOL_STATUS_CODES[chunk.tool_status[row]]), "", latency_s)
+        return ToolCall(chunk.tool_names[chunk.tool[row]], lambda: asyncio.sleep(latency_s, result))
+
+    def observe(self, result: ToolResult) -> Observation:
+        """As many tokens as the next prompt adds."""
+        prompts, row = self.chunk.prompt_tokens, self._row
+        count = int(prompts[row + 1] - prompts[row] - self.chunk.output_tokens[row])
+        self.turn += 1
+        return Observation(token_ids=tuple(_tokens(self._id, count, self.turn)))
+
+    @property
+    def _row(self) -> int:
+        return int(self.chunk.first_turn[self.index]) + self.turn
+
+    @property
+    def _id(self) -> int:
+        return int(self.chunk.trajectory_id[self.index])
+
+
+def _tokens(chain: int, count: int, turn: int = 0) -> list[int]:
+    """A longer count continues a shorter one."""
+    rng = stream(0, f"playback.{chain}", turn)
+    return rng.integers(0, _NUM_TOKEN_IDS, count).tolist()
+
+
+class Playback:
+    """The first `num_groups` groups of a workload as tasks, in its order. Raises UserError if it cannot be played.
+
+    A group's rewards are set slightly apart, unless `exact_rewards`, so that the trainer skips no group of a workload
+    without rewards. `is_whole`: the workload has no more groups than these.
+    """
+
+    turn_rules = TurnRules()
+
+    def __init__(
+        self,
+        source: WorkloadSource,
+        num_groups: int,
+        *,
+        n_samples: int,
+        max_model_len: int,
+        exact_rewards: bool,
+    ) -> None:
+        if source.supply is not Supply.PULL:
+            raise UserError(f"{_KEY}: this workload has arrival times; use a preset or a table of turns")
+        self._reward_step = 0.0 if exact_rewards else _REWARD_STEP
+        self._source = source
+        self.tasks: list[Task] = []
+        self.is_whole = False
+        while len(self.tasks) <= num_groups and not self.is_whole:
+            chunk = source.next_chunk()
+            self.is_whole = chunk is None
+            if chunk is not None:
+                _check(chunk, n_samples, max_model_len)
+                for first in range(0, chunk.num_trajectories, n_samples):
+                    text, place = f"group {chunk.group_id[first]}", {"chunk": chunk, "first": first}
+                    self.tasks.append(Task(int(chunk.prompt_id[first]), text, meta=place))
+        if not self.tasks:
+            raise UserError(f"{_KEY}: the workload has no trajectories; name one that has")
+
+    def reset(
+        self, task: Task, rng: np.random.Generator, sample_index: int = 0, draw: int = 0
+    ) -> PlayedEpisode:
+        """One sample of the task's group. draw: how often the group was requeued."""
+        chunk, first = task.meta["chunk"], task.meta["first"]
+        if draw:
+            chunk, first = sample_again(self._source, chunk, int(chunk.group_id[first]), draw), 0
+        return PlayedEpisode(chunk, first + sample_index, self._reward_step * sample_index)
+
+
+def _check(chunk: Chunk, n_samples: int, max_model_len: int) -> None:
+    if other := [int(size) for size in chunk.group_size if size != n_samples]:
+        raise UserError(f"{_KEY}: the workload has a group of {other[0]}; set n_samples: {other[0]}")
+    contexts = chunk.prompt_tokens + chunk.output_tokens
+    if contexts.max(initial=0) > max_model_len:
+        raise UserError(
+            f"{_KEY}: a trajectory has {contexts.max():,} tokens; raise heterogeneous_rollout.max_model_len from "
+            f"{max_model_len:,}, or lower the workload's max_context_tokens"
+        )
+    rewritten = chunk.prefix_tokens < np.roll(contexts, 1)
+    rewritten[chunk.first_turn[:-1]] = False
+    if rewritten.any():
+        row = int(rewritten.argmax())
+        index = int(np.searchsorted(chunk.first_turn, row, side="right")) - 1
+        raise UserError(
+            f"{_KEY}: turn {row - chunk.first_turn[index]} of trajectory {chunk.trajectory_id[index]} rewrites its "
+            "context, and real contexts only grow; use a workload whose prompts continue the turn before"
+        )

@@ -1,0 +1,177 @@
+"""Environments by name: the built-in ones, and anybody's own as `file.py:Class` or `package.module:Class`.
+
+A class is found with its config: the dataclass that its constructor declares for `config`. Its fields stand beside
+`kind` in the experiment.
+"""
+
+import dataclasses
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Final, get_type_hints
+
+from executor.tasks._agents.environment import Agent
+from executor.tasks.builtin.arithmetic import Arithmetic
+from executor.tasks.builtin.cipher import Cipher
+from executor.tasks.builtin.code_agent import CodeAgent
+from executor.tasks.builtin.compare import Compare
+from executor.tasks.builtin.dapo_math import DapoMath
+from executor.tasks.builtin.dataset import Dataset
+from executor.tasks.builtin.gsm8k import Gsm8k
+from executor.tasks.builtin.lookup import Lookup
+from executor.tasks.builtin.r2e_gym import R2EGym
+from executor.tasks.builtin.search_r1 import SearchR1
+from executor.tasks.environments.base import Environment, TurnRules
+from libra._user_code import is_file, load_module, located, module_name
+from libra.config.document import Document, KeyPath
+from libra.config.validate import validate
+from libra.errors import UserError
+from libra.policies.guard import described
+
+_OWN: Final = "file.py:Class or package.module:Class"
+PLACE: Final[KeyPath] = ("workload", "environment")
+"""Where an experiment names its environment."""
+BUILT_IN: Final[dict[str, type[Any]]] = {
+    "agent": Agent,
+    "arithmetic": Arithmetic,
+    "cipher": Cipher,
+    "code_agent": CodeAgent,
+    "compare": Compare,
+    "dapo_math": DapoMath,
+    "dataset": Dataset,
+    "gsm8k": Gsm8k,
+    "lookup": Lookup,
+    "r2e_gym": R2EGym,
+    "search_r1": SearchR1,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class EnvironmentEntry:
+    """An environment's class with its validated config."""
+
+    kind: str
+    environment: type[Any]
+    config: Any
+    _document: Document = dataclasses.field(default_factory=Document, compare=False, repr=False)
+
+    def make(self) -> Environment:
+        """The environment. Raises UserError where its own code refuses, or has no task."""
+        try:
+            made: Environment = self.environment(self.config)
+            num_tasks = len(made.tasks)
+            _check_attributes(made)
+        except UserError as error:
+            if place := self._place_of_missing_file(error):
+                raise UserError(f"{place}: {error}") from error
+            raise
+        except (Exception, SystemExit) as error:
+            raise UserError(
+                f"{_dotted()}: {self.kind} cannot be made: {type(error).__name__}: {error}"
+            ) from error
+        if num_tasks == 0:
+            raise UserError(f"{_dotted()}: {self.kind} has no task; give it at least one")
+        return made
+
+    def _place_of_missing_file(self, error: UserError) -> str:
+        """Return where the experiment names the file that `error` misses, or nothing for another error."""
+        for name in (field.name for field in dataclasses.fields(self.config)):
+            if str(error).startswith(f"{getattr(self.config, name)}: no such file"):
+                return f"{self._document.origin((*PLACE, name))}: {_dotted()}.{name}"
+        return ""
+
+
+def _check_attributes(made: Any) -> None:
+    """Raise TypeError now for what would otherwise break a run."""
+    if not all(hasattr(made.turn_rules, field.name) for field in dataclasses.fields(TurnRules)):
+        raise TypeError(f"turn_rules must be a TurnRules, got {made.turn_rules!r:.60}")
+    for index, task in enumerate(made.tasks):
+        if not all(hasattr(task, name) for name in ("prompt_id", "text", "answer", "messages")):
+            raise TypeError(f"tasks[{index}] must be a Task, got {task!r:.60}")
+
+
+def find_environment(settings: Mapping[str, Any], document: Document | None = None) -> EnvironmentEntry:
+    """The environment that `settings` names by its `kind`, with its other keys as its config.
+
+    document: the experiment, for file and line of what is refused. Raises UserError.
+    """
+    document = document if document is not None else Document()
+    own = dict(settings)
+    kind = own.pop("kind", None)
+    at = f"{document.origin((*PLACE, 'kind'))}: {_dotted()}.kind"
+    if not isinstance(kind, str):
+        raise UserError(f"{at}: must name an environment; known: {', '.join(BUILT_IN)}, {_OWN}")
+    kind = located(kind, document.folder_of((*PLACE, "kind")))
+    try:
+        environment = BUILT_IN.get(kind) or _import(kind)
+        config = _config_class(environment, kind)
+    except UserError as error:
+        raise UserError(f"{at}: {error}") from error
+    if kind in BUILT_IN:
+        own = _with_block_defaults(config, own)
+    found = validate(config, own, document, PLACE)
+    return EnvironmentEntry(kind, environment, _with_files(found, document), document)
+
+
+def _with_block_defaults(config: type[Any], given: dict[str, Any]) -> dict[str, Any]:
+    """Keys that a block such as `sandbox` leaves out keep this environment's defaults, not those of its class."""
+    filled = dict(given)
+    for field in dataclasses.fields(config):
+        if isinstance(given.get(field.name), dict) and callable(field.default_factory):
+            block = field.default_factory()
+            if dataclasses.is_dataclass(block) and not isinstance(block, type):
+                filled[field.name] = dataclasses.asdict(block) | given[field.name]
+    return filled
+
+
+def _with_files(config: Any, document: Document, place: KeyPath = PLACE) -> Any:
+    """The config with its file names as found from here; see rule 7 of `executor.tasks.environments.base`."""
+    files: dict[str, Any] = {
+        field.name: str(document.folder_of((*place, field.name)) / name)
+        for field in dataclasses.fields(config)
+        if field.name.endswith("_path")
+        or (field.metadata.get("function") and ".py:" in getattr(config, field.name))
+        if (name := getattr(config, field.name))
+    }
+    for name in (field.name for field in dataclasses.fields(config) if field.metadata.get("parts")):
+        files[name] = tuple(_with_files(each, document, (*place, name)) for each in getattr(config, name))
+    return dataclasses.replace(config, **files) if files else config
+
+
+def _import(kind: str) -> type[Any]:
+    source, colon, class_name = kind.rpartition(":")
+    if not colon:
+        raise UserError(f"no environment {kind!r}; known: {', '.join(BUILT_IN)}, {_OWN}")
+    if is_file(source) and not Path(source).is_file():
+        raise UserError(f"{kind}: no such file; give its path relative to the experiment file")
+    try:
+        module = load_module(source)
+    except (Exception, SystemExit) as error:  # its code runs now, and may do anything
+        fix = (
+            "fix the file"
+            if is_file(source)
+            else "start from the folder that holds it or put that on PYTHONPATH"
+        )
+        raise UserError(
+            f"{kind}: importing {source} failed with {described(error, module_name(source))}; {fix}"
+        ) from error
+    environment = getattr(module, class_name, None)
+    if not isinstance(environment, type):
+        raise UserError(f"{kind}: {source} has no class {class_name}")
+    return environment
+
+
+def _config_class(environment: type[Any], kind: str) -> type[Any]:
+    if not callable(getattr(environment, "reset", None)):
+        raise UserError(f"{kind}: an environment needs a method reset(self, task, rng)")
+    try:
+        config = get_type_hints(environment.__init__).get("config")
+    except Exception as error:  # text annotations are code
+        raise UserError(f"{kind}: its constructor's annotations cannot be read ({error})") from error
+    if not (isinstance(config, type) and dataclasses.is_dataclass(config)):
+        raise UserError(f"{kind}: the constructor must be (self, config: <a frozen dataclass>)")
+    return config
+
+
+def _dotted() -> str:
+    return ".".join(map(str, PLACE))

@@ -1,0 +1,195 @@
+"""Builds an environment's tasks from dataset rows, finding the prompt and answer columns by given or common names.
+
+User data and synthetic rows take the same path, and duplicate questions are removed.
+"""
+
+import dataclasses
+import re
+from collections.abc import Callable, Hashable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any, Final
+
+from executor.tasks.datasets.loading import collect, load
+from executor.tasks.datasets.rows import BadRow, Row
+from executor.tasks.environments.base import Message, Task
+from libra.tables.names import find_name, folded
+
+GROUND_TRUTH: Final = "reward_model.ground_truth"
+"""Where verl keeps the answer."""
+_TEMPLATE_OPTIONS: Final = "chat_template_kwargs"
+_KEYS: Final = {"role": "role", "from": "role", "content": "content", "value": "content"}
+_ROLES: Final = {role: role for role in ("system", "developer", "user", "assistant", "tool")} | {
+    "human": "user",
+    "gpt": "assistant",
+}
+"""With ShareGPT's names."""
+_CHAT_TEXT: Final = re.compile(r"""\s*\[\s*\{\s*["'](?:role["']\s*:\s*["'](?:system|user)|content["']\s*:)""")
+
+
+@dataclass(frozen=True, slots=True)
+class ColumnsConfig:
+    """Names of the data's columns. A dot leads into a nested column, as in `extra_info.question`."""
+
+    prompt: str = ""
+    """Column with the text or chat messages; empty tries the usual names."""
+    answer: str = ""
+    """Column with the reference answer; empty tries the usual names."""
+    system: str = ""
+    """Column with a system message; empty means none."""
+    tools: str | None = "tools"
+    """Column with tool descriptions for the chat template; null ignores it."""
+
+    def answer_column(self, row: Row, usual: Sequence[str]) -> str:
+        """Return the name of the row's answer column."""
+        return self.answer or _first_present(row, usual)
+
+    def read_prompt(self, row: Row, usual: Sequence[str], *, chat: bool = True) -> Task:
+        """Return a task without an answer. Its text is what the user says. Raises BadRow.
+
+        chat: the chat template is applied. Without it, tools and tool calls cannot reach the model.
+        """
+        column = self.prompt or _first_present(row, usual)
+        if not self.prompt and not row.has(column):
+            try:
+                row.value(column)
+            except BadRow as error:
+                raise BadRow(f"{error}; workload.environment.columns.prompt names another") from None
+        system: tuple[Message, ...] = ()
+        if self.system and row.value(self.system) not in (None, ""):
+            system = (Message("system", row.text(self.system)),)
+        solution = ""
+        if messages := _chat_in(row, column):
+            said = [message.content for message in messages if message.role == "user"]
+            if not said:
+                raise BadRow(f"{column} has no user message")
+            while messages[-1].role == "assistant":  # A reference solution, which the model must not see.
+                solution, messages = solution or messages[-1].content, messages[:-1]
+            text, messages = "\n\n".join(said), (*system, *messages)
+        else:
+            text = row.text(column)
+            messages = (*system, Message("user", text)) if system else ()
+        tools = _tools_in(row, self.tools)
+        if not chat and (tools or any(message.extra.get("tool_calls") for message in messages)):
+            what = f"{self.tools} describes tools" if tools else f"{column} has tool_calls"
+            raise BadRow(f"{what}, which need the chat template, and chat is false")
+        _refuse_what_is_lost(row, text)
+        return Task(0, text, messages=messages, tools=tools, solution=solution, place=row.place)
+
+
+def _first_present(row: Row, names: Sequence[str]) -> str:
+    """Without a value in any, return one that the row has as an empty cell, so that the error names it."""
+    present = (name for name in names if row.has(name))
+    return next(present, "") or next((name for name in names if find_name(name, row.values)), names[0])
+
+
+def _chat_in(row: Row, column: str) -> tuple[Message, ...]:
+    """Return the column's messages, or none if it holds other text."""
+    value = row.nested(column)
+    if isinstance(value, dict):
+        value = [value] if _has_speaker(value) else value.get("messages")
+    if isinstance(value, list) and value and isinstance(value[0], str):
+        value = [Row({"message": each}).nested("message") for each in value]
+    is_text = row.container == "delimited" or isinstance(row.value(column), str)
+    if not isinstance(value, list) or (is_text and not any(map(_has_speaker, value))):
+        if isinstance(value, str) and _CHAT_TEXT.match(value):
+            raise BadRow(f"{column} begins like a chat in JSON, but is cut off or malformed")
+        return ()
+    if not value:
+        raise BadRow(f"{column} has no user message")
+    return tuple(_message(each, f"message {i} of {column}") for i, each in enumerate(value, 1))
+
+
+def _has_speaker(value: Any) -> bool:
+    return isinstance(value, dict) and any(
+        str(Row(value).value(key)).strip().lower() in _ROLES
+        for key in ("role", "from")
+        if Row(value).has(key)
+    )
+
+
+def _message(value: Any, place: str) -> Message:
+    if not isinstance(value, dict):
+        raise BadRow(f"{place} is not an object with role and content")
+    role, content = value.get("role"), value.get("content")
+    if (
+        len(value) == 2
+        and role in ("system", "user")
+        and type(content) is str
+        and content.isascii()
+        and content.strip()
+    ):
+        return Message(role, content)  # The usual case, which needs none of the checks below.
+    fields = Row({_KEYS.get(folded(key), str(key)): each for key, each in value.items() if each is not None})
+    try:
+        role = fields.text("role").strip().lower()
+        role = _ROLES.get(role, role)
+        given = fields.values | {"role": role}
+        if fields.has("content") and not isinstance(fields.value("content"), list):
+            given["content"] = fields.text("content", may_be_empty=True)
+        if calls := fields.has("tool_calls") and _objects(fields, "tool_calls"):
+            given["tool_calls"] = list(calls)
+        else:
+            given.pop("tool_calls", None)
+        message = Message.from_dict(given)
+        Row({"content": message.content}).text("content", may_be_empty=role != "user")
+    except (ValueError, TypeError) as error:
+        raise BadRow(f"{place}: {error}") from error
+    return message
+
+
+def _objects(row: Row, column: str) -> tuple[dict[str, Any], ...]:
+    """Return a column's list of objects. The list and each item may be stored as text."""
+    value = row.nested(column)
+    if isinstance(value, str) and value.strip() in ("", "[]", "null"):
+        return ()
+    items = [Row({"item": each}).nested("item") for each in (value if isinstance(value, list) else [value])]
+    if not all(isinstance(each, dict) for each in items):
+        raise BadRow(f"{column} is not a list of JSON objects")
+    return tuple(items)
+
+
+def _tools_in(row: Row, column: str | None) -> tuple[dict[str, Any], ...]:
+    if column and column != "tools":
+        row.value(column)  # A column that the user named must exist.
+    try:
+        return _objects(row, column) if column and row.has(column) else ()
+    except BadRow as error:
+        raise BadRow(f"{error} (set columns.tools to null if it describes no tools)") from error
+
+
+def _refuse_what_is_lost(row: Row, text: str) -> None:
+    for kind in ("image", "video", "audio") if "<" in text else ():
+        if f"<{kind}>" in text and any(row.has(name) and row.value(name) for name in (kind, f"{kind}s")):
+            raise BadRow(f"its prompt has <{kind}> for the column {kind}s, and only text can be trained on")
+    if row.has(_TEMPLATE_OPTIONS) and row.nested(_TEMPLATE_OPTIONS) not in ({}, "{}", ""):
+        raise BadRow(f"{_TEMPLATE_OPTIONS} cannot be set by a row; move it to executor.{_TEMPLATE_OPTIONS}")
+
+
+@dataclass(frozen=True, slots=True)
+class TaskData:
+    """tasks: numbered from 0. summary: what was read, for `check`."""
+
+    tasks: tuple[Task, ...]
+    summary: str
+
+
+def load_tasks(
+    path: str, made_up: Iterable[dict[str, Any]], task_of: Callable[[Row], Task], *, skip_bad_rows: bool
+) -> TaskData:
+    """Tasks of the data set at `path`, of the rows in `made_up` where that is empty.
+
+    task_of: as `make` of `executor.tasks.datasets.loading.collect`; the task's number is filled in here. Raises
+    UserError.
+    """
+    if path:
+        data = load(path, task_of, key=_prompt, skip_bad_rows=skip_bad_rows)
+    else:
+        rows = ((f"row {i}", Row(row)) for i, row in enumerate(made_up, 1))
+        data = collect("made-up tasks", rows, task_of, key=_prompt, skip_bad_rows=skip_bad_rows)
+    tasks = tuple(dataclasses.replace(task, prompt_id=i) for i, task in enumerate(data.items))
+    return TaskData(tasks, data.summary)
+
+
+def _prompt(task: Task) -> Hashable:
+    extras = [message.extra for message in task.messages if message.extra]
+    return task.text, task.messages, repr((task.tools, extras)) if task.tools or extras else ""

@@ -1,0 +1,79 @@
+"""DAPO's two treatments of over-long answers (arXiv 2503.14476): a soft length penalty, and masking.
+
+Both apply when a batch is handed to the trainer. The record, evaluation and dynamic sampling see the task's own
+reward.
+"""
+
+import math
+from dataclasses import dataclass
+from itertools import repeat
+from typing import NamedTuple
+
+from executor.tasks.episodes import Episode, _is_side_call
+
+
+@dataclass(frozen=True, slots=True)
+class OverlongConfig:
+    """How training treats answers that approach or reach the token limit."""
+
+    mask: bool = False
+    """Do not train on a sequence whose last turn was cut off or whose context ran out; its reward still counts
+    for its group's mean."""
+    penalty: float = 0.0
+    """Subtracted from the reward of a trajectory with a turn that reaches its token limit; 0 switches it off."""
+    buffer_fraction: float = 0.2
+    """The penalty grows linearly from 0 over this last part of a turn's token limit."""
+
+    def __post_init__(self) -> None:
+        if not 0 <= self.penalty < math.inf:
+            raise ValueError(f"penalty is subtracted, so it must be finite and 0 or more, got {self.penalty}")
+        if not 0 < self.buffer_fraction <= 1:
+            raise ValueError(f"buffer_fraction must lie in (0, 1], got {self.buffer_fraction}")
+
+    def masks(self, episode: Episode) -> bool:
+        """Whether none of its tokens is trained on."""
+        return all(self._masked_sequences(episode))
+
+    def _masked_sequences(self, episode: Episode) -> list[bool]:
+        """Return for each of its sequences whether it is left out of the loss."""
+        last = {id(turn.sequence): turn.finish_reason for turn in _judged_turns(episode)} if self.mask else {}
+        return [
+            self.mask and (each.out_of_context or last.get(id(each)) == "length")
+            for each in episode.sequences
+        ]
+
+    def penalty_of(self, episode: Episode, max_new_tokens: int, max_model_len: int) -> float:
+        """The penalty of the turn that came closest to its limit, which an agent or the context may have lowered."""
+        used = max(
+            (
+                (turn.end - turn.start)
+                / max(1, min(max_new_tokens, turn.max_tokens or max_new_tokens, max_model_len - turn.start))
+                for turn in _judged_turns(episode)
+            ),
+            default=0.0,
+        )
+        unused = 0.0 if episode.out_of_context else max(0.0, 1 - used)
+        return self.penalty * max(0.0, 1 - unused / self.buffer_fraction)
+
+
+class _Turn(NamedTuple):
+    sequence: object
+    start: int
+    end: int
+    max_tokens: int
+    finish_reason: str
+
+
+def _judged_turns(episode: Episode) -> list[_Turn]:
+    """Leave out an agent's side calls, and the answers that it never received."""
+    spans = zip(episode.turn_spans, episode.finish_reasons or repeat("stop"), strict=False)
+    if not episode.turn_sequences:
+        return [_Turn(episode, *span, 0, reason) for span, reason in spans]
+    limits = episode.turn_limits
+    return [
+        _Turn(sequence, start, end, limit, reason)
+        for ((start, end), reason), sequence, limit in zip(
+            spans, episode.turn_sequences, limits, strict=False
+        )
+        if any(sequence.generated[start : start + 1]) and not _is_side_call(limit, limits)
+    ]

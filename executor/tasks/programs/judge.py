@@ -1,0 +1,186 @@
+"""Whether a program answers as it should.
+
+Guarantees that answers are compared here, outside the sandbox: a program can only pass by giving the right ones.
+Printed texts are equal whatever the blanks between their words, and returned texts must be equal exactly. Numbers
+with a fraction may differ by a millionth.
+"""
+
+import json
+import math
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeGuard
+
+from executor.tasks.programs import answer_cases
+from executor.tasks.tools.result import EnvironmentFailed, ToolResult
+from executor.tasks.tools.sandbox import Sandbox
+from libra.core.ids import ToolStatus
+
+_TOLERANCE: Final = 1e-6
+_MAX_OUTPUT_BYTES: Final = 1 << 25
+_MAX_SHOWN: Final = 300
+_MAX_DIGITS: Final = 100_000
+"""Of an integer that a function gets or returns. Reading one takes time that grows with the square of its digits."""
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """given: standard input, or a list of arguments. expected: what is printed, or the result as JSON has it.
+
+    may_be_wrapped: the data set may have put the result in a list of one.
+    """
+
+    given: Any
+    expected: Any
+    may_be_wrapped: bool = field(default=True, compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class Verdict:
+    """right: of each case. remark: what is wrong with the first that is not. late: that one ran out of time."""
+
+    right: tuple[bool, ...]
+    remark: str = ""
+    late: bool = False
+
+    @property
+    def share(self) -> float:
+        """Of cases that are right."""
+        return sum(self.right) / len(self.right)
+
+
+@contextmanager
+def long_integers() -> Iterator[None]:
+    """Let JSON hold integers of more than Python's 4,300 digits."""
+    before = sys.get_int_max_str_digits()
+    sys.set_int_max_str_digits(before and max(before, _MAX_DIGITS))
+    try:
+        yield
+    finally:
+        sys.set_int_max_str_digits(before)
+
+
+async def judge(
+    sandbox: Sandbox,
+    code: str,
+    function: str,
+    cases: Sequence[Case],
+    *,
+    case_limit_s: float,
+    time_limit_s: float,
+    packages: bool = False,
+) -> tuple[Verdict, ToolResult]:
+    """Run the program on the cases; with what the run itself was, for its latency.
+
+    function: empty where the program reads and prints. time_limit_s: of all cases together. packages: let it import
+    installed ones. Raises EnvironmentFailed if the sandbox did not come as far as the program.
+    """
+    job = {
+        "code": code,
+        "function": function,
+        "given": [case.given for case in cases],
+        "case_limit_s": case_limit_s,
+    }
+    argv = (sys.executable, "-I", "-B", *(() if packages else ("-S",)), answer_cases.__file__)
+    with long_integers():
+        stdin = json.dumps(job).encode()
+    run = await sandbox.run(
+        argv,
+        stdin=stdin,
+        time_limit_s=time_limit_s,
+        folder=True,
+        output_limit_bytes=min(_MAX_OUTPUT_BYTES, sandbox.config.flood_limit_bytes),
+    )
+    _, ready, answers = run.payload.partition(answer_cases.READY)
+    if not ready:
+        raise EnvironmentFailed(f"the sandbox did not start: {' '.join(run.payload.split())[-_MAX_SHOWN:]}")
+    lines = answers.split("\n")
+    right: list[bool] = []
+    remark, late = "", False
+    for i, case in enumerate(cases):
+        said = _read(lines[i]) if i < len(lines) else None
+        right.append(said is not None and "answer" in said and _is_right(said["answer"], case, function))
+        if not right[-1] and not remark:
+            late = run.status is ToolStatus.TIMEOUT if said is None else "late" in said
+            remark = _remark(case, said, late, run)
+    return Verdict(tuple(right), remark, late), run
+
+
+def _is_right(answer: Any, case: Case, function: str) -> bool:
+    if not function:
+        return same(answer, case.expected)
+    return _same_value(answer, case.expected) or (
+        case.may_be_wrapped and _same_value([answer], case.expected)
+    )
+
+
+def same(answer: Any, expected: Any) -> bool:
+    """Compare two texts as printed output, and anything else as a result that may be wrapped in a list of one."""
+    if isinstance(expected, str) and isinstance(answer, str):
+        said, meant = answer.split(), expected.split()
+        return len(said) == len(meant) and all(map(_same_word, said, meant))
+    return _same_value(answer, expected) or _same_value([answer], expected)
+
+
+def _same_value(answer: Any, expected: Any) -> bool:
+    if isinstance(answer, list) and isinstance(expected, list):
+        return len(answer) == len(expected) and all(map(_same_value, answer, expected))
+    if isinstance(answer, dict) and isinstance(expected, dict):
+        return answer.keys() == expected.keys() and all(
+            _same_value(answer[key], expected[key]) for key in answer
+        )
+    if isinstance(answer, float) and type(expected) is int:  # The tolerance must not cover the next integer.
+        return _close(answer, expected) and round(answer) == expected
+    if isinstance(answer, float) or isinstance(expected, float):
+        return _is_number(answer) and _is_number(expected) and _close(answer, expected)
+    return type(answer) is type(expected) and answer == expected
+
+
+def _same_word(said: str, meant: str) -> bool:
+    if said == meant:
+        return True
+    if "." not in meant:
+        return False
+    try:
+        return _close(float(said), float(meant))
+    except ValueError:
+        return False
+
+
+def _close(a: float, b: float) -> bool:
+    try:
+        return math.isclose(a, b, rel_tol=_TOLERANCE, abs_tol=_TOLERANCE)
+    except OverflowError:  # a whole number that no float can hold
+        return False
+
+
+def _is_number(value: object) -> TypeGuard[float]:
+    return isinstance(value, int | float) and not isinstance(value, bool)
+
+
+@long_integers()
+def _read(line: str) -> dict[str, Any] | None:
+    try:
+        found = json.loads(line)
+    except (ValueError, RecursionError):
+        return None
+    return found if isinstance(found, dict) else None
+
+
+def _remark(case: Case, said: dict[str, Any] | None, late: bool, run: ToolResult) -> str:
+    given = _short(case.given)
+    if late:
+        return f"With {given} it ran out of time."
+    if said is None:
+        return f"With {given} it was killed.\n{run.payload[-_MAX_SHOWN:]}"
+    if "error" in said:
+        return f"With {given} it failed:\n{str(said['error']).strip()}"
+    return f"With {given} the answer is {_short(said.get('answer'))}, and should be {_short(case.expected)}."
+
+
+@long_integers()
+def _short(value: Any) -> str:
+    text = json.dumps(value, ensure_ascii=False)
+    return text if len(text) <= _MAX_SHOWN else f"{text[:_MAX_SHOWN]}... ({len(text)} characters)"

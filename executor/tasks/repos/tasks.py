@@ -1,0 +1,84 @@
+"""Tasks of repository repair: what is wrong, the repository, the hidden tests, and how they must end.
+
+Read from the public columns of R2E-Gym (`docker_image`, `problem_statement`, `expected_output_json`), whose
+repository and tests are in the image; or with the columns `repo_path` and `tests_path` beside them, folders of this
+machine.
+"""
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from executor.tasks.datasets.loading import Loaded, load
+from executor.tasks.datasets.rows import BadRow, Row
+from executor.tasks.repos.files import Files
+from executor.tasks.repos.outcomes import read_expected
+
+_ISSUE = re.compile(r"\[ISSUE\](.*?)\[/ISSUE\]", re.DOTALL)
+IMAGE_TESTS: Final = "python -m pytest -q"
+IMAGE_HIDDEN_TESTS: Final = "/bin/bash run_tests.sh"
+LOCAL_TESTS: Final = "python3 -m unittest"
+
+
+@dataclass(frozen=True, slots=True)
+class RepairTask:
+    """issue: what the agent is told. expected: outcome by hidden test. image: empty for one that needs no container.
+
+    repository, tests: None where they are in the image. test_command: what the tool `test` runs; hidden_test_command:
+    what gives the reward.
+    """
+
+    issue: str
+    expected: dict[str, str]
+    image: str = ""
+    repository: Files | None = None
+    tests: Files | None = None
+    test_command: str = LOCAL_TESTS
+    hidden_test_command: str = LOCAL_TESTS
+
+
+def load_tasks(path: str, *, in_container: bool, skip_bad_rows: bool) -> Loaded[RepairTask]:
+    """The data set at `path`. Raises UserError."""
+    folder = Path(path) if Path(path).is_dir() else Path(path).parent
+    return load(path, lambda row: read_task(row, folder, in_container), skip_bad_rows=skip_bad_rows)
+
+
+def read_task(row: Row, folder: Path, in_container: bool) -> RepairTask:
+    """The task of a row. folder: what its paths are relative to. Raises BadRow."""
+    issue = row.text("problem_statement")
+    tagged = _ISSUE.search(issue)
+    try:
+        expected = read_expected(row.text("expected_output_json"))
+    except ValueError as error:
+        raise error if isinstance(error, BadRow) else BadRow(f"expected_output_json {error}") from error
+    if in_container:
+        tests, hidden = IMAGE_TESTS, IMAGE_HIDDEN_TESTS
+        image, repository, hidden_files = row.text("docker_image"), None, None
+    else:
+        if not row.has("repo_path"):
+            raise BadRow(
+                "has no column repo_path, and a repository in an image needs backend: docker or apptainer"
+            )
+        tests, hidden = LOCAL_TESTS, LOCAL_TESTS
+        image, repository, hidden_files = (
+            "",
+            _folder(row, "repo_path", folder),
+            _folder(row, "tests_path", folder),
+        )
+    return RepairTask(
+        (tagged[1] if tagged else issue).strip(),
+        expected,
+        image,
+        repository,
+        hidden_files,
+        row.text("test_command") if row.has("test_command") else tests,
+        row.text("hidden_test_command") if row.has("hidden_test_command") else hidden,
+    )
+
+
+def _folder(row: Row, column: str, folder: Path) -> Files:
+    path = folder / row.text(column)
+    if not path.is_dir():
+        raise BadRow(f"{column}: {path} is not a folder")
+    return Files(folder=path)

@@ -1,0 +1,134 @@
+"""One program run to its end, in bounded time and with bounded output: sandbox and container runtimes build on it.
+
+Guarantees that the program and all of its session is over when `run_program` returns or is cancelled, and that a
+program which writes without end is killed instead of keeping the driver busy.
+"""
+
+import asyncio
+import contextlib
+import os
+import signal
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from executor.tasks.tools.output import CappedOutput
+from executor.tasks.tools.result import ToolResult
+from libra.core.ids import ToolStatus
+
+_CHUNK_BYTES = 65_536
+_KILLED_S = 10.0
+_END_OF_OUTPUT_S = 2.0
+"""How long the pipe may stay open after everything was killed; only a process that got away holds it."""
+
+
+@dataclass(frozen=True, slots=True)
+class OutputLimits:
+    """shown_bytes: what is beyond is left out, visibly. written_bytes: a program that writes more is killed."""
+
+    shown_bytes: int
+    written_bytes: int
+
+
+async def run_program(
+    argv: Sequence[str],
+    stdin: bytes,
+    cwd: str,
+    limit_s: float,
+    limits: OutputLimits,
+    env: Mapping[str, str],
+    *,
+    with_stderr: bool = True,
+) -> ToolResult:
+    """Run `argv`; its output is the payload. A latency that counts from here, and no waiting, is in it."""
+    clock = asyncio.get_running_loop().time
+    begun_s = clock()
+    output = CappedOutput(limits.shown_bytes)
+    process = await _start(argv, cwd, env, with_stderr)
+    talk = asyncio.gather(_feed(process, stdin), _collect(process, output, limits.written_bytes))
+    exit_code: int | None = None
+    try:
+        async with asyncio.timeout(limit_s):
+            exit_code = await process.wait()
+    except TimeoutError:
+        pass
+    finally:
+        await _end(process, talk)
+    remark = f"[timed out after {limit_s:g} s]" if exit_code is None else ""
+    if output.num_bytes > limits.written_bytes:
+        exit_code, remark = 128 + signal.SIGKILL, f"[killed: wrote more than {limits.written_bytes} bytes]"
+    return _result(exit_code, output.text(), remark, clock() - begun_s)
+
+
+async def _start(
+    argv: Sequence[str], cwd: str, env: Mapping[str, str], with_stderr: bool
+) -> asyncio.subprocess.Process:
+    starting = asyncio.ensure_future(
+        asyncio.create_subprocess_exec(
+            *argv,
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT if with_stderr else asyncio.subprocess.DEVNULL,
+            cwd=cwd,
+            env=env,
+            start_new_session=True,
+        )
+    )
+    try:
+        return await asyncio.shield(starting)
+    except asyncio.CancelledError:  # half started is started: it must be ended too
+        process = await starting
+        await _end(process, asyncio.ensure_future(_collect(process, CappedOutput(1), 0)))
+        raise
+
+
+async def _end(process: asyncio.subprocess.Process, reading: asyncio.Future[Any]) -> None:
+    """End the program, or what it has left running. Without `reading`, asyncio would miss the end of a full pipe."""
+    _kill(process)
+    await wait_killed(process)
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_END_OF_OUTPUT_S):
+            await reading
+
+
+async def wait_killed(process: asyncio.subprocess.Process) -> None:
+    """Wait briefly for a killed process. One that is stuck in the kernel, as on a dead mount, is left behind."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(_KILLED_S):
+            await process.wait()
+
+
+def _kill(process: asyncio.subprocess.Process) -> None:
+    with contextlib.suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)
+
+
+async def _feed(process: asyncio.subprocess.Process, data: bytes) -> None:
+    assert process.stdin is not None
+    with contextlib.suppress(BrokenPipeError, ConnectionResetError):  # it need not read what it is given
+        process.stdin.write(data)
+        await process.stdin.drain()
+    process.stdin.close()
+
+
+async def _collect(process: asyncio.subprocess.Process, output: CappedOutput, written_bytes: int) -> None:
+    """Read to the end, also what is not kept, or the program would block on a full pipe."""
+    assert process.stdout is not None
+    while chunk := await process.stdout.read(_CHUNK_BYTES):
+        output.add(chunk)
+        if output.num_bytes > written_bytes:
+            _kill(process)
+
+
+def _result(exit_code: int | None, text: str, remark: str, latency_s: float) -> ToolResult:
+    if exit_code is not None and exit_code < 0:
+        exit_code = 128 - exit_code
+    if exit_code is not None and exit_code > 128 and not remark:
+        remark = f"[exit code {exit_code}]"
+    if remark:
+        text = f"{text.rstrip()}\n{remark}".lstrip()
+    if exit_code is None:
+        return ToolResult(ToolStatus.TIMEOUT, text, latency_s)
+    return ToolResult(
+        ToolStatus.SUCCESS if exit_code == 0 else ToolStatus.FAILURE, text, latency_s, exit_code
+    )

@@ -1,0 +1,151 @@
+"""Programs under limits: time, memory, CPU, processes, output, files, network. What a model wrote runs here only.
+
+Guarantees: a program and all that it started is over when `run` returns or is cancelled; it runs in a session of its
+own with an environment of a few fixed variables, so nothing of the driver's leaks in; it gets at most the memory of
+`memory_limit_bytes` a process, writes no file larger than that, and shows at most `output_limit_bytes`; at most
+`max_concurrent` run at once and others wait. If the driver is killed, `timeout` ends the program a little after
+its time. Where the machine lets us, it has no network and its own process ids, so even a process that left its
+session is found; and a program with a folder writes nowhere else, and has at most `max_processes`. `isolation` says
+what is in force. A hostile program can still read the files that the driver's user can, temporary ones excepted.
+"""
+
+import asyncio
+import contextlib
+import os
+import shutil
+import tempfile
+from collections.abc import AsyncIterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from executor.tasks.tools.isolation import FoundOnce
+from executor.tasks.tools.process import OutputLimits, run_program
+from executor.tasks.tools.queueing import Slots
+from executor.tasks.tools.result import ToolResult
+from executor.tasks.tools.workspace import remove_tree
+from libra.errors import UserError
+
+_ORPHAN_GRACE_S = 2
+_SHELL = "/bin/sh"
+# `ulimit` in a shell, as the limits must stand before the program's first instruction: setting them from here would
+# race, and code between fork and exec is unsafe in a driver with threads. A lower limit of the machine's own stays.
+_LIMITS = (
+    'ulimit -v "$1" 2>/dev/null; ulimit -S -t "$2" 2>/dev/null; ulimit -H -t "$3" 2>/dev/null; '
+    'ulimit -f "$4" 2>/dev/null; ulimit -c 0 2>/dev/null; shift 4; exec "$@"'
+)
+
+
+@dataclass(frozen=True, slots=True)
+class SandboxConfig:
+    """Resource limits of tool processes."""
+
+    time_limit_s: float = 10.0
+    """Wall time limit, from the program's start."""
+    cpu_limit_s: int = 0
+    """CPU time limit; 0 means slightly more than `time_limit_s`."""
+    memory_limit_bytes: int = 1 << 30
+    """Address space limit of each process."""
+    output_limit_bytes: int = 16_384
+    """Output beyond this size is truncated, with a marker."""
+    flood_limit_bytes: int = 1 << 26
+    """A program that writes more output than this is killed."""
+    max_processes: int = 64
+    """A program with a working folder is killed if it starts more processes than this."""
+    max_concurrent: int = 8
+    """Maximum programs running at once; the wait for a slot counts against no time limit."""
+    network: bool = False
+    """Allow network access."""
+
+    def __post_init__(self) -> None:
+        if not self.time_limit_s > 0:
+            raise ValueError(f"time_limit_s must be positive, got {self.time_limit_s}")
+        if self.cpu_limit_s < 0:
+            raise ValueError(
+                f"cpu_limit_s must not be negative (0 for a little over time_limit_s), got {self.cpu_limit_s}"
+            )
+        if self.memory_limit_bytes < 1 << 26:
+            raise ValueError(
+                "memory_limit_bytes must be at least 67108864 (64 MiB), or no program starts, got "
+                f"{self.memory_limit_bytes}"
+            )
+        if self.output_limit_bytes < 1:
+            raise ValueError(f"output_limit_bytes must be at least 1, got {self.output_limit_bytes}")
+        if self.flood_limit_bytes < self.output_limit_bytes:
+            raise ValueError(
+                "flood_limit_bytes must be at least output_limit_bytes, got "
+                f"flood_limit_bytes={self.flood_limit_bytes}, output_limit_bytes={self.output_limit_bytes}"
+            )
+        for name in ("max_processes", "max_concurrent"):
+            if getattr(self, name) < 1:
+                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
+
+
+class Sandbox:
+    """See the module. Use it from one event loop."""
+
+    def __init__(self, config: SandboxConfig) -> None:
+        self.config = config
+        self._places = Slots(config.max_concurrent)
+        self._isolation = FoundOnce(network=config.network)
+
+    async def isolation(self) -> str:
+        """What keeps programs apart, such as `net+pid+files`, or `session` where nothing else works."""
+        return (await self._isolation.get()).name
+
+    async def run(
+        self,
+        argv: Sequence[str],
+        *,
+        stdin: bytes = b"",
+        time_limit_s: float | None = None,
+        folder: bool | Path = False,
+        hidden: Sequence[Path] = (),
+        variables: Mapping[str, str] | None = None,
+        output_limit_bytes: int | None = None,
+    ) -> ToolResult:
+        """Run `argv` with `stdin` as its input; what it writes, to either stream, is the payload.
+
+        Success means exit code 0. time_limit_s, output_limit_bytes: instead of the config's. folder: the program
+        starts in this one and may write there; true for an empty one, removed afterwards; otherwise it starts in `/`.
+        hidden: folders that a program with a folder finds empty. variables: added to its environment. Raises
+        UserError if `argv[0]` is no program.
+        """
+        if shutil.which(argv[0], path=os.defpath) is None:
+            raise UserError(f"sandbox: no program {argv[0]}; install it, or name it with its full path")
+        config, clock = self.config, asyncio.get_running_loop().time
+        called_s = clock()
+        limit_s = time_limit_s or config.time_limit_s
+        limits = OutputLimits(output_limit_bytes or config.output_limit_bytes, config.flood_limit_bytes)
+        isolation = await self._isolation.get()
+        async with self._places, _folder(folder) as cwd:
+            apart = isolation.head(
+                cwd if folder else None, [str(path.resolve()) for path in hidden], config.max_processes
+            )
+            line = [*self._head(limit_s), *apart, *argv]
+            home = {"HOME": cwd, "TMPDIR": cwd if folder else "/tmp"}
+            env = {"PATH": os.defpath, "LANG": "C.UTF-8", **home, **(variables or {})}
+            result = await run_program(line, stdin, cwd, limit_s, limits, env)
+        latency_s = clock() - called_s
+        return replace(result, latency_s=latency_s, waited_s=latency_s - result.latency_s)
+
+    def _head(self, limit_s: float) -> list[str]:
+        """What goes before the program: limits, and a last resort if the driver dies."""
+        config = self.config
+        cpu_s = config.cpu_limit_s or int(limit_s) + 2
+        sizes = (config.memory_limit_bytes // 1024, cpu_s, cpu_s + 1, config.memory_limit_bytes // 512)
+        head = [_SHELL, "-c", _LIMITS, "sandbox", *map(str, sizes)]
+        if shutil.which("timeout", path=os.defpath):
+            head += ["timeout", "-s", "KILL", str(int(limit_s) + 1 + _ORPHAN_GRACE_S)]
+        return head
+
+
+@contextlib.asynccontextmanager
+async def _folder(wanted: bool | Path) -> AsyncIterator[str]:
+    if isinstance(wanted, Path) or not wanted:
+        yield str(wanted) if wanted else "/"
+        return
+    path = tempfile.mkdtemp(prefix="sandbox-")
+    try:
+        yield path
+    finally:  # it may hold any number of files
+        await asyncio.shield(asyncio.to_thread(remove_tree, Path(path)))

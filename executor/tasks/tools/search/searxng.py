@@ -1,0 +1,234 @@
+"""Searching by a SearXNG server, through its JSON API (`GET /search?q=...&format=json`).
+
+Guarantees that no more requests are sent than the rate allows, however many episodes ask; that what may pass (a
+server that is busy, restarting, or slow) is tried again, and what cannot (a page instead of JSON) is not; and that
+every failure is named in words that say what to change at the server.
+
+When all tries of a search fail, a harmless query shows whose fault that is. If it fails too, searches wait for the
+server, and their episodes are dropped after `outage_limit_s`.
+"""
+
+import asyncio
+import contextlib
+import json
+import re
+from dataclasses import dataclass
+from typing import Any, Final
+
+import aiohttp
+
+from executor.tasks.tools.queueing import queued
+from executor.tasks.tools.result import EnvironmentFailed
+from executor.tasks.tools.search.base import Hit, SearchError, SearchTimeout
+from libra.errors import UserError
+
+_MAX_ANSWER_BYTES: Final = 8 << 20
+_TRY_AGAIN: Final = frozenset({500, 502, 503, 504})
+_BAD_QUERY: Final = frozenset({400, 413, 414, 422})
+_OPERATOR: Final = re.compile(r"(?<!\S)[!:<?]+")
+"""At the start of a word these select engines, a language or a time limit, or redirect to another site."""
+_MAX_QUERY_CHARACTERS: Final = 500
+_PROBE: Final = "test"
+_PROBE_PERIOD_S: Final = 10.0
+_NUM_CHECKS: Final = 5
+"""SearXNG's limiter lets four JSON requests an hour pass."""
+_NO_JSON: Final = "add json to search.formats in its settings.yml"
+
+
+@dataclass(frozen=True, slots=True)
+class SearxngConfig:
+    """The SearXNG client."""
+
+    url: str = ""
+    """The server's URL, such as `http://searxng-host:8080`."""
+    time_limit_s: float = 10.0
+    """Time limit of one request."""
+    num_tries: int = 3
+    """Maximum attempts per search."""
+    retry_wait_s: float = 0.5
+    """Wait before the first retry; it doubles for each further one."""
+    max_requests_per_s: float = 20.0
+    """Request rate limit for the whole run; 0 means none."""
+    engines: str = ""
+    """Comma-separated search engines; empty uses the server's defaults."""
+    outage_limit_s: float = 240.0
+    """How long searches wait for a server that is down before their episodes are dropped."""
+
+    def __post_init__(self) -> None:
+        if self.url and not self.url.startswith(("http://", "https://")):
+            raise ValueError(f"url must begin with http:// or https://, got {self.url!r}")
+        if not self.time_limit_s > 0:
+            raise ValueError(f"time_limit_s must be positive, got {self.time_limit_s}")
+        if not self.outage_limit_s >= 0:
+            raise ValueError(f"outage_limit_s must not be negative, got {self.outage_limit_s}")
+        if self.num_tries < 1:
+            raise ValueError(f"num_tries must be at least 1, got {self.num_tries}")
+        if self.retry_wait_s < 0 or self.max_requests_per_s < 0:
+            raise ValueError(
+                "retry_wait_s and max_requests_per_s must not be negative, got "
+                f"retry_wait_s={self.retry_wait_s}, max_requests_per_s={self.max_requests_per_s}"
+            )
+
+
+class _Passing(SearchError):
+    """What may be over at the next try."""
+
+
+class _Unreachable(_Passing):
+    """No query can have caused it."""
+
+
+class _NoEngine(_Passing):
+    """No hit, and some of the server's engines did not answer."""
+
+
+class SearxngSearch:
+    """See the module."""
+
+    def __init__(self, config: SearxngConfig) -> None:
+        if not config.url:
+            raise UserError("searxng.url: is missing; name the server, such as http://searxng-host:8080")
+        self.config = config
+        self._address = config.url.rstrip("/").removesuffix("/search") + "/search"
+        self._session: aiohttp.ClientSession | None = None
+        self._next_s = 0.0
+        self._watch: asyncio.Task[str] | None = None
+
+    async def search(self, query: str, num_hits: int) -> list[Hit]:
+        """See `SearchBackend`."""
+        query = _OPERATOR.sub("", query.encode("utf-8", "replace").decode())[:_MAX_QUERY_CHARACTERS]
+        if not query.strip():
+            raise SearchError("the query has no word")
+        with contextlib.suppress(_Passing, SearchTimeout):
+            return (await self._try(query))[:num_hits]
+        if self._watch is None or self._watch.done():
+            self._watch = asyncio.create_task(self._wait_for_server())
+        if problem := await asyncio.shield(self._watch):
+            raise EnvironmentFailed(
+                f"{self.config.url}: {problem}, for longer than searxng.outage_limit_s "
+                f"({self.config.outage_limit_s:g} s)"
+            )
+        try:
+            return (await self._try(query))[:num_hits]
+        except _NoEngine:  # The other engines work, and have found nothing.
+            return []
+        except _Unreachable as error:
+            raise EnvironmentFailed(f"{self.config.url}: {error}") from error
+
+    async def _try(self, query: str) -> list[Hit]:
+        wait_s = self.config.retry_wait_s
+        for _ in range(self.config.num_tries - 1):
+            with contextlib.suppress(_Passing, SearchTimeout):
+                return await self._ask(query)
+            await asyncio.sleep(wait_s)
+            wait_s *= 2
+        return await self._ask(query)
+
+    async def _wait_for_server(self) -> str:
+        """Send a harmless query until it is answered. Returns the problem if it never is."""
+        clock = asyncio.get_running_loop().time
+        end_s = clock() + self.config.outage_limit_s
+        while True:
+            try:
+                await self._ask(_PROBE)
+            except (SearchError, EnvironmentFailed) as error:
+                if clock() >= end_s:
+                    return str(error)
+                await asyncio.sleep(min(_PROBE_PERIOD_S, end_s - clock()))
+            else:
+                return ""
+
+    async def check(self) -> str:
+        """See `SearchBackend`. An answer without hits will do: the server is there, and speaks JSON."""
+        try:
+            for _ in range(_NUM_CHECKS):
+                await self._try(_PROBE)
+        except (SearchError, EnvironmentFailed) as error:
+            problem = str(error).removeprefix(f"{self.config.url}: ")
+            raise UserError(
+                f"{self.config.url}: {problem}; start SearXNG there, or use another backend"
+            ) from error
+        return f"{self.config.url}: SearXNG answers"
+
+    async def close(self) -> None:
+        """See `SearchBackend`."""
+        session, self._session = self._session, None
+        watch, self._watch = self._watch, None
+        self._next_s = 0.0  # the next event loop has a clock of its own
+        if watch is not None and watch.cancel():
+            await asyncio.wait([watch])
+        if session is not None:
+            await session.close()
+
+    async def _wait_for_turn(self) -> None:
+        """Requests are spaced evenly: each takes the next free moment."""
+        if self.config.max_requests_per_s:
+            now_s = asyncio.get_running_loop().time()
+            at_s = max(now_s, self._next_s)
+            self._next_s = at_s + 1 / self.config.max_requests_per_s
+            with queued():
+                await asyncio.sleep(at_s - now_s)
+
+    async def _ask(self, query: str) -> list[Hit]:
+        await self._wait_for_turn()
+        if self._session is None:
+            self._session = aiohttp.ClientSession(
+                timeout=aiohttp.ClientTimeout(total=self.config.time_limit_s)
+            )
+        asked = {"q": query, "format": "json"} | (
+            {"engines": self.config.engines} if self.config.engines else {}
+        )
+        try:
+            async with self._session.get(self._address, params=asked, allow_redirects=False) as response:
+                body = await response.content.read(_MAX_ANSWER_BYTES)
+                while len(body) < _MAX_ANSWER_BYTES and (
+                    more := await response.content.read(_MAX_ANSWER_BYTES)
+                ):
+                    body += more
+        except TimeoutError:
+            raise SearchTimeout(f"no answer within {self.config.time_limit_s:g} s") from None
+        except (aiohttp.ClientError, OSError) as error:
+            raise _Unreachable(f"no connection ({error or type(error).__name__})") from error
+        try:
+            _check_status(response.status, response.headers.get("Location", ""))
+            return _read(body)
+        except EnvironmentFailed as error:
+            raise EnvironmentFailed(f"{self.config.url}: {error}") from error
+
+
+def _check_status(status: int, location: str) -> None:
+    said = f"answered with status {status}"
+    if status == 429:
+        raise _Unreachable(
+            f"{said}: set server.limiter to false in its settings.yml, or lower max_requests_per_s"
+        )
+    if status in _TRY_AGAIN:
+        raise (_Passing if status == 500 else _Unreachable)(said)
+    if status in _BAD_QUERY:
+        raise SearchError(said)
+    if status == 403:
+        raise EnvironmentFailed(f"refused JSON with status 403: {_NO_JSON}")
+    if 300 <= status < 400:
+        raise EnvironmentFailed(
+            f"redirects to {location[:200]!r}: set searxng.url to the server's final address"
+        )
+    if status != 200:
+        raise EnvironmentFailed(said)
+
+
+def _read(body: bytes) -> list[Hit]:
+    try:
+        answer: Any = json.loads(body)
+        results = answer["results"]
+        hits = [Hit(_text(each, "title"), _text(each, "content"), _text(each, "url")) for each in results]
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+        what = "a page" if body.lstrip()[:1] == b"<" else "something else"
+        raise EnvironmentFailed(f"answered with {what} instead of JSON results: {_NO_JSON}") from error
+    silent = answer.get("unresponsive_engines")
+    if not hits and silent:
+        raise _NoEngine(f"none of its engines answered ({json.dumps(silent)[:200]})")
+    return hits
+
+
+def _text(result: Any, name: str) -> str:
+    return str(result.get(name) or "")

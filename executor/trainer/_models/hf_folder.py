@@ -1,0 +1,83 @@
+"""Writes weights as a Hugging Face folder. A folder under its final name is complete."""
+
+import errno
+import json
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+from safetensors import SafetensorError
+from safetensors.torch import save_file
+from torch import Tensor
+
+from executor.tasks.environments._serving import write_own_stop_tokens
+from executor.trainer._models.shape import SMALL_FILE_SUFFIXES
+from executor.trainer.buckets import buckets
+from libra import atomic
+from libra.config.job._adapter import ADAPTER_CONFIG
+
+_FILE_BYTES = 3 * 10**9
+_EARLIER_TRAINING = ("trainer_state.json", "_results.json")
+"""Endings of the logs and scores that some models are published with; they do not describe the new weights."""
+
+
+def write_hf(weights: dict[str, Tensor], model_path: str | Path, folder: str | Path) -> None:
+    """Write `folder` with the weights and the small files of `model_path`; replaces one of that name."""
+    stream_hf(weights, iter(weights.values()), model_path, folder)
+    write_own_stop_tokens(Path(folder))
+
+
+def stream_hf(
+    described: dict[str, Tensor],
+    tensors: Iterator[Tensor],
+    model_path: str | Path,
+    folder: str | Path,
+    dtype: str = "",
+) -> None:
+    """The same, with one file's weights on the host at a time.
+
+    described: names, shapes and dtypes of `tensors`. dtype: the model's, by default that of the first tensor.
+    """
+    final, source = Path(folder), Path(model_path)
+    partial = atomic.begin_folder(final)
+    files = list(buckets(described, lambda name: described[name].nbytes, _FILE_BYTES))
+    weight_map: dict[str, str] = {}
+    for number, names in enumerate(files, 1):
+        file = (
+            f"model-{number:05d}-of-{len(files):05d}.safetensors" if len(files) > 1 else "model.safetensors"
+        )
+        weight_map |= dict.fromkeys(names, file)
+        try:
+            save_file(
+                {name: next(tensors).to("cpu", copy=True) for name in names}, partial / file, {"format": "pt"}
+            )
+        except SafetensorError as error:  # how safetensors reports a full disk
+            raise OSError(errno.EIO, str(error), str(final)) from error
+    if len(files) > 1:
+        index = {
+            "metadata": {"total_size": sum(t.nbytes for t in described.values())},
+            "weight_map": weight_map,
+        }
+        (partial / "model.safetensors.index.json").write_text(json.dumps(index, indent=2), encoding="utf-8")
+    copy_small_files(source, partial)
+    # transformers 5 casts to the config's dtype, which would round float32 updates of a bfloat16 model away.
+    dtype = dtype or str(next(iter(described.values())).dtype).removeprefix("torch.")
+    config = json.loads((source / "config.json").read_bytes()) | {"dtype": dtype, "torch_dtype": dtype}
+    if config.get("text_config"):
+        config["text_config"] |= {"dtype": dtype, "torch_dtype": dtype}
+    (partial / "config.json").write_text(json.dumps(config, indent=2) + "\n", encoding="utf-8")
+    for shard in partial.glob("*.safetensors"):  # safetensors ignores the umask and writes for the owner only
+        shutil.copymode(partial / "config.json", shard)
+    atomic.commit_folder(final, overwrite=True)
+
+
+def copy_small_files(source: Path, target: Path, prefixes: tuple[str, ...] = ("",)) -> None:
+    """Copy a model's configuration, tokenizer and chat templates, or those whose paths have one of the prefixes."""
+    for path in (*source.iterdir(), *source.glob("additional_chat_templates/*")):
+        wanted = path.suffix in SMALL_FILE_SUFFIXES and not path.name.endswith(
+            (".index.json", ADAPTER_CONFIG, *_EARLIER_TRAINING)
+        )
+        if wanted and path.is_file() and str(path.relative_to(source)).startswith(prefixes):
+            copy = target / path.relative_to(source)
+            copy.parent.mkdir(exist_ok=True)
+            shutil.copyfile(path, copy)
