@@ -23,7 +23,7 @@ import numpy as np
 
 from libra.config.document import Document
 from libra.config.schema import ExperimentConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._advising import best_setups
 from sim.advice._evidence import LEAST_TP_GAIN
 from sim.advice._preparing import prepare

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.stack import STACK_CASES, run_once
-from libra import compiled
+from libra.system import compiled
 
 MIN_RATIO = 1.4
 PACKAGES = ("libra", "sim", "benchmarks")

@@ -56,12 +56,12 @@ from libra.controller import Controller, ControllerConfig
 from libra.core import actions as act
 from libra.core.events import RunStarted
 from libra.core.ids import ActionId, EndReason, ReplicaId, Supply, ToolStatus, TrajectoryId, WeightVersion
+from libra.core.ports import Ports
 from libra.core.step import Step
 from libra.policies.admission import Admission, AdmissionConfig
 from libra.policies.recovery import Recovery, RecoveryConfig
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
 from libra.policies.train_loop import TrainLoop, TrainLoopConfig
-from libra.ports import Ports
 from libra.record.manifest import RunInfo
 from libra.record.writer import RunWriter
 

@@ -24,7 +24,7 @@ import numpy as np
 
 from benchmarks.calls import count_calls
 from benchmarks.cases import CASES, SIM_SECOND, Case, CaseRun
-from libra import compiled
+from libra.system import compiled
 
 MIN_RATIO = 8.0
 MAX_EVENTS_PER_TURN = 4.0

@@ -17,7 +17,7 @@ from libra.config.document import Document
 from libra.config.fleet import ResolvedFleet, resolve_fleet
 from libra.fleet import events as ev
 from libra.fleet.controller import FleetController, FleetStep
-from libra.fleet_runs.figures import fleet_figures
+from libra.record.fleet_runs.figures import fleet_figures
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet
 from sim.model.config import SimConfig

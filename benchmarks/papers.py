@@ -17,7 +17,7 @@ from typing import Final
 import pandas as pd
 
 import sim
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 FOLDER: Final = Path(__file__).resolve().parents[1] / "experiments" / "papers"
 SPEEDS: Final = {

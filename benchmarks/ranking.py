@@ -27,10 +27,10 @@ import psutil
 import executor
 import sim
 from executor.testing.tiny_model import make_tiny_model
-from libra import atomic
-from libra.errors import ResultWarning, UserError
-from libra.host import cpu_count
+from libra.core.errors import ResultWarning, UserError
+from libra.record.host import cpu_count
 from libra.record.reader import Run
+from libra.system import atomic
 from sim._benchmark.suite import BASELINE, read_references
 from sim.validation.calibrate_run import calibrate_run
 from tests.support.preloaded import server, sitecustomize

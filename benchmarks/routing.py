@@ -23,12 +23,10 @@ import numpy as np
 
 from benchmarks.calls import count_calls
 from benchmarks.cases import replica_cost
-from libra.causal.history import CompletedTrajectory, ToolReturn
-from libra.causal.signals import SignalConfig, Signals
-from libra.causal.tree import PrefixTrees, TreeConfig
 from libra.core import actions as act
 from libra.core import events as ev
-from libra.core.apply import apply
+from libra.core._bookkeeping.apply import apply
+from libra.core._bookkeeping.reduce import reduce
 from libra.core.ids import (
     NO_ACTION,
     ActionId,
@@ -42,10 +40,12 @@ from libra.core.ids import (
     TrajectoryId,
     WeightVersion,
 )
-from libra.core.reduce import reduce
 from libra.core.state import ClusterState
 from libra.core.streams import stream
 from libra.policies.base import Policy
+from libra.policies.causal.history import CompletedTrajectory, ToolReturn
+from libra.policies.causal.signals import SignalConfig, Signals
+from libra.policies.causal.tree import PrefixTrees, TreeConfig
 from libra.policies.registry import BUILT_IN, kinds
 
 TPS: Final = [4] * 32 + [2] * 48 + [1] * 48

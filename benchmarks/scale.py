@@ -16,7 +16,7 @@ import sys
 
 from benchmarks.calls import count_calls
 from benchmarks.stack import STACK_CASES, Measured, Recording, run_once
-from libra import compiled
+from libra.system import compiled
 
 MIN_RATIO = 5.0
 MAX_CALLS_PER_TURN = 240.0

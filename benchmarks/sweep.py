@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from libra.config.document import Document
-from libra.host import cpu_count
+from libra.record.host import cpu_count
 from sim.runner.simulation import Provenance
 from sim.sweeps.execute import LocalProcesses, Output, prepare, run_cells
 from sim.sweeps.grid import expand

@@ -10,7 +10,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
 import libra as libra  # installs the finder for old import paths
-from libra._moved import moved_attribute
+from libra.system._moved import moved_attribute
 
 if TYPE_CHECKING:
     from executor._calls.train import run as run

@@ -15,7 +15,7 @@ from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import value_at
 from libra.cost.hardware import GIB
 from libra.cost.training._keys import TrainerKeys
-from libra.slurm.config import SlurmConfig
+from libra.system.slurm.config import SlurmConfig
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,10 +4,10 @@ This package decides and records; it owns no clock and no engine. `libra.control
 """
 
 # Before any other module: these install the finders for old import paths and for compiled modules.
-from libra import _moved as _moved
-from libra import _submitted
-from libra import compiled as compiled
-from libra.version import __version__ as __version__
+from libra.system import _moved as _moved
+from libra.system import compiled as compiled
+from libra.system._usercode import submitted as _submitted
+from libra.system.version import __version__ as __version__
 
 _submitted.redirect_imports()
 

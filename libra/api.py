@@ -17,11 +17,11 @@ PUBLIC: Final = {
         "sim.results.run": "RunResult",
         "sim.results.sweep": "SweepResult",
         "sim.sweeps.execute": "Backend run_cell run_cells",
-        "libra.errors": "UserError PolicyError ResultWarning",
+        "libra.core.errors": "UserError PolicyError ResultWarning",
     },
     "Training": {"executor": "run train reopen TrainedRun"},
     "Reading records": {
-        "libra.results.run": "RecordedRun",
+        "libra.record.results.run": "RecordedRun",
         "libra.record.reader": "Run",
         "libra.record.frames": "changes_of_plan",
         "sim.runner.attempts": "trained_trajectories",
@@ -34,7 +34,7 @@ PUBLIC: Final = {
         "libra.policies.train_loop": "TrainLoop TrainLoopConfig",
         "libra.policies.planning.splitter": "Split Splitter ChooseSplit",
         "libra.planner.history": "TrajectorySizes",
-        "libra.ports": "Foresight",
+        "libra.core.ports": "Foresight",
         "libra.core.events": (
             "Event RunStarted PlanReady TrainerResized TrajectoryArrived PromptsFetched SourceExhausted "
             "TrajectoryStarted TurnFinished TurnFailed TrajectoryMigrated ToolReturned TrajectoryFinished "

@@ -15,14 +15,14 @@ nothing, reads no clock and performs nothing, so the same events always give the
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypeAlias
 
+from libra.core._bookkeeping.apply import apply, implied_by
+from libra.core._bookkeeping.reduce import reduce
 from libra.core._remedies import remedy
 from libra.core.actions import Action, DropTrajectory, RequeueGroup, SkipGroup
-from libra.core.apply import apply, implied_by
 from libra.core.controller_config import ControllerConfig as ControllerConfig
 from libra.core.events import Event, TrajectoriesDropped
 from libra.core.ids import EndReason, ReplicaStatus, Supply
 from libra.core.invariants import InvariantViolation
-from libra.core.reduce import reduce
 from libra.core.state import ClusterState
 from libra.core.step import Step
 from libra.core.views import ClusterView

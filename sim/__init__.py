@@ -8,7 +8,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 import libra as libra  # before any module of this package: it settles which of them are compiled
-from libra._moved import moved_attribute
+from libra.system._moved import moved_attribute
 
 if TYPE_CHECKING:
     from sim._benchmark.result import BenchmarkResult as BenchmarkResult

@@ -8,7 +8,7 @@
 
 A policy is a class (also from a notebook cell), a built-in name, a `package.module:Class` string, a mapping as in an
 experiment file, or a pair of a class or name and its settings. Without `out`, results live in a temporary folder as
-long as they are referenced. Bad input raises `libra.errors.UserError`.
+long as they are referenced. Bad input raises `libra.core.errors.UserError`.
 """
 
 import shutil
@@ -25,7 +25,7 @@ from typing import Any, get_args
 
 import pandas as pd
 
-from libra.config._arguments import (
+from libra.config._sources.arguments import (
     Arms,
     Experiment,
     Policy,
@@ -35,20 +35,20 @@ from libra.config._arguments import (
     put_sweep,
     with_python_names,
 )
-from libra.config._arguments import scheduling_of as scheduling_of
-from libra.config._backends import BackendName, ChosenBackend, chosen_backend
+from libra.config._sources.arguments import scheduling_of as scheduling_of
+from libra.config._sources.backends import BackendName, ChosenBackend, chosen_backend
 from libra.config.document import Document
 from libra.config.job.priced_model import default_to_hub_model, require_trained_model
 from libra.config.policies._edits import reload_edited
 from libra.config.policies._pickling import is_from_main, pack, unsendable
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved, resolve
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.errors import UserError
-from libra.host import HostClock
-from libra.record.metrics import METRICS
+from libra.record._summary.metrics import METRICS
+from libra.record.host import HostClock
+from libra.record.results.run import RecordedRun
 from libra.record.writer import Level
-from libra.results.run import RecordedRun
 from sim._calls.sweep_job import SweepJob as SweepJob
 from sim._calls.sweep_job import reopen as reopen
 from sim._calls.warnings import warn_if_resumed, warn_of_run, warn_of_sweep

@@ -17,16 +17,15 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, Protocol
 
-from libra._user_code import is_file
 from libra.config._workload import workload_of
 from libra.config.document import Document
 from libra.config.policies._pickling import is_from_main, load_stored
 from libra.config.policies.sections import as_recorded, own_kinds
 from libra.config.resolve import Resolved, resolve
 from libra.controller import Controller
+from libra.core.errors import PolicyError, UserError
 from libra.core.invariants import InvariantViolation
 from libra.core.step import Step
-from libra.errors import PolicyError, UserError
 from libra.policies._pickled import is_pickled
 from libra.policies._state import STATE_FILE, load_states
 from libra.policies.guard import breach
@@ -34,6 +33,7 @@ from libra.record.evidence import read_given
 from libra.record.own_files import POLICIES_FILE
 from libra.record.reader import Run
 from libra.record.upgrades import UnreadableRow
+from libra.system._usercode.loading import is_file
 from sim.fleet.replay import is_fleet, replay_fleet
 from sim.model.config import SimConfig
 from sim.model.world.faults import ToolFaults

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from libra.config.env import is_looked_at
+from libra.config._sources.env import is_looked_at
 from tests.support.examples import IS_SOAK, load_profile
 
 

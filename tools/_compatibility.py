@@ -16,7 +16,7 @@ from executor.engines.command import Installed
 from executor.fleet.plan import make_fleet_plan, resolve_real_fleet
 from executor.startup.plan import make_plan
 from libra.config.document import Document, apply_sets
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tools.config_tables import table
 
 _PLANNER: Final = "global_resource_planner"

@@ -5,7 +5,7 @@
 What is compiled was measured, module by module. What is not, and why: most policies, the driver and the record gain
 one or two per cent; events and actions are looked into (annotations, fields), which compiled classes do not allow;
 the controller tells a failing policy by its frames; the routers' classes may be subclassed, and compiled ones cannot
-be. The build lies in `.compiled/`, and `libra.compiled` says when it is used.
+be. The build lies in `.compiled/`, and `libra.system.compiled` says when it is used.
 
 Compiled code must behave as its source, to the bit. Where mypyc does not see to that, the source is refused:
 
@@ -34,15 +34,15 @@ from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 from typing import Any, Final
 
-from libra.compiled import BUILD, RECORD, ROOT, in_use
+from libra.system.compiled import BUILD, RECORD, ROOT, in_use
 
 SOURCES: Final = (
     "libra/controller.py",
-    "libra/core/apply.py",
-    "libra/core/entities.py",
-    "libra/core/load_index.py",
-    "libra/core/reduce.py",
-    "libra/core/resources.py",
+    "libra/core/_bookkeeping/apply.py",
+    "libra/core/_bookkeeping/entities.py",
+    "libra/core/_bookkeeping/load_index.py",
+    "libra/core/_bookkeeping/reduce.py",
+    "libra/core/_bookkeeping/resources.py",
     "libra/core/state.py",
     "libra/policies/streaming.py",
     "libra/policies/take_back.py",
@@ -91,9 +91,7 @@ def main(opt_level: str = "2") -> int:
     (modules / RECORD).write_text(json.dumps(record, indent=1) + "\n", encoding="utf-8")
     shutil.rmtree(BUILD, ignore_errors=True)
     modules.rename(BUILD)
-    code = (
-        f"import libra.compiled, {', '.join(record['modules'])}; raise SystemExit(not libra.compiled.in_use)"
-    )
+    code = f"import libra, {', '.join(record['modules'])}; raise SystemExit(not libra.compiled.in_use)"
     return subprocess.run([sys.executable, "-c", code], check=False).returncode
 
 

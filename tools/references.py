@@ -11,7 +11,7 @@ from typing import Any, get_args, get_type_hints
 
 from executor.config import ExecutorConfig
 from executor.tasks.environments.registry import BUILT_IN as ENVIRONMENTS
-from libra.config.env_table import REFUSALS, ROUTER, SCHEDULER_TYPE, TABLE, TASKS, Variable
+from libra.config._sources.env_table import REFUSALS, ROUTER, SCHEDULER_TYPE, TABLE, TASKS, Variable
 from libra.config.fleet import FleetDocument
 from libra.config.rehearsal import ON_CPU
 from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
@@ -20,7 +20,7 @@ from libra.policies.base import SHARED_SETTINGS
 from libra.policies.recovery import RecoveryConfig
 from libra.policies.registry import BUILT_IN as POLICIES
 from libra.policies.routing.cmlfq_config import CmlfqConfig
-from libra.slurm.config import SlurmConfig
+from libra.system.slurm.config import SlurmConfig
 from libra.workloads.environment import EnvironmentWorkload
 from sim.fleet.config import FleetSimConfig
 from sim.model.config import SimConfig

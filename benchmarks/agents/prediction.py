@@ -30,9 +30,9 @@ from benchmarks.gpu.whole_run.job import Job
 from executor.testing.tiny_model import make_tiny_model
 from libra.config.document import Document, apply_sets, load_document
 from libra.config.resolve import resolve
+from libra.core.errors import UserError
 from libra.core.ids import Place
 from libra.core.views import ClusterView
-from libra.errors import UserError
 from libra.record.reader import Run
 from sim.model.config import SimConfig
 from sim.runner.simulation import simulate

@@ -61,8 +61,8 @@ from benchmarks.gpu.whole_run.fleet import run_fleet
 from benchmarks.gpu.whole_run.learn import run_learn
 from benchmarks.gpu.whole_run.multi import run_multi
 from benchmarks.gpu.whole_run.peer import run_trl
+from libra.core.errors import UserError, refused_by_file_system
 from libra.cost.serving.fit import TRACE_COLUMNS
-from libra.errors import UserError, refused_by_file_system
 
 Play = tuple[Path, list[Trajectory], int, float]
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from benchmarks.gpu.progress import Progress
 from executor.system.launchers import guard
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _SILENCE_S: Final = 25.0
 _DUMP_S: Final = 1.0

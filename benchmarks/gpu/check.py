@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 Row = dict[str, Any]
 

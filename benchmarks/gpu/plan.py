@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from benchmarks.gpu.whole_run.job import Job
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 ENGINE_PHASES: Final = ("decode", "mixed", "trace")
 PHASES: Final = (

@@ -27,8 +27,8 @@ from benchmarks.gpu.train import catalogue_gpu, own_process
 from benchmarks.gpu.train_step import find_device
 from benchmarks.gpu.whole_run.e2e import write_json
 from benchmarks.gpu.whole_run.multi import _MAX_LOGPROB_DIFF, _count_gpus
+from libra.core.errors import UserError, refused_by_file_system
 from libra.cost.hardware import GIB, find_gpu, kv_capacity_tokens
-from libra.errors import UserError, refused_by_file_system
 
 _SMALL_SHAPE: Final = "qwen3-0.6b"
 _TRAIN_BYTES_PER_PARAMETER: Final = 28

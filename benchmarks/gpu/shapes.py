@@ -5,8 +5,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from libra.core.errors import UserError
 from libra.cost.hardware import Model, find_model
-from libra.errors import UserError
 
 MAX_MODEL_LEN: Final = 40960
 """Prompt and output of one request, tokens: max_position_embeddings of every published Qwen3 config.json."""

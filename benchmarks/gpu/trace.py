@@ -8,8 +8,8 @@ from typing import Final
 
 import numpy as np
 
+from libra.core.errors import UserError
 from libra.cost.serving.fit import TRACE_COLUMNS
-from libra.errors import UserError
 
 _NEEDED: Final = ("trajectory_id", "turn", "prompt_tokens", "output_tokens", "tool_latency_s")
 

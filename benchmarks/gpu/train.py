@@ -23,11 +23,11 @@ from benchmarks.gpu.shapes import MAX_MODEL_LEN, model_config, shape_of
 from benchmarks.gpu.train_step import Cell, Device, Measured, end_with_parent, find_device, measure
 from executor.trainer._models.shape import shape_from
 from executor.trainer.spec import TrainerConfig, estimate_memory, running_layout
+from libra.core.errors import UserError
 from libra.cost._lora import LoraConfig
 from libra.cost.hardware import Gpu, catalogue, find_gpu
 from libra.cost.training.layout import Attention
 from libra.cost.training.step_time import TrainCost, TrainCostConfig
-from libra.errors import UserError
 
 _COST: Final = TrainCostConfig(recompute_logprobs=False, fixed_s=0.0)
 """The trainer takes old log-probs from its one forward pass, and no batch is gathered here."""

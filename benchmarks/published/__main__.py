@@ -20,8 +20,8 @@ from typing import Any, Final
 
 from benchmarks.published import ratios, serving, stages, steps
 from benchmarks.published.rows import Prediction, Row, read_rows
-from libra.atomic import write_file
-from libra.errors import UserError, refused_by_file_system
+from libra.core.errors import UserError, refused_by_file_system
+from libra.system.atomic import write_file
 
 _Predictor = Callable[[Row, Path], Prediction]
 _KINDS: Final[dict[str, tuple[_Predictor, Sequence[str]]]] = {

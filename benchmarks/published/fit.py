@@ -23,10 +23,10 @@ from scipy.optimize import least_squares
 from benchmarks.published import serving
 from benchmarks.published.models import model_of
 from benchmarks.published.rows import Row, read_rows, summary
+from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.serving.analytic import SHARES, AnalyticShares, analytic_cost
 from libra.cost.serving.fit import read_points
-from libra.errors import UserError
 
 _BOUNDS: Final = {
     "weights_share": (0.6, 0.95),

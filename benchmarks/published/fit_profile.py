@@ -26,9 +26,9 @@ from benchmarks.published.rows import Row, read_rows, summary
 from libra.config.document import Document
 from libra.config.resolve import resolve
 from libra.config.schema import ExperimentConfig
+from libra.core.errors import UserError
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.training.step_time import TrainCost
-from libra.errors import UserError
 
 _BOUNDS: Final = {
     "cost.rollout.host_per_token_s": (1e-6, 100e-6),

@@ -10,8 +10,8 @@ import sim
 from benchmarks.published.models import model_of
 from benchmarks.published.rows import Prediction, Row, turn_table
 from benchmarks.published.steps import response_lengths
+from libra.core.errors import ResultWarning, UserError
 from libra.cost.hardware import find_model
-from libra.errors import ResultWarning, UserError
 
 ASSUMPTIONS: Final = (
     "The column `assumed` names the cells that the source does not give, and `read` says how much of it was read.",

@@ -9,8 +9,8 @@ from typing import Any, Final, TypeVar
 import numpy as np
 import pandas as pd
 
-from libra.errors import UserError
-from libra.tables.reader import read_table
+from libra.core.errors import UserError
+from libra.system.tables.reader import read_table
 
 _T = TypeVar("_T", int, float, str)
 _PROFILES: Final = {"nemo": "nemo_rl", "verl": "verl", "slime": "slime", "vime": "slime", "miles": "slime"}

@@ -11,7 +11,7 @@ import pandas as pd
 import sim
 from benchmarks.published.models import model_of
 from benchmarks.published.rows import Prediction, Row, turn_table
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 ASSUMPTIONS: Final = (
     "The engine's settings that a source leaves out are vLLM's defaults: 8,192 tokens a step, and asynchronous "

@@ -8,12 +8,12 @@ from benchmarks.published.rows import Prediction, Row
 from libra.config.document import Document
 from libra.config.job._profiles import with_profile
 from libra.config.validate import validate
+from libra.core.errors import UserError
 from libra.cost.config import CostConfig
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.sync import SyncCost
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.step_time import TrainCost
-from libra.errors import UserError
 
 TRAINING_ASSUMPTIONS: Final = (
     "A step has no log-prob pass and no fixed overhead.",

@@ -11,8 +11,8 @@ import numpy as np
 import sim
 from benchmarks.published.models import model_of
 from benchmarks.published.rows import Prediction, Row, turn_table
+from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model, kv_capacity_tokens
-from libra.errors import UserError
 
 ASSUMPTIONS: Final = (
     "A row is priced with the cost profile of its framework, or `generic` if Libra has none.",

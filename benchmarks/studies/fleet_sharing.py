@@ -25,10 +25,10 @@ from typing import Any, Final, NamedTuple
 
 from libra.config.document import Document, apply_overrides, load_document
 from libra.config.fleet import ResolvedFleet, resolve_fleet
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.fleet.names import Role
 from libra.fleet.pipeline import ClusterSpec
-from libra.fleet_runs.figures import FleetFigures, fleet_figures
+from libra.record.fleet_runs.figures import FleetFigures, fleet_figures
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet
 from sim.model.config import SimConfig

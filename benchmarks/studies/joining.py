@@ -31,8 +31,8 @@ from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.batch import Sample, TrainBatch
 from executor.trainer.processes import TrainerProcesses
 from executor.trainer.spec import TrainerConfig
+from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
-from libra.errors import UserError
 
 MAX_RATIO: Final = 0.1
 _WAIT_S: Final = 900.0

@@ -18,7 +18,7 @@ import numpy as np
 from libra.config.document import apply_sets, load_document
 from libra.config.planning import problem_of, workload_sizes
 from libra.config.resolve import Resolved, resolve
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.planner.history import TrajectorySizes
 from libra.planner.infeasible import why_not
 from libra.planner.plan import Plan

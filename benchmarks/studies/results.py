@@ -21,17 +21,17 @@ from tqdm import tqdm
 
 from benchmarks.studies import results_page as page
 from benchmarks.studies.results_page import Case
-from libra import atomic, compiled
 from libra.config.document import Document, apply_sets, load_document
 from libra.config.policies.sections import section_key
 from libra.config.unchecked import value_at
+from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
 from libra.cost.training.step_time import TrainCost
-from libra.errors import UserError
-from libra.host import cpu_count
 from libra.planner.plan import Plan
 from libra.planner.train_options import train_layouts
 from libra.policies.routing.buckets import DEFAULT_BUCKETS
+from libra.record.host import cpu_count
+from libra.system import atomic, compiled
 from sim.model.bounds.any_setup import SetupBounds, setup_bounds
 from sim.model.cluster import build_world
 from sim.runner.simulation import simulate

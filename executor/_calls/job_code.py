@@ -13,7 +13,7 @@ from executor._calls.trl_objects import plain
 from executor.tasks._rewards.identity import identity
 from executor.tasks._rewards.worker import in_trls_form
 from libra.config.job._algorithm import Traits
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _HEAD: Final = b"import pickle as _pickle\nfrom pathlib import Path as _Path\n\n"
 

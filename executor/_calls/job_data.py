@@ -9,7 +9,7 @@ from typing import Any, Final, cast
 import pandas as pd
 
 from executor._calls.trl_objects import plain
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _FEWEST_STREAMED: Final = 10_000
 """So many rows of a stream are taken even for a short run: they are shuffled, and allow for more steps later."""

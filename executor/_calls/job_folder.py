@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Final, Self
 
 from executor.runtime.store.run_state import RunState
-from libra import atomic
-from libra.attempts import ATTEMPTS, LOCK_FILE
-from libra.errors import UserError
-from libra.locks import take_lock
+from libra.core.errors import UserError
+from libra.system import atomic
+from libra.system.attempts import ATTEMPTS, LOCK_FILE
+from libra.system.locks import take_lock
 
 _EARLIER: Final = ".earlier"
 

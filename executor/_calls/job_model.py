@@ -18,8 +18,8 @@ from executor._calls.loaded_model import ADAPTER_FOLDER, LoadedModel
 from executor._calls.trl_objects import check_tokenizer, described, lora_values, model_name, pretrained
 from libra.config._trl.translation import Translation
 from libra.config.job._adapter import ADAPTER_CONFIG, base_model
+from libra.core.errors import UserError
 from libra.cost.model_config import is_hub_id
-from libra.errors import UserError
 
 _NAME_DIGITS: Final = 16
 _CONFIGS: Final = frozenset({"config.json", ADAPTER_CONFIG})

@@ -22,7 +22,7 @@ from libra.config.job.planned_file import _absolute_yaml
 from libra.config.resolve import flatten
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import value_at
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _UNLIKE_LIBRAS: Final = (
     "num_train_epochs", "per_device_train_batch_size", "num_generations", "max_completion_length",

@@ -11,7 +11,7 @@ from executor._calls.trl_objects import lora_values
 from libra.config._trl.table import LORA
 from libra.config._trl.translation import Translation
 from libra.config.job._adapter import ADAPTER_CONFIG, ADAPTER_WEIGHTS, matrix_key
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _CHOOSE_LAYERS: Final = ("exclude_modules", "layers_to_transform", "layers_pattern")
 _CHOOSE_FIRST_VALUES: Final = ("init_lora_weights", "loftq_config", "eva_config", "corda_config")

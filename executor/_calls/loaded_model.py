@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from executor._calls.loaded_adapter import LoadedAdapter, adapted_layers
 from executor._calls.trl_objects import UNQUANTISED
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 ADAPTER_FOLDER: Final = "adapter"
 _IDLE_FIELDS: Final = ("transformers_version", "use_cache", "architectures", "dtype", "torch_dtype")

@@ -23,19 +23,25 @@ from executor.runtime.store.run_folder import _FINISHED, stored_config
 from executor.runtime.store.run_state import Exit, RunState, request_stop
 from executor.system.launchers.base import import_path
 from executor.system.launchers.local import guarded
-from libra.attempts import RUN_FILE
-from libra.config._arguments import Experiment, Policy, given_document, put_policies, with_python_names
-from libra.config._backends import BackendName, chosen_backend
+from libra.config._sources.arguments import (
+    Experiment,
+    Policy,
+    given_document,
+    put_policies,
+    with_python_names,
+)
+from libra.config._sources.backends import BackendName, chosen_backend
+from libra.config._sources.env_table import VARIABLES
 from libra.config._trl.table import GRPO
 from libra.config.document import Document, apply_overrides
-from libra.config.env_table import VARIABLES
 from libra.config.job._cell_files import find_cell_file
 from libra.config.job._smallest_job import name_after_file
 from libra.config.job.planned_file import _dumped, _standing_alone, may_replace
 from libra.config.policies._pickling import move_to_files
 from libra.config.unchecked import value_at
-from libra.errors import UserError
-from libra.slurm._waiting import require_slurm
+from libra.core.errors import UserError
+from libra.system.attempts import RUN_FILE
+from libra.system.slurm._waiting import require_slurm
 
 _Data: TypeAlias = str | os.PathLike[str] | pd.DataFrame | Iterable[Mapping[str, Any] | str]
 _Reward: TypeAlias = str | Callable[..., Any]

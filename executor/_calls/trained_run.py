@@ -12,12 +12,12 @@ from executor.cli._control import find_run, stop_run
 from executor.runtime._dead_job import why_dead
 from executor.runtime.batch_job import job_of, phase_of
 from executor.runtime.store.run_state import Exit, RunState
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
 from libra.record.reader import Run
-from libra.results._attempts import attempts_of
-from libra.results.run import RecordedRun
-from libra.slurm._waiting import wait_while
+from libra.record.results._attempts import attempts_of
+from libra.record.results.run import RecordedRun
+from libra.system.slurm._waiting import wait_while
 
 _ACTIVE: Final = ("queued", "starting", "running", "saving")
 

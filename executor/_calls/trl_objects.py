@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from libra.config._trl.table import ONLY, SETTINGS
 from libra.config._trl.translation import chooses_algorithm
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 UNQUANTISED: Final = "an adapter then trains on the unquantised weights, which need more memory"
 _TRAINER_ONLY: Final = {

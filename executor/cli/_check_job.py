@@ -14,9 +14,9 @@ from executor.startup._checks.preflight import existing_parent
 from executor.startup._checks.submitting import check_reach, cluster_hosts, has_other_hosts
 from executor.startup._hub_copy import with_shared_model
 from executor.startup.plan import RunPlan
-from libra.errors import UserError
-from libra.slurm import commands, script
-from libra.slurm.jobs import Job, find_job
+from libra.core.errors import UserError
+from libra.system.slurm import commands, script
+from libra.system.slurm.jobs import Job, find_job
 
 _POLL_S: Final = (0.5, 10.0)
 

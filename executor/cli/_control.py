@@ -7,9 +7,9 @@ from executor.fleet.folder import fleet_root
 from executor.runtime.batch_job import job_of, phase_of
 from executor.runtime.store.run_folder import RUN_FILE
 from executor.runtime.store.run_state import RunState, folder_of_job, request_stop
-from libra.errors import UserError
-from libra.slurm import commands
-from libra.slurm.jobs import Job, find_job
+from libra.core.errors import UserError
+from libra.system.slurm import commands
+from libra.system.slurm.jobs import Job, find_job
 
 
 def find_run(run: str) -> tuple[Path | None, Job | None]:

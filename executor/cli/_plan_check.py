@@ -10,8 +10,8 @@ from executor.startup._checks.site import installed_vllm
 from executor.startup._on_paper import local_source
 from libra.config._launchers import abilities_of
 from libra.config.resolve import Resolved
-from libra.errors import UserError
-from libra.slurm import commands
+from libra.core.errors import UserError
+from libra.system.slurm import commands
 
 
 def why_plan_only(resolved: Resolved) -> str:

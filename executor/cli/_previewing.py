@@ -15,7 +15,7 @@ from executor.startup.model_source import find_source
 from executor.startup.plan import RunPlan
 from executor.startup.tasks import find_tasks
 from libra.config.resolve import Resolved
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _NUM_CHECKED: Final = 3
 _CHECKED_CHARACTERS: Final = 400

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from importlib import import_module
 from pathlib import Path
 
-from libra.errors import UserError, escape_unencodable_output, refused_by_file_system
+from libra.core.errors import UserError, escape_unencodable_output, refused_by_file_system
 
 
 def main(argv: Sequence[str]) -> int:

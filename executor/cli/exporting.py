@@ -15,8 +15,8 @@ from executor.tasks.environments._serving import serving_notes, write_template_d
 from executor.trainer._models.shape import shape_from
 from executor.trainer.checkpoint_facts import MODEL_FILES, read_facts
 from libra.config._shipped import install_executor
+from libra.core.errors import UserError
 from libra.cost.model_config import ModelConfig
-from libra.errors import UserError
 
 
 def export(args: argparse.Namespace) -> int:

@@ -40,17 +40,17 @@ from executor.startup._freezing import freeze
 from executor.startup._hub_copy import with_shared_model
 from executor.system.launchers.allocation import Allocation
 from executor.system.launchers.base import Node
+from libra.config._sources.env_table import VARIABLES
+from libra.config._sources.examples import find_experiment
 from libra.config.document import apply_sets, load_document
-from libra.config.env_table import VARIABLES
-from libra.config.examples import find_experiment
 from libra.config.fleet import ResolvedFleet
 from libra.config.unchecked import value_at
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.fleet import topology
 from libra.fleet.gpus import gpu_ranges
 from libra.fleet.names import Role
-from libra.fleet_runs.figures import fleet_figures
-from libra.slurm import script
+from libra.record.fleet_runs.figures import fleet_figures
+from libra.system.slurm import script
 
 
 def _load(args: argparse.Namespace) -> ResolvedFleet:

@@ -27,10 +27,10 @@ from executor.startup._freezing import freeze
 from executor.startup._hub_copy import with_shared_model
 from executor.startup.plan import make_plan
 from libra.config.policies._roles import check_role
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.derived._learning import describe_step
 from libra.record.derived.curves import STEPS_FILE, read_curve
-from libra.slurm import script
+from libra.system.slurm import script
 
 _POLL_S = 1.0
 _ENTRIES_SHOWN = 5

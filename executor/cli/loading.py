@@ -9,23 +9,23 @@ from typing import Final
 from executor.config import resolve_for_executor
 from executor.fleet.folder import default_root
 from executor.runtime.store.run_folder import stored_config
-from libra.config._hub_config import locate_model
 from libra.config._launchers import abilities_of
+from libra.config._models.hub_config import locate_model
 from libra.config._shipped import manual_page
+from libra.config._sources.env import configure
+from libra.config._sources.env_table import TASKS, VARIABLES
+from libra.config._sources.examples import find_experiment
 from libra.config.cells import select_cell
 from libra.config.document import Document, load_document
-from libra.config.env import configure
-from libra.config.env_table import TASKS, VARIABLES
-from libra.config.examples import find_experiment
 from libra.config.job._cell_files import find_cell_file
 from libra.config.job._smallest_job import complete_job, name_after_file
 from libra.config.job.priced_model import require_trained_model
 from libra.config.resolve import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import UserError
 from libra.cost.hardware import find_model
 from libra.cost.model_config import is_hub_id
-from libra.errors import UserError
 
 _ENDPOINTS: Final = "executor.engines.endpoints"
 _DATA: Final = f"{TASKS}.data_path"

@@ -14,12 +14,12 @@ from typing import Any
 
 from executor.system import _progress
 from executor.system.importing import lasting_imports
-from libra import _submitted
 from libra.config._launchers import LAUNCHERS
 from libra.config._shipped import install_executor
 from libra.config._sizes import check_command
-from libra.errors import PolicyError, UserError, escape_unencodable_output, refused_by_file_system
-from libra.version import __version__
+from libra.core.errors import PolicyError, UserError, escape_unencodable_output, refused_by_file_system
+from libra.system._usercode import submitted as _submitted
+from libra.system.version import __version__
 
 _EXTRA = frozenset(
     {"aiohttp", "prometheus_client", "torch", "megatron", "transformers", "tokenizers", "huggingface_hub"}

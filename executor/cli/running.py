@@ -32,13 +32,13 @@ from executor.startup.launching import allocation_for, open_launcher
 from executor.startup.plan import RunPlan, make_plan
 from executor.system import _progress, liveness
 from executor.system.launchers.allocation import Allocation
-from libra import compiled
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.errors import UserError
-from libra.host import HostClock, code_hash, git_state
-from libra.record._data_text import describe_data
+from libra.record._summary.data_text import describe_data
+from libra.record.host import HostClock, code_hash, git_state
 from libra.record.manifest import RECORDED_PACKAGES, RunInfo, package_versions
-from libra.slurm.jobs import Job
+from libra.system import compiled
+from libra.system.slurm.jobs import Job
 
 _FIGURES = ("makespan_s", "num_train_steps", "train_tokens_per_s", "output_tokens_per_s", "staleness_mean")
 _OPEN_FILES = 65_536

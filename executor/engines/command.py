@@ -18,9 +18,9 @@ from executor.engines.vllm_plugins import _scheduler, _token_route
 from executor.system import access
 from executor.system.launchers.base import import_path, thread_variables
 from libra.config._shipped import install_vllm
-from libra.config.job.kv_cache import CPU_KV_BYTES
+from libra.config.job._engines.kv_cache import CPU_KV_BYTES
 from libra.config.schema import EngineConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 SERVED_NAME = "libra"
 _EXTENSION = "executor.engines.vllm_plugins.worker_extension.WorkerExtension"

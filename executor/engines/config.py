@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from executor.system.launchers.port_pool import parse_ports
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@
 Every message is one line and begins with the engine's address or the replica's name.
 """
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 class EngineError(Exception):

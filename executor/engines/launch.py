@@ -17,8 +17,8 @@ from executor.engines.config import EnginesConfig
 from executor.system.launchers.base import Launcher, Node, Process, Program
 from executor.system.launchers.guard import _OWN_TMPDIR
 from libra.config.schema import EngineConfig
+from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
-from libra.errors import UserError
 
 _FIRST_NODE = NodeId(0)
 _SEE_ABOVE = "See root cause above"

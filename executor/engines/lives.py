@@ -11,8 +11,8 @@ from executor.engines.replica import RealReplica
 from executor.engines.turns import SlotLedger, Turn
 from libra.core import events as ev
 from libra.core.actions import StartReplica
+from libra.core.errors import UserError
 from libra.core.ids import ActionId, NodeId, ReplicaId
-from libra.errors import UserError
 
 
 class Life:

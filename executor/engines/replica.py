@@ -27,8 +27,8 @@ from executor.engines.weights import (
     WeightSource,
     WeightUpdate,
 )
+from libra.core.errors import UserError
 from libra.core.ids import ReplicaId, WeightVersion
-from libra.errors import UserError
 
 
 class Refresh:

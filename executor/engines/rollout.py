@@ -29,8 +29,8 @@ from executor.system import _progress
 from libra.config.schema import EngineConfig
 from libra.core import actions as act
 from libra.core import events as ev
+from libra.core.errors import UserError
 from libra.core.ids import NO_ACTION, ActionId, FailureKind, ReplicaId, WeightVersion
-from libra.errors import UserError
 
 
 class VllmEngines:

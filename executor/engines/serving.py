@@ -26,7 +26,7 @@ from executor.engines.turns import Turn, TurnStore
 from executor.tasks.episodes import TurnPrompt
 from libra.core import actions as act
 from libra.core.ids import ActionId, FailureKind
-from libra.ports import Emit, turn_unserved
+from libra.core.ports import Emit, turn_unserved
 
 
 class Tasks:

@@ -23,7 +23,7 @@ from libra.fleet.controller import PEER_FAILED
 from libra.fleet.gpus import NO_GPUS, GpuSet
 from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import PipelineSpec
-from libra.fleet_runs.outcome import Standing, StepTimes
+from libra.record.fleet_runs.outcome import Standing, StepTimes
 
 FREE_AFTER_EXIT_S: Final = 10.0
 """How long a GPU may stay in use after the processes of its pipeline have exited."""

@@ -15,7 +15,7 @@ from typing import Any, Final
 from executor.fleet.plan import PIPELINES, FleetPlan, PipelinePlan, of_pipeline
 from executor.runtime.store.run_folder import RunFinished, RunFolder, stored_config, write_json
 from libra.config.document import load_document
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.versions import VERSION_KEY
 
 POOL_FILE: Final = "pool.json"

@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 
 from executor.startup.plan import RunPlan
+from libra.core.errors import UserError
 from libra.cost.colocation import share_beside_trainer
 from libra.cost.hardware import find_gpu, kv_capacity_tokens
-from libra.errors import UserError
 from libra.fleet.names import Role
 from libra.fleet.pipeline import PipelineSpec
 

@@ -11,8 +11,8 @@ from executor.fleet.plan import FleetPlan, PipelinePlan
 from executor.startup.launching import open_launcher
 from executor.system.launchers.allocation import Allocation, current_allocation
 from executor.system.launchers.base import Launcher, Node, NodeLost, Process, Program
+from libra.core.errors import UserError
 from libra.core.ids import NodeId
-from libra.errors import UserError
 from libra.fleet.gpus import GpuSet, gpu_ids
 
 _POLL_S: Final = 0.1

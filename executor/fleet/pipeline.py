@@ -23,10 +23,10 @@ from executor.runtime.supervisor import Attempt, Ending, Supervisor
 from executor.sharing.swap.trainer import LaunchedTrainer
 from executor.startup.plan import RunPlan
 from executor.system.launchers.base import Launcher
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.errors import UserError
 from libra.fleet.names import Priority, Role
-from libra.fleet_runs.outcome import Standing
+from libra.record.fleet_runs.outcome import Standing
 
 KILL_AFTER_S: Final = 35.0
 CANCEL_AFTER_S: Final = 45.0

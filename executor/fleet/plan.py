@@ -26,12 +26,12 @@ from libra.config.fleet import ResolvedFleet, ResolvedPipeline, resolve_fleet
 from libra.config.resolve import Resolved
 from libra.config.schema import ClusterConfig
 from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import UserError
 from libra.core.events import RunStarted
 from libra.core.ids import NodeId, ReplicaId, Supply, WeightVersion
-from libra.errors import UserError
 from libra.fleet.names import Role, rollout_base_port
 from libra.fleet.pipeline import PipelineSpec
-from libra.slurm.config import SlurmConfig
+from libra.system.slurm.config import SlurmConfig
 
 PIPELINES: Final = "pipelines"
 """The folder, in a fleet's own, that holds a run folder for each pipeline."""

@@ -15,9 +15,9 @@ from libra.core.ids import EndReason
 from libra.fleet import events as ev
 from libra.fleet.gpus import gpu_ranges
 from libra.fleet.view import FleetView, GangState
-from libra.fleet_runs.outcome import FleetRun, PipelineRun
-from libra.fleet_runs.record import FleetSteps
-from libra.fleet_runs.timeline import Shares, Timeline
+from libra.record.fleet_runs.outcome import FleetRun, PipelineRun
+from libra.record.fleet_runs.record import FleetSteps
+from libra.record.fleet_runs.timeline import Shares, Timeline
 
 
 class PoolDriver:

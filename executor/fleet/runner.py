@@ -31,10 +31,10 @@ from executor.runtime.store.run_state import Exit, Phase, RunState, stop_request
 from executor.runtime.supervisor import Ending
 from executor.startup.plan import RunPlan
 from executor.system import liveness
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.errors import UserError
 from libra.fleet import events as ev
-from libra.fleet_runs.outcome import FleetRun
+from libra.record.fleet_runs.outcome import FleetRun
 
 MOVES_FILE: Final = "moves.json"
 STORE_EVERY_S: Final = 60.0

@@ -21,11 +21,11 @@ from executor.runtime.store.checkpoints import Progress
 from executor.trainer.batch import TrainBatch
 from libra.core import events as ev
 from libra.core.ids import EndReason, ReplicaId, WeightVersion
+from libra.core.ports import Ports
 from libra.core.step import Step
 from libra.fleet._pooled import STALLED, PoolPort, PoolProtocol, StreamingGate, Then
 from libra.fleet.names import Priority, Role
-from libra.fleet_runs.outcome import Standing, StepTimes
-from libra.ports import Ports
+from libra.record.fleet_runs.outcome import Standing, StepTimes
 
 _EVALUATION_TRIES: Final = 3
 

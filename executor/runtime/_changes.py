@@ -25,7 +25,7 @@ from executor.tasks.environments.registry import EnvironmentEntry, find_environm
 from executor.trainer._models.base_model import base_digest
 from executor.trainer.checkpoint_facts import MODEL_FILES
 from libra.config.resolve import hash_tree
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.derived._evaluations import curve_of
 from libra.record.derived.curves import EVAL_FILE, read_curve
 from libra.record.versions import VERSION_KEY

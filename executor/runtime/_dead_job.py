@@ -7,7 +7,7 @@ from typing import Final
 
 from executor.runtime.store.run_state import RunState
 from executor.system.launchers.local import _last_lines
-from libra.slurm.jobs import Job
+from libra.system.slurm.jobs import Job
 
 _FULL_BYTES: Final = 2**20
 _BY_SLURM: Final = {

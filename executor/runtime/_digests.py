@@ -21,8 +21,8 @@ from executor.tasks.environments.playback import Playback
 from executor.tasks.environments.registry import BUILT_IN
 from executor.tasks.repos.files import Files
 from executor.trainer._models.shape import SMALL_FILE_SUFFIXES, TOKENIZER_PREFIXES
-from libra._submitted import as_submitted
-from libra._user_code import is_file
+from libra.system._usercode.loading import is_file
+from libra.system._usercode.submitted import as_submitted
 
 Digests = dict[str, str | None]
 """By the name that messages give the thing. None for a file that does not exist."""

@@ -7,8 +7,8 @@ from typing import Final
 
 from executor.startup._checks.memory import host_parts_gib
 from executor.startup.plan import RunPlan
-from libra.errors import UserError
-from libra.slurm._options import option_values
+from libra.core.errors import UserError
+from libra.system.slurm._options import option_values
 
 _CORES_PER_GPU: Final = 4
 """An engine of TP 1 has three busy processes, and a colocated rank one more."""

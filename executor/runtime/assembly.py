@@ -73,13 +73,13 @@ from libra.config.policies._start_ahead import ahead_limits
 from libra.controller import Controller
 from libra.core import events as ev
 from libra.core.actions import AbortTurn, LoadWeights, PublishWeights, SolvePlan, WakeReplica
+from libra.core.errors import UserError
 from libra.core.ids import NO_ACTION, EndReason, FailureKind, Place, WeightVersion
+from libra.core.ports import EnvironmentPort, Ports
 from libra.core.state import GONE
 from libra.core.step import Step
 from libra.cost.colocation import share_beside_trainer
-from libra.errors import UserError
 from libra.policies._state import STATE_FILE, save_states
-from libra.ports import EnvironmentPort, Ports
 from libra.record.derived._learning import has_fixed_lengths
 from libra.record.evidence import GIVEN_FILE, RunEvidence
 from libra.record.manifest import HostInfo, RunInfo

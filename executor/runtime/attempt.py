@@ -37,8 +37,8 @@ from executor.tasks._agents.environment import Agent
 from executor.tasks._prompts.chat import ChatTokens
 from executor.trainer.client import TrainerClient, TrainerLost
 from executor.trainer.processes import TrainerProcesses
+from libra.core.errors import UserError
 from libra.core.ids import EndReason, WeightVersion
-from libra.errors import UserError
 
 __all__ = ["Host", "Outcome", "Parts", "execute"]
 

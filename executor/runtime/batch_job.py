@@ -17,11 +17,11 @@ from executor.startup._freezing import submitted_folder
 from executor.startup.plan import RunPlan
 from executor.system import liveness
 from libra.config.schema import ClusterConfig
-from libra.errors import UserError
-from libra.slurm import commands, script
-from libra.slurm._options import for_sbatch
-from libra.slurm.config import SlurmConfig
-from libra.slurm.jobs import Job, find_job
+from libra.core.errors import UserError
+from libra.system.slurm import commands, script
+from libra.system.slurm._options import for_sbatch
+from libra.system.slurm.config import SlurmConfig
+from libra.system.slurm.jobs import Job, find_job
 
 _CHECK_S = 900
 _SLURM_PATIENCE_S = 1800.0

@@ -5,7 +5,7 @@
 Ports run as tasks of the same loop and report through `emit`; events are handled one after another, in the order of
 emission, each to the end. What the simulator's driver does with a heap of future events is here left to the world.
 However a run ends, what was decided is recorded, and the record replays: a controller that broke is asked no more.
-There is no branch on which world it is: `libra.ports.dispatch` carries out the actions in both.
+There is no branch on which world it is: `libra.core.ports.dispatch` carries out the actions in both.
 """
 
 import asyncio
@@ -19,8 +19,8 @@ from executor.system.clock import WallClock
 from libra.controller import Controller
 from libra.core import events as ev
 from libra.core.ids import ActionId, EndReason
+from libra.core.ports import Ports, dispatch
 from libra.core.step import Step
-from libra.ports import Ports, dispatch
 
 STALL_CHECK_S: Final = 5.0
 """How often a run without events is looked at: it may be stuck, or past its time limit."""

@@ -29,15 +29,15 @@ from typing import Any, Final, TypeAlias, cast
 
 from executor.runtime.store.run_folder import RunFolder
 from executor.system.clock import SystemClock
-from libra import atomic
 from libra.config.resolve import Resolved
 from libra.config.router_files import SharedLoadSettings, shared_load_settings
 from libra.core import events as ev
+from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
+from libra.core.ports import Emit
 from libra.core.views import ClusterView
-from libra.errors import UserError
-from libra.locks import take_lock
-from libra.ports import Emit
+from libra.system import atomic
+from libra.system.locks import take_lock
 
 VERSION: Final = 1
 _NAME: Final = re.compile(r"rank_(0|[1-9][0-9]*)\.json")

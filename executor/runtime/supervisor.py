@@ -30,9 +30,9 @@ from executor.runtime.store.run_state import Exit, Phase, RunState, stop_request
 from executor.system import _progress, liveness
 from executor.system.launchers.base import Launcher, NodeLost
 from executor.trainer.client import TrainerLost
+from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
-from libra.errors import PolicyError, UserError
 from libra.policies.guard import breach
 
 Attempt: TypeAlias = Callable[[Callable[[RealWorld], None]], Awaitable[Outcome]]

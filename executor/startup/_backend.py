@@ -13,9 +13,9 @@ from executor.trainer.spec import TrainerConfig
 from libra.config.job._smallest_job import CHOSEN
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at
+from libra.core.errors import UserError
 from libra.cost._lora import target_names
 from libra.cost.model_config import ModelConfig
-from libra.errors import UserError
 
 
 def with_backend_for(resolved: Resolved, folder: Path) -> Resolved:

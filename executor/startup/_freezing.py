@@ -1,4 +1,4 @@
-"""Copies a job's settings and the user's code when it is submitted. `libra._submitted` reads the copies."""
+"""Copies a job's settings and the user's code when it is submitted, for `libra.system._usercode.submitted`."""
 
 import ast
 import os
@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from executor.startup.plan import RunPlan
-from libra._edited_code import is_users_file
-from libra._submitted import as_submitted, copy_of, settings_read
-from libra._user_code import is_file
 from libra.config.document import KeyPath
+from libra.system._usercode.edits import is_users_file
+from libra.system._usercode.loading import is_file
+from libra.system._usercode.submitted import as_submitted, copy_of, settings_read
 
 _MODULE: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
 _LARGEST_PICKLE_BYTES: Final = 2**24

@@ -15,10 +15,10 @@ from executor.runtime.store.run_folder import _HUB_CACHE as HUB_CACHE
 from executor.startup._checks.mounts import mount_of
 from executor.startup.plan import RunPlan
 from executor.trainer._models.shape import SMALL_FILE_SUFFIXES, shard_names
-from libra import atomic
-from libra.config._hub_config import cached_snapshot, looking_first_in
+from libra.config._models.hub_config import cached_snapshot, looking_first_in
 from libra.config.unchecked import value_at
 from libra.cost.model_config import is_hub_id
+from libra.system import atomic
 
 _Plan = TypeVar("_Plan", bound=RunPlan)
 

@@ -14,9 +14,9 @@ from executor.tasks.environments.base import Environment, TurnRules
 from executor.trainer._models.shape import ModelShape, _layered_shape, _shape_with, shape_from
 from libra.config.resolve import Resolved
 from libra.config.unchecked import value_at
+from libra.core.errors import UserError
 from libra.cost.hardware import Model, catalogue_name_of_hub_id, find_model
 from libra.cost.model_config import ModelConfig, is_hub_id
-from libra.errors import UserError
 from libra.workloads.environment import EnvironmentWorkload
 
 _KEY: Final = "executor.model_path"

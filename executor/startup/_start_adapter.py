@@ -14,11 +14,11 @@ from executor.trainer._models.shape import (
     _checked_headers,
     refuse_adapter,
 )
-from libra.config._hub_config import cached_snapshot
+from libra.config._models.hub_config import cached_snapshot
 from libra.config.job._adapter import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MERGE, matrix_key, read_adapter
+from libra.core.errors import UserError
 from libra.cost._lora import LoraConfig, target_names
 from libra.cost.model_config import is_hub_id
-from libra.errors import UserError
 
 
 def check_adapter(lora: LoraConfig | None, source: ModelSource, shape: ModelShape) -> None:

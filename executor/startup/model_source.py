@@ -23,10 +23,10 @@ from executor.trainer._models.shape import (
     shard_names,
 )
 from executor.trainer.checkpoint_facts import read_facts
-from libra.config._hub_config import cached_snapshot
+from libra.config._models.hub_config import cached_snapshot
 from libra.config.job._adapter import ADAPTER_CONFIG
+from libra.core.errors import UserError
 from libra.cost.model_config import ModelConfig, is_hub_id
-from libra.errors import UserError
 
 TOKENIZER_FILES: Final = ("tokenizer.json", "vocab.json", "tokenizer.model")
 """A model's folder has at least one of them."""

@@ -42,18 +42,18 @@ from executor.trainer.spec import GrpoConfig, MemoryEstimate, TrainerConfig, est
 from libra.config._launchers import LauncherAbilities, abilities_of
 from libra.config.resolve import Resolved
 from libra.config.schema import ClusterConfig, ExperimentConfig
+from libra.core._bookkeeping.ranks import dedicated_replicas
+from libra.core.errors import UserError
 from libra.core.events import RunStarted
 from libra.core.ids import NodeId, ReplicaId, Supply, WeightVersion
-from libra.core.ranks import dedicated_replicas
+from libra.core.ports import Solve
 from libra.cost.colocation import share_beside_trainer
 from libra.cost.hardware import find_gpu, kv_capacity_tokens
 from libra.cost.training.layout import TrainLayout
-from libra.errors import UserError
 from libra.planner.placement import adopt, first_fit, train_gpus_at_start
 from libra.planner.plan import Plan
 from libra.planner.transition import plan_transition
-from libra.ports import Solve
-from libra.slurm.config import SlurmConfig
+from libra.system.slurm.config import SlurmConfig
 from libra.workloads.environment import EnvironmentWorkload
 
 

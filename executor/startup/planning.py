@@ -32,18 +32,18 @@ from libra.config.planning import (
 )
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import UserError
+from libra.core.ports import Solve
 from libra.cost.hardware import find_model
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.layout_search import TrainerLayoutConfig
-from libra.elastic.pool import HybridPool
-from libra.errors import UserError
+from libra.planner.elastic.pool import HybridPool
 from libra.planner.history import TrajectorySizes
 from libra.planner.infeasible import require_plan
 from libra.planner.placement import place
 from libra.planner.plan import Plan
 from libra.planner.problem import TrainerAbilities
 from libra.planner.train_options import train_layouts
-from libra.ports import Solve
 from libra.workloads.environment import EnvironmentWorkload
 
 

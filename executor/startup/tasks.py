@@ -14,7 +14,7 @@ from executor.tasks.environments.registry import find_environment
 from libra.config._workload import workload_of
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.workloads.environment import EnvironmentWorkload
 
 _FILTERED_SHARE: Final = 0.9

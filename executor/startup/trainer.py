@@ -6,14 +6,14 @@ from math import prod
 from executor.config import with_shared_settings
 from executor.trainer._models.shape import ModelShape
 from executor.trainer.spec import TrainerConfig, check_trainer
-from libra._user_code import located
 from libra.config.job._algorithm import SECTION
 from libra.config.resolve import Resolved
 from libra.config.schema import ExperimentConfig
+from libra.core.errors import UserError
 from libra.core.events import LAYOUT
 from libra.cost.training.layout_search import nearest_layout
 from libra.cost.training.memory import fit_recompute
-from libra.errors import UserError
+from libra.system._usercode.loading import located
 
 _KEYS = {"etp": "expert_tensor_parallel_size", "micro_batch_tokens": "micro_batch_tokens"}
 

@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 from libra.core import events as ev
 from libra.core.actions import SetTimer
 from libra.core.ids import ActionId, FailureKind
-from libra.ports import Emit
+from libra.core.ports import Emit
 
 
 class WallClock:

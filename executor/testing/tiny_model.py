@@ -15,7 +15,7 @@ from pathlib import Path
 import numpy as np
 
 from executor.trainer._models.shape import shape_from
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _SPECIAL = ("<|endoftext|>", "<|im_start|>", "<|im_end|>")
 _WORDS = ("<tool_call>", "</tool_call>", "<think>", "</think>")

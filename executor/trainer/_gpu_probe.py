@@ -11,7 +11,7 @@ import torch
 
 from executor.trainer._common import kernels
 from executor.trainer._models.fast_kernels import missing_kernels
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _REASON_CHARACTERS: Final = 200
 

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from executor.trainer._algorithms.advantages import estimate
 from executor.trainer._algorithms.advantages import group_advantages as group_advantages  # released here
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from executor.trainer._models.any_family import weights_digest
 from executor.trainer._models.base_model import base_digest, check_base
 from executor.trainer.spec import TrainerConfig
 from libra.config.job._adapter import ADAPTER_WEIGHTS
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 FORMAT_VERSION: Final = 3
 """The format of Megatron's checkpoints."""

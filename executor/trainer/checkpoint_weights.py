@@ -19,7 +19,7 @@ from torch.distributed.checkpoint.state_dict_loader import load
 
 from executor.trainer._models import mapping
 from executor.trainer._models.shape import ModelShape
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _WEIGHT: Final = re.compile(r"(embedding|decoder|output_layer)\.[\w.]*(weight|bias)")
 _LAYERS: Final = re.compile(r"decoder\.layers\.(?:(\d+)\.)?(.+)")

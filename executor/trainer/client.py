@@ -20,7 +20,7 @@ from executor.system import access
 from executor.system.clock import unless_silent
 from executor.system.launchers._connector import PatientConnector
 from executor.trainer.batch import Sample, StepResult, TrainBatch, unpack_arrays
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 __all__ = ["StepResult", "TrainerClient", "TrainerLost"]
 

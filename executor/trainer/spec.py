@@ -13,13 +13,13 @@ from typing import Final, Literal, Self
 
 from executor.trainer._models.shape import ModelShape
 from libra.config.job._algorithm import check_name, traits_of
+from libra.core.errors import UserError
 from libra.cost._lora import LoraConfig
 from libra.cost.hardware import Gpu
 from libra.cost.training._keys import TrainerKeys, positional_order
 from libra.cost.training.layout import Recompute, TrainLayout, check_layout
 from libra.cost.training.layout_search import TrainerOptimizerConfig
 from libra.cost.training.memory import footprint_of, train_memory
-from libra.errors import UserError
 
 _RELEASED_OPTIMIZER: Final = positional_order(
     "lr beta1 beta2 eps weight_decay clip_grad use_precision_aware_optimizer optimizer_cpu_offload "

@@ -7,7 +7,7 @@ from urllib.parse import quote, unquote
 from libra.config._sizes import MAX_CELLS as MAX_CELLS
 from libra.config.document import Document, apply_overrides
 from libra.config.validate import nearest_hint
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _NOT_AN_AXIS = frozenset({"seed", "sweep"})
 """The grid sets the seed itself, and a cell has no grid of its own."""

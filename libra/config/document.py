@@ -15,15 +15,15 @@ from typing import Any, TypeAlias, cast
 
 import yaml
 
-from libra import bounded_yaml
-from libra._submitted import settings_file
-from libra.bounded_yaml import MAX_DEPTH
-from libra.config._hub_config import locate_model
-from libra.config.examples import example_hint, find_experiment, outside_package
+from libra.config._models.hub_config import locate_model
+from libra.config._sources.examples import example_hint, find_experiment, outside_package
 from libra.config.job._short_keys import expand_short_keys
+from libra.core.errors import UserError
 from libra.cost.gpu_config import is_gpu_path, read_gpu_file
 from libra.cost.hardware import find_gpu
-from libra.errors import UserError
+from libra.system import bounded_yaml
+from libra.system._usercode.submitted import settings_file
+from libra.system.bounded_yaml import MAX_DEPTH
 
 KeyPath: TypeAlias = tuple[str | int, ...]
 Tree: TypeAlias = dict[str, Any]

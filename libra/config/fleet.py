@@ -23,9 +23,9 @@ from libra.config.job.priced_model import default_to_hub_model, require_trained_
 from libra.config.resolve import Resolved, flatten, resolve, to_plain
 from libra.config.schema import ExperimentConfig, HeterogeneousRolloutConfig
 from libra.config.validate import take_private, validate
+from libra.core.errors import UserError
 from libra.core.streams import stream
 from libra.cost.transitions import TransitionCost
-from libra.errors import UserError
 from libra.fleet._pooled import spare_ranks
 from libra.fleet.allocators.registry import ALLOCATORS, DEFAULT_ALLOCATOR, make_allocator
 from libra.fleet.controller import Allocation, FleetConfig, FleetController

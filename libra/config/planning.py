@@ -14,14 +14,14 @@ from libra.config.document import Tree, apply_overrides
 from libra.config.problem import planning_problem
 from libra.config.resolve import Resolved, resolve
 from libra.config.schema import ExperimentConfig
+from libra.core.ports import Solve
 from libra.cost.training.layout_search import TrainerLayoutConfig
 from libra.planner.answer import _corrected, answer  # pyright: ignore[reportPrivateUsage]
 from libra.planner.evaluation import NUM_STEPS, Evaluation, Evaluator, solve_and_simulate
 from libra.planner.history import MAX_HISTORY, TrajectorySizes, sizes_of
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem, TrainerAbilities
-from libra.ports import Solve
-from libra.workloads._equal_rewards import computed_share
+from libra.workloads._shaping.equal_rewards import computed_share
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.preset import load_preset, preset_names
 from libra.workloads.synthetic import PresetWorkload

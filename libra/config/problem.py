@@ -6,11 +6,11 @@ from itertools import combinations
 from typing import Any, Final
 
 from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
+from libra.core.errors import UserError
 from libra.cost.hardware import Gpu, Model, find_gpu, kv_capacity_tokens
 from libra.cost.serving.sources import rollout_costs
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.sync import SyncCost
-from libra.errors import UserError
 from libra.planner.problem import Problem, Routing, TrainerAbilities
 
 ROLLOUT_TP: Final = (1, 2, 4, 8)

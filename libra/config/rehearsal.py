@@ -2,8 +2,8 @@
 
 from typing import Any, Final, cast
 
+from libra.config._sources.env_table import CPU_SCALE, PLANNER, ROLLOUT, ROUTER
 from libra.config.document import Document, Tree
-from libra.config.env_table import CPU_SCALE, PLANNER, ROLLOUT, ROUTER
 from libra.config.resolve import to_plain
 from libra.config.schema import ClusterConfig
 from libra.config.unchecked import origin_at, router_defaults, value_at

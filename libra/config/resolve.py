@@ -14,11 +14,11 @@ import numpy as np
 from libra.config._messages import ALSO
 from libra.config._sizes import check_sizes
 from libra.config.document import Document, KeyPath, Tree, apply_overrides, locate_files
-from libra.config.job._api_server import with_real_api_server
 from libra.config.job._backend import with_real_backend
+from libra.config.job._engines.api_server import with_real_api_server
+from libra.config.job._engines.kv_cache import with_real_kv_cache
 from libra.config.job._executor_block import check_executor_keys
 from libra.config.job._profiles import with_profile
-from libra.config.job.kv_cache import with_real_kv_cache
 from libra.config.job.trainer_spec import SYNC_MODE, is_stored, unified, without_aliases
 from libra.config.policies._start_ahead import ahead_limits, check_admission
 from libra.config.policies.code import policy_code
@@ -29,8 +29,8 @@ from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
 from libra.config.unchecked import origin_at
 from libra.config.validate import PRIVATE_BLOCKS, nearest_hint, take_private, validate
 from libra.controller import Controller, ControllerConfig
+from libra.core.errors import PolicyError, UserError
 from libra.core.streams import stream
-from libra.errors import PolicyError, UserError
 from libra.policies._start_ahead import StartAhead
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE, SHARED_SETTINGS, Policy
 from libra.policies.guard import described
@@ -39,7 +39,7 @@ from libra.policies.planning.replan import ReplanConfig
 from libra.policies.planning.splitter import Splitter
 from libra.policies.registry import PolicyEntry, Role, find_policy, source_of
 from libra.record.manifest import config_sha256
-from libra.workloads._prompt_columns import workload_columns
+from libra.workloads._shaping.prompt_columns import workload_columns
 
 
 @dataclass(frozen=True, slots=True)

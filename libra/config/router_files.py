@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from pathlib import Path, PurePath
 from typing import Any, Final
 
-from libra.causal.history import CompletedTrajectory
 from libra.config.document import Document, KeyPath
-from libra.errors import UserError
+from libra.core.errors import UserError
+from libra.policies.causal.history import CompletedTrajectory
 from libra.policies.routing.cmlfq_config import check_shared_load
 from libra.record.evidence import read_evidence
 

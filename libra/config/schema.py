@@ -12,8 +12,9 @@ from typing import Annotated, Any, Final, Literal
 from pydantic import Field
 
 from libra.config.validate import at_least
+from libra.core._bookkeeping.ranks import dedicated_replicas, dp_ranks_by_replica, sleeping_together
+from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
-from libra.core.ranks import dedicated_replicas, dp_ranks_by_replica, sleeping_together
 from libra.cost.colocation import ColocationCost, share_beside_trainer
 from libra.cost.config import CostConfig
 from libra.cost.hardware import Gpu, Model, find_gpu, find_model
@@ -26,7 +27,6 @@ from libra.cost.sync import SyncCost
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.layout_search import TrainerLayoutConfig, TrainerPool, choose_layout, nearest_layout
 from libra.cost.transitions import TransitionCost
-from libra.errors import UserError
 from libra.planner.config import PlannerConfig
 from libra.planner.placement import first_fit
 from libra.policies._start_ahead import StartAheadConfig

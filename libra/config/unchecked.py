@@ -3,12 +3,12 @@
 import dataclasses
 from typing import Any, cast
 
-from libra._user_code import located
+from libra.config._sources.env_table import ROUTER
 from libra.config.document import Document, Tree
-from libra.config.env_table import ROUTER
 from libra.config.schema import DEFAULT_KINDS
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies.registry import ROUTER_ALIASES, find_policy
+from libra.system._usercode.loading import located
 
 
 def value_at(document: Document, dotted: str) -> Any:

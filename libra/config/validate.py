@@ -20,7 +20,7 @@ from libra.config._messages import ALSO
 from libra.config._trl.table import LORA, key_for
 from libra.config.document import Document, KeyPath, Tree
 from libra.config.job._executor_keys import KEYS
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.workloads.environment import under_simulated
 
 T = TypeVar("T")

@@ -245,7 +245,7 @@ class ResizeTrainer:
     It may be asked for at any time and takes effect between two steps: the step under way is finished, and so is a
     publication; the next step begins when the change is over. From the request on the trainer has the GPUs of both
     layouts, the larger number on each node; when the change has ended, well or not, those of the one that stands.
-    lent: stopped replicas whose GPUs are among these for a while (`libra.elastic`), all of them each time.
+    lent: stopped replicas whose GPUs are among these for a while (`libra.planner.elastic`), all of them each time.
     """
 
     train_layout: tuple[int, ...]

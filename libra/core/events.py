@@ -2,7 +2,8 @@
 
 1. An event says what happened, in the past tense; it never asks for anything.
 2. `closes` names the action that this event ends. Every action that starts work lists its closing events in
-   `libra.core.actions.CLOSING_EVENTS`. `NO_ACTION` where none asked for it: `libra.core.reduce` has the rules.
+   `libra.core.actions.CLOSING_EVENTS`. `NO_ACTION` where none asked for it: `libra.core._bookkeeping.reduce` has the
+   rules.
 3. Fields are flat (numbers, strings, booleans, tuples of numbers), so that an event is one row of a table and
    can be rebuilt from it exactly; `tests/unit/record` checks the round trip for every type.
 4. Times are seconds since the start of the run on the clock of the *source* (`*_s`); the time at which the

@@ -21,7 +21,7 @@ NO_REPLICA: Final = ReplicaId(-1)
 any more, or it is finished."""
 NO_ACTION: Final = ActionId(-1)
 """`closes` of an event that no action asked for: a replica that was there when the run began, or what others do who
-share its GPUs (`libra.core.reduce`)."""
+share its GPUs (`libra.core._bookkeeping.reduce`)."""
 REQUEUE_ID_STEP: Final = 10**9
 """What each `RequeueGroup` adds to the ids of the group's trajectories, in both drivers."""
 

@@ -1,14 +1,17 @@
 """The controller's state, including the free GPUs of each node (invariant I11).
 
-Only `libra.core.reduce` (events) and `libra.core.apply` (actions) write it; policies read it as `ClusterView`.
-Trained and dropped trajectories leave only a count, so memory is proportional to what is in flight.
+Only `libra.core._bookkeeping.reduce` (events) and `libra.core._bookkeeping.apply` (actions) write it; policies read
+it as `ClusterView`. Trained and dropped trajectories leave only a count, so memory is proportional to what is in
+flight.
 """
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
+from libra.core._bookkeeping.entities import Group, Replica, Trainer, Trajectory
+from libra.core._bookkeeping.load_index import LoadIndex, index_of, least_of
+from libra.core._bookkeeping.ranks import node_shares
 from libra.core.actions import Action, MigrateTrajectory, RequeueGroup, ResizeTrainer
-from libra.core.entities import Group, Replica, Trainer, Trajectory
 from libra.core.events import RunStarted
 from libra.core.ids import (
     LIVE_PLACES,
@@ -25,8 +28,6 @@ from libra.core.ids import (
     WeightVersion,
 )
 from libra.core.invariants import MOVES, InvariantViolation
-from libra.core.load_index import LoadIndex, index_of, least_of
-from libra.core.ranks import node_shares
 
 GONE = (ReplicaStatus.STOPPED, ReplicaStatus.LOST)
 """Replicas without GPUs."""

@@ -17,9 +17,9 @@ what is assumed. Groups of more than two GPUs, PCIe and networks have not been m
 from dataclasses import dataclass
 from typing import Final
 
+from libra.core.errors import UserError
 from libra.cost.hardware import Gpu
 from libra.cost.stamped import stamp
-from libra.errors import UserError
 
 NCCL: Final = "measured: two H200 over NVLink, NCCL"
 

@@ -17,13 +17,13 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias, cast
 
-from libra.bounded_yaml import load_shipped
+from libra.core.errors import UserError
 from libra.cost import _families, _layers
 from libra.cost._layers import Layer, Mixer, count_lookup_params
 from libra.cost._lora import LoraConfig, target_names
 from libra.cost.gpu_config import gpu_fields, is_gpu_path, read_gpu_file
 from libra.cost.model_config import ModelConfig, is_model_path
-from libra.errors import UserError
+from libra.system.bounded_yaml import load_shipped
 
 GIB: Final = 1024**3
 BF16_BYTES: Final = 2

@@ -13,10 +13,10 @@ straight line is within 14 % of the first and 4 % of the others.
 from dataclasses import dataclass
 from typing import Final
 
+from libra.core.errors import UserError
 from libra.cost.hardware import GIB
 from libra.cost.stamped import stamp
 from libra.cost.sync import H200, SyncCost
-from libra.errors import UserError
 
 _MANY_TOKENS: Final = 1 << 20
 """A copy that its latency is nothing beside, so that a difference of seconds keeps its digits."""

@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final, NoReturn, cast
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _ARCHITECTURES: Final = {
     "Qwen2ForCausalLM": "qwen2",

@@ -26,6 +26,7 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from libra.core.errors import UserError
 from libra.cost._regression import (
     decorrelated,
     decorrelated_noise,
@@ -35,7 +36,6 @@ from libra.cost._regression import (
 )
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.training.step_time import TrainCost
-from libra.errors import UserError
 
 Floats: TypeAlias = npt.NDArray[np.float64]
 Columns: TypeAlias = Mapping[str, Any]

@@ -15,11 +15,11 @@ adapter travels.
 from dataclasses import dataclass, replace
 from typing import Final, Literal
 
+from libra.core.errors import UserError
 from libra.cost.collectives import Fabric
 from libra.cost.hardware import BF16_BYTES, GIB, Gpu, Model
 from libra.cost.stamped import stamp
 from libra.cost.training.layout import TrainLayout
-from libra.errors import UserError
 
 H200: Final = "measured: H200, vLLM 0.26.0, PyTorch 2.11"
 _PCIE5_BYTES_PER_S: Final = 64e9

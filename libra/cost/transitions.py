@@ -17,12 +17,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from libra.core.errors import UserError
 from libra.cost.hardware import BF16_BYTES, GIB
 from libra.cost.stamped import stamp
 from libra.cost.sync import H200, SyncCost
 from libra.cost.training.layout import TrainLayout, stage_params
 from libra.cost.training.memory import OPTIMIZER_BYTES
-from libra.errors import UserError
 
 TORCHFT = "measured: torchft 0.2.0 around Megatron groups of TP 2, gloo on two CPU cores"
 

@@ -17,6 +17,7 @@ from typing import Final, Protocol, TypeAlias
 from libra.core import events as run
 from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTrainer, StartTrainStep
 from libra.core.ids import ActionId, Place, ReplicaStatus, Supply
+from libra.core.ports import Emit, TrainerPort
 from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.fleet import events as ev
@@ -24,7 +25,6 @@ from libra.fleet.demand import ToolWaits
 from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import PipelineSpec
 from libra.fleet.progress import NUM_BUCKETS
-from libra.ports import Emit, TrainerPort
 
 Then: TypeAlias = Callable[[], None]
 
@@ -119,7 +119,7 @@ class GpuRequests:
 
 
 class StepClock(Protocol):
-    """The times of one step; see `libra.fleet_runs.outcome.StepTimes`."""
+    """The times of one step; see `libra.record.fleet_runs.outcome.StepTimes`."""
 
     demand_s: float
     rolled_out_s: float

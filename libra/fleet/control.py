@@ -18,9 +18,9 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
+from libra.core.errors import UserError
 from libra.core.ids import Word
 from libra.core.value import value
-from libra.errors import UserError
 from libra.fleet import events as ev
 from libra.fleet.controller import FleetController, FleetStep
 from libra.fleet.names import Priority, Role, split_cluster_id

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final, Protocol, TypeAlias
 
+from libra.core.errors import UserError
 from libra.core.value import value
-from libra.errors import UserError
 from libra.fleet import events as ev
 from libra.fleet.demand import DEMAND_UNIT, Demand
 from libra.fleet.dues import Rates

@@ -21,7 +21,7 @@ from collections.abc import Iterator, Mapping
 from math import inf
 from typing import TypeAlias
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.fleet.dues import Arrears
 from libra.fleet.events import (
     Command,

@@ -3,8 +3,8 @@
 from enum import IntEnum
 from typing import Final
 
+from libra.core.errors import UserError
 from libra.core.ids import Word
-from libra.errors import UserError
 
 
 class Role(Word):

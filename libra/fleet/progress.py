@@ -16,7 +16,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.fleet.events import DemandClosed, ProgressReported
 
 NUM_BUCKETS: Final = 50

@@ -13,7 +13,7 @@ from typing import Final, TypeGuard
 
 import numpy as np
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.fleet.gpus import gpu_ranges, gpu_set
 from libra.fleet.names import Role, pipeline_namespace
 from libra.fleet.pipeline import ClusterSpec, MoveCosts, PipelineSpec

@@ -1,4 +1,4 @@
-"""The search as both worlds ask for it: `functools.partial(answer, problem)` is a `libra.ports.Solve`."""
+"""The search as both worlds ask for it: `functools.partial(answer, problem)` is a `libra.core.ports.Solve`."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -7,6 +7,7 @@ from typing import Final
 import numpy as np
 
 from libra.core.actions import SolvePlan
+from libra.core.ports import Solution
 from libra.cost.training.layout_search import Degrees
 from libra.planner.evaluation import Evaluation, solve_and_simulate
 from libra.planner.history import TrajectorySizes
@@ -14,7 +15,6 @@ from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.step_model import Prediction, StepModel, predict
 from libra.planner.train_options import layout_of, train_layouts
-from libra.ports import Solution
 
 _NOT_WORTH_A_RESTART: Final = 0.01
 """Share of a step, below the model's error, by which the running layout may be slower than the best of its size."""

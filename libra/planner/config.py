@@ -4,9 +4,9 @@ from collections.abc import Collection
 from dataclasses import dataclass, fields
 from typing import Final, Literal
 
+from libra.core.errors import UserError
 from libra.cost.training.layout import TrainLayout
-from libra.elastic.config import ElasticHybridConfig
-from libra.errors import UserError
+from libra.planner.elastic.config import ElasticHybridConfig
 from libra.planner.plan import Plan
 from libra.planner.problem import Constraints
 from libra.planner.transition import Strategy, TransitionConfig

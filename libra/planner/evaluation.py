@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from math import isfinite
 from typing import Final, Protocol
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem

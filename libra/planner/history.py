@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.workloads.table import Floats, Ints, WorkloadSource
 
 MAX_HISTORY: Final = 4096

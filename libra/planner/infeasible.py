@@ -10,8 +10,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
+from libra.core.errors import UserError
 from libra.cost.training.layout_search import TrainerPool, choose_layout
-from libra.errors import UserError
 from libra.planner.problem import Constraints, Problem
 from libra.planner.replica_sets import ReplicaSets
 from libra.planner.train_options import train_layouts

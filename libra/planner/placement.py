@@ -15,10 +15,10 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Protocol
 
+from libra.core._bookkeeping.ranks import node_shares
+from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
-from libra.core.ranks import node_shares
 from libra.cost.training.layout import TrainLayout
-from libra.errors import UserError
 from libra.planner.plan import Plan
 
 

@@ -3,8 +3,8 @@
 from collections import Counter
 from dataclasses import dataclass
 
+from libra.core.errors import UserError
 from libra.cost.training.layout import TrainLayout
-from libra.errors import UserError
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,13 +9,13 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Literal, TypeAlias
 
+from libra.core.errors import UserError
 from libra.cost.hardware import Gpu, Model
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.sync import SyncCost
 from libra.cost.training.layout_search import CONTEXT_DEGREES as CONTEXT_DEGREES  # released under this module
 from libra.cost.training.layout_search import TrainerLayoutConfig
 from libra.cost.training.step_time import TrainCostConfig
-from libra.errors import UserError
 
 Routing: TypeAlias = Literal["by_length", "by_size", "evenly"]
 """How the router shares trajectories between replicas: long ones go where they end soonest; each replica has as many

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
+from libra.core._bookkeeping.ranks import dp_ranks_by_replica, sleeping_together
 from libra.core.ids import NodeId, ReplicaId
-from libra.core.ranks import dp_ranks_by_replica, sleeping_together
 from libra.cost.colocation import ColocationCost
 from libra.cost.hardware import GIB
 from libra.cost.training.layout import TrainLayout

@@ -8,10 +8,10 @@ plan sees of a layout, and GPUs that it does not take are free for replicas or s
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
+from libra.core.errors import UserError
 from libra.cost.training.layout import TrainLayout, check_layout, is_searched
 from libra.cost.training.layout_search import Degrees, layout_with
 from libra.cost.training.memory import feasibility
-from libra.errors import UserError
 from libra.planner.problem import CONTEXT_DEGREES, Problem
 from libra.planner.step_model import StepModel
 

@@ -26,10 +26,10 @@ from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final, Literal, TypeAlias, assert_never
 
+from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
 from libra.cost.training.layout import TrainLayout
 from libra.cost.transitions import TransitionCost
-from libra.errors import UserError
 from libra.planner.placement import PlacedReplica, Placement, place
 from libra.planner.plan import Plan
 

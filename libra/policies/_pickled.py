@@ -6,7 +6,7 @@ import pickle
 from pathlib import Path
 from typing import Any, Final
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 SUFFIX: Final = ".pickle"
 

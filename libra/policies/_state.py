@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.errors import PolicyError, UserError
+from libra.core.errors import PolicyError, UserError
 from libra.policies.guard import described, name_of
 
 STATE_FILE: Final = "policy_state.json"

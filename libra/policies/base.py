@@ -47,7 +47,7 @@ SHARED_SETTINGS: Final = frozenset(
 GIVEN: Final[dict[str, str]] = {
     "costs": "ReplicaCost by TP size, as the experiment prices its replicas",
     "evidence": "CompletedTrajectory of earlier runs, oldest first; empty where there is none",
-    "foresight": "what each trajectory will still do (`libra.ports.Foresight`); only the simulator knows",
+    "foresight": "what each trajectory will still do (`libra.core.ports.Foresight`); only the simulator knows",
     "kv_copies": "MigrationCost of a `MigrateTrajectory`, None where the experiment allows none",
     "problem": "the planner's Problem: this cluster, and what everything on it costs",
     "splitter": "a Splitter, which applies the GPU splits that a planning policy chooses",

@@ -8,9 +8,9 @@ GPUs of its own and never sleeps, or after the wake-up.
 from collections.abc import Iterator
 from math import ceil
 
+from libra.core._bookkeeping.ranks import dp_ranks_by_replica
 from libra.core.actions import AbortTurn, Action, EvictTrajectory, SleepReplica, WakeReplica
 from libra.core.ids import Place, ReplicaId, ReplicaStatus, TrajectoryId
-from libra.core.ranks import dp_ranks_by_replica
 from libra.core.state import VACANT
 from libra.core.views import ClusterView, ReplicaView
 

@@ -11,13 +11,13 @@ from operator import attrgetter
 from types import FrameType, TracebackType
 from typing import Any, Final, NoReturn, TypeAlias, cast, get_args
 
+from libra.core._bookkeeping.entities import Group, Replica, Trainer, Trajectory
 from libra.core.actions import Action
-from libra.core.entities import Group, Replica, Trainer, Trajectory
+from libra.core.errors import PolicyError
 from libra.core.events import Event
 from libra.core.invariants import InvariantViolation
 from libra.core.state import ClusterState
 from libra.core.views import ClusterView
-from libra.errors import PolicyError
 
 _ACTIONS: tuple[type[Any], ...] = get_args(Action)
 NOTHING_YET: Any = object()

@@ -16,6 +16,7 @@ from typing import Final, Literal
 import numpy as np
 
 from libra.core import events as ev
+from libra.core._bookkeeping.ranks import node_shares
 from libra.core.actions import (
     AbortTurn,
     Action,
@@ -26,7 +27,6 @@ from libra.core.actions import (
     StopReplica,
 )
 from libra.core.ids import LIVE_PLACES, ActionId, DropReason, FailureKind, Place, ReplicaId, TrajectoryId
-from libra.core.ranks import node_shares
 from libra.core.state import GONE
 from libra.core.views import ClusterView, ReplicaView
 from libra.policies.failure_rate import FailureRate

@@ -10,9 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias, get_type_hints
 
-from libra._edited_code import remember
-from libra._user_code import is_file, load_module, module_name
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies._pickled import is_pickled, load_file
 from libra.policies.admission import Admission, AdmissionConfig
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE
@@ -32,6 +30,8 @@ from libra.policies.routing.oracle import Oracle, OracleConfig
 from libra.policies.routing.srpt import Srpt, SrptConfig
 from libra.policies.tail_batching import TailBatching, TailBatchingConfig
 from libra.policies.train_loop import TrainLoop, TrainLoopConfig
+from libra.system._usercode.edits import remember
+from libra.system._usercode.loading import is_file, load_module, module_name
 
 Role: TypeAlias = Literal["admission", "training", "planning", "routing", "recovery"]
 

@@ -24,13 +24,13 @@ from typing import Final, Literal
 
 import numpy as np
 
-from libra.causal.history import CompletedTrajectory
-from libra.causal.length import OnlineLengths
 from libra.core import events as ev
 from libra.core.actions import Action
 from libra.core.ids import GroupId, PromptId, Supply
 from libra.core.views import ClusterView, TrajectoryView
 from libra.policies.admission import Intake, check_intake, opens_no_gate
+from libra.policies.causal.history import CompletedTrajectory
+from libra.policies.causal.length import OnlineLengths
 
 _MIN_FINISHED: Final = 16.0
 """Trajectories that must have finished before any prompt counts as long: a quantile of fewer is noise."""

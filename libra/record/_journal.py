@@ -17,9 +17,9 @@ from typing import Any, Final, cast
 
 import numpy as np
 
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.core.step import Step
-from libra.errors import UserError
 from libra.record.manifest import RunInfo
 from libra.record.schema import ACTION_FIELDS, EVENT_FIELDS
 from libra.record.upgrades import recorded_class

@@ -10,10 +10,10 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, cast
 
-from libra import atomic
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.manifest import HostInfo, config_sha256, file_sha256, host, write_json
 from libra.record.own_files import record_files, remove
+from libra.system import atomic
 
 EDITED = "was changed after the run"
 

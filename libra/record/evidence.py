@@ -20,12 +20,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 
-from libra import atomic
-from libra.causal.history import CompletedTrajectory, Histories, ToolReturn
+from libra.core.errors import UserError
 from libra.core.ids import PromptId, ToolStatus
 from libra.core.step import Step
 from libra.core.views import ClusterView
-from libra.errors import UserError
+from libra.policies.causal.history import CompletedTrajectory, Histories, ToolReturn
+from libra.system import atomic
 
 VERSION: Final = 1
 """Every earlier version is read too. A resumed run appends to its log, so a new key needs a default."""

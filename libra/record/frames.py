@@ -12,9 +12,9 @@ from typing import Any, Protocol, TypeAlias
 import numpy as np
 import pandas as pd
 
+from libra.record._summary.metrics import SummaryBuilder, plan_changes, publication_s, tail_share
 from libra.record.derived._waits import waits_of
 from libra.record.derived.columns import Columns
-from libra.record.metrics import SummaryBuilder, plan_changes, publication_s, tail_share
 from libra.record.schema import DERIVED
 
 Frame: TypeAlias = Any
@@ -164,7 +164,7 @@ def plans_in_force(tables: Tables) -> pd.DataFrame:
 def changes_of_plan(tables: Tables) -> pd.DataFrame:
     """Per change of the plan, index plan_id: what it was to bring and what it brought.
 
-    Columns of `libra.record.metrics.plan_changes`. Empty without a change.
+    Columns of `libra.record._summary.metrics.plan_changes`. Empty without a change.
     """
     names = ("plans", "train_steps", "pools")
     columns = plan_changes(*(frame_columns(name, getattr(tables, name)) for name in names))

@@ -31,8 +31,8 @@ class RunInfo:
     config: the resolved configuration, plain values. commit, dirty: of the working tree. policies: role to
     SHA-256 of the policy's source. calibration_id: of the cost coefficients used. packages: see `package_versions`.
     code_hash: of the sources that ran, or that compiled modules were made of. compiled: whether there were any
-    (`libra.compiled`; results are the same). notes: what ran otherwise than configured, one line each. cell: point
-    and seed in a sweep, None outside of one. cost_methods: TP degree to `ReplicaCost.method`. warnings: why
+    (`libra.system.compiled`; results are the same). notes: what ran otherwise than configured, one line each. cell:
+    point and seed in a sweep, None outside of one. cost_methods: TP degree to `ReplicaCost.method`. warnings: why
     the result may not hold on real hardware, one line each. cost_error: the expected error of a simulation's costs.
     """
 

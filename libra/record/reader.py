@@ -19,10 +19,10 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from libra.core.actions import Action
+from libra.core.errors import UserError
 from libra.core.events import Event
 from libra.core.ids import ActionId, EventSeq
 from libra.core.step import Step
-from libra.errors import UserError
 from libra.record.directory import EDITED, first_change, read_json
 from libra.record.manifest import file_sha256
 from libra.record.rows import rows_to_actions, rows_to_events, stored_digests
@@ -130,7 +130,7 @@ class Run:
 
     @cached_property
     def summary(self) -> dict[str, float]:
-        """The figures computed when the run was recorded (`libra.record.metrics.METRICS`)."""
+        """The figures computed when the run was recorded (`libra.record._summary.metrics.METRICS`)."""
         content = read_json(self.directory / "summary.json")
         return {name: nan if value is None else float(value) for name, value in content.items()}
 

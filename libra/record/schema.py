@@ -180,9 +180,9 @@ TRAIN_STEPS: Final = (
     *_columns("endogenous", float, "staleness_min staleness_mean staleness_max streamed_s"),
 )
 """One row per optimizer step. rollout_wait_s: from the end of the step before (or the run's start) to this
-one's start, the publication in between included (`libra.record.metrics.publication_s` tells it apart), and resize_s,
-in which the trainer stood still to get another layout, and streamed_s, in which it accumulated this step's gradients;
-time on only some of its data-parallel ranks counts by their share.
+one's start, the publication in between included (`libra.record._summary.metrics.publication_s` tells it apart), and
+resize_s, in which the trainer stood still to get another layout, and streamed_s, in which it accumulated this step's
+gradients; time on only some of its data-parallel ranks counts by their share.
 load_first_s: first start, load_last_s: last finish of loads of this version."""
 
 REPLICAS: Final = (

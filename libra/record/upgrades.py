@@ -15,7 +15,7 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 import pyarrow as pa
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.schema import ACTION_TYPES, EVENT_TYPES, SCHEMA_VERSION
 
 OLDEST_VERSION: Final = 8

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 VERSION_KEY: Final = "schema_version"
 OUTPUT_VERSION: Final = 1

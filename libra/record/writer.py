@@ -20,12 +20,12 @@ import pyarrow.parquet as pq
 
 from libra.core.events import TurnFinished
 from libra.core.step import Step
+from libra.record._summary.metrics import SummaryBuilder
 from libra.record.derived import columns as col
 from libra.record.derived.derive import Deriver
 from libra.record.derived.replicas import ReplicaUsage
 from libra.record.directory import RecordDraft
 from libra.record.manifest import HostInfo, RunInfo, manifest
-from libra.record.metrics import SummaryBuilder
 from libra.record.rows import RowBuffer, dictionary_array, with_policies
 from libra.record.schema import ACTIONS, DERIVED, EVENTS, Column, derived_schema
 
@@ -243,7 +243,7 @@ class RunWriter:
         """Write what is left, give the directory its name and return the summary.
 
         usage: the engines' own account of their time, by replica id. bounds: figures of the world on the makespan
-        (`libra.record.metrics.BOUNDS`).
+        (`libra.record._summary.metrics.BOUNDS`).
         """
         self._digest()
         replicas = col.replica_columns(self._deriver.end(usage or {}))

@@ -5,8 +5,8 @@ from typing import Final
 
 import numpy as np
 
-from libra.errors import UserError
-from libra.tables.table import Table
+from libra.core.errors import UserError
+from libra.system.tables.table import Table
 from libra.workloads.table import Floats
 
 _PER_SECOND: Final = {"s": 1.0, "ms": 1e3, "us": 1e6, "ns": 1e9}

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from libra.errors import UserError
-from libra.tables.table import Table
+from libra.core.errors import UserError
+from libra.system.tables.table import Table
 from libra.workloads.table import Ints, Prefix
 
 

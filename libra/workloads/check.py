@@ -11,8 +11,8 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from libra.attempts import attempts_of
-from libra.errors import UserError
+from libra.core.errors import UserError
+from libra.system.attempts import attempts_of
 from libra.workloads.formats.detect import read_trace
 from libra.workloads.formats.logs import log_files
 from libra.workloads.formats.tokens import tokenizer_source

@@ -1,9 +1,9 @@
-"""The first release's names for the table reader, which is now `libra.tables`."""
+"""The first release's names for the table reader, which is now `libra.system.tables`."""
 
 from pathlib import Path
 
-from libra.tables.reader import read_table
-from libra.tables.table import Table
+from libra.system.tables.reader import read_table
+from libra.system.tables.table import Table
 
 CsvTable = Table
 

@@ -7,10 +7,10 @@ from typing import assert_never
 
 import numpy as np
 
+from libra.core.errors import UserError
 from libra.core.ids import Supply
-from libra.errors import UserError
-from libra.workloads._groups import RegroupedSource, group_sizes
-from libra.workloads._limits import (
+from libra.workloads._shaping.groups import RegroupedSource, group_sizes
+from libra.workloads._shaping.limits import (
     LimitedSource,
     Limits,
     chunks_of,

@@ -18,9 +18,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from libra.core.errors import UserError
 from libra.core.ids import Supply
-from libra.errors import UserError
-from libra.workloads._limits import check_limits
+from libra.workloads._shaping.limits import check_limits
 from libra.workloads.table import Chunk, Prefix
 
 TRAJECTORY_COLUMNS = (

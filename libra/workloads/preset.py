@@ -15,8 +15,8 @@ from typing import Any, cast
 
 import numpy as np
 
-from libra.bounded_yaml import load_shipped
-from libra.errors import UserError
+from libra.core.errors import UserError
+from libra.system.bounded_yaml import load_shipped
 from libra.workloads.table import Floats
 
 _TAIL_Z = 6.0

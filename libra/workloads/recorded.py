@@ -19,10 +19,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from libra.attempts import ATTEMPTS, attempts_of
+from libra.core.errors import UserError
 from libra.core.ids import Place, Supply
-from libra.errors import UserError
-from libra.workloads._shared_prefixes import read_prefixes
+from libra.system.attempts import ATTEMPTS, attempts_of
+from libra.workloads._shaping.shared_prefixes import read_prefixes
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk
 
 GROUPS_PER_CHUNK = 64

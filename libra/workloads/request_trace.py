@@ -14,10 +14,10 @@ from typing import Literal
 
 import numpy as np
 
+from libra.core.errors import UserError
 from libra.core.ids import Supply
-from libra.errors import UserError
-from libra.tables.table import Table
-from libra.workloads._limits import check_limits
+from libra.system.tables.table import Table
+from libra.workloads._shaping.limits import check_limits
 from libra.workloads.arrivals import rebased
 from libra.workloads.block_hashes import BlockHashes
 from libra.workloads.formats.detect import read_trace

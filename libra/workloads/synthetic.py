@@ -14,10 +14,10 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
+from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.core.streams import stream
-from libra.errors import UserError
-from libra.workloads._limits import check_limits, truncated
+from libra.workloads._shaping.limits import check_limits, truncated
 from libra.workloads.preset import Preset, load_preset
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk, Floats, Ints
 

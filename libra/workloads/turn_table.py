@@ -21,13 +21,13 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
+from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.core.streams import stream
-from libra.errors import UserError
-from libra.tables.reader import read_table
-from libra.tables.table import Table
-from libra.workloads._groups import filled_groups
-from libra.workloads._limits import check_limits
+from libra.system.tables.reader import read_table
+from libra.system.tables.table import Table
+from libra.workloads._shaping.groups import filled_groups
+from libra.workloads._shaping.limits import check_limits
 from libra.workloads.arrivals import rebased
 from libra.workloads.formats.detect import read_trace
 from libra.workloads.formats.tokens import CHARS_PER_TOKEN, tokenizer_source

@@ -12,9 +12,9 @@ import numpy as np
 import pandas as pd
 from matplotlib.figure import Figure
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.frames import Frame
-from libra.results._plots import style
+from libra.record.results._plots import style
 from sim._benchmark.suite import BASELINE, Scenario
 from sim.results._trained_data import LENGTH_TOLERANCE
 from sim.results.text import columns_of_text, markup, paragraphs

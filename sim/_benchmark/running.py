@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
-from libra.config._arguments import Policy, plain, put_policies
+from libra.config._sources.arguments import Policy, plain, put_policies
 from libra.config.document import Document
 from libra.config.policies._edits import reload_edited
 from libra.config.policies.sections import kind_key, section_key
 from libra.config.unchecked import value_at
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies.registry import Role
 from libra.record.frames import Frame
 from sim._benchmark import suite

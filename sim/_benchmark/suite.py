@@ -4,12 +4,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from libra.config._sources.examples import EXAMPLES
 from libra.config.cells import points_of
 from libra.config.document import Document, apply_overrides, load_document
-from libra.config.examples import EXAMPLES
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.sweeps.grid import expand
 
 SUITE: Final = EXAMPLES / "benchmark" / "v1"

@@ -16,19 +16,19 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra._user_code import located
-from libra.config._arguments import Experiment, Policy, document_of, put_policies
+from libra.config._sources.arguments import Experiment, Policy, document_of, put_policies
 from libra.config.document import apply_overrides
 from libra.config.planning import with_initial_plan
 from libra.config.policies.code import policy_code
 from libra.config.resolve import Resolved, resolve
+from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
-from libra.errors import PolicyError, UserError
 from libra.policies._state import has_state_dict
 from libra.policies.guard import breach
 from libra.policies.recovery import Recovery
 from libra.policies.registry import BUILT_IN, PolicyEntry, Role, find_policy
+from libra.system._usercode.loading import located
 from sim._calls.policy_faults import Checkpoint, Disturbing, EnoughSeen, Remaining, Watch
 from sim.model.cluster import build_world
 from sim.model.config import SimConfig

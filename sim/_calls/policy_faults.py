@@ -8,13 +8,13 @@ import numpy as np
 from libra.config.resolve import Resolved
 from libra.core import events as ev
 from libra.core.actions import AbortTurn, Action, DropTrajectory, SetTimer
+from libra.core.errors import PolicyError
 from libra.core.ids import DropReason, Place, WeightVersion
 from libra.core.step import Step
 from libra.core.views import ClusterView
-from libra.errors import PolicyError
 from libra.policies._state import load_states, save_states
 from libra.policies.recovery import Recovery, RecoveryConfig
-from libra.workloads._requeued import group_of
+from libra.workloads._shaping.requeued import group_of
 from libra.workloads.table import Chunk, WorkloadSource
 from sim.model.driver import SimDriver
 

@@ -4,9 +4,9 @@ import os
 from pathlib import Path
 from typing import Self
 
-from libra.errors import UserError
-from libra.slurm._waiting import wait_while
-from libra.slurm.commands import ask
+from libra.core.errors import UserError
+from libra.system.slurm._waiting import wait_while
+from libra.system.slurm.commands import ask
 from sim._calls.warnings import warn_of_sweep
 from sim.results.sweep import SweepResult
 from sim.sweeps._workers.slurm_array import failures_of_arrays, live_elements

@@ -4,9 +4,9 @@ import logging
 import warnings
 from collections.abc import Iterable, Sequence
 
+from libra.core.errors import ResultWarning
 from libra.core.events import RunStarted
-from libra.errors import ResultWarning
-from libra.results.run import RecordedRun
+from libra.record.results.run import RecordedRun
 from sim.results import RunResult, SweepResult
 from sim.runner.endings import cells_cut_off, cut_off_message
 from sim.sweeps.execute import CellResult

@@ -12,7 +12,7 @@ from tqdm import tqdm
 
 from libra.config.document import Document
 from libra.config.job._margins import TOO_CLOSE, error_of, margin_percent
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._diagnosis import diagnosed
 from sim.advice._evidence import LEAST_GAIN, LEAST_MEMORY_GAIN, LEAST_TP_GAIN, Evidence, ranges_of
 from sim.advice._lengths import LENGTHS_FILE

@@ -8,7 +8,7 @@ from statistics import mean, median
 from typing import Any, Final
 
 from libra.config.document import load_document
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._costs.calibration import MOST_FACTOR, calibrate
 from sim.advice._costs.models import model_of
 from sim.advice._preparing import Prepared, prepare

@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import numpy as np
 
+from libra.core.errors import UserError
 from libra.core.streams import stream
-from libra.errors import UserError
 from libra.planner.history import TrajectorySizes, expected_longest
 from libra.workloads.formats.detect import read_trace
 from libra.workloads.formats.trace import ReadOptions

@@ -14,11 +14,11 @@ from libra.config.job._unpriced import unpriced_warnings
 from libra.config.job.priced_model import default_to_hub_model, model_warnings, require_trained_model
 from libra.config.planning import _computed_share, _opened, _start_latencies, preset_for_episodes
 from libra.config.unchecked import value_at
+from libra.core.errors import UserError
 from libra.cost.gpu_config import is_gpu_path
 from libra.cost.hardware import find_gpu, find_model, gpu_names
 from libra.cost.serving._speculation import KEY
 from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
-from libra.errors import UserError
 from libra.planner.history import TrajectorySizes, sizes_of
 from libra.workloads.opening import open_workload, workload_notes
 from sim.advice._costs.models import PricedModel, model_of, named_model, scorer_of

@@ -7,7 +7,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.own_files import REPORT_INDEX
 from sim.advice._wording import diagnosis_table, gains_text, legend_of, summary_of
 from sim.advice.result import Advice, Option

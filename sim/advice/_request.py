@@ -8,9 +8,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._sources.examples import EXAMPLES
 from libra.config.document import Document, apply_sets, load_document
-from libra.config.examples import EXAMPLES
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.files import is_file
 from sim.advice._readers.job import MAX_BATCH, MAX_GPUS, MAX_STALENESS, MAX_STEPS, MAX_TOKENS
 from sim.advice._readers.logs import Log, read_log

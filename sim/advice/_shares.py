@@ -5,7 +5,7 @@ from dataclasses import replace
 from typing import Final
 
 from libra.config.document import Document
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._costs.pricing import Pricing
 from sim.advice._costs.trainers import Trainers
 from sim.advice._readers.job import DYNAMIC, UNPADDED, Deployment

@@ -11,10 +11,10 @@ from functools import cache
 from typing import Any, Final
 
 from libra.config.document import Document
+from libra.core.errors import UserError
 from libra.cost.hardware import require_tp
 from libra.cost.serving.sources import rollout_costs
 from libra.cost.sync import SyncCost
-from libra.errors import UserError
 from libra.planner.problem import Problem
 from libra.planner.step_model import StepModel
 from sim.advice._costs.pricing import Pricing, trajectories_in_flight

@@ -18,9 +18,9 @@ from libra.config.resolve import Resolved, hash_tree, resolve
 from libra.config.schema import ExperimentConfig
 from libra.core import events as ev
 from libra.core.actions import SubmitTurn
+from libra.core.errors import UserError
 from libra.core.step import Step
 from libra.cost.training._shared_prompts import Group
-from libra.errors import UserError
 from libra.planner.history import TrajectorySizes
 from libra.workloads.table import Floats
 from sim.advice._lengths import representative

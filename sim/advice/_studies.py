@@ -14,7 +14,7 @@ from libra.config.job.planned_file import planned_experiment
 from libra.config.job.trainer_spec import ready_for_plan
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at, value_at
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._costs.pricing import Pricing
 from sim.advice._costs.trainers import Trainers
 from sim.advice._readers.job import Deployment, Job, Mode, lora_settings, nodes_of

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from libra.config._arguments import plain
+from libra.config._sources.arguments import plain
 from sim.advice._request import Request, read_inputs
 
 if TYPE_CHECKING:

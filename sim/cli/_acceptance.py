@@ -10,9 +10,9 @@ from typing import Any
 import yaml
 
 from libra.config.document import Document, apply_overrides
+from libra.core.errors import UserError
 from libra.cost.serving._speculation import KEY, AcceptanceConfig, SpeculationConfig
-from libra.errors import UserError
-from libra.tables.names import value_at
+from libra.system.tables.names import value_at
 from sim.model.engine._acceptance import replay
 from sim.model.engine._group_acceptance import replay_groups
 from sim.results._writing import check_writable, write_whole

@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 from typing import Any
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._request import Inputs, Request, read_inputs
 from sim.results._writing import check_writable, write_whole
 

@@ -5,12 +5,12 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from libra import atomic
 from libra.config.document import Document, apply_sets
 from libra.config.unchecked import value_at
-from libra.errors import UserError
-from libra.host import cpu_count
-from libra.results._plots.style import png_bytes
+from libra.core.errors import UserError
+from libra.record.host import cpu_count
+from libra.record.results._plots.style import png_bytes
+from libra.system import atomic
 from sim._benchmark.running import benchmark
 
 

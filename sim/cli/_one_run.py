@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from libra.config.resolve import Resolved, resolve
-from libra.host import HostClock
+from libra.record.host import HostClock
 from sim.cli.loading import load
 from sim.model.config import SimConfig
 from sim.runner.provenance import provenance

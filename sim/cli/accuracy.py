@@ -11,7 +11,7 @@ from typing import Any
 from tqdm import tqdm
 
 from libra.config._shipped import manual_page
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.workloads.preset import preset_names
 from libra.workloads.synthetic import PresetWorkload

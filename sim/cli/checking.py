@@ -4,7 +4,7 @@ import argparse
 from pathlib import Path
 from typing import Any, cast, get_args
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.workloads.check import check_trace
 from libra.workloads.formats.detect import FORMAT_NAMES
 from libra.workloads.formats.trace import BLOCK_TOKENS, TimeUnit

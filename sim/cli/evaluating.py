@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.runner.evaluation.requests import answer_to
 
 

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import yaml
 
-from libra import atomic
-from libra.config import examples
 from libra.config._shipped import ROOT
+from libra.config._sources import examples
 from libra.config.document import load_document
-from libra.errors import UserError
+from libra.core.errors import UserError
+from libra.system import atomic
 
 _IN_A_COMMAND = re.compile(r"(?<= )(?:examples|requirements)/\S+")
 

@@ -14,8 +14,8 @@ import yaml
 
 from libra.config.document import Document, apply_overrides
 from libra.config.job.planned_file import may_replace
+from libra.core.errors import UserError
 from libra.cost.serving.calibration import COEFFICIENTS, Calibration, load_calibration, to_yaml
-from libra.errors import UserError
 from libra.record.manifest import file_sha256
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from sim.results._writing import check_writable, write_whole
@@ -204,7 +204,7 @@ def _validate_trace(args: argparse.Namespace) -> int:
         }
         _write_json(args.json, scored, about)
     if args.plot is not None:
-        from libra.results._plots.style import png_bytes
+        from libra.record.results._plots.style import png_bytes
         from sim.results.plots.fidelity import plot_measured_simulated
 
         title = f"{trace.path.stem} on {calibration.stamp.model} tp {calibration.stamp.tp}"

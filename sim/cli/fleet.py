@@ -12,9 +12,9 @@ from libra.config.document import Document, apply_overrides, apply_sets, load_do
 from libra.config.fleet import ResolvedFleet, resolve_fleet
 from libra.config.job._concurrency import concurrency_warnings, staleness_window
 from libra.config.job._margins import error_of
-from libra.errors import UserError
-from libra.fleet_runs.figures import FleetFigures, fleet_figures
-from libra.host import HostClock
+from libra.core.errors import UserError
+from libra.record.fleet_runs.figures import FleetFigures, fleet_figures
+from libra.record.host import HostClock
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.record import FleetRecord
 from sim.fleet.seat import Standing

@@ -11,7 +11,7 @@ from libra.cost.config import CostConfig
 from libra.cost.hardware import find_gpu, find_model, gpu_names, model_names
 from libra.cost.stamped import stamped_values
 from libra.policies.registry import BUILT_IN
-from libra.record.metrics import METRICS
+from libra.record._summary.metrics import METRICS
 from sim.cli.checking import check as check
 from sim.cli.examples import described_experiments
 from sim.fleet.replay import is_fleet

@@ -3,10 +3,10 @@
 import argparse
 import sys
 
-from libra import compiled
+from libra.config._sources.env import configure
 from libra.config.document import Document, load_document
-from libra.config.env import configure
-from libra.errors import UserError
+from libra.core.errors import UserError
+from libra.system import compiled
 from sim.runner.inputs._completing import complete
 
 

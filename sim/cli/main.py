@@ -15,10 +15,10 @@ from typing import Any
 
 from libra.config._shipped import manual_page
 from libra.config._sizes import check_command
+from libra.core.errors import PolicyError, UserError, escape_unencodable_output, refused_by_file_system
 from libra.core.invariants import InvariantViolation
-from libra.errors import PolicyError, UserError, escape_unencodable_output, refused_by_file_system
 from libra.policies.guard import breach
-from libra.version import __version__
+from libra.system.version import __version__
 from sim.sweeps.config import DEFAULT_ELEMENTS
 
 EXPERIMENT_HELP = "experiment file (*.yaml), or a name from `list experiments`"

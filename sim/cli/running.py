@@ -7,10 +7,10 @@ from pathlib import Path
 
 from tqdm import tqdm
 
-from libra.config._backends import ChosenBackend
+from libra.config._sources.backends import ChosenBackend
+from libra.config._sources.examples import EXAMPLES, find_experiment
 from libra.config.document import Document
-from libra.config.examples import EXAMPLES, find_experiment
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.directory import read_json
 from sim.cli._one_run import run as run  # released under this module
 from sim.cli._one_run import show_config as show_config

@@ -13,6 +13,7 @@ from libra.config.resolve import Resolved
 from libra.core import events as run
 from libra.core.actions import AccumulateGradients, StartTrainStep
 from libra.core.ids import ActionId, EndReason, Place, ReplicaId, WeightVersion
+from libra.core.ports import Emit, Ports
 from libra.core.step import Step
 from libra.cost.training._shared_prompts import Group
 from libra.fleet import events as ev
@@ -20,9 +21,8 @@ from libra.fleet._pooled import STALLED, GpuRequests, PoolPort, PoolProtocol, St
 from libra.fleet.member import Ended
 from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import PipelineSpec
-from libra.fleet_runs.outcome import Standing, StepTimes
-from libra.fleet_runs.timeline import Timeline
-from libra.ports import Emit, Ports
+from libra.record.fleet_runs.outcome import Standing, StepTimes
+from libra.record.fleet_runs.timeline import Timeline
 from sim.fleet.faults import Breakage, Fault
 from sim.fleet.tenant import work_times
 from sim.fleet.turns import TurnRanks

@@ -11,9 +11,9 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch
 
 from libra.fleet.gpus import gpu_ids
-from libra.fleet_runs.timeline import Slice, Use
-from libra.results._plots.fonts import legible
-from libra.results._plots.style import IDLE, PALETTE, empty, legend_below, note, place, styled
+from libra.record.fleet_runs.timeline import Slice, Use
+from libra.record.results._plots.fonts import legible
+from libra.record.results._plots.style import IDLE, PALETTE, empty, legend_below, note, place, styled
 
 MAX_LANES: Final = 64
 """GPUs that are drawn; of more, every n-th."""

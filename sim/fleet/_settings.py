@@ -10,11 +10,11 @@ from libra.config.job.priced_model import price_warnings
 from libra.config.policies.sections import kind_key, section_key
 from libra.config.resolve import Resolved
 from libra.config.schema import DEFAULT_KINDS
+from libra.core.errors import UserError
 from libra.core.ids import NodeId
-from libra.errors import UserError
 from libra.fleet.pipeline import PipelineSpec
-from libra.fleet_runs.outcome import FleetRun, Standing
 from libra.policies.base import SHARED_SETTINGS
+from libra.record.fleet_runs.outcome import FleetRun, Standing
 from sim.model.cluster import build_world
 from sim.model.config import FaultConfig
 from sim.model.driver import World

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
+from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
-from libra.errors import PolicyError, UserError
 from libra.fleet import events as ev
 from libra.fleet.controller import FleetController, FleetStep
 from libra.fleet.events import Command, GrantGpus, SleepRank, StopPipeline, WakeRank
@@ -22,7 +22,7 @@ from libra.fleet.member import Ended, LoopConfig
 from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import PipelineSpec
 from libra.fleet.progress import NUM_BUCKETS
-from libra.fleet_runs.timeline import Timeline
+from libra.record.fleet_runs.timeline import Timeline
 from sim.fleet._pipeline import PipelinePlan, PooledPipeline
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.faults import FaultyTenant

@@ -1,16 +1,16 @@
-"""Writes the record of a simulated fleet. `libra.fleet_runs.record` has its tables."""
+"""Writes the record of a simulated fleet. `libra.record.fleet_runs.record` has its tables."""
 
 from collections.abc import Mapping
 from pathlib import Path
 
 from libra.config.fleet import ResolvedFleet
-from libra.fleet_runs.outcome import FleetRun
-from libra.fleet_runs.record import EVENT_TYPES as EVENT_TYPES  # released under this module
-from libra.fleet_runs.record import KIND as KIND
-from libra.fleet_runs.record import FleetSteps
-from libra.fleet_runs.record import fields_text as fields_text
-from libra.fleet_runs.record import gpus_text as gpus_text
-from libra.fleet_runs.record import read_event as read_event
+from libra.record.fleet_runs.outcome import FleetRun
+from libra.record.fleet_runs.record import EVENT_TYPES as EVENT_TYPES  # released under this module
+from libra.record.fleet_runs.record import KIND as KIND
+from libra.record.fleet_runs.record import FleetSteps
+from libra.record.fleet_runs.record import fields_text as fields_text
+from libra.record.fleet_runs.record import gpus_text as gpus_text
+from libra.record.fleet_runs.record import read_event as read_event
 from libra.record.manifest import HostInfo, RunInfo, package_versions
 from sim.runner.locks import only_writer
 from sim.runner.provenance import Provenance

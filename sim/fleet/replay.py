@@ -12,9 +12,9 @@ import pyarrow.parquet as pq
 from libra.config.document import Document
 from libra.config.fleet import resolve_fleet
 from libra.config.job._profiles import with_recorded_costs
-from libra.errors import UserError
-from libra.fleet_runs.record import FLEET_VERSION, KIND, OLDEST_FLEET_VERSION, read_command, read_event
+from libra.core.errors import UserError
 from libra.record.directory import first_change, read_json
+from libra.record.fleet_runs.record import FLEET_VERSION, KIND, OLDEST_FLEET_VERSION, read_command, read_event
 from libra.record.versions import stored_version
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import make_controller

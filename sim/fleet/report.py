@@ -6,12 +6,12 @@ from pathlib import Path
 
 import numpy as np
 
-from libra.errors import UserError
-from libra.fleet_runs.figures import FleetFigures
-from libra.fleet_runs.record import read_figures, read_slices
-from libra.fleet_runs.timeline import Slice, Use
+from libra.core.errors import UserError
 from libra.record.directory import read_json
-from libra.results._plots.style import png_bytes
+from libra.record.fleet_runs.figures import FleetFigures
+from libra.record.fleet_runs.record import read_figures, read_slices
+from libra.record.fleet_runs.timeline import Slice, Use
+from libra.record.results._plots.style import png_bytes
 from sim.fleet._plot import plot_gpus
 from sim.fleet.simulation import FleetRun
 from sim.results.report.files import write_files

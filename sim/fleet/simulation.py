@@ -8,13 +8,13 @@ from typing import TypeAlias
 
 from libra.config.fleet import ResolvedFleet, ResolvedPipeline
 from libra.config.planning import configured_plan, workload_sizes
+from libra.core.errors import ResultWarning, UserError
 from libra.core.ids import EndReason
-from libra.errors import ResultWarning, UserError
 from libra.fleet.controller import FleetController, FleetStep
 from libra.fleet.events import DemandPaused
 from libra.fleet.member import LoopConfig
-from libra.fleet_runs.outcome import FleetRun as FleetRun  # released under this module
-from libra.fleet_runs.timeline import Shares, Timeline
+from libra.record.fleet_runs.outcome import FleetRun as FleetRun  # released under this module
+from libra.record.fleet_runs.timeline import Shares, Timeline
 from sim.fleet._pipeline import PipelinePlan, PooledPipeline
 from sim.fleet._settings import (
     check_turn_level,

@@ -5,10 +5,10 @@
     pool -> wake, sleep -> engines -> events that no action asked for -> the pipeline's controller
     pipeline's loop -> dispatch -> arrivals -> controller -> turns on the ranks that are awake -> ... -> rollout ended
 
-The controller is that of a single run without a trainer (`libra.core.reduce` has the rules), and its steps replay. A
-rollout ends when each trajectory has finished or was dropped. A rank that sleeps aborts its turns, which keep their
-tokens. A rank wakes with the latest weights, even if they were published while it woke. Every operation ends exactly
-once. A pipeline without ranks schedules nothing, so starvation shows as a stall.
+The controller is that of a single run without a trainer (`libra.core._bookkeeping.reduce` has the rules), and its
+steps replay. A rollout ends when each trajectory has finished or was dropped. A rank that sleeps aborts its turns,
+which keep their tokens. A rank wakes with the latest weights, even if they were published while it woke. Every
+operation ends exactly once. A pipeline without ranks schedules nothing, so starvation shows as a stall.
 """
 
 from collections.abc import Callable, Iterable
@@ -20,6 +20,7 @@ from libra.config.planning import _with_mean_skipping
 from libra.config.resolve import Resolved, resolve
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory, FetchPrompts, RequeueGroup
+from libra.core.errors import UserError
 from libra.core.ids import (
     NO_ACTION,
     ActionId,
@@ -32,13 +33,12 @@ from libra.core.ids import (
     TrajectoryId,
     WeightVersion,
 )
+from libra.core.ports import Emit, Ports
 from libra.core.step import Step
 from libra.core.views import ClusterView, TrajectoryView
-from libra.errors import UserError
 from libra.fleet.demand import ToolWaits
 from libra.fleet.member import Ended, Work
 from libra.fleet.pipeline import MoveCosts, PipelineSpec
-from libra.ports import Emit, Ports
 from libra.workloads.table import WorkloadSource
 from sim.fleet._settings import check_turn_level, pooled_world
 from sim.fleet.tenant import WorkTimes, work_times

@@ -12,6 +12,7 @@ from libra.config._workload import workload_of
 from libra.config.planning import solver_of
 from libra.config.resolve import Resolved
 from libra.config.schema import ExperimentConfig
+from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.migration import MigrationCost
@@ -22,7 +23,6 @@ from libra.cost.training.memory import feasibility
 from libra.cost.training.step_time import TrainCost
 from libra.cost.training.streaming import part_s
 from libra.cost.transitions import JoinTime
-from libra.errors import UserError
 from libra.planner.evaluation import Evaluator
 from libra.planner.placement import first_fit, train_gpus_at_start
 from libra.workloads.table import WorkloadSource

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from libra.controller import Controller
 from libra.core import events as ev
 from libra.core.ids import EndReason, ReplicaId, WeightVersion
+from libra.core.ports import Ports, Solve
 from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.cost.training._shared_prompts import Group
-from libra.ports import Ports, Solve
 from libra.workloads.table import Chunk, WorkloadSource
 from sim.model.bounds import Done, WorkColumns
 from sim.model.clock import Clock, to_seconds, to_ticks

@@ -13,10 +13,10 @@ from typing import Final, cast
 from libra.controller import Controller
 from libra.core import events as ev
 from libra.core.actions import Action, SetTimer
+from libra.core.errors import PolicyError
 from libra.core.ids import ActionId, EndReason, FailureKind
+from libra.core.ports import Emit, Ports, dispatch
 from libra.core.step import Step
-from libra.errors import PolicyError
-from libra.ports import Emit, Ports, dispatch
 from sim.model.clock import TICKS_PER_S, Clock, to_seconds, to_ticks
 
 _numbered = cast(Callable[[Sequence[Action], ActionId], Iterable[tuple[ActionId, Action]]], enumerate)

@@ -7,7 +7,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 if TYPE_CHECKING:
     from sim.results.run import RunResult, compare_runs

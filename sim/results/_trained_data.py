@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from math import nan
 from typing import Any, Final
 
-from libra.record._data_text import Metrics, longer_than, mean_of, percent
+from libra.record._summary.data_text import Metrics, longer_than, mean_of, percent
 
 LENGTH_TOLERANCE: Final = 0.03
 """Arms whose trained lengths differ by less train on the same data: the last step cuts each run off elsewhere."""

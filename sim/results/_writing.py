@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from libra import atomic
-from libra.errors import UserError
+from libra.core.errors import UserError
+from libra.system import atomic
 
 
 def check_writable(path: Path) -> None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.versions import stored_version
 from sim.results.run import RunResult
 from sim.sweeps.config import SWEEP_VERSION

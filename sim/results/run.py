@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pandas as pd
 
+from libra.record._summary.metrics import METRICS
 from libra.record.frames import Frame
-from libra.record.metrics import METRICS
-from libra.results.run import RecordedRun
+from libra.record.results.run import RecordedRun
 from sim.results._explaining.bottleneck import Bottleneck
 from sim.results._explaining.conditions import costs_line
 from sim.results._explaining.explanation import mean_bottleneck

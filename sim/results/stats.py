@@ -24,7 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from libra.core.streams import stream
-from libra.record.metrics import METRICS
+from libra.record._summary.metrics import METRICS
 
 if TYPE_CHECKING:  # It loads pandas, which a run's summary does not need.
     from libra.record.frames import Frame

@@ -20,12 +20,12 @@ from matplotlib.figure import Figure
 
 from libra.config.job._cell_files import cell_name, existing_cell_file
 from libra.config.job._margins import TOO_CLOSE, is_timed, margin_percent
-from libra.errors import UserError
-from libra.record._data_text import describe_data
+from libra.core.errors import UserError
+from libra.record._summary.data_text import describe_data
+from libra.record._summary.metrics import METRICS
 from libra.record.frames import Frame
-from libra.record.metrics import METRICS
 from libra.record.reader import Run
-from libra.results._plots.steps import plot_steps
+from libra.record.results._plots.steps import plot_steps
 from sim.results import plots
 from sim.results._explaining import explanation
 from sim.results._explaining.bottleneck import Bottleneck

@@ -5,8 +5,8 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from libra.record._summary.metrics import METRICS
 from libra.record.frames import Frame
-from libra.record.metrics import METRICS
 from sim.results.labels import HEADLINE, difference, interval, label, number
 from sim.results.reading import SweepFile
 from sim.results.stats import DECIDED, MIN_BOOTSTRAP_PAIRS, PairedDifference, mean_interval

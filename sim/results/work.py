@@ -11,7 +11,7 @@ from statistics import fmean
 from typing import Final
 
 from libra.core.ids import EndReason
-from libra.record._data_text import Metrics
+from libra.record._summary.data_text import Metrics
 from libra.record.reader import Run
 from sim.results._explaining.conditions import setting
 from sim.results._trained_data import with_estimates

@@ -10,8 +10,8 @@ from libra.config.unchecked import origin_at
 from libra.core.ids import EndReason, Place, Supply
 from libra.core.step import Step
 from libra.core.views import ClusterView
-from libra.workloads._groups import size_range
-from libra.workloads._shared_prefixes import SharedPrefixes
+from libra.workloads._shaping.groups import size_range
+from libra.workloads._shaping.shared_prefixes import SharedPrefixes
 from libra.workloads.opening import trace_of
 from libra.workloads.recorded import RecordedSource
 from libra.workloads.synthetic import SyntheticSource

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from libra.host import WORLD_PACKAGES, code_hash
+from libra.record.host import WORLD_PACKAGES, code_hash
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from libra.causal.history import CompletedTrajectory
 from libra.config.resolve import Resolved
 from libra.core.step import Step
+from libra.policies.causal.history import CompletedTrajectory
 from libra.record.evidence import RunEvidence, Say
 from sim.model.config import SimConfig
 from sim.model.driver import SimDriver, World

@@ -1,16 +1,16 @@
-"""What the attempts of a real run (`libra.attempts`) amount to."""
+"""What the attempts of a real run (`libra.system.attempts`) amount to."""
 
 from pathlib import Path
 
 import pandas as pd
 
-from libra.attempts import ATTEMPTS as ATTEMPTS  # released under this module
-from libra.attempts import RUN_FILE as RUN_FILE
 from libra.core.events import RunStarted
 from libra.core.ids import Place
 from libra.record.reader import Run
-from libra.results._attempts import attempts_of as attempts_of
-from libra.results._attempts import last_attempt as last_attempt
+from libra.record.results._attempts import attempts_of as attempts_of
+from libra.record.results._attempts import last_attempt as last_attempt
+from libra.system.attempts import ATTEMPTS as ATTEMPTS  # released under this module
+from libra.system.attempts import RUN_FILE as RUN_FILE
 
 
 def trained_trajectories(directory: Path) -> pd.DataFrame:

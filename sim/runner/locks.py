@@ -1,11 +1,11 @@
-"""One writer at a time: who makes a run directory holds a lock (`libra.locks`)."""
+"""One writer at a time: who makes a run directory holds a lock (`libra.system.locks`)."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from libra.errors import UserError
-from libra.locks import take_lock, wait_until_free
+from libra.core.errors import UserError
+from libra.system.locks import take_lock, wait_until_free
 
 
 class BusyError(UserError):

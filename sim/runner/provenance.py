@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from libra.host import WORLD_PACKAGES, code_hash, git_state
+from libra.record.host import WORLD_PACKAGES, code_hash, git_state
 
 PACKAGES: Final = WORLD_PACKAGES["sim"]
 """Whose sources a simulated result depends on."""

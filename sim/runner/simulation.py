@@ -9,26 +9,26 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Protocol
 
-from libra import compiled
-from libra.causal.history import CompletedTrajectory
 from libra.config.job._concurrency import concurrency_warnings
-from libra.config.job._fast_rollouts import rollout_warnings
+from libra.config.job._engines.fast_rollouts import rollout_warnings
 from libra.config.job._margins import error_of
 from libra.config.job._unpriced import unpriced_warnings
 from libra.config.job.priced_model import model_warnings
 from libra.config.planning import with_initial_plan
 from libra.config.policies._pickling import store
 from libra.config.resolve import Resolved
+from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
 from libra.core.step import Step
 from libra.cost.model_config import context_warnings
-from libra.errors import PolicyError, UserError
+from libra.policies.causal.history import CompletedTrajectory
 from libra.record.derived.replicas import ReplicaUsage
 from libra.record.evidence import GIVEN_FILE, RunEvidence
 from libra.record.manifest import HostInfo, RunInfo, package_versions
 from libra.record.writer import Level, RunWriter
-from libra.workloads._shared_prefixes import PREFIXES_FILE
+from libra.system import compiled
+from libra.workloads._shaping.shared_prefixes import PREFIXES_FILE
 from libra.workloads.opening import NamingSource, workload_files
 from sim.model.bounds import makespan_bounds, most_at_once
 from sim.model.clock import to_seconds

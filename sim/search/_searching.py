@@ -14,7 +14,6 @@ import numpy as np
 import pandas as pd
 from tqdm import tqdm
 
-from libra import atomic
 from libra.config.document import Document
 from libra.config.job._concurrency import concurrency_warnings, staleness_window
 from libra.config.job._margins import TOO_CLOSE, error_of, margin_percent
@@ -22,11 +21,12 @@ from libra.config.job.planned_file import planned_experiment
 from libra.config.job.priced_model import model_warnings
 from libra.config.planning import configured_plan
 from libra.config.policies._pickling import move_to_files
+from libra.core.errors import UserError
 from libra.cost.serving.sources import rollout_costs
-from libra.errors import UserError
-from libra.record._data_text import describe_data
+from libra.record._summary.data_text import describe_data
 from libra.record.directory import read_json
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
+from libra.system import atomic
 from sim.results._explaining.conditions import describe_costs
 from sim.results._trained_data import DataDifference
 from sim.results._writing import write_whole

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from math import ceil, sqrt
 from typing import Any, Final, Generic, Protocol, TypeVar
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.search._measurements import Measurement, Trial, throughput
 from sim.search.space import FAMILIES
 

@@ -6,12 +6,12 @@ from itertools import chain, islice, zip_longest
 from typing import Any, Final
 
 from libra.config.document import Document
-from libra.config.job._fast_rollouts import fp8_problem
+from libra.config.job._engines.fast_rollouts import fp8_problem
 from libra.config.planning import _computed_share, _opened, _start_latencies, problem_of, workload_sizes
 from libra.config.resolve import Resolved, resolve
 from libra.config.unchecked import value_at
+from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu
-from libra.errors import UserError
 from libra.planner.infeasible import why_not
 from libra.planner.plan import Plan
 from libra.planner.step_model import StepModel

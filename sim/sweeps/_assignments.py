@@ -6,7 +6,7 @@ from typing import Any
 
 from libra.config.document import Document, apply_overrides
 from libra.config.unchecked import origin_at, value_at
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 Points = Mapping[str, Mapping[str, Mapping[str, Any]]]
 """The overrides of each point of each axis."""

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from libra.config.document import Document
 from libra.config.resolve import Resolved, hash_tree, policy_hash
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.directory import read_json
 from libra.record.versions import stored_version
 from sim.sweeps._reads import Reads, digest_of, watching_reads

@@ -4,14 +4,14 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
-from libra import atomic
 from libra.config.job._cell_files import HEADER, JOBS, cell_file
 from libra.config.job.planned_file import _dumped, _standing_alone, may_replace
 from libra.config.job.trainer_spec import is_real_job
 from libra.config.policies._pickling import file_name, is_from_main, pack
 from libra.config.policies.sections import kind_key, own_kinds, section_key
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies.registry import Role, find_policy
+from libra.system import atomic
 from sim.sweeps.execute import is_finished
 from sim.sweeps.grid import Cell
 

@@ -14,8 +14,8 @@ from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any, Final
 
-from libra._edited_code import is_users_file
 from libra.record.manifest import file_sha256
+from libra.system._usercode.edits import is_users_file
 
 _NO_INPUTS: Final = ("/proc", "/sys", "/dev", "/etc", "/usr/share", "/usr/lib")
 _CODE: Final = (".py", ".pyc", ".egg-info", ".dist-info", ".compiled")

@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 from typing import Any, cast
 
-from libra.errors import UserError
-from libra.locks import is_in_use
+from libra.core.errors import UserError
+from libra.system.locks import is_in_use
 from sim.sweeps.config import SWEEP_FILE
 
 

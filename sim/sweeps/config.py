@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from libra.config._sizes import MAX_CELLS as MAX_CELLS
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 DEFAULT_ELEMENTS = 100
 CELLS = "cells"

@@ -19,19 +19,19 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Protocol
 
-from libra import atomic
 from libra.config.document import Document
 from libra.config.policies._pickling import PackedPolicy, is_from_main, pack, unpack, unsendable
 from libra.config.policies.sections import own_kinds
 from libra.config.resolve import hash_tree
+from libra.core.errors import PolicyError, UserError
 from libra.core.invariants import InvariantViolation
-from libra.errors import PolicyError, UserError
-from libra.locks import in_use
 from libra.policies.guard import breach
 from libra.policies.registry import find_policy
 from libra.record.manifest import HostInfo
 from libra.record.versions import VERSION_KEY
 from libra.record.writer import Level
+from libra.system import atomic
+from libra.system.locks import in_use
 from sim.runner.locks import BusyError, wait_for_writer
 from sim.runner.provenance import Provenance
 from sim.runner.simulation import simulate

@@ -20,10 +20,10 @@ from libra.config.resolve import Resolved, policy_hash, resolve
 from libra.config.router_files import TREE_PATH, WARM_START
 from libra.config.unchecked import origin_at, value_at
 from libra.config.validate import nearest_hint, validate
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies.registry import PolicyEntry
+from libra.record._summary.figures import METRICS, headline
 from libra.record.evidence import evidence_files
-from libra.record.figures import METRICS, headline
 from libra.record.manifest import file_sha256
 from libra.workloads.opening import workload_files
 from sim.model.config import SimConfig

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from libra.config.policies._pickling import is_from_main
 from libra.config.policies.code import policy_code
 from libra.config.resolve import Resolved, policy_hash
-from libra.errors import UserError
-from libra.host import code_hash
+from libra.core.errors import UserError
 from libra.policies.registry import PolicyEntry
+from libra.record.host import code_hash
 from sim.runner.provenance import PACKAGES
 from sim.sweeps.grid import Cell, entries_of, file_digests
 

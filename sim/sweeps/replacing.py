@@ -7,7 +7,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.own_files import record_files, remove, report_files
 from sim.sweeps._jobs import job_files
 from sim.sweeps._removable import check_removable as check_removable

@@ -16,10 +16,10 @@ import numpy as np
 
 from libra.config.resolve import Resolved
 from libra.config.schema import ExperimentConfig
+from libra.core.errors import UserError
 from libra.cost._regression import Floats
 from libra.cost.run_costs import StepFit, fit_steps
 from libra.cost.serving._speculation import KEY, schedule_of
-from libra.errors import UserError
 from libra.record.reader import Run
 from sim.runner.simulation import simulate
 from sim.validation._tables import (

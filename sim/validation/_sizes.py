@@ -6,7 +6,7 @@ import numpy as np
 
 from libra.cost.serving._speculation import KEY
 from libra.record.reader import Run
-from libra.tables.names import value_at
+from libra.system.tables.names import value_at
 from sim.runner._fitted_sizes import TURN, Sizes, sizes_from
 from sim.validation._tables import weighted_quantile
 

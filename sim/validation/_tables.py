@@ -8,7 +8,7 @@ import pandas as pd
 from libra.config.schema import ExperimentConfig
 from libra.cost.serving.step_time import ReplicaCost
 from libra.record.reader import Run
-from libra.tables.names import value_at
+from libra.system.tables.names import value_at
 
 
 def columns_of(frame: Any) -> dict[str, Any]:

@@ -8,7 +8,7 @@ from libra.config.schema import ExperimentConfig
 from libra.core.ids import Place
 from libra.cost.training._shared_prompts import Group
 from libra.record.reader import Run
-from libra.workloads._equal_rewards import are_equal
+from libra.workloads._shaping.equal_rewards import are_equal
 from sim.model.cluster import build_world
 from sim.model.world.plan import TrainerPlan
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from libra.config._shipped import manual_page
+from libra.core.errors import UserError
 from libra.cost.hardware import Gpu, Model, find_gpu, find_model, kv_capacity_tokens, require_tp
 from libra.cost.serving.analytic import SHARES, UNFITTED_SHARES, analytic_cost
 from libra.cost.serving.calibration import COEFFICIENTS, Calibration, EngineSettings, Stamp
@@ -33,9 +34,8 @@ from libra.cost.serving.fit import (
     read_points,
 )
 from libra.cost.serving.step_time import ReplicaCost, captured_tokens
-from libra.errors import UserError
 from libra.record.manifest import file_sha256
-from libra.tables.reader import read_table
+from libra.system.tables.reader import read_table
 from sim.validation.traces.fitting import REQUEST_COEFFICIENTS, fit_host, fit_requests, fit_trace
 from sim.validation.traces.records import REQUEST_COLUMNS, read_request_log, read_turn_trace
 

@@ -15,8 +15,8 @@ import numpy as np
 from libra.config.document import apply_overrides
 from libra.config.resolve import Resolved, resolve
 from libra.config.schema import ExperimentConfig
+from libra.core.errors import UserError
 from libra.cost._regression import overhead_and_factor
-from libra.errors import UserError
 from libra.record.reader import Run
 from sim.model.cluster import build_world
 from sim.model.config import SimConfig

@@ -17,22 +17,22 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
-from libra import atomic
 from libra.config.document import Document
 from libra.config.policies.sections import as_recorded
 from libra.config.resolve import Resolved, hash_tree, resolve
+from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
 from libra.cost.hardware import find_gpu
 from libra.cost.run_costs import RunCosts, StepFit, fit_run_costs
 from libra.cost.serving.sources import RolloutCostConfig
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.training.step_time import TrainCost
-from libra.errors import UserError
 from libra.record.evidence import read_given
 from libra.record.frames import Frame
 from libra.record.reader import Run
+from libra.record.results._plots.utilisation import weight_loads
 from libra.record.versions import OUTPUT_VERSION
-from libra.results._plots.utilisation import weight_loads
+from libra.system import atomic
 from libra.workloads.recorded import RecordedSource
 from sim.model.clock import to_ticks
 from sim.model.config import SimConfig

@@ -27,7 +27,7 @@ from executor.testing.fake_engine import FakeConfig
 from libra.config.schema import EngineConfig
 from libra.core import actions as act
 from libra.core.ids import ActionId, ReplicaId, Supply, ToolStatus
-from libra.ports import Ports, Solution, Solve
+from libra.core.ports import Ports, Solution, Solve
 from tests.contract import script
 from tests.contract.harness import World
 from tests.contract.sim_world import LOAD_S, PUBLISH_S, SOLVE_S, TRAIN_S

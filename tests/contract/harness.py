@@ -19,7 +19,7 @@ from libra.core.ids import (
     TrajectoryId,
     WeightVersion,
 )
-from libra.ports import Ports, dispatch
+from libra.core.ports import Ports, dispatch
 from tests.contract import script
 
 E = TypeVar("E")

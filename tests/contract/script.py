@@ -8,9 +8,9 @@ trajectory 5's tool answers only after the timeout.
 import numpy as np
 
 from libra.core.actions import SolvePlan
+from libra.core.errors import UserError
 from libra.core.ids import Supply
-from libra.errors import UserError
-from libra.ports import Solution
+from libra.core.ports import Solution
 from libra.workloads.table import Chunk
 
 NUM_TRAJECTORIES, GROUP_SIZE = 6, 2

@@ -3,8 +3,8 @@
 from collections.abc import Callable
 
 from libra.core.ids import NodeId, ReplicaId, Supply
+from libra.core.ports import Ports
 from libra.cost.transitions import JoinTime
-from libra.ports import Ports
 from sim.model.clock import Clock, to_seconds, to_ticks
 from sim.model.config import SlowToolConfig
 from sim.model.driver import SimClockPort

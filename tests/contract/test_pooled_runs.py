@@ -15,8 +15,8 @@ from libra.core.actions import StartTrainStep
 from libra.fleet._pooled import STALLED, PoolProtocol
 from libra.fleet.allocators.static_split import StaticSplit
 from libra.fleet.view import Move
-from libra.fleet_runs.outcome import Standing
-from libra.fleet_runs.record import fields_text
+from libra.record.fleet_runs.outcome import Standing
+from libra.record.fleet_runs.record import fields_text
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet
 from sim.model.config import SimConfig

@@ -6,8 +6,8 @@ import pytest
 
 from executor.engines.command import VLLM_RANGE
 from executor.startup._checks.ask_vllm import ask_vllm
+from libra.core.errors import UserError
 from libra.cost.serving._speculation import KEY
-from libra.errors import UserError
 from tests.real.test_vllm_range import unpack_wheel
 from tests.support.drafts import with_eagle3
 from tests.support.hostgpu.runs import PYTHON, plan_of, tiny_model

@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from libra.causal.history import CompletedTrajectory, ToolReturn
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind, NodeId, Place, ReplicaId, ToolStatus, TrajectoryId
 from libra.policies.admission import AdmissionConfig
 from libra.policies.base import Policy
+from libra.policies.causal.history import CompletedTrajectory, ToolReturn
 from libra.policies.over_provision import OverProvisionConfig
 from libra.policies.recovery import RecoveryConfig
 from libra.policies.routing.buckets import Bucket

@@ -7,8 +7,8 @@ import pytest
 
 import sim
 from libra.config.job._profiles import with_recorded_costs
+from libra.core.errors import UserError
 from libra.core.ids import Supply
-from libra.errors import UserError
 from libra.workloads.check import drain, open_trace
 from libra.workloads.parquet import write_chunks
 from tests.support.examples import examples

@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from libra.core.errors import UserError
 from libra.cost._lora import LoraConfig
 from libra.cost.hardware import catalogue, find_gpu, find_model, gpu_names, model_names
 from libra.cost.serving._speculation import SpeculationConfig, with_speculation
@@ -12,7 +13,6 @@ from libra.cost.serving.sources import RolloutCostConfig, committed_calibrations
 from libra.cost.sync import SyncCost, SyncCostConfig
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.step_time import ComputeConfig, TrainCost, TrainCostConfig
-from libra.errors import UserError
 from sim.model.clock import TICKS_PER_S
 from sim.model.engine.cost import CostTable
 from tests.support.examples import examples

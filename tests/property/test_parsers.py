@@ -24,9 +24,9 @@ from executor.tasks.environments.registry import find_environment
 from executor.tasks.repos.outcomes import read_outcomes
 from libra.config.document import load_document
 from libra.config.resolve import resolve
-from libra.errors import UserError
-from libra.slurm.jobs import parse_job
-from libra.tables.reader import read_table
+from libra.core.errors import UserError
+from libra.system.slurm.jobs import parse_job
+from libra.system.tables.reader import read_table
 from libra.workloads.check import check_trace
 from sim.model.config import SimConfig
 from tests.support.examples import IS_SOAK

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.planner import replica_sets
 from libra.planner.infeasible import SETTINGS
 from libra.planner.search import CLOSE_ENOUGH, solve

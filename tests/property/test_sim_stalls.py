@@ -10,9 +10,9 @@ from hypothesis import HealthCheck, event, given, settings
 from libra.controller import Controller, ControllerConfig
 from libra.core import actions as act
 from libra.core import events as ev
+from libra.core.errors import PolicyError
 from libra.core.ids import EndReason, Supply
 from libra.core.invariants import InvariantViolation
-from libra.errors import PolicyError
 from libra.workloads.table import Chunk
 from sim.model.clock import Clock
 from sim.model.cluster import build_world

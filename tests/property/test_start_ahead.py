@@ -8,8 +8,8 @@ import pytest
 import sim
 from libra.core import actions as act
 from libra.core import events as ev
+from libra.core.errors import UserError
 from libra.core.invariants import InvariantViolation
-from libra.errors import UserError
 from libra.policies.admission import Admission, AdmissionConfig
 from libra.record.reader import Run
 from sim.fleet.simulation import simulate_fleet

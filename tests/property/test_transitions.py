@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from libra.config.schema import ClusterConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.planner.placement import PlacedReplica, adopt, place
 from libra.planner.plan import Plan
 from libra.planner.transition import (

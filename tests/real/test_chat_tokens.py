@@ -11,7 +11,7 @@ from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.builtin.arithmetic import Arithmetic, ArithmeticConfig
 from executor.tasks.environments.base import Message, Observation
 from executor.testing.tiny_model import make_tiny_model
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.unit.executor.test_own_data import episode_of, make
 from tests.unit.executor.test_row_prompts import CHAT, TOOL
 

@@ -13,8 +13,8 @@ from executor.tasks.environments._serving import write_own_stop_tokens
 from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.spec import GrpoConfig, OptimizerConfig, TrainerConfig, TrainerSpec
 from libra.config.job._adapter import read_adapter
+from libra.core.errors import UserError
 from libra.cost._lora import LoraConfig
-from libra.errors import UserError
 from tests.real.test_fsdp import alone  # noqa: F401
 from tests.support.examples import soak_except
 from tests.support.plain_grpo import batch_of

@@ -14,9 +14,9 @@ import pytest
 from executor.cli.main import main
 from executor.trainer._models.shape import read_shape
 from executor.trainer.spec import running_layout
+from libra.core.errors import UserError
 from libra.cost.hardware import GIB
 from libra.cost.training.memory import train_memory
-from libra.errors import UserError
 from tests.support.fsdp_ranks import resume, spec_of
 from tests.support.plain_grpo import (
     Plain,

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900), pytest.mark.filterwarnings("default")]
 

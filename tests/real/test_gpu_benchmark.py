@@ -11,7 +11,7 @@ import pytest
 
 from benchmarks.gpu import train_step
 from benchmarks.gpu.__main__ import measure, parser
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 pytest.importorskip("vllm")
 

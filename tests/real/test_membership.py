@@ -14,7 +14,7 @@ import pytest
 
 from executor.trainer.batch import TrainBatch, plan_step
 from executor.trainer.spec import TrainerConfig, TrainerSpec
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.examples import IS_SOAK
 from tests.support.plain_grpo import batch_of
 

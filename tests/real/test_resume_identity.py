@@ -7,7 +7,7 @@ from collections import defaultdict
 import pytest
 
 from executor.testing.tiny_model import make_tiny_model
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.real.test_run import Command, steps_of
 from tests.real.test_trainer import running
 from tests.support.plain_grpo import config_of

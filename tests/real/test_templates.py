@@ -15,7 +15,7 @@ from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks._prompts.tool_calls import Call, Parameter, Tool, read_calls, without_thoughts
 from executor.tasks.environments.base import Message, Observation
 from executor.testing.tiny_model import make_tiny_model
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 TRL = importlib.util.find_spec("trl")
 pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.skipif(not TRL, reason="needs TRL's templates")]

@@ -21,7 +21,7 @@ from executor.trainer.batch import TrainBatch
 from executor.trainer.buckets import buckets
 from executor.trainer.client import TrainerClient, weights_folder
 from executor.trainer.processes import TrainerProcesses
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.fake_run import this_machine
 from tests.support.plain_grpo import (
     Plain,

@@ -24,11 +24,11 @@ from executor.startup._checks.engine_limits import check_shared_memory
 from executor.startup._checks.speculation import proposer_of
 from executor.startup.plan import PROCESSED_LOGPROBS
 from executor.system.launchers.base import import_path
-from libra.config.job._state_blocks import state_blocks
+from libra.config.job._engines.state_blocks import state_blocks
 from libra.config.schema import EngineConfig
+from libra.core.errors import UserError
 from libra.cost.hardware import find_model
 from libra.cost.serving._speculation import SpeculationConfig
-from libra.errors import UserError
 from tests.support.examples import soak_except
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]

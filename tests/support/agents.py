@@ -36,7 +36,7 @@ def call(name: str, **arguments: str) -> str:
 
 
 def repair(issue: str, *, right: bool = True) -> list[str]:
-    """Turns that read the file that an issue of `executor.tasks.repos.planted` names, change it, test it and submit."""
+    """Turns that read the file that an issue of `executor.tasks.repos.planted` names, edit it, test and submit."""
     name = re.search(r"In (\w+)\.py", issue)
     assert name is not None
     bug = next(bug for bug in BUGS if bug.name == name[1])

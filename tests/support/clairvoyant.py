@@ -8,8 +8,8 @@ import numpy as np
 from libra.core import events as ev
 from libra.core.actions import Action, SubmitTurn
 from libra.core.ids import Place
+from libra.core.ports import Foresight
 from libra.core.views import ClusterView
-from libra.ports import Foresight
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from executor.testing.fake_engine import FakeConfig
 from executor.testing.fake_server import FakeServer
 from libra.config.document import Document, apply_sets
 from libra.fleet.names import Role
-from libra.fleet_runs.outcome import Standing
+from libra.record.fleet_runs.outcome import Standing
 from tests.support.fake_run import EXPERIMENT, FakeTrainer, host_of, tokens_of, write_model
 
 LAYOUTS = {

@@ -11,8 +11,8 @@ from executor.engines.weights import BroadcastUpdate, DiskUpdate, WeightUpdate
 from executor.tasks.episodes import TurnPrompt
 from executor.testing.fake_engine import FakeConfig
 from executor.testing.fake_server import FakeServer
+from libra.core.errors import UserError
 from libra.core.ids import NextStep, ReplicaId, TrajectoryId, WeightVersion
-from libra.errors import UserError
 
 
 class FakeRunning:

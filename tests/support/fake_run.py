@@ -30,8 +30,8 @@ from executor.testing.fake_server import FakeServer
 from executor.trainer.batch import Sample, TrainBatch
 from executor.trainer.client import StepResult, TrainerLost, weights_folder
 from libra.config.document import Document, apply_sets
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.errors import UserError
 from libra.record.manifest import HostInfo, RunInfo
 
 VOCABULARY, STOP = 512, 258

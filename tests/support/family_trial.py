@@ -35,7 +35,7 @@ from executor.trainer._models.any_family import probe_tokens, random_sample
 from executor.trainer.batch import TrainBatch
 from executor.trainer.spec import TrainerSpec
 from libra.config.document import Document
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.every_family import make_tiny, shared_architectures
 from tests.support.plain_grpo import Plain, batch_of
 

@@ -11,8 +11,8 @@ from libra.fleet.controller import Allocation, FleetConfig, FleetController, Fle
 from libra.fleet.member import LoopConfig
 from libra.fleet.names import Role
 from libra.fleet.pipeline import ClusterSpec, MoveCosts, PipelineSpec
-from libra.fleet_runs.timeline import Shares, Timeline
 from libra.planner.step_model import TrajectoryLoads
+from libra.record.fleet_runs.timeline import Shares, Timeline
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.driver import FleetDriver, Guest
 from sim.fleet.faults import NO_FAULTS, Fault, FaultyTenant

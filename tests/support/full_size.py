@@ -4,8 +4,8 @@ from pathlib import Path
 
 from executor.config import resolve_for_executor
 from executor.startup.plan import RunPlan, make_plan
+from libra.config._sources.env import configure
 from libra.config.document import load_document
-from libra.config.env import configure
 from libra.config.resolve import Resolved, resolve
 from libra.cost.hardware import find_model
 from sim.model.config import SimConfig

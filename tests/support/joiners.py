@@ -19,7 +19,7 @@ from typing import NamedTuple
 from executor.system.launchers.port_pool import reserve_port
 from executor.trainer.batch import TrainBatch
 from executor.trainer.spec import TrainerConfig, TrainerSpec, running_layout
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.layouts import EVERYTHING, OFFLOADED, SHARDED, case
 from tests.support.plain_grpo import batch_of
 

@@ -13,8 +13,8 @@ import pytest
 from executor.engines.command import Installed
 from executor.startup.launching import allocation_for, open_launcher
 from executor.system.launchers.base import Program
+from libra.core.errors import UserError
 from libra.core.ids import NodeId
-from libra.errors import UserError
 from tests.support.fake_run import plan_of
 
 STUBBORN = "trap '' TERM; setsid sleep 300 & echo $! $$; while true; do sleep 1; done"

@@ -11,7 +11,7 @@ import numpy as np
 
 from executor.trainer.batch import TrainBatch, plan_step
 from executor.trainer.spec import GrpoConfig, TrainerConfig, TrainerSpec
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.plain_grpo import OPTIMIZER, batch_of
 
 NUM_RANKS = 4

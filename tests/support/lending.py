@@ -7,8 +7,8 @@ from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind, ReplicaStatus, Supply, WeightVersion
 from libra.cost.training.layout import TrainLayout
-from libra.elastic.signal import BorrowSignal
 from libra.planner.config import PlannerConfig
+from libra.planner.elastic.signal import BorrowSignal
 from libra.policies.admission import AdmissionConfig
 from libra.policies.planning.lending import Lending
 from libra.policies.planning.replan import Replan, ReplanConfig

@@ -16,9 +16,9 @@ from libra.core.actions import (
 )
 from libra.core.events import Event
 from libra.core.ids import NodeId, ReplicaId, ReplicaStatus
+from libra.core.ports import Solution
 from libra.core.views import ClusterView
 from libra.policies.recovery import Recovery, RecoveryConfig
-from libra.ports import Solution
 
 
 class Planner:

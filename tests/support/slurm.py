@@ -12,7 +12,7 @@ from typing import TypeVar
 import psutil
 
 from executor.system.launchers.port_pool import can_bind
-from libra.slurm.commands import ask
+from libra.system.slurm.commands import ask
 
 ROOT = Path(__file__).resolve().parents[2]
 NODES = ("node1", "node2", "node3", "node4")

@@ -8,8 +8,8 @@ import psutil
 
 from executor.runtime.store.run_state import RunState
 from libra.record.reader import Run
-from libra.slurm.commands import ask
-from libra.slurm.jobs import Job, find_job
+from libra.system.slurm.commands import ask
+from libra.system.slurm.jobs import Job, find_job
 from sim.replay import replay
 from sim.runner.attempts import attempts_of, trained_trajectories
 from tests.support.slurm import until

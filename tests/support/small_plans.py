@@ -6,6 +6,7 @@ import numpy as np
 from hypothesis import assume
 from hypothesis import strategies as st
 
+from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.sync import SyncCost
@@ -13,7 +14,6 @@ from libra.cost.training.layout import check_layout
 from libra.cost.training.layout_search import Degrees, TrainerLayoutConfig, layout_with
 from libra.cost.training.memory import feasibility
 from libra.cost.training.step_time import TrainCostConfig
-from libra.errors import UserError
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Constraints, Problem, TrainerAbilities

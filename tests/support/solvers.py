@@ -5,8 +5,8 @@ import signal
 import time
 
 from libra.core.actions import SolvePlan
-from libra.errors import UserError
-from libra.ports import Solution
+from libra.core.errors import UserError
+from libra.core.ports import Solution
 
 
 def stay(asked: SolvePlan) -> Solution:

@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import dataclass, field
 
 from executor.trainer.client import TrainerLost
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.fake_run import FakeTrainer
 
 PHASES = ("launch", "start", "fetch", "admit", "train", "rest", "idle")

@@ -17,8 +17,8 @@ from executor.testing.fake_engine import FakeConfig
 from executor.trainer.client import TrainerLost
 from libra.api import Split
 from libra.core import actions as act
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.errors import UserError
 from libra.record.reader import Run
 from tests.support.fake_parts import FakeLauncher
 from tests.support.fake_run import FakeTrainer, run_fake

@@ -9,7 +9,7 @@ import pytest
 
 import sim
 from libra.config.document import Document
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._evidence import pairs_of
 from sim.advice._preparing import prepare
 from sim.advice._request import Request, read_inputs

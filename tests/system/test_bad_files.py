@@ -9,7 +9,7 @@ import pytest
 
 from libra.config.document import load_document
 from libra.config.resolve import resolve
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.schema import SCHEMA_VERSION
 from sim.cli.main import main
 from sim.model.config import SimConfig

@@ -10,12 +10,12 @@ import yaml
 
 import sim
 from benchmarks.ranking import compare, paired_ratios, schedule
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim._benchmark import running, suite
 from sim.cli.main import main
 from sim.runner.provenance import Provenance
 
-pytestmark = pytest.mark.filterwarnings("ignore::libra.errors.ResultWarning")
+pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 
 SCENARIO = {
     "hardware_config": "H200",

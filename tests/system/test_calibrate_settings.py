@@ -17,7 +17,7 @@ from sim.validation import calibrate_run as module
 from sim.validation.validate import validate
 from tests.support.examples import soak_except
 
-pytestmark = pytest.mark.filterwarnings("ignore::libra.errors.ResultWarning")
+pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 
 JOB = {
     "name": "job",

@@ -11,7 +11,7 @@ import pytest
 
 import sim
 from libra import api
-from libra.errors import PolicyError
+from libra.core.errors import PolicyError
 from libra.policies.registry import BUILT_IN
 
 pytestmark = pytest.mark.slow

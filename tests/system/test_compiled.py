@@ -14,14 +14,14 @@ from importlib.machinery import EXTENSION_SUFFIXES
 
 import pytest
 
-from libra.compiled import ROOT
+from libra.system.compiled import ROOT
 
 NAMES = ("_heapq", "_bisect", "_json", "_struct")
 SHOW = """
 import libra
 from libra import {name} as module
-print(libra.compiled.in_use, hasattr(module, "OF_THE_SOURCE"), module.__file__)
-print(libra.compiled.notice())
+print(libra.system.compiled.in_use, hasattr(module, "OF_THE_SOURCE"), module.__file__)
+print(libra.system.compiled.notice())
 """
 
 
@@ -39,9 +39,8 @@ def extension():
 def project(tmp_path, extension):
     """A function that makes the build; the project's folder is its `root`, the module's source `source`."""
     name, file = extension
-    (tmp_path / "libra").mkdir()
-    for path in ("__init__.py", "compiled.py"):
-        shutil.copy(ROOT / "libra" / path, tmp_path / "libra" / path)
+    shutil.copytree(ROOT / "libra" / "system", tmp_path / "libra" / "system")
+    shutil.copy(ROOT / "libra" / "__init__.py", tmp_path / "libra")
     source, used = tmp_path / "libra" / f"{name}.py", tmp_path / "libra" / "used.py"
     source.write_text("OF_THE_SOURCE = True\n")
     used.write_text("A_CONSTANT = 1\n")

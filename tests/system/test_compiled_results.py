@@ -8,8 +8,8 @@ import sys
 import pandas as pd
 import pytest
 
-from libra import compiled
 from libra.record.reader import Run
+from libra.system import compiled
 from tests.system.sweeping import contents, write_sweep
 from tests.system.test_search import SMALL
 from tests.system.tiny import TURNS, write_experiment

@@ -5,9 +5,9 @@ import pytest
 import sim
 from libra.config.document import Document
 from libra.config.job._profiles import with_profile, with_recorded_costs
+from libra.core.errors import UserError
 from libra.cost.hardware import catalogue
 from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
-from libra.errors import UserError
 from sim.cli.main import main
 from sim.results._explaining.conditions import setting
 from sim.results.labels import sentence

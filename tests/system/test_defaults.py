@@ -8,9 +8,9 @@ import pytest
 import yaml
 
 import sim
-from libra.config._arguments import document_of
+from libra.config._sources.arguments import document_of
 from libra.config.document import load_document
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.cli.main import main
 from sim.results import SweepResult
 from sim.results._explaining.bottleneck import Bottleneck

@@ -20,9 +20,9 @@ from executor.runtime.store.run_state import RunState
 from executor.startup._checks import preflight
 from executor.trainer.batch import TrainBatch
 from executor.trainer.client import TrainerClient, TrainerLost
+from libra.core.errors import UserError
 from libra.core.events import TrajectoryFinished
 from libra.core.ids import EndReason
-from libra.errors import UserError
 from libra.record.reader import Run
 from tests.support.fake_run import plan_with, run_fake
 from tests.support.troubles import Stuck, StuckConfig

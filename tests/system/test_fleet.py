@@ -9,8 +9,8 @@ import yaml
 
 from libra.config.document import apply_sets, load_document
 from libra.config.fleet import resolve_fleet
-from libra.errors import ResultWarning
-from libra.fleet_runs.figures import fleet_figures
+from libra.core.errors import ResultWarning
+from libra.record.fleet_runs.figures import fleet_figures
 from sim.cli.main import main
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.seat import Standing

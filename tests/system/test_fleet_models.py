@@ -13,8 +13,8 @@ import pytest
 
 from libra.config.document import apply_overrides, load_document
 from libra.config.fleet import resolve_fleet
-from libra.fleet_runs.figures import fleet_figures
-from libra.fleet_runs.outcome import FleetRun
+from libra.record.fleet_runs.figures import fleet_figures
+from libra.record.fleet_runs.outcome import FleetRun
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet
 from sim.model.config import SimConfig

@@ -7,12 +7,12 @@ import pytest
 
 from libra.config.document import Document, apply_sets
 from libra.config.fleet import resolve_fleet
+from libra.core.errors import ResultWarning, UserError
 from libra.core.ids import EndReason
-from libra.errors import ResultWarning, UserError
 from libra.fleet.allocators.fair_share import FairShare
 from libra.fleet.view import FleetPlan
-from libra.fleet_runs.figures import fleet_figures
-from libra.fleet_runs.outcome import Standing
+from libra.record.fleet_runs.figures import fleet_figures
+from libra.record.fleet_runs.outcome import Standing
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.driver import FleetDriver, Guest
 from sim.fleet.simulation import make_controller, make_guests, simulate_fleet

@@ -11,10 +11,11 @@ import pytest
 
 import libra
 from executor.cli.main import main as executor_main
-from libra.config import _shipped, examples
+from libra.config import _shipped
+from libra.config._sources import examples
 from libra.config.document import load_document
 from libra.config.fleet import load_fleet
-from libra.host import code_hash
+from libra.record.host import code_hash
 from sim.cli.main import main
 
 ROOT = Path(__file__).parents[2]

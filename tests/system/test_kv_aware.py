@@ -6,8 +6,8 @@ import pytest
 
 import sim
 from libra.core import events as ev
+from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
-from libra.errors import PolicyError, UserError
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
 from sim.replay import replay
 from tests.property.sim_experiments import Small, run_in

@@ -8,9 +8,9 @@ import pytest
 from libra.config.document import Document
 from libra.config.resolve import resolve
 from libra.core.actions import SolvePlan
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.errors import UserError
-from libra.ports import Solution
+from libra.core.ports import Solution
 from libra.record.reader import Run
 from libra.record.timeline import trace
 from sim.model.cluster import build_world

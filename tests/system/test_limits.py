@@ -13,8 +13,8 @@ import pytest
 
 from executor.config import ExecutorConfig
 from libra.config.schema import ExperimentConfig
+from libra.core.errors import UserError
 from libra.cost.serving.calibration import load_calibration
-from libra.errors import UserError
 from libra.workloads.turn_table import TurnTableWorkload
 from sim.cli.main import main
 from tests.system.tiny import write_experiment

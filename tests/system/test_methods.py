@@ -3,7 +3,7 @@
 import pytest
 
 import sim
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.methods.greso import Greso
 from libra.methods.laminar import Laminar, LaminarTraining
 from libra.methods.rollpacker import RollPacker
@@ -12,7 +12,7 @@ from libra.record.reader import Run
 from tests.support.fake_run import FakeTrainer, run_fake
 from tests.support.references import REFERENCES
 
-pytestmark = pytest.mark.filterwarnings("ignore::libra.errors.ResultWarning")
+pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 
 EXPERIMENT = {
     "name": "methods",

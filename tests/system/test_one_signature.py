@@ -15,9 +15,9 @@ from executor._calls import train as _train
 from executor.cli._resuming import check_folder
 from libra.config.document import load_document
 from libra.config.unchecked import value_at
-from libra.errors import ResultWarning, UserError
+from libra.core.errors import ResultWarning, UserError
 from libra.policies.registry import find_policy
-from libra.slurm import commands
+from libra.system.slurm import commands
 from sim.sweeps._workers import slurm_array
 from tests.support import fake_run
 from tests.system import test_own_policies

@@ -5,7 +5,7 @@ import json
 import pytest
 
 import sim
-from libra.errors import PolicyError, UserError
+from libra.core.errors import PolicyError, UserError
 from libra.record.manifest import config_sha256
 from tests.support.splitting import Always
 from tests.system.tiny import write_experiment

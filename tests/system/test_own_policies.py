@@ -13,7 +13,7 @@ import pytest
 import sim
 from executor.cli.main import main as executor_main
 from libra.config.policies.code import policy_code
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies.registry import find_policy
 from sim.cli.main import main
 from tests.system.tiny import write_experiment

@@ -8,7 +8,7 @@ import sim
 from libra.methods.pace import PaceAdmission, PaceRouter, PaceTraining
 from tests.support.fake_run import run_fake
 
-pytestmark = pytest.mark.filterwarnings("ignore::libra.errors.ResultWarning")
+pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 
 EXPERIMENT = {
     "name": "pace",

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from executor.config import ExecutorConfig
-from libra.causal.signals import SignalConfig, Signals
 from libra.config.document import load_document
 from libra.config.resolve import resolve
 from libra.core.ids import ToolStatus
+from libra.policies.causal.signals import SignalConfig, Signals
 from sim.model.config import SimConfig
 from sim.runner.simulation import simulate
 from tests.system.tiny import write_experiment

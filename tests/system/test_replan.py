@@ -7,8 +7,8 @@ import pytest
 
 from libra.config.document import Document
 from libra.config.resolve import resolve
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.errors import UserError
 from libra.record.reader import Run
 from sim.cli.main import main
 from sim.model.config import SimConfig

@@ -15,7 +15,7 @@ import pytest
 from matplotlib.colors import to_hex
 
 import sim
-from libra.results._plots import fonts
+from libra.record.results._plots import fonts
 from sim.cli.main import main
 from sim.results.plots import png_bytes, svg_bytes
 from sim.results.report import write_report

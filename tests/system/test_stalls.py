@@ -9,8 +9,8 @@ from libra.config.resolve import resolve
 from libra.controller import Controller, ControllerConfig
 from libra.core import actions as act
 from libra.core import events as ev
+from libra.core.errors import PolicyError
 from libra.core.ids import DropReason, EndReason, Place
-from libra.errors import PolicyError
 from libra.policies.base import Policy
 from sim.model.cluster import build_world
 from sim.model.config import SimConfig

@@ -21,10 +21,10 @@ from executor.system.clock import SystemClock
 from executor.tasks.tools.search.fts5 import _ask, open_index
 from libra.config.document import load_document
 from libra.core.actions import Action
+from libra.core.errors import UserError
 from libra.core.events import Event
 from libra.core.ids import EndReason
 from libra.cost.serving.calibration import load_calibration
-from libra.errors import UserError
 from libra.fleet.events import Command, FleetEvent
 from libra.record.evidence import read_evidence
 from libra.record.reader import Run
@@ -43,7 +43,9 @@ from tests.system.tiny import files_below
 def _in_the_fixture_folder(request, tmp_path, monkeypatch):
     unpack(request.param, "formats", tmp_path)
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("libra.host._ROOT", tmp_path)  # another code hash, even for a fixture of this commit
+    monkeypatch.setattr(
+        "libra.record.host._ROOT", tmp_path
+    )  # another code hash, even for a fixture of this commit
 
 
 def read(path: str):

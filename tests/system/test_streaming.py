@@ -9,16 +9,16 @@ import sim
 from libra.config.document import Document
 from libra.config.planning import configured_plan, problem_of, workload_sizes
 from libra.config.resolve import resolve
+from libra.core._bookkeeping.ranks import dp_ranks_by_replica, sleeping_together
 from libra.core.actions import AccumulateGradients, DropTrajectory, ResizeTrainer, StartTrainStep
+from libra.core.errors import UserError
 from libra.core.ids import DropReason
 from libra.core.invariants import InvariantViolation
-from libra.core.ranks import dp_ranks_by_replica, sleeping_together
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.step_time import TrainCost
 from libra.cost.training.streaming import part_s
 from libra.cost.transitions import JoinTime
-from libra.errors import UserError
 from libra.planner.sharing import SharedModel, best_shared
 from libra.planner.step_model import predict
 from libra.policies.streaming import waiting_groups

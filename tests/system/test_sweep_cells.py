@@ -14,7 +14,7 @@ from executor.cli.loading import load
 from executor.cli.main import main
 from executor.engines.command import Installed
 from libra.config.document import load_document
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.reader import Run
 from sim.runner.attempts import last_attempt
 from sim.sweeps.grid import expand

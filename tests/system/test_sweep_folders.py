@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 
-from libra.locks import in_use
+from libra.system.locks import in_use
 from sim.cli.main import main
 from sim.runner.locks import only_writer
 from sim.sweeps import execute

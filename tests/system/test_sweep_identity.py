@@ -13,7 +13,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import sim
-from libra.errors import ResultWarning, UserError
+from libra.core.errors import ResultWarning, UserError
 from tests.support.examples import examples, soak_except
 from tests.system.tiny import EXPERIMENT, TURNS, files_below
 

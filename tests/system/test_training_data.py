@@ -8,10 +8,10 @@ import pytest
 
 import sim
 from libra.api import Admission, AdmissionConfig, SkipGroup
-from libra.errors import UserError
-from libra.record._data_text import describe_data
+from libra.core.errors import UserError
+from libra.record._summary.data_text import describe_data
+from libra.record._summary.metrics import SummaryBuilder
 from libra.record.frames import frame_columns
-from libra.record.metrics import SummaryBuilder
 from libra.record.timeline import FIRST_REPLICA_PID
 from sim.results.report import write_report
 

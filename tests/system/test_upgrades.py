@@ -18,7 +18,7 @@ from executor.runtime.store.journal import recover
 from executor.runtime.store.run_folder import RunFolder, identity
 from executor.runtime.store.run_state import RunState
 from libra.config.document import apply_sets, load_document
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies.routing.load_balance import LoadBalance
 from libra.record import upgrades
 from libra.record.reader import Run

@@ -6,9 +6,9 @@ import stat
 
 import pytest
 
-from libra import locks
-from libra.errors import UserError
-from libra.locks import in_use, is_in_use, take_lock, wait_until_free
+from libra.core.errors import UserError
+from libra.system import locks
+from libra.system.locks import in_use, is_in_use, take_lock, wait_until_free
 
 
 def test_one_holder_at_a_time(tmp_path):

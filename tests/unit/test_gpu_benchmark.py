@@ -28,9 +28,9 @@ from benchmarks.gpu.step_log import (
 from benchmarks.gpu.trace import Turn, random_ids, read_trace
 from benchmarks.gpu.whole_run.e2e import new_folder, plan_for_steps, write_experiment
 from libra.config.document import apply_sets, load_document
+from libra.core.errors import UserError
 from libra.cost.hardware import find_model
 from libra.cost.serving.fit import TRACE_COLUMNS
-from libra.errors import UserError
 
 ROOT = Path(__file__).resolve().parents[2]
 HEADER = ",".join(TRACE_COLUMNS)

@@ -10,7 +10,7 @@ import pytest
 from benchmarks.gpu import qualify
 from libra.config.document import load_document
 from libra.config.resolve import resolve
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.model.config import SimConfig
 
 

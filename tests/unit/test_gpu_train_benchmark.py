@@ -12,7 +12,7 @@ from benchmarks.gpu.plan import FULL
 from benchmarks.gpu.progress import Progress
 from benchmarks.gpu.train_step import Device, Measured, batch_of
 from executor.trainer.batch import plan_step
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 def options(text):

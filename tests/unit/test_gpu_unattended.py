@@ -21,7 +21,7 @@ from benchmarks.gpu.whole_run.e2e import write_experiment
 from executor.system.launchers.base import Program
 from executor.trainer.processes import rank_environment
 from libra.config.document import load_document
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 HANGS = """
 import subprocess, sys, threading

@@ -5,7 +5,7 @@ import pytest
 
 from benchmarks.papers import FOLDER, SPEEDS, gain
 from libra.config.document import load_document
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.sweeps.grid import expand
 
 PUBLISHED = pd.read_csv(FOLDER / "published.csv")

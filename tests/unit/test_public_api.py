@@ -10,9 +10,9 @@ import sys
 from typing import get_args
 
 import pytest
+from libra._moved import MOVED
 
 from libra import api
-from libra._moved import MOVED
 from tests.fixtures.write_signatures import declared_signatures
 from tools.api import PAGE, POLICIES_PAGE, ROOT, members, page, policies_page
 

@@ -7,9 +7,9 @@ import pytest
 
 from libra.config.document import load_document
 from libra.config.resolve import resolve
-from libra.errors import UserError
-from libra.slurm.config import SlurmConfig
-from libra.slurm.script import render
+from libra.core.errors import UserError
+from libra.system.slurm.config import SlurmConfig
+from libra.system.slurm.script import render
 from tests.system.tiny import write_experiment
 
 

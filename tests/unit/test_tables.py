@@ -14,10 +14,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from libra.core.errors import UserError
 from libra.cost.serving.fit import read_points
-from libra.errors import UserError
-from libra.tables import json_values
-from libra.tables.reader import TableFile, read_table
+from libra.system.tables import json_values
+from libra.system.tables.reader import TableFile, read_table
 from libra.workloads.csv_table import CsvTable
 from tests.support.examples import examples
 

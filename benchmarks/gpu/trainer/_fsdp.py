@@ -16,8 +16,8 @@ from benchmarks.gpu.whole_run.job import write_random_model
 from executor.trainer._models.shape import read_shape
 from executor.trainer.batch import plan_step
 from executor.trainer.spec import GrpoConfig, OptimizerConfig, TrainerConfig, TrainerSpec
+from libra.core.errors import UserError
 from libra.cost._lora import LoraConfig
-from libra.errors import UserError
 
 
 def fsdp_against_transformers(name: str, longest: int, scratch: Path) -> Iterator[dict[str, Any]]:

@@ -22,9 +22,9 @@ from benchmarks.gpu.trainer._oracle import compared
 from executor.trainer._models.shape import shape_from
 from executor.trainer.batch import plan_step
 from executor.trainer.spec import OptimizerConfig, TrainerConfig, TrainerSpec, estimate_memory
-from libra import atomic
+from libra.core.errors import UserError
 from libra.cost.hardware import GIB
-from libra.errors import UserError
+from libra.system import atomic
 
 
 def run_verify(args: argparse.Namespace, plan: Plan, out: Path, progress: Progress) -> None:

@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from benchmarks.gpu.engine import installed_vllm
 from benchmarks.gpu.shapes import shape_of
+from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu
 from libra.cost.serving.sources import rollout_costs
-from libra.errors import UserError
 
 _PHASES: Final = ("e2e", "bare", "host")
 

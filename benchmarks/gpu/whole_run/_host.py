@@ -34,8 +34,8 @@ from executor.system.access import new_secret
 from executor.system.launchers.local import LocalLauncher
 from executor.testing.tiny_model import make_tiny_model
 from libra.config.schema import EngineConfig
+from libra.core.errors import UserError
 from libra.core.ids import ReplicaId, WeightVersion
-from libra.errors import UserError
 
 _PROMPT_TOKENS, _MAX_MODEL_LEN, _MAX_STREAMS, _KV_BYTES = 64, 512, 512, 2**29
 _FULL = ((128, 384, ()), (512, 384, ()), (128, 384, ("</answer>",)))

@@ -18,7 +18,7 @@ from executor.trainer.batch import Sample, TrainBatch
 from executor.trainer.client import TrainerClient, weights_folder
 from executor.trainer.processes import TrainerProcesses
 from executor.trainer.spec import OptimizerConfig, TrainerConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _ONE_RANK: Final = TrainerConfig(
     train_dp_size=1, dtype="float32", max_seq_length_tokens=128, optimizer=OptimizerConfig(lr=1e-4)

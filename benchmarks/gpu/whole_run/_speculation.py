@@ -33,12 +33,12 @@ from executor.startup._checks.speculation import proposer_of
 from executor.system.access import new_secret
 from executor.system.launchers.local import LocalLauncher
 from libra.config.schema import EngineConfig
+from libra.core.errors import UserError
 from libra.core.ids import ReplicaId, WeightVersion
 from libra.cost.hardware import Gpu, Model, find_gpu
 from libra.cost.serving._speculation import AcceptanceConfig, SpeculationConfig
 from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
 from libra.cost.serving.step_time import ReplicaCost
-from libra.errors import UserError
 
 _DRAFT_TOKENS, _TRAINED_TOKENS, _OUTPUT_TOKENS = 4, 3, 2048
 _Cell = tuple[int, int]

@@ -34,11 +34,11 @@ from executor.startup.plan import RunPlan, make_plan, train_layout
 from executor.system.launchers.local import LocalLauncher
 from libra.config.document import Document, apply_sets, load_document
 from libra.config.resolve import resolve
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.core.views import ClusterView
 from libra.cost.hardware import find_gpu
 from libra.cost.training.step_time import TrainCost
-from libra.errors import UserError
 from libra.record.manifest import HostInfo, RunInfo, package_versions
 from libra.record.reader import Run
 from sim.model.config import SimConfig

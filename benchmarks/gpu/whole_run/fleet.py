@@ -38,9 +38,9 @@ from executor.tasks.tools.result import ToolResult
 from libra.config.document import apply_overrides, apply_sets, load_document
 from libra.config.fleet import resolve_fleet
 from libra.config.resolve import resolve
+from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
-from libra.errors import UserError
-from libra.fleet_runs.outcome import FleetRun
+from libra.record.fleet_runs.outcome import FleetRun
 from libra.record.reader import Run
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet

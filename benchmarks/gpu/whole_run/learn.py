@@ -25,7 +25,7 @@ from executor.startup.tasks import find_tasks
 from executor.tasks.builtin.compare import CompareConfig, compare_reward
 from executor.tasks.environments.base import Task
 from libra.config.document import apply_sets, load_document
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.replay import replay
 
 _EXPERIMENTS = Path(__file__).resolve().parents[3] / "experiments" / "train"

@@ -29,8 +29,8 @@ from executor.config import resolve_for_executor
 from executor.startup.plan import make_plan
 from executor.system.launchers.local import LocalLauncher
 from libra.config.document import Document, apply_overrides, apply_sets, load_document
+from libra.core.errors import UserError
 from libra.core.views import ClusterView
-from libra.errors import UserError
 from libra.record.reader import Run
 from sim.replay import replay
 

@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from libra import atomic
+from libra.system import atomic
 
 PARK: Final = "libra_park"
 FETCH: Final = "libra_fetch"

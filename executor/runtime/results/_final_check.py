@@ -14,7 +14,7 @@ import numpy as np
 from executor.tasks.episodes import Episode
 from executor.trainer._models.any_family import MAX_PROBE_ERROR
 from executor.trainer.batch import Sample, TrainBatch
-from libra import atomic
+from libra.system import atomic
 
 LEAST_KEPT: Final = 0.9
 _SAMPLES_FILE: Final = "logs/last_batch.npz"

@@ -18,7 +18,7 @@ from typing import Any, Final, Protocol
 from executor.config import LoggingConfig, WandbConfig
 from executor.system.importing import without_torch
 from executor.tasks._rewards.reward_function import in_daemon_thread
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _UPLOAD_S: Final = 300.0
 

@@ -12,7 +12,7 @@ from executor.runtime.store.run_folder import _REJECTED
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.environments._serving import write_stop_tokens, write_template_defaults
 from executor.trainer.client import TrainerClient, weights_folder
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 FINAL: Final = "final"
 STEP_FILE: Final = "STEP"

@@ -12,8 +12,8 @@ from executor.tasks.environments._oversized import most_characters
 from executor.tasks.environments.base import Environment, Task
 from executor.tasks.environments.registry import BUILT_IN, PLACE, EnvironmentEntry, find_environment
 from libra.config.document import Document
+from libra.core.errors import UserError
 from libra.core.streams import stream
-from libra.errors import UserError
 
 _BLOCK: Final = ("executor", "evaluation")
 

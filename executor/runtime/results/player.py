@@ -20,9 +20,9 @@ from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks._rewards.groups import Schedule
 from executor.tasks.environments._lifetime import OpenEpisodes
 from executor.tasks.episodes import Episode, EpisodeStore
+from libra.core.errors import UserError
 from libra.core.ids import GroupId, TrajectoryId
 from libra.core.streams import stream
-from libra.errors import UserError
 
 
 class EpisodePlayer:

@@ -17,12 +17,12 @@ from executor.runtime.results.samples import SampleWriter
 from executor.runtime.world._shown import count_trained, prompts_by_group
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.episodes import Episode, _mean_parts, truncated_fraction
-from libra import atomic
 from libra.config.resolve import hash_tree
 from libra.record.derived._agent_calls import describe_agent_calls
 from libra.record.derived._evaluations import OTHER_CURVES, curve_of, last_curve
 from libra.record.derived._left_out import left_out_of
 from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
+from libra.system import atomic
 
 
 class RunLog:

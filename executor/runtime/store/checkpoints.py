@@ -19,10 +19,10 @@ from typing import Any, Protocol
 
 from executor.runtime.store.removal import remove_in_background
 from executor.system import _progress
-from libra import atomic
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies._state import STATE_FILE
 from libra.record.versions import VERSION_KEY, stored_version
+from libra.system import atomic
 
 
 @dataclass

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Final
 
 from libra.config.resolve import Resolved
-from libra.errors import UserError
-from libra.locks import take_lock
+from libra.core.errors import UserError
 from libra.record.evidence import SYNC_EVERY, RunEvidence, log_file
+from libra.system.locks import take_lock
 
 DEFAULT_TREE: Final = "cmlfq_tree"
 

@@ -14,7 +14,6 @@ from typing import Self
 
 from executor.system import _progress
 from executor.system.liveness import still_working
-from libra.attempts import RECOVERED, journals_in
 from libra.core.events import MetricsSampled, RunStarted, TrainStepFinished
 from libra.core.step import Step
 from libra.record._journal import JOURNAL_VERSION as JOURNAL_VERSION  # released under this module
@@ -24,6 +23,7 @@ from libra.record._journal import header_line as header_line
 from libra.record._journal import read_journal as read_journal
 from libra.record._journal import step_line as step_line
 from libra.record.manifest import HostInfo, RunInfo
+from libra.system.attempts import RECOVERED, journals_in
 
 
 class JournaledRecord:

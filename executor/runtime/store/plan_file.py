@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any, Final, Literal, Self
 
 from executor.runtime.store.run_folder import PLANS_FILE, write_json
+from libra.core.errors import UserError
 from libra.core.events import LAYOUT
 from libra.cost.training.layout import TrainLayout
-from libra.errors import UserError
 from libra.planner.plan import Plan
 from libra.record.versions import VERSION_KEY, stored_version
 

@@ -31,19 +31,19 @@ from typing import Any, Final
 from executor.config import resolve_for_executor
 from executor.runtime.store.checkpoints import Checkpoints, Progress, read_progress, version_reached
 from executor.runtime.store.journal import recover
-from libra import atomic
-from libra.attempts import ATTEMPTS, RUN_FILE, STATE_FILE
-from libra.attempts import LOCK_FILE as LOCK_FILE  # released under this module
 from libra.config.document import Document
 from libra.config.job.trainer_spec import ALIASES
 from libra.config.router_files import EVIDENCE_FOLDER
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.errors import UserError
-from libra.host import WORLD_PACKAGES, code_hash
-from libra.locks import HeldLock, take_lock
+from libra.record.host import WORLD_PACKAGES, code_hash
 from libra.record.manifest import config_sha256
 from libra.record.own_files import remove, report_files
 from libra.record.versions import VERSION_KEY, stored_version
+from libra.system import atomic
+from libra.system.attempts import ATTEMPTS, RUN_FILE, STATE_FILE
+from libra.system.attempts import LOCK_FILE as LOCK_FILE  # released under this module
+from libra.system.locks import HeldLock, take_lock
 
 _OPERATIONAL: Final = (
     ("total_steps",),

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final, Literal, Self
 
 from executor.runtime.store.run_folder import STATE_FILE, STOP_FILE, write_json
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.versions import VERSION_KEY
 
 Phase = Literal["new", "submitted", "starting", "running", "saving", "requeued", "done", "stopped", "failed"]

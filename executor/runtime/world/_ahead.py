@@ -14,7 +14,7 @@ from executor.tasks.episodes import Episode, EpisodeStore
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory, PrepareEnvironment, StartTrajectory
 from libra.core.ids import ActionId, FailureKind, TrajectoryId
-from libra.ports import Emit
+from libra.core.ports import Emit
 
 
 class AheadPort:

@@ -17,8 +17,8 @@ from executor.engines.weights import Packing
 from executor.runtime.world._rounds import Receiver
 from executor.system.launchers.base import Node
 from executor.trainer.client import TrainerLost
+from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
-from libra.errors import UserError
 
 _GRACE_S: Final = 60.0
 """The longest that a healthy engine may take to come out of an aborted transfer."""

@@ -16,7 +16,7 @@ from executor.tasks.environments.base import End
 from executor.tasks.episodes import Episode, EpisodeStore
 from libra.core import events as ev
 from libra.core.ids import GroupId
-from libra.ports import Emit
+from libra.core.ports import Emit
 
 
 class _Awaited(NamedTuple):

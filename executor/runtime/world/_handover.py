@@ -7,8 +7,8 @@ from typing import Any
 
 from executor.engines.weights import DiskUpdate
 from executor.runtime.world._rounds import Receiver
+from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
-from libra.errors import UserError
 
 
 class Handover:

@@ -55,8 +55,8 @@ from libra.core.ids import (
     ToolStatus,
     TrajectoryId,
 )
+from libra.core.ports import Emit
 from libra.core.streams import stream
-from libra.ports import Emit
 
 MIN_ROOM_TOKENS: Final = 1
 """A turn begins only where the context has room for this many generated tokens."""

@@ -7,10 +7,10 @@ from typing import Any, Final, TypeAlias
 from executor.runtime.world.solving import solve_apart
 from executor.system.clock import WallClock
 from libra.core.actions import SolvePlan
+from libra.core.errors import UserError
 from libra.core.events import ActionFailed
 from libra.core.ids import ActionId, FailureKind
-from libra.errors import UserError
-from libra.ports import Emit, Solution, Solve
+from libra.core.ports import Emit, Solution, Solve
 
 SOLVE_LIMIT_S: Final = 600.0
 """No plan is worth waiting for longer: what it was made for has passed."""

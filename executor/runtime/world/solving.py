@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from executor.system.launchers.local import guarded
 from libra.core.actions import SolvePlan
-from libra.errors import PolicyError, UserError
-from libra.ports import Solution, Solve
+from libra.core.errors import PolicyError, UserError
+from libra.core.ports import Solution, Solve
 
 _ORPHAN_GRACE_S: Final = 1.0
 

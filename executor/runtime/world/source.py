@@ -18,11 +18,11 @@ from executor.tasks.environments.playback import PlayedEpisode
 from executor.tasks.episodes import Episode, EpisodeStore
 from libra.core import events as ev
 from libra.core.actions import FetchPrompts, RequeueGroup
+from libra.core.errors import UserError
 from libra.core.ids import REQUEUE_ID_STEP, ActionId, GroupId, PromptId, Supply, TrajectoryId
+from libra.core.ports import Emit
 from libra.core.streams import stream
-from libra.errors import UserError
-from libra.ports import Emit
-from libra.workloads._prompt_columns import by_prompt, missing_column
+from libra.workloads._shaping.prompt_columns import by_prompt, missing_column
 
 
 def fingerprint(tasks: Sequence[Task]) -> dict[str, Any]:

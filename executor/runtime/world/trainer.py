@@ -25,9 +25,9 @@ from executor.tasks.overlong import OverlongConfig
 from executor.trainer.batch import Sample, Softmax, TrainBatch
 from libra.core import events as ev
 from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTrainer, StartTrainStep
+from libra.core.errors import UserError
 from libra.core.ids import ActionId, FailureKind, GroupId, WeightVersion
-from libra.errors import UserError
-from libra.ports import Emit
+from libra.core.ports import Emit
 
 
 class StepFigures(Protocol):

@@ -38,8 +38,8 @@ from executor.trainer._models.any_family import MAX_PROBE_ERROR, PROBE_TOKENS, r
 from executor.trainer.batch import Sample
 from executor.trainer.buckets import BUCKET_BYTES
 from executor.trainer.client import weights_folder
+from libra.core.errors import UserError
 from libra.core.ids import ReplicaId, WeightVersion
-from libra.errors import UserError
 
 _PROBES_KEPT: Final = 8
 _ADAPTER_ROUNDING: Final = 0.25

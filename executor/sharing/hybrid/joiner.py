@@ -16,7 +16,7 @@ from executor.trainer._common.exchange import all_gather_json
 from executor.trainer._megatron.model import Place
 from executor.trainer._models.shape import read_shape
 from executor.trainer.spec import TrainerSpec
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 class Joiner:

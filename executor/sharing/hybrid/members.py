@@ -26,7 +26,7 @@ from executor.trainer._common.backend import Backend
 from executor.trainer._common.exchange import all_gather_json
 from executor.trainer._common.work import Split, Work, add_sums
 from executor.trainer.spec import TrainerSpec, running_layout
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _SLOWER: Final = 2.0
 """Beyond the allowed silence, a joiner may take this many times the core's own time for its equal share."""

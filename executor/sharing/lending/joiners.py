@@ -1,4 +1,4 @@
-"""Takes joiners through the states of a loan (`libra.elastic.loan`), and keeps their processes for the next one.
+"""Takes joiners through a loan's states (`libra.planner.elastic.loan`), and keeps their processes for the next.
 
 | State | What happens | The core |
 |---|---|---|
@@ -21,9 +21,9 @@ from executor.engines.replica import together
 from executor.runtime.world.trainer import BetweenSteps, ResizeFailed
 from executor.sharing.lending.workers import Slot, Worker
 from executor.trainer.client import TrainerLost
+from libra.core.errors import UserError
 from libra.core.ids import FailureKind
-from libra.elastic.loan import LoanState
-from libra.errors import UserError
+from libra.planner.elastic.loan import LoanState
 
 Slots: TypeAlias = tuple[Slot, ...]
 _POLL_S: Final = 1.0

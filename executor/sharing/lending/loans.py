@@ -20,10 +20,10 @@ from executor.system import _progress
 from executor.trainer.spec import TrainerConfig, running_layout
 from libra.core import events as ev
 from libra.core.actions import ResizeTrainer
+from libra.core.errors import UserError
 from libra.core.ids import FailureKind, ReplicaId
-from libra.errors import UserError
+from libra.core.ports import Emit
 from libra.planner.config import PlannerConfig
-from libra.ports import Emit
 
 MAX_FAILED_JOINS: Final = 3
 """After so many in a row the attempt lends no more, since each try takes replicas from rollout."""

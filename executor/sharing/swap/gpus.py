@@ -7,8 +7,8 @@ indices are empty.
 from collections.abc import Collection, Iterable
 
 from executor.engines.lives import Lives
+from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
-from libra.errors import UserError
 
 
 class GpuLedger:

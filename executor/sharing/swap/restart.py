@@ -26,8 +26,8 @@ from executor.system.launchers.base import Launcher
 from executor.trainer.client import TrainerLost
 from executor.trainer.spec import TrainerConfig, running_layout
 from libra.core.actions import ResizeTrainer
+from libra.core.errors import UserError
 from libra.core.ids import FailureKind, NodeId
-from libra.errors import UserError
 
 
 @dataclass(frozen=True)

@@ -10,7 +10,7 @@ from executor.system.launchers.base import Node
 from executor.trainer.client import TrainerClient, weights_folder
 from executor.trainer.processes import TrainerProcesses
 from executor.trainer.spec import TrainerConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from executor.startup.plan import RunPlan
 from executor.system.launchers._containers import uses_container
 from executor.system.launchers.base import import_path
 from libra.config.job._algorithm import ESTIMATORS, LOSSES, SECTION
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _NEEDS_GPU: Final = re.compile(r"cuda|nvidia|triton", re.IGNORECASE)
 

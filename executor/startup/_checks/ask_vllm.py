@@ -19,10 +19,10 @@ from executor.startup._checks.memory import Verdict
 from executor.startup.launching import vllm_launcher
 from executor.startup.plan import RunPlan
 from executor.system.launchers.local import LocalLauncher
+from libra.core.errors import UserError
 from libra.cost._architectures import architecture_of
 from libra.cost.hardware import GIB, find_gpu
-from libra.errors import UserError
-from libra.slurm._options import for_containers
+from libra.system.slurm._options import for_containers
 
 _ENGINE: Final = "heterogeneous_rollout.engine"
 _EXTRA_ARGS: Final = "executor.engines.extra_args"

@@ -3,12 +3,12 @@
 from pathlib import Path
 
 from executor.trainer._models.shape import shard_names, weight_files
-from libra.config._draft_files import draft_problem
+from libra.config._models.draft_files import draft_problem
+from libra.core.errors import UserError
 from libra.cost._families import has_mtp_head, text_part
 from libra.cost.hardware import Model
 from libra.cost.model_config import ModelConfig
 from libra.cost.serving._speculation import KEY, SpeculationConfig
-from libra.errors import UserError
 
 
 def check_draft(

@@ -8,10 +8,10 @@ from typing import Final
 
 from executor.engines.command import Installed
 from executor.engines.config import EnginesConfig
-from libra.config.job._state_blocks import state_blocks
+from libra.config.job._engines.state_blocks import state_blocks
 from libra.config.schema import ExperimentConfig
+from libra.core.errors import UserError
 from libra.cost.hardware import GIB, Model, find_gpu
-from libra.errors import UserError
 
 _ENGINE_QUEUES_MIB: Final = 184
 _WORKER_QUEUE_MIB: Final = 240

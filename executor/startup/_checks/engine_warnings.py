@@ -7,7 +7,7 @@ from executor.engines.command import Device
 from executor.startup._checks.fp8 import rounding_warnings
 from executor.startup._checks.memory import Verdict
 from executor.startup.plan import RunPlan
-from libra.config.job._fast_rollouts import unused_draft
+from libra.config.job._engines.fast_rollouts import unused_draft
 from libra.cost.model_config import ModelConfig
 
 _LAYERS: Final = "eagle_aux_hidden_state_layer_ids"

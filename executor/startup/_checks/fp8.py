@@ -8,10 +8,10 @@ from typing import Final
 from executor.config import ExecutorConfig
 from executor.engines.command import FP8_WEIGHTS, Device, Installed
 from libra.config.schema import ExperimentConfig
+from libra.core.errors import UserError
 from libra.cost._layers import Layer
 from libra.cost.hardware import Model, find_gpu
 from libra.cost.serving._adapter import FUSED_WITH
-from libra.errors import UserError
 
 MAX_FP8_PROBE_ERROR: Final = 1.0
 """The mean difference of a probe's log-probs that FP8 may explain. docs/speculation.md has the measurements."""

@@ -57,8 +57,8 @@ from executor.trainer._models.fast_kernels import SLOW_PATH
 from executor.trainer.processes import NUM_PORTS, rank_environment
 from libra.config.job._concurrency import concurrency_warnings, staleness_window
 from libra.config.job.priced_model import price_mismatch
+from libra.core.errors import UserError
 from libra.core.ids import NodeId
-from libra.errors import UserError
 
 HEALTH_TIMEOUT_S: Final = 3.0
 PREFLIGHT_S: Final = 3000.0

@@ -10,7 +10,7 @@ from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.environments._lifetime import fault_of
 from executor.tasks.environments._oversized import is_oversized, most_characters
 from executor.tasks.environments.base import Observation, Task
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _LOG: Final = logging.getLogger(__name__)
 NUM_PROMPTS_LOOKED_AT: Final = 256

@@ -15,9 +15,9 @@ from executor.system.launchers.base import Node, Program, import_path
 from libra.config._launchers import abilities_of
 from libra.config.resolve import Resolved
 from libra.config.unchecked import value_at
-from libra.errors import UserError
-from libra.slurm._options import for_containers
-from libra.slurm.config import SlurmConfig
+from libra.core.errors import UserError
+from libra.system.slurm._options import for_containers
+from libra.system.slurm.config import SlurmConfig
 
 _IMAGE_S: Final = 1800.0
 """The first start of a container may download and unpack its image."""

@@ -12,10 +12,10 @@ from libra.config.document import Document
 from libra.config.resolve import Resolved
 from libra.config.schema import EngineConfig, ExperimentConfig
 from libra.config.unchecked import origin_at
+from libra.core.errors import UserError
 from libra.cost.hardware import Model
 from libra.cost.serving._speculation import KEY, schedule_of, step_ratio
 from libra.cost.serving.step_time import ReplicaCost
-from libra.errors import UserError
 
 _EXTRA_ARGS: Final = "executor.engines.extra_args"
 _COMPLETE_FROM: Final = (0, 32)

@@ -8,8 +8,8 @@ from pathlib import Path
 from executor.startup._checks.memory import Verdict
 from executor.startup._checks.mounts import mount_of, own_scratch
 from executor.startup.plan import RunPlan
-from libra.errors import UserError
-from libra.slurm.commands import ask
+from libra.core.errors import UserError
+from libra.system.slurm.commands import ask
 
 
 def cluster_hosts() -> dict[str, str]:

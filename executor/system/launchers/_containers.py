@@ -15,8 +15,8 @@ from typing import Final
 from executor.system.launchers import task
 from executor.system.launchers.base import Program
 from executor.system.launchers.guard import _OWN_TMPDIR
-from libra.slurm._options import for_containers, option_values
-from libra.slurm.config import SlurmConfig
+from libra.system.slurm._options import for_containers, option_values
+from libra.system.slurm.config import SlurmConfig
 
 _ENV_PREFIXES: Final = {"apptainer": "APPTAINERENV_", "singularity": "SINGULARITYENV_"}
 _EVALUATED: Final = re.compile(r"""[$`"\\]""")

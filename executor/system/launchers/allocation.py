@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from executor.system.launchers._network import address_towards, is_loopback
-from libra.errors import UserError
-from libra.slurm.commands import ask
-from libra.slurm.jobs import Job, find_job
+from libra.core.errors import UserError
+from libra.system.slurm.commands import ask
+from libra.system.slurm.jobs import Job, find_job
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
+from libra.core.errors import UserError
 from libra.core.ids import NodeId
-from libra.errors import UserError
 
 
 class NodeLost(UserError):

@@ -19,8 +19,8 @@ from executor.system.launchers import guard
 from executor.system.launchers.agent import Agent
 from executor.system.launchers.base import Program
 from executor.system.launchers.task import device_env
+from libra.core.errors import UserError
 from libra.core.ids import NodeId
-from libra.errors import UserError
 
 _TAIL_BYTES = 65_536
 _KILL_WAIT_S = 10.0

@@ -8,7 +8,7 @@ file it is seen by other users and by jobs with a /tmp of their own, and it goes
 import os
 import socket
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _MEND = "give `18100-18199`, or ports with commas"
 

@@ -28,10 +28,10 @@ from executor.system.launchers.steps import (
     srun_command,
     step_environment,
 )
+from libra.core.errors import UserError
 from libra.core.ids import NodeId
-from libra.errors import UserError
-from libra.slurm.config import SlurmConfig
-from libra.slurm.jobs import find_job
+from libra.system.slurm.config import SlurmConfig
+from libra.system.slurm.jobs import find_job
 
 _BEAT_S: Final = 2.0
 _FIRST_ANSWER_S: Final = 180.0

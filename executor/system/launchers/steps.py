@@ -15,8 +15,8 @@ from typing import Any, Final
 from executor.system.launchers import guard
 from executor.system.launchers.allocation import AllocatedNode
 from executor.system.launchers.local import ManagedProcess
-from libra.errors import UserError
-from libra.slurm.commands import ask
+from libra.core.errors import UserError
+from libra.system.slurm.commands import ask
 
 KEPT: Final = (
     *("PATH", "HOME", "USER", "LOGNAME", "LANG", "LC_*", "TZ", "TMPDIR", "XDG_CACHE_HOME", "LIBRA_*"),

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from executor.system.launchers import guard
-from libra.slurm.config import SECRET_NAME
+from libra.system.slurm.config import SECRET_NAME
 
 DEVICE_VARIABLES: Final = ("CUDA_VISIBLE_DEVICES", "CUDA_DEVICE_ORDER")
 ENV_PREFIX: Final = "_LIBRA_ENV_PREFIX"

@@ -9,8 +9,8 @@ import contextlib
 import time
 from typing import Final
 
-from libra.errors import UserError
-from libra.slurm.commands import ask
+from libra.core.errors import UserError
+from libra.system.slurm.commands import ask
 
 _PERIOD_S: Final = 5.0
 

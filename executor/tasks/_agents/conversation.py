@@ -23,7 +23,7 @@ from executor.tasks.environments._faults import INFRASTRUCTURE, REFUSED
 from executor.tasks.environments._limits import blamed_limit, has_malformed_call, is_quoted
 from executor.tasks.environments.base import Observation, ParsedCall
 from executor.tasks.episodes import Episode, _is_side_call, _TokenSequence
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _PIECE_CHARACTERS: Final = 32_768
 _MAX_NAME_CHARACTERS: Final = 64

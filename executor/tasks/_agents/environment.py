@@ -22,8 +22,8 @@ from executor.tasks._rewards.weighted_rewards import WeightedRewards
 from executor.tasks.datasets.loading import load
 from executor.tasks.datasets.rows import Row
 from executor.tasks.environments.base import Observation, Task, TurnRules
-from libra._user_code import is_file
-from libra.errors import UserError
+from libra.core.errors import UserError
+from libra.system._usercode.loading import is_file
 
 _MAX_NOTES: Final = 32
 _NUM_JUDGES: Final = 8

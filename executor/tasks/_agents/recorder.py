@@ -20,8 +20,8 @@ from executor.tasks._agents.runner import AgentRunner
 from executor.tasks._agents.trace import Trace, Trajectory
 from executor.tasks.datasets.loading import load
 from executor.tasks.tools.result import EnvironmentFailed
-from libra import atomic
-from libra.errors import UserError
+from libra.core.errors import UserError
+from libra.system import atomic
 
 _SAVE_S: Final = 5.0
 _CONNECT_S: Final = 30.0

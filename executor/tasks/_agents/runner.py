@@ -22,7 +22,7 @@ from executor.tasks._agents.endpoint import Endpoint, Handler
 from executor.tasks.environments._faults import INFRASTRUCTURE
 from executor.tasks.tools.queueing import queued
 from executor.tasks.tools.result import EnvironmentFailed
-from libra._user_code import is_file
+from libra.system._usercode.loading import is_file
 
 _IMPORT_S: Final = 600.0
 _ENDED: Final = "the process that starts the agents has ended, or its node was lost"

@@ -62,8 +62,10 @@ def _described(error: BaseException) -> str:
 
 def _load(source: str, attribute: str) -> Callable[..., Any] | str:
     """Return the function, or why it cannot be used."""
-    runpy.run_path(str(Path(__file__).parents[3] / "libra/_submitted.py"))["redirect_imports"]()
-    loader = runpy.run_path(str(Path(__file__).parents[3] / "libra/_user_code.py"))
+    runpy.run_path(str(Path(__file__).parents[3] / "libra/system/_usercode/submitted.py"))[
+        "redirect_imports"
+    ]()
+    loader = runpy.run_path(str(Path(__file__).parents[3] / "libra/system/_usercode/loading.py"))
     try:
         module = loader["load_module"](source, shadows=True)
     except BaseException as error:

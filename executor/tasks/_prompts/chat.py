@@ -29,7 +29,7 @@ from executor.tasks._prompts.dialects import Dialect, dialect_of
 from executor.tasks._prompts.tags import masked
 from executor.tasks._prompts.tool_calls import INVALID, without_thoughts
 from executor.tasks.environments.base import Message, Observation
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _NO_TEXT: Final = "\ufffd"
 _PROBE: Final = "a 1"

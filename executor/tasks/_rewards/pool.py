@@ -25,8 +25,8 @@ from executor.tasks._rewards import worker as _reward_worker
 from executor.tasks._rewards.worker import HEADER_BYTES, framed
 from executor.tasks.tools.queueing import queued
 from executor.tasks.tools.result import EnvironmentFailed
-from libra._submitted import as_submitted
-from libra._user_code import is_file, module_name
+from libra.system._usercode.loading import is_file, module_name
+from libra.system._usercode.submitted import as_submitted
 
 _IMPORT_S: Final = 900.0
 """The file may load a reward model."""

@@ -27,8 +27,8 @@ from executor.tasks.environments._deadline import OverdueError, await_in_time
 from executor.tasks.environments._faults import INFRASTRUCTURE, kind_of_name
 from executor.tasks.environments.base import EnvironmentFailed, Task, describe_error
 from executor.tasks.tools.queueing import Slots
-from libra._user_code import is_file
-from libra.errors import UserError
+from libra.core.errors import UserError
+from libra.system._usercode.loading import is_file
 
 _ARGUMENTS: Final[dict[str, Callable[[Task, str], Any]]] = {
     "response": lambda task, text: without_thoughts(text),

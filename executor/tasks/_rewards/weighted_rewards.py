@@ -11,7 +11,7 @@ from executor.tasks._rewards.groups import Completion, Schedule, Scores
 from executor.tasks._rewards.groups import Reward as Reward  # released here
 from executor.tasks._rewards.reward_function import RewardFailed, RewardFunction
 from executor.tasks.environments.base import Task
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _TRIAL_TEXTS: Final = ("I am not sure.", "Let me think about it.\nThe answer is 42.", "Yes")
 _LOG: Final = logging.getLogger(__name__)

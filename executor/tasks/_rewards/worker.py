@@ -254,7 +254,7 @@ def _serve(connection: socket.socket) -> None:
 
 
 if __name__ in ("__main__", "__mp_main__"):  # The second is a process that the reward has spawned.
-    runpy.run_path(os.path.join(os.path.dirname(__file__), "../../../libra/_submitted.py"))[
+    runpy.run_path(os.path.join(os.path.dirname(__file__), "../../../libra/system/_usercode/submitted.py"))[
         "redirect_imports"
     ]()
 if __name__ == "__main__":

@@ -50,7 +50,7 @@ from executor.tasks.tools import edit_file
 from executor.tasks.tools.result import EnvironmentFailed, ToolResult
 from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
 from executor.tasks.tools.workspace import Workspaces
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _PLAIN: Final = (
     "Call a tool in each turn: <shell>command</shell>, <test></test>, <submit></submit>, or "

@@ -11,7 +11,7 @@ from typing import Any, Final
 from executor.tasks.datasets import samples
 from executor.tasks.datasets.corpus import read_corpus
 from executor.tasks.tools.search.fts5 import build_index
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 Rows = Callable[[int, int], Iterator[dict[str, Any]]]
 FILES: Final[dict[str, dict[str, Rows]]] = {

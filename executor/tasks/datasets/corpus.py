@@ -13,7 +13,7 @@ from executor.tasks.datasets.files import read_rows
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.tools.search.base import Hit
 from executor.tasks.tools.search.fts5 import build_index, open_index
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 INDEX_SUFFIX: Final = ".sqlite"
 NUM_CONNECTIONS: Final = 4

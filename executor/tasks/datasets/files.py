@@ -1,4 +1,4 @@
-"""Rows of data files, one after another: one file or a folder of shards, in any container of `libra.tables`.
+"""Rows of data files, one after another: one file or a folder of shards, in any container of `libra.system.tables`.
 
 Guarantees that a file of any size is read in bounded memory, and that a row which cannot be read is handed over as
 a `BadRow` with its place, so that the rows after it are still looked at.
@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from executor.tasks.datasets.rows import BadRow, Row
-from libra.errors import UserError
-from libra.tables import streams
+from libra.core.errors import UserError
+from libra.system.tables import streams
 
 SUFFIXES: Final = (".jsonl", ".parquet")
 """If a folder has such files, its other files are not read: they are usually metadata or copies."""
@@ -26,7 +26,7 @@ def read_rows(path: str | Path) -> Iterator[tuple[str, Row | BadRow]]:
 
     Raises UserError where there is no such file, or nothing of it can be read.
     """
-    from libra.tables.reader import TableFile  # Arrow is slow to import
+    from libra.system.tables.reader import TableFile  # Arrow is slow to import
 
     for file in data_files(Path(path)):
         table = TableFile(file, _USUAL_COLUMNS)

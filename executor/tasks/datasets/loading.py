@@ -14,8 +14,8 @@ from typing import Final, Generic, TypeVar
 from executor.tasks.datasets.files import read_rows
 from executor.tasks.datasets.rows import BadRow, LeftOut, Row
 from executor.tasks.datasets.splits import task_files
-from libra.errors import UserError
-from libra.tables.names import folded
+from libra.core.errors import UserError
+from libra.system.tables.names import folded
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final
 
-from libra.tables.names import find_name
+from libra.system.tables.names import find_name
 
 _MAX_COLUMNS_SHOWN: Final = 12
 _MISSING: Final = object()

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from executor.tasks.datasets.files import data_files
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _HELD_OUT: Final = ("validation", "valid", "val", "dev", "eval", "evaluation", "test", "testset", "testing")
 """In order of preference for evaluation during training."""

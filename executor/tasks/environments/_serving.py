@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from executor.tasks._prompts.chat import ChatTokens, _declared_end_tokens
-from libra import atomic
+from libra.system import atomic
 
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json")
 

@@ -40,8 +40,8 @@ import numpy as np
 from executor.tasks.environments._deadline import OverdueError, await_in_time
 from executor.tasks.tools.result import EnvironmentFailed as EnvironmentFailed
 from executor.tasks.tools.result import ToolResult
+from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
-from libra.errors import UserError
 
 _MACHINE_FAULTS: Final = frozenset(
     (errno.EAGAIN, errno.EDQUOT, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC,

@@ -19,7 +19,7 @@ from executor.tasks.environments.base import (
     TurnRules,
 )
 from executor.tasks.tools.result import ToolResult
-from libra.tables.names import value_at
+from libra.system.tables.names import value_at
 
 
 @dataclass(frozen=True, slots=True)

@@ -13,10 +13,10 @@ import numpy as np
 
 from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
 from executor.tasks.tools.result import ToolResult
+from libra.core.errors import UserError
 from libra.core.ids import Supply, ToolStatus
 from libra.core.streams import stream
-from libra.errors import UserError
-from libra.workloads._requeued import sample_again
+from libra.workloads._shaping.requeued import sample_again
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk, WorkloadSource
 
 _KEY: Final = "executor.playback"

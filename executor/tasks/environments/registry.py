@@ -22,11 +22,11 @@ from executor.tasks.builtin.lookup import Lookup
 from executor.tasks.builtin.r2e_gym import R2EGym
 from executor.tasks.builtin.search_r1 import SearchR1
 from executor.tasks.environments.base import Environment, TurnRules
-from libra._user_code import is_file, load_module, located, module_name
 from libra.config.document import Document, KeyPath
 from libra.config.validate import validate
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies.guard import described
+from libra.system._usercode.loading import is_file, load_module, located, module_name
 
 _OWN: Final = "file.py:Class or package.module:Class"
 PLACE: Final[KeyPath] = ("workload", "environment")

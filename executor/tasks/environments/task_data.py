@@ -12,7 +12,7 @@ from typing import Any, Final
 from executor.tasks.datasets.loading import collect, load
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.environments.base import Message, Task
-from libra.tables.names import find_name, folded
+from libra.system.tables.names import find_name, folded
 
 GROUND_TRUTH: Final = "reward_model.ground_truth"
 """Where verl keeps the answer."""

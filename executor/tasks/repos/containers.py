@@ -33,8 +33,8 @@ from executor.tasks.tools.process import OutputLimits, run_program
 from executor.tasks.tools.queueing import Slots, queued
 from executor.tasks.tools.result import EnvironmentFailed, ToolResult
 from executor.tasks.tools.sandbox import SandboxConfig
+from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
-from libra.errors import UserError
 
 WORKDIR: Final = "/testbed"
 _LIFETIME_S: Final = 86_400

@@ -15,7 +15,7 @@ from typing import Final
 
 from executor.tasks.tools.process import wait_killed
 from executor.tasks.tools.queueing import Slots
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 READY: Final = b"ready\n"
 """A program's first line, once it has loaded what it needs."""

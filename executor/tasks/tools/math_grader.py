@@ -9,7 +9,7 @@ from typing import Final
 
 from executor.tasks.tools import math_program
 from executor.tasks.tools.line_programs import LinePrograms
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 MAX_ANSWER_CHARACTERS: Final = 1000
 """Longer ones are no answers."""

@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass, field
 
+from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
-from libra.errors import UserError
 
 
 class EnvironmentFailed(UserError):

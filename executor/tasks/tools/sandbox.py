@@ -23,7 +23,7 @@ from executor.tasks.tools.process import OutputLimits, run_program
 from executor.tasks.tools.queueing import Slots
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.workspace import remove_tree
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _ORPHAN_GRACE_S = 2
 _SHELL = "/bin/sh"

@@ -13,7 +13,7 @@ from torch import Tensor
 
 from executor.trainer._algorithms.plugin import Plugin
 from executor.trainer.spec import GrpoConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 SequenceMean = Callable[[Tensor], Tensor]
 """Replaces each token's value by the mean over its sequence, wherever the sequence's other tokens are."""

@@ -4,9 +4,9 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from libra._user_code import load_module, module_name
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies.guard import described
+from libra.system._usercode.loading import load_module, module_name
 
 
 class Plugin:

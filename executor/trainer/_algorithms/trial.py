@@ -13,7 +13,7 @@ import numpy as np
 from executor.trainer._algorithms.advantages import estimate
 from executor.trainer.spec import GrpoConfig
 from libra.config.job._algorithm import ESTIMATORS, LOSSES
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _TOKENS, _SEQUENCES = 5, 4
 

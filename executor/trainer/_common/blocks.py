@@ -20,8 +20,8 @@ from torch.distributed.checkpoint.planner_helpers import create_read_items_for_c
 from executor.trainer._common.exchange import broadcast_bytes
 from executor.trainer._models.hf_folder import copy_small_files
 from executor.trainer.checkpoint_facts import MODEL_FILES
-from libra import atomic
-from libra.errors import UserError
+from libra.core.errors import UserError
+from libra.system import atomic
 
 
 class Block(NamedTuple):

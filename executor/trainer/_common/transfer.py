@@ -21,7 +21,7 @@ from torch import Tensor
 from executor.trainer._byte_stream import pack
 from executor.trainer._communicators import ABORT_KEY, Abortable, GlooCommunicator, join_unless
 from executor.trainer.buckets import buckets
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _DISTRIBUTED: Any = torch.distributed
 """Untyped: most of what is used of it here, its stubs do not export."""

@@ -7,7 +7,7 @@ import re
 from importlib.metadata import version
 from typing import Final
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _OLDEST_TRANSFORMERS: Final = "5.17"
 """The oldest release that the backend's tests have passed with."""

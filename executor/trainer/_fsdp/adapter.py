@@ -11,10 +11,10 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 
-from libra import atomic
 from libra.config.job._adapter import ADAPTER_CONFIG, ADAPTER_WEIGHTS, MERGE, hub_snapshot, matrix_key
+from libra.core.errors import UserError
 from libra.cost._lora import LoraConfig
-from libra.errors import UserError
+from libra.system import atomic
 
 _NAME: Final = "default"
 

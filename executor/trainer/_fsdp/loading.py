@@ -20,7 +20,7 @@ from executor.trainer._fsdp import attention
 from executor.trainer._fsdp.adapter import Adapter
 from executor.trainer._fsdp.scorer import Scorer
 from executor.trainer.spec import TrainerConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _KNOWN_LAYERS: Final = {"full_attention", "sliding_attention", "linear_attention"}
 

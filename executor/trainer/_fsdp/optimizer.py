@@ -17,7 +17,7 @@ from executor.trainer._fsdp.loading import local, own_rows
 from executor.trainer.buckets import buckets
 from executor.trainer.checkpoint_weights import DAMAGE, damaged
 from executor.trainer.spec import OptimizerConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _MOMENTS: Final = ("exp_avg", "exp_avg_sq")
 _CHUNK_PARAMS: Final = 2**25

@@ -22,7 +22,7 @@ from executor.trainer._common.blocks import write_gathered
 from executor.trainer._fsdp.loading import ShardedModel, local
 from executor.trainer._models.hf_folder import copy_small_files, stream_hf
 from executor.trainer._models.shape import TOKENIZER_PREFIXES, float32_weights, weight_files
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 @dataclass(frozen=True, slots=True, eq=False)

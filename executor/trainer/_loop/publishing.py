@@ -13,7 +13,7 @@ from executor.sharing.colocation._bucket_sender import BucketSender
 from executor.sharing.colocation.offload import host_tensor
 from executor.trainer._common.backend import Stream
 from executor.trainer._common.transfer import DirectTransfer, Snapshot
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 class Publisher:

@@ -24,7 +24,7 @@ from executor.system.importing import lasting_imports
 from executor.trainer._models.fast_kernels import missing_kernels
 from executor.trainer.batch import TrainBatch, pack_arrays
 from executor.trainer.spec import TrainerSpec
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _IDLE_S = 60.0
 """An idle rank 0 sends the others a word this often, well within the time they wait for one."""

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 from executor.system import access
 from executor.trainer._common.transfer import DirectTransfer
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 COLLECTIVE = (
     "step",

@@ -44,8 +44,8 @@ from executor.trainer.batch import (
 )
 from executor.trainer.spec import GrpoConfig, TrainerSpec
 from libra.config.job._algorithm import ESTIMATORS, LOSSES
+from libra.core.errors import UserError
 from libra.cost.hardware import GIB
-from libra.errors import UserError
 
 _WARM_UP_TOKENS = 2048
 """The compiler tunes a kernel for the first size that it sees, and NCCL picks its buffers by a message's size."""

@@ -24,7 +24,7 @@ from executor.trainer._models.shape import ModelShape
 from executor.trainer.checkpoint_facts import read_facts, write_facts
 from executor.trainer.checkpoint_weights import DAMAGE, damaged, stored_name
 from executor.trainer.spec import OptimizerConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 def stage(

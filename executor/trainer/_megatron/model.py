@@ -35,7 +35,7 @@ from executor.trainer._megatron.shards import shards_of
 from executor.trainer._models import mapping
 from executor.trainer._models.shape import ModelShape, weight_files
 from executor.trainer.spec import TrainerConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 def init_ranks(config: TrainerConfig, timeout_s: float) -> Place:

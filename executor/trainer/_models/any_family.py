@@ -10,10 +10,10 @@ from typing import Any, Final
 import numpy as np
 
 from executor.trainer.batch import Sample
+from libra.core.errors import UserError
 from libra.cost import _families
 from libra.cost.hardware import Model
 from libra.cost.model_config import _QUANTIZATION_KEYS, QUANTIZED, ModelConfig
-from libra.errors import UserError
 
 _SAMPLED_BYTES: Final = 4096
 MAX_PROBE_ERROR: Final = {"float32": 1e-3, "bfloat16": 0.25}

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from executor.trainer._models.any_family import digest_of_tensors
 from executor.trainer._models.shape import shard_names
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 def base_digest(model: Path) -> str:

@@ -15,11 +15,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from executor.trainer._models.any_family import read_any_model
-from libra.config._safetensors import read_header
+from libra.config._models.safetensors import read_header
 from libra.config.job._adapter import ADAPTER_CONFIG
+from libra.core.errors import UserError
 from libra.cost.hardware import Model
 from libra.cost.model_config import QUANTIZED, ModelConfig
-from libra.errors import UserError
 
 _ORIGINAL: Final = "original_max_position_embeddings"
 _COMMON: Final = ("rope_type", "type", "rope_theta", "partial_rotary_factor")

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, cast
 
-from libra.config._safetensors import read_header
+from libra.config._models.safetensors import read_header
 from libra.config.document import Document
 from libra.config.job.trainer_spec import is_stored
 from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import UserError
 from libra.cost._lora import MAX_RANK, LoraConfig
 from libra.cost.model_config import is_hub_id
-from libra.errors import UserError
 
 ADAPTER_CONFIG: Final = "adapter_config.json"
 ADAPTER_WEIGHTS: Final = "adapter_model.safetensors"

@@ -10,10 +10,10 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, Final
 
-from libra._user_code import is_file, located
 from libra.config.document import Document
 from libra.config.unchecked import origin_at, value_at
-from libra.errors import UserError
+from libra.core.errors import UserError
+from libra.system._usercode.loading import is_file, located
 
 SECTION: Final = "executor.trainer.grpo"
 

@@ -6,9 +6,9 @@ from libra.config.document import Document, locate_files
 from libra.config.job.priced_model import price_warnings
 from libra.config.job.trainer_spec import IMPLEMENTATION, is_stored
 from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import UserError
 from libra.cost.hardware import find_model
 from libra.cost.training.layout_search import FSDP_SETTINGS
-from libra.errors import UserError
 
 _FSDP: Final = "trainer.fsdp"
 

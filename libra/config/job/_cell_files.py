@@ -7,7 +7,7 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 from libra.config.validate import nearest_hint
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 JOBS: Final = "jobs"
 """The folder of these files in a sweep's directory."""

@@ -7,7 +7,7 @@ from libra.config.document import Document, Tree
 from libra.config.job._executor_keys import KEYS
 from libra.config.job.trainer_spec import ALIASES, is_real_job
 from libra.config.validate import hint_for
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _OF_A_REAL_JOB: Final = ("model_path", "trainer", "weight_sync")
 _TYPES: Final = {"number": ((int, float), "a number"), "flag": ((bool,), "true or false")}

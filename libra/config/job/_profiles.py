@@ -5,8 +5,8 @@ from typing import Any, Final, cast
 
 from libra.config.document import Document, Tree
 from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import UserError
 from libra.cost.hardware import catalogue, catalogue_twin, find_gpu
-from libra.errors import UserError
 
 PROFILE: Final = "cost.profile"
 _UNFITTED: Final = {"cost.rollout.estimates": "tables", "cost.train.compute.scales_by_gpu": False}

@@ -5,7 +5,7 @@ It works on a document's tree and origins, because loading a document needs it.
 
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 if TYPE_CHECKING:
     from libra.config.document import Document

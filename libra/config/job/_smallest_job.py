@@ -9,14 +9,14 @@ from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any, Final, cast
 
-from libra.config._hub_config import locate_model
 from libra.config._launchers import abilities_of
 from libra.config._messages import ALSO
+from libra.config._models.hub_config import locate_model
 from libra.config.document import Document, apply_overrides
 from libra.config.job import _this_machine
+from libra.config.job._engines.state_blocks import state_blocks
 from libra.config.job._executor_keys import DEFAULTS
 from libra.config.job._short_keys import missing_short_keys
-from libra.config.job._state_blocks import state_blocks
 from libra.config.job.priced_model import require_trained_model
 from libra.config.planning import PLANNED, plan_settings, problem_of, workload_sizes
 from libra.config.problem import ROLLOUT_TP
@@ -24,10 +24,10 @@ from libra.config.resolve import Resolved, resolve
 from libra.config.schema import ClusterConfig, EngineConfig, ExperimentConfig
 from libra.config.unchecked import origin_at, router_defaults, value_at
 from libra.config.validate import validate
+from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.training.layout_search import choose_layout
 from libra.cost.training.memory import AUTO_MEMORY_SHARE
-from libra.errors import UserError
 from libra.planner.search import solve
 from libra.planner.sharing import best_shared
 from libra.workloads.preset import load_preset

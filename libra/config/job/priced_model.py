@@ -4,14 +4,14 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
 
-from libra.config._hub_config import locate_model
+from libra.config._models.hub_config import locate_model
 from libra.config.document import Document, locate_files
 from libra.config.job._adapter import follow_adapter
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import UserError
 from libra.cost.hardware import Model, catalogue_name, catalogue_name_of_hub_id, find_model
 from libra.cost.model_config import is_hub_id, is_model_path
-from libra.errors import UserError
 
 _PRICED: Final = "model_arch_config"
 _TRAINED: Final = "executor.model_path"

@@ -13,9 +13,9 @@ from libra.config.document import OUTSIDE_FILES, Document, Tree
 from libra.config.job._algorithm import checked_estimator, implied_defaults
 from libra.config.schema import HeterogeneousRolloutConfig
 from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import UserError
 from libra.cost.training._keys import TrainerKeys
 from libra.cost.training.layout_search import TrainerOptimizerConfig
-from libra.errors import UserError
 
 SYNC_MODE: Final = "cost.sync.mode"
 IMPLEMENTATION: Final = "trainer.implementation"

@@ -6,10 +6,10 @@ import warnings
 from collections.abc import Iterator, Mapping
 from typing import Any, cast
 
-from libra._edited_code import edited_files, remember, unload_edited
 from libra.config.policies.code import policy_code
-from libra.errors import ResultWarning
+from libra.core.errors import ResultWarning
 from libra.policies.registry import PolicyEntry
+from libra.system._usercode.edits import edited_files, remember, unload_edited
 
 
 def reload_edited(*arguments: object) -> None:

@@ -21,7 +21,7 @@ import cloudpickle
 from libra.config.document import Document
 from libra.config.policies.code import PolicyCode, policy_code
 from libra.config.policies.sections import kind_key, own_kinds, section_key
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies._pickled import SUFFIX, load_entry
 from libra.policies.registry import PolicyEntry, Role, find_policy
 from libra.record.own_files import POLICIES_FILE

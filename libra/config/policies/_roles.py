@@ -4,7 +4,7 @@ from typing import Final
 
 from libra.config.policies.code import policy_code
 from libra.config.policies.sections import kind_key, section_key
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies.registry import BUILT_IN, ROUTER_ALIASES, PolicyEntry, Role
 
 ARGUMENTS: Final[dict[Role, str]] = {

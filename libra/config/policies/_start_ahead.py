@@ -3,7 +3,7 @@
 from libra.config.document import Document
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies._start_ahead import AheadLimits
 from libra.policies.registry import PolicyEntry
 

@@ -18,8 +18,9 @@ from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final, cast
 
-from libra._edited_code import is_users_file, nested_code
 from libra.policies.registry import PolicyEntry
+from libra.system._moved import path_before_regrouping
+from libra.system._usercode.edits import is_users_file, nested_code
 
 _LIBRA: Final = frozenset({"libra", "sim", "executor"})
 _MAIN: Final = frozenset({"__main__", "__mp_main__"})
@@ -101,7 +102,7 @@ class _Walk:
         if isinstance(item, type):
             return self._class(cast("type[Any]", item))
         if isinstance(item, ModuleType):
-            return ["module", item.__name__]
+            return ["module", path_before_regrouping(item.__name__)]
         return _instance(item)
 
     def _is_own(self, name: str) -> bool:
@@ -118,7 +119,7 @@ class _Walk:
     def _class(self, cls: type[Any]) -> list[Any]:
         if not self._is_own(cls.__module__):
             self.names.update(base.__name__ for base in cls.__mro__)
-            return ["class", cls.__module__, cls.__qualname__]
+            return ["class", path_before_regrouping(cls.__module__), cls.__qualname__]
         self.classes.append(cls)
         members = {name: value for name, value in vars(cls).items() if not _BOOKKEEPING.fullmatch(name)}
         return ["class", cls.__name__, cls.__bases__, *sorted(members.items())]

@@ -3,12 +3,12 @@
 from collections.abc import Container, Iterator
 from typing import Any, Final, cast
 
-from libra._user_code import located
 from libra.config.document import Document, KeyPath, Tree
 from libra.config.job._profiles import with_recorded_costs
 from libra.config.unchecked import origin_at, value_at
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies.registry import ROUTER_ALIASES, Role
+from libra.system._usercode.loading import located
 
 SECTIONS: Final[dict[Role, KeyPath]] = {
     "recovery": ("policies", "recovery"),

@@ -8,6 +8,7 @@ import difflib
 import re
 from typing import Any, Final, NoReturn, cast
 
+from libra.core.errors import UserError
 from libra.cost._families import (
     approximate,
     deepseek,
@@ -22,7 +23,6 @@ from libra.cost._families import (
 )
 from libra.cost._layers import Layer
 from libra.cost.model_config import ModelConfig
-from libra.errors import UserError
 
 _LAYERS: Final = {
     model_type: family.layers

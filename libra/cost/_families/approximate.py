@@ -4,7 +4,7 @@ import re
 from dataclasses import replace
 from typing import Any, cast
 
-from libra.cost._families import _blocks
+from libra.cost._families import blocks as _blocks
 from libra.cost._layers import FeedForward, Layer
 from libra.cost.model_config import ModelConfig
 

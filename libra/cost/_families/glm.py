@@ -1,6 +1,7 @@
 """GLM-4 (dense), GLM-4.5 to 4.7 (experts), GLM-4.7-Flash (latent attention) and GLM-5 (sparse latent attention)."""
 
-from libra.cost._families import _blocks, deepseek
+from libra.cost._families import blocks as _blocks
+from libra.cost._families import deepseek
 from libra.cost._layers import Layer
 from libra.cost.model_config import ModelConfig
 

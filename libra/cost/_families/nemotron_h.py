@@ -3,7 +3,7 @@
 from dataclasses import replace
 from typing import Any, cast
 
-from libra.cost._families import _blocks
+from libra.cost._families import blocks as _blocks
 from libra.cost._layers import FeedForward, Layer, Mixer, dense, recurrence
 from libra.cost.model_config import ModelConfig
 

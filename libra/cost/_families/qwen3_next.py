@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from libra.cost._families import _blocks
+from libra.cost._families import blocks as _blocks
 from libra.cost._layers import Layer, fused, recurrence
 from libra.cost.model_config import ModelConfig
 

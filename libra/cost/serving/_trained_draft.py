@@ -4,11 +4,11 @@ from dataclasses import replace
 from functools import lru_cache
 from typing import Final
 
+from libra.core.errors import UserError
 from libra.cost import _layers
 from libra.cost.hardware import BF16_BYTES, Gpu, Model
 from libra.cost.serving.analytic import SHARES, analytic_cost
 from libra.cost.serving.step_time import ReplicaCost
-from libra.errors import UserError
 
 _EAGLE_VOCABULARY: Final = 32_000
 """The output layer of the usual EAGLE-3 drafts has only the most frequent tokens."""

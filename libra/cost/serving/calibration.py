@@ -23,10 +23,10 @@ from typing import Annotated, Any, Final, cast
 import yaml
 from pydantic import Field, TypeAdapter, ValidationError
 
-from libra import bounded_yaml
-from libra._submitted import settings_file
+from libra.core.errors import UserError
 from libra.cost.serving.step_time import ReplicaCost
-from libra.errors import UserError
+from libra.system import bounded_yaml
+from libra.system._usercode.submitted import settings_file
 
 _NON_NEGATIVE: Final[Any] = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 

@@ -25,10 +25,10 @@ from scipy.optimize import (  # pyright: ignore[reportMissingTypeStubs]
     nnls,  # pyright: ignore[reportUnknownVariableType]
 )
 
+from libra.core.errors import UserError
 from libra.cost.serving.step_time import ReplicaCost
-from libra.errors import UserError
-from libra.tables.reader import read_table
-from libra.tables.table import Table
+from libra.system.tables.reader import read_table
+from libra.system.tables.table import Table
 
 GRID_COLUMNS: Final = ("kind", "batch", "prompt_tokens", "output_tokens", "value_s", "aux1")
 MIXED_COLUMNS: Final = ("kind", "batch", "context_tokens", "param", "value_s")

@@ -13,11 +13,11 @@ from typing import Any, Final
 import numpy as np
 import yaml
 
+from libra.core.errors import UserError
 from libra.cost.hardware import BF16_BYTES, Gpu, Model, find_gpu, find_model
 from libra.cost.serving.analytic import attention_s
 from libra.cost.serving.fit import Fit, fit_relative
-from libra.errors import UserError
-from libra.tables.reader import read_table
+from libra.system.tables.reader import read_table
 
 _SYSTEMS: Final = {"A100": "a100_sxm", "H100": "h100_sxm", "H200": "h200_sxm"}
 _SOURCE: Final = "aiconfigurator-core 0.12.0 tables (vLLM {version}, bf16, static modes), own queries"

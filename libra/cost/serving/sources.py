@@ -23,7 +23,7 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
 
-from libra.bounded_yaml import load_shipped
+from libra.core.errors import UserError
 from libra.cost._architectures import reference_of
 from libra.cost.hardware import (
     GIB,
@@ -43,7 +43,7 @@ from libra.cost.serving._transfer import capacity_in_precision, transferred, wit
 from libra.cost.serving.analytic import SHARES, UNFITTED_SHARES, analytic_cost
 from libra.cost.serving.calibration import Calibration, load_calibration, parse_calibration
 from libra.cost.serving.step_time import ReplicaCost
-from libra.errors import UserError
+from libra.system.bounded_yaml import load_shipped
 
 DEFAULT_UTILIZATION: Final = 0.9
 _StepFactors: TypeAlias = float | tuple[float, ...]

@@ -11,9 +11,9 @@ import math
 from dataclasses import dataclass, replace
 from typing import Final, Literal, TypeAlias
 
+from libra.core.errors import UserError
 from libra.core.events import LAYOUT
 from libra.cost.hardware import Model
-from libra.errors import UserError
 
 Recompute: TypeAlias = Literal["none", "selective", "full"]
 Attention: TypeAlias = Literal["flash", "unfused"]

@@ -9,11 +9,11 @@ from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
+from libra.core.errors import UserError
 from libra.cost.hardware import Gpu, Model
 from libra.cost.training._keys import TrainerKeys, positional_order
 from libra.cost.training.layout import Implementation, TrainDtype, TrainLayout, check_layout, is_searched
 from libra.cost.training.memory import AUTO_MEMORY_SHARE, Feasibility, feasibility
-from libra.errors import UserError
 
 CONTEXT_DEGREES: Final = (1, 2, 4, 8)
 """Degrees of context parallelism that are searched by default."""

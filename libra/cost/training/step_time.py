@@ -23,6 +23,7 @@ import math
 from dataclasses import dataclass, field
 from typing import Final
 
+from libra.core.errors import UserError
 from libra.cost._architectures import is_cpu
 from libra.cost._layers import Layer
 from libra.cost._lora import LoraConfig
@@ -32,7 +33,6 @@ from libra.cost.stamped import stamp
 from libra.cost.training._cudnn import has_cudnn_attention
 from libra.cost.training.layout import StageParams, TrainLayout, stage_params, trained_params
 from libra.cost.training.memory import GRADIENT_BYTES, fit_recompute, owned_params, state_bytes
-from libra.errors import UserError
 
 RESIDUAL_PASSES: Final = 44.0
 """Times that forward and backward move a token's `hidden` numbers. Fitted, see the module."""

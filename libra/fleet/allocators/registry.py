@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import Callable, Mapping
 from typing import Any, Final, NamedTuple
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.fleet.allocators.fair_share import FairShare, FairShareConfig
 from libra.fleet.allocators.gap_ratio import GapRatio, GapRatioConfig
 from libra.fleet.allocators.round_robin import RoundRobin, RoundRobinConfig

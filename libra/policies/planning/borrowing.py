@@ -22,9 +22,9 @@ import numpy as np
 from libra.core.ids import Place, ReplicaId, ReplicaStatus
 from libra.core.views import ClusterView
 from libra.cost.transitions import TransitionCost
-from libra.elastic.pool import HybridPool
-from libra.elastic.signal import BorrowSignal, PoolSituation, borrow_signal
 from libra.planner.config import PlannerConfig
+from libra.planner.elastic.pool import HybridPool
+from libra.planner.elastic.signal import BorrowSignal, PoolSituation, borrow_signal
 from libra.planner.history import TrajectorySizes
 from libra.planner.last_steps import LastSteps
 from libra.planner.plan import Plan

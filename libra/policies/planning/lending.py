@@ -38,10 +38,10 @@ from libra.core.state import GONE
 from libra.core.views import ClusterView, ReplicaView
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.transitions import worthwhile_drain_s
-from libra.elastic.loan import Loan, LoanState, Order, Report
-from libra.elastic.pool import HybridPool
-from libra.elastic.signal import BorrowSignal
 from libra.planner.config import PlannerConfig
+from libra.planner.elastic.loan import Loan, LoanState, Order, Report
+from libra.planner.elastic.pool import HybridPool
+from libra.planner.elastic.signal import BorrowSignal
 from libra.planner.placement import PlacedReplica, Placement
 from libra.planner.transition import Transition
 

@@ -19,9 +19,9 @@ from libra.core.actions import (
     StartReplica,
     StopReplica,
 )
+from libra.core.errors import UserError
 from libra.core.ids import FailureKind, NodeId, ReplicaId, ReplicaStatus
 from libra.core.views import ClusterView
-from libra.errors import UserError
 from libra.planner.transition import (
     STEP_OF_PLAN,
     ActivePlan,

@@ -33,12 +33,12 @@ import numpy as np
 
 from libra.core import events as ev
 from libra.core.actions import Action, DeclinePlan, SolvePlan
+from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
 from libra.core.views import ClusterView
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.training.layout import TrainLayout
 from libra.cost.transitions import TransitionCost
-from libra.errors import UserError
 from libra.planner.config import PlannerConfig
 from libra.planner.history import TrajectorySizes
 from libra.planner.placement import Placement, adopt

@@ -2,9 +2,9 @@
 
 A bucket is a set of TP sizes for a range of remaining lengths. A trajectory starts in the bucket of its prompt's
 total length, or in the default one. After a tool return it moves if the mean and 90th percentile of its remaining
-length (`libra.causal.tree`) fall into one bucket. A move loses the prefix cache, so it is skipped when only the old
-bucket has room. Within a bucket a turn goes to the replica with its prefix, or else to the one with the fewest turns
-in flight.
+length (`libra.policies.causal.tree`) fall into one bucket. A move loses the prefix cache, so it is skipped when only
+the old bucket has room. Within a bucket a turn goes to the replica with its prefix, or else to the one with the
+fewest turns in flight.
 
 If its bucket is full, a trajectory spills to a bucket with spare capacity and no queue, and stays there until it
 moves again. Beyond the paper's rule, a trajectory that needs a new replica also spills from a bucket that is crowded
@@ -27,13 +27,13 @@ from typing import Final, TypeAlias
 
 import numpy as np
 
-from libra.causal.history import CompletedTrajectory, Histories
-from libra.causal.signals import CausalState, Signals
-from libra.causal.tree import PrefixTrees
 from libra.core import events as ev
 from libra.core.actions import Action, SubmitTurn
 from libra.core.ids import ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView, ReplicaView, TrajectoryView
+from libra.policies.causal.history import CompletedTrajectory, Histories
+from libra.policies.causal.signals import CausalState, Signals
+from libra.policies.causal.tree import PrefixTrees
 from libra.policies.routing.buckets import least_for_weight
 from libra.policies.routing.cmlfq_config import CmlfqConfig
 from libra.policies.routing.placement import became_ready, others_are_waking, wants_replica

@@ -6,8 +6,8 @@ from itertools import pairwise
 from math import inf
 from typing import Final, Literal
 
-from libra.causal.signals import CHARACTERS_PER_TOKEN, SignalConfig
-from libra.causal.tree import TreeConfig
+from libra.policies.causal.signals import CHARACTERS_PER_TOKEN, SignalConfig
+from libra.policies.causal.tree import TreeConfig
 from libra.policies.routing.buckets import DEFAULT_BUCKETS, Bucket, check_buckets
 
 _SMALL_TOKENS: Final = 500

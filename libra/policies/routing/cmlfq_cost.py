@@ -3,8 +3,8 @@
 The evidence is that of `cmlfq` (arXiv 2606.03077): tool returns by prompt. Three things differ.
 
 - How long a trajectory will go on is not read off one node of a tree by an agreement of mean and P90, but estimated
-  from all of the evidence, few samples leaning on many (`libra.causal.predictor`); its own progress and that of its
-  group count.
+  from all of the evidence, few samples leaning on many (`libra.policies.causal.predictor`); its own progress and
+  that of its group count.
 - Where it goes is not a table from lengths to TP degrees, but the choice by which all trajectories together finish
   soonest (`libra.policies.routing.soonest_finish`): queueing, decoding at that replica's load, and what moving costs.
 - It never moves for a gain below that price. Where engines can copy a cache, a move that is foreseen while a tool
@@ -19,15 +19,15 @@ from typing import Literal
 
 import numpy as np
 
-from libra.causal.group_progress import GroupProgress
-from libra.causal.history import CompletedTrajectory, Histories
-from libra.causal.predictor import PredictorConfig, RestPredictor
-from libra.causal.tool_waits import ToolWaits
 from libra.core import events as ev
 from libra.core.actions import Action
 from libra.core.views import ClusterView, TrajectoryView
 from libra.cost.migration import MigrationCost
 from libra.cost.serving.step_time import ReplicaCost
+from libra.policies.causal.group_progress import GroupProgress
+from libra.policies.causal.history import CompletedTrajectory, Histories
+from libra.policies.causal.predictor import PredictorConfig, RestPredictor
+from libra.policies.causal.tool_waits import ToolWaits
 from libra.policies.routing.cache_moves import CacheMoves
 from libra.policies.routing.cmlfq_config import check_shared_load
 from libra.policies.routing.finish_time import FinishTimes

@@ -19,12 +19,12 @@ from typing import Final, Literal
 
 import numpy as np
 
-from libra.causal.history import CompletedTrajectory, Histories
-from libra.causal.length import MAX_PROMPTS
 from libra.core.actions import Action
 from libra.core.events import Event
 from libra.core.ids import PromptId, ReplicaId
 from libra.core.views import ClusterView, TrajectoryView
+from libra.policies.causal.history import CompletedTrajectory, Histories
+from libra.policies.causal.length import MAX_PROMPTS
 from libra.policies.routing.buckets import DEFAULT_BUCKETS, Bucket, bucket_of, check_buckets, choose_by_bucket
 from libra.policies.routing.placement import Placement
 

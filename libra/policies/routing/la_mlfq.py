@@ -3,7 +3,7 @@
 A trajectory starts in the bucket of its prompt's mean length, which is remembered for `la_mlfq_history_ttl` train
 steps. Without history, the first sample of a group runs ahead in the shortest bucket as a scout. The others wait
 until it ends, outgrows the bucket, is dropped or times out. Without a scout's result the predicted length decides
-(`libra.causal.length`).
+(`libra.policies.causal.length`).
 
 A trajectory that exceeds its bucket's limit is demoted and never promoted. No event reports the progress of a running
 turn, so it is estimated from recent turns on the same TP size:
@@ -24,12 +24,12 @@ from typing import Final, Literal
 
 import numpy as np
 
-from libra.causal.history import CompletedTrajectory
-from libra.causal.length import MAX_PROMPTS, OnlineLengths
 from libra.core import events as ev
 from libra.core.actions import AbortTurn, Action, SetTimer, SubmitTurn
 from libra.core.ids import ActionId, GroupId, Place, PromptId, ReplicaId, TrajectoryId
 from libra.core.views import ClusterView, TrajectoryView
+from libra.policies.causal.history import CompletedTrajectory
+from libra.policies.causal.length import MAX_PROMPTS, OnlineLengths
 from libra.policies.routing.buckets import (
     DEFAULT_BUCKETS,
     Bucket,

@@ -3,9 +3,10 @@
 A trajectory's category follows by three thresholds from its length, of which `rule` says what it is:
 
     predicted_length   output tokens that the whole trajectory is expected to have in the end, by an online predictor
-                       (`libra.causal.length`). The total and not the rest: it rises as a trajectory outlives its
-                       siblings, but does not fall towards the end, so nobody pays a prefill for its last few tokens.
-                       While nothing has finished it goes where there is least load for the TP degree;
+                       (`libra.policies.causal.length`). The total and not the rest: it rises as a trajectory
+                       outlives its siblings, but does not fall towards the end, so nobody pays a prefill for its
+                       last few tokens. While nothing has finished it goes where there is least load for the TP
+                       degree;
     input_tokens       the length of its next prompt, as in the public Libra artifact.
 
 Each category has TP degrees that it prefers, others to fall back on, and takes any replica in the end; among the
@@ -21,12 +22,12 @@ from typing import Literal
 
 import numpy as np
 
-from libra.causal.history import CompletedTrajectory
-from libra.causal.length import OnlineLengths
 from libra.core.actions import Action
 from libra.core.events import Event
 from libra.core.ids import ReplicaId, ReplicaStatus
 from libra.core.views import ClusterView, TrajectoryView
+from libra.policies.causal.history import CompletedTrajectory
+from libra.policies.causal.length import OnlineLengths
 from libra.policies.routing.buckets import least_for_weight, least_resident_of
 from libra.policies.routing.placement import Placement
 

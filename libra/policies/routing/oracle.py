@@ -15,6 +15,7 @@ import numpy as np
 
 from libra.core.actions import Action
 from libra.core.events import Event, TurnFinished
+from libra.core.ports import Foresight
 from libra.core.views import ClusterView, TrajectoryView
 from libra.cost.migration import MigrationCost
 from libra.cost.serving.step_time import ReplicaCost
@@ -22,7 +23,6 @@ from libra.policies.routing.cache_moves import CacheMoves
 from libra.policies.routing.finish_time import FinishTimes
 from libra.policies.routing.replica_loads import Floats
 from libra.policies.routing.soonest_finish import SoonestFinish, TurnMoves
-from libra.ports import Foresight
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,8 +1,8 @@
 """`srpt`: shortest or longest predicted remaining processing time first.
 
-The remaining length is predicted for every turn (`libra.causal.length`). It orders the router's queue and, under
-`scheduling_policy: priority`, the engines' queues. `shortest` minimises the mean finish time. `longest` starts the
-tail early, so a batch ends sooner (Heddle, arXiv 2603.28101).
+The remaining length is predicted for every turn (`libra.policies.causal.length`). It orders the router's queue and,
+under `scheduling_policy: priority`, the engines' queues. `shortest` minimises the mean finish time. `longest` starts
+the tail early, so a batch ends sooner (Heddle, arXiv 2603.28101).
 
 A new trajectory goes to the replica with the least predicted work per weight, by default its TP size. It stays with
 its prefix cache unless that replica has `rebalance_ratio` times the work of the best one and enough remains to pay
@@ -16,13 +16,13 @@ from typing import Final, Literal
 import numpy as np
 import numpy.typing as npt
 
-from libra.causal.history import CompletedTrajectory
-from libra.causal.length import OnlineLengths
 from libra.core import events as ev
 from libra.core.actions import Action
 from libra.core.events import Event
 from libra.core.ids import ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView, TrajectoryView
+from libra.policies.causal.history import CompletedTrajectory
+from libra.policies.causal.length import OnlineLengths
 from libra.policies.routing.placement import Placement
 
 Floats = npt.NDArray[np.float64]

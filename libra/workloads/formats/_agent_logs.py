@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import groupby
 from typing import Any, Final, cast
 
-from libra.tables.names import items_of, value_at
+from libra.system.tables.names import items_of, value_at
 from libra.workloads.formats._calls import decoded
 from libra.workloads.formats.messages import BadMessage, is_message, text_of
 

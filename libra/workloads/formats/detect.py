@@ -10,11 +10,11 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.errors import UserError
-from libra.tables.names import find_name, listed
-from libra.tables.reader import RowFilter, TableFile
-from libra.tables.streams import CONTAINERS
-from libra.tables.table import Cells, Table
+from libra.core.errors import UserError
+from libra.system.tables.names import find_name, listed
+from libra.system.tables.reader import RowFilter, TableFile
+from libra.system.tables.streams import CONTAINERS
+from libra.system.tables.table import Cells, Table
 from libra.workloads.arrivals import read_arrivals, with_durations_in_seconds
 from libra.workloads.formats import serving
 from libra.workloads.formats.logs import log_files, log_format, read_logs

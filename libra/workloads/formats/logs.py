@@ -11,11 +11,11 @@ from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
-from libra.errors import UserError
-from libra.tables.names import find_name, items_of, listed, top_name, value_at
-from libra.tables.reader import TableFile
-from libra.tables.streams import SUFFIXES, data_suffix
-from libra.tables.table import Table
+from libra.core.errors import UserError
+from libra.system.tables.names import find_name, items_of, listed, top_name, value_at
+from libra.system.tables.reader import TableFile
+from libra.system.tables.streams import SUFFIXES, data_suffix
+from libra.system.tables.table import Table
 from libra.workloads.formats import _agent_logs
 from libra.workloads.formats.messages import (
     USER_REPLY,

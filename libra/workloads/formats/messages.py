@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from itertools import accumulate
 from typing import Any, Final, NamedTuple
 
-from libra.tables.names import items_of, value_at
+from libra.system.tables.names import items_of, value_at
 from libra.workloads.arrivals import LATEST_UNIX_S
 from libra.workloads.formats._calls import (
     called_in,

@@ -7,10 +7,10 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.errors import UserError
-from libra.tables.names import find_name, items_of, value_at
-from libra.tables.reader import RowFilter, TableFile
-from libra.tables.table import Cells, Table
+from libra.core.errors import UserError
+from libra.system.tables.names import find_name, items_of, value_at
+from libra.system.tables.reader import RowFilter, TableFile
+from libra.system.tables.table import Cells, Table
 from libra.workloads.arrivals import read_arrivals
 from libra.workloads.block_hashes import BlockHashes
 from libra.workloads.formats.trace import BLOCK_TOKENS, TOKEN_COLUMNS, ReadOptions, TimeUnit, Trace, counted

@@ -6,7 +6,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 CHARS_PER_TOKEN: Final = 4
 

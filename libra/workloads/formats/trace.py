@@ -5,9 +5,9 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from libra.errors import UserError
-from libra.tables.names import folded, listed
-from libra.tables.table import Table
+from libra.core.errors import UserError
+from libra.system.tables.names import folded, listed
+from libra.system.tables.table import Table
 from libra.workloads.table import Ints, Prefix
 
 Kind = Literal["turns", "requests"]

@@ -9,7 +9,7 @@ from statistics import median
 from typing import Any, Final
 
 from libra.config.document import Document
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.logs import Log
 from sim.advice._steps import Calibration, StepTimer, StepTimes
 from sim.advice._studies import FrameworkStudy, LibraStudy, Study

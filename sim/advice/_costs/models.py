@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._hub_config import locate_model
+from libra.config._models.hub_config import locate_model
+from libra.core.errors import UserError
 from libra.cost.hardware import Model, catalogue, catalogue_name_of_hub_id, find_model, model_names
 from libra.cost.model_config import is_hub_id
-from libra.errors import UserError
 from sim.advice._readers.files import is_file
 from sim.advice._readers.job import Job, Scorer
 from sim.advice._readers.source import Source

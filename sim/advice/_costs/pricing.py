@@ -9,6 +9,7 @@ from typing import Any, Final
 from libra.config.document import Document, apply_overrides
 from libra.config.job._profiles import with_profile
 from libra.config.validate import validate
+from libra.core.errors import UserError
 from libra.cost._lora import target_names
 from libra.cost.config import CostConfig
 from libra.cost.gpu_config import read_gpu_file
@@ -17,7 +18,6 @@ from libra.cost.training.layout import TrainLayout, check_layout
 from libra.cost.training.layout_search import Degrees, TrainerLayoutConfig, layout_with
 from libra.cost.training.memory import TrainMemory, train_memory
 from libra.cost.training.step_time import ComputeConfig
-from libra.errors import UserError
 from libra.planner.history import TrajectorySizes
 from sim.advice._costs.memory import buffers_of
 from sim.advice._costs.stages import Stages

@@ -11,9 +11,9 @@ from typing import Any, Final
 
 import numpy as np
 
+from libra.core.errors import UserError
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
-from libra.errors import UserError
 from sim.advice._costs.pricing import Pricing
 from sim.advice._readers import job as jobs
 from sim.advice._readers.job import Deployment, Framework, Job, Trainer

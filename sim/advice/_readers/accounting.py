@@ -5,7 +5,7 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.dialect import SAMPLES
 from sim.advice._readers.job import Framework, Job
 from sim.advice._readers.settings import ENTRY, Settings, split_outside

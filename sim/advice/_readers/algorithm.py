@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from libra.config._trl.table import GRPO
 from libra.config._trl.translation import Translation
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.settings import Settings, to_number
 
 _ESTIMATORS: Final = {

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from libra.config.document import Document, _parse
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 MAX_SCRIPT_BYTES: Final = 1_000_000
 _MOST_FOLDERS: Final = 3000

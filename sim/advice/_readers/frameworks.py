@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.dialects import easyr1, nemo_rl, slime, trl, verl
 from sim.advice._readers.files import config_file, program_file, read_text
 from sim.advice._readers.job import Framework

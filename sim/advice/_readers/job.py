@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Literal, Protocol
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.algorithm import Algorithm
 from sim.advice._readers.dialect import Dialect
 from sim.advice._readers.settings import MAX_GPUS, Changes, Release, Settings

@@ -14,7 +14,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final, TextIO
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.dumps import Dump, DumpFinder
 from sim.advice._readers.files import encoding_of, require_file
 from sim.advice._readers.frameworks import FRAMEWORKS, TITLES
@@ -247,7 +247,7 @@ def _known_name(label: str) -> str:
 
 def _read_table(path: Path, steps: _Steps) -> list[str]:
     """Read a CSV, JSON Lines or Parquet file."""
-    from libra.tables.reader import TableFile  # pyarrow is slow to load
+    from libra.system.tables.reader import TableFile  # pyarrow is slow to load
 
     try:
         file = TableFile(path, [prefix + name for name in sorted(_NAMES) for prefix in _PREFIXES])

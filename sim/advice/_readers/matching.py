@@ -6,7 +6,7 @@ from itertools import pairwise
 from statistics import mean
 from typing import Final
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.files import read_text
 from sim.advice._readers.job import Job
 from sim.advice._readers.logs import Log

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.config.document import Document
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.files import is_file, parse_yaml, read_text
 from sim.advice._readers.syntax.words import Word
 

@@ -14,7 +14,7 @@ from typing import Final
 import yaml
 
 from libra.config.document import Document
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.accounting import is_foreign, misspellings, require_sizes
 from sim.advice._readers.algorithm import Algorithm
 from sim.advice._readers.dialect import Dialect

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.files import is_file, read_text, roots_of
 from sim.advice._readers.settings import Settings
 

@@ -7,7 +7,7 @@ from typing import Any
 from libra.config.document import Document
 from libra.config.planning import plan_settings
 from libra.config.resolve import Resolved
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem

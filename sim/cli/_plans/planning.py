@@ -11,15 +11,15 @@ from typing import Any, Final
 
 from libra.config.document import Document
 from libra.config.job._concurrency import queue_warnings, staleness_window
-from libra.config.job._fast_rollouts import rollout_warnings
+from libra.config.job._engines.fast_rollouts import rollout_warnings
 from libra.config.job._margins import error_of
 from libra.config.job.planned_file import may_replace, planned_experiment
 from libra.config.job.priced_model import model_warnings
 from libra.config.planning import _with_mean_skipping, configured_plan, problem_of
 from libra.config.resolve import Resolved, resolve, to_plain
 from libra.config.unchecked import value_at
+from libra.core.errors import UserError
 from libra.cost.training.memory import feasibility, fit_recompute
-from libra.errors import UserError
 from libra.planner.evaluation import NUM_STEPS
 from libra.planner.history import TrajectorySizes, sizes_of
 from libra.planner.plan import Plan

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from libra.config.schema import ExperimentConfig
 from libra.cost.training.step_time import TrainCost
-from libra.workloads._equal_rewards import in_equal_groups
+from libra.workloads._shaping.equal_rewards import in_equal_groups
 from libra.workloads.table import Floats, WorkloadSource
 from sim.model.bounds import makespan
 from sim.model.bounds.prices import best_prices

@@ -86,7 +86,7 @@ def most_at_once(
 
 
 def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done) -> dict[str, float]:
-    """Figures `makespan_bound_s` and its parts (`libra.record.figures`); nan where nothing can be said."""
+    """Figures `makespan_bound_s` and its parts (`libra.record._summary.figures`); nan where nothing can be said."""
     names = ("makespan_bound_s", "bound_longest_s", "bound_work_s", "bound_train_s")
     count = done.num_consumed
     if work is None or count < 1 or any(plan.cost.speculates for plan in plans):

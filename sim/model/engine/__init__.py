@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.model.clock import Clock
 from sim.model.engine.base import CostTable, Engine, EngineSpec, OnEnd
 from sim.model.engine.reference import ReferenceEngine

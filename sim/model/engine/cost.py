@@ -2,8 +2,8 @@
 
 from typing import Final
 
+from libra.core.errors import UserError
 from libra.cost.serving.step_time import ReplicaCost
-from libra.errors import UserError
 from sim.model.clock import TICKS_PER_S
 
 PARTS: Final = 100

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 from simpy.events import Event
 
+from libra.core.errors import UserError
 from libra.core.ids import FailureKind
-from libra.errors import UserError
 from sim.model.clock import ARRIVAL, KICK, Clock
 from sim.model.engine.base import CostTable, EngineCounters, EngineSpec, OnEnd, Request
 from sim.model.engine.cost import PARTS

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from enum import StrEnum
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 class QueueOrder(StrEnum):

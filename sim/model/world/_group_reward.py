@@ -8,9 +8,9 @@ from math import nan
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory
 from libra.core.ids import GroupId, TrajectoryId
+from libra.core.ports import Emit
 from libra.core.step import Step
 from libra.core.views import ClusterView
-from libra.ports import Emit
 from sim.model.clock import Clock, to_ticks
 
 

@@ -6,7 +6,7 @@ from libra.core.ids import GroupId
 from libra.core.views import ClusterView, GroupView
 from libra.cost.training._shared_prompts import Group
 from libra.policies.streaming import trajectory_tokens
-from libra.workloads._equal_rewards import are_equal
+from libra.workloads._shaping.equal_rewards import are_equal
 from libra.workloads.table import Chunk, Prefix
 
 

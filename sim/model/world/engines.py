@@ -9,9 +9,9 @@ from operator import truediv
 
 from libra.core import actions as act
 from libra.core import events as ev
+from libra.core.errors import UserError
 from libra.core.ids import NO_ACTION, ActionId, FailureKind, ReplicaId, WeightVersion
-from libra.errors import UserError
-from libra.ports import Emit, turn_unserved
+from libra.core.ports import Emit, turn_unserved
 from sim.model.clock import Clock, to_seconds
 from sim.model.engine import make_engine
 from sim.model.engine.base import Engine, Request
@@ -220,7 +220,7 @@ class SimEngines:
     # -- what no action asks for --------------------------------------------------------------------------
 
     def sleep(self, replica_id: ReplicaId) -> None:
-        """A replica that is up gives up its turns, told as `libra.core.reduce` says."""
+        """A replica that is up gives up its turns, told as `libra.core._bookkeeping.reduce` says."""
         replica = self.replicas[replica_id]
         engine, replica.engine = replica.engine, None
         assert engine is not None

@@ -5,7 +5,7 @@ from simpy.events import Event
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory, PrepareEnvironment, StartTrajectory
 from libra.core.ids import ActionId, ToolStatus
-from libra.ports import Emit
+from libra.core.ports import Emit
 from sim.model.clock import ARRIVAL, TICKS_PER_S, Callbacks, Clock, to_ticks
 from sim.model.world.episodes import Episode
 

@@ -13,10 +13,10 @@ from dataclasses import replace
 
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory, RequeueGroup
+from libra.core.errors import UserError
 from libra.core.ids import TrajectoryId
 from libra.core.step import Step
-from libra.errors import UserError
-from libra.workloads._requeued import Resampler
+from libra.workloads._shaping.requeued import Resampler
 from libra.workloads.table import WorkloadSource
 from sim.model.world.episodes import Episode
 from sim.model.world.faults import ToolFaults

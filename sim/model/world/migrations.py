@@ -12,7 +12,7 @@ from typing import Final, TypeAlias
 from libra.core.actions import MigrateTrajectory
 from libra.core.events import ActionFailed, TrajectoryMigrated
 from libra.core.ids import ActionId, FailureKind, ReplicaId
-from libra.ports import Emit
+from libra.core.ports import Emit
 from sim.model.clock import Clock, to_seconds
 from sim.model.engine.base import Path
 from sim.model.world.plan import ReplicaPlan

@@ -4,10 +4,10 @@ What it takes on this machine never counts, so a run stays the same to the byte.
 """
 
 from libra.core.actions import SolvePlan
+from libra.core.errors import UserError
 from libra.core.events import ActionFailed
 from libra.core.ids import ActionId, FailureKind
-from libra.errors import UserError
-from libra.ports import Emit, Solve
+from libra.core.ports import Emit, Solve
 from sim.model.clock import Clock, to_ticks
 
 

@@ -5,9 +5,9 @@ Requests hang during that time. Each then ends with its own failure event (I6).
 
 from libra.core import events as ev
 from libra.core.actions import StartReplica, SubmitTurn
+from libra.core.errors import UserError
 from libra.core.ids import ActionId, FailureKind, ReplicaId
-from libra.errors import UserError
-from libra.ports import Emit, turn_unserved
+from libra.core.ports import Emit, turn_unserved
 from sim.model.clock import to_seconds
 from sim.model.engine.base import Engine
 from sim.model.engine.cost import CostTable

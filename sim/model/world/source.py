@@ -10,8 +10,8 @@ from typing import TypeAlias
 from libra.core import events as ev
 from libra.core.actions import FetchPrompts, RequeueGroup
 from libra.core.ids import ActionId, FailureKind, GroupId, PromptId, Supply, TrajectoryId
-from libra.ports import Emit
-from libra.workloads._requeued import Resampler
+from libra.core.ports import Emit
+from libra.workloads._shaping.requeued import Resampler
 from libra.workloads.table import Chunk, WorkloadSource
 from sim.model.clock import Clock, to_ticks
 from sim.model.world.episodes import ChunkLists, Episode, path_of

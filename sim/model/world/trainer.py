@@ -11,9 +11,9 @@ from collections.abc import Callable
 
 from libra.core import events as ev
 from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTrainer, StartTrainStep
+from libra.core.errors import UserError
 from libra.core.ids import ActionId, FailureKind, GroupId, WeightVersion
-from libra.errors import UserError
-from libra.ports import Emit
+from libra.core.ports import Emit
 from sim.model.clock import Clock, to_seconds, to_ticks
 from sim.model.world._prompts import GroupPrompts
 from sim.model.world.plan import Cluster, TrainerPlan

@@ -12,7 +12,7 @@ from math import nan
 from typing import Any, Final, TypeAlias
 
 from libra.config.schema import DEFAULT_KINDS
-from libra.record.figures import TP_DEGREES
+from libra.record._summary.figures import TP_DEGREES
 from libra.record.reader import Run
 from sim.results._explaining.conditions import setting
 

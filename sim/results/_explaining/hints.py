@@ -13,7 +13,7 @@ from libra.config.document import Document, apply_overrides
 from libra.config.job.trainer_spec import SYNC_MODE
 from libra.config.policies.sections import own_kinds
 from libra.config.resolve import hash_tree, resolve
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.evidence import read_given
 from libra.record.reader import Run
 from sim.model.config import SimConfig

@@ -3,8 +3,8 @@
 import textwrap
 from collections.abc import Iterable
 
-from libra.record._data_text import describe_data
-from libra.record.figures import METRICS
+from libra.record._summary.data_text import describe_data
+from libra.record._summary.figures import METRICS
 from libra.record.reader import Run
 from sim.results._explaining.conditions import costs_line, setting, setup_line
 from sim.results._explaining.explanation import mean_bottleneck

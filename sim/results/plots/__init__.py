@@ -2,18 +2,24 @@
 
 import sys
 
-from libra.results._plots import fonts as fonts  # released as modules of this package
-from libra.results._plots import gantt as gantt
-from libra.results._plots import gpu_time as gpu_time
-from libra.results._plots import latency as latency
-from libra.results._plots import pools as pools
-from libra.results._plots import style as style
-from libra.results._plots.gantt import plot_gantt
-from libra.results._plots.gpu_time import plot_gpu_time
-from libra.results._plots.latency import plot_latency_cdf, turn_latencies
-from libra.results._plots.pools import plot_pools
-from libra.results._plots.style import colours_of, png_bytes, svg_bytes
-from libra.results._plots.utilisation import NO_LOADS, outages, plot_utilisation, utilisation, weight_loads
+from libra.record.results._plots import fonts as fonts  # released as modules of this package
+from libra.record.results._plots import gantt as gantt
+from libra.record.results._plots import gpu_time as gpu_time
+from libra.record.results._plots import latency as latency
+from libra.record.results._plots import pools as pools
+from libra.record.results._plots import style as style
+from libra.record.results._plots.gantt import plot_gantt
+from libra.record.results._plots.gpu_time import plot_gpu_time
+from libra.record.results._plots.latency import plot_latency_cdf, turn_latencies
+from libra.record.results._plots.pools import plot_pools
+from libra.record.results._plots.style import colours_of, png_bytes, svg_bytes
+from libra.record.results._plots.utilisation import (
+    NO_LOADS,
+    outages,
+    plot_utilisation,
+    utilisation,
+    weight_loads,
+)
 from sim.results.plots.differences import plot_differences
 from sim.results.plots.throughput import plot_bars
 

@@ -7,8 +7,8 @@ import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from libra.results._plots.fonts import legible
-from libra.results._plots.style import MUTED, empty, label_rows, note, place, styled
+from libra.record.results._plots.fonts import legible
+from libra.record.results._plots.style import MUTED, empty, label_rows, note, place, styled
 from sim.results.stats import DECIDED, Floats, PairedDifference, direction
 
 

@@ -6,7 +6,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import LogFormatter
 
-from libra.results._plots.style import MUTED, PALETTE, empty, note, place, styled
+from libra.record.results._plots.style import MUTED, PALETTE, empty, note, place, styled
 
 
 @styled

@@ -10,7 +10,7 @@ from matplotlib.ticker import MaxNLocator, PercentFormatter
 
 from libra.record.derived._evaluations import curve_of
 from libra.record.derived._learning import REWARD, TRUNCATED, Metric, metrics_of
-from libra.results._plots.style import PALETTE, legend_below, new_chart, styled
+from libra.record.results._plots.style import PALETTE, legend_below, new_chart, styled
 
 _WIDTH_IN: Final = 9.5
 _PANEL_IN: Final = (3.5, 2.1)

@@ -9,8 +9,8 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, FuncFormatter
 
 from libra.record.frames import Frame
-from libra.results._plots.fonts import legible
-from libra.results._plots.style import MUTED, colours_of, empty, label_rows, note, place, styled
+from libra.record.results._plots.fonts import legible
+from libra.record.results._plots.style import MUTED, colours_of, empty, label_rows, note, place, styled
 from sim.results.stats import mean_interval
 
 _BAR = 0.36

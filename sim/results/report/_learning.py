@@ -4,7 +4,7 @@ from pathlib import Path
 from typing import Final
 
 from libra.record.derived._learning import KL
-from libra.results._plots.style import svg_bytes
+from libra.record.results._plots.style import svg_bytes
 from sim.results._explaining.conditions import setting
 from sim.results._explaining.learning import Learning
 from sim.results.plots.learning import _plot_panel, _plotted

@@ -10,10 +10,10 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.frames import Frame, step_times
+from libra.record.results._plots.style import fix_layout, png_bytes, svg_bytes
 from libra.record.timeline import write_trace
-from libra.results._plots.style import fix_layout, png_bytes, svg_bytes
 from sim.results import RunResult, SweepResult, open_result
 from sim.results._explaining.learning import Learning
 from sim.results.report import page

@@ -11,10 +11,10 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from libra import atomic
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.own_files import FIRST_RELEASE_MARK
 from libra.record.own_files import REPORT_INDEX as INDEX
+from libra.system import atomic
 
 if TYPE_CHECKING:  # pandas is slow to load, and advice writes its files without it
     from libra.record.frames import Frame

@@ -7,7 +7,7 @@ from typing import Final, Literal, TypeAlias
 
 from matplotlib.figure import Figure
 
-from libra.results._plots.steps import plot_steps
+from libra.record.results._plots.steps import plot_steps
 from sim.results import RunResult, SweepResult
 from sim.results._explaining.explanation import featured
 from sim.results._explaining.learning import Learning

@@ -5,7 +5,7 @@ from math import nan
 from types import MappingProxyType
 from typing import Final
 
-from libra.record._data_text import describe_data
+from libra.record._summary.data_text import describe_data
 from libra.record.frames import step_times
 from sim.results import RunResult, SweepResult
 from sim.results._explaining.conditions import setup_line

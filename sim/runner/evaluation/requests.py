@@ -30,8 +30,8 @@ from libra.config.document import Document
 from libra.config.planning import SCHEMA_VERSION
 from libra.config.resolve import resolve
 from libra.config.validate import validate
+from libra.core.errors import UserError
 from libra.core.events import LAYOUT
-from libra.errors import UserError
 from libra.planner.evaluation import NUM_STEPS
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan

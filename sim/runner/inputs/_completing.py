@@ -1,7 +1,7 @@
 """Fills in what a simulation needs and an experiment may leave open."""
 
+from libra.config._sources.env_table import TASKS
 from libra.config.document import Document
-from libra.config.env_table import TASKS
 from libra.config.job._smallest_job import complete_job, name_after_file
 from libra.config.planning import preset_for_episodes
 from libra.config.resolve import resolve

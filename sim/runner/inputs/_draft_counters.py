@@ -6,11 +6,11 @@ from itertools import accumulate, takewhile
 from pathlib import Path
 from typing import Any, Final
 
-from libra.attempts import RUN_FILE
+from libra.core.errors import UserError
 from libra.cost.serving._speculation import KEY, AcceptanceConfig, SpeculationConfig
-from libra.errors import UserError
 from libra.record.derived.curves import STEPS_FILE, read_curve
-from libra.tables.names import value_at
+from libra.system.attempts import RUN_FILE
+from libra.system.tables.names import value_at
 
 _LAST_STEPS: Final = 5
 """A frozen draft falls behind as the policy moves, so only the newest steps count."""

@@ -8,10 +8,10 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from libra.attempts import RUN_FILE
-from libra.errors import UserError
-from libra.tables.names import items_of, value_at
-from libra.tables.reader import TableFile
+from libra.core.errors import UserError
+from libra.system.attempts import RUN_FILE
+from libra.system.tables.names import items_of, value_at
+from libra.system.tables.reader import TableFile
 from libra.workloads.formats import logs, tokens
 from libra.workloads.formats.messages import BadMessage, Message, parse_messages, parse_rollout, text_of
 from libra.workloads.formats.trace import TASK_COLUMNS, ReadOptions

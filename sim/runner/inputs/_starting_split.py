@@ -9,7 +9,7 @@ from libra.config.resolve import resolve
 from libra.config.schema import ClusterConfig
 from libra.config.unchecked import value_at
 from libra.config.validate import validate
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 STARTING_SPLIT: Final = "the starting split"
 """The origin of the settings that are filled in."""

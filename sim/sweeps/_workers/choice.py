@@ -4,11 +4,11 @@ import sys
 
 from tqdm import tqdm
 
-from libra.config._backends import ChosenBackend
+from libra.config._sources.backends import ChosenBackend
 from libra.config.document import Document, apply_overrides
 from libra.config.validate import validate
-from libra.host import cpu_count
-from libra.slurm.config import SlurmConfig
+from libra.record.host import cpu_count
+from libra.system.slurm.config import SlurmConfig
 from sim.sweeps._workers.ray_tasks import RayTasks
 from sim.sweeps._workers.slurm_array import SlurmArray
 from sim.sweeps.execute import Backend, LocalProcesses

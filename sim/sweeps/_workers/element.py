@@ -10,7 +10,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.sweeps.execute import CellResult, LocalProcesses, Output, run_cells
 from sim.sweeps.grid import Cell
 from sim.sweeps.inputs import Inputs

@@ -10,7 +10,7 @@ from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import Any
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.sweeps._carrying import with_policies
 from sim.sweeps.execute import SWEEP_FILE, CellResult, Output, run_cell
 from sim.sweeps.grid import Cell

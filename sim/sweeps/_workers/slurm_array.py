@@ -15,10 +15,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
-from libra.errors import UserError
-from libra.slurm import script
-from libra.slurm.commands import ask, is_here
-from libra.slurm.config import SlurmConfig
+from libra.core.errors import UserError
+from libra.system.slurm import script
+from libra.system.slurm.commands import ask, is_here
+from libra.system.slurm.config import SlurmConfig
 from sim.sweeps._carrying import with_policies
 from sim.sweeps._workers import element as program
 from sim.sweeps.config import DEFAULT_ELEMENTS

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import numpy as np
 
-from libra.causal.history import CompletedTrajectory, ToolReturn
+from libra.core.errors import UserError
 from libra.core.ids import PromptId, ToolStatus
-from libra.errors import UserError
+from libra.policies.causal.history import CompletedTrajectory, ToolReturn
 from libra.workloads.check import drain, open_trace
 from libra.workloads.preset import load_preset
 from libra.workloads.synthetic import PresetWorkload, SyntheticSource

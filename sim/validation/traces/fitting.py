@@ -17,10 +17,10 @@ from scipy.optimize import (  # pyright: ignore[reportMissingTypeStubs]
     minimize,  # pyright: ignore[reportUnknownVariableType]
 )
 
+from libra.core.errors import UserError
 from libra.cost.serving.calibration import EngineSettings
 from libra.cost.serving.fit import scaled
 from libra.cost.serving.step_time import ReplicaCost
-from libra.errors import UserError
 from libra.workloads.table import Floats
 from sim.model.engine.base import CostTable, EngineSpec
 from sim.validation.traces.client import Played, play

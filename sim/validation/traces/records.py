@@ -10,10 +10,10 @@ from pathlib import Path
 
 import numpy as np
 
+from libra.core.errors import UserError
 from libra.cost.serving.fit import TRACE_COLUMNS
-from libra.errors import UserError
-from libra.tables.reader import read_table
-from libra.tables.table import Table
+from libra.system.tables.reader import read_table
+from libra.system.tables.table import Table
 from libra.workloads.table import Floats, Ints
 
 REQUEST_COLUMNS = ("prompt_tokens", "output_tokens", "queued_s", "first_token_s", "last_token_s")

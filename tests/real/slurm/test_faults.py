@@ -7,7 +7,7 @@ import pytest
 
 from libra.core import events as ev
 from libra.core.ids import FailureKind
-from libra.slurm.commands import ask
+from libra.system.slurm.commands import ask
 from tests.real.slurm.hosts import ADDRESSES, LOGIN
 from tests.support.stand_in_run import SECRET, STEPS, StandInRun
 

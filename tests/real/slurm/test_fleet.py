@@ -5,7 +5,7 @@ import json
 import pytest
 import yaml
 
-from libra.slurm.commands import ask
+from libra.system.slurm.commands import ask
 from sim.replay import replay
 from sim.runner.attempts import trained_trajectories
 from tests.support.fake_run import EXPERIMENT

@@ -6,7 +6,7 @@ import pytest
 
 from executor.system.launchers.base import NodeLost
 from libra.core.ids import NodeId
-from libra.slurm.commands import ask
+from libra.system.slurm.commands import ask
 from tests.support.launcher_contract import LauncherContract, until
 from tests.support.slurm import ROOT
 from tests.support.slurm_runs import SlurmRun

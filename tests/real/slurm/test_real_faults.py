@@ -7,7 +7,7 @@ from safetensors.numpy import load_file
 
 from libra.core import events as ev
 from libra.core.ids import FailureKind
-from libra.slurm.commands import ask
+from libra.system.slurm.commands import ask
 from tests.real.slurm.hosts import filled
 from tests.real.test_swap import PLANNER, forced
 from tests.support.real_job import BATCH, ENDLESS, RealJob

@@ -5,7 +5,7 @@ import signal
 
 import pytest
 
-from libra.slurm.commands import ask
+from libra.system.slurm.commands import ask
 from sim.cli.main import main
 from tests.support.slurm import ROOT, until
 from tests.system.sweeping import contents, finished_cells, start

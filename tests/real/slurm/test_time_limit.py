@@ -7,7 +7,7 @@ import yaml
 from safetensors.numpy import load_file
 
 from libra.core import events as ev
-from libra.slurm.commands import ask
+from libra.system.slurm.commands import ask
 from tests.support.containers import write_runtimes
 from tests.support.slurm_runs import SlurmRun
 

@@ -9,7 +9,7 @@ import sim
 from executor.config import resolve_for_executor
 from executor.trainer.spec import GrpoConfig
 from libra.config.document import load_document
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._preparing import prepare
 from sim.advice._readers.source import open_source
 from sim.advice._request import Request, read_inputs

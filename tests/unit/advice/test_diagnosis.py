@@ -9,7 +9,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import sim
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.logs import read_log
 from sim.advice._request import Request, read_inputs
 from tests.support.examples import examples

@@ -8,7 +8,7 @@ import pytest
 import yaml
 
 import sim
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.unit.advice.jobs import log, prepared, script, step_s
 
 MODEL = "Qwen/Qwen3-1.7B"

@@ -13,7 +13,7 @@ from unittest import mock
 
 import pytest
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.source import open_source, rewritten
 from tests.support.examples import examples
 from tests.unit.advice.jobs import prepared

@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 import sim
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.job import Mode
 from sim.advice._readers.source import open_source, rewritten, shown
 from tests.unit.advice.jobs import prepared

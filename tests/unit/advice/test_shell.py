@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.source import open_source
 from sim.advice._readers.syntax.shell import follow
 from tests.support.examples import examples

@@ -8,12 +8,12 @@ import numpy as np
 import pytest
 from hypothesis import given
 
-from libra.causal.group_progress import GroupProgress
-from libra.causal.history import CompletedTrajectory, ToolReturn
-from libra.causal.predictor import RestPredictor
-from libra.causal.rest import Rest, Shape, normal_mass
 from libra.core import events as ev
 from libra.core.ids import FailureKind, ToolStatus
+from libra.policies.causal.group_progress import GroupProgress
+from libra.policies.causal.history import CompletedTrajectory, ToolReturn
+from libra.policies.causal.predictor import RestPredictor
+from libra.policies.causal.rest import Rest, Shape, normal_mass
 
 PROMPT_TOKENS = 500
 

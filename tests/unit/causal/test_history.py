@@ -1,9 +1,9 @@
 """What is remembered of trajectories under way, and what a finished one leaves."""
 
-from libra.causal.history import CompletedTrajectory, Histories, ToolReturn
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import DropReason, ToolStatus
+from libra.policies.causal.history import CompletedTrajectory, Histories, ToolReturn
 from tests.unit.policies.board import Board
 
 

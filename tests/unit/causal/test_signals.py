@@ -2,8 +2,8 @@
 
 import pytest
 
-from libra.causal.signals import ANY, SignalConfig, Signals
 from libra.core.ids import ToolStatus
+from libra.policies.causal.signals import ANY, SignalConfig, Signals
 
 
 @pytest.mark.parametrize(

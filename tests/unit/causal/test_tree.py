@@ -10,10 +10,10 @@ import hypothesis.strategies as st
 import pytest
 from hypothesis import given
 
-from libra.causal.history import CompletedTrajectory, ToolReturn
-from libra.causal.signals import SignalConfig, Signals
-from libra.causal.tree import MAX_TOKENS, PrefixTrees, TreeConfig
 from libra.core.ids import ToolStatus
+from libra.policies.causal.history import CompletedTrajectory, ToolReturn
+from libra.policies.causal.signals import SignalConfig, Signals
+from libra.policies.causal.tree import MAX_TOKENS, PrefixTrees, TreeConfig
 
 SIGNALS = Signals(SignalConfig())
 

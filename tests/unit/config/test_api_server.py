@@ -4,7 +4,7 @@ import pytest
 
 from libra.config.document import Document
 from libra.config.resolve import resolve
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.model.config import SimConfig
 from tests.support.full_size import for_executor, for_simulator
 

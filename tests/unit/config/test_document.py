@@ -6,8 +6,8 @@ import pytest
 import yaml
 
 from libra.config.document import Document, apply_overrides, apply_sets, load_document
-from libra.errors import UserError
-from libra.slurm.config import SlurmConfig
+from libra.core.errors import UserError
+from libra.system.slurm.config import SlurmConfig
 
 
 def write(folder: Path, **files: str) -> Path:

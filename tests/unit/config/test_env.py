@@ -9,12 +9,12 @@ import pytest
 
 from executor.config import resolve_for_executor
 from executor.tasks.environments.registry import find_environment
-from libra.config import env_table as kinds
+from libra.config._sources import env_table as kinds
+from libra.config._sources.env import configure
+from libra.config._sources.env_table import PLANNER, REFUSALS, ROUTER, VARIABLES
 from libra.config.document import load_document
-from libra.config.env import configure
-from libra.config.env_table import PLANNER, REFUSALS, ROUTER, VARIABLES
 from libra.config.planning import problem_of
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support import manual
 
 CONFIGS = {

@@ -7,7 +7,7 @@ import pytest
 
 from libra.config.document import Document, apply_sets, load_document
 from libra.config.fleet import ResolvedFleet, load_fleet, resolve_fleet
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.fleet.names import Role
 from libra.fleet.topology import VARIABLES
 from sim.model.config import SimConfig

@@ -8,7 +8,7 @@ from executor.runtime.store.run_folder import identity, with_new_defaults
 from libra.config.document import Document
 from libra.config.problem import planning_problem
 from libra.config.resolve import resolve
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.full_size import for_executor, for_simulator
 
 JOB, STUDY = "experiments/executor_cipher_cpu.yaml", "experiments/base/qwen3_14b_a800_48gpu.yaml"

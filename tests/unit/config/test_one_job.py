@@ -16,10 +16,10 @@ from libra.config.document import Document, load_document
 from libra.config.job.trainer_spec import ALIASES, MIRRORED
 from libra.config.resolve import resolve, to_plain
 from libra.config.unchecked import value_at
+from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.training.layout_search import TrainerLayoutConfig
 from libra.cost.training.memory import fit_recompute
-from libra.errors import UserError
 from tests.support.fake_run import write_model
 from tests.support.full_size import ROOT, for_executor, for_simulator, write_full_model
 

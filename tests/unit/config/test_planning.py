@@ -14,7 +14,7 @@ from libra.config.planning import (
     workload_sizes,
 )
 from libra.config.resolve import resolve
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.planner.problem import TrainerAbilities
 from libra.planner.search import solve
 

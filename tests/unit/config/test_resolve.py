@@ -10,7 +10,7 @@ from libra.config.document import Document, apply_sets
 from libra.config.resolve import ChosenPolicy, resolve
 from libra.config.schema import DEFAULT_KINDS
 from libra.controller import Controller
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies.registry import BUILT_IN, entry_for_class, find_policy
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
 from sim.model.config import SimConfig

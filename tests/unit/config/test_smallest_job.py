@@ -10,7 +10,7 @@ from executor.runtime.store.run_folder import RunFolder, identity
 from libra.config.document import load_document
 from libra.config.job import _this_machine
 from libra.config.job._smallest_job import complete_job
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.cli.main import main as simulate
 
 SMALLEST = "model: Qwen/Qwen3-4B\ndata: train.jsonl\nreward: reward.py:score\n"

@@ -7,6 +7,7 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
+from libra.core.errors import UserError
 from libra.cost.serving.calibration import (
     COEFFICIENTS,
     MAX_COEFFICIENTS,
@@ -19,7 +20,6 @@ from libra.cost.serving.calibration import (
 )
 from libra.cost.serving.sources import committed_calibrations
 from libra.cost.serving.step_time import ReplicaCost
-from libra.errors import UserError
 from tests.support.costs import calibration
 
 TEXT = st.text(st.characters(codec="utf-8", exclude_categories=["Cc", "Cs"]), min_size=1, max_size=12)

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from libra.core.errors import UserError
 from libra.cost.collectives import CollectiveConfig, Fabric, Group
 from libra.cost.hardware import find_gpu, gpu_names
-from libra.errors import UserError
 
 NCCL = Path(__file__).parents[3] / "benchmarks" / "data" / "h200" / "nccl.txt"
 NO_LATENCY = CollectiveConfig(

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
+from libra.core.errors import UserError
 from libra.cost.hardware import catalogue, find_gpu, find_model, gpu_names, kv_capacity_tokens, model_names
 from libra.cost.serving.analytic import SHARES, analytic_cost
 from libra.cost.serving.calibration import load_calibration, to_yaml
 from libra.cost.serving.sources import RolloutCostConfig, committed_calibrations, rollout_costs
-from libra.errors import UserError
 from tests.support.costs import calibration, round_cost
 
 TABLES = RolloutCostConfig(estimates="tables")

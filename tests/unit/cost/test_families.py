@@ -9,10 +9,11 @@ import pytest
 import yaml
 
 import sim
+from libra.config._sources.env import configure
 from libra.config.document import load_document
-from libra.config.env import configure
 from libra.config.job.priced_model import model_warnings
 from libra.config.resolve import resolve
+from libra.core.errors import UserError
 from libra.cost.collectives import Fabric
 from libra.cost.hardware import (
     GIB,
@@ -28,7 +29,6 @@ from libra.cost.serving.sources import rollout_costs
 from libra.cost.training.layout import TrainLayout, check_layout, stage_params
 from libra.cost.training.memory import feasibility, train_memory
 from libra.cost.training.step_time import TrainCost
-from libra.errors import UserError
 from libra.planner.placement import first_fit
 
 H100, GB200 = find_gpu("H100"), find_gpu("GB200")

@@ -7,8 +7,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from libra.core.errors import UserError
 from libra.cost.serving.fit import MAX_LEFT_OUT, Points, fit_points, fit_relative, left_out
-from libra.errors import UserError
 from tests.support.costs import round_cost
 
 CHUNK = 2048

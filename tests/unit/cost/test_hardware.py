@@ -3,8 +3,8 @@
 import pytest
 
 from executor.trainer._models.shape import ModelShape
+from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model, gpu_names, kv_capacity_tokens, model_names
-from libra.errors import UserError
 
 GB_PER_S = 1e9
 GBIT_PER_S = 1e9 / 8

@@ -7,6 +7,7 @@ import pytest
 from executor.config import resolve_for_executor
 from libra.config.document import Document, apply_sets
 from libra.config.resolve import resolve
+from libra.core.errors import UserError
 from libra.cost._lora import LoraConfig
 from libra.cost.hardware import GIB, find_gpu, find_model
 from libra.cost.serving.sources import rollout_costs
@@ -15,7 +16,6 @@ from libra.cost.training.layout import TrainLayout
 from libra.cost.training.memory import train_memory
 from libra.cost.training.step_time import TrainCost
 from libra.cost.transitions import TransitionCost
-from libra.errors import UserError
 
 FULL, H200 = find_model("Qwen3-4B"), find_gpu("H200")
 ADAPTED = FULL.with_lora(LoraConfig())

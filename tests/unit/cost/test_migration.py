@@ -2,10 +2,10 @@
 
 import pytest
 
+from libra.core.errors import UserError
 from libra.cost.hardware import GIB, find_gpu, find_model
 from libra.cost.migration import MigrationCost, MigrationCostConfig
 from libra.cost.sync import SyncCost
-from libra.errors import UserError
 
 
 def cost(gpu: str = "H200", model: str = "Qwen3-14B", **config) -> MigrationCost:

@@ -6,9 +6,9 @@ import pytest
 
 from libra.config.document import load_document
 from libra.config.resolve import resolve
+from libra.core.errors import UserError
 from libra.cost.hardware import find_model
 from libra.cost.serving.sources import rollout_costs
-from libra.errors import UserError
 
 QWEN3 = {
     "architectures": ["Qwen3ForCausalLM"],

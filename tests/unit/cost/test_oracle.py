@@ -6,12 +6,12 @@ import numpy as np
 import pytest
 import yaml
 
+from libra.core.errors import UserError
 from libra.cost.hardware import catalogue, find_gpu, find_model
 from libra.cost.serving.fit import read_points
 from libra.cost.serving.operator_tables import fit_tables, oracle_costs, read_rows, scale_allreduce, to_yaml
 from libra.cost.serving.sources import rollout_costs
 from libra.cost.serving.step_time import ReplicaCost
-from libra.errors import UserError
 from tests.support.costs import DATA, needs_data
 
 

@@ -11,11 +11,11 @@ import yaml
 from libra.config.document import load_document
 from libra.config.problem import planning_problem
 from libra.config.resolve import resolve
+from libra.core.errors import UserError
 from libra.cost.hardware import catalogue, find_gpu, gpu_names
 from libra.cost.model_config import context_warnings
 from libra.cost.serving.calibration import load_calibration
 from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
-from libra.errors import UserError
 from sim.validation.calibrate import transfer
 from tests.support.checkpoints import checkpoint
 from tests.system.tiny import write_experiment

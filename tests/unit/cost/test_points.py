@@ -2,8 +2,8 @@
 
 import pytest
 
+from libra.core.errors import UserError
 from libra.cost.serving.fit import Points, kind_of, read_points
-from libra.errors import UserError
 
 GRID = "kind,batch,prompt_tokens,output_tokens,value_s,aux1"
 MIXED = "kind,batch,context_tokens,param,value_s,n,note"

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
+from libra.core.errors import UserError
 from libra.cost.collectives import CollectiveConfig
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.training.layout import TrainLayout, check_layout
@@ -18,7 +19,6 @@ from libra.cost.training.step_time import (
     forward_time,
     layer_kernels_s,
 )
-from libra.errors import UserError
 
 STEP_ONLY = TrainCostConfig(recompute_logprobs=False, fixed_s=0.0)
 NO_LATENCY = CollectiveConfig(

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.training.layout import check_layout
 from libra.cost.training.layout_search import (
@@ -13,7 +14,6 @@ from libra.cost.training.layout_search import (
     choose_layout,
 )
 from libra.cost.training.memory import feasibility
-from libra.errors import UserError
 
 
 def pool(gpu="H100", num_gpus=8, longest=16_384, gpus_per_node=8):

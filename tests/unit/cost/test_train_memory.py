@@ -6,6 +6,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
+from libra.core.errors import UserError
 from libra.cost.hardware import GIB, find_gpu, find_model
 from libra.cost.training.layout import TrainLayout, check_layout, stage_params
 from libra.cost.training.memory import (
@@ -17,7 +18,6 @@ from libra.cost.training.memory import (
     train_memory,
 )
 from libra.cost.training.step_time import TrainCost
-from libra.errors import UserError
 
 GB = 1e9 / GIB
 UNSHARDED = TrainLayout(use_distributed_optimizer=False)

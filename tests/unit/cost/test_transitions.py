@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from libra.config.document import Document
 from libra.config.resolve import resolve
+from libra.core.errors import UserError
 from libra.cost.config import CostConfig
 from libra.cost.hardware import GIB, find_gpu, find_model
 from libra.cost.stamped import stamp, stamped_values
@@ -20,7 +21,6 @@ from libra.cost.transitions import (
     TransitionCostConfig,
     worthwhile_drain_s,
 )
-from libra.errors import UserError
 from sim.cli.main import main
 
 

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from libra.core.errors import UserError
 from libra.cost.training.layout import TrainLayout
-from libra.elastic.config import ElasticHybridConfig
-from libra.elastic.signal import PoolSituation, borrow_signal, paying_signal, published_signal
-from libra.elastic.units import lending_units
-from libra.errors import UserError
+from libra.planner.elastic.config import ElasticHybridConfig
+from libra.planner.elastic.signal import PoolSituation, borrow_signal, paying_signal, published_signal
+from libra.planner.elastic.units import lending_units
 from libra.planner.placement import PlacedReplica
 
 

@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 from simpy.events import Event
 
+from libra.core.errors import UserError
 from libra.core.ids import FailureKind
 from libra.cost.serving.step_time import ReplicaCost
-from libra.errors import UserError
 from sim.model.clock import STEP, Clock
 from sim.model.engine import make_engine
 from sim.model.engine.base import CostTable, EngineSpec, Request

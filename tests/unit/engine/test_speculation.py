@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.model.engine.base import CostTable
 
 

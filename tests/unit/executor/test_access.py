@@ -12,7 +12,7 @@ from executor.system import access
 from executor.testing.fake_engine import FakeConfig
 from executor.testing.fake_server import FakeServer
 from libra.config.schema import EngineConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.fake_run import plan_of, run_fake
 
 KEY = "a-key-of-the-engines"

@@ -25,8 +25,8 @@ from executor.trainer.batch import Sample, TrainBatch, divisor_of, plan_step
 from libra.config.document import apply_sets
 from libra.config.resolve import resolve
 from libra.core import events as ev
+from libra.core.errors import UserError
 from libra.core.ids import EndReason, ToolStatus
-from libra.errors import UserError
 from libra.record.evidence import read_evidence
 from libra.record.reader import Run
 from libra.workloads.parquet import RunSource, RunWorkload, write_chunks

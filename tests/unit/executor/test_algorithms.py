@@ -12,7 +12,7 @@ from executor.startup.trainer import _own_trainer
 from executor.trainer.batch import TrainBatch, plan_step
 from libra.config.document import Document, load_document
 from libra.config.resolve import resolve
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.papers import terms_of
 from tests.support.plain_grpo import batch_of
 

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from executor.startup._checks.ask_vllm import ask_vllm
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.unit.executor.test_fast_rollouts import WEIGHTS, on_gpu
 from tests.unit.executor.test_speculation import extra
 

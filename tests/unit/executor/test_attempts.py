@@ -10,9 +10,9 @@ from executor.runtime.store.checkpoints import Checkpoints, version_reached
 from executor.runtime.store.journal import recover
 from executor.runtime.store.run_state import RunState
 from executor.trainer.client import TrainerLost
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.errors import UserError
-from libra.locks import take_lock
+from libra.system.locks import take_lock
 from sim.cli.main import main as sim_main
 from sim.replay import replay
 from sim.runner.attempts import attempts_of, trained_trajectories

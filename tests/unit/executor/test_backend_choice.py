@@ -17,7 +17,7 @@ from executor.trainer.checkpoint_facts import _fsdp_facts, write_facts
 from executor.trainer.packing import Packer
 from executor.trainer.spec import TrainerSpec
 from libra.config.document import Document, apply_sets
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.tiny_families import BASE, DELTA, FAMILIES
 
 ARCHITECTURES = {

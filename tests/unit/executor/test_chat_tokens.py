@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.environments.base import Message, Observation
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 SPECIAL = {"<s>": 256, "</s>": 257, "<t>": 258}
 NAMES = {token: name for name, token in SPECIAL.items()}

@@ -11,9 +11,9 @@ from executor.startup._checks.memory import check_host_memory, host_parts_gib, t
 from executor.startup.plan import lay_out
 from executor.testing.fake_engine import FakeConfig
 from libra.config.schema import ClusterConfig
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.cost.training.layout import TrainLayout
-from libra.errors import UserError
 from libra.record.reader import Run
 from sim.replay import replay
 from tests.support.fake_run import FakeTrainer, plan_of, run_fake

@@ -15,8 +15,8 @@ from executor.tasks.environments.base import call_tool
 from executor.tasks.repos.containers import ContainerCommands
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.sandbox import SandboxConfig
+from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
-from libra.errors import UserError
 from tests.support.agents import call, play
 
 pytestmark = pytest.mark.slow

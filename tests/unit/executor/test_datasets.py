@@ -9,7 +9,7 @@ import pytest
 
 from executor.tasks.datasets.loading import load
 from executor.tasks.datasets.rows import LeftOut
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 def problem(row):

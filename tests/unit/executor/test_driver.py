@@ -10,9 +10,9 @@ from executor.system.clock import WallClockPort
 from libra.controller import Controller, ControllerConfig
 from libra.core import actions as act
 from libra.core import events as ev
+from libra.core.errors import PolicyError
 from libra.core.ids import ActionId, EndReason, FailureKind, ReplicaId, Supply
-from libra.errors import PolicyError
-from libra.ports import Ports
+from libra.core.ports import Ports
 from tests.support.virtual_time import VirtualLoop
 
 READY = ev.ReplicaReady(-1, 0, 1, 0, 0, 1000, 4, 1000)

@@ -12,8 +12,8 @@ from executor.engines.load_times import LoadTimes
 from executor.testing.fake_engine import FakeConfig
 from libra.config.schema import EngineConfig
 from libra.core import events as ev
+from libra.core.errors import UserError
 from libra.core.ids import FailureKind
-from libra.errors import UserError
 from tests.support.fake_rollout import FakeRollout, spin
 from tests.unit.executor.test_engines_port import expected, generating, with_rollout
 

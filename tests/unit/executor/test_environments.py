@@ -23,8 +23,8 @@ from executor.tasks.environments.registry import find_environment
 from executor.tasks.tools.calculator import CalculatorError, evaluate
 from executor.tasks.tools.result import ToolResult
 from libra.config.document import Document, apply_sets, load_document
+from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
-from libra.errors import UserError
 
 CIPHER = Cipher(CipherConfig())
 SUMS = Arithmetic(ArithmeticConfig(max_turns=3))

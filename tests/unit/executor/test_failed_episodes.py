@@ -11,8 +11,8 @@ from executor.tasks.environments.base import End, EnvironmentFailed, Observation
 from executor.tasks.tools.result import ToolResult
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory, StopRun
+from libra.core.errors import UserError
 from libra.core.ids import EndReason, ToolStatus
-from libra.errors import UserError
 from libra.policies.failure_rate import FailureRate
 from libra.record.reader import Run
 from sim.replay import replay

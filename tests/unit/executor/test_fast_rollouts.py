@@ -20,11 +20,11 @@ from executor.startup._checks.fp8 import check_fp8, check_widths
 from executor.startup._checks.preflight import check_settings
 from executor.startup._checks.speculation import described, engine_of, with_lengths_for
 from executor.testing.tiny_model import make_tiny_model
-from libra.config._draft_files import draft_problem
+from libra.config._models.draft_files import draft_problem
 from libra.config.schema import EngineConfig
+from libra.core.errors import UserError
 from libra.cost.hardware import find_model
 from libra.cost.serving._speculation import KEY, SpeculationConfig
-from libra.errors import UserError
 from sim.cli.main import main
 from sim.runner.inputs._draft_counters import counted_acceptance
 from tests.support.drafts import with_eagle3

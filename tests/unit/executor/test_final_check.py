@@ -10,7 +10,7 @@ import pytest
 from executor.runtime.results._final_check import FinalCheck, keep_samples, kept_samples
 from executor.runtime.results.final_model import write_final_model
 from executor.trainer.client import weights_folder
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.fake_run import FakeTrainer, run_fake
 
 START, GAIN, NOISE = np.random.default_rng(0).normal(size=(3, 1000)) * [[1.0], [0.05], [0.02]]

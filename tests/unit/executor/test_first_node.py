@@ -20,8 +20,8 @@ from executor.system.launchers.local import LocalLauncher
 from executor.trainer._models.fast_kernels import SLOW_PATH
 from executor.trainer.processes import TrainerProcesses
 from executor.trainer.spec import TrainerConfig
+from libra.core.errors import UserError
 from libra.cost.hardware import GIB, config_keys, find_gpu, find_model, model_names
-from libra.errors import UserError
 from tests.support.fake_run import FakeTrainer, plan_of, run_fake, this_machine, write_model
 
 LORA = "trainer={lora: {rank: 16}}"

@@ -27,7 +27,7 @@ from libra.config.document import apply_sets, load_document
 from libra.config.job._smallest_job import complete_job
 from libra.config.resolve import resolve
 from libra.config.unchecked import value_at
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support import fake_run
 
 ROWS = [{"prompt": f"Say {n}."} for n in range(21)]

@@ -19,9 +19,9 @@ from executor.startup._checks.speculation import described
 from libra.config.schema import EngineConfig
 from libra.core import actions as act
 from libra.core import events as ev
+from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
 from libra.cost.serving._speculation import KEY, SpeculationConfig
-from libra.errors import UserError
 from tests.support.fake_parts import FakeStore
 from tests.support.fake_rollout import fake_rollout, run, spin
 from tests.unit.executor.test_speculation import CPU, NEW, OLD, ON, ON_HOST, checked, extra

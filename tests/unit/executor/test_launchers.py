@@ -12,7 +12,7 @@ import pytest
 
 from executor.system.launchers.guard import _OWN_TMPDIR
 from executor.system.launchers.local import ManagedProcess
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.launcher_contract import STUBBORN, is_running, until
 
 pytestmark = pytest.mark.slow

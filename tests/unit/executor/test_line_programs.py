@@ -6,7 +6,7 @@ import os
 import pytest
 
 from executor.tasks.tools.line_programs import LinePrograms
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 PROGRAM = """
 echo ready

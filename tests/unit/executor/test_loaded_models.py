@@ -14,7 +14,7 @@ from executor.trainer._models.shape import read_shape
 from libra.config.document import load_document
 from libra.config.job._adapter import read_adapter
 from libra.config.unchecked import value_at
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 torch = pytest.importorskip("torch")
 peft = pytest.importorskip("peft")

@@ -8,7 +8,7 @@ import pytest
 from executor.cli.main import main as executor_main
 from executor.engines.command import Installed
 from executor.startup._checks.memory import host_fit, host_parts_gib
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support import manual
 from tests.support.full_size import ROOT, slurm_plan, write_full_model
 
@@ -25,7 +25,7 @@ def command(tmp_path, monkeypatch, capsys):
         monkeypatch.setattr(f"executor.{module}.load_tokens", lambda plan: None)
     monkeypatch.setattr("executor.startup._checks.preflight.import_tokenizers_only", lambda: None)
     monkeypatch.setattr("executor.cli.checking.look_at_environment", lambda environment: [])
-    monkeypatch.setattr("libra.slurm.commands.is_here", lambda: False)
+    monkeypatch.setattr("libra.system.slurm.commands.is_here", lambda: False)
     monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=2**42))
 
     def run(verb, job, model, variables, *sets):
@@ -111,9 +111,13 @@ def test_slurms_nodes_limit_host_memory(command, tmp_path, monkeypatch):
     assert parts["staged checkpoint"] == pytest.approx(7 * weights_gib / 2)  # on one of two nodes
     assert parts["weights for syncs"] == pytest.approx(8 * weights_gib / 4 + 4e9 / 2**30, rel=0.01)
     assert host_fit(plan).word == "skipped"
-    monkeypatch.setattr("libra.slurm.commands.is_here", lambda: True)
-    monkeypatch.setattr("libra.slurm.commands.ask", lambda *_, **__: "2000000 (null)\n512000 gpu:a800:8")
+    monkeypatch.setattr("libra.system.slurm.commands.is_here", lambda: True)
+    monkeypatch.setattr(
+        "libra.system.slurm.commands.ask", lambda *_, **__: "2000000 (null)\n512000 gpu:a800:8"
+    )
     assert "of 500.0" in host_fit(plan).found
-    monkeypatch.setattr("libra.slurm.commands.ask", lambda *_, **__: "2000000 (null)\n102400 gpu:a800:8")
+    monkeypatch.setattr(
+        "libra.system.slurm.commands.ask", lambda *_, **__: "2000000 (null)\n102400 gpu:a800:8"
+    )
     with pytest.raises(UserError, match=r"the largest GPU node has 100\.0 GiB"):
         host_fit(plan)

@@ -17,7 +17,7 @@ from executor.engines.vllm_plugins._adapter import AdapterLoader
 from executor.runtime.results._gap import GapWatch
 from executor.runtime.world.weights import PublishedWeights
 from executor.trainer._models.any_family import probe_tokens
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.fake_run import FakeTrainer, run_fake
 
 

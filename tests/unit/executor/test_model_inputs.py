@@ -15,10 +15,10 @@ from executor.trainer._models.shape import read_shape
 from executor.trainer.batch import RAW
 from executor.trainer.checkpoint_facts import read_facts
 from executor.trainer.spec import OptimizerConfig
-from libra.config.env import configure
+from libra.config._sources.env import configure
 from libra.config.resolve import resolve
+from libra.core.errors import UserError
 from libra.cost.hardware import find_model
-from libra.errors import UserError
 from tests.support.fake_run import document, plan_of, run_fake, write_model
 
 SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"

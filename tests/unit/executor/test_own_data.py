@@ -12,7 +12,7 @@ from executor.runtime.results.held_out import load_splits
 from executor.startup._checks.preflight import look_at_environment
 from executor.tasks.environments.registry import find_environment
 from libra.config.document import Document, load_document
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 CHAT = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "3 + 4?"}]
 VERL = {

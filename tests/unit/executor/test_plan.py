@@ -11,7 +11,7 @@ from executor.cli.main import main
 from executor.config import resolve_for_executor
 from executor.engines.command import Installed
 from executor.startup.plan import make_plan
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.fake_run import EXPERIMENT, document, plan_of, write_model
 
 LOCAL = ("executor.launcher=local", "executor.engines.endpoints=[]")

@@ -4,7 +4,7 @@ import pytest
 
 import sim
 from executor.testing.fake_engine import FakeConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.reader import Run
 from sim.replay import replay
 from tests.support.fake_run import document, plan_of, run_fake

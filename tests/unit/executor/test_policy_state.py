@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from libra.api import Admission, AdmissionConfig, SetTimer, TrainStepFinished
-from libra.errors import PolicyError, UserError
+from libra.core.errors import PolicyError, UserError
 from libra.policies._state import STATE_FILE, load_states, save_states
 from libra.record.reader import Run
 from sim.replay import replay

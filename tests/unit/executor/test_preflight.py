@@ -9,7 +9,7 @@ from executor.runtime.attempt import probe_tolerance
 from executor.startup._checks.preflight import check_inputs, check_prompts, knock, look_at_environment
 from executor.testing.fake_engine import FakeConfig
 from executor.testing.fake_server import FakeServer
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.fake_run import plan_of, run_fake, tokens_of
 from tests.support.talk import Talk, TalkConfig
 

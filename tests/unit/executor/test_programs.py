@@ -13,7 +13,7 @@ from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.programs.judge import Case, same
 from executor.tasks.programs.made import made_tasks, solutions
 from executor.tasks.programs.tasks import read_task
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 @pytest.mark.parametrize(

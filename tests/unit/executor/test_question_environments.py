@@ -15,8 +15,8 @@ from executor.tasks.environments.base import End, Message, Observation
 from executor.tasks.environments.dialogue import DialogueConfig
 from executor.tasks.environments.registry import find_environment
 from executor.tasks.repos.tiny import main as write_tiny
+from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
-from libra.errors import UserError
 
 PLAIN = {"chat": False, "instructions": False}
 

@@ -14,7 +14,7 @@ from executor.startup.plan import make_plan
 from executor.tasks.episodes import EpisodeStore, SamplingConfig
 from libra.config.document import apply_sets, load_document
 from libra.core.actions import FetchPrompts, RequeueGroup
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.derived.curves import read_curve
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake, tokens_of
 from tests.support.levels import evaluated_prompts, trained_prompts

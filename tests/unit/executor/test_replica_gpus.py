@@ -7,8 +7,8 @@ import pytest
 from executor.engines.launch import ReplicaPlan
 from executor.engines.lives import Lives
 from libra.core.actions import StartReplica
+from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
-from libra.errors import UserError
 
 
 def lives(*plans: tuple[int, ...], gpus=(range(2, 8), range(8)), launches_more=True) -> Lives:

@@ -18,7 +18,7 @@ from executor.tasks.repos.tasks import IMAGE_HIDDEN_TESTS, load_tasks, read_task
 from executor.tasks.repos.tiny import tiny_tasks, write_data_set
 from executor.tasks.tools.edit_file import edit
 from executor.tasks.tools.workspace import Workspaces, remove_tree
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 ROOT = Path(__file__).resolve().parents[3]
 

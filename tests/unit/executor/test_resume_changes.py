@@ -38,12 +38,12 @@ from executor.testing.fake_engine import FakeConfig
 from executor.trainer.checkpoint_facts import _fsdp_facts, write_facts
 from libra.config.job.trainer_spec import ALIASES
 from libra.config.schema import ExperimentConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies.base import SHARED_SETTINGS
 from libra.policies.registry import BUILT_IN as POLICIES
 from libra.record.derived.curves import read_curve
 from libra.record.reader import Run
-from libra.slurm.config import SlurmConfig
+from libra.system.slurm.config import SlurmConfig
 from sim.results._explaining.learning import Learning
 from sim.results.plots.learning import plot_learning
 from tests.support.fake_run import document, run_fake, write_model

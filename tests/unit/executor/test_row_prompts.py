@@ -13,7 +13,7 @@ from executor.tasks.environments._references import accepted_answers
 from executor.tasks.environments.answers import choice_of
 from executor.tasks.environments.base import Message
 from executor.tasks.environments.task_data import ColumnsConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.unit.executor.test_own_data import episode_of, make
 
 CALL = {"type": "function", "function": {"name": "tram", "arguments": {"stop": "Harbour"}}}

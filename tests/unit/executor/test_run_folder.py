@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from executor.runtime.store.checkpoints import Checkpoints, Progress, read_progress
 from executor.runtime.store.run_folder import RunFolder
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.errors import UserError
 
 CONFIG = {"name": "x", "seed": 0, "total_steps": 10, "executor": {"trainer": {"lr": 0.1}}}
 POLICIES = {"routing": "abc"}

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from executor.runtime.store.run_folder import RunFolder, identity
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.errors import UserError
 from sim.replay import replay
 from tests.support.fake_run import run_fake
 

@@ -9,7 +9,7 @@ import pytest
 
 from executor.testing import fake_engine
 from executor.testing.fake_engine import FakeConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.record.derived.curves import read_curve
 from sim.results.plots.learning import plot_learning
 from tests.support.fake_run import STOP, ByteTokenizer, FakeTrainer, plan_with, run_fake, tokens_of

@@ -21,8 +21,8 @@ from libra.config.planning import configured_plan, with_initial_plan
 from libra.config.resolve import resolve
 from libra.core import actions as act
 from libra.core import events as ev
+from libra.core.errors import UserError
 from libra.core.ids import EndReason, FailureKind, Supply, WeightVersion
-from libra.errors import UserError
 from libra.record.reader import Run
 from sim.replay import replay
 from tests.support.fake_parts import FakeLauncher

@@ -12,8 +12,8 @@ from executor.runtime.world.trainer import RealTrainer
 from executor.testing.fake_engine import FakeConfig
 from libra.core import actions as act
 from libra.core import events as ev
+from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason, FailureKind, ToolStatus
-from libra.errors import PolicyError, UserError
 from libra.record.reader import Run
 from sim.replay import replay
 from tests.support.fake_run import FakeTrainer, run_fake

@@ -18,8 +18,8 @@ from executor.tasks.tools import isolation
 from executor.tasks.tools.process import OutputLimits, run_program
 from executor.tasks.tools.python_tool import calculate, run_python
 from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
+from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
-from libra.errors import UserError
 from tests.support.agents import FORKS, require_containment
 
 pytestmark = pytest.mark.slow

@@ -17,8 +17,8 @@ from executor.tasks.tools.search import fts5
 from executor.tasks.tools.search.base import Hit, search_tool, shown
 from executor.tasks.tools.search.fts5 import Fts5Search, build_index
 from executor.tasks.tools.search.searxng import SearxngConfig, SearxngSearch
+from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
-from libra.errors import UserError
 
 PAGES = [
     Hit("Paris", "The capital of France has many bridges.", "1"),

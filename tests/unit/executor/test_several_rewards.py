@@ -15,7 +15,7 @@ from executor._calls import train as _train
 from executor.tasks._rewards.reward_function import RewardFailed
 from executor.tasks.environments.registry import find_environment
 from libra.config.document import load_document
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.results.report._samples import sample_rollouts
 
 pytestmark = pytest.mark.slow

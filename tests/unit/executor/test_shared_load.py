@@ -11,12 +11,12 @@ from executor.config import resolve_for_executor
 from executor.runtime.shared_load import LoadFiles, Reading, SharedLoad
 from executor.startup.plan import make_plan
 from libra.core import events as ev
+from libra.core.errors import UserError
 from libra.core.ids import EndReason, ReplicaId
-from libra.errors import UserError
-from libra.locks import take_lock
 from libra.policies.routing.cmlfq_config import CmlfqConfig
 from libra.policies.routing.cmlfq_cost import CmlfqCostConfig
 from libra.record.reader import Run
+from libra.system.locks import take_lock
 from sim.replay import replay
 from tests.support.fake_run import document, run_fake
 from tests.support.virtual_time import VirtualLoop

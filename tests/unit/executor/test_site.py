@@ -21,9 +21,9 @@ from executor.startup._freezing import submitted_folder
 from executor.startup.plan import make_plan
 from executor.system.launchers._containers import step_command
 from executor.system.launchers.base import Program
-from libra._submitted import VARIABLE
-from libra.errors import UserError
-from libra.slurm.config import SlurmConfig
+from libra.core.errors import UserError
+from libra.system._usercode.submitted import VARIABLE
+from libra.system.slurm.config import SlurmConfig
 from tests.support import fake_run
 from tests.support.full_size import write_full_model
 from tests.unit.executor import test_slurm
@@ -191,7 +191,7 @@ else:
 @pytest.mark.slow
 def test_the_manuals_job_asks_for_two_nodes_of_eight_gpus(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("executor.startup.plan.find_vllm", lambda *_: Installed("vllm", "0.32.0"))
-    monkeypatch.setattr("libra.slurm.commands.is_here", lambda: False)
+    monkeypatch.setattr("libra.system.slurm.commands.is_here", lambda: False)
     monkeypatch.chdir(tmp_path)
     job, containers = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/operations.md").read_text(), re.DOTALL)
     Path("job.yaml").write_text(job.replace("Qwen/Qwen3-4B", str(write_full_model(tmp_path, "Qwen3-4B"))))

@@ -25,9 +25,9 @@ from executor.system.launchers.watchdog import Watchdog
 from executor.trainer.client import TrainerClient, TrainerLost
 from executor.trainer.processes import TrainerProcesses
 from libra.config.schema import ClusterConfig
+from libra.core.errors import UserError
 from libra.cost.training.layout import TrainLayout
-from libra.errors import UserError
-from libra.slurm.jobs import Job, NodeShare, parse_job
+from libra.system.slurm.jobs import Job, NodeShare, parse_job
 from tests.support.fake_run import plan_of, this_machine
 
 GOLDEN = Path(__file__).resolve().parents[2] / "golden" / "scripts"

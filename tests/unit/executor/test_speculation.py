@@ -11,8 +11,8 @@ from executor.engines.command import EngineSpec, Installed, engine_command
 from executor.engines.config import EnginesConfig
 from executor.engines.vllm_plugins._token_route import _Turn
 from executor.startup._checks.speculation import check_speculation, described, engine_of
+from libra.core.errors import UserError
 from libra.cost.serving._speculation import KEY
-from libra.errors import UserError
 from sim.model.engine.cost import CostTable
 from tests.support.fake_run import document, plan_of, write_model
 

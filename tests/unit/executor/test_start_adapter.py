@@ -12,10 +12,10 @@ from executor.engines.command import Installed
 from executor.startup._start_adapter import start_folder
 from executor.startup.plan import make_plan
 from executor.trainer.checkpoint_facts import _fsdp_facts, write_facts
+from libra.config._sources.env import configure
 from libra.config.document import Document
-from libra.config.env import configure
+from libra.core.errors import UserError
 from libra.cost._lora import LoraConfig
-from libra.errors import UserError
 from tests.support.fake_run import MODEL, plan_of, run_fake, write_model
 
 LAYER = "model.layers.1.self_attn.q_proj"

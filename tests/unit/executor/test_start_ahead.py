@@ -16,8 +16,8 @@ import pytest
 from executor.tasks.environments.base import End, EnvironmentFailed, Observation, Task, TurnRules
 from executor.testing.fake_engine import FakeConfig
 from libra.core import actions as act
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.errors import UserError
 from libra.record.reader import Run
 from sim.replay import replay
 from tests.support.agents import call, speak

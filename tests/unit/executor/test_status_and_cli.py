@@ -13,10 +13,10 @@ from executor.runtime.status import Status
 from executor.runtime.supervisor import ending_of
 from executor.runtime.world.trainer import StepLog
 from libra.core import events as ev
+from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason, Place
 from libra.core.invariants import InvariantViolation
 from libra.core.step import Step
-from libra.errors import PolicyError, UserError
 from tests.support import fake_run
 
 

@@ -10,9 +10,9 @@ import pytest
 from executor.startup.plan import lay_out
 from executor.trainer.batch import Sample, Softmax, Streamed, TrainBatch, divisor_of, plan_step
 from libra.config.schema import ClusterConfig
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.cost.training.layout import TrainLayout
-from libra.errors import UserError
 from sim.replay import replay
 from tests.support.fake_run import plan_of, run_fake
 from tests.unit.executor.test_colocation import COLOCATED, SharingTrainer

@@ -14,8 +14,8 @@ from executor.runtime.supervisor import Supervisor
 from executor.system.clock import unless_silent
 from executor.system.launchers.base import NodeLost
 from executor.trainer.client import TrainerLost
+from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
-from libra.errors import PolicyError, UserError
 
 
 class Scene:

@@ -8,7 +8,7 @@ import pytest
 
 from executor.testing import tiny_model
 from executor.testing.tiny_model import make_tiny_model
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 def write_weights(path, metadata):

@@ -25,8 +25,8 @@ from executor.testing.fake_engine import FakeConfig
 from executor.testing.fake_server import FakeServer
 from libra.config.schema import EngineConfig
 from libra.core import events as ev
+from libra.core.errors import UserError
 from libra.core.ids import FailureKind
-from libra.errors import UserError
 from tests.support.fake_rollout import fake_rollout, run
 from tests.support.fake_run import plan_of
 

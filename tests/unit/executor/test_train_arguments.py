@@ -35,7 +35,7 @@ from libra.config._trl.table import LORA, LORA_ONLY, MODIFIERS, NEUTRAL, ONLY, S
 from libra.config.document import load_document
 from libra.config.job._smallest_job import complete_job
 from libra.config.unchecked import value_at
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 ROWS = [{"prompt": f"Say {n}."} for n in range(64)]
 MODEL = "Qwen/Qwen3-0.6B"

@@ -16,7 +16,7 @@ from executor.trainer.batch import (
     split,
     unpack_arrays,
 )
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 def sample(i=0, group=0, length=6, generated=(3, 4, 5), reward=0.0):

@@ -16,8 +16,8 @@ from executor.trainer.spec import (
     decide,
     estimate_memory,
 )
+from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model
-from libra.errors import UserError
 
 CONFIG = {
     "model_type": "qwen3", "num_hidden_layers": 2, "hidden_size": 8, "num_attention_heads": 4,

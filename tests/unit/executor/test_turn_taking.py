@@ -7,7 +7,7 @@ import pytest
 
 from executor.runtime.store.checkpoints import Checkpoints, Progress
 from executor.runtime.world.turn_taking import TrainerTurns
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 async def settle():

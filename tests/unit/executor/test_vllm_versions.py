@@ -6,7 +6,7 @@ import pytest
 
 from executor.engines._http.wire import GenerateRequest, completions_body, generate_body
 from executor.engines.command import Device, find_vllm
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 
 def python_with(folder, version):

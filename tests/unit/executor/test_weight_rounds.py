@@ -18,7 +18,7 @@ from executor.runtime.world.weights import PublishedWeights
 from executor.testing.fake_engine import FakeConfig
 from executor.trainer.client import TrainerLost
 from libra.config.schema import EngineConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.fake_parts import FakeLauncher, FakeRunning
 from tests.support.fake_run import FakeTrainer, this_machine
 from tests.support.virtual_time import VirtualLoop

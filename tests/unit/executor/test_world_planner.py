@@ -10,9 +10,9 @@ from executor.runtime.world import planner
 from executor.runtime.world.planner import RealPlanner
 from executor.runtime.world.solving import solve_apart
 from libra.core.actions import SolvePlan
+from libra.core.errors import PolicyError, UserError
 from libra.core.events import ActionFailed, PlanReady
 from libra.core.ids import ActionId, FailureKind
-from libra.errors import PolicyError, UserError
 from tests.support import solvers
 
 ASKED = SolvePlan((1,), (2,), (3,), (4,), (0.5,), (1, 1, 1, 2, 1, 1, 64), (4, 1), "why not")

@@ -17,8 +17,8 @@ from executor.tasks.episodes import Episode, EpisodeStore, SamplingConfig, TurnT
 from executor.trainer.client import weights_folder
 from libra.core import actions as act
 from libra.core import events as ev
+from libra.core.errors import UserError
 from libra.core.ids import ActionId, FailureKind
-from libra.errors import UserError
 from tests.support.fake_run import FakeTrainer, this_machine
 from tests.support.virtual_time import VirtualLoop
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.fleet.allocators.fair_share import FairShare
 from libra.fleet.allocators.registry import make_allocator
 

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.fleet.allocators.fair_share import FairShare
 from libra.fleet.control import ControlPlane
 from libra.fleet.events import GrantGpus, StopPipeline, WakeRank

@@ -2,7 +2,7 @@
 
 import pytest
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.fleet.control import Coordinator, EngineState, EngineSteps, EngineWork
 
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.fleet.demand import Demand
 from libra.fleet.events import DemandClosed, ProgressReported
 from libra.fleet.progress import TRAIN, Progress, Reports, StreamKey, read_report

@@ -3,8 +3,8 @@
 import pytest
 
 from libra.core import events as ev
+from libra.core.errors import UserError
 from libra.core.ids import NO_ACTION, FailureKind, ReplicaStatus
-from libra.errors import UserError
 from libra.fleet.member import Work
 from sim.model.clock import Clock
 from tests.support.turning import TURNS, Host, pipeline_in, played_by, serving

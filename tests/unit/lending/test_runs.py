@@ -16,8 +16,8 @@ from executor.system.launchers.local import LocalLauncher
 from executor.testing.fake_engine import FakeConfig
 from libra.core import actions as act
 from libra.core import events as ev
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.errors import UserError
 from libra.record.reader import Run
 from sim.replay import replay
 from tests.support.fake_parts import FakeLauncher

@@ -6,8 +6,8 @@ from functools import partial
 import pytest
 
 from libra.core.actions import SolvePlan
+from libra.core.errors import UserError
 from libra.core.ids import ActionId
-from libra.errors import UserError
 from libra.planner.answer import answer
 from libra.planner.search import solve
 from tests.support.small_plans import history, problem

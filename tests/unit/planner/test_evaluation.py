@@ -5,7 +5,7 @@ from math import inf, nan
 import pytest
 
 from libra.core.actions import SolvePlan
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.planner.answer import answer
 from libra.planner.evaluation import NUM_STEPS, Evaluation
 from libra.planner.search import solve

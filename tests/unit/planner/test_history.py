@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.planner.history import TrajectorySizes, chance_of_longest, expected_longest
 from tests.support.small_plans import history
 

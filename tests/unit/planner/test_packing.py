@@ -3,8 +3,8 @@
 import pytest
 
 from libra.config.schema import ClusterConfig
+from libra.core.errors import UserError
 from libra.cost.training.layout import TrainLayout
-from libra.errors import UserError
 from libra.planner.placement import PlacedReplica, Placement, adopt, place
 from tests.support.gpu_world import plan
 

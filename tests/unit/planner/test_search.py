@@ -6,10 +6,10 @@ from itertools import product
 import numpy as np
 import pytest
 
+from libra.core.errors import UserError
 from libra.cost.training.layout import TrainLayout, check_layout
 from libra.cost.training.layout_search import TrainerLayoutConfig
 from libra.cost.training.memory import feasibility
-from libra.errors import UserError
 from libra.planner.problem import Constraints
 from libra.planner.search import solve
 from libra.planner.step_model import StepModel, predict

@@ -5,7 +5,7 @@ from textwrap import dedent
 import pytest
 
 from libra.config.schema import ClusterConfig
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.planner.placement import place
 from libra.planner.plan import Plan
 from libra.planner.transition import Resize, Transition, TransitionConfig, plan_transition

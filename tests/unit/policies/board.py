@@ -4,7 +4,8 @@ from collections.abc import Iterable
 
 from libra.core import actions as act
 from libra.core import events as ev
-from libra.core.apply import apply
+from libra.core._bookkeeping.apply import apply
+from libra.core._bookkeeping.reduce import reduce
 from libra.core.ids import (
     ActionId,
     FailureKind,
@@ -15,7 +16,6 @@ from libra.core.ids import (
     TrajectoryId,
     WeightVersion,
 )
-from libra.core.reduce import reduce
 from libra.core.state import ClusterState
 from tests.support.fake_world import arrival, ready, run_started
 

@@ -1,9 +1,9 @@
 """What tests of the learning routers share: evidence, and a trajectory's first turn."""
 
-from libra.causal.history import CompletedTrajectory, ToolReturn
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind, ToolStatus
+from libra.policies.causal.history import CompletedTrajectory, ToolReturn
 from libra.policies.routing.buckets import Bucket
 from tests.unit.policies.board import Board
 

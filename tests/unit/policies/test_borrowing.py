@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from libra.cost.training.layout import TrainLayout
-from libra.elastic.pool import HybridPool
 from libra.planner.config import PlannerConfig
+from libra.planner.elastic.pool import HybridPool
 from libra.planner.placement import adopt
 from libra.planner.problem import Constraints
 from libra.policies.planning.borrowing import Borrower

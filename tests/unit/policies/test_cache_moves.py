@@ -4,7 +4,6 @@ from dataclasses import replace
 
 import pytest
 
-from libra.causal.history import CompletedTrajectory
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import (
@@ -18,6 +17,7 @@ from libra.core.ids import (
     TrajectoryId,
     WeightVersion,
 )
+from libra.policies.causal.history import CompletedTrajectory
 from libra.policies.routing.cmlfq_cost import CmlfqCost, CmlfqCostConfig
 from tests.support.costs import ROUND, copying
 from tests.support.fake_world import ready, rng

@@ -2,11 +2,11 @@
 
 import pytest
 
-from libra.causal.signals import SignalConfig
 from libra.config.document import Document
 from libra.config.policies.sections import as_recorded
 from libra.config.resolve import resolve
-from libra.errors import UserError
+from libra.core.errors import UserError
+from libra.policies.causal.signals import SignalConfig
 from libra.policies.registry import may_set_priorities
 from libra.policies.routing.buckets import Bucket
 from libra.policies.routing.cmlfq_config import CmlfqConfig

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from libra.causal.history import CompletedTrajectory
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind, GroupId, PromptId, TrajectoryId
+from libra.policies.causal.history import CompletedTrajectory
 from libra.policies.routing.cmlfq_cost import CmlfqCost, CmlfqCostConfig
 from libra.policies.routing.oracle import Oracle, OracleConfig
 from tests.support.costs import ROUND

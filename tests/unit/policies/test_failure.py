@@ -7,9 +7,9 @@ import pytest
 from libra.controller import Controller, ControllerConfig
 from libra.core import actions as act
 from libra.core import events as ev
+from libra.core.errors import PolicyError
 from libra.core.ids import Supply
 from libra.core.invariants import InvariantViolation
-from libra.errors import PolicyError
 from libra.policies.guard import breach, described
 from tests.support.fake_world import FakeWorld, arrival, controller
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from libra.causal.history import CompletedTrajectory
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import DropReason, FailureKind
+from libra.policies.causal.history import CompletedTrajectory
 from libra.policies.routing.length_aware import (
     LengthAware,
     LengthAwareConfig,

@@ -7,9 +7,9 @@ import hypothesis.strategies as st
 import pytest
 from hypothesis import HealthCheck, given, settings
 
-from libra.causal.history import CompletedTrajectory, ToolReturn
+from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
-from libra.errors import UserError
+from libra.policies.causal.history import CompletedTrajectory, ToolReturn
 from libra.record import evidence as module
 from libra.record.evidence import (
     DamagedError,

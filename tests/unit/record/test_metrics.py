@@ -5,9 +5,9 @@ import math
 import numpy as np
 import pytest
 
-from libra.record.figures import headline
+from libra.record._summary.figures import headline
+from libra.record._summary.metrics import METRICS, SummaryBuilder, publication_s, tail_share
 from libra.record.frames import finished_over_time, step_times, summary, turns_by_tp, usage_by_tp
-from libra.record.metrics import METRICS, SummaryBuilder, publication_s, tail_share
 from libra.record.reader import Run
 from libra.record.writer import RunWriter
 

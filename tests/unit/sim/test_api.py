@@ -12,7 +12,7 @@ import pytest
 
 import sim
 from libra.config.document import load_document
-from libra.errors import PolicyError, UserError
+from libra.core.errors import PolicyError, UserError
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
 from libra.policies.routing.placement import Placement
 from tests.system.tiny import TURNS, write_experiment

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from executor.runtime.store.run_state import RunState
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.replay import runs_below
 from sim.results import RunResult, compare_runs, open_result
 from sim.runner.attempts import attempts_of, last_attempt

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import pytest
 
+from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model, kv_capacity_tokens
 from libra.cost.serving.analytic import analytic_cost
 from libra.cost.serving.calibration import COEFFICIENTS, MAX_COEFFICIENTS, parse_calibration, to_yaml
 from libra.cost.serving.fit import MIXED_COLUMNS
-from libra.errors import UserError
 from libra.record.manifest import file_sha256
 from sim.validation.calibrate import ENGINE_WIDE, Target, calibrate, transfer
 from sim.validation.traces.fitting import MIN_REQUESTS, REQUEST_COEFFICIENTS

@@ -6,8 +6,8 @@ from hypothesis import given, settings
 
 from libra.config.document import Document
 from libra.config.resolve import resolve
+from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
-from libra.errors import UserError
 from sim.model.cluster import build_world
 from sim.model.config import SimConfig
 

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from libra.config.document import Document, apply_sets, load_document
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.sweeps.grid import expand
 
 TREE = {

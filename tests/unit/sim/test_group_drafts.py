@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import yaml
 
+from libra.core.errors import UserError
 from libra.cost.serving._speculation import SpeculationConfig, schedule_of
-from libra.errors import UserError
 from sim.cli.main import main
 from sim.model.engine import _group_acceptance
 from sim.model.engine._acceptance import Rollout, replay

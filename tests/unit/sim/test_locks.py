@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.runner.locks import BusyError, lock_file, only_writer, wait_for_writer
 
 

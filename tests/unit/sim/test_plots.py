@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from matplotlib.figure import Figure
 
-from libra.results._plots.gantt import MAX_BARS, MAX_LANES, MAX_REPLICAS, sample_turns
-from libra.results._plots.utilisation import time_mean
+from libra.record.results._plots.gantt import MAX_BARS, MAX_LANES, MAX_REPLICAS, sample_turns
+from libra.record.results._plots.utilisation import time_mean
 from sim.results import RunResult, SweepResult
 from sim.results.plots import outages, plot_bars, plot_gantt, plot_latency_cdf, png_bytes, utilisation
 

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from libra.config.document import load_document
-from libra.errors import UserError
-from libra.slurm.config import SlurmConfig
+from libra.core.errors import UserError
+from libra.system.slurm.config import SlurmConfig
 from sim.runner.provenance import Provenance
 from sim.sweeps._workers import element, slurm_array
 from sim.sweeps._workers.ray_tasks import RayTasks, run_task

@@ -9,7 +9,7 @@ from html.parser import HTMLParser
 import pandas as pd
 import pytest
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.results import SweepResult
 from sim.results.report import write_report
 from sim.results.report.files import csv_bytes, write_files

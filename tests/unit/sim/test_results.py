@@ -5,7 +5,7 @@ from math import isnan
 
 import pytest
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.results import RunResult, SweepResult, compare_runs, open_result
 from sim.results.labels import label, number, sentence
 from sim.results.text import MAX_WIDTH, fit_columns, markup

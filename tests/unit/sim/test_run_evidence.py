@@ -7,7 +7,7 @@ import pytest
 from libra.config.document import Document
 from libra.config.resolve import resolve
 from libra.core.actions import SubmitTurn
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.policies.registry import find_policy, kinds
 from libra.record.evidence import GIVEN_FILE, read_evidence, read_given
 from libra.record.reader import Run

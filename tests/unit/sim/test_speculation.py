@@ -8,13 +8,13 @@ import pytest
 
 import sim
 from libra.config.document import apply_overrides, load_document
-from libra.config.job._fast_rollouts import rollout_warnings
+from libra.config.job._engines.fast_rollouts import rollout_warnings
 from libra.config.planning import problem_of, workload_sizes
 from libra.config.resolve import resolve
+from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model, model_names
 from libra.cost.serving._speculation import KEY, SpeculationConfig, schedule_of
 from libra.cost.serving._trained_draft import draft_of, pass_cost
-from libra.errors import UserError
 from libra.planner.step_model import trajectory_loads
 from sim.cli.main import main
 from sim.model.config import SimConfig

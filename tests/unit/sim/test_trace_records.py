@@ -2,8 +2,8 @@
 
 import pytest
 
+from libra.core.errors import UserError
 from libra.cost.serving.fit import TRACE_COLUMNS
-from libra.errors import UserError
 from sim.validation.traces.records import REQUEST_COLUMNS, read_request_log, read_turn_trace
 
 HEADER = ",".join(TRACE_COLUMNS)

@@ -14,7 +14,7 @@ from executor.sharing.swap.gpus import GpuLedger
 from executor.tasks.episodes import EpisodeStore, SamplingConfig
 from libra.core import actions as act
 from libra.core import events as ev
-from libra.errors import UserError
+from libra.core.errors import UserError
 from tests.support.fake_rollout import fake_rollout
 from tests.support.fake_run import FakeTrainer
 from tests.support.virtual_time import VirtualLoop

@@ -10,13 +10,13 @@ from executor.sharing.swap.history import PlanHistory
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.ids import FailureKind
+from libra.core.ports import Solution
 from libra.core.step import Step
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.sync import SyncCost, SyncCostConfig
 from libra.cost.training.layout import TrainLayout
 from libra.cost.transitions import TransitionCost
 from libra.policies.planning.measured import Measurements
-from libra.ports import Solution
 from sim.replay import replay
 from tests.support.swapping import Swaps, events_of
 

@@ -9,8 +9,8 @@ import pytest
 from executor.trainer.client import TrainerLost
 from libra.core import actions as act
 from libra.core import events as ev
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.errors import UserError
 from sim.replay import replay
 from sim.runner.attempts import attempts_of
 from tests.support.swapping import Swaps, actions_of, events_of, forced

@@ -16,8 +16,8 @@ from executor.runtime.world.planner import RealPlanner
 from executor.startup._checks.preflight import _check_forced
 from executor.testing.fake_engine import FakeConfig
 from libra.core import events as ev
+from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from libra.errors import UserError
 from libra.record.reader import Run
 from sim.replay import replay
 from sim.results import RunResult
@@ -275,7 +275,7 @@ def test_the_manuals_swap_job_passes_check_as_written(tmp_path, monkeypatch, cap
     monkeypatch.setattr("executor.cli.checking.check_inputs", lambda *_, **__: None)  # it has no tokenizer
     monkeypatch.setattr("executor.cli.checking.brief_preview", lambda plan: ([], []))
     monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=2**50))
-    monkeypatch.setattr("libra.slurm.commands.is_here", lambda: False)
+    monkeypatch.setattr("libra.system.slurm.commands.is_here", lambda: False)
     model = write_full_model(tmp_path, "Qwen3-14B")
     for name, value in (manual.R2E_SWAP.block.exports | {"MODEL_PATH": str(model)}).items():
         monkeypatch.setenv(name, value)

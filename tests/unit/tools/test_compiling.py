@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from libra.compiled import ROOT
+from libra.system.compiled import ROOT
 from tools.compiling import SOURCES, made_of, refusals
 
 REFUSED = {

@@ -2,7 +2,7 @@
 
 import pytest
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.workloads.check import check_trace
 from libra.workloads.turn_table import TurnTableWorkload
 

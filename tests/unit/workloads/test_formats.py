@@ -9,7 +9,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.workloads.check import check_trace, drain, open_trace
 from libra.workloads.opening import open_workload, workload_files
 from libra.workloads.request_trace import RequestTraceWorkload

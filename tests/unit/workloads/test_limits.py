@@ -5,7 +5,7 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.workloads.check import drain
 from libra.workloads.opening import open_workload, workload_notes
 from libra.workloads.parquet import RunWorkload, write_chunks

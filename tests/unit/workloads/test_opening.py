@@ -7,8 +7,8 @@ import pyarrow.parquet as pq
 import pytest
 from pydantic import Field, TypeAdapter
 
+from libra.core.errors import UserError
 from libra.core.ids import Supply
-from libra.errors import UserError
 from libra.workloads.check import check_trace, drain
 from libra.workloads.opening import WorkloadConfig, open_workload
 from libra.workloads.parquet import RunWorkload, write_chunks

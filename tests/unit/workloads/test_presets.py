@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 import yaml
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.workloads.check import describe, drain
 from libra.workloads.preset import load_preset, parse_preset, preset_names
 from libra.workloads.synthetic import Drift, PresetWorkload, SyntheticSource

@@ -8,7 +8,7 @@ import pytest
 
 from libra.config.document import Document
 from libra.config.resolve import resolve
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.workloads.check import check_trace, drain
 from libra.workloads.opening import open_workload, workload_files
 from libra.workloads.parquet import RunWorkload

@@ -2,7 +2,7 @@
 
 import pytest
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.workloads.check import check_trace
 
 OWN, MOONCAKE = "{},prompt_tokens,output_tokens", "{},input_length,output_length,hash_ids"

@@ -17,7 +17,7 @@ from typing import Final
 from executor.tasks.tools.queueing import queued
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.search.base import Hit, SearchError, SearchTimeout
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _MAX_WORDS: Final = 32
 """Of a query; the rest would cost time and add little."""

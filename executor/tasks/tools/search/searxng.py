@@ -20,7 +20,7 @@ import aiohttp
 from executor.tasks.tools.queueing import queued
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.search.base import Hit, SearchError, SearchTimeout
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _MAX_ANSWER_BYTES: Final = 8 << 20
 _TRY_AGAIN: Final = frozenset({500, 502, 503, 504})

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers import dialect
 from sim.advice._readers import job as jobs
 from sim.advice._readers.algorithm import Algorithm, coefficient, is_true

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.config._trl.table import ADAM, GRPO, ONLY, SETTINGS
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers import dialect
 from sim.advice._readers import job as jobs
 from sim.advice._readers.algorithm import Algorithm

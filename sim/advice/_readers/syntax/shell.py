@@ -17,7 +17,7 @@ from typing import Final
 
 from tree_sitter import Node
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.files import locate, read_text, roots_of, search
 from sim.advice._readers.syntax.words import ANY, Code, Expander, Span, Word
 

@@ -16,7 +16,7 @@ from typing import Any, Final
 import tree_sitter_bash
 from tree_sitter import Language, Node, Parser
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 
 _MARKER: Final = re.compile("\ue000(\\d+)\ue001")
 ANY: Final = ""

@@ -22,7 +22,7 @@ from executor.fleet.plan import make_fleet_plan, resolve_real_fleet
 from executor.fleet.preflight import check_hosts, check_pool
 from executor.startup import plan as run_plan
 from executor.system.launchers.base import Program
-from libra.errors import UserError
+from libra.core.errors import UserError
 from libra.fleet.gpus import gpu_set
 from libra.fleet.topology import VARIABLES
 from tests.support.fake_fleet import fleet_document, for_both

@@ -6,8 +6,8 @@ import pytest
 
 from libra.fleet.gpus import gpu_ids
 from libra.fleet.view import FleetPlan, Grant
-from libra.fleet_runs.figures import fleet_figures
-from libra.fleet_runs.timeline import Shares, Use
+from libra.record.fleet_runs.figures import fleet_figures
+from libra.record.fleet_runs.timeline import Shares, Use
 from sim.fleet.faults import Breakage, Fault
 from tests.support.fleets import Played, cross_overlap, guest
 from tests.unit.fleet.pools import Priority, Role, Scripted, ev, pool, spec

@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from libra.errors import UserError
+from libra.core.errors import UserError
 from sim.advice._readers.dialects.verl.keys import (
     ACTOR,
     MAIN,

@@ -1,0 +1,87 @@
+"""Checks from its files alone that an EAGLE-3 draft is whole, and belongs to the model."""
+
+import re
+import zipfile
+from pathlib import Path
+from typing import Any, Final
+
+from libra.config._models.safetensors import read_header
+from libra.core.errors import UserError
+from libra.cost.hardware import Model
+from libra.cost.model_config import ModelConfig
+from libra.system.tables.names import items_of
+
+_PARTS: Final = ("self_attn.", "mlp.")
+"""Every draft has weights with these names. vLLM leaves missing ones as it allocated them."""
+_AGAIN: Final = "copy or download the draft again"
+
+
+def draft_problem(draft: Path, model: Model, max_model_len: int) -> str:
+    """Return why vLLM cannot draft for the model from this folder, with the fix, or ""."""
+    if not (draft / "config.json").is_file():
+        fix = "correct the path, or fetch a draft with `hf download ID --local-dir FOLDER`"
+        return f"{draft} has no config.json; {fix}"
+    try:
+        config = ModelConfig.read(draft, quantized=True)
+        problem = _misfit(config, model, max_model_len) or _incomplete(draft, config)
+    except UserError as error:
+        return str(error)
+    return f"{draft} {problem}" if problem else ""
+
+
+def _misfit(config: ModelConfig, model: Model, max_model_len: int) -> str:
+    given = config.fields
+    # speculators and SpecForge each nest some of the keys.
+    fields: dict[str, Any] = (
+        given | config.section("transformer_layer_config").fields | config.section("eagle_config").fields
+    )
+    kind = f"{given.get('architectures')} {given.get('speculators_model_type')}".lower()
+    if "eagle3" not in kind and "draft_vocab_size" not in fields:
+        return "is not an EAGLE-3 draft; name one that was trained for this model"
+    found = {
+        "hidden size": (fields.get("target_hidden_size") or fields.get("hidden_size"), model.hidden),
+        "vocabulary": (fields.get("vocab_size"), model.vocabulary),
+    }
+    for name, (own, wanted) in found.items():
+        if own != wanted:
+            return f"is for a {name} of {own!r}, but the model's is {wanted}; name a draft of this model"
+    for layer in items_of(fields.get("eagle_aux_hidden_state_layer_ids")):
+        if isinstance(layer, int) and layer > model.num_layers:
+            return f"reads layer {layer}, but the model has {model.num_layers}; name a draft of this model"
+    if isinstance(reach := fields.get("max_position_embeddings"), int) and reach < max_model_len:
+        return (
+            f"drafts only up to {reach:,} tokens, but max_model_len is {max_model_len:,}; lower that, or raise "
+            "max_position_embeddings in the draft's config.json"
+        )
+    return ""
+
+
+def _incomplete(draft: Path, config: ModelConfig) -> str:
+    files = _weights(draft, "safetensors") or _weights(draft, "bin")
+    if not files:
+        return f"has no weights; {_AGAIN}"
+    if (shard := re.search(r"-of-(\d+)\.", files[0].name)) and len(files) < int(shard[1]):
+        return f"has only {len(files)} of its {int(shard[1])} weight files; {_AGAIN}"
+    names = "".join(map(_tensor_names, files))
+    options = config.section("eagle_config").fields
+    parts = (*_PARTS, "fc.") if options.get("use_aux_hidden_state", True) else _PARTS
+    missing = next((part for part in parts if part not in names), "")
+    return f"lacks the weights of {missing[:-1]}; {_AGAIN}" if missing else ""
+
+
+def _weights(draft: Path, suffix: str) -> list[Path]:
+    """Return the files that vLLM would load. It skips a trainer's own, and macOS adds hidden ones to a copy."""
+    skipped = (".", "training_args.", "optimizer.", "scheduler.")
+    return sorted(each for each in draft.glob(f"*.{suffix}") if not each.name.startswith(skipped))
+
+
+def _tensor_names(file: Path) -> str:
+    """Return a text that holds the name of each tensor. Raises UserError unless the file is whole."""
+    if file.suffix == ".safetensors":
+        return " ".join(read_header(file))
+    try:
+        with zipfile.ZipFile(file) as archive:
+            pickles = [name for name in archive.namelist() if name.endswith("data.pkl")]
+            return "".join(archive.read(name).decode("latin-1") for name in pickles)
+    except (OSError, zipfile.BadZipFile):
+        raise UserError(f"{file}: is truncated, or was not written by torch.save; {_AGAIN}") from None

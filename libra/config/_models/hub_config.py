@@ -1,0 +1,73 @@
+"""Finds the model that `model_arch_config` names: in the catalogue, in a file, or by its `config.json` on the hub."""
+
+import json
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
+from pathlib import Path
+from typing import Any
+
+from libra.core.errors import UserError
+from libra.cost.hardware import catalogue_name_of_hub_id, config_keys
+from libra.cost.model_config import ModelConfig, is_hub_id, is_model_path
+
+_first_cache: ContextVar[Path | None] = ContextVar("first_cache", default=None)
+
+
+@contextmanager
+def looking_first_in(cache: Path | None) -> Generator[None, None, None]:
+    """Look for hub models in this cache before the user's own."""
+    token = _first_cache.set(cache)
+    try:
+        yield
+    finally:
+        _first_cache.reset(token)
+
+
+def cached_snapshot(repo_id: str, revision: str | None) -> Path | None:
+    """Return the folder of a hub model whose `config.json` is cached, without any network request."""
+    import huggingface_hub as hub
+
+    for cache in dict.fromkeys((_first_cache.get(), None)):
+        path = hub.try_to_load_from_cache(repo_id, "config.json", cache_dir=cache, revision=revision)
+        if isinstance(path, str):
+            return Path(path).parent
+    return None
+
+
+def locate_model(given: str | Mapping[str, Any], folder: Path) -> str | dict[str, Any]:
+    """A catalogue name, an absolute path, or the keys themselves, so that a stored run needs no network.
+
+    folder: that of the file which gives it. Raises UserError.
+    """
+    if isinstance(given, str):
+        if not is_hub_id(given, folder):
+            return str((folder / given).resolve()) if is_model_path(given) else given
+        return catalogue_name_of_hub_id(given) or locate_model({"base": given}, folder)
+    base = given.get("base")
+    if isinstance(base, str):
+        is_remote = is_hub_id(base, folder) and not catalogue_name_of_hub_id(base)
+        given = {**given, "base": _download(base, folder) if is_remote else locate_model(base, folder)}
+    # A record is strict JSON, which has no Infinity; no such value decides a cost.
+    keys = config_keys(given)
+    return {key: value for key, value in keys.items() if "Infinity" not in json.dumps(value, default=str)}
+
+
+def _download(hub_id: str, folder: Path) -> dict[str, Any]:
+    """The keys of a hub model's `config.json`, from the local cache if it is there."""
+    import huggingface_hub as hub
+
+    repo, _, revision = hub_id.partition("@")
+    path = None
+    try:
+        if snapshot := cached_snapshot(repo, revision or None):
+            path = snapshot / "config.json"
+        else:
+            path = hub.hf_hub_download(repo, "config.json", revision=revision or None)  # pyright: ignore[reportUnknownMemberType]
+    except Exception as error:  # the client's errors have no common base
+        raise UserError(
+            f"{hub_id} is not in the cost catalogue, there is no such file or folder in {folder}, and the hub gave "
+            f"no config.json for it ({type(error).__name__}); check the name, HF_TOKEN and the network; "
+            "download an adapter, and name its folder; or, only to price it, give the path of its config.json"
+        ) from None
+    return ModelConfig.read(Path(path), quantized=True).fields | {"name": hub_id}

@@ -1,0 +1,260 @@
+# pyright: standard
+"""Turns the arguments of the Python interface into a config document, as the command line does with its own."""
+
+import dataclasses
+import os
+import re
+import sys
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from enum import Enum
+from itertools import islice
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+import numpy as np
+
+from libra.config.cells import MAX_CELLS
+from libra.config.document import Document, apply_overrides, load_document
+from libra.config.job._short_keys import expand_short_keys
+from libra.config.job._smallest_job import complete_job
+from libra.config.job.priced_model import default_to_hub_model, require_trained_model
+from libra.config.policies._roles import check_built_in_role, check_role
+from libra.config.policies.sections import kind_key, section_key
+from libra.core.errors import UserError
+from libra.policies.base import SHARED_SETTINGS
+from libra.policies.registry import BUILT_IN, Role, find_policy
+from libra.system._usercode.loading import located
+from libra.system.bounded_yaml import MAX_DEPTH
+
+Experiment: TypeAlias = str | Path | Mapping[str, Any]
+Policy: TypeAlias = type[Any] | str | Mapping[str, Any] | tuple[type[Any] | str, Any]
+"""A class, a name, a section of an experiment, or a pair of a class or name and its settings."""
+Arms: TypeAlias = Mapping[str, Policy | None] | Iterable[Policy | None]
+
+_AXES: Final[dict[Role, tuple[str, str]]] = {
+    "routing": ("policy", "policies="),
+    "admission": ("admission", "admissions="),
+    "planning": ("planner", "planners="),
+    "training": ("training", "trainings="),
+    "recovery": ("recovery", "recoveries="),  # Only `check_policy` takes one.
+}
+"""The axis and the argument of `sweep` for each role."""
+_FLAGS: Final = {
+    r"--(fresh|static|fp8)\b": r"\1=True",
+    r"--allow-(code|other)-(change|data)\b": r"allow_\1_\2=True",
+    r"--(jobs|candidates|steps|seeds|keep) (?=-?\d|colocate)": r"\1=",
+    r"--(out|jobs|candidates)\b": r"\1=",
+    r"--slurm\b": "backend='slurm'",
+    r"--ray\b": "backend='ray'",
+    r"--launcher local\b": "set={'executor.launcher': 'local'}",
+}
+_ENABLED: Final = "global_resource_planner.enabled"
+
+
+def document_of(experiment: Experiment, overrides: Mapping[str, Any] | None, seed: int | None) -> Document:
+    """The experiment with its overrides, completed for the simulator. Raises UserError."""
+    document = given_document(experiment, overrides, seed)
+    default_to_hub_model(document)
+    require_trained_model(document)
+    sys.stderr.writelines(f"{line}\n" for line in complete_job(document))
+    return document
+
+
+def given_document(experiment: Experiment, overrides: Mapping[str, Any] | None, seed: int | None) -> Document:
+    """The experiment with its overrides. Raises UserError for a file that cannot be read or is not there."""
+    if isinstance(experiment, Mapping):
+        document = Document(plain(experiment, "the experiment"))
+    elif isinstance(experiment, (str, os.PathLike)):
+        document = load_document(Path(experiment))
+    else:
+        raise UserError(f"experiment: give a name, a path or a mapping, not {experiment!r:.80}")
+    if overrides is not None and not isinstance(overrides, Mapping):
+        raise UserError(f"set=: give a mapping of key paths to values, not {overrides!r}")
+    apply_overrides(document, plain(overrides or {}, "set="), "set=")
+    if seed is not None:
+        document.replace("seed", plain(seed, "seed="), "seed=")
+    expand_short_keys(document)
+    return document
+
+
+def with_python_names(message: str) -> str:
+    """Return a command's message with the arguments that stand for its flags."""
+    for flag, argument in _FLAGS.items():
+        message = re.sub(rf"(?<![\w-]){flag}", argument, message)
+    return message
+
+
+def plain(value: Any, argument: str, keys: tuple[str, ...] = ()) -> Any:
+    """The value as an experiment file would have it. A `Path` becomes absolute, and a class its name.
+
+    Raises UserError, which names the argument and the keys that lead to the value.
+    """
+    if len(keys) > MAX_DEPTH:
+        raise UserError(f"{argument}: {keys[0]}: values are nested more than {MAX_DEPTH} levels deep")
+    if isinstance(value, (np.generic, Enum)):
+        value = value.value if isinstance(value, Enum) else value.item()
+    if value is None or isinstance(value, (str, bool, int, float)):
+        return value
+    if isinstance(value, os.PathLike):
+        return str(Path(value).absolute())
+    if isinstance(value, type):
+        return _name_of(value)
+    if dataclasses.is_dataclass(value):
+        value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if isinstance(value, Mapping):
+        return {str(key): plain(item, argument, (*keys, str(key))) for key, item in value.items()}
+    place = ": ".join([argument, ".".join(keys)] if keys else [argument])
+    if hasattr(value, "tolist"):  # of numpy or pandas
+        return plain(value.tolist(), argument, keys)
+    if isinstance(value, range) and value[MAX_CELLS:]:
+        raise UserError(f"{place}: {value} has more than {MAX_CELLS:,} values, the limit of a sweep")
+    if isinstance(value, (list, tuple, range)):
+        return [plain(item, argument, (*keys, str(i))) for i, item in enumerate(value)]
+    raise UserError(
+        f"{place}: a value of type {type(value).__name__} cannot be stored; give text, numbers, lists or mappings"
+    )
+
+
+def put_policies(document: Document, roles: Mapping[Role, Policy | None], config: Any) -> None:
+    """Write the policies that `run` was given. config: the settings of the router, or of the only policy."""
+    given: dict[Role, Policy] = {role: policy for role, policy in roles.items() if policy is not None}
+    is_empty = config is None or (isinstance(config, Mapping) and not config)
+    if not is_empty and "routing" not in given and len(given) != 1:
+        raise UserError("config= needs policy=: it holds the fields of that policy")
+    for role, policy in given.items():
+        own, argument = config if role == "routing" or len(given) == 1 else None, f"{_AXES[role][0]}="
+        apply_overrides(document, _overrides(role, policy, own, argument), argument)
+
+
+def put_sweep(
+    document: Document,
+    policies: Arms | None,
+    baseline: str | None,
+    seeds: int | Iterable[int] | None,
+    metric: str | None,
+    *,
+    admissions: Arms | None = None,
+    planners: Arms | None = None,
+    trainings: Arms | None = None,
+) -> None:
+    """Write the arguments of `sweep` into the document's `sweep:` block."""
+    if document.tree.get("sweep") is None:
+        document.replace("sweep", {}, "sweep()")
+    block = document.tree["sweep"]
+    axes = block.get("axes") or {} if isinstance(block, dict) else None
+    if not isinstance(axes, dict):
+        raise UserError(
+            f"{document.origin(('sweep',))}: sweep and sweep.axes must be mappings of keys to values"
+        )
+    arms: dict[Role, Arms | None] = {
+        "routing": policies,
+        "admission": admissions,
+        "planning": planners,
+        "training": trainings,
+    }
+    new = {_AXES[role]: _points(role, given) for role, given in arms.items() if given is not None}
+    if new:
+        # Replacing only these axes keeps the origins of the others, which their relative paths depend on.
+        block["axes"] = {axis: {} for axis, _ in new} | axes
+    for (axis, argument), points in new.items():
+        document.replace(f"sweep.axes.{axis}", points, argument)
+    (compared, _), points = next(iter(new.items()), (_AXES["routing"], {}))
+    if new or baseline is not None:
+        point = baseline if baseline is not None else next(iter(points), "")
+        document.replace("sweep.baseline", {compared: point}, "baseline=")
+    if seeds is not None:
+        if isinstance(seeds, Iterable) and not isinstance(seeds, str):
+            seeds = list(islice(seeds, MAX_CELLS + 1))  # one more, so that too many are refused
+        document.replace("sweep.seeds", plain(seeds, "seeds="), "seeds=")
+    if metric is not None:
+        document.replace("sweep.metric", metric, "metric=")
+
+
+def _points(role: Role, arms: Arms) -> dict[str, dict[str, Any]]:
+    argument = _AXES[role][1]
+    if isinstance(arms, Mapping):
+        return {str(name): _overrides(role, policy, None, argument) for name, policy in arms.items()}
+    if isinstance(arms, (str, type)) or not isinstance(arms, Iterable):
+        raise UserError(f"{argument}: give a list, or a mapping of names to policies, not {arms!r:.80}")
+    points: dict[str, dict[str, Any]] = {}
+    for policy in arms:
+        overrides = _overrides(role, policy, None, argument)
+        settings = dict(overrides[section_key(role)])
+        kind = str(settings.pop(kind_key(role), "none" if role == "planning" else "default"))
+        name = " ".join([kind.rpartition(":")[2], *(f"{key}={value}" for key, value in settings.items())])
+        if name in points:
+            raise UserError(f"{argument}: {name} is listed twice; list it once, or give a mapping of names")
+        points[name] = overrides
+    return points
+
+
+def _overrides(role: Role, policy: Policy | None, config: Any, argument: str) -> dict[str, Any]:
+    """None stands for the role's default policy, or for no planner."""
+    section = {} if policy is None else _section(role, policy, config, argument)
+    _check_role(role, section.get(kind_key(role)), argument)
+    return {section_key(role): section} | ({_ENABLED: policy is not None} if role == "planning" else {})
+
+
+def _check_role(role: Role, kind: Any, argument: str) -> None:
+    entry = None
+    with suppress(UserError):  # Validation explains a policy that cannot be found.
+        entry = find_policy(role, str(kind))
+    try:
+        if entry is None:
+            check_built_in_role(role, str(kind))
+        else:
+            check_role(entry)
+    except UserError as error:
+        raise UserError(f"{argument}: {error}") from None
+
+
+def _section(role: Role, policy: Any, config: Any, argument: str) -> dict[str, Any]:
+    if isinstance(policy, tuple) and len(policy) == 2:
+        return _section(role, policy[0], policy[1], argument) | _settings(config, "config=")
+    if isinstance(policy, (type, str)):
+        policy = {kind_key(role): located(policy, Path()) if isinstance(policy, str) else policy}
+    if not isinstance(policy, Mapping):
+        raise UserError(
+            f"{argument}: got a {type(policy).__name__} object; give a class, a name, a mapping, or (class, settings)"
+        )
+    return plain(policy, argument) | _settings(config, "config=")
+
+
+def _settings(config: Any, argument: str) -> dict[str, Any]:
+    """A policy's own fields, from a mapping or an instance of its config class."""
+    settings = {} if config is None else plain(config, argument)
+    if not isinstance(settings, dict):
+        raise UserError(
+            f"{argument}: give a mapping or an instance of the policy's config class, not {config!r:.80}"
+        )
+    if dataclasses.is_dataclass(
+        config
+    ):  # shared fields come from the experiment, unless the user has set them
+        for field in dataclasses.fields(config):
+            factory = field.default_factory
+            default = field.default if factory is dataclasses.MISSING else factory()
+            if field.name in SHARED_SETTINGS and getattr(config, field.name) == default:
+                del settings[field.name]
+    return settings
+
+
+def scheduling_of(policy: Policy, config: Any) -> dict[str, Any]:
+    """The section `heterogeneous_rollout.scheduling` of a policy and its own fields."""
+    return _section("routing", policy, config, "policy=")
+
+
+def _name_of(policy: type[Any]) -> str:
+    """The name of a built-in policy, else `module:Class`, when that leads to this very class."""
+    for entry in BUILT_IN.values():
+        if entry.policy is policy:
+            return entry.kind
+    name = f"{policy.__module__}:{policy.__qualname__}"
+    if "." in policy.__qualname__:
+        raise UserError(f"{policy.__qualname__}: define the class at the top of a module or notebook cell")
+    if getattr(sys.modules.get(policy.__module__), policy.__qualname__, None) is not policy:
+        raise UserError(
+            f"{name}: that name now leads to another class (a file was edited, a cell was run again, or a function "
+            "built the class); import it again, or give each class a name of its own"
+        )
+    return name

@@ -1,0 +1,238 @@
+"""Environment variables as settings of an experiment: file < environment < `--set`.
+
+Only command lines call this. A run stores what came of it, so a replay never reads the environment. An empty variable
+counts as unset. One that the program, workload or router at hand does not read is left alone, whatever it holds:
+shells keep what was exported for the last job. Notes name variables and never their values.
+"""
+
+import difflib
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import Any, Final, Literal, TypeAlias
+
+from libra.config._shipped import manual_page
+from libra.config._sources.env_table import (
+    CPU_SCALE,
+    FORCED_TP_LIST,
+    INITIAL_TP_LIST,
+    MODEL_PATH,
+    PLANNER,
+    REFUSALS,
+    ROUTER,
+    SCHEDULER_TYPE,
+    TASKS,
+    VARIABLES,
+    Refusal,
+    Variable,
+)
+from libra.config.document import OUTSIDE_FILES, Document, apply_overrides, apply_sets
+from libra.config.job._adapter import base_model
+from libra.config.job._short_keys import expand_short_keys
+from libra.config.job.priced_model import default_to_hub_model, price_warnings, require_trained_model
+from libra.config.job.trainer_spec import PRICED, is_real_job
+from libra.config.rehearsal import ON_CPU, shrink
+from libra.config.schema import ClusterConfig
+from libra.config.unchecked import origin_at, router_defaults, value_at
+from libra.config.validate import validate
+from libra.core.errors import UserError
+from libra.cost.hardware import catalogue_name, catalogue_name_of_hub_id, find_model
+from libra.cost.model_config import is_hub_id
+
+Program: TypeAlias = Literal["sim", "executor"]
+
+OUR_PREFIXES: Final = ("GRP_", "CMLFQ_")
+"""An unknown name that begins so is an error."""
+SHARED_PREFIXES: Final = ("MEGATRON_", "ROLLOUT_", "R2E_")
+"""And so a warning: it may be another program's."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Readers:
+    """Who is there to read settings. workload: kind of the real environment. router: names of its settings.
+    is_real_job: the simulator then prices the executor's trainer and weight sync too."""
+
+    program: Program
+    workload: Any
+    router: frozenset[str]
+    is_real_job: bool
+
+    def read_key(self, key: str) -> bool:
+        section, _, name = key.rpartition(".")
+        if section == ROUTER:
+            return key == SCHEDULER_TYPE.keys or name in self.router
+        is_priced = self.is_real_job and key in PRICED
+        return self.program == "executor" or is_priced or not key.startswith("executor.")
+
+    def read(self, row: Variable) -> bool:
+        if row.workload:
+            return row.workload == self.workload
+        if not row.keys:
+            return self.program == "executor"
+        return row is MODEL_PATH or any(map(self.read_key, row.keys.split()))
+
+
+def configure(
+    document: Document, sets: Sequence[str], program: Program, variables: Mapping[str, str] | None = None
+) -> list[str]:
+    """Apply variables, then `--set` assignments. Returns lines for stderr. Raises UserError.
+
+    variables: in place of the process's environment.
+    """
+    ambient = os.environ if variables is None else variables  # noqa: TID251 - this is the place that reads it
+    texts = {name: text.strip() for name, text in ambient.items() if text.strip() and is_looked_at(name)}
+    readers = _readers(document, sets, program, texts)
+    warnings = [line for name in sorted(texts.keys() - VARIABLES) for line in _judge(name, readers)]
+    given = [row for row in VARIABLES.values() if row.name in texts]
+    values = {row.name: _value(row, texts[row.name]) for row in given if readers.read(row)}
+    _drop_other_routers_settings(document, readers)
+    _apply(document, values, readers)
+    if scale := values.get(CPU_SCALE.name):
+        apply_overrides(document, ON_CPU, CPU_SCALE.origin)
+    apply_sets(document, sets)
+    expand_short_keys(document)
+    _keep_together(document, given)
+    if MODEL_PATH.name in values:
+        _follow_model(document, base_model(values[MODEL_PATH.name], Path()), program)
+    default_to_hub_model(document)
+    if program == "sim" and MODEL_PATH.name not in values:  # the executor compares with the files it loads
+        require_trained_model(document)
+        warnings += price_warnings(document)
+    _check_tp_lists(document)
+    origins = set(document.origins.values())
+    used = [row.name for row in given if row.origin in origins or (not row.keys and row.name in values)]
+    if scale:
+        shrink(document, scale)
+    unused = [row.name for row in given if row.name not in used]
+    told = (("set by the environment", used), ("exported, but overridden or not read here", unused))
+    return [*(f"note: {what}: {', '.join(names)}" for what, names in told if names), *warnings]
+
+
+def is_looked_at(name: str) -> bool:
+    """Whether a variable of this name may set something, or be complained of."""
+    return name in VARIABLES or name.startswith(OUR_PREFIXES + SHARED_PREFIXES) or _refusal(name) is not None
+
+
+def _refusal(name: str) -> Refusal | None:
+    return next((row for row in REFUSALS if any(_matches(name, each) for each in row.names.split())), None)
+
+
+def _matches(name: str, pattern: str) -> bool:
+    """Most patterns are plain names, which are not worth compiling."""
+    return name == pattern if pattern.isidentifier() else fnmatchcase(name, pattern)
+
+
+def _readers(document: Document, sets: Sequence[str], program: Program, texts: Mapping[str, str]) -> _Readers:
+    """Workload and router as they will be in the end."""
+    final = document.copy()
+    if SCHEDULER_TYPE.name in texts:
+        final.replace(SCHEDULER_TYPE.keys, texts[SCHEDULER_TYPE.name], SCHEDULER_TYPE.origin)
+    apply_sets(final, sets)
+    workload = value_at(final, f"{TASKS}.kind") if program == "executor" else None
+    return _Readers(program, workload, frozenset(router_defaults(final)), is_real_job(final))
+
+
+def _judge(name: str, readers: _Readers) -> Iterator[str]:
+    """Of a name without a row: a warning, UserError, or nothing where it is another workload's."""
+    refusal = _refusal(name)
+    if refusal is None:
+        nearest = difflib.get_close_matches(name, VARIABLES, n=1, cutoff=0.0)[0]
+        line = f"${name}: no such variable; the nearest is {nearest} ({manual_page('environment')} has all)"
+        is_error = name.startswith(OUR_PREFIXES)
+    elif refusal.workload in ("", readers.workload):
+        line, is_error = f"${name}: not supported, unset it: {refusal.reason}", not refusal.is_shared
+    else:
+        return
+    if is_error:
+        raise UserError(line)
+    yield f"warning: {line}"
+
+
+def _value(row: Variable, text: str) -> Any:
+    try:
+        return row.kind.read(text)
+    except (ValueError, KeyError):
+        given = "" if "@" in text else f", not {text[:40]!r}"  # an address may hold a password
+        raise UserError(f"{row.origin}: must be {row.kind.wanted}{given}") from None
+
+
+def _drop_other_routers_settings(document: Document, readers: _Readers) -> None:
+    """Whoever names another router than the file's cannot want those that only the file's has."""
+    for name in router_defaults(document).keys() - readers.router - {"scheduler_type"}:
+        if value_at(document, f"{ROUTER}.{name}") is not None:
+            del value_at(document, ROUTER)[name]
+
+
+def _apply(document: Document, values: Mapping[str, Any], readers: _Readers) -> None:
+    for name, value in values.items():
+        row = VARIABLES[name]
+        for key in filter(readers.read_key, row.keys.split()):
+            document.replace(key, value, row.origin)
+        for key in filter(readers.read_key, row.implies if value else ()):
+            if value_at(document, key) is None:
+                document.replace(key, row.implies[key], row.origin)
+
+
+def _keep_together(document: Document, rows: Sequence[Variable]) -> None:
+    """A `--set` of a variable's first key replaces it in its other keys too, which would contradict that one."""
+    for row in rows:
+        first, _, others = row.keys.partition(" ")
+        for key in others.split():
+            if origin_at(document, key) == row.origin and (value := value_at(document, first)) is not None:
+                document.replace(key, value, origin_at(document, first))
+
+
+def _follow_model(document: Document, path: str, program: Program) -> None:
+    """Costs are those of the model that runs, by its catalogue name where it has one: measurements go by names."""
+    key = "model_arch_config"
+    is_overridden = program == "executor" and origin_at(document, MODEL_PATH.keys) != MODEL_PATH.origin
+    on_cpu = value_at(document, "hardware_config") == ON_CPU["hardware_config"]
+    origin = origin_at(document, key)
+    if is_overridden or (origin.startswith(OUTSIDE_FILES) and origin != CPU_SCALE.origin):
+        return
+    if on_cpu and not _has_experts(path):  # the CPU's calibration is for a dense model, which has no EP
+        return
+    whole = str(Path(path).resolve())
+    if is_hub_id(path, Path()):
+        whole = catalogue_name_of_hub_id(path)
+        if whole is None:
+            raise UserError(
+                f"{MODEL_PATH.origin}: {path} is neither a folder nor a hub model of the cost catalogue; correct it, "
+                "or also set MODEL_ARCH_CONFIG to its config.json or to a catalogue model of its shape"
+            )
+    try:
+        document.replace(key, catalogue_name(find_model(whole)) or whole, MODEL_PATH.origin)
+    except UserError as error:
+        raise UserError(f"{MODEL_PATH.origin}: {error}") from None
+
+
+def _has_experts(path: str) -> bool:
+    try:
+        return find_model(str(Path(path).resolve())).num_experts > 0
+    except UserError:
+        return False
+
+
+def _check_tp_lists(document: Document) -> None:
+    """Later checks would blame the cluster of the file, or come only with the first search."""
+    for row, trainer in ((INITIAL_TP_LIST, "train_gpus"), (FORCED_TP_LIST, f"{PLANNER}.force_train_gpus")):
+        if origin_at(document, row.keys) != row.origin:
+            continue
+        degrees = value_at(document, row.keys)
+        if row is INITIAL_TP_LIST:
+            degrees = [each["tp"] for each in degrees for _ in range(each["count"])]
+        cluster = validate(ClusterConfig, value_at(document, "cluster") or {}, document, ("cluster",))
+        per_node, train_gpus = cluster.gpus_per_node, value_at(document, trainer) or 0
+        for tp in degrees:
+            if per_node % tp:
+                raise UserError(
+                    f"{row.origin}: TP {tp} does not divide a node of {per_node} GPUs; use a divisor"
+                )
+        if isinstance(train_gpus, int) and sum(degrees) + train_gpus > cluster.num_gpus:
+            beside = f" beside {train_gpus} that train ({origin_at(document, trainer)})" if train_gpus else ""
+            raise UserError(
+                f"{row.origin}: {sum(degrees)} GPUs do not fit on {cluster.num_nodes} nodes of "
+                f"{per_node}{beside}; use fewer, or raise cluster.num_nodes"
+            )

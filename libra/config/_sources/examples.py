@@ -1,0 +1,86 @@
+"""The examples in `experiments/` and `examples/`: of a checkout, or copied into an installed package by setup.py."""
+
+import difflib
+from pathlib import Path
+from typing import Final
+
+from libra.config._shipped import ROOT
+from libra.core.errors import UserError
+
+_PACKAGE: Final = Path(__file__).resolve().parents[2]
+PACKAGED: Final = _PACKAGE / "_build" / "experiments"
+"""Exists only in a package that was built as a wheel."""
+EXAMPLES: Final = ROOT / "experiments"
+LOCAL: Final = Path("experiments")
+"""The user's own experiments, and copies of examples, in the current folder."""
+
+
+def experiments_in(folder: Path) -> dict[str, Path]:
+    """Return the experiment files below `folder` by name, such as `fleet/small`, without the fragments in `base/`."""
+    named = {path.relative_to(folder).with_suffix("").as_posix(): path for path in folder.rglob("*.yaml")}
+    return {name: named[name] for name in sorted(named) if not name.startswith("base/")}
+
+
+def _examples_in(root: Path) -> dict[str, Path]:
+    """Return the experiments in `examples/`. One with code or data of its own is named after its folder."""
+    files = {path.stem: path for path in (root / "examples").glob("*.yaml")}
+    folders = {path.parent.name: path for path in (root / "examples").glob("*/experiment.yaml")}
+    return dict(sorted((files | folders).items()))
+
+
+def _shipped_experiments() -> dict[str, Path]:
+    """Return the experiments that come with Libra."""
+    return experiments_in(EXAMPLES) | _examples_in(ROOT)
+
+
+def named_experiments() -> dict[str, Path]:
+    """Return every experiment that has a name. A local one hides the example of the same name."""
+    copies = {name: path for name, path in _examples_in(Path()).items() if name in _examples_in(ROOT)}
+    return _shipped_experiments() | copies | experiments_in(LOCAL)
+
+
+def find_experiment(given: Path) -> Path:
+    """Return `given` if it is meant as a path, else the experiment of that name. Raises UserError."""
+    if given.suffix or given.is_absolute() or (given.exists() and not given.is_dir()):
+        return given
+    known = named_experiments()
+    if given.is_dir() and not _matches(given.as_posix(), known):
+        return given
+    return select(given.as_posix(), known)
+
+
+def select(name: str, known: dict[str, Path]) -> Path:
+    """Return the experiment of this name, whose folder may be left out. Raises UserError."""
+    found = _matches(name, known)
+    if len(found) > 1:
+        raise UserError(f"{name}: several experiments have this name; give one of {', '.join(found)}")
+    if not found:
+        close = difflib.get_close_matches(name, known, n=1, cutoff=0.8)
+        hint = f"did you mean {close[0]}?" if close else f"known: {', '.join(known) or 'none'}"
+        raise UserError(f"{name}: neither a file nor the name of an experiment; {hint}")
+    return known[found[0]]
+
+
+def _matches(name: str, known: dict[str, Path]) -> list[str]:
+    return [name] if name in known else [each for each in known if each.endswith(f"/{name}")]
+
+
+def example_hint(missing: Path) -> str:
+    """Return what to append to the error for a missing file that is named like an example, or an empty string."""
+    if copied := [name for name, path in _examples_in(ROOT).items() if path == ROOT / missing]:
+        return f"; to get the example, run: libra copy {copied[0]}"
+    found = _matches(missing.stem, experiments_in(EXAMPLES)) if missing.parent.name == LOCAL.name else []
+    return f"; to use the example, give its name: {found[0]}" if found else ""
+
+
+def outside_package(value: str, file: Path) -> str:
+    """Return a value of `file`, with a path that leads out of the packaged examples moved to the current folder.
+
+    Examples refer to `../data` and `../runs`, which an installed package does not have.
+    """
+    if not (value.startswith("../") and file.is_relative_to(PACKAGED.parent)):
+        return value
+    target = (file.parent / value).resolve()
+    if not target.is_relative_to(PACKAGED.parent) or target.exists() or target.is_relative_to(PACKAGED):
+        return value
+    return str(Path.cwd() / target.relative_to(PACKAGED.parent))

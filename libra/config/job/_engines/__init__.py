@@ -1,0 +1,1 @@
+"""What a real job's engines mean for its simulation."""

@@ -1,0 +1,47 @@
+"""Gives the simulator, the planner and the policies the KV cache that a real job's engines are started with."""
+
+from typing import Final
+
+from libra.config._launchers import abilities_of
+from libra.config.document import Document
+from libra.config.job.priced_model import price_warnings
+from libra.config.job.trainer_spec import is_real_job, is_stored
+from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import UserError
+
+CPU_KV_BYTES: Final = 2**28
+"""The default of a CPU engine. vLLM's own is a share of all memory, which several engines cannot all have."""
+_PRICED: Final = "cost.rollout.kv_cache_bytes"
+_REAL: Final = "executor.engines.kv_cache_memory_bytes"
+
+
+def with_real_kv_cache(document: Document, *, runs: bool) -> Document:
+    """The document with `cost.rollout.kv_cache_bytes` set from the engines' settings. Raises UserError.
+
+    runs: the executor reads it. Otherwise a stored configuration stays as it is, because a replay needs that.
+    """
+    if not is_real_job(document) or (is_stored(document) and not runs):
+        return document
+    size, origin = value_at(document, _REAL), origin_at(document, _REAL)
+    starts_engines = abilities_of(value_at(document, "executor.launcher")).starts_engines
+    if size is None and starts_engines and value_at(document, "hardware_config") == "CPU":
+        size, origin = CPU_KV_BYTES, "default"
+    if type(size) is not int or size < 1 or not _knows_bytes_per_token(document):
+        return document
+    if value_at(document, "executor.engines.dtype") == "float32":
+        size = -(-size // 2)
+    if (given := value_at(document, _PRICED)) not in (None, size):
+        raise UserError(
+            f"{origin_at(document, _PRICED)}: {_PRICED}: {given}, but in a real job it follows from {_REAL}, "
+            f"which makes it {size}; leave it out"
+        )
+    document = document.copy()
+    document.replace(_PRICED, size, origin)
+    return document
+
+
+def _knows_bytes_per_token(document: Document) -> bool:
+    """Not where another model is priced than runs, nor with a KV data type of its own."""
+    if "kv-cache-dtype" in str(value_at(document, "executor.engines.extra_args")).replace("_", "-"):
+        return False
+    return value_at(document, "model_arch_config") is not None and not price_warnings(document)

@@ -1,0 +1,438 @@
+"""Applies events to the controller's state.
+
+`reduce` checks an event against invariants I3, I4, I6 and I8 and then writes. It makes no decisions. Its cases are
+ordered by frequency.
+
+In a fleet the pool owns the GPUs and the pipeline's loop trains, so these events may arrive without an action:
+
+- `ReplicaStopped`: the replica sleeps. This precedes the failure of its turns, so none is routed back to it. Policies
+  may not start or stop it (I6), its GPUs are not free, and the run does not count as stalled.
+- `ReplicaReady`: it serves again, with an empty cache and the latest published weights (I4).
+- `WeightsPublished`, `WeightsLoaded`: only if this controller has no trainer. Versions increase, and only published
+  ones are loaded (I4).
+"""
+
+from typing import Final, assert_never
+
+from libra.core import events as ev
+from libra.core._bookkeeping.entities import NO_VERSION, Group, Trajectory
+from libra.core._bookkeeping.resources import (
+    goes_on,
+    replica_drained,
+    replica_gone,
+    replica_ready,
+    replicas_sampled,
+    resize_failed,
+    start_failed,
+    trainer_resized,
+)
+from libra.core.actions import (
+    CLOSING_EVENTS,
+    AccumulateGradients,
+    Action,
+    DrainReplica,
+    FetchPrompts,
+    LoadWeights,
+    MigrateTrajectory,
+    PrepareEnvironment,
+    PublishWeights,
+    RequeueGroup,
+    ResizeTrainer,
+    SetTimer,
+    SleepReplica,
+    SolvePlan,
+    StartReplica,
+    StartTrainStep,
+    StartTrajectory,
+    StopReplica,
+    WakeReplica,
+)
+from libra.core.events import (
+    ReplicaReady,
+    ReplicaStopped,
+    TrajectoryMigrated,
+    WeightsLoaded,
+    WeightsPublished,
+)
+from libra.core.ids import (
+    NO_ACTION,
+    ActionId,
+    FailureKind,
+    NextStep,
+    Place,
+    ReplicaStatus,
+    TrajectoryId,
+)
+from libra.core.invariants import InvariantViolation
+from libra.core.state import ClusterState
+
+
+def close(state: ClusterState, action_id: ActionId, by: type) -> Action:
+    """Take an action off the pending list."""
+    action = state.pending.pop(action_id, None)
+    if action is None or by not in CLOSING_EVENTS[type(action)]:
+        raise InvariantViolation(6, f"{by.__name__} closes action {action_id}, which is {action}")
+    if type(action) is SetTimer:
+        state.num_timers -= 1
+    else:
+        state.num_started_work -= 1
+    state.closed = action
+    return action
+
+
+def leave_if_gone(state: ClusterState, trajectory: Trajectory) -> None:
+    """A trajectory that comes to rest while its replica does not serve lives there no longer.
+
+    Otherwise it would count against that replica's room once it is back, and wait for the room that it takes.
+    """
+    home = state.replicas.get(trajectory.replica_id)
+    if home is not None and home.status is not ReplicaStatus.READY:
+        state.change_residence(trajectory, None)
+
+
+def end_migration(state: ClusterState, action: MigrateTrajectory) -> Trajectory | None:
+    """Well or not. The trajectory, unless it has left the run meanwhile."""
+    state.replicas[action.target].num_incoming -= 1
+    trajectory = state.trajectories.get(action.trajectory_id)
+    if trajectory is not None:
+        trajectory.migrating = False
+    return trajectory
+
+
+def migrated(state: ClusterState, action: MigrateTrajectory, event: TrajectoryMigrated) -> None:
+    """The trajectory lives on the target, unless its episode is over."""
+    if (event.trajectory_id, event.source, event.target) != (
+        action.trajectory_id,
+        action.source,
+        action.target,
+    ):
+        raise InvariantViolation(6, f"{event} closes {action}")
+    if not event.started_s <= event.finished_s <= state.now:
+        raise InvariantViolation(8, f"times of {event} are out of order")
+    trajectory = end_migration(state, action)
+    if trajectory is not None and trajectory.place in (Place.READY, Place.IN_TOOL):
+        state.change_residence(trajectory, state.replicas[event.target])
+        if trajectory.place is Place.READY:
+            leave_if_gone(state, trajectory)
+
+
+def replica_stopped(state: ClusterState, event: ReplicaStopped) -> None:
+    """It has gone, or is asleep. What is pending on one that fell asleep, a start included, fails after this."""
+    if event.closes != NO_ACTION:
+        asleep = isinstance(close(state, event.closes, ReplicaStopped), SleepReplica)
+        replica_gone(state, event.replica_id, ReplicaStatus.ASLEEP if asleep else ReplicaStatus.STOPPED)
+        return
+    replica = state.replicas.get(event.replica_id)
+    if replica is None or replica.status is ReplicaStatus.ASLEEP:
+        status = "unknown" if replica is None else replica.status
+        raise InvariantViolation(6, f"{event}: no action requested it, and the replica is {status}")
+    replica_gone(state, event.replica_id, ReplicaStatus.ASLEEP)
+
+
+def replica_up(state: ClusterState, event: ReplicaReady) -> None:
+    """It was started, was there when the run began, or was asleep: then it has the newest weights."""
+    replica = state.replicas.get(event.replica_id)
+    if event.closes != NO_ACTION:
+        woke = isinstance(close(state, event.closes, ReplicaReady), WakeReplica)
+    else:
+        woke = replica is not None and replica.status is ReplicaStatus.ASLEEP
+    if woke and replica is not None:
+        published = state.trainer.published_version
+        if event.weight_version < published:
+            raise InvariantViolation(4, f"{event}: it woke with old weights, {published} is published")
+        replica.wanted = True
+    replica_ready(state, event)
+
+
+def weights_published(state: ClusterState, event: WeightsPublished) -> None:
+    """By this controller's trainer, or by the pipeline's own loop, which has trained them."""
+    trainer = state.trainer
+    if event.closes != NO_ACTION:
+        close(state, event.closes, WeightsPublished)
+        trainer.publishing = False
+    else:
+        _without_trainer(state, event)
+        if event.version <= trainer.version:
+            raise InvariantViolation(4, f"{event} comes after version {trainer.version}")
+        trainer.version = event.version
+    trainer.published_version = event.version
+
+
+def weights_loaded(state: ClusterState, event: WeightsLoaded) -> None:
+    """A replica that is up has new weights."""
+    replica = state.replicas[event.replica_id]
+    if event.closes != NO_ACTION:
+        close(state, event.closes, WeightsLoaded)
+        replica.loading = False
+    else:
+        _without_trainer(state, event)
+        if event.version > state.trainer.published_version:
+            raise InvariantViolation(4, f"{event}: published up to {state.trainer.published_version}")
+    if event.version < replica.weight_version:
+        raise InvariantViolation(
+            4, f"replica {event.replica_id} went from {replica.weight_version} to {event.version}"
+        )
+    replica.weight_version = event.version
+
+
+def _without_trainer(state: ClusterState, event: WeightsPublished | WeightsLoaded) -> None:
+    if state.training:
+        raise InvariantViolation(6, f"{event}: no action requested it, and the trainer is this controller's")
+
+
+_READY: Final = Place.READY
+_IN_TOOL: Final = Place.IN_TOOL
+_END: Final = NextStep.END
+
+
+def reduce(state: ClusterState, now: float, event: ev.Event) -> None:  # noqa: C901 - one case a type
+    """Bring the state up to date with an event handled at `now`."""
+    if not now >= state.now:  # nan, too
+        raise InvariantViolation(3, f"event at {now} s after one at {state.now} s")
+    state.now = now
+    state.closed = None
+    match event:
+        case ev.TurnFinished():
+            _turn_finished(state, now, event)
+        case ev.ToolReturned():
+            _tool_returned(state, event)
+        case ev.TrajectoryArrived():
+            _trajectory_arrived(state, event)
+        case ev.TrajectoryStarted():
+            _trajectory_started(state, event)
+        case ev.TrajectoryFinished():
+            _trajectory_finished(state, event)
+        case ev.PromptsFetched():
+            state.end_fetch(close(state, event.closes, ev.PromptsFetched))
+            state.source_exhausted = state.source_exhausted or event.exhausted
+        case ev.SourceExhausted():
+            state.source_exhausted = True
+        case ev.TurnFailed():
+            _turn_failed(state, event)
+        case ev.TrajectoryMigrated():
+            action = close(state, event.closes, ev.TrajectoryMigrated)
+            assert isinstance(action, MigrateTrajectory)
+            migrated(state, action, event)
+        case ev.MetricsSampled():
+            replicas_sampled(state, event)
+        case ev.PeerLoadsSampled():
+            state.set_peer_loads(event.replica_ids, event.peer_resident, event.peer_turns)
+        case ev.TrainStepFinished():
+            _train_step_finished(state, event)
+        case ev.GradientsAccumulated():
+            close(state, event.closes, ev.GradientsAccumulated)
+            state.trainer.accumulating = False
+        case ev.WeightsPublished():
+            weights_published(state, event)
+        case ev.WeightsLoaded():
+            weights_loaded(state, event)
+        case ev.ReplicaReady():
+            replica_up(state, event)
+        case ev.ReplicaDrained():
+            close(state, event.closes, ev.ReplicaDrained)
+            replica_drained(state, event.replica_id)
+        case ev.ReplicaStopped():
+            replica_stopped(state, event)
+        case ev.ReplicaLost():
+            replica_gone(state, event.replica_id, ReplicaStatus.LOST)
+        case ev.TrainerResized():
+            action = close(state, event.closes, ev.TrainerResized)
+            assert isinstance(action, ResizeTrainer)
+            trainer_resized(state, action, event)
+        case ev.PlanReady() | ev.TimerFired() | ev.EnvironmentPrepared():
+            close(state, event.closes, type(event))
+        case ev.ActionFailed():
+            _action_failed(state, event)
+        case ev.RunStarted():
+            state.begin(event)
+        case ev.RunEnding():
+            state.end_reason = event.end_reason
+        case ev.TrajectoryScored():
+            _trajectory_scored(state, event)
+        case ev.TrajectoriesDropped():
+            pass  # The drops took effect when they were asked for.
+        case _:
+            assert_never(event)
+
+
+def _live(state: ClusterState, trajectory_id: TrajectoryId) -> Trajectory:
+    trajectory = state.trajectories.get(trajectory_id)
+    if trajectory is None:
+        raise InvariantViolation(6, f"event about trajectory {trajectory_id}, which is not live")
+    return trajectory
+
+
+def _trajectory_arrived(state: ClusterState, event: ev.TrajectoryArrived) -> None:
+    group = state.groups.get(event.group_id)
+    if group is None:
+        group = state.groups[event.group_id] = Group(
+            event.group_id, event.prompt_id, event.group_size, event.columns
+        )
+    trajectory = Trajectory(
+        event.trajectory_id, group, event.prompt_id, event.sample_index, event.prompt_tokens
+    )
+    if event.trajectory_id in state.trajectories or len(group.live) >= group.size:
+        raise InvariantViolation(1, f"trajectory {event.trajectory_id} arrives twice or to a full group")
+    state.num_arrived += 1
+    state.counts[Place.BACKLOG] += 1
+    state.trajectories[event.trajectory_id] = trajectory
+    state.backlog[event.trajectory_id] = trajectory
+    group.live[event.trajectory_id] = trajectory
+
+
+def _trajectory_started(state: ClusterState, event: ev.TrajectoryStarted) -> None:
+    action = close(state, event.closes, ev.TrajectoryStarted)
+    assert isinstance(action, StartTrajectory)
+    if event.trajectory_id != action.trajectory_id:
+        raise InvariantViolation(6, f"{event} closes {action}")
+    trajectory = state.trajectories.get(event.trajectory_id)
+    if trajectory is not None:  # a start that was under way when its trajectory was dropped still ends
+        if event.prompt_tokens:
+            trajectory.prompt_tokens = event.prompt_tokens
+        state.move(trajectory, _READY)
+        trajectory.start_latency_s = state.now - trajectory.start_asked_s
+
+
+def _turn_finished(state: ClusterState, now: float, event: ev.TurnFinished) -> None:
+    close(state, event.closes, ev.TurnFinished)
+    if not event.submitted_s <= event.started_s <= event.first_token_s <= event.finished_s <= now:
+        raise InvariantViolation(8, f"times of {event} are out of order")
+    if event.version_first > event.version_last:
+        raise InvariantViolation(4, f"weight versions of {event} fall")
+    if state.abandoned and _end_abandoned(state, event.closes):
+        return
+    trajectory = _live(state, event.trajectory_id)
+    trajectory.submit_id = NO_ACTION
+    trajectory.num_failures = 0
+    trajectory.output_tokens += event.output_tokens
+    trajectory.prompt_tokens = event.prompt_tokens + event.output_tokens
+    trajectory.settle_version(event.version_first if event.output_tokens else NO_VERSION)
+    state.add_turns(state.replicas[event.replica_id], -1)
+    state.move(trajectory, _IN_TOOL)
+    state.num_started_work += 1  # the environment is at work now, whatever the next step is
+    if event.next_step is not _END:
+        trajectory.turn = event.turn + 1
+
+
+def _turn_failed(state: ClusterState, event: ev.TurnFailed) -> None:
+    close(state, event.closes, ev.TurnFailed)
+    if event.version_first > event.version_last:
+        raise InvariantViolation(4, f"weight versions of {event} fall")
+    if _end_abandoned(state, event.closes):
+        return
+    trajectory = _live(state, event.trajectory_id)
+    trajectory.submit_id = NO_ACTION
+    if event.kind is not FailureKind.ABORTED:
+        trajectory.num_failures += 1
+    trajectory.output_tokens += event.output_tokens
+    trajectory.prompt_tokens = event.prompt_tokens + event.output_tokens
+    trajectory.settle_version(event.version_first if event.output_tokens else NO_VERSION)
+    state.add_turns(state.replicas[event.replica_id], -1)
+    leave_if_gone(state, trajectory)
+    state.move(trajectory, _READY)
+
+
+def _end_abandoned(state: ClusterState, submit_id: ActionId) -> bool:
+    """Return whether the turn's trajectory was dropped while it generated. Then only its replica changes."""
+    replica_id = state.abandoned.pop(submit_id, None)
+    if replica_id is not None:
+        state.add_turns(state.replicas[replica_id], -1)
+    return replica_id is not None
+
+
+def _tool_returned(state: ClusterState, event: ev.ToolReturned) -> None:
+    trajectory = _live(state, event.trajectory_id)
+    trajectory.prompt_tokens = event.prompt_tokens
+    state.num_started_work -= 1
+    leave_if_gone(state, trajectory)
+    state.move(trajectory, _READY)
+
+
+def _trajectory_finished(state: ClusterState, event: ev.TrajectoryFinished) -> None:
+    trajectory = _live(state, event.trajectory_id)
+    state.num_started_work -= 1
+    state.move(trajectory, Place.FINISHED)
+    state.change_residence(trajectory, None)
+    group = trajectory.group
+    group.num_finished += 1
+    trajectory.prompt_tokens += event.forked_tokens  # From here on, it is the size for the trainer.
+    group.num_tokens += trajectory.prompt_tokens
+    if event.awaits_reward:
+        trajectory.awaits_reward = True
+        state.num_started_work += 1
+        group.num_unscored += 1
+    elif state.training:
+        state.settle_group(group)
+    else:
+        _leave_untrained(state, trajectory)
+
+
+def _trajectory_scored(state: ClusterState, event: ev.TrajectoryScored) -> None:
+    trajectory = _live(state, event.trajectory_id)
+    if not trajectory.awaits_reward:
+        raise InvariantViolation(6, f"trajectory {event.trajectory_id} is scored, but awaits no reward")
+    trajectory.awaits_reward = False
+    state.num_started_work -= 1
+    trajectory.group.num_unscored -= 1
+    if state.training:
+        state.settle_group(trajectory.group)
+    else:
+        _leave_untrained(state, trajectory)
+
+
+def _leave_untrained(state: ClusterState, trajectory: Trajectory) -> None:
+    group = trajectory.group
+    state.leave(trajectory, Place.TRAINED)
+    group.update_version()
+    if group.is_complete:
+        state.close_group(group)
+
+
+def _train_step_finished(state: ClusterState, event: ev.TrainStepFinished) -> None:
+    action = close(state, event.closes, ev.TrainStepFinished)
+    trainer = state.trainer
+    trainer.stepping = False
+    if event.version != trainer.version + 1:
+        raise InvariantViolation(4, f"trainer went from version {trainer.version} to {event.version}")
+    trainer.version = event.version
+    assert isinstance(action, StartTrainStep)
+    for group_id in action.group_ids:
+        group = state.groups[group_id]
+        for trajectory in list(group.live.values()):
+            state.leave(trajectory, Place.TRAINED)
+        state.close_group(group)
+
+
+def _action_failed(state: ClusterState, event: ev.ActionFailed) -> None:
+    action = close(state, event.closes, ev.ActionFailed)
+    match action:
+        case FetchPrompts() | RequeueGroup():
+            state.end_fetch(action)
+        case StartTrainStep():
+            state.trainer.stepping = False
+            for group_id in action.group_ids:
+                group = state.groups[group_id]
+                for trajectory in group.live.values():
+                    state.move(trajectory, Place.FINISHED)
+                state.complete_groups[group.group_id] = group
+        case AccumulateGradients():
+            state.trainer.accumulating = False
+            state.release_accumulated()
+        case PublishWeights():
+            state.trainer.publishing = False
+        case LoadWeights():
+            state.replicas[action.replica_id].loading = False
+        case StartReplica() | WakeReplica():
+            start_failed(state, action.replica_id)
+        case DrainReplica():
+            goes_on(state, action.replica_id, ReplicaStatus.DRAINING)
+        case StopReplica() | SleepReplica():
+            goes_on(state, action.replica_id, ReplicaStatus.STOPPING)
+        case ResizeTrainer():
+            resize_failed(state, action)
+        case MigrateTrajectory():
+            end_migration(state, action)  # it lives where it has lived
+        case StartTrajectory() | PrepareEnvironment() | SolvePlan() | SetTimer():
+            pass  # the admission policy decides what becomes of the trajectory
+        case _:
+            raise InvariantViolation(6, f"{type(action).__name__} cannot end by ActionFailed")

@@ -1,0 +1,192 @@
+"""Who has GPUs: replicas come and go, the trainer gets another layout. Part of `reduce` and `apply`."""
+
+from math import prod
+
+from libra.core._bookkeeping.entities import Replica
+from libra.core._bookkeeping.ranks import dp_ranks_by_replica
+from libra.core.actions import (
+    Action,
+    DrainReplica,
+    ResizeTrainer,
+    SleepReplica,
+    StartReplica,
+    StopReplica,
+    WakeReplica,
+)
+from libra.core.events import LAYOUT, MetricsSampled, ReplicaReady, TrainerResized
+from libra.core.ids import ReplicaId, ReplicaStatus
+from libra.core.invariants import InvariantViolation, require
+from libra.core.state import GONE, VACANT, ClusterState
+from libra.core.views import SampledMetrics
+
+
+def known_replica(state: ClusterState, replica_id: ReplicaId, action: Action) -> Replica:
+    """The replica that an action names."""
+    replica = state.replicas.get(replica_id)
+    if replica is None:
+        raise InvariantViolation(6, f"{action} names an unknown replica")
+    return replica
+
+
+def start_replica(state: ClusterState, action: StartReplica) -> None:
+    """A new one, or one that is down, which keeps its TP degree and its node."""
+    replica = state.replicas.get(action.replica_id)
+    if replica is None:
+        require(action.replica_id >= 0 and action.tp > 0, action)
+        replica = state.add_replica(action.replica_id, action.tp, action.node_id)
+    require((replica.tp, replica.node_id) == (action.tp, action.node_id), action)
+    require(replica.status in GONE and replica.num_turns == 0, action)
+    _require_idle_trainer(state, action)
+    state.set_status(replica, ReplicaStatus.STARTING)
+    replica.wanted = True
+
+
+def start_failed(state: ClusterState, replica_id: ReplicaId) -> None:
+    """It is down, or asleep where others took its GPUs meanwhile."""
+    replica = state.replicas[replica_id]
+    if replica.status is ReplicaStatus.STARTING:
+        state.set_status(replica, ReplicaStatus.STOPPED)
+
+
+def drain_replica(state: ClusterState, action: DrainReplica) -> None:
+    """It gets no more turns."""
+    replica = known_replica(state, action.replica_id, action)
+    require(replica.status is ReplicaStatus.READY, action)
+    state.set_status(replica, ReplicaStatus.DRAINING)
+    replica.wanted = False
+
+
+def stop_replica(state: ClusterState, action: StopReplica) -> None:
+    """It is on its way out, or already down and not to come back."""
+    replica = known_replica(state, action.replica_id, action)
+    if replica.status in GONE:
+        require(replica.wanted, action)
+    else:
+        able = (ReplicaStatus.READY, ReplicaStatus.DRAINING, ReplicaStatus.DRAINED)
+        require(replica.status in able, action)
+        state.set_status(replica, ReplicaStatus.STOPPING)
+    replica.wanted = False
+
+
+def sleep_replica(state: ClusterState, action: SleepReplica) -> None:
+    """It takes no more turns, and stays wanted: if it is lost meanwhile, it is restarted."""
+    replica = known_replica(state, action.replica_id, action)
+    shared = state.trainer.colocated and action.replica_id not in state.trainer.dedicated_replicas
+    require(shared and replica.status is ReplicaStatus.READY, action)
+    state.set_status(replica, ReplicaStatus.STOPPING)
+
+
+def wake_replica(state: ClusterState, action: WakeReplica) -> None:
+    """It occupies its GPUs from now on."""
+    replica = known_replica(state, action.replica_id, action)
+    require(state.trainer.colocated and replica.status is ReplicaStatus.ASLEEP, action)
+    _require_idle_trainer(state, action)
+    state.set_status(replica, ReplicaStatus.STARTING)
+
+
+def _require_idle_trainer(state: ClusterState, action: StartReplica | WakeReplica) -> None:
+    if state.trainer.blocks_replicas and action.replica_id not in state.trainer.dedicated_replicas:
+        raise InvariantViolation(11, f"{action} comes before the colocated trainer has published its step")
+
+
+def require_vacant_gpus(state: ClusterState, dp_ranks: tuple[int, ...] = ()) -> None:
+    """Refuse work of a colocated trainer, or of some of its DP ranks, while a replica on these GPUs is awake."""
+    trainer = state.trainer
+    shared = [each for each in state.replicas.values() if each.replica_id not in trainer.dedicated_replicas]
+    if dp_ranks:
+        ranks = dp_ranks_by_replica(
+            trainer.layout, [(each.replica_id, each.tp, each.node_id) for each in shared]
+        )
+        shared = [each for each in shared if not ranks[each.replica_id].isdisjoint(dp_ranks)]
+    for replica in shared:
+        if replica.status not in VACANT:
+            raise InvariantViolation(
+                11,
+                f"a colocated train step starts while replica {replica.replica_id} is {replica.status}; "
+                "put the replicas to sleep first (libra.policies.colocation)",
+            )
+
+
+def replica_ready(state: ClusterState, event: ReplicaReady) -> None:
+    """It serves, for the first time or again."""
+    replica = state.replicas.get(event.replica_id)
+    if replica is None:
+        replica = state.add_replica(event.replica_id, event.tp, event.node_id)
+    elif (replica.tp, replica.node_id) != (event.tp, event.node_id):
+        raise InvariantViolation(6, f"{event}: it had tp {replica.tp} on node {replica.node_id}")
+    if event.weight_version > state.trainer.published_version:
+        raise InvariantViolation(4, f"replica {event.replica_id} starts with unpublished weights")
+    replica.weight_version = event.weight_version
+    replica.kv_capacity_tokens = event.kv_capacity_tokens
+    replica.max_num_seqs = event.max_num_seqs
+    replica.max_model_len = event.max_model_len
+    state.set_status(replica, ReplicaStatus.READY)
+
+
+def replica_drained(state: ClusterState, replica_id: ReplicaId) -> None:
+    """It has no turn left. (One that is being stopped or was lost meanwhile stays what it is.)"""
+    replica = state.replicas[replica_id]
+    if replica.status is ReplicaStatus.DRAINING:
+        state.set_status(replica, ReplicaStatus.DRAINED)
+
+
+def replica_gone(state: ClusterState, replica_id: ReplicaId, status: ReplicaStatus) -> None:
+    """Its turns end by their own `TurnFailed`; the prefix caches on it are lost."""
+    replica = state.replicas[replica_id]
+    state.set_status(replica, status)
+    replica.sampled = None
+
+
+def replicas_sampled(state: ClusterState, event: MetricsSampled) -> None:
+    """Their own counters, as of now."""
+    for i, replica_id in enumerate(event.replica_ids):
+        replica = state.replicas.get(replica_id)
+        if replica is not None:
+            replica.sampled = SampledMetrics(
+                state.now, event.num_running[i], event.num_waiting[i], event.kv_used_fraction[i]
+            )
+
+
+def goes_on(state: ClusterState, replica_id: ReplicaId, status: ReplicaStatus) -> None:
+    """A drain or stop has failed: where the replica is still about that, and not down, it serves on."""
+    replica = state.replicas[replica_id]
+    if replica.status is status:
+        state.set_status(replica, ReplicaStatus.READY)
+        replica.wanted = True
+
+
+def resize_trainer(state: ClusterState, action: ResizeTrainer) -> None:
+    """The trainer will change, and has what it then needs from now on."""
+    trainer, ledger = state.trainer, state.gpus
+    layout, node_gpus = action.train_layout, action.node_gpus
+    require(state.training and not trainer.resizing and not trainer.colocated, action)
+    require(len(layout) == len(LAYOUT) and min(layout) > 0 and len(node_gpus) == len(ledger.free) > 0, action)
+    require(min(node_gpus) >= 0 and sum(node_gpus) == prod(layout[:4]), action)  # TP x PP x CP x DP
+    _take(state, action, grows=1, shrinks=0)
+    trainer.resizing = True
+
+
+def trainer_resized(state: ClusterState, action: ResizeTrainer, event: TrainerResized) -> None:
+    """It has changed."""
+    if (event.train_layout, event.node_gpus) != (action.train_layout, action.node_gpus):
+        raise InvariantViolation(6, f"{event} closes {action}")
+    if not event.started_s <= event.finished_s <= state.now:
+        raise InvariantViolation(8, f"times of {event} are out of order")
+    trainer = state.trainer
+    _take(state, action, grows=0, shrinks=-1)
+    trainer.layout, trainer.node_gpus = action.train_layout, action.node_gpus
+    trainer.resizing = False
+
+
+def resize_failed(state: ClusterState, action: ResizeTrainer) -> None:
+    """The old layout stands."""
+    _take(state, action, grows=-1, shrinks=0)
+    state.trainer.resizing = False
+
+
+def _take(state: ClusterState, action: ResizeTrainer, *, grows: int, shrinks: int) -> None:
+    """Nodes on which the trainer grows or shrinks: times the difference in GPUs, taken (1) or given back (-1)."""
+    for node_id, (old, new) in enumerate(zip(state.trainer.node_gpus, action.node_gpus, strict=True)):
+        count = grows * (new - old) if new > old else shrinks * (old - new)
+        if count:
+            state.gpus.take(node_id, count, action)

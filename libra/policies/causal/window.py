@@ -1,0 +1,288 @@
+"""The trajectories that a predictor is fitted to, and the fit: means, tools, tool states, weights, spread.
+
+Each trajectory of the window is fitted as a left-out one: what its prompt's samples say is taken without its own.
+"""
+
+import math
+from collections.abc import Collection
+from typing import Final, NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from libra.policies.causal import features as ft
+from libra.policies.causal.evidence import MAX_TURNS, TURNS_COLUMN, PromptEvidence
+from libra.policies.causal.regression import Floats, Ints, banded_ridge
+from libra.policies.causal.spread import PRIOR_ROWS, Spread, fit_spread, no_spread, sibling_density
+
+_STATE_WEIGHT: Final = 20.0
+"""Returns that the mean of all weighs as much as, against one tool state; rows of one trajectory are alike."""
+_TURN_WEIGHT: Final = 5.0
+"""Rows that the mean of the turn before weighs as much as, against a turn's own; calls likewise for tools."""
+_BAND_WEIGHT: Final = 100.0
+"""Rows that the weights of all turns weigh as much as, against those of one band."""
+_LEAST_VARIANCE: Final = 0.05
+"""Of log tokens of a tool's turns: no turn says more of the rate than this."""
+
+
+class Sample:
+    """A trajectory of the window.
+
+    Arrays: one entry a turn, the start first (`failed`, `log_tokens`, `tool`: one a return); `columns` and
+    `distances` have one more, of the number of turns. share: `total` as a share of the typical total, exp(means[0]).
+    """
+
+    __slots__ = (
+        "columns",
+        "distances",
+        "failed",
+        "log_prompt",
+        "log_rest",
+        "log_tokens",
+        "log_turns",
+        "place",
+        "share",
+        "slot",
+        "so_far",
+        "state",
+        "tool",
+        "total",
+    )  # fmt: skip
+
+    columns: Ints
+    distances: Floats
+    failed: list[bool]
+    log_prompt: float
+    log_rest: Floats
+    log_tokens: Floats
+    log_turns: float
+    place: int
+    slot: int
+    so_far: Floats
+    share: float
+    state: list[int]
+    tool: list[int]
+    total: float
+
+
+class Prior(NamedTuple):
+    """Log-normal rest before any evidence."""
+
+    log_median: float
+    sigma: float
+
+
+class Estimates(NamedTuple):
+    """What a fit found.
+
+    means: log rest by turn, last the log of turns. effects: by tool state. tools: mean log tokens, precision
+    and rate of failing, by tool. coefficients: by band.
+    """
+
+    means: Floats
+    mean_list: list[float]
+    effects: list[float]
+    tools: list[tuple[float, float, float]]
+    coefficients: list[list[float]]
+    spread: Spread
+
+
+def no_estimates(prior: Prior) -> Estimates:
+    """What is said before any evidence."""
+    means = np.full(MAX_TURNS + 1, prior.log_median)
+    means[TURNS_COLUMN] = 1.0
+    return Estimates(
+        means,
+        means.tolist(),
+        [],
+        [],
+        [list(ft.PRIOR_COEFFICIENTS) for _ in ft.BAND_STARTS],
+        no_spread(prior.sigma),
+    )
+
+
+class Fit:
+    """One fit to a window, not empty. Moves the distances of the samples (and of `evidence`) to the new means."""
+
+    def __init__(
+        self, window: Collection[Sample], evidence: PromptEvidence, prior: Prior, *, progress: bool, num_states: int,
+        num_tools: int,
+    ) -> None:  # fmt: skip
+        """progress: whether features of own progress count. num_states, num_tools: codes in use."""
+        self._window = window
+        self._evidence = evidence
+        self._prior = prior
+        self._progress = progress
+        self._num_states = num_states
+        self._num_tools = num_tools
+        self._columns = np.concatenate([sample.columns for sample in window])
+        self._lengths = np.array([len(sample.columns) for sample in window])
+        self._starts = np.cumsum(self._lengths) - self._lengths
+        self._is_turn = self._columns != TURNS_COLUMN
+        self._turn = self._columns[self._is_turn]
+        self._who = np.repeat(np.arange(len(window)), self._lengths - 1)
+        self._slots = np.array([sample.slot for sample in window])
+
+    def estimates(self) -> Estimates:
+        """Fit everything."""
+        values = np.concatenate(
+            [part for each in self._window for part in (each.log_rest, (each.log_turns,))]
+        )
+        means = self._means(values)
+        distances = self._move(values - means[self._columns], math.exp(-means[0]))
+        y = distances[self._is_turn]
+        state = np.array([state for sample in self._window for state in sample.state])
+        effects = self._effects(state, y)
+        tools = self._tools()
+        x = np.zeros((len(y), ft.NUM_FEATURES))
+        x[:, ft.ONE] = 1.0
+        x[:, ft.TURN] = np.array(ft.LOG_TURNS)[self._turn]
+        x[:, ft.FIRST_PROMPT] = np.array([sample.log_prompt for sample in self._window])[self._who]
+        x[:, ft.STATE] = np.where(state >= 0, np.append(effects, 0.0)[state], 0.0)
+        so_far = np.concatenate([sample.so_far for sample in self._window]) * self._progress
+        after_return = np.ones(len(y), dtype=np.bool_)
+        after_return[self._starts - np.arange(len(self._starts))] = False
+        own = np.zeros((len(y), 3))
+        own[after_return] = tools[
+            np.array([code for each in self._window for code in each.tool], dtype=np.int64)
+        ]
+        self._add_failures(x, after_return, own)
+        if self._progress:
+            self._add_progress(x, so_far, after_return, own)
+        num, by_siblings = np.zeros(len(y)), np.full(len(y), np.nan)
+        if (self._slots >= 0).all():
+            num, by_siblings = self._add_prompts(x, so_far, distances, means)
+        band = np.array(ft.BANDS)[self._turn]
+        coefficients = banded_ridge(
+            band, x, y, num_bands=len(ft.BAND_STARTS), prior=ft.PRIOR_COEFFICIENTS, num_rows_whole=PRIOR_ROWS,
+            num_rows_band=_BAND_WEIGHT,
+        )  # fmt: skip
+        errors = y - (x * coefficients[band]).sum(axis=1)
+        return Estimates(
+            means,
+            means.tolist(),
+            effects.tolist(),
+            [(mean, precision, rate) for mean, precision, rate in tools.tolist()],
+            coefficients.tolist(),
+            fit_spread(band, num, errors, by_siblings, self._prior.sigma),
+        )
+
+    def _means(self, values: Floats) -> Floats:
+        """By column, each turn leaning on the one before."""
+        sums = np.bincount(self._columns, values, MAX_TURNS + 1).tolist()
+        counts = np.bincount(self._columns, minlength=MAX_TURNS + 1).tolist()
+        means: list[float] = []
+        before, weight = self._prior.log_median, 1.0
+        for turn in range(MAX_TURNS):
+            before = (sums[turn] + weight * before) / (counts[turn] + weight)
+            weight = _TURN_WEIGHT
+            means.append(before)
+        return np.array([*means, sums[TURNS_COLUMN] / counts[TURNS_COLUMN]])
+
+    def _move(self, distances: Floats, scale: float) -> Floats:
+        old = np.concatenate([sample.distances for sample in self._window])
+        if (self._slots >= 0).all():
+            np.add.at(
+                self._evidence.sums, (np.repeat(self._slots, self._lengths), self._columns), distances - old
+            )
+        for sample, start, num in zip(
+            self._window, self._starts.tolist(), self._lengths.tolist(), strict=True
+        ):
+            sample.distances = distances[start : start + num]
+            before, sample.share = sample.share, sample.total * scale
+            if sample.slot >= 0 and self._evidence.totals[sample.slot, sample.place] == before:
+                self._evidence.totals[sample.slot, sample.place] = sample.share
+        return distances
+
+    def _effects(self, state: Ints, y: Floats) -> Floats:
+        """Mean distance by tool state, shrunk."""
+        known = state >= 0
+        counts = np.bincount(state[known], minlength=self._num_states)
+        return np.bincount(state[known], y[known], self._num_states) / (counts + _STATE_WEIGHT)
+
+    def _tools(self) -> Floats:
+        """Mean log tokens of the turns that call each tool, the precision of one of them within a trajectory, and how
+        often the call fails."""
+        tool = np.array([code for sample in self._window for code in sample.tool], dtype=np.int64)
+        log_tokens = np.concatenate([sample.log_tokens for sample in self._window])
+        if not len(tool):
+            return np.tile((ft.TYPICAL_LOG_SO_FAR, 1.0, 0.0), (self._num_tools, 1))
+        counts = np.bincount(tool, minlength=self._num_tools)
+        sums = np.bincount(tool, log_tokens, self._num_tools)
+        means = (sums + _TURN_WEIGHT * log_tokens.mean()) / (counts + _TURN_WEIGHT)
+        distance = log_tokens - means[tool]
+        nums = self._lengths - 2
+        who = np.repeat(np.arange(len(nums)), nums)
+        num = np.maximum(nums, 1)
+        within = distance - (np.bincount(who, distance, len(nums)) / num)[who]
+        freedom = np.bincount(tool, (1 - 1 / num)[who], self._num_tools)
+        squares = np.bincount(tool, within**2, self._num_tools)
+        pooled = (squares.sum() + 1.0) / (freedom.sum() + 1.0)
+        variance = (squares + _TURN_WEIGHT * pooled) / (freedom + _TURN_WEIGHT)
+        failed = np.array([each for sample in self._window for each in sample.failed], dtype=np.float64)
+        rates = (np.bincount(tool, failed, self._num_tools) + _TURN_WEIGHT * failed.mean()) / (
+            counts + _TURN_WEIGHT
+        )
+        return np.column_stack([means, 1 / np.maximum(variance, _LEAST_VARIANCE), rates])
+
+    def _add_failures(self, x: Floats, after_return: npt.NDArray[np.bool_], own: Floats) -> None:
+        """own: of the tool that has returned, by row."""
+        excess = -own[:, 2]
+        excess[after_return] += [each for sample in self._window for each in sample.failed]
+        num = self._running(after_return.astype(np.float64))
+        x[:, ft.FAILURES] = ft.failures_feature(self._running(excess), num)
+
+    def _add_progress(
+        self, x: Floats, so_far: Floats, after_return: npt.NDArray[np.bool_], own: Floats
+    ) -> None:
+        at_start = so_far == 0
+        x[:, ft.SO_FAR] = np.where(at_start, 0.0, ft.deviation(np.log1p(so_far)))
+        log_tokens = np.zeros(len(x))
+        log_tokens[after_return] = np.concatenate([sample.log_tokens for sample in self._window])
+        mean, precision, _ = own.T
+        rate = self._running(precision * (log_tokens - mean)) / (self._running(precision) + ft.RATE_WEIGHT)
+        x[:, ft.RATE] = np.clip(rate, -ft.FAR, ft.FAR)
+        x[:, ft.SO_FAR_SQUARED] = x[:, ft.SO_FAR] ** 2
+        x[:, ft.RATE_SQUARED] = x[:, ft.RATE] ** 2
+        x[:, ft.SO_FAR_RATE] = x[:, ft.SO_FAR] * x[:, ft.RATE]
+
+    def _running(self, values: Floats) -> Floats:
+        """Sums along each trajectory; the entry of its start is 0 in `values`."""
+        sums = np.cumsum(values)
+        return sums - sums[self._starts - np.arange(len(self._starts))][self._who]
+
+    def _add_prompts(
+        self, x: Floats, so_far: Floats, distances: Floats, means: Floats
+    ) -> tuple[Floats, Floats]:
+        """Fill in what the other samples say; returns how many there are and `sibling_density`, by row."""
+        evidence, who, turn = self._evidence, self._who, self._turn
+        own_sums, own_counts = np.zeros((2, len(self._slots), MAX_TURNS + 1))
+        owner = np.repeat(np.arange(len(self._slots)), self._lengths)
+        np.add.at(own_sums, (owner, self._columns), distances)
+        np.add.at(own_counts, (owner, self._columns), 1.0)
+        counts, sums = evidence.counts[self._slots] - own_counts, evidence.sums[self._slots] - own_sums
+        shrunk = sums / (counts + ft.SAMPLE_WEIGHT)
+        x[:, ft.PROMPT] = shrunk[who, 0]
+        x[:, ft.PROMPT_TURNS] = shrunk[who, TURNS_COLUMN]
+        x[:, ft.PROMPT_TURN] = shrunk[who, turn]
+        totals = evidence.totals[self._slots]
+        own = (np.arange(len(totals)), np.array([sample.place for sample in self._window]))
+        mine = np.array([sample.share for sample in self._window])
+        totals[own] = np.where(
+            totals[own] == mine, 0.0, totals[own]
+        )  # overwritten by a later sample: leave that
+        rest = totals[who] * math.exp(means[0]) - so_far[:, np.newaxis]
+        longer = rest > ft.LEAST_REST
+        num_longer = longer.sum(axis=1)
+        logs = np.where(longer, np.log(np.where(longer, rest, 1.0)) - means[turn][:, np.newaxis], 0.0)
+        num = (totals > 0).sum(axis=1)[who]
+        x[:, ft.LONGER] = logs.sum(axis=1) / (num_longer + ft.SAMPLE_WEIGHT)
+        x[:, ft.OVER] = (num - num_longer) / (num + ft.SAMPLE_WEIGHT)
+        num_known, num_turn = counts[who, TURNS_COLUMN], counts[who, turn]
+        at_turn = sums[who, turn] / np.where(num_turn > 0, num_turn, 1.0)
+        by_siblings = sibling_density(
+            distances[self._is_turn],
+            np.column_stack([logs, at_turn]),
+            np.column_stack([longer.astype(np.float64), np.minimum(num_turn, num_known)]),
+        )
+        return num_known, by_siblings

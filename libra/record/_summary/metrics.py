@@ -1,0 +1,362 @@
+"""Computes a run's summary metrics from its derived tables.
+
+Full and summary-only records feed the same columns to `SummaryBuilder`, so their metrics are equal. It keeps sums
+and, for medians, seven numbers a turn and eight a trajectory. nan means that a metric does not apply.
+
+The gain of a plan change compares up to `NEAR_STEPS` steps before the plan was found with those after it took effect.
+Lengths drift, so more distant steps would compare workloads and not plans.
+"""
+
+from array import array
+from collections.abc import Mapping
+from math import nan
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+
+from libra.core.ids import FailureKind
+from libra.cost.hardware import GIB
+from libra.record._summary.figures import BOUNDS, METRICS, OF_MIGRATIONS, OF_STEPS, RANKS, TP_DEGREES
+from libra.record._summary.training_data import TrainingData
+from libra.record.derived._waits import Attempts
+from libra.record.derived.cluster import ROLES
+from libra.record.derived.columns import FINISHED_PLACES, SUMMARY_FIELDS, Columns
+from libra.record.derived.gpu_time import gpu_time, streamed_s
+
+NEAR_STEPS: Final = 10
+
+NO_CHANGES: Final = {"num_plan_changes": 0.0, "plan_gain_predicted": nan, "plan_gain_realised": nan}
+"""What a summary says of changes where there was none."""
+
+
+def plan_changes(plans: Mapping[str, Any], steps: Mapping[str, Any], pools: Mapping[str, Any]) -> Columns:
+    """One entry a change, in order; columns of the tables as `libra.record.derived.columns` has them.
+
+    plan_id; ready_s, applied_s: when it was found and came into force; predicted_before_s, predicted_after_s: seconds
+    of a step, as the decision had them; before_s, after_s: as they were, nan for no step; lost_s: GPU time in
+    transition meanwhile, as seconds of the whole cluster.
+    """
+    applied = np.flatnonzero((plans["status"] == "applied") & (plans["plan_id"] > 0))
+    out: Columns = {name: plans[name][applied] for name in ("plan_id", "ready_s", "applied_s")}
+    out |= {
+        "predicted_before_s": plans["current_step_s"][applied],
+        "predicted_after_s": plans["step_s"][applied],
+    }
+    ready_s, applied_s = out["ready_s"], out["applied_s"]
+    finished_s = steps["finished_s"]
+    began_s = np.append(0.0, finished_s[:-1])  # a step lasts from the end of the one before
+    num = len(applied)
+    before_s, after_s, lost_s = (np.full(num, nan) for _ in range(3))
+    for i in range(num):
+        since_s, until_s = applied_s[i - 1] if i else 0.0, ready_s[i + 1] if i + 1 < num else np.inf
+        before = (began_s >= since_s) & (finished_s <= ready_s[i])
+        after = (began_s >= applied_s[i]) & (finished_s <= until_s)
+        lengths_s = finished_s - began_s
+        before_s[i] = _mean(lengths_s[before][-NEAR_STEPS:])
+        after_s[i] = _mean(lengths_s[after][:NEAR_STEPS])
+        lost_s[i] = _in_transition_s(pools, ready_s[i], applied_s[i])
+    return out | {"before_s": before_s, "after_s": after_s, "lost_s": lost_s}
+
+
+def change_figures(changes: Columns) -> dict[str, float]:
+    """The same figures where there were some; a gain is nan where no change has steps on both sides."""
+    predicted = 1.0 - changes["predicted_after_s"] / changes["predicted_before_s"]
+    realised = 1.0 - changes["after_s"] / changes["before_s"]
+    known = realised == realised
+    gains = (float(len(known)), _mean(predicted[known]), _mean(realised[known]))
+    return dict(zip(NO_CHANGES, gains, strict=True))
+
+
+def _in_transition_s(pools: Mapping[str, Any], begin_s: float, end_s: float) -> float:
+    """Between these times, GPU seconds in transition over all GPUs."""
+    if not len(pools["t_s"]):
+        return nan
+    bounds = np.clip(np.append(pools["t_s"], np.inf), begin_s, end_s)
+    num_gpus = sum(pools[f"{role}_gpus"][0] for role in ROLES)
+    return float(np.diff(bounds) @ pools["transition_gpus"]) / num_gpus
+
+
+Floats = npt.NDArray[np.float64]
+TAIL_FRACTION: Final = 0.9
+
+
+def _mean(values: Floats) -> float:
+    return float(values.mean()) if len(values) else nan
+
+
+def _percentile(values: Floats, percent: float) -> float:
+    return float(np.percentile(values, percent)) if len(values) else nan
+
+
+def _share(part: float, whole: float) -> float:
+    return part / whole if whole > 0 else nan
+
+
+def tail_share(finished_s: Floats, begin_s: float) -> float:
+    """(last - t90) / (last - begin), t90 the time by which 90 % have finished; nan for none or no span."""
+    if not len(finished_s):
+        return nan
+    ordered = np.sort(finished_s)
+    last = float(ordered[-1])
+    reached = float(ordered[int(np.ceil(TAIL_FRACTION * len(ordered))) - 1])
+    return _share(last - reached, last - begin_s)
+
+
+def publication_s(steps: Mapping[str, Any]) -> Floats:
+    """For each train step, seconds between the end of the one before and its start spent on a publication.
+
+    `steps`: columns of `train_steps`, in order. The trainer publishes between steps, so `rollout_wait_s` holds this
+    time; a publication that trajectories would have been waited for anyway counts as publication.
+    """
+    out = np.zeros(len(steps["version"]))
+    begin = np.fmax(steps["publish_started_s"], steps["finished_s"])[:-1]
+    end = np.fmin(steps["publish_finished_s"][:-1], steps["started_s"][1:])
+    # A step that was not published has nan bounds; fmax and fmin would take the other one for it.
+    published = steps["publish_finished_s"][:-1] == steps["publish_finished_s"][:-1]
+    out[1:] = np.where(published, np.maximum(end - begin, 0.0), 0.0)
+    return out
+
+
+class SummaryBuilder:
+    """Takes the columns of derived tables, in any number of parts, and gives `METRICS`."""
+
+    def __init__(self) -> None:
+        self._attempts = Attempts()
+        self._queue, self._latency, self._ttft = array("d"), array("d"), array("d")
+        self._engine_queue, self._engine_latency, self._engine_ttft = array("d"), array("d"), array("d")
+        self._replica_wait = array("d")
+        self._trajectory_latency = array("d")
+        self._started, self._finished, self._step = array("d"), array("d"), array("q")
+        self._sums = dict.fromkeys(
+            ("prompt", "output", "cached", "recomputed", "preemptions", "failed", "refused", "turns"), 0
+        )
+        self._unfinished_started = array("d")
+        self._num_trajectories = self._num_finished = self._num_dropped = 0
+        self._trained_tokens = self._dropped_tokens = 0
+        self._end_s = nan
+        self._stale_sum = 0.0
+        self._stale_tokens = 0
+        self._stale_min, self._stale_max = nan, nan
+        self._moves = dict.fromkeys(OF_MIGRATIONS, 0.0)
+        self._moved_s = {"hidden_s": array("d"), "visible_s": array("d")}
+        self._steps: Mapping[str, Any] = {}
+        self._replicas: Mapping[str, Any] = {}
+        self._pools: Mapping[str, Any] = {}
+        self._changes = NO_CHANGES
+        self._data = TrainingData()
+
+    def add_finished_turns(self, turns: Any, ready_s: Floats) -> None:
+        """Some finished turns: anything that gives arrays for `libra.record.derived.columns.SUMMARY_FIELDS`.
+
+        ready_s: when each could first have been submitted. The wait for the router belongs to what its trajectory
+        waits for, so queue, first token and latency count from there; `engine_*` figures count from submission.
+        """
+        submitted = turns["submitted_s"]
+        waits = self._attempts.waits(turns, ready_s)
+        self._queue.frombytes(waits.queue_s.tobytes())
+        self._latency.frombytes((turns["finished_s"] - ready_s).tobytes())
+        self._ttft.frombytes(waits.first_token_s.tobytes())
+        self._replica_wait.frombytes(waits.replica_s.tobytes())
+        self._engine_queue.frombytes((turns["started_s"] - submitted).tobytes())
+        self._engine_latency.frombytes((turns["finished_s"] - submitted).tobytes())
+        self._engine_ttft.frombytes((turns["first_token_s"] - submitted).tobytes())
+        self._sums["turns"] += len(submitted)
+        self._count_tokens(turns)
+
+    def add_failed_turns(self, turns: Any) -> None:
+        """Some failed attempts, with the columns of `turns`. Add them before their turns finish."""
+        self._attempts.add_failed(turns)
+        self._sums["failed"] += len(turns["status"])
+        self._sums["refused"] += int(np.count_nonzero(turns["status"] == FailureKind.PROMPT_TOO_LONG.value))
+        self._count_tokens(turns)
+
+    def _count_tokens(self, turns: Any) -> None:
+        sums = self._sums
+        sums["prompt"] += int(turns["prompt_tokens"].sum())
+        sums["output"] += int(turns["output_tokens"].sum())
+        sums["cached"] += int(turns["cached_tokens"].sum())
+        sums["recomputed"] += int(turns["recomputed_tokens"].sum())
+        sums["preemptions"] += int(turns["num_preemptions"].sum())
+
+    def add_turns(self, turns: Mapping[str, Any]) -> None:
+        """Some rows of the table `turns`, finished and failed."""
+        done = turns["status"] == "finished"
+        self.add_failed_turns({name: values[~done] for name, values in turns.items()})
+        self.add_finished_turns({name: turns[name][done] for name in SUMMARY_FIELDS}, turns["ready_s"][done])
+
+    def add_trajectories(self, trajectories: Mapping[str, Any]) -> None:
+        """Some rows of `trajectories`."""
+        self._data.add(trajectories)
+        place = trajectories["place"]
+        done = np.isin(place, list(FINISHED_PLACES))
+        self._num_trajectories += len(place)
+        self._num_finished += int(np.count_nonzero(done))
+        dropped = place == "dropped"
+        self._num_dropped += int(np.count_nonzero(dropped))
+        output = trajectories["output_tokens"]
+        self._dropped_tokens += int(output[dropped].sum())
+        self._trained_tokens += int(output[place == "trained"].sum())
+        self._started.frombytes(trajectories["started_s"][done].tobytes())
+        self._finished.frombytes(trajectories["finished_s"][done].tobytes())
+        latency = trajectories["finished_s"][done] - trajectories["arrival_s"][done]
+        self._trajectory_latency.frombytes(latency.tobytes())
+        self._unfinished_started.frombytes(trajectories["started_s"][~done & ~dropped].tobytes())
+        self._step.frombytes(trajectories["train_step"][done].astype(np.int64).tobytes())
+        mean = trajectories["staleness_mean"]
+        known = mean == mean
+        if known.any():
+            tokens = output[known]
+            self._stale_sum += float((mean[known] * tokens).sum())
+            self._stale_tokens += int(tokens.sum())
+            low, high = trajectories["staleness_min"][known].min(), trajectories["staleness_max"][known].max()
+            self._stale_min = float(np.fmin(self._stale_min, low))
+            self._stale_max = float(np.fmax(self._stale_max, high))
+
+    def add_whole(self, tables: Mapping[str, Mapping[str, Any]]) -> None:
+        """All rows of `train_steps`, `replicas`, `pools` and `plans`, by name."""
+        self._steps, self._replicas, self._pools = (
+            tables[name] for name in ("train_steps", "replicas", "pools")
+        )
+        self._changes = change_figures(plan_changes(tables["plans"], self._steps, self._pools))
+
+    def add_migrations(self, migrations: Mapping[str, Any]) -> None:
+        """Some rows of `migrations`."""
+        sums = self._moves
+        copy, done = migrations["kind"] == "copy", migrations["status"] == "finished"
+        sums["num_kv_migrations"] += float(np.count_nonzero(copy & done))
+        sums["num_failed_migrations"] += float(np.count_nonzero(copy & ~done))
+        sums["num_recompute_migrations"] += float(np.count_nonzero(~copy))
+        sums["migrated_kv_tokens"] += float(migrations["num_tokens"][copy].sum())
+        sums["migrated_kv_gib"] += float(migrations["num_bytes"][copy].sum()) / GIB
+        sums["migration_recomputed_tokens"] += float(migrations["num_tokens"][~copy].sum())
+        for part in ("hidden_s", "visible_s"):
+            self._moved_s[part].frombytes(migrations[part][copy].tobytes())
+
+    def result(self, end_s: float, bounds: Mapping[str, float] | None = None) -> dict[str, float]:
+        """Name to figure for every metric, in the order of `METRICS`.
+
+        end_s: when the run ended, in s. bounds: those of `BOUNDS` that the world knows.
+        """
+        self._end_s = end_s
+        figures = self._train() | self._rollout() | self._turns() | self._waits() | self._moves
+        figures |= self._changes | gpu_time(self._pools, self._steps, self._replicas, end_s) | self._load()
+        figures |= dict.fromkeys(BOUNDS, nan) | dict(bounds or {})
+        figures["bound_gap"] = _share(end_s - figures["makespan_bound_s"], figures["makespan_bound_s"])
+        for part, values in self._moved_s.items():
+            figures[f"migration_{part}"] = float(np.sort(np.asarray(values, dtype=np.float64)).sum())
+        return {name: float(figures[name]) for name in METRICS}
+
+    def _train(self) -> dict[str, float]:
+        makespan = self._end_s
+        out = {"makespan_s": makespan, "num_train_steps": 0.0}
+        out |= dict.fromkeys(OF_STEPS, nan)
+        if self._steps and len(self._steps["version"]):
+            steps = self._steps
+            train_s = steps["finished_s"] - steps["started_s"] + streamed_s(steps)
+            sync_s = steps["load_last_s"] - steps["publish_started_s"]
+            busy = _share(float(train_s.sum()), makespan)
+            out["num_train_steps"] = float(len(train_s))
+            out["train_tokens_per_s"] = _share(float(steps["num_tokens"].sum()), makespan)
+            out["step_s"] = _mean(np.diff(steps["finished_s"], prepend=0.0))
+            publish_s = publication_s(steps)
+            wait_s = steps["rollout_wait_s"] - streamed_s(steps)
+            out["step_rollout_wait_s"] = _mean(wait_s - publish_s - steps["resize_s"])
+            out["step_resize_s"] = _mean(steps["resize_s"])
+            out["step_publish_s"] = _mean(publish_s)
+            out["step_train_s"] = _mean(train_s)
+            out["sync_s"] = _mean(sync_s[sync_s == sync_s])
+            out["train_busy_share"], out["train_idle_share"] = busy, 1.0 - busy
+            out["step_tail_share"] = self._step_tail_share()
+            wasted = self._sums["output"] - self._trained_tokens
+            out["trained_tokens_per_s"] = _share(self._trained_tokens, makespan)
+            out["trained_output_tokens"] = self._trained_tokens
+            out["wasted_output_tokens"] = wasted
+            out["wasted_share"] = _share(wasted, self._sums["output"])
+            out["leftover_output_tokens"] = wasted - self._dropped_tokens
+            out |= self._data.figures()
+        return out
+
+    def _step_tail_share(self) -> float:
+        step = np.asarray(self._step, dtype=np.int64)
+        started = np.asarray(self._started, dtype=np.float64)
+        finished = np.asarray(self._finished, dtype=np.float64)
+        order = np.argsort(step, kind="stable")
+        starts = np.flatnonzero(np.diff(step[order], prepend=step[order][:1] - 1))
+        shares = [
+            tail_share(finished[rows], float(started[rows].min()))
+            for rows in np.split(order, starts[1:])
+            if len(rows) and step[rows[0]] >= 0
+        ]
+        known = np.array([share for share in shares if share == share], dtype=np.float64)
+        return _mean(known)
+
+    def _rollout(self) -> dict[str, float]:
+        out = {f"rollout_{part}_share": nan for part in ("busy", "paused", "idle", "down")}
+        out |= {f"rollout_busy_share_tp{tp}": nan for tp in TP_DEGREES}
+        finished = np.asarray(self._finished, dtype=np.float64)
+        out["tail_share"] = tail_share(finished, 0.0)
+        if self._replicas:
+            tp = self._replicas["tp"]
+            gpu_s = {part: tp * self._replicas[f"{part}_s"] for part in ("busy", "paused", "idle", "down")}
+            up = gpu_s["busy"] + gpu_s["paused"] + gpu_s["idle"]
+            for part in ("busy", "paused", "idle"):
+                out[f"rollout_{part}_share"] = _share(float(gpu_s[part].sum()), float(up.sum()))
+            out["rollout_down_share"] = _share(float(gpu_s["down"].sum()), float((up + gpu_s["down"]).sum()))
+            for degree in TP_DEGREES:
+                mine = tp == degree
+                share = _share(float(gpu_s["busy"][mine].sum()), float(up[mine].sum()))
+                out[f"rollout_busy_share_tp{degree}"] = share
+        return out
+
+    def _load(self) -> dict[str, float]:
+        """How full the engines and the admission window were."""
+        unfinished_s = self._end_s - np.asarray(self._unfinished_started, dtype=np.float64)
+        finished_s = np.asarray(self._finished, dtype=np.float64) - np.asarray(self._started)
+        in_flight_s = float(np.nansum(np.sort(np.concatenate([finished_s, unfinished_s]))))
+        out = {"in_flight_mean": _share(in_flight_s, self._end_s), "decode_batch_mean": nan}
+        out["lost_prefix_tokens"] = nan
+        if replicas := self._replicas:
+            out["decode_batch_mean"] = _share(replicas["output_tokens"].sum(), replicas["num_steps"].sum())
+            if (replicas["lost_prefix_tokens"] >= 0).all():
+                out["lost_prefix_tokens"] = replicas["lost_prefix_tokens"].sum()
+        return out
+
+    def _turns(self) -> dict[str, float]:
+        sums, makespan = self._sums, self._end_s
+        return {
+            "output_tokens_per_s": _share(sums["output"], makespan),
+            "trajectories_per_h": _share(3600.0 * self._num_finished, makespan),
+            "num_turns": sums["turns"],
+            "output_tokens": sums["output"],
+            "dropped_output_tokens": self._dropped_tokens,
+            "num_preemptions": sums["preemptions"],
+            "recomputed_tokens": sums["recomputed"],
+            "prefix_hit_rate": _share(sums["cached"], sums["prompt"]),
+            "staleness_min": self._stale_min,
+            "staleness_mean": _share(self._stale_sum, self._stale_tokens),
+            "staleness_max": self._stale_max,
+            "num_trajectories": self._num_trajectories,
+            "num_finished": self._num_finished,
+            "num_dropped": self._num_dropped,
+            "num_failed_turns": sums["failed"],
+            "num_refused_prompts": sums["refused"],
+        }
+
+    def _waits(self) -> dict[str, float]:
+        out: dict[str, float] = {}
+        for name, column, percents in (
+            ("queue", self._queue, (95,)),
+            ("turn_latency", self._latency, (50, 95, 99)),
+            ("ttft", self._ttft, (95,)),
+            ("replica_wait", self._replica_wait, (99.9, 100)),
+            ("engine_queue", self._engine_queue, (95,)),
+            ("engine_latency", self._engine_latency, (50, 95, 99)),
+            ("engine_ttft", self._engine_ttft, (95,)),
+            ("trajectory_latency", self._trajectory_latency, (50, 95)),
+        ):
+            # Sorted, so that a mean does not depend on the order in which turns were added.
+            values = np.sort(np.asarray(column, dtype=np.float64))
+            out[f"{name}_mean_s"] = _mean(values)
+            out |= {f"{name}_{RANKS[percent]}_s": _percentile(values, percent) for percent in percents}
+        return out

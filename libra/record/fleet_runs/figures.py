@@ -1,0 +1,139 @@
+"""A fleet's run in figures, of each pipeline and of the pool."""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from math import isnan, nan
+from typing import Final
+
+import numpy as np
+
+from libra.record.fleet_runs.outcome import FleetRun, PipelineRun, Standing, StepTimes
+from libra.record.fleet_runs.timeline import Share, Use
+
+LEAST_OPEN: Final = 0.5
+"""Share of a window in which demand must have been open for the window to say something of fairness."""
+
+
+@dataclass(frozen=True, slots=True)
+class PipelineFigures:
+    """step_s: from the first demand to the last step's end, over steps. rollout_s, train_s: of a step, on average;
+    the latter without its wait. wait_s: for the trainer's GPUs, a step. unserved_s: with open demand and no rank, a
+    step. gpu_h: all GPU time that it had. share: of what was its due for rollout; worst_share: in the worst window.
+    """
+
+    pipeline_id: str
+    standing: Standing
+    reason: str
+    num_steps: int
+    num_trajectories: int
+    step_s: float
+    rollout_s: float
+    train_s: float
+    wait_s: float
+    unserved_s: float
+    gpu_h: float
+    share: float
+    worst_share: float
+
+
+@dataclass(frozen=True, slots=True)
+class FleetFigures:
+    """uses: share of all GPU time by what it was for. num_moves: ranks that woke or went to sleep.
+    trajectories_per_gpu_h: trained on, over all GPU time. together_s: from when all had begun until the first one had
+    trained its last step; together_steps_per_h: of each pipeline in that time.
+    """
+
+    exit_reason: str
+    end_s: float
+    num_gpus: int
+    num_moves: int
+    uses: dict[str, float]
+    trajectories_per_gpu_h: float
+    together_s: float
+    together_steps_per_h: dict[str, float]
+    pipelines: tuple[PipelineFigures, ...]
+
+
+def fleet_figures(run: FleetRun) -> FleetFigures:
+    """All of them."""
+    pool_gpu_s = run.num_gpus * run.end_s or nan
+    uses = dict.fromkeys(Use, 0.0)
+    for (_, use), gpu_s in run.timeline.gpu_s.items():
+        uses[use] += gpu_s / pool_gpu_s
+    pipelines = tuple(_pipeline(run, seat) for seat in run.seats.values())
+    begin_s, end_s = _together(run.seats.values())
+    hours = (end_s - begin_s) / 3600.0 or nan
+    return FleetFigures(
+        exit_reason=run.reason.value,
+        end_s=run.end_s,
+        num_gpus=run.num_gpus,
+        num_moves=run.timeline.num_moves,
+        uses={use.value: share for use, share in uses.items()},
+        trajectories_per_gpu_h=sum(one.num_trajectories for one in pipelines) * 3600.0 / pool_gpu_s,
+        together_s=end_s - begin_s,
+        together_steps_per_h={
+            name: _steps_between(seat, begin_s, end_s) / hours for name, seat in run.seats.items()
+        },
+        pipelines=pipelines,
+    )
+
+
+def _pipeline(run: FleetRun, seat: PipelineRun) -> PipelineFigures:
+    steps = _trained(seat)
+    shares = [share for share in run.shares if share.pipeline_id == seat.name]
+    due = sum(share.due_gpu_s for share in shares)
+    gpu_s = sum(gpu_s for (name, _), gpu_s in run.timeline.gpu_s.items() if name == seat.name)
+    return PipelineFigures(
+        pipeline_id=seat.name,
+        standing=seat.standing,
+        reason=seat.reason,
+        num_steps=len(steps),
+        num_trajectories=sum(step.num_trajectories for step in steps),
+        step_s=(steps[-1].ended_s - steps[0].demand_s) / len(steps) if steps else nan,
+        rollout_s=_mean(step.rolled_out_s - step.demand_s for step in steps),
+        train_s=_mean(step.ended_s - step.granted_s for step in steps),
+        wait_s=_mean(step.granted_s - step.asked_s for step in steps),
+        unserved_s=sum(share.unserved_s for share in shares) / max(1, len(steps)),
+        gpu_h=gpu_s / 3600.0,
+        share=sum(share.had_gpu_s for share in shares) / due if due else nan,
+        worst_share=worst_share(shares),
+    )
+
+
+def worst_share(shares: Iterable[Share]) -> float:
+    """The lowest ratio of a window in which demand was open for long enough; nan where none was."""
+    told = [
+        share.ratio for share in shares if share.due_gpu_s and share.open_s >= LEAST_OPEN * share.window_s
+    ]
+    return min(told, default=nan)
+
+
+def _together(seats: Iterable[PipelineRun]) -> tuple[float, float]:
+    """When all had begun, and when the first one had trained its last step; equal where they never were."""
+    ends = [_ends(seat) for seat in seats]
+    if not all(ends):
+        return 0.0, 0.0
+    begin_s, end_s = max(each[0] for each in ends), min(each[-1] for each in ends)
+    return begin_s, max(begin_s, end_s)
+
+
+def _steps_between(seat: PipelineRun, begin_s: float, end_s: float) -> float:
+    """Steps, the parts at both ends included."""
+    ends = _ends(seat)
+    first, last = np.interp([begin_s, end_s], ends, np.arange(len(ends))) if ends else (0.0, 0.0)
+    return float(last - first)
+
+
+def _ends(seat: PipelineRun) -> list[float]:
+    """Its first demand, and the end of each step; nothing where none has ended."""
+    steps = _trained(seat)
+    return [steps[0].demand_s, *(step.ended_s for step in steps)] if steps else []
+
+
+def _trained(seat: PipelineRun) -> list[StepTimes]:
+    return [step for step in seat.steps.values() if not isnan(step.published_s)]
+
+
+def _mean(values: Iterable[float]) -> float:
+    known = list(values)
+    return sum(known) / len(known) if known else nan

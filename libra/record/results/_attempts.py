@@ -1,0 +1,74 @@
+"""Finds the records of a real run's attempts, also those of attempts that were killed."""
+
+import json
+import platform
+import shutil
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from libra.core.errors import UserError
+from libra.record._journal import rebuild
+from libra.system import attempts
+from libra.system.attempts import ATTEMPTS, RUN_FILE
+from libra.system.locks import is_in_use
+
+_SILENT_S: Final = 90.0
+"""Time without a heartbeat after which a driver on another host counts as killed. NFS caches attributes for 60 s."""
+
+
+def attempts_of(directory: Path) -> list[Path]:
+    """Return the records of a real run's attempts, the first one first; none where the folder is no real run's.
+
+    A killed attempt's is rebuilt from its journal. It goes to a hidden folder and the journal stays, so a driver
+    that is alive after all, or resumes meanwhile, is not disturbed. Raises UserError if there is no record.
+    """
+    journals = attempts.journals_in(directory / ATTEMPTS)
+    if journals and not _has_driver(directory):
+        for name, journal in journals.items():
+            if not journal.with_name(name).exists():
+                _recover(name, journal)
+    return attempts.attempts_of(directory)
+
+
+def _has_driver(directory: Path) -> bool:
+    """The folder's lock tells on the driver's own host; many file systems hide it from others."""
+    with suppress(OSError):
+        if is_in_use(directory / attempts.LOCK_FILE):
+            return True
+    with suppress(OSError, ValueError, TypeError, KeyError):
+        state = json.loads((directory / attempts.STATE_FILE).read_bytes())
+        is_elsewhere = state["host"] != platform.node() and state["exit_status"] is None
+        silent_s = time.time() - state["heartbeat_at"]  # noqa: TID251 - of a real driver, and no decision
+        return is_elsewhere and silent_s < _SILENT_S
+    return False
+
+
+def _recover(name: str, journal: Path) -> None:
+    try:
+        record = attempts.recovered_record(name, journal)
+        if record.is_dir():
+            return
+        record.parent.mkdir(parents=True, exist_ok=True)
+        draft = Path(tempfile.mkdtemp(dir=record.parent))  # another reader may be at work too
+        try:
+            rebuild(journal, draft / name)
+            with suppress(OSError):  # the journal was empty, or the other reader was faster
+                (draft / name).rename(record)
+        finally:
+            shutil.rmtree(draft, ignore_errors=True)
+    except FileNotFoundError:
+        return  # a resumed run has made the record meanwhile
+    except OSError as error:
+        raise UserError(
+            f"{journal.parent}: the record of killed attempt {name} cannot be written ({error.strerror}); copy "
+            f"{RUN_FILE} and {ATTEMPTS}/ to a writable folder, and give that"
+        ) from error
+
+
+def last_attempt(directory: Path) -> Path:
+    """The last attempt where the folder is a real run's, else the folder itself. Raises as `attempts_of`."""
+    found = attempts_of(directory)
+    return found[-1] if found else directory

@@ -1,0 +1,69 @@
+# pyright: standard
+"""Plots where the GPU time went, as one stacked bar for each arm."""
+
+from typing import Final
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from libra.record.frames import Frame
+from libra.record.results._plots.style import (
+    PALETTE,
+    PAUSED,
+    RUNNING,
+    empty,
+    label_rows,
+    legend_below,
+    note,
+    place,
+    styled,
+)
+
+_COLOURS: Final = {
+    "training": (PALETTE[2], "white"),
+    "decode": (RUNNING, "white"),
+    "generation": (RUNNING, "white"),
+    "prefill": (PALETTE[5], "black"),
+    "recompute": (PALETTE[4], "white"),
+    "trainer waiting": ("#9A9A9A", "black"),
+    "replicas waiting": ("#CFCFCF", "black"),
+    "weight sync": (PAUSED, "black"),
+    "transitions": (PALETTE[1], "black"),
+    "unassigned": ("#4D4D4D", "white"),
+}
+"""Fill and text colour of each part. Training, generation and weight loads look as in the other figures."""
+_LABELLED_SHARE: Final = 0.05
+
+
+@styled
+def plot_gpu_time(
+    frame: Frame, unit: str = "GPU-s", unit_s: float = 1.0, *, ax: Axes | None = None
+) -> Figure:
+    """`frame` has GPU seconds by arm and part, as from `SweepResult.gpu_time`; one `unit` is `unit_s` of them."""
+    width = 9.0
+    figure, ax = place(ax, width, 1.55 + 0.38 * max(1, len(frame)))
+    if frame.empty:
+        empty(ax, "the records do not say who had the GPUs")
+        return figure
+    values = frame / unit_s
+    totals = values.sum(axis=1).to_numpy()
+    left, positions, handles = np.zeros(len(frame)), np.arange(len(frame)), []
+    for part in values.columns:
+        fill, ink = _COLOURS[part]
+        lengths = values[part].to_numpy()
+        handles.append(ax.barh(positions, lengths, left=left, height=0.72, color=fill, linewidth=0))
+        for at in np.flatnonzero(lengths >= _LABELLED_SHARE * totals.max()).tolist():
+            text = f"{100 * lengths[at] / totals[at]:.0f} %"
+            ax.text(left[at] + lengths[at] / 2, at, text, ha="center", va="center", color=ink, fontsize=8)
+        left = left + lengths
+    for at, total in enumerate(totals):
+        ax.text(total + 0.008 * totals.max(), at, f"{total:,.1f}", va="center", fontsize=8.5)
+    label_rows(ax, positions.tolist(), map(str, frame.index))
+    ax.set_ylim(len(frame) - 0.45, -0.55)
+    ax.set_xlim(0.0, 1.08 * totals.max())
+    ax.set_xlabel(f"GPU time of the whole cluster [{unit}]")
+    ax.set_title("Where the GPU time went")
+    note(ax, "%: share of the bar")
+    legend_below(figure, handles, list(values.columns), width)
+    return figure

@@ -1,0 +1,49 @@
+"""Waits for a submitted job from a script or notebook."""
+
+import math
+import time
+from collections.abc import Callable
+from typing import Final
+
+from libra.core.errors import UserError
+from libra.system.slurm import commands
+
+_POLL_S: Final = (0.5, 15.0)
+"""At first and at most: a short job ends promptly, and a long one spares a controller that many users share."""
+_OUTAGE_S: Final = 600.0
+"""How long Slurm's controller may be away, as for a restart."""
+
+
+def require_slurm() -> None:
+    """Raise UserError unless jobs can be submitted from this machine."""
+    if not commands.is_here():
+        raise UserError(
+            "backend='slurm': there is no sbatch here; start on a login node, or leave backend= out"
+        )
+
+
+def wait_while(is_active: Callable[[], bool], timeout_s: float | None, name: str, reopen: str) -> None:
+    """Poll until the job has ended. No exception ends the job. reopen: the call that returns its handle.
+
+    Raises TimeoutError, and UserError if Slurm stays silent.
+    """
+    goes_on = f"{name} continues; {reopen} returns it, to wait() or cancel()"
+    answered_s = time.monotonic()
+    deadline_s = math.inf if timeout_s is None else answered_s + timeout_s
+    pause_s, longest_s = _POLL_S
+    try:
+        while True:
+            try:
+                if not is_active():
+                    return
+                answered_s = time.monotonic()
+            except UserError as error:
+                if time.monotonic() - answered_s > _OUTAGE_S:
+                    raise UserError(f"{error}; {goes_on}") from None
+            if (left_s := deadline_s - time.monotonic()) <= 0:
+                raise TimeoutError(f"not ended after {timeout_s:g} s: {goes_on}")
+            time.sleep(min(pause_s, left_s))
+            pause_s = min(1.1 * pause_s, longest_s)
+    except KeyboardInterrupt as interrupt:
+        interrupt.add_note(goes_on)
+        raise

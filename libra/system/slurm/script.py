@@ -1,0 +1,65 @@
+"""Batch scripts: rendered from the site's options and a command, and handed to sbatch.
+
+Guarantees that a script holds no value of the environment: the job gets that from sbatch (`--export=ALL`). No name
+or path can leave its `#SBATCH` line and become shell text.
+"""
+
+import re
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+
+from libra.core.errors import UserError
+from libra.system.slurm.commands import ask
+from libra.system.slurm.config import SlurmConfig
+
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+")
+
+
+def render(site: SlurmConfig, name: str, log: Path, options: Sequence[str], argv: Sequence[str]) -> str:
+    """The script of a job that runs `argv` as its batch process, so that signals to the job reach it.
+
+    log: may hold sbatch's patterns, such as `%j`. options: the job's own; the site's come later and so win.
+    """
+    named = {key: getattr(site, key) for key in ("account", "partition", "qos", "time", "exclude")}
+    named["nodes" if isinstance(site.nodes, int) else "nodelist"] = site.nodes
+    directives = [
+        f"--job-name={_quoted(_CONTROL.sub(' ', name).strip() or 'libra')}",
+        f"--output={_quoted(str(log))}",
+        "--open-mode=append",
+        "--export=ALL",
+        *options,
+        *(f"--{key}={value}" for key, value in named.items() if value),
+        *site.options,
+    ]
+    for line in directives:
+        if _CONTROL.search(line):
+            raise UserError(f"slurm: {line!r} has a line break or control character; remove it")
+    # No `set -u`: the scripts behind `module load` and `conda activate` read variables that are not set.
+    body = ["set -eo pipefail", *site.prologue, f"exec {shlex.join(argv)}"]
+    return "\n".join(["#!/bin/bash", *(f"#SBATCH {line}" for line in directives), *body, ""])
+
+
+def _quoted(text: str) -> str:
+    """Quote for sbatch, which unlike a shell also reads a backslash between single quotes as an escape."""
+    return shlex.quote(text.replace("\\", "\\\\"))
+
+
+def check(site: SlurmConfig, script: str) -> None:
+    """Raise UserError where Slurm would not take the script. Submits nothing."""
+    if site.partition:
+        known = sorted(set(ask(["sinfo", "--all", "--noheader", "--format=%R"]).split()))
+        for name in site.partition.split(","):
+            if name not in known:
+                raise UserError(
+                    f"slurm.partition: there is no partition {name}; use one of {', '.join(known)}"
+                )
+    try:
+        ask(["sbatch", "--test-only"], stdin=script)
+    except UserError as error:
+        raise UserError(f"slurm: {error}; compare the sections cluster and slurm with `sinfo`") from None
+
+
+def submit(script: Path) -> str:
+    """Queue the script; the job's id. Raises UserError."""
+    return ask(["sbatch", "--parsable", str(script)]).splitlines()[-1].partition(";")[0]

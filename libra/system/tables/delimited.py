@@ -1,0 +1,159 @@
+# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
+# pyright: reportMissingTypeStubs=false
+"""Reads CSV and its relatives: finds the separator and the header, and skips titles and blank rows.
+
+`Delimited.rows` defines the result and knows line numbers. `Delimited.batches` gives the same rows many times faster
+through Arrow, and raises `Irregular` for any file where it might not.
+"""
+
+import csv
+import io
+from collections.abc import Collection, Generator, Iterable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any, Final
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute
+import pyarrow.csv
+
+from libra.core.errors import UserError
+from libra.system.tables._arrow import to_numbers
+from libra.system.tables.names import folded
+from libra.system.tables.streams import CONTAINERS, Stream, Unreadable, not_utf8
+
+SEPARATORS: Final = ",\t;|"
+_SAMPLE_ROWS: Final = 40
+_pc: Final[Any] = pyarrow.compute
+_arrow_csv: Final[Any] = pyarrow.csv
+
+# The default limit of 131,072 characters refuses logs that hold whole prompts. The module has no limit per reader.
+csv.field_size_limit(max(csv.field_size_limit(), 2**31 - 1))
+
+
+class Irregular(Exception):
+    """The file needs `Delimited.rows`."""
+
+
+@dataclass(frozen=True)
+class Delimited:
+    """The layout of a file. header: a name for each field, possibly empty. padded: spaces follow the separators."""
+
+    stream: Stream
+    separator: str
+    header: tuple[str, ...]
+    header_line: int
+    padded: bool
+
+    def rows(self) -> Generator[tuple[int, list[str] | Unreadable]]:
+        """Yield each row that is not blank, with the line on which it ends. Raises UserError."""
+        width = len(self.header)
+        named = max(i for i, name in enumerate(self.header) if name) + 1
+        with self.stream.text() as file:
+            lines = _Lines(islice(file, self.header_line, None))
+            reader = csv.reader(lines, delimiter=self.separator, skipinitialspace=self.padded)
+            line = self.header_line
+            for row in reader:
+                if lines.exhausted:
+                    raise UserError(f"{self.stream.path}, line {line + 1}: a quote is never closed; close it")
+                line = self.header_line + reader.line_num
+                text = "".join(row)
+                if not text or text.isspace():
+                    continue
+                if not_utf8(text):
+                    yield line, Unreadable("not UTF-8 text", "save the file as UTF-8")
+                elif len(row) < named or "".join(row[width:]).strip():
+                    fields = f"{len(row)} fields under {width} column names"
+                    yield line, Unreadable(fields, "add or remove fields")
+                else:
+                    yield line, row
+
+    def batches(self) -> Generator[Any]:
+        """Yield the same rows as Arrow batches of text, with the fields by position. Raises Irregular."""
+        if self.padded or self.stream.encoding != "utf-8-sig":
+            raise Irregular
+        names = [str(i) for i in range(len(self.header))]
+        compression = "gzip" if self.stream.gzipped else None
+        last = ""
+        try:
+            with pa.input_stream(str(self.stream.path), compression=compression) as file:
+                reader = _arrow_csv.open_csv(
+                    file,
+                    _arrow_csv.ReadOptions(use_threads=False, skip_rows=self.header_line, column_names=names),
+                    _arrow_csv.ParseOptions(delimiter=self.separator, newlines_in_values=True),
+                    _arrow_csv.ConvertOptions(column_types=dict.fromkeys(names, pa.string())),
+                )
+                for batch in reader:
+                    if batch.num_rows:
+                        last = batch.columns[-1][-1].as_py()
+                        yield _without_blank_rows(batch)
+        except (pa.ArrowException, OSError, UnicodeError) as error:
+            raise Irregular from error
+        if "\n" in last or "\r" in last:  # Arrow accepts a quote that is never closed
+            raise Irregular
+
+
+class _Lines:
+    """Remembers whether the end was reached. A row that is returned after that ended inside quotes."""
+
+    def __init__(self, lines: Iterable[str]) -> None:
+        self._lines = lines
+        self.exhausted = False
+
+    def __iter__(self) -> Iterator[str]:
+        yield from self._lines
+        self.exhausted = True
+
+
+def _without_blank_rows(batch: Any) -> Any:
+    blank = np.ones(batch.num_rows, dtype=np.bool_)
+    for column in batch.columns:
+        blank &= to_numbers(_pc.binary_length(_pc.utf8_trim_whitespace(column)), np.int32) == 0
+        if not blank.any():
+            return batch
+    return batch.filter(pa.array(~blank))
+
+
+def find_layout(stream: Stream, known: Collection[str]) -> Delimited:
+    """Find the separator and the header. Column names in `known` make that certain. Raises UserError."""
+    path = stream.path
+    wanted = {folded(name) for name in known}
+    found = [each for separator in SEPARATORS if (each := _candidate(stream, separator, wanted))]
+    if not found:
+        raise UserError(f"{path}, line 1: no header; the first line must name the columns")
+    layout = max(found, key=lambda each: each[0])[1]
+    place = f"{path}, line {layout.header_line}"
+    if not any(layout.header):
+        raise UserError(f"{place}: no header; the first line must name the columns")
+    if any("\ufffd" in name or "\0" in name for name in layout.header):
+        raise UserError(f"{place}: not UTF-8 text; save the file in UTF-8 as {CONTAINERS}")
+    seen: set[str] = set()
+    for name in filter(None, layout.header):
+        if name in seen:
+            raise UserError(f"{place}, column {name[:40]}: named twice; rename one")
+        seen.add(name)
+    return layout
+
+
+def _candidate(stream: Stream, separator: str, known: set[str]) -> tuple[tuple[int, ...], Delimited] | None:
+    """Return the layout with this separator, after a score for how well it fits."""
+    reader = csv.reader(io.StringIO(stream.sample, newline=""), delimiter=separator)
+    rows = list(islice(((reader.line_num, row) for row in reader if "".join(row).strip()), _SAMPLE_ROWS))
+    if not rows:
+        return None
+    matches = [len(known & {folded(cell.strip(' "')[:100]) for cell in row}) for _, row in rows]
+    if max(matches) > 1:
+        at = matches.index(max(matches))
+    else:  # Titles and export details fill at most half as many cells as the rows of the table.
+        filled = [sum(1 for cell in row if cell.strip()) for _, row in rows]
+        usual = sorted(filled)[len(filled) // 2]
+        at = next(i for i, count in enumerate(filled) if 2 * count > usual)
+    line, header = rows[at]
+    below = [len(row) == len(header) for _, row in rows[at + 1 :]]
+    regular = len(header) > 1 and 2 * sum(below) >= len(below)
+    padded = len(header) > 1 and all(cell.startswith(" ") for cell in header[1:])
+    names = tuple(cell.strip().strip('"') if padded else cell.strip() for cell in header)
+    score = (matches[at], regular, -at if regular else 0, len(header) if regular else 0)
+    return score, Delimited(stream, separator, names, line, padded)

@@ -1,0 +1,103 @@
+"""Streams the values of JSON and JSON Lines files, so that a reader which stops early reads no more."""
+
+import json
+from collections.abc import Generator
+from typing import Any, Final, TextIO
+
+from libra.core.errors import UserError
+from libra.system.tables.streams import Stream, Unreadable, not_utf8
+
+_BLOCK_CHARS: Final = 1 << 16
+_DECODER: Final = json.JSONDecoder()
+
+
+def line_values(stream: Stream) -> Generator[tuple[int, Any]]:
+    """Yield each line's number and value, which is `Unreadable` for a bad line."""
+    with stream.text() as file:
+        for number, line in enumerate(file, 1):
+            if not line.isspace():
+                yield number, _parsed(line.removeprefix("\ufeff"))
+
+
+def _parsed(line: str) -> Any:
+    if problem := not_utf8(line):
+        return Unreadable(f"is not UTF-8 ({problem})", "save the file as UTF-8")
+    try:
+        return json.loads(line)
+    except json.JSONDecodeError as error:
+        return Unreadable(f"is not JSON ({error.msg} at character {error.pos + 1})")
+    except (ValueError, RecursionError) as error:
+        return Unreadable(f"is not JSON ({error})")
+
+
+def document_values(stream: Stream) -> Generator[tuple[int, Any]]:
+    """Yield the items of an array, or values that follow one another, counted from 1. Raises UserError."""
+    with stream.text() as file:
+        text = _Buffer(stream, file)
+        number = 0
+        in_array = text.take("[")
+        while text.peek() and not (in_array and text.peek() == "]"):
+            if in_array and number and not text.take(","):
+                raise text.error("Expecting ',' or ']'")
+            number += 1
+            yield number, text.value()
+        if in_array and not text.take("]"):
+            raise text.error("the array is not closed")
+        if text.peek():
+            raise text.error("text after the array")
+
+
+class _Buffer:
+    """The unread text of a JSON file, which grows until it holds a whole value."""
+
+    def __init__(self, stream: Stream, file: TextIO) -> None:
+        self._path = stream.path
+        self._file = file
+        self._text = ""
+        self._at = 0
+        self._lines_before = 0
+
+    def peek(self) -> str:
+        """Skip white space and return the next character, or "" at the end."""
+        while self._at < len(self._text) or self._extend():
+            if not self._text[self._at].isspace():
+                return self._text[self._at]
+            self._at += 1
+        return ""
+
+    def take(self, character: str) -> bool:
+        """Consume this character if it is next."""
+        found = self.peek() == character
+        self._at += found
+        return found
+
+    def value(self) -> Any:
+        """Consume the next value."""
+        self.peek()
+        while True:
+            try:
+                value, end = _DECODER.raw_decode(self._text, self._at)
+            except json.JSONDecodeError as error:
+                cut_off = error.msg.startswith("Unterminated") or error.pos > len(self._text) - 16
+                if not (cut_off and self._extend()):
+                    self._at = error.pos
+                    raise self.error(error.msg) from None
+            except (ValueError, RecursionError) as error:
+                raise self.error(str(error)) from None
+            else:
+                if end < len(self._text) or not self._extend():
+                    bad = not_utf8(self._text[self._at : end])
+                    self._at = end
+                    return Unreadable("is not UTF-8", "save the file as UTF-8") if bad else value
+
+    def error(self, what: str) -> UserError:
+        """Return an error at the current line."""
+        line = self._lines_before + self._text.count("\n", 0, self._at) + 1
+        return UserError(f"{self._path}, line {line}: is not JSON ({what}); correct it")
+
+    def _extend(self) -> bool:
+        more = self._file.read(max(_BLOCK_CHARS, len(self._text) - self._at))
+        if more:
+            self._lines_before += self._text.count("\n", 0, self._at)
+            self._text, self._at = self._text[self._at :] + more, 0
+        return bool(more)

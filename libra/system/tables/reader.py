@@ -1,0 +1,284 @@
+# pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
+# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
+# pyright: reportMissingTypeStubs=false
+"""Reads a data file of any supported container, record by record or as a `Table` of chosen columns.
+
+Both ways stream the file, so memory holds only what the caller keeps.
+"""
+
+import json
+import re
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing, suppress
+from functools import cache, cached_property
+from itertools import chain, islice
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+import pyarrow as pa
+
+from libra.core.errors import UserError
+from libra.system.tables.delimited import Irregular, find_layout
+from libra.system.tables.json_values import document_values, line_values
+from libra.system.tables.names import find_name, top_name, value_at
+from libra.system.tables.streams import Unreadable, binary, open_stream
+from libra.system.tables.table import Cells, Ints, Lines, Table, to_array, to_text
+
+RowFilter = Callable[[Cells], npt.NDArray[np.bool_]]
+"""Takes consecutive batches of rows and says which rows to keep."""
+
+_Batch = tuple[dict[str, Any], Ints]
+"""Arrow arrays by column, and the number of each row."""
+
+_T = TypeVar("_T")
+_BATCH_ROWS: Final = 4096
+_NESTED_JSON: Final = re.compile(r'(\[\s*)?\{\s*"|\[\s*"')
+
+
+def read_table(path: Path, known: Collection[str] = ()) -> Table:
+    """Read all columns of a file. `known` names help to find the header below titles. Raises UserError."""
+    return TableFile(path, known).read()
+
+
+class TableFile:
+    """A data file whose container is known. Raises UserError if it is none."""
+
+    def __init__(self, path: Path, known: Collection[str] = ()) -> None:
+        self.path = path
+        self._stream = open_stream(path)
+        container = self._stream.container
+        self._layout = find_layout(self._stream, known) if container == "delimited" else None
+        self.unit = {"parquet": "row", "json": "record"}.get(container, "line")
+        self.header_line = self._layout.header_line if self._layout else 1
+
+    @property
+    def container(self) -> str:
+        """`delimited`, `jsonl`, `json` or `parquet`."""
+        return self._stream.container
+
+    @cached_property
+    def names(self) -> tuple[str, ...]:
+        """The column names. For JSON these are the keys of the first record."""
+        if self._layout is not None:
+            return tuple(filter(None, self._layout.header))
+        if self._stream.container == "parquet":
+            with self._parquet() as file:
+                return tuple(file.schema_arrow.names)
+        return tuple(self.first) if isinstance(self.first, dict) else ()
+
+    @cached_property
+    def first(self) -> Any:
+        """The first record."""
+        with closing(self.values()) as values:
+            for _, value in values:
+                return value
+        raise self._empty()
+
+    def records(self, *, decode: bool = True) -> Generator[tuple[int, Any]]:
+        """Yield each record after its line or number: any JSON value, or `Unreadable`. Raises UserError.
+
+        An empty cell of a CSV file is None, and a cell with a JSON object or a list of objects or texts is decoded,
+        unless `decode` is false.
+        """
+        if self._layout is not None:
+            header, read = self._layout.header, _cell if decode else _raw_cell
+            for line, row in self._layout.rows():
+                if isinstance(row, Unreadable):
+                    yield line, row
+                else:
+                    yield line, {name: read(cell) for name, cell in zip(header, row, strict=False) if name}
+        elif self._stream.container == "parquet":
+            yield from enumerate(chain.from_iterable(map(_records_of, self._parquet_batches(None))), 1)
+        else:
+            yield from (line_values if self._stream.container == "jsonl" else document_values)(self._stream)
+
+    def values(self) -> Generator[tuple[int, Any]]:
+        """Like `records`, but raise UserError at an unreadable one."""
+        return self._readable(self.records())
+
+    def read(
+        self,
+        columns: Mapping[str, str] | None = None,
+        *,
+        limit: int | None = None,
+        row_filter: Callable[[], RowFilter] | None = None,
+    ) -> Table:
+        """Read a table. Raises UserError.
+
+        columns: for each column to read, its name or dotted path in the file; those that the file lacks are left out.
+        None reads all. limit: stop after this many rows. row_filter: makes a filter for one pass over the file.
+        """
+        seen = dict.fromkeys(self.names)
+        layout = self._layout
+        is_nested = any(top_name(path, seen) != find_name(path, seen) for path in (columns or {}).values())
+        if is_nested or self._stream.container in ("json", "jsonl"):
+            return self._table(self._record_batches(columns, limit, seen), columns, seen, row_filter)
+        found = _found(columns, seen)
+        if layout is None:
+            batches = _selected(self._parquet_batches(sorted(set(found.values()))), found, limit, first=1)
+            return self._table(batches, columns, seen, row_filter)
+        positions = {ours: layout.header.index(name) for ours, name in found.items()}
+        if limit is None:
+            with suppress(Irregular):
+                batches = _selected(layout.batches(), positions, None, first=0)
+                find_lines = cache(lambda: [line for line, _ in layout.rows()])
+                return self._table(batches, columns, seen, row_filter, find_lines)
+        batches = (
+            ({ours: pa.array([row[i] for row in rows], pa.string()) for ours, i in positions.items()}, lines)
+            for lines, rows in _batched(islice(self._readable(layout.rows()), limit))
+        )
+        return self._table(batches, columns, seen, row_filter)
+
+    def _table(
+        self,
+        batches: Iterable[_Batch],
+        columns: Mapping[str, str] | None,
+        seen: Collection[str],
+        row_filter: Callable[[], RowFilter] | None,
+        find_lines: Callable[[], Sequence[int]] | None = None,
+    ) -> Table:
+        """Join batches. With `find_lines`, their numbers are indices into its result."""
+        keep = row_filter() if row_filter else None
+        kept: list[_Batch] = []
+        for arrays, numbers in batches:
+            if keep is not None:
+                mask = np.ascontiguousarray(np.broadcast_to(keep(Cells(arrays)), len(numbers)))
+                arrays = {name: array.filter(pa.array(mask)) for name, array in arrays.items()}
+                numbers = numbers[mask]
+            kept.append((arrays, numbers))
+        if not any(len(numbers) for _, numbers in kept):
+            raise self._empty()
+        numbers = np.concatenate([numbers for _, numbers in kept])
+        joined = {
+            name: _joined([arrays.pop(name, None) or pa.nulls(len(rows)) for arrays, rows in kept])
+            for name in dict.fromkeys(name for arrays, _ in kept for name in arrays)
+        }
+        paths = {name: (columns or {}).get(name, name) for name in joined}
+        used = {top_name(path, seen) for path in paths.values()}
+        return Table(
+            self.path,
+            joined,
+            Lines(numbers, find_lines or (lambda: range(2**62))),
+            unit=self.unit,
+            header_line=self.header_line,
+            labels={name: find_name(path, seen) or path for name, path in paths.items()},
+            unused=tuple(name for name in seen if name not in used),
+            decimal_comma=self._layout is not None and self._layout.separator != ",",
+        )
+
+    def _record_batches(
+        self, columns: Mapping[str, str] | None, limit: int | None, seen: dict[str, None]
+    ) -> Iterator[_Batch]:
+        """Yield batches of JSON objects, and add their keys to `seen`."""
+        for numbers, records in _batched(islice(self.values(), limit)):
+            for number, record in zip(numbers, records, strict=True):
+                if not isinstance(record, dict):
+                    raise UserError(f"{self.path}, {self.unit} {number}: is not a JSON object; remove it")
+            keys = dict.fromkeys(chain.from_iterable(records))
+            seen.update(keys)
+            arrays: dict[str, Any] = {}
+            for ours, path in (columns or {key: key for key in keys}).items():
+                if (key := find_name(path, keys)) is not None:
+                    values = [each[key] if key in each else value_at(each, key) for each in records]
+                    arrays[ours] = to_array(values)
+                elif top_name(path, keys) is not None:
+                    arrays[ours] = to_array([value_at(record, path) for record in records])
+            yield arrays, numbers
+
+    def _readable(self, records: Generator[tuple[int, _T | Unreadable]]) -> Generator[tuple[int, _T]]:
+        with closing(records):
+            for number, record in records:
+                if isinstance(record, Unreadable):
+                    raise UserError(f"{self.path}, {self.unit} {number}: {record.reason}; {record.fix}")
+                yield number, record
+
+    def _empty(self) -> UserError:
+        what = "no rows below the header" if self._layout else "no records"
+        return UserError(f"{self.path}, line {self.header_line}: {what}; the file is empty, write it again")
+
+    def _parquet(self) -> Any:
+        import pyarrow.parquet as pq
+
+        source: Any = self.path
+        if self._stream.gzipped:
+            with binary(self.path, gzipped=True) as file:
+                source = pa.BufferReader(file.read())
+        try:
+            return pq.ParquetFile(source)
+        except (OSError, UnicodeDecodeError, pa.ArrowException) as error:
+            raise self._not_parquet(0, error) from error
+
+    def _parquet_batches(self, columns: list[str] | None) -> Iterator[Any]:
+        num_rows = 0
+        with self._parquet() as file:
+            try:
+                for batch in file.iter_batches(batch_size=_BATCH_ROWS, columns=columns):
+                    yield batch
+                    num_rows += batch.num_rows
+            except (OSError, pa.ArrowException) as error:
+                raise self._not_parquet(num_rows, error) from error
+
+    def _not_parquet(self, num_rows: int, error: Exception) -> UserError:
+        reason = str(error).strip().split("\n")[0]
+        return UserError(
+            f"{self.path}: cannot be read as Parquet after row {num_rows} ({reason}); write it again"
+        )
+
+
+def _found(columns: Mapping[str, str] | None, names: Collection[str]) -> dict[str, str]:
+    """Return the file's spelling of each wanted column that it has."""
+    if columns is None:
+        return {name: name for name in names}
+    return {ours: name for ours, path in columns.items() if (name := find_name(path, names)) is not None}
+
+
+def _selected(
+    batches: Iterable[Any], columns: Mapping[str, str | int], limit: int | None, *, first: int
+) -> Iterator[_Batch]:
+    """Take columns out of Arrow batches, and number the rows from `first`."""
+    done = 0
+    for batch in batches:
+        part = batch if limit is None else batch.slice(0, limit - done)
+        yield {ours: part.column(key) for ours, key in columns.items()}, first + done + np.arange(len(part))
+        done += len(part)
+        if done == limit:
+            return
+
+
+def _batched(items: Iterator[tuple[int, Any]]) -> Iterator[tuple[Ints, list[Any]]]:
+    while batch := list(islice(items, _BATCH_ROWS)):
+        yield np.array([number for number, _ in batch], dtype=np.int64), [item for _, item in batch]
+
+
+def _joined(arrays: list[Any]) -> Any:
+    """Join a column's batches, whose types may differ in JSON."""
+    types = {array.type for array in arrays} - {pa.null(), pa.list_(pa.null())}
+    if len(types) == 1 or types == {pa.int64(), pa.float64()}:
+        common = pa.float64() if len(types) == 2 else types.pop()
+        with suppress(pa.ArrowException):
+            return pa.concat_arrays([array.cast(common) for array in arrays])
+    return pa.concat_arrays([to_text(array) for array in arrays])
+
+
+def _raw_cell(text: str) -> Any:
+    return text or None
+
+
+def _cell(text: str) -> Any:
+    if _NESTED_JSON.match(text):
+        with suppress(ValueError, RecursionError):
+            return json.loads(text)
+    return text or None
+
+
+def _records_of(batch: Any) -> list[Any]:
+    """Convert an Arrow batch; row by row only if a text in it is not UTF-8."""
+    try:
+        return batch.to_pylist()
+    except UnicodeDecodeError as error:
+        if batch.num_rows > 1:
+            return [_records_of(batch.slice(i, 1))[0] for i in range(batch.num_rows)]
+        byte = f"byte {error.start + 1} of a text is 0x{error.object[error.start]:02x}"
+        return [Unreadable(f"is not UTF-8 ({byte})")]

@@ -1,0 +1,143 @@
+"""Opens a data file and detects its container, compression and encoding from its first bytes."""
+
+import codecs
+import gzip
+import io
+import json
+import re
+import zlib
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import IO, Final, Literal, TextIO, cast
+
+from libra.core.errors import UserError
+
+Container = Literal["delimited", "json", "jsonl", "parquet"]
+
+CONTAINERS: Final = "CSV, TSV, JSON, JSON Lines or Parquet"
+SUFFIXES: Final = (".jsonl", ".parquet", ".ndjson", ".json", ".csv", ".tsv")
+"""Which files of a folder are data files. Each may be followed by `.gz`."""
+
+_SAMPLE_BYTES: Final = 1 << 18
+_JSON_START: Final = re.compile(r'\s*(\{\s*["}]|\[\s*[\[{\]])')
+_UNSUPPORTED: Final = {
+    b"PK\x03\x04": "a zip archive, such as an Excel workbook or a PyTorch .pt file",
+    b"\xd0\xcf\x11\xe0": "an Excel workbook",
+    b"\x28\xb5\x2f\xfd": "compressed with zstd",
+    b"\xfd7zXZ": "compressed with xz",
+    b"BZh91AY": "compressed with bzip2",
+    b"\x80\x02": "a pickle",
+    b"\x80\x04": "a pickle",
+    b"\x80\x05": "a pickle",
+    b"ARROW1": "an Arrow file",
+    b"\xff\xff\xff\xff": "an Arrow stream",
+}
+
+
+@dataclass(frozen=True)
+class Unreadable:
+    """Stands for a record that could not be read. `reason` continues a sentence, as in "is not JSON"."""
+
+    reason: str
+    fix: str = "correct or remove it"
+
+
+@dataclass(frozen=True)
+class Stream:
+    """A data file. `sample` is the start of its text."""
+
+    path: Path
+    container: Container
+    gzipped: bool
+    encoding: str
+    sample: str
+
+    @contextmanager
+    def text(self) -> Generator[TextIO]:
+        """Open it as text with its own line ends. Bytes that are not UTF-8 are kept for `not_utf8`."""
+        with (
+            binary(self.path, self.gzipped) as file,
+            io.TextIOWrapper(file, self.encoding, errors="surrogateescape", newline="") as text,
+        ):
+            yield text
+
+
+def data_suffix(path: Path) -> str:
+    """Return the suffix in lower case, without `.gz`."""
+    return Path(path.name.lower().removesuffix(".gz")).suffix
+
+
+@contextmanager
+def binary(path: Path, gzipped: bool) -> Generator[IO[bytes]]:
+    """Open a file for reading. Failures while it is open become `UserError`."""
+    try:
+        with gzip.open(path) if gzipped else path.open("rb") as file:
+            yield cast(IO[bytes], file)
+    except (EOFError, zlib.error, gzip.BadGzipFile) as error:
+        raise UserError(f"{path}: the gzip file is damaged ({error}); copy or download it again") from None
+    except UnicodeError as error:
+        raise UserError(f"{path}: cannot be decoded ({error}); save the file as UTF-8") from None
+    except OSError as error:
+        raise UserError(f"{path}: cannot be read ({error.strerror}); check its permissions") from None
+
+
+def open_stream(path: Path) -> Stream:
+    """Look at the start of a file. The suffix decides only where the content does not. Raises UserError."""
+    if path.is_dir():
+        raise UserError(f"{path}: is a directory; name the file inside it")
+    if not path.exists():
+        raise UserError(f"{path}: no such file; check the path")
+    with binary(path, gzipped=False) as file:
+        gzipped = file.read(2) == b"\x1f\x8b"
+    with binary(path, gzipped) as file:
+        head = file.read(_SAMPLE_BYTES)
+    for magic, what in _UNSUPPORTED.items():
+        if head.startswith(magic):
+            raise UserError(f"{path}: is {what}; save it as {CONTAINERS}, plain or gzipped")
+    if head.startswith(b"version https://git-lfs"):
+        raise UserError(f"{path}: is a Git LFS pointer, not the data; run `git lfs pull` in its repository")
+    encoding = "utf-16" if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+    sample = head.decode(encoding, errors="replace")
+    return Stream(path, _container(head, sample, data_suffix(path)), gzipped, encoding, sample)
+
+
+def _container(head: bytes, sample: str, suffix: str) -> Container:
+    if head.startswith(b"PAR1\x15"):
+        return "parquet"
+    if _JSON_START.match(sample):
+        return "jsonl" if _has_a_value_per_line(sample) else "json"
+    by_suffix: dict[str, Container] = {
+        ".parquet": "parquet",
+        ".jsonl": "jsonl",
+        ".ndjson": "jsonl",
+        ".json": "json",
+    }
+    return by_suffix.get(suffix, "delimited")
+
+
+def _has_a_value_per_line(sample: str) -> bool:
+    first, *rest = re.split(r"\s*[\r\n]", sample.strip(), maxsplit=2)
+    if first.startswith("{"):
+        return not rest or rest[0].startswith("{") or _is_json(first)
+    return bool(rest) and _is_json(first)
+
+
+def _is_json(text: str) -> bool:
+    try:
+        json.loads(text)
+    except (ValueError, RecursionError):
+        return False
+    return True
+
+
+def not_utf8(text: str) -> str:
+    """Describe the first byte of a line from `Stream.text` that is not UTF-8, or return ""."""
+    if not text.isascii():
+        try:
+            text.encode()
+        except UnicodeEncodeError as error:
+            before = len(text[: error.start].encode())
+            return f"byte {before + 1} of the line is 0x{ord(text[error.start]) & 0xFF:02x}"
+    return ""

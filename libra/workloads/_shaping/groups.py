@@ -1,0 +1,111 @@
+"""Bring a trace's own groups to the size that a trainer asks for, since a step takes a fixed number of groups."""
+
+from dataclasses import replace
+
+import numpy as np
+
+from libra.workloads._shaping.limits import chunks_of
+from libra.workloads.table import Chunk, Ints, WorkloadSource
+
+
+def filled_groups(members: list[int], size: int) -> list[list[int]]:
+    """Split a prompt's samples into groups of `size`, and fill the last one with copies."""
+    padded = members + [members[i % len(members)] for i in range(-len(members) % size)]
+    return [padded[start : start + size] for start in range(0, len(padded), size)]
+
+
+def group_sizes(trace: WorkloadSource) -> Ints:
+    """Return the size of each group that is left in a trace."""
+    sizes = [np.unique(chunk.group_id, return_counts=True)[1] for chunk in chunks_of(trace)]
+    return np.concatenate(sizes) if sizes else np.zeros(0, dtype=np.int64)
+
+
+def size_range(sizes: Ints) -> str:
+    """Describe some sizes as `4` or `2 to 16`."""
+    low, high = int(sizes.min()), int(sizes.max())
+    return f"{low:,}" if low == high else f"{low:,} to {high:,}"
+
+
+class RegroupedSource:
+    """Plays a trace in groups of `n_samples`, with new trajectory and group ids. sizes: of its own groups."""
+
+    def __init__(self, trace: WorkloadSource, sizes: Ints, n_samples: int, notes: list[str]) -> None:
+        self.supply, self.trace = trace.supply, trace
+        self.notes = [
+            *notes,
+            f"groups of {size_range(sizes)} become groups of n_samples={n_samples}, for which "
+            f"{int((-sizes % n_samples).sum())} copies are added to {int(sizes.sum())} trajectories; "
+            "workload.regroup=false keeps them, and changes the batch size instead",
+        ]
+        self._chunks = _regrouped(trace, n_samples)
+        self._next = 0
+
+    def next_chunk(self) -> Chunk | None:
+        """The next chunk in order, or `None` at the end."""
+        if self._next == len(self._chunks):
+            return None
+        self._next += 1
+        return self._chunks[self._next - 1]
+
+
+def _regrouped(trace: WorkloadSource, size: int) -> list[Chunk]:
+    chunks: list[Chunk] = []
+    chains: dict[int, int] = {}  # Shared prefixes name groups and trajectories, so they follow the new ids.
+    first_id = 0
+    for chunk in chunks_of(trace):
+        members: dict[int, list[int]] = {}
+        for row, group_id in enumerate(chunk.group_id.tolist()):
+            members.setdefault(group_id, []).append(row)
+        rows = [row for each in members.values() for group in filled_groups(each, size) for row in group]
+        if not rows:
+            continue
+        taken, ids = _taken(chunk, np.array(rows)), first_id + np.arange(len(rows))
+        for new, old, group_id in zip(
+            ids.tolist(), taken.trajectory_id.tolist(), taken.group_id.tolist(), strict=True
+        ):
+            chains.setdefault(old, new)
+            chains.setdefault(-1 - group_id, -1 - new // size)
+        prefix = [tuple((chains[chain], n) for chain, n in each if chain in chains) for each in taken.prefix]
+        chunks.append(
+            replace(
+                taken,
+                trajectory_id=ids,
+                group_id=ids // size,
+                sample_index=ids % size,
+                group_size=np.full(len(rows), size),
+                prefix=tuple(prefix),
+            )
+        )
+        first_id += len(rows)
+    return chunks
+
+
+def _taken(chunk: Chunk, rows: Ints) -> Chunk:
+    """Return these trajectories of a chunk, in this order."""
+    counts = np.diff(chunk.first_turn)[rows]
+    first_turn = np.concatenate([[0], np.cumsum(counts)])
+    shift = np.repeat(chunk.first_turn[rows] - first_turn[:-1], counts)
+    turns = shift + np.arange(len(shift))
+    picked: list[int] = rows.tolist()
+    return Chunk(
+        trajectory_id=chunk.trajectory_id[rows],
+        group_id=chunk.group_id[rows],
+        prompt_id=chunk.prompt_id[rows],
+        sample_index=chunk.sample_index[rows],
+        group_size=chunk.group_size[rows],
+        arrival_s=chunk.arrival_s[rows],
+        start_latency_s=chunk.start_latency_s[rows],
+        reward=chunk.reward[rows],
+        source_id=tuple(chunk.source_id[row] for row in picked),
+        prefix=tuple(chunk.prefix[row] for row in picked),
+        first_turn=first_turn,
+        prompt_tokens=chunk.prompt_tokens[turns],
+        output_tokens=chunk.output_tokens[turns],
+        prefix_tokens=chunk.prefix_tokens[turns],
+        tool=chunk.tool[turns],
+        tool_latency_s=chunk.tool_latency_s[turns],
+        tool_status=chunk.tool_status[turns],
+        payload_tokens=chunk.payload_tokens[turns],
+        tool_names=chunk.tool_names,
+        forked_tokens=None if chunk.forked_tokens is None else chunk.forked_tokens[rows],
+    )

@@ -1,0 +1,178 @@
+"""Truncate trajectories at a workload's token limits, and repeat a trace for several epochs.
+
+A trajectory ends with the turn that reaches a limit, and its last call is then the episode's end.
+"""
+
+from collections.abc import Iterator
+from copy import copy
+from dataclasses import replace
+from typing import Final, Protocol
+
+import numpy as np
+
+from libra.core.errors import UserError
+from libra.workloads.table import Chunk, Floats, Ints, Prefix, TurnData, WorkloadSource
+
+_TOKEN_LIMITS: Final = {"max_new_tokens": 1, "max_context_tokens": 2}
+"""Each limit with its smallest value."""
+_NO_LIMIT: Final = 2**62
+
+
+class Limits(Protocol):
+    """The settings that every simulated workload has."""
+
+    @property
+    def max_new_tokens(self) -> int | None: ...
+    @property
+    def max_context_tokens(self) -> int | None: ...
+    @property
+    def num_epochs(self) -> int: ...
+
+
+def check_limits(limits: Limits) -> None:
+    """Raise `UserError` for a limit that leaves nothing to play."""
+    for name, least in (*_TOKEN_LIMITS.items(), ("num_epochs", 1)):
+        if (value := getattr(limits, name)) is not None and value < least:
+            raise UserError(f"workload.{name}: must be at least {least}, got {value}")
+
+
+def token_limits(limits: Limits) -> dict[str, int]:
+    """Return the token limits that are set, by name."""
+    return {name: value for name in _TOKEN_LIMITS if (value := getattr(limits, name)) is not None}
+
+
+def chunks_of(source: WorkloadSource) -> Iterator[Chunk]:
+    """Yield the chunks that are left in a source, without advancing it."""
+    return iter(copy(source).next_chunk, None)
+
+
+def _sums_before(values: Ints, first_turn: Ints) -> Ints:
+    """For each turn, the sum over the earlier turns of its trajectory."""
+    before = np.cumsum(values) - values
+    return before - np.repeat(before[first_turn[:-1]], np.diff(first_turn))
+
+
+def _cut(turns: Chunk | TurnData, limits: Limits) -> tuple[Ints, Ints]:
+    """Return each turn's prompt and output tokens within the limits. A turn that is left out has no output."""
+    response, context = (min(getattr(limits, name) or _NO_LIMIT, _NO_LIMIT) for name in _TOKEN_LIMITS)
+    first, output = turns.first_turn, turns.output_tokens
+    prompt = turns.prompt_tokens.copy()
+    prompt[first[:-1]] = np.minimum(prompt[first[:-1]], context - 1)
+    room = np.maximum(np.minimum(response - _sums_before(output, first), context - prompt), 0)
+    ends = (output > room) | (prompt < turns.prompt_tokens)
+    return prompt, np.where(_sums_before(ends.astype(np.int64), first) > 0, 0, np.minimum(output, room))
+
+
+def _played(turns: Chunk | TurnData, output: Ints) -> tuple[Ints, Ints]:
+    """Return the first turns of the trajectories once they are cut, and the row of each remaining turn's call."""
+    starts, keep = turns.first_turn[:-1], output > 0
+    num_kept = np.add.reduceat(keep.astype(np.int64), starts)
+    call = np.arange(len(output))
+    call[starts + num_kept - 1] = turns.first_turn[1:] - 1
+    return np.concatenate([[0], np.cumsum(num_kept)]), call[keep]
+
+
+def turns_within(turns: Chunk | TurnData, limits: Limits | None) -> tuple[Ints, Floats]:
+    """Return the output tokens and tool latencies of the turns that the limits leave."""
+    if limits is None:
+        return turns.output_tokens, turns.tool_latency_s
+    output = _cut(turns, limits)[1]
+    return output[output > 0], turns.tool_latency_s[_played(turns, output)[1]]
+
+
+def truncated(chunk: Chunk, limits: Limits) -> Chunk:
+    """Return the chunk within the limits. A first prompt that fills the context is cut to leave one token."""
+    if not (token_limits(limits) and chunk.num_trajectories):
+        return chunk
+    prompt, output = _cut(chunk, limits)
+    starts, keep = chunk.first_turn[:-1], output > 0
+    first_turn, call = _played(chunk, output)
+    return replace(
+        chunk,
+        prefix=tuple(map(_leading, chunk.prefix, prompt[starts].tolist())),
+        first_turn=first_turn,
+        prompt_tokens=prompt[keep],
+        output_tokens=output[keep],
+        prefix_tokens=np.minimum(chunk.prefix_tokens, prompt)[keep],
+        tool=chunk.tool[call],
+        tool_latency_s=chunk.tool_latency_s[call],
+        tool_status=chunk.tool_status[call],
+        payload_tokens=chunk.payload_tokens[call],
+    )
+
+
+def _leading(prefix: Prefix, num_tokens: int) -> Prefix:
+    parts: list[tuple[int, int]] = []
+    for chain, tokens in prefix:
+        if num_tokens > 0:
+            parts.append((chain, min(tokens, num_tokens)))
+        num_tokens -= tokens
+    return tuple(parts)
+
+
+def truncation_notes(trace: list[Chunk] | list[TurnData], limits: Limits) -> list[str]:
+    """Count what the limits cut from a trace."""
+    num_cut = num_prompts = num_tokens = 0
+    for turns in trace:
+        prompt, output = _cut(turns, limits)
+        lost = np.add.reduceat(turns.output_tokens - output, turns.first_turn[:-1])
+        num_cut += int(np.count_nonzero(lost))
+        num_tokens += int(lost.sum())
+        num_prompts += int(np.count_nonzero(turns.prompt_tokens - prompt))
+    named = " or ".join(f"workload.{name}={value}" for name, value in token_limits(limits).items())
+    notes = [f"{num_cut} trajectories are truncated by {named}, and lose {num_tokens} output tokens"] * bool(
+        num_cut
+    )
+    if num_prompts:
+        notes.append(
+            f"{num_prompts} first prompts fill workload.max_context_tokens: cut to leave one output token"
+        )
+    return notes
+
+
+class LimitedSource:
+    """Play a trace `num_epochs` times within its token limits.
+
+    Each epoch has new trajectory and group ids and shares no prefix with another. Arrivals continue one mean gap
+    after the epoch before. trace: a source that has not been read from.
+    """
+
+    def __init__(self, trace: WorkloadSource, limits: Limits, notes: list[str]) -> None:
+        self.supply = trace.supply
+        self.trace = trace
+        self.limits = limits
+        self.notes = notes
+        self._chunks = self._play()
+
+    def next_chunk(self) -> Chunk | None:
+        """The next chunk in order, or `None` after the last epoch."""
+        return next(self._chunks, None)
+
+    def _play(self) -> Iterator[Chunk]:
+        num_ids = num_groups = count = 0
+        first_s, last_s = np.inf, 0.0
+        for chunk in chunks_of(self.trace):
+            if chunk.num_trajectories:
+                count += chunk.num_trajectories
+                num_ids = max(num_ids, int(chunk.trajectory_id.max()) + 1)
+                num_groups = max(num_groups, int(chunk.group_id.max()) + 1)
+                first_s, last_s = min(first_s, chunk.arrival_s.min()), max(last_s, chunk.arrival_s.max())
+            yield truncated(chunk, self.limits)
+        period_s = float(last_s - first_s) * count / max(1, count - 1)
+        for epoch in range(1, self.limits.num_epochs if count else 0):
+            for chunk in chunks_of(self.trace):
+                shifted = _shifted(chunk, epoch * num_ids, epoch * num_groups, epoch * period_s)
+                yield truncated(shifted, self.limits)
+
+
+def _shifted(chunk: Chunk, ids: int, groups: int, seconds: float) -> Chunk:
+    return replace(
+        chunk,
+        trajectory_id=chunk.trajectory_id + ids,
+        group_id=chunk.group_id + groups,
+        arrival_s=chunk.arrival_s + seconds,
+        prefix=tuple(
+            tuple((chain - groups if chain < 0 else chain + ids, tokens) for chain, tokens in prefix)
+            for prefix in chunk.prefix
+        ),
+    )
