@@ -95,11 +95,11 @@ test-slurm: install-system $(STAMPS)/dev $(STAMPS)/real  ## the real tests on Sl
 test-emulated: install-system $(STAMPS)/dev $(STAMPS)/real $(GPU_VENV)/.installed  ## the GPU packages on stand-in GPUs; needs gcc
 	$(REAL) -n 2 tests/emulated $(ARGS)
 
-COMPILED_SOAK := tests/unit/policies tests/contract tests/property \
+COMPILED_SOAK := tests/unit/libra/policies tests/contract tests/property \
   $(addprefix tests/system/test_,compiled.py determinism.py tampering.py)
 
 test-compiled: $(STAMPS)/dev compiled  ## the same engines, stories, replays and bytes from compiled modules; in soak, their speed
-	$(PYTEST) -m "$(if $(LIBRA_SOAK),,not slow and )not real" tests/unit/core tests/unit/engine tests/golden \
+	$(PYTEST) -m "$(if $(LIBRA_SOAK),,not slow and )not real" tests/unit/libra/core tests/unit/sim/model/engine tests/golden \
 	  $(addprefix tests/system/test_,compiled_results.py policy_defects.py \
 	  stalls.py stored_formats.py) $(if $(LIBRA_SOAK),$(COMPILED_SOAK),tests/property/test_engine_identity.py)
 	$(if $(LIBRA_SOAK),$(PY) -m benchmarks.compiled --gate)

@@ -5,7 +5,7 @@
    `libra.core.actions.CLOSING_EVENTS`. `NO_ACTION` where none asked for it: `libra.core._bookkeeping.reduce` has the
    rules.
 3. Fields are flat (numbers, strings, booleans, tuples of numbers), so that an event is one row of a table and
-   can be rebuilt from it exactly; `tests/unit/record` checks the round trip for every type.
+   can be rebuilt from it exactly; `tests/unit/libra/record` checks the round trip for every type.
 4. Times are seconds since the start of the run on the clock of the *source* (`*_s`); the time at which the
    controller handles the event is passed beside it, so that delay in between is measured and not hidden.
 5. Nothing in an event tells the future: no remaining length, no latency of a tool that still runs.

@@ -17,7 +17,7 @@ I7  Service: turns go to replicas that are ready, one turn of a trajectory at a 
 I8  Causality: what the controller learns of a turn lies in its past (submitted <= started <= first token <=
     finished <= now).
 I9  Ignorance: views hold no column of the world's future. It holds by construction of the view types;
-    `tests/unit/core/test_vocabulary.py` checks their field names against the exogenous columns.
+    `tests/unit/libra/core/test_vocabulary.py` checks their field names against the exogenous columns.
 I10 Looking only: a policy changes nothing that its view or the event shows (under `debug`; otherwise it is the type
     checker that refuses a policy that writes).
 I11 No GPU twice: trainer and replicas never have more GPUs of a node than it has. A replica has its `tp` from

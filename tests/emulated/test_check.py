@@ -12,7 +12,7 @@ from tests.real.test_vllm_range import unpack_wheel
 from tests.support.drafts import with_eagle3
 from tests.support.hostgpu.runs import PYTHON, plan_of, tiny_model
 from tests.support.tiny_families import make_family
-from tests.unit.executor.test_speculation import extra
+from tests.unit.executor.startup.test_speculation import extra
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900), pytest.mark.filterwarnings("default")]
 

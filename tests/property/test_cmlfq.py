@@ -12,7 +12,7 @@ from libra.policies.routing.buckets import Bucket
 from libra.policies.routing.cmlfq import BucketQueues, Cmlfq
 from libra.policies.routing.cmlfq_config import CmlfqConfig
 from tests.support.fake_world import ready, rng
-from tests.unit.policies.board import NOTHING, Board
+from tests.unit.libra.policies.board import NOTHING, Board
 
 CAP = 2
 AGEING_S = 10.0

@@ -21,7 +21,7 @@ from libra.fleet.names import Priority, Role
 from libra.fleet.pipeline import ClusterSpec, PipelineSpec
 from libra.fleet.view import NO_CHANGE, FleetPlan, GangState, Grant, Move, PlanRefused, RankState
 from tests.support.examples import examples
-from tests.unit.fleet.pools import Scripted, content, pool
+from tests.unit.libra.fleet.pools import Scripted, content, pool
 
 NUM_GPUS = 6
 NAMES = ("a", "b", "c")

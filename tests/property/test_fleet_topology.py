@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from libra.fleet.registration import Pool
 from libra.fleet.topology import VARIABLES, SpareRank
 from tests.support.examples import examples
-from tests.unit.fleet.layouts import is_taken, values_of
+from tests.unit.libra.fleet.layouts import is_taken, values_of
 
 Ids: TypeAlias = tuple[int, ...]
 

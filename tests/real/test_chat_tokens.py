@@ -12,8 +12,8 @@ from executor.tasks.builtin.arithmetic import Arithmetic, ArithmeticConfig
 from executor.tasks.environments.base import Message, Observation
 from executor.testing.tiny_model import make_tiny_model
 from libra.core.errors import UserError
-from tests.unit.executor.test_own_data import episode_of, make
-from tests.unit.executor.test_row_prompts import CHAT, TOOL
+from tests.unit.executor.tasks.test_own_data import episode_of, make
+from tests.unit.executor.tasks.test_row_prompts import CHAT, TOOL
 
 pytest.importorskip("transformers")
 pytestmark = pytest.mark.real

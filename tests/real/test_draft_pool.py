@@ -13,8 +13,8 @@ import torch
 from executor.engines.vllm_plugins._draft_pool import DraftPool
 from executor.engines.vllm_plugins._group_drafts import GroupDrafts
 from libra.cost.serving._speculation import SpeculationConfig
-from tests.unit.sim import test_group_drafts as searched
-from tests.unit.sim import test_speculation as stock
+from tests.unit.sim.model import test_group_drafts as searched
+from tests.unit.sim.model import test_speculation as stock
 
 pytestmark = pytest.mark.real
 

@@ -7,7 +7,7 @@ import os
 import pytest
 
 from executor.tasks._rewards.reward_function import RewardFailed
-from tests.unit.executor.test_own_data import episode_of, make
+from tests.unit.executor.tasks.test_own_data import episode_of, make
 
 pytestmark = pytest.mark.slow
 

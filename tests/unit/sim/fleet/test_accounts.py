@@ -10,7 +10,7 @@ from libra.record.fleet_runs.figures import fleet_figures
 from libra.record.fleet_runs.timeline import Shares, Use
 from sim.fleet.faults import Breakage, Fault
 from tests.support.fleets import Played, cross_overlap, guest
-from tests.unit.fleet.pools import Priority, Role, Scripted, ev, pool, spec
+from tests.unit.libra.fleet.pools import Priority, Role, Scripted, ev, pool, spec
 
 
 def per_gpu(played: Played) -> dict[int, list[tuple[float, float]]]:

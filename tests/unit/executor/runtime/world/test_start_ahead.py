@@ -1,0 +1,235 @@
+"""`start_ahead` in whole runs on stand-in engines, with a user's sandboxes, agents and the built-in repositories."""
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from dataclasses import dataclass
+from pathlib import Path
+from typing import ClassVar
+
+import pytest
+
+from executor.tasks.environments.base import End, EnvironmentFailed, Observation, Task, TurnRules
+from executor.testing.fake_engine import FakeConfig
+from libra.core import actions as act
+from libra.core.errors import UserError
+from libra.core.ids import EndReason
+from libra.record.reader import Run
+from sim.replay import replay
+from tests.support.agents import call, speak
+from tests.support.examples import soak_except
+from tests.support.fake_run import STOP, FakeTrainer, plan_with, run_fake
+from tests.unit.executor.tasks.agents.test_agents import train
+from tests.unit.executor.tasks.tools.test_containers import docker, make  # noqa: F401
+
+pytestmark = pytest.mark.slow
+ROOT = Path(__file__).resolve().parents[5]
+MODULE = "tests.unit.executor.runtime.world.test_start_ahead"
+ON = "start_ahead.enabled=true"
+SYNCHRONOUS = ("max_head_offpolicyness=0", "max_concurrent_rollouts=8")
+
+
+@dataclass(frozen=True)
+class SandboxesConfig:
+    broken_task: int = -1
+    task_seed: int = 0
+
+
+class Sandboxes:
+    """Each episode holds a sandbox from the beginning of its `reset` to the end of its slow `close`."""
+
+    turn_rules = TurnRules(max_tokens=2)
+    live: ClassVar[list[int]] = [0]
+
+    def __init__(self, config: SandboxesConfig):
+        self.config = config
+        self.tasks = [Task(i, f"task {config.task_seed} {i}: ") for i in range(20)]
+
+    async def reset(self, task, rng):
+        self.live.append(self.live[-1] + 1)
+        try:
+            await asyncio.sleep(0.02 * rng.random())
+            if task.prompt_id == self.config.broken_task:
+                raise EnvironmentFailed("no such image")
+        except BaseException:
+            self.live.append(self.live[-1] - 1)
+            raise
+        return Sandbox(task, rng.random())
+
+
+class Sandbox:
+    def __init__(self, task, reward):
+        self.first_prompt, self.reward = Observation(text=task.text), reward
+
+    def step(self, turn_text, turn_token_ids):
+        return End(self.reward)
+
+    async def close(self):
+        await asyncio.sleep(0.03)
+        Sandboxes.live.append(Sandboxes.live[-1] - 1)
+
+
+def sandboxed(folder, *sets, during=None, **settings):
+    Sandboxes.live[:] = [0]
+    plan = plan_with(folder, {"kind": f"{__name__}:Sandboxes", **settings}, *SYNCHRONOUS, *sets)
+    run = run_fake(folder, given=plan, trainer=FakeTrainer(step_s=0.05), during=during)
+    assert run.outcome.error is None
+    assert Sandboxes.live[-1] == 0
+    assert not replay(run.outcome.attempt).difference
+    return run
+
+
+def actions(run, kind):
+    steps = Run.open(run.outcome.attempt).steps()
+    return [action for step in steps for action in step.actions if type(action) is kind]
+
+
+def trained(run):
+    samples = [each for batch in run.trainer.batches.values() for each in batch.samples]
+    return sorted((each.trajectory_id, each.reward, each.tokens[:10].tolist()) for each in samples)
+
+
+@pytest.mark.parametrize("limit", [8, 12])
+def test_the_limit_counts_sandboxes_that_start_wait_run_or_close_and_batches_stay_the_same(tmp_path, limit):
+    on = sandboxed(tmp_path / "on", ON, f"start_ahead.max_environments={limit}")
+    assert max(Sandboxes.live) == limit
+    assert len(Sandboxes.live) == 1 + 2 * 24  # Only those that were trained on were ever opened.
+    assert [each.trajectory_id for each in actions(on, act.PrepareEnvironment)] == list(range(8, 24))
+    assert [sorted(step["prompts"]) for step in on.steps] == [[0, 1], [2, 3], [4, 5]]
+    assert Run.open(on.outcome.attempt).trajectories.dropna(subset="train_step")["prompt_tokens"].min() > 8
+    off = sandboxed(tmp_path / "off", "workload.max_prompts=6")  # Its groups arrive as their resets end.
+    assert trained(on) == trained(off)
+
+
+def test_a_start_that_fails_ahead_drops_its_trajectory_at_admission(tmp_path):
+    whole = sandboxed(tmp_path / "whole", ON)
+    third = Run.open(whole.outcome.attempt).trajectories.set_index("trajectory_id").at[8, "prompt_id"]
+    run = sandboxed(tmp_path / "broken", ON, broken_task=int(third))
+    dropped = {
+        (each.trajectory_id, each.drop_reason, each.reason) for each in actions(run, act.DropTrajectory)
+    }
+    assert dropped == {(i, "start_failed", "no such image") for i in range(8, 12)}
+    assert sorted(run.prompts) == [0, 1, 3, 4, 5, 6]
+
+
+def test_sandboxes_of_dropped_groups_are_closed(tmp_path):
+    surplus = "policies.admission={kind: over_provision, surplus: drop, over_provision_factor: 2}"
+    run = sandboxed(tmp_path, ON, surplus, "max_concurrent_rollouts=14", "start_ahead.max_environments=16")
+    assert actions(run, act.DropTrajectory)
+    assert max(Sandboxes.live) <= 16
+
+
+def test_a_resumed_run_trains_the_prompts_that_were_waiting(tmp_path):
+    async def stop(run):
+        while not run.trainer.calls:
+            await asyncio.sleep(0.001)
+        run.world.save_and_stop(EndReason.INTERRUPTED)
+
+    first = sandboxed(tmp_path, ON, "total_steps=20", during=stop)
+    assert first.outcome.reason is EndReason.INTERRUPTED
+    steps = len(first.steps) + 2
+    assert max(each.trajectory_id for each in actions(first, act.PrepareEnvironment)) >= 4 * len(
+        first.prompts
+    )
+    resumed = sandboxed(tmp_path, ON, f"total_steps={steps}", "start_ahead.max_environments=9")
+    assert sorted(resumed.prompts) == list(range(2 * steps))
+
+
+def test_evaluations_stay_within_their_part_of_the_limit(tmp_path):
+    sets = (ON, "start_ahead.max_environments=12", "executor.evaluation={interval_steps: 1, max_tasks: 8}")
+    sets += ("executor.evaluation.environment={task_seed: 1}",)
+    with pytest.raises(UserError, match=r"start_ahead\.evaluation_environments: is 0, but evaluations"):
+        sandboxed(tmp_path, *sets)
+    sandboxed(tmp_path, *sets, "start_ahead.evaluation_environments=2")
+    assert max(Sandboxes.live) <= 12
+    assert len((tmp_path / "run" / "eval.jsonl").read_text().splitlines()) == 4
+
+
+def test_an_outside_agent_starts_ahead_and_its_first_call_waits_for_admission(tmp_path):
+    run = train(tmp_path, ["once", "once"], ON, "total_steps=2")
+    assert [each.trajectory_id for each in actions(run, act.PrepareEnvironment)] == [2, 3]
+    rows = Run.open(run.outcome.attempt).trajectories.dropna(subset="train_step").sort_values("trajectory_id")
+    assert rows["version_first"].tolist() == [0, 0, 1, 1]
+
+
+def repairs(folder, environment, *sets, **options):
+    """Even trajectories call a tool, and odd ones do not."""
+
+    def answer(context, trajectory):
+        return call("shell", command="true") if trajectory % 2 == 0 else "."
+
+    sizes = ("heterogeneous_rollout.max_model_len=2048", "executor.trainer.max_seq_length_tokens=2048")
+    sizes += (
+        "executor.sampling.max_new_tokens=100",
+        "batch_size=2",
+        "n_samples=2",
+        "max_concurrent_rollouts=2",
+    )
+    plan = plan_with(
+        folder, {"kind": "r2e_gym", "chat": False, "max_turns": 1} | environment, ON, *sizes, *sets
+    )
+    return run_fake(
+        folder, given=plan, fake=FakeConfig(max_model_len=2048), limit_s=300,
+        on_servers=lambda servers: [speak(server, answer, STOP) for server in servers], **options,
+    )  # fmt: skip
+
+
+def run_until_signalled(folder, environment):
+    """The first train step never ends, so the second batch's sandboxes keep waiting."""
+
+    async def report(run):
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, run.driver.stop, EndReason.INTERRUPTED)
+        while not run.trainer.calls or run.world.controller.view.num_pending > 1:
+            await asyncio.sleep(0.01)
+        print("waiting", flush=True)
+
+    trainer = FakeTrainer(step_s=300)
+    repairs(Path(folder), json.loads(environment), "max_head_offpolicyness=0", trainer=trainer, during=report)
+
+
+def eventually(holds):
+    deadline = time.monotonic() + 60
+    while not holds():
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+
+
+@pytest.mark.parametrize("sent", soak_except([signal.SIGTERM, signal.SIGKILL], 1), ids=["stop", "kill"])
+@pytest.mark.parametrize("backend", ["local", "docker"])
+def test_no_repository_is_left_after_a_stop_or_a_kill(tmp_path, docker, backend, sent):  # noqa: F811
+    (temporary := tmp_path / "temporary").mkdir()
+    environment = {"made": "digits"}
+    if backend == "docker":
+        environment = {"backend": "docker", "data_path": make(tmp_path).config.data_path}
+
+    def sandboxes():
+        return [*temporary.glob("libra-episodes-*/*"), *(docker / "containers").iterdir()]
+
+    code = f"import sys; from {MODULE} import run_until_signalled as run; run(*sys.argv[1:])"
+    with subprocess.Popen(
+        [sys.executable, "-c", code, str(tmp_path), json.dumps(environment)], cwd=ROOT, stdout=subprocess.PIPE,
+        env=os.environ | {"TMPDIR": str(temporary)}, start_new_session=True, text=True,
+    ) as driver:  # fmt: skip
+        try:
+            assert driver.stdout.readline() == "waiting\n"
+            eventually(lambda: len(sandboxes()) == 2)
+        finally:
+            os.killpg(driver.pid, sent)
+    eventually(lambda: not sandboxes() and not list(temporary.glob("libra-episodes-*")))
+
+
+def test_an_episode_that_calls_no_tool_scores_as_without_a_sandbox(tmp_path, monkeypatch):
+    judged = []
+
+    async def judge(self, place):
+        judged.append(place)
+        return 1.0
+
+    monkeypatch.setattr("executor.tasks.builtin.r2e_gym.RepairEpisode._judge", judge)
+    run = repairs(tmp_path, {"made": "digits"}, "max_head_offpolicyness=0", "total_steps=2")
+    assert [(each[0], each[1]) for each in trained(run)] == [(0, 1.0), (1, 0.0), (2, 1.0), (3, 0.0)]
+    assert len(judged) == 2

@@ -1,0 +1,64 @@
+"""The price of Libra's own trainer against its steps on an H200."""
+
+import dataclasses
+import json
+from pathlib import Path
+
+import pytest
+
+from benchmarks.gpu.shapes import shape_of, write_model
+from benchmarks.gpu.whole_run.e2e import _predict, write_experiment
+from benchmarks.gpu.whole_run.job import Job
+from libra.config.document import apply_sets, load_document
+from libra.cost.hardware import find_gpu, find_model
+from libra.cost.training.layout import TrainLayout
+from libra.cost.training.memory import feasibility
+from libra.cost.training.step_time import ComputeConfig, TrainCost, TrainCostConfig, forward_time
+
+DATA = Path(__file__).parents[4] / "benchmarks/data/h200/whole_run"
+LIBRA = TrainLayout(micro_batch_tokens=8192, recompute="none", implementation="libra")
+
+
+def test_the_fitted_train_step_is_met():
+    row = json.loads((DATA / "train_qwen3-4b.json").read_text())["rows"][0]
+    config = TrainCostConfig(recompute_logprobs=False, fixed_s=0.0)
+    cost = TrainCost(find_gpu("H200"), find_model("Qwen3-4B"), LIBRA, config)
+    assert cost.step_s(8 * 8192, 8192) == pytest.approx(row["step_s"], rel=0.02)
+
+
+def test_the_memory_estimate_covers_the_measured_peak_of_mixed_lengths():
+    row = json.loads((DATA / "train_qwen3-4b.json").read_text())["rows"][1]
+    memory, without_cudnn = (
+        feasibility(find_gpu(gpu), find_model("Qwen3-4B"), LIBRA).memory for gpu in ("H200", "A800")
+    )
+    assert without_cudnn.total_gib == pytest.approx(row["predicted_device_gib"], abs=0.01)
+    assert row["lengths"] == "ragged"
+    assert 1 <= (memory.total_gib - memory.workspace_gib) / row["peak_gib"] < 1.04
+    assert memory.total_gib == pytest.approx(row["device_gib"], rel=0.02)
+
+
+@pytest.mark.parametrize("name", ["qwen3-0.6b", "qwen3-4b"])
+def test_whole_steps_that_are_in_no_fit_are_predicted_within_15_percent(tmp_path, name):
+    run = json.loads((DATA / f"e2e_{name}.json").read_text())
+    job, shape = Job(**run["job"]), shape_of(name)
+    model = write_model(tmp_path / "model", shape, "bfloat16")
+    document = load_document(write_experiment(tmp_path, job, shape.name, "H200", str(model)))
+    apply_sets(document, run["sets"])
+    assert _predict(document, tmp_path, job)["step_s"] == pytest.approx(run["measured"]["step_s"], rel=0.15)
+
+
+@pytest.mark.parametrize(
+    ("gpu", "change"),
+    [
+        ("CPU", {}),
+        ("H200", {"fsdp": True}),
+        ("H200", {"dtype": "float32"}),
+        ("H200", {"implementation": "generic"}),
+    ],
+)
+def test_trainers_with_other_kernels_keep_their_price(gpu, change):
+    priced = (find_gpu(gpu), find_model("Qwen3-4B"), dataclasses.replace(LIBRA, **change))
+    fused, generic = (
+        forward_time(*priced, ComputeConfig(fused_kernels=on), 8192, 8192) for on in (True, False)
+    )
+    assert fused == generic

@@ -1,0 +1,40 @@
+"""On the measured agent tables ours is never below id + turn, at the published edges and at others."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from libra.policies.causal.predictor import PredictorConfig
+from libra.policies.causal.signals import SignalConfig
+from sim.validation.route_accuracy.asked import read_trace, rows_of
+from sim.validation.route_accuracy.keyed import KEYS, keyed, majority
+from sim.validation.route_accuracy.learned import learned
+from sim.validation.route_accuracy.scores import bucket_of, terciles
+
+DATA = Path(__file__).parents[6] / "shared" / "data"
+LIMITS = (500.0, 5000.0)
+TABLES = {
+    "terminalbench_miniswe_turns.csv": ("_([0-9]+)$", ((2000.0, 6000.0), (1000.0, 4000.0), None)),
+    "taubench_airline_turns.csv": ("^(tau_[0-9]+)_", ((300.0, 800.0), (200.0, 600.0), None)),
+}
+"""Pattern of the prompt, and edges: as published (docs/results.md), others, terciles."""
+
+
+@pytest.mark.slow
+@pytest.mark.data
+@pytest.mark.parametrize("name", TABLES)
+def test_ours_is_not_below_prompt_and_turn(name: str):
+    if not (DATA / name).exists():
+        pytest.skip(f"needs {name} of the development data in ../shared/data")
+    pattern, choices = TABLES[name]
+    asked = read_trace(DATA / name, pattern)
+    rows = rows_of(asked, LIMITS)
+    for choice in choices:
+        edges = choice or terciles(rows.rest)
+        truth = bucket_of(rows.rest, edges)
+        ours = learned(asked, edges, PredictorConfig(), SignalConfig(*LIMITS)).guess == truth
+        plain = keyed(rows, edges, KEYS["id_turn (prompt id + turn)"]).guess == truth
+        most = majority(rows, edges).guess == truth
+        assert np.mean(ours) >= np.mean(plain), edges
+        assert np.mean(ours) > np.mean(most), edges
