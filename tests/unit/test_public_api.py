@@ -10,7 +10,7 @@ import sys
 from typing import get_args
 
 import pytest
-from libra._moved import MOVED
+from libra._moved import MOVED, REGROUPED, current_path
 
 from libra import api
 from tests.fixtures.write_signatures import declared_signatures
@@ -74,7 +74,7 @@ def test_importing_the_api_loads_only_what_is_asked_for():
 
 def test_moved_modules_keep_their_released_names():
     for old, names in released("moved").items():
-        if MOVED[old].startswith(("executor.trainer._", "executor.vllm_plugins")):  # they need torch
+        if MOVED[old].startswith(("executor.trainer._", "executor.engines.vllm_plugins")):  # torch
             tree = ast.parse((ROOT / f"{MOVED[old].replace('.', '/')}.py").read_bytes())
             imports = [node for node in tree.body if isinstance(node, ast.ImportFrom)]
             found = [*members(tree.body), *(each.name for node in imports for each in node.names)]
@@ -91,6 +91,42 @@ def test_an_old_path_works_as_the_first_import(old):
     package, _, name = old.rpartition(".")
     code = f"from {package} import {name}; import {old}; print({name}.__name__, {old} is {name})"
     assert python("-c", code).stdout == f"{MOVED[old]} True\n"
+
+
+def test_every_regrouped_path_leads_to_a_module_or_package():
+    for old, new in REGROUPED.items():
+        path = ROOT / new.replace(".", "/")
+        assert path.with_suffix(".py").is_file() or (path / "__init__.py").is_file(), old
+
+
+@pytest.mark.parametrize(
+    ("code", "name"),
+    [
+        ("import sim.engine.skip as found", "sim.model.engine.skip"),
+        ("from sim.engine import holds as found", "sim.model.engine.shell"),
+        ("from executor.environments import chat as found", "executor.tasks._prompts.chat"),
+        ("from executor.environments.builtin import cipher as found", "executor.tasks.builtin.cipher"),
+        ("import libra; found = libra.errors", "libra.core.errors"),
+        ("import sim.plots.utilisation; from sim.plots import utilisation as found", "utilisation"),
+    ],
+)
+def test_a_moved_package_takes_its_modules_along(code, name):
+    assert python("-c", f"{code}; print(found.__name__)").stdout == f"{name}\n"
+
+
+def test_a_moved_package_has_no_modules_that_it_never_had():
+    assert importlib.util.find_spec("sim.engine.nothing") is None
+
+
+@pytest.mark.parametrize("package", ["libra", "sim", "executor"])
+def test_a_package_root_has_at_most_fifteen_entries(package):
+    entries = {each.name for each in (ROOT / package).iterdir()} - {"__pycache__"}
+    assert len(entries) <= 15, sorted(entries)
+
+
+def test_a_path_has_at_most_one_private_part():
+    paths = (path.relative_to(ROOT) for package in PACKAGES for path in (ROOT / package).rglob("*.py"))
+    assert [path for path in paths if len(re.findall(r"/_(?!_)", path.as_posix())) > 1] == []
 
 
 def test_executor_run_is_a_function_that_still_serves_as_the_released_module():
@@ -121,4 +157,4 @@ def test_the_source_uses_new_paths_only():
         used = {".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")}
         for module, names in re.findall(r"^ *from (\S+) import (.*)", path.read_text(), re.MULTILINE):
             used |= {module, *(f"{module}.{name.split()[0]}" for name in names.split(", "))}
-        assert not used & MOVED.keys(), path
+        assert [each for each in used if current_path(each) != each] == [], path
