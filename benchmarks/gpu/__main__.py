@@ -9,7 +9,7 @@ Phases, in this order; each writes its table into DIR row by row:
     train   train.csv, train.json: time, MFU and memory of train steps, beside predictions and a peer; no vLLM
     verify  verify.json: the trainer against transformers, with offloaded optimizer and after a resume
     e2e     e2e.json: whole colocated GRPO steps, stage by stage, beside the simulator's prediction
-    trl     trl.json: the same steps under TRL's GRPO with colocated vLLM; needs trl and liger-kernel
+    trl     trl.json: the same steps under TRL's GRPO with colocated vLLM; needs trl, and uses Liger if it works
     bare    bare.json: the rollouts of e2e by vLLM's offline interface, with no server and no driver
     host    host.json: CPU per token of API server, engine core and client, by Libra's route and vLLM's; no GPU
     speculation  speculation.json: decode steps with and without speculative decoding, beside their costs
@@ -115,6 +115,7 @@ def parser() -> argparse.ArgumentParser:
     add("--checks", nargs="+", default=[], help="of the phase multi; default: all")
     add("--trl-micro-batch-size", type=int, nargs="+", default=[4, 8], help="TRL gets the fastest of these")
     add("--trl-sleep", action="store_true", help="TRL's engine frees its memory while it trains")
+    add("--trl-without-liger", action="store_true", help="TRL does not try Liger's kernels")
     add_train_options(made)
     return made
 
@@ -153,6 +154,7 @@ def measure(args: argparse.Namespace) -> None:
         ("--eagle3", args.eagle3, ("speculation",)),
         ("--checks", args.checks, ("multi",)),
         ("--trl-sleep", args.trl_sleep, ("trl",)),
+        ("--trl-without-liger", args.trl_without_liger, ("trl",)),
     ):
         if is_given and not set(users) & set(phases):
             raise UserError(f"{option}: only for --phases {', '.join(users)}; leave it out")

@@ -4,7 +4,8 @@
 #   PY=.venv-gpu/bin/python bash benchmarks/gpu/jobs.sh OUT [JOB...]
 #
 # Without names, all jobs run in the order below. Each keeps its files in OUT, and a failure does not stop the next.
-# MODEL names a folder with SmolLM2 on a host without the hub. The trl jobs need trl and liger-kernel.
+# MODEL names a folder with SmolLM2 on a host without the hub. The trl jobs need trl, and liger-kernel for their goal.
+# If Liger is missing or fails they run without it, and say so in their last lines and in trl.json.
 set -u
 JOBS=(e2e4 trl4 layouts wave join train policy spec draft e2etail fp8tail trltail lora shared moe trltiny e2elora
   trllora e2e06 trl06 e2e4d fleet readme bare4 fp8train fp8resume)
@@ -83,7 +84,7 @@ job_policy() { phase 400 policy policy --model-shape qwen3-4b; }
 
 # Each trl job is compared with the e2e job before it. The goal is 1.5 times TRL's throughput.
 job_e2e4() { phase 270 4b e2e --model-shape qwen3-4b "${SHARED[@]}"; }
-job_trl4() { TAIL=12 phase 300 4b trl --model-shape qwen3-4b --trl-micro-batch-size 4 8; }
+job_trl4() { TAIL=12 phase 360 4b trl --model-shape qwen3-4b --trl-micro-batch-size 4 8; }
 job_e2etail() { phase 330 tail e2e --long-tail --model-shape qwen3-4b; }
 job_trltail() { TAIL=12 phase 420 tail trl --long-tail --model-shape qwen3-4b --trl-sleep --trl-micro-batch-size 1 4; }
 job_e2elora() { phase 240 lora4 e2e --model-shape qwen3-4b "${LORA[@]}"; }

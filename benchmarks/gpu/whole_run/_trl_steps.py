@@ -18,7 +18,7 @@ from libra.cost._lora import LoraConfig
 class Steps:
     """Times TRL's steps, and forces the job's lengths on its engine."""
 
-    def __init__(self, job: Job, folder: Path, lora: LoraConfig | None, sleeps: bool) -> None:
+    def __init__(self, job: Job, folder: Path, lora: LoraConfig | None, sleeps: bool, liger: bool) -> None:
         os.environ |= {"VLLM_USE_FLASHINFER_SAMPLER": "0", "VLLM_NO_USAGE_STATS": "1", "HF_HUB_OFFLINE": "1"}
         os.environ.setdefault("VLLM_HOST_IP", "127.0.0.1")
         self._job, self._clock = job, Progress()
@@ -26,12 +26,12 @@ class Steps:
         self._outputs: Any = None
         self._reuses = False
         self.start: dict[str, float] = {}
-        self._trainer = self._build(folder, lora, sleeps)
+        self._trainer = self._build(folder, lora, sleeps, liger)
         self.start["start_s"] = self._clock.elapsed_s
         engine = self._trainer.vllm_generation.llm
         self._generate, engine.generate = engine.generate, self._forced
 
-    def _build(self, folder: Path, lora: LoraConfig | None, sleeps: bool) -> Any:
+    def _build(self, folder: Path, lora: LoraConfig | None, sleeps: bool, liger: bool) -> Any:
         import torch
         from datasets import Dataset
         from transformers import TrainerCallback
@@ -54,7 +54,7 @@ class Steps:
             max_completion_length=job.output_tokens,
             generation_kwargs={"detokenize": False, "ignore_eos": True, "stop_token_ids": []},
             bf16=on_gpu,
-            use_liger_kernel=on_gpu,
+            use_liger_kernel=liger,
             optim="adamw_torch_fused",
             gradient_checkpointing=False,
             use_vllm=True,

@@ -114,7 +114,9 @@ def test_trl_recomputes_only_without_memory_and_runs_whole_steps_only_where_it_m
     assert [row["step_s"] for row in rows if "step_s" in row] == [14.0, 12.0]
 
 
-@pytest.mark.parametrize("option", ["--long-tail", "--checks=sync", "--trl-sleep", "--phase-limit=0"])
+@pytest.mark.parametrize(
+    "option", ["--long-tail", "--checks=sync", "--trl-sleep", "--trl-without-liger", "--phase-limit=0"]
+)
 def test_an_option_that_cannot_act_is_refused(tmp_path, option):
     with pytest.raises(UserError, match=option.partition("=")[0]):
         measure(parser().parse_args(["--out", str(tmp_path / "out"), "--phases", "train", option]))
