@@ -53,6 +53,7 @@ class Agent:
             self._reward = WeightedRewards.load(
                 config.rewards, config.reward_timeout_s, _NUM_JUDGES, None, False
             )
+            self._reward.assume_groups()
             if self._reward.of_responses:
                 raise UserError(
                     f"workload.environment.rewards: {self._reward.of_responses[0]} does not name `completions`; "

@@ -2,12 +2,13 @@
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Self, TypeAlias
+from typing import Any, Final, Self, TypeAlias
 
 from executor.tasks.environments.base import End, EnvironmentFailed, Task
 from libra.config.schema import ExperimentConfig
 
 Chat: TypeAlias = list[dict[str, Any]]
+_TRIAL_TEXTS: Final = ("I am not sure.", "Let me think about it.\nThe answer is 42.", "Yes")
 
 
 class Reward(float):
@@ -40,6 +41,19 @@ class Completion:
         return cls(
             chat, [{"role": "assistant", "content": answer} if isinstance(answer, str) else answer], token_ids
         )
+
+
+def trial_group(task: Task, size: int, *, as_chat: bool = False) -> list[Completion]:
+    """Return made-up completions, whose token ids are their bytes. as_chat: messages even if the task has none."""
+    texts = [*filter(str.strip, [task.answer[:2000]]), *_TRIAL_TEXTS]
+    group: list[Completion] = []
+    for text in (texts[number % len(texts)] for number in range(size)):
+        member = Completion.of(task, text, list(text.encode(errors="replace")))
+        if as_chat:
+            chats = [{"role": "user", "content": task.text}], [{"role": "assistant", "content": text}]
+            member = Completion(*chats, member.token_ids)
+        group.append(member)
+    return group
 
 
 @dataclass(frozen=True, slots=True)

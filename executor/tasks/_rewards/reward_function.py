@@ -2,7 +2,7 @@
 
 Arguments are passed by name, so a function lists the ones it needs, and verl's `compute_score` fits as it is.
 One that names `completions`, or only `completion_ids` or `prompts`, is called as TRL calls it, with a whole group.
-A wrapper that takes only `*args, **kwargs` has the form of what it wraps.
+One that takes `**kwargs` and names no text, as a wrapper without `functools.wraps` does, is tried in both forms.
 The function runs in processes of its own (`_reward_pool`).
 """
 
@@ -12,6 +12,7 @@ import copy
 import functools
 import inspect
 import logging
+import re
 import sys
 import threading
 from collections.abc import Callable, Mapping, Sequence
@@ -19,10 +20,19 @@ from pathlib import Path
 from typing import Any, Final
 
 from executor.tasks._prompts.tool_calls import without_open_thought, without_thoughts
-from executor.tasks._rewards.groups import Completion, Schedule
+from executor.tasks._rewards.groups import Completion, Schedule, trial_group
 from executor.tasks._rewards.identity import identity
 from executor.tasks._rewards.pool import RewardPool
-from executor.tasks._rewards.worker import GROUP, GroupCall, accepted, form_of, scores_in, signature_of
+from executor.tasks._rewards.worker import (
+    GIVEN_AS_TRLS,
+    GROUP,
+    GroupCall,
+    accepted,
+    form_of,
+    hides_form,
+    scores_in,
+    signature_of,
+)
 from executor.tasks.environments._deadline import OverdueError, await_in_time
 from executor.tasks.environments._faults import INFRASTRUCTURE, kind_of_name
 from executor.tasks.environments.base import EnvironmentFailed, Task, describe_error
@@ -41,9 +51,11 @@ _ARGUMENTS: Final[dict[str, Callable[[Task, str], Any]]] = {
     "extra_info": lambda task, text: task.meta["row"].get("extra_info") or {},
 }
 _ALIASES: Final = {"model_output": "solution_str", "predict_str": "solution_str"}
-"""Names in verl's own graders. They are passed only to a function that names them."""
+"""Names in verl's own graders. They are passed only to a function that names them, or to a wrapper."""
 _WRAPPER_FIX: Final = "; a wrapper needs functools.wraps, or the parameters of what it wraps"
 """For a function whose parameters do not show how to call it."""
+_UNEXPECTED: Final = re.compile(r"TypeError: .*got an unexpected keyword argument '(.+?)'")
+"""Python gives the argument's name only in this text."""
 
 
 class RewardFailed(EnvironmentFailed):
@@ -67,6 +79,9 @@ class RewardFunction:
         self._calls: set[asyncio.Task[dict[str, Any] | str]] = set()
         names = self._runner.signature.parameters.keys() - kwargs.keys()
         self._is_trls, self.needs_answer = form_of(names) == "group", False
+        self.is_unsettled = self._hides_form = hides_form(self._runner.signature)
+        self._refused: dict[bool, set[str]] = {False: set(), True: set()}
+        """Arguments that a wrapped function does not take, by whether the call is for a group."""
         if self._is_trls:  # Its other parameters are columns, which each row decides.
             return
         try:
@@ -76,7 +91,10 @@ class RewardFunction:
             self._wanted = [
                 key for key in _ARGUMENTS if (takes_all or key in parameters) and key not in kwargs
             ]
-            self._wanted += [key for key in _ALIASES if key in parameters and key not in kwargs]
+            is_wrapper = self._hides_form and any(e.kind is e.VAR_POSITIONAL for e in parameters.values())
+            self._wanted += [
+                key for key in _ALIASES if (is_wrapper or key in parameters) and key not in kwargs
+            ]
             signature.bind(**dict.fromkeys(self._wanted), **kwargs)
         except (TypeError, ValueError) as error:
             raise UserError(
@@ -94,28 +112,62 @@ class RewardFunction:
             raise RewardFailed(f"reward_function {self._name}, task {task.prompt_id}: returned None")
         return scores["score"]
 
+    async def settle_form(self, task: Task) -> None:
+        """Choose the form by a trial call in each, and say which. Raises UserError if neither fits.
+
+        A tie goes to one response. A function from `reward_funcs` keeps TRL's form unless only the other fits.
+        """
+        schedule, is_given_as_trls = Schedule(), self._runner.signature == GIVEN_AS_TRLS
+        group = trial_group(task, schedule.group_size)
+        of_group = self._of_group(task, group, schedule.state_at(0))
+        answers = {"group": await self._call(of_group, self._timeout_s * len(group))}
+        as_group, as_response = _fit(answers["group"]), 0
+        if not (is_given_as_trls and as_group):
+            answers["response"] = await self._call(self._of_response(task, ""), self._timeout_s)
+            as_response = _fit(answers["response"])
+        opening = f"reward_function {self._name} names neither `response` nor `completions`"
+        if not (as_group or as_response or is_given_as_trls):
+            raise UserError(
+                f"{opening}, and fails with one response ({answers['response']}) "
+                f"and with a group ({answers['group']}){_WRAPPER_FIX}"
+            )
+        self.take_form("group" if as_group > as_response or not as_response else "response")
+        outcome = "both forms fit a trial" if as_group == as_response > 0 else "it had a trial"
+        form = "a group in TRL's form" if self._is_trls else "one response at a time"
+        logging.getLogger(__name__).warning(
+            "warning: %s; %s, and it gets %s%s", opening, outcome, form, _WRAPPER_FIX
+        )
+
+    def take_form(self, form: str) -> None:
+        """Settle the form as `group` or `response`."""
+        self._is_trls, self.is_unsettled = form == "group", False
+
     async def _scores(self, task: Task, text: str, token_ids: Sequence[int]) -> dict[str, float]:
         """See `scores_in`. A function in TRL's form gets a group of one. Raises RewardFailed."""
+        if self.is_unsettled:
+            await self.settle_form(task)
         if self._is_trls:
             group = [Completion.of(task, text, token_ids)]
             return (await self._group_scores(task, group, Schedule().state_at(0)))["scores"][0]
-        arguments = {key: _ARGUMENTS[_ALIASES.get(key, key)](task, text) for key in self._wanted}
-        return await self._answer(task, arguments | self._kwargs, self._timeout_s)
+        return await self._answer(task, self._of_response(task, text), self._timeout_s)
 
     async def _group_scores(
         self, task: Task, group: Sequence[Completion], state: Mapping[str, Any]
     ) -> dict[str, Any]:
         """See `GroupCall.answer`. Raises RewardFailed."""
+        return await self._answer(task, self._of_group(task, group, state), self._timeout_s * len(group))
+
+    def _of_response(self, task: Task, text: str) -> dict[str, Any]:
+        return {key: _ARGUMENTS[_ALIASES.get(key, key)](task, text) for key in self._wanted} | self._kwargs
+
+    def _of_group(self, task: Task, group: Sequence[Completion], state: Mapping[str, Any]) -> dict[str, Any]:
         columns = {name: [value] * len(group) for name, value in task.meta["row"].items()}
         offered = columns | {
             "prompts": [each.prompt for each in group],
             "completions": [each.completion for each in group],
             "completion_ids": [list(each.token_ids) for each in group],
         }
-        arguments = (
-            accepted(self._runner.signature, offered) | self._kwargs | {GROUP: (len(group), dict(state))}
-        )
-        return await self._answer(task, arguments, self._timeout_s * len(group))
+        return accepted(self._runner.signature, offered) | self._kwargs | {GROUP: (len(group), dict(state))}
 
     async def _answer(self, task: Task, arguments: dict[str, Any], limit_s: float) -> dict[str, Any]:
         await self._slots.acquire()
@@ -139,6 +191,18 @@ class RewardFunction:
         return reward
 
     async def _call(self, arguments: dict[str, Any], limit_s: float) -> dict[str, Any] | str:
+        """Call the function. If it hides its parameters, leave out the arguments that it rejects."""
+        known = self._refused[GROUP in arguments]
+        left_out = set(known)
+        while isinstance(answer := await self._call_once(_without(arguments, left_out), limit_s), str):
+            found = _UNEXPECTED.match(answer)
+            if not (self._hides_form and found) or found[1] in {*left_out, *self._kwargs}:
+                return answer
+            left_out.add(found[1])
+        known |= left_out  # Only a call that succeeds without them shows that they were the cause.
+        return answer
+
+    async def _call_once(self, arguments: dict[str, Any], limit_s: float) -> dict[str, Any] | str:
         try:
             return await self._runner.call(arguments, limit_s)
         except (OverdueError, TimeoutError):
@@ -158,6 +222,18 @@ class RewardFunction:
         await asyncio.gather(*self._calls, return_exceptions=True)
         if isinstance(self._runner, RewardPool):
             await self._runner.close()
+
+
+def _without(arguments: dict[str, Any], names: set[str]) -> dict[str, Any]:
+    kept = {key: value for key, value in arguments.items() if key not in names}
+    return kept | {GROUP: (*kept[GROUP], *names)} if GROUP in kept else kept
+
+
+def _fit(answer: dict[str, Any] | str) -> int:
+    """Rate a trial call: 2 for a reward, 0 for a missing argument or a wrong result, 1 for any other failure."""
+    if not isinstance(answer, str):
+        return 2
+    return 0 if answer.startswith(("TypeError", "KeyError", "returned")) else 1
 
 
 class _InThread:

@@ -3,17 +3,17 @@
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any, Final, Self
 
-from executor.tasks._rewards.groups import Completion, Schedule, Scores
+from executor.tasks._rewards.groups import Completion, Schedule, Scores, trial_group
 from executor.tasks._rewards.groups import Reward as Reward  # released here
 from executor.tasks._rewards.reward_function import RewardFailed, RewardFunction
 from executor.tasks.environments.base import Task
 from libra.core.errors import UserError
 
-_TRIAL_TEXTS: Final = ("I am not sure.", "Let me think about it.\nThe answer is 42.", "Yes")
 _LOG: Final = logging.getLogger(__name__)
 
 
@@ -51,8 +51,6 @@ class WeightedRewards:
             label if labels.count(label) == 1 else f"{label}_{number}": (weight, function)
             for number, (label, (_, weight, function)) in enumerate(zip(labels, functions, strict=True))
         }
-        self.of_groups = [label for label, (_, each) in self._functions.items() if each._is_trls]
-        self.of_responses = [label for label in self._functions if label not in self.of_groups]
         self.is_single = is_all and len(functions) == 1
         self._on_error, self._num_failures = on_error, 0
 
@@ -64,6 +62,29 @@ class WeightedRewards:
         limits: dict[str, Any] = {"timeout_s": timeout_s, "max_concurrent": concurrency}
         functions = [(e.function, e.weight, RewardFunction(e.function, e.kwargs, **limits)) for e in parts]
         return cls(functions, on_error, is_all)
+
+    def settle_forms(self, task: Task) -> None:
+        """Try each function whose parameters do not show its form. Raises UserError."""
+        with ThreadPoolExecutor(1) as thread:  # The caller's thread may have an event loop already.
+            for _, function in self._functions.values():
+                if function.is_unsettled:
+                    thread.submit(asyncio.run, function.settle_form(task)).result()
+
+    def assume_groups(self) -> None:
+        """Give TRL's form to each function whose parameters do not show its form."""
+        for _, function in self._functions.values():
+            if function.is_unsettled:
+                function.take_form("group")
+
+    @property
+    def of_groups(self) -> list[str]:
+        """The labels of the functions in TRL's form."""
+        return [label for label, (_, function) in self._functions.items() if function._is_trls]
+
+    @property
+    def of_responses(self) -> list[str]:
+        """The labels of the functions that score one response."""
+        return [label for label, (_, function) in self._functions.items() if not function._is_trls]
 
     @property
     def weighted(self) -> list[str]:
@@ -152,14 +173,7 @@ class WeightedRewards:
         as_chat: pass messages even if the task has none. The token ids are the texts' bytes.
         """
         size = self.schedule.group_size
-        texts = [*filter(str.strip, [task.answer[:2000]]), *_TRIAL_TEXTS]
-        group: list[Completion] = []
-        for text in (texts[number % len(texts)] for number in range(size)):
-            member = Completion.of(task, text, list(text.encode(errors="replace")))
-            if as_chat:
-                chats = [{"role": "user", "content": task.text}], [{"role": "assistant", "content": text}]
-                member = Completion(*chats, member.token_ids)
-            group.append(member)
+        group = trial_group(task, size, as_chat=as_chat)
         try:
             for label in self.of_groups:
                 await self._functions[label][1]._group_scores(task, group, self.schedule.state_at(0))

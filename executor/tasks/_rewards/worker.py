@@ -9,7 +9,6 @@ import fcntl
 import functools
 import importlib
 import inspect
-import itertools
 import json
 import math
 import os
@@ -18,19 +17,17 @@ import runpy
 import socket
 import sys
 import traceback
-from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from numbers import Real
-from types import FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import SimpleNamespace
 from typing import Any, SupportsFloat
 
 HEADER_BYTES = 8
 GROUP = "libra group"
 """No parameter can have this name."""
 _TEXTS = ("response", "solution_str", "model_output", "predict_str")
-_OF_GROUP = inspect.signature(lambda completions, **kwargs: None).parameters
-_NO_CODE = SimpleNamespace(co_consts=())
-_MOST_REACHED = 100
+GIVEN_AS_TRLS = inspect.signature(lambda *args, **given_as_reward_funcs: None)
+"""The signature that `in_trls_form` marks a function with."""
 
 
 def framed(value: Any) -> bytes:
@@ -40,10 +37,13 @@ def framed(value: Any) -> bytes:
 
 
 class GroupCall:
-    """One call of a function in TRL's form. given: its arguments, and under `GROUP` the size and `trainer_state`."""
+    """One call of a function in TRL's form.
+
+    given: its arguments, and under `GROUP` the size, `trainer_state` and the names of any arguments to leave out.
+    """
 
     def __init__(self, function: Callable[..., Any], given: dict[str, Any]) -> None:
-        self._size, state = given.pop(GROUP)
+        self._size, state, *left_out = given.pop(GROUP)
         self._metrics: dict[str, list[float]] = {}
         self._columns: dict[str, list[Any]] = {}
         own = {
@@ -51,6 +51,7 @@ class GroupCall:
             "log_metric": self._log_metric,
             "log_extra": self._log_extra,
         }
+        own = {name: value for name, value in own.items() if name not in left_out}
         self.arguments = accepted(signature_of(function), own) | given
 
     def _log_metric(self, name: str, value: float) -> None:
@@ -116,6 +117,11 @@ def form_of(names: Collection[str]) -> str:
     return "group" if "prompts" in names or "completion_ids" in names else ""
 
 
+def hides_form(signature: inspect.Signature) -> bool:
+    """Return whether a function takes any keyword and names none that shows its form, as a bare wrapper does."""
+    return _takes_all(signature.parameters) and not form_of(signature.parameters)
+
+
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     """Return the signature without annotations and default values, which another process may be unable to read."""
     parameters = _parameters(function).values()
@@ -130,35 +136,17 @@ def signature_of(function: Callable[..., Any]) -> inspect.Signature:
 def in_trls_form(function: Callable[..., Any]) -> Callable[..., Any]:
     """Return the function, marked as TRL's if it takes any keyword and nothing shows that it is."""
     with contextlib.suppress(TypeError, ValueError):  # Its process reports that it has no signature.
-        declared = inspect.signature(function).parameters
-        if _takes_all(declared) and not form_of(_parameters(function)):
+        if hides_form(signature_of(function)):
             marked: Any = functools.partial(function)
-            marked.__signature__ = inspect.Signature(list(_OF_GROUP.values()))
+            marked.__signature__ = GIVEN_AS_TRLS
             return marked
     return function
 
 
 def _parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
-    """Return the parameters to call a function with. A wrapper's may only say `*args, **kwargs`."""
-    declared = inspect.signature(function).parameters
-    own = _own_parameters(function)
-    if form_of(own) not in ("", form_of(declared)):  # It has another form than what `functools.wraps` names.
-        return own
-    if form_of(declared) or not _takes_all(declared):
-        return declared
-    passes_on = any(each.kind is each.VAR_POSITIONAL for each in declared.values())
-    for inner in itertools.islice(_reached_from(function), _MOST_REACHED):
-        parameters = _own_parameters(inner)
-        keys = [each for each in getattr(inner, "__code__", _NO_CODE).co_consts if isinstance(each, str)]
-        if any(name in keys for name in _TEXTS) and not form_of(parameters):  # It reads `kwargs["response"]`.
-            return declared
-        if form_of(parameters) and not _takes_all(parameters) and passes_on:
-            # The wrapper itself may supply any of them.
-            inner_named = {name: _optional(name) for name in parameters}
-            return inner_named | {name: _optional(name) for name in declared if _is_named(declared[name])}
-        if form := form_of(parameters) or form_of(keys):
-            return _OF_GROUP if form == "group" else declared
-    return declared
+    """Return the parameters of what `functools.wraps` names, unless the wrapper's own show another form."""
+    declared, own = inspect.signature(function).parameters, _own_parameters(function)
+    return declared if form_of(own) in ("", form_of(declared)) else own
 
 
 def _own_parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parameter]:
@@ -168,45 +156,8 @@ def _own_parameters(function: Callable[..., Any]) -> Mapping[str, inspect.Parame
         return {}
 
 
-def _optional(name: str) -> inspect.Parameter:
-    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None)
-
-
-def _is_named(parameter: inspect.Parameter) -> bool:
-    return parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-
-
 def _takes_all(parameters: Mapping[str, inspect.Parameter]) -> bool:
     return any(each.kind is each.VAR_KEYWORD for each in parameters.values())
-
-
-def _reached_from(function: Any) -> Iterator[Any]:
-    """Yield a callable and those that it holds or names, nearest first."""
-    waiting, seen = deque([function]), dict[int, Any]()
-    while waiting:
-        value = waiting.popleft()
-        if id(value) in seen or isinstance(value, type | ModuleType):
-            continue
-        seen[id(value)] = value
-        if callable(value):
-            yield value
-        waiting.extend(each for each in _held_by(value) if callable(each) or isinstance(each, list | tuple))
-
-
-def _held_by(value: Any) -> list[Any]:
-    if isinstance(value, list | tuple):
-        return [each for each in value[:_MOST_REACHED] if callable(each)]
-    if isinstance(value, functools.partial):
-        return [value.func, *value.args, *value.keywords.values()]
-    if isinstance(value, MethodType):
-        return [value.__func__, *getattr(value.__self__, "__dict__", {}).values()]
-    if isinstance(value, FunctionType):
-        held = [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]
-        for cell in value.__closure__ or ():
-            with contextlib.suppress(ValueError):  # It is empty.
-                held.append(cell.cell_contents)
-        return [*held, *map(value.__globals__.get, value.__code__.co_names)]
-    return [type(value).__call__, *getattr(value, "__dict__", {}).values()]
 
 
 def _described(error: BaseException) -> str:

@@ -86,6 +86,7 @@ class Dataset:
         )
         self._summary = data.summary
         self.tasks = tasks.finished()
+        self._reward.settle_forms(self.tasks[0])
 
     def reset(self, task: Task, rng: np.random.Generator) -> "SingleTurn":
         """Start an episode of one prompt."""

@@ -174,13 +174,15 @@ def test_no_wrong_value_of_any_argument_raises_a_bare_error_or_leaves_a_folder(
 
 
 def wrapped(*, with_wraps):
-    """Return a reward behind a wrapper that does not show what it calls."""
-    table = {"inner": lambda completions: [1.0] * len(completions)}
+    """Return a reward behind a wrapper that can take only plain values, and so not TRL's `trainer_state`."""
+
+    def inner(completions):
+        return [1.0] * len(completions)
 
     def wrapper(*args, **kwargs):
-        return table["inner"](*args, **kwargs)
+        return inner(*args, **json.loads(json.dumps(kwargs)))
 
-    return wraps(table["inner"])(wrapper) if with_wraps else wrapper
+    return wraps(inner)(wrapper) if with_wraps else wrapper
 
 
 TEXT = [*ROWS[:4], {"text": "x"}]

@@ -9,10 +9,13 @@ import pytest
 
 import executor
 from executor._calls import train as _train
-from executor.tasks._rewards.reward_function import RewardFunction
+from executor.tasks._rewards.reward_function import RewardFailed, RewardFunction
+from executor.tasks._rewards.worker import in_trls_form
+from executor.tasks.builtin.dataset import Dataset, DatasetConfig
 from executor.tasks.environments.base import Task
 from executor.tasks.environments.registry import find_environment
 from libra.config.document import load_document
+from libra.core.errors import UserError
 
 TASK = Task(0, "Say it.", meta={"answer": "it", "row": {"prompt": "Say it.", "level": 2}})
 
@@ -84,11 +87,15 @@ WRAPPERS = {
 }
 
 
-def reward_of(function, monkeypatch):
+def loaded(function, monkeypatch, **kwargs):
     module = types.ModuleType("in_memory")
     module.score = function
     monkeypatch.setitem(sys.modules, "in_memory", module)
-    return asyncio.run(RewardFunction("in_memory:score", {}, timeout_s=60, max_concurrent=1)(TASK, "abc"))
+    return RewardFunction("in_memory:score", kwargs, timeout_s=60, max_concurrent=1)
+
+
+def reward_of(function, monkeypatch):
+    return asyncio.run(loaded(function, monkeypatch)(TASK, "abc"))
 
 
 @pytest.mark.parametrize("wrapper", WRAPPERS)
@@ -116,6 +123,92 @@ def test_a_wrapper_that_changes_the_form_keeps_its_own(monkeypatch):
         return of_response(given.response, given.row) * (given.answer == "it")
 
     assert [reward_of(each, monkeypatch) for each in (by_keys, for_trl, for_libra, by_attributes)] == [6] * 4
+
+
+def test_the_parameters_of_another_function_do_not_decide_the_form(monkeypatch):
+    def length(prompts):
+        return len(prompts)
+
+    def score(*args, **kwargs):
+        return 2 * length(types.SimpleNamespace(**kwargs).response)
+
+    assert reward_of(score, monkeypatch) == 6
+
+
+def test_a_wrapper_passes_on_the_names_of_verls_graders(monkeypatch):
+    assert (
+        reward_of(decorated(lambda model_output, ground_truth: len(model_output + ground_truth)), monkeypatch)
+        == 5
+    )
+
+
+def test_where_both_forms_fit_the_way_of_giving_decides_and_a_warning_says_so(monkeypatch, caplog):
+    def either(**kwargs):
+        return [1.0] * len(kwargs["completions"]) if "completions" in kwargs else 2.0
+
+    assert reward_of(either, monkeypatch) == 2
+    assert "both forms fit a trial, and it gets one response at a time" in caplog.text
+    assert reward_of(in_trls_form(either), monkeypatch) == 1
+    assert reward_of(in_trls_form(decorated(of_response)), monkeypatch) == 6
+
+
+def test_a_function_that_fits_neither_form_is_refused_in_one_line(monkeypatch):
+    with pytest.raises(
+        UserError, match=r"one response \(TypeError.*'text'.*group \(.*functools\.wraps"
+    ) as raised:
+        reward_of(decorated(lambda text: 1.0), monkeypatch)
+    assert "\n" not in str(raised.value)
+
+
+def test_a_function_that_raises_on_made_up_text_keeps_its_form(monkeypatch):
+    def index(completions):
+        return [each.index("c") for each in completions]
+
+    assert reward_of(decorated(index), monkeypatch) == 2
+    assert reward_of(decorated(lambda response: response.index("c")), monkeypatch) == 2
+
+
+def test_the_trial_is_made_once_and_a_later_row_may_have_other_columns(monkeypatch):
+    counted = Counted(lambda completions, bonus=(0,): [bonus[0]] * len(completions))
+    reward = loaded(counted, monkeypatch)
+    other = Task(1, "More.", meta={"answer": "it", "row": {"bonus": 5, "unused": 1}})
+    assert [asyncio.run(reward(task, "abc")) for task in (TASK, other)] == [0, 5]
+    before = counted.count
+    assert (asyncio.run(reward(other, "abc")), counted.count) == (5, before + 1)
+
+
+def test_a_functions_own_wrong_call_and_a_wrong_setting_are_reported(monkeypatch):
+    def score(**kwargs):
+        if kwargs["response"] == "wrong":
+            only_completions(answer=1)
+        return len(kwargs.get("answer", ""))
+
+    reward = loaded(score, monkeypatch)
+    with pytest.raises(RewardFailed, match="unexpected keyword argument 'answer'"):
+        asyncio.run(reward(TASK, "wrong"))
+    assert asyncio.run(reward(TASK, "abc")) == 2
+    with pytest.raises(UserError, match="unexpected keyword argument 'scale'"):
+        asyncio.run(loaded(decorated(of_response), monkeypatch, scale=2)(TASK, "abc"))
+
+
+@pytest.mark.slow
+def test_a_data_set_knows_the_form_before_its_first_episode(tmp_path):
+    (tmp_path / "rows.jsonl").write_text('{"prompt": "Say it.", "level": 2}\n')
+    (tmp_path / "wrapped.py").write_text(
+        "inner = lambda completions, level: level\nscore = lambda *args, **kwargs: inner(*args, **kwargs)\n"
+    )
+
+    async def lines():
+        config = DatasetConfig(
+            data_path=str(tmp_path / "rows.jsonl"), reward_function=f"{tmp_path}/wrapped.py:score"
+        )
+        environment = Dataset(config)
+        try:
+            return await environment.preflight()
+        finally:
+            await environment.close()
+
+    assert "completions go to score in one call" in asyncio.run(lines())[-1]
 
 
 @pytest.mark.slow
