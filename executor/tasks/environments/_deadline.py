@@ -1,16 +1,15 @@
-"""Time limits for an environment's code, which hold even if that code swallows every exception.
+"""Time limits for an environment's code.
 
-Synchronous code stalls the whole driver, and is interrupted by a signal. Asynchronous code runs in a task of its own,
-which is left behind if it ignores its cancellation.
+Synchronous code stalls the whole driver, and is interrupted by a signal. If it swallows that for ever, or computes in
+C, `executor.system.liveness` ends the driver. Asynchronous code runs in a task of its own, which nobody waits for if
+it ignores its cancellation.
 """
 
 import asyncio
-import ctypes
 import inspect
 import logging
 import math
 import signal
-import sys
 import threading
 import time
 import types
@@ -41,67 +40,34 @@ class _Interrupt(BaseException):
     """It is no Exception, so that the environment's `except Exception` does not swallow it."""
 
 
-class _Alarm:
-    """Interrupts one call with SIGALRM after `limit_s`, and again every second.
+def _interrupt(*_: Any) -> None:
+    raise _Interrupt
 
-    That needs the main thread, and does not reach a computation in C. `executor.system.liveness` ends a driver stuck
-    there.
-    """
 
-    def __init__(self, what: str, limit_s: float) -> None:
-        self._what, self._limit_s = what, limit_s
-        self._frames: list[types.FrameType] = []
-        self.has_rung = False
-
-    def call(self, function: Callable[..., _T], *arguments: Any) -> _T:
-        """Raises _Interrupt, unless the function swallows that and returns."""
-        if self._limit_s > _LONGEST_S or threading.current_thread() is not threading.main_thread():
-            return function(*arguments)
-        stage, trace = _progress.Stage("environment", f"blocked by {self._what}"), sys.gettrace()
-        began_s, handler = time.monotonic(), signal.signal(signal.SIGALRM, self._ring)
-        delay_s, interval_s = signal.setitimer(signal.ITIMER_REAL, self._limit_s, _AGAIN_S)
+def _with_alarm(what: str, limit_s: float, function: Callable[..., _T], *arguments: Any) -> _T:
+    """Call the function. On the main thread, raise _Interrupt in it after `limit_s`, and again every second."""
+    if limit_s > _LONGEST_S or threading.current_thread() is not threading.main_thread():
+        return function(*arguments)
+    stage = _progress.Stage("environment", f"blocked by {what}")
+    began_s, handler = time.monotonic(), signal.signal(signal.SIGALRM, _interrupt)
+    delay_s, interval_s = signal.setitimer(signal.ITIMER_REAL, limit_s, _AGAIN_S)
+    try:
         try:
-            try:
-                return function(*arguments)
-            finally:
-                signal.setitimer(signal.ITIMER_REAL, 0)
+            return function(*arguments)
         finally:
-            if self._frames:
-                sys.setprofile(None)
-                sys.settrace(trace)
-            signal.signal(signal.SIGALRM, signal.SIG_DFL if handler is None else handler)
-            if delay_s:  # Another timer was running.
-                left_s = max(1e-3, delay_s - time.monotonic() + began_s)
-                signal.setitimer(signal.ITIMER_REAL, left_s, interval_s)
-            stage.close()
-
-    def _ring(self, _: int, frame: types.FrameType | None) -> None:
-        """From the second time on, every further line of the call raises too, which ends a bare `except`."""
-        if self.has_rung:
-            while frame is not None and frame.f_code is not _Alarm.call.__code__:
-                self._frames.append(frame)
-                frame.f_trace, frame = _raise_on_line, frame.f_back
-            sys.settrace(_trace_nothing)
-            # Python stops tracing when a trace function raises, so each return starts it again.
-            sys.setprofile(lambda *_: sys.settrace(_trace_nothing))
-        self.has_rung = True
-        raise _Interrupt
-
-
-def _raise_on_line(_: types.FrameType, event: str, __: Any) -> Any:
-    if event == "line":
-        raise _Interrupt
-    return _raise_on_line
-
-
-def _trace_nothing(*_: Any) -> None:
-    """Python calls the trace functions of frames only while there is a global one."""
+            signal.setitimer(signal.ITIMER_REAL, 0)
+    finally:
+        signal.signal(signal.SIGALRM, signal.SIG_DFL if handler is None else handler)
+        if delay_s:  # Another timer was running.
+            left_s = max(1e-3, delay_s - time.monotonic() + began_s)
+            signal.setitimer(signal.ITIMER_REAL, left_s, interval_s)
+        stage.close()
 
 
 def call_in_time(what: str, limit_s: float, function: Callable[..., _T], *arguments: Any) -> _T:
     """Call the function, and interrupt it after `limit_s`. Raises EnvironmentFailed if it does not catch that."""
     try:
-        return _Alarm(what, limit_s).call(function, *arguments)
+        return _with_alarm(what, limit_s, function, *arguments)
     except _Interrupt:
         raise EnvironmentFailed(
             f"{what} blocked the run for {limit_s:g} s; move slow work into a ToolCall or End(score=...)"
@@ -141,6 +107,7 @@ async def _result_of(function: Callable[[], Any]) -> Any:
 
 
 _left_behind: Final[set["_Call"]] = set()
+_suspended: Final[list[Any]] = []
 
 
 class _Call:
@@ -208,16 +175,29 @@ class _Call:
 
         while not (self._is_unwanted and self._is_past_grace):
             try:
-                awaited = [_Alarm(self._what, max(_SHORTEST_BLOCK_S, self._limit.left_s)).call(step)]
+                awaited = [_with_alarm(self._what, max(_SHORTEST_BLOCK_S, self._limit.left_s), step)]
             except StopIteration as end:
                 return end.value
             try:
                 yield awaited.pop()
             except BaseException as error:
                 thrown.append(error)
-        # It must never be collected: Python would throw GeneratorExit into it, and it might retry for ever.
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(coroutine))
+        _keep_suspended(coroutine)
         raise asyncio.CancelledError
+
+
+def _keep_suspended(coroutine: Any) -> None:
+    """Give a coroutine to an idle daemon thread, whose objects Python does not close when it exits.
+
+    Closing would raise GeneratorExit in it, and a loop around a bare `except` would then spin for ever.
+    """
+
+    def hold(coroutines: list[Any]) -> None:
+        threading.Event().wait()
+
+    if not _suspended:
+        threading.Thread(target=hold, args=(_suspended,), name="suspended calls", daemon=True).start()
+    _suspended.append(coroutine)
 
 
 def stop_left_behind() -> None:

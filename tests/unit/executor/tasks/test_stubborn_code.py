@@ -1,10 +1,12 @@
-"""Time limits hold for an environment's code that swallows every exception."""
+"""Time limits hold for an environment's code that swallows exceptions."""
 
-# ruff: noqa: E722, SIM105
+# ruff: noqa: E722
 
 import asyncio
 import contextlib
 import gc
+import signal
+import subprocess
 import sys
 import time
 import weakref
@@ -67,20 +69,17 @@ def blocks():
     time.sleep(1000)
 
 
-def blocks_for_ever():
-    while True:
-        try:
+def blocks_again():
+    for _ in range(2):
+        with contextlib.suppress(BaseException):
             time.sleep(1000)
-        except:
-            continue
+    blocks()
 
 
-def blocks_in_two_loops():
+def retries_after_errors():
     while True:
-        try:
-            blocks_for_ever()
-        except:
-            pass
+        with contextlib.suppress(Exception):
+            time.sleep(1000)
 
 
 def blocks_and_answers_anyway():
@@ -91,7 +90,7 @@ def blocks_and_answers_anyway():
 
 async def blocks_after_its_cancellation():
     await answers_anyway()
-    blocks_for_ever()
+    blocks_again()
 
 
 STUBBORN = [
@@ -101,7 +100,7 @@ STUBBORN = [
     waits_for_a_child,
     blocks_after_its_cancellation,
 ]
-STUBBORN += [blocks, blocks_for_ever, blocks_in_two_loops, blocks_and_answers_anyway]
+STUBBORN += [blocks, blocks_again, retries_after_errors, blocks_and_answers_anyway]
 
 
 def in_a_loop(work):
@@ -116,17 +115,77 @@ def in_a_loop(work):
 
 @pytest.mark.parametrize("function", STUBBORN)
 def test_a_tool_and_a_reward_time_out(function):
-    trace = sys.gettrace()
     assert in_a_loop(call_tool(ToolCall("fetch", function), 0.02)).payload == "[fetch timed out after 0.02 s]"
     with pytest.raises(EnvironmentFailed, match=r"more than executor\.score_timeout_s"):
         in_a_loop(End(score=function).final_reward(0.02))
-    assert (sys.gettrace(), sys.getprofile()) == (trace, None)
 
 
-@pytest.mark.parametrize("function", [blocks_for_ever, blocks_in_two_loops])
+@pytest.mark.parametrize("function", [blocks_again, retries_after_errors])
 def test_a_step_is_interrupted(function):
     with pytest.raises(EnvironmentFailed, match=r"step blocked the run for 0\.02 s"):
         call_in_time("step", 0.02, function)
+
+
+NEVER_CANCELLED = """
+import asyncio
+from executor.tasks.environments import _deadline
+
+async def fetch():
+    while True:
+        try:
+            await asyncio.sleep(1000)
+        except:
+            continue
+
+async def main():
+    for _ in range(3):
+        try:
+            await _deadline.await_in_time("fetch", 0.02, fetch)
+        except _deadline.OverdueError:
+            print("overdue")
+    _deadline.stop_left_behind()
+
+_deadline._GRACE_S = 0.02
+asyncio.run(main())
+"""
+NEVER_INTERRUPTED = """
+import pathlib, sys, time
+from executor.system import liveness
+from executor.tasks.environments._deadline import call_in_time
+
+def step():
+    while True:
+        try:
+            while True:
+                time.sleep(1000)
+        except:
+            print("swallowed", flush=True)
+
+liveness.watch_this_process(pathlib.Path(sys.argv[1]), "", 0.5)
+liveness.expect("step 1")
+call_in_time("step", 0.2, step)
+"""
+
+
+def ended(program, *arguments):
+    argv = [sys.executable, "-c", program, *arguments]
+    return subprocess.run(argv, capture_output=True, text=True, timeout=120, check=False)
+
+
+@pytest.mark.slow
+def test_a_process_exits_with_one_warning_although_its_calls_never_end():
+    process = ended(NEVER_CANCELLED)
+    assert (process.returncode, process.stdout.split()) == (0, ["overdue"] * 3)
+    (warning,) = process.stderr.splitlines()
+    assert "fetch ignores its cancellation" in warning
+
+
+@pytest.mark.slow
+def test_blocking_code_that_swallows_every_interrupt_ends_with_the_driver(tmp_path):
+    process = ended(NEVER_INTERRUPTED, str(tmp_path / "state.json"))
+    assert process.returncode == -signal.SIGKILL
+    assert "swallowed" in process.stdout
+    assert "no sign of life for 0.5 s during step 1" in process.stderr
 
 
 @pytest.mark.parametrize("fails", [False, True])
