@@ -16,7 +16,7 @@ from libra.core.errors import UserError
 from libra.record.frames import Frame
 from libra.record.results._plots import style
 from sim._benchmark.suite import BASELINE, Scenario
-from sim.results._trained_data import LENGTH_TOLERANCE
+from sim.results._verdicts import benchmark_distortion
 from sim.results.text import columns_of_text, markup, paragraphs
 
 THROUGHPUT: Final = "trained_tokens_per_s"
@@ -145,6 +145,7 @@ def _row(outcome: Outcome, baseline: Frame) -> dict[str, Any]:
         throughput, bias = _geometric_mean(runs[THROUGHPUT]), runs["length_bias"].mean()
         speedup = throughput / _geometric_mean(baseline[THROUGHPUT]) if len(baseline) else nan
         untrained = 1 - runs["num_trained"].mean() / outcome.scenario.num_trajectories
+    distortion, is_undistorted = benchmark_distortion(bias, untrained)
     return {
         "method": outcome.method,
         "scenario": outcome.scenario.name,
@@ -154,8 +155,8 @@ def _row(outcome: Outcome, baseline: Frame) -> dict[str, Any]:
         THROUGHPUT: throughput,
         "length_bias": bias,
         "untrained": untrained,
-        "distortion": abs(bias) + untrained,
-        "is_undistorted": bool(abs(bias) <= LENGTH_TOLERANCE and untrained <= 0),
+        "distortion": distortion,
+        "is_undistorted": is_undistorted,
         "is_oracle": outcome.is_oracle,
         "cause": outcome.causes[-1] if outcome.causes else "",
     }

@@ -19,7 +19,7 @@ import pandas as pd
 from matplotlib.figure import Figure
 
 from libra.config.job._cell_files import cell_name, existing_cell_file
-from libra.config.job._margins import TOO_CLOSE, is_timed, margin_percent
+from libra.config.job._margins import is_timed, margin_percent
 from libra.core.errors import UserError
 from libra.record._summary.data_text import describe_data
 from libra.record._summary.metrics import METRICS
@@ -32,12 +32,12 @@ from sim.results._explaining.bottleneck import Bottleneck
 from sim.results._explaining.conditions import costs_line, largest_error, mixed_cost_warnings, setup_line
 from sim.results._explaining.summary import wrapped
 from sim.results._explaining.unused import NEVER_ACTED, same_outcome, stored_warnings, unused_settings
-from sim.results._trained_data import DataDifference
+from sim.results._verdicts import DataDifference, final_verdict
 from sim.results.labels import label, sentence
 from sim.results.reading import CellKey, FailedCell, SweepFile, finished_cells, read_failed, read_sweep_file
 from sim.results.regret import MAKESPAN, REGRET_TITLE, makespan_frame, policy_axis, regret_notes, regret_rows
 from sim.results.run import RunResult
-from sim.results.stats import DECIDED, PairedDifference, paired_difference
+from sim.results.stats import PairedDifference, paired_difference
 from sim.results.table import ordered_points, sweep_footnotes, sweep_rows
 from sim.results.text import fit_columns, markup, paragraphs
 from sim.results.wins import duels, win_lines, win_notes, win_rows, win_title
@@ -129,15 +129,10 @@ class SweepResult:
 
     def _checked(self, row: PairedDifference) -> PairedDifference:
         data = self._data_difference(*row.points)
-        row = replace(row, data_difference=str(data) if data else "")
-        caveat = self.unequal_work(*row.points, row.metric)
-        if caveat:
-            return replace(row, verdict="unequal work", caveat=caveat)
         margin = self.cost_margin_percent(*row.points, row.metric)
-        if row.verdict in DECIDED and abs(row.relative_percent) < margin:
-            caveat = f"the costs cannot decide a difference below {margin:g} % between these setups"
-            return replace(row, verdict=TOO_CLOSE, caveat=caveat)
-        return replace(row, verdict=data.qualified(row.verdict))
+        unequal = self.unequal_work(*row.points, row.metric)
+        verdict, caveat = final_verdict(row.verdict, row.relative_percent, margin, data, unequal)
+        return replace(row, verdict=verdict, caveat=caveat, data_difference=str(data) if data else "")
 
     def _data_difference(self, baseline: Mapping[str, str], arm: Mapping[str, str]) -> DataDifference:
         return DataDifference.of(

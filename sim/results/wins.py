@@ -14,19 +14,15 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
 from math import isfinite
-from typing import Final, Literal, TypeAlias
+from typing import Final
 
 import numpy as np
 
+from sim.results._verdicts import MARGIN_PERCENT, Outcome, final_verdict, outcome_of
 from sim.results.labels import label
 from sim.results.regret import MAKESPAN, Sweep, policy_axis
 from sim.results.stats import difference_of_pairs, direction
 from sim.results.text import MAX_WIDTH, columns_of_text
-
-MARGIN_PERCENT: Final = 1.0
-"""Less than this is no difference worth a policy, and about what a calibrated cost model is good for."""
-
-Outcome: TypeAlias = Literal["won", "tied", "lost", "undecided"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,21 +94,12 @@ def _duel(
     fields = difference_of_pairs(theirs[both], mine[both], direction(metric))
     percent = fields["relative_percent"]
     width = (fields["high_percent"] - fields["low_percent"]) / 2
-    outcome = _outcome(percent, width, fields["verdict"])
-    if outcome in ("won", "lost") and abs(percent) < margin:
-        outcome = "undecided"
+    verdict, _ = final_verdict(fields["verdict"], percent, margin)
+    outcome = outcome_of(verdict, percent, width)
     return [
         Duel(first, second, place, outcome, percent, width),
         Duel(second, first, place, _TURNED[outcome], -percent, width),
     ]
-
-
-def _outcome(percent: float, width: float, verdict: str) -> Outcome:
-    if verdict == "equal" or (abs(percent) < MARGIN_PERCENT and width <= MARGIN_PERCENT):
-        return "tied"
-    if abs(percent) >= MARGIN_PERCENT and verdict in ("better", "worse"):
-        return "won" if verdict == "better" else "lost"
-    return "undecided"
 
 
 def win_rows(sweep: Sweep, found: list[Duel]) -> list[list[str]]:

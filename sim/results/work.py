@@ -2,7 +2,7 @@
 
 An arm that refuses long prompts, drops trajectories or runs out of prompts can look faster than one that does all
 its work, so such a comparison gets no verdict. Arms that drop trajectories but train as many do get one, with the
-difference in their data (`sim.results._trained_data`).
+difference in their data (`sim.results._verdicts`).
 """
 
 from collections.abc import Sequence

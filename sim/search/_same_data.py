@@ -4,7 +4,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from sim.results._trained_data import DataDifference, distortion
+from sim.results._verdicts import DataDifference, distortion, distorts_more
 from sim.search.trials import Measurement, Trial, Trials
 
 
@@ -24,9 +24,9 @@ class SameData:
         if not distortion(found.metrics) > 1:
             return found
         (given,) = self.trials.run([Trial(*self.given, trial.num_steps, trial.seed)])
-        difference = DataDifference.of([(given.metrics, found.metrics)])
-        if not difference or distortion(found.metrics) <= distortion(given.metrics):
+        if not distorts_more(given.metrics, found.metrics):
             return found
+        difference = DataDifference.of([(given.metrics, found.metrics)])
         error = f"against the experiment as given, {difference}; --allow-other-data accepts that"
         self.on_barred(trial, error)
         return replace(found, error=error)

@@ -16,7 +16,7 @@ from tqdm import tqdm
 
 from libra.config.document import Document
 from libra.config.job._concurrency import concurrency_warnings, staleness_window
-from libra.config.job._margins import TOO_CLOSE, error_of, margin_percent
+from libra.config.job._margins import error_of, margin_percent
 from libra.config.job.planned_file import planned_experiment
 from libra.config.job.priced_model import model_warnings
 from libra.config.planning import configured_plan
@@ -28,8 +28,9 @@ from libra.record.directory import read_json
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.system import atomic
 from sim.results._explaining.conditions import describe_costs
-from sim.results._trained_data import DataDifference
+from sim.results._verdicts import NEGLIGIBLE_PERCENT, DataDifference, final_verdict, is_negligible
 from sim.results._writing import write_whole
+from sim.results.stats import difference_of_pairs
 from sim.results.text import columns_of_text
 from sim.runner._fitted_sizes import OUTSIDE
 from sim.runner.inputs._defaults import sync_warnings
@@ -50,8 +51,6 @@ _HEADER: Final = "# Written by `python -m sim search`"
 _AS_GIVEN: Final = "as given"
 _SHOWN: Final = 8
 """Setups in the printed ranking; `search.json` has all."""
-_NEGLIGIBLE_PERCENT: Final = 0.05
-"""A smaller difference prints as 0.0 %. Its interval can exclude zero, for seeds may not change a trace's run."""
 _MOST: Final = {"candidates": 10_000, "seeds": 1_000}
 
 
@@ -239,8 +238,6 @@ def _confirm(
     margin: float = 0.0,
 ) -> dict[str, Any]:
     """Print how the winner compares with the experiment as given, and return that for the file."""
-    from sim.results.stats import difference_of_pairs  # loads scipy, which a refusal need not wait for
-
     rates = np.array([throughput([each]) for each in best])
     print(f"winner: {winner}")
     done = int(min(each.metrics["num_train_steps"] for each in best))
@@ -260,23 +257,21 @@ def _confirm(
         return content
     before = np.array([throughput([each]) for each in given])
     found = difference_of_pairs(before, rates, "higher")
-    low, high = found["low_percent"], found["high_percent"]
-    if found["verdict"] != "undecided" and abs(found["relative_percent"]) < _NEGLIGIBLE_PERCENT:
-        print(f"no gain: the experiment as given is as fast, within {_NEGLIGIBLE_PERCENT} %")
-        return content | {"given_tokens_per_s": before.tolist(), "verdict": "equal"}
-    if found["verdict"] == "better" and found["relative_percent"] < margin:
-        found["verdict"] = TOO_CLOSE
+    content["given_tokens_per_s"] = before.tolist()
+    change, low, high = found["relative_percent"], found["low_percent"], found["high_percent"]
+    if is_negligible(found["verdict"], change):
+        print(f"no gain: the experiment as given is as fast, within {NEGLIGIBLE_PERCENT} %")
+        return content | {"verdict": "equal"}
     data = DataDifference.of([(a.metrics, b.metrics) for a, b in zip(given, best, strict=True)])
-    is_worse = found["verdict"] == "worse"
     if data:
         content["data_difference"] = str(data)
         print(f"warning: the winner trains on other data than the experiment: {data}", file=sys.stderr)
-    found["verdict"] = data.qualified(found["verdict"])
+    verdict, _ = final_verdict(found["verdict"], change, margin, data)
     interval = f" (95 %: {low:+.1f} to {high:+.1f})" if np.isfinite(low) else ""
-    print(f"{found['relative_percent']:+.1f} %{interval} against the experiment as given: {found['verdict']}")
-    if is_worse:
+    print(f"{change:+.1f} %{interval} against the experiment as given: {verdict}")
+    if found["verdict"] == "worse":
         print("warning: keep the experiment as given, or search more with --candidates", file=sys.stderr)
-    return content | {"given_tokens_per_s": before.tolist(), "verdict": found["verdict"]}
+    return content | {"verdict": verdict}
 
 
 def _warn_of_fit(arms: dict[str, Measurement]) -> None:

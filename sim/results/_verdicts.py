@@ -1,0 +1,136 @@
+"""Decides verdicts and distortion for sweeps, searches and the benchmark.
+
+A comparison begins with the statistical verdict of `sim.results.stats`. Unequal work voids it, a difference within
+the error of the costs is too close to call, and a gain or loss that comes with other training data says so.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import nan
+from typing import Final, Literal, TypeAlias, cast
+
+from libra.config.job._margins import TOO_CLOSE
+from libra.record._summary.data_text import Metrics, longer_than, mean_of, percent
+from sim.results.stats import DECIDED, Verdict
+
+LENGTH_TOLERANCE: Final = 0.03
+"""Arms whose trained lengths differ by less train on the same data: the last step cuts each run off elsewhere."""
+DISCARD_TOLERANCE: Final = 0.02
+"""The same for the share of prompts that they discard."""
+MARGIN_PERCENT: Final = 1.0
+"""Less than this is no difference worth a policy, and about what a calibrated cost model is good for."""
+NEGLIGIBLE_PERCENT: Final = 0.05
+"""A smaller difference prints as 0.0 %. Its interval can exclude zero, for seeds may not change a trace's run."""
+
+Outcome: TypeAlias = Literal["won", "tied", "lost", "undecided"]
+
+
+@dataclass(frozen=True, slots=True)
+class DataDifference:
+    """An arm against its baseline, as means over seeds. It is true if they train on different data.
+
+    length: the relative difference of the trained samples' mean length. discarded, baseline_discarded: the shares
+    of prompts that were given up for good.
+    """
+
+    length: float
+    discarded: float
+    baseline_discarded: float
+
+    @classmethod
+    def of(cls, pairs: Sequence[tuple[Metrics, Metrics]]) -> "DataDifference":
+        """Compare the metrics of baseline and arm, seed by seed. Runs that trained nothing are left out."""
+        known = [pair for pair in pairs if all(each.get("trained_length_mean", nan) > 0 for each in pair)]
+        if not known:
+            return cls(nan, nan, nan)
+        bases, arms = zip(*known, strict=True)
+        base_tokens, arm_tokens = (mean_of(runs, "trained_length_mean") for runs in (bases, arms))
+        return cls(arm_tokens / base_tokens - 1, discarded_share(arms), discarded_share(bases))
+
+    @property
+    def _discards_differ(self) -> bool:
+        return abs(self.discarded - self.baseline_discarded) > DISCARD_TOLERANCE
+
+    def __bool__(self) -> bool:
+        return abs(self.length) > LENGTH_TOLERANCE or self._discards_differ
+
+    def qualified(self, verdict: Verdict) -> Verdict:
+        """Return the verdict, which is not plainly better or worse if the data differ."""
+        return cast(Verdict, f"{verdict}, other data") if self and verdict in ("better", "worse") else verdict
+
+    def brief(self) -> str:
+        """Return the difference in a few words for a plot, or an empty string if the data are the same."""
+        text = f"length {100 * self.length:+z.0f} %"
+        if self._discards_differ:
+            text += f", {percent(self.discarded)} of prompts discarded"
+        return text if self else ""
+
+    def __str__(self) -> str:
+        text = f"its trained samples are {longer_than(self.length)} the baseline's"
+        if self._discards_differ:
+            text += f", and it discards {percent(self.discarded)} of the prompts against "
+            text += percent(self.baseline_discarded)
+        return text
+
+
+def final_verdict(
+    verdict: Verdict,
+    change_percent: float,
+    margin_percent: float,
+    data: DataDifference | None = None,
+    unequal_work: str = "",
+) -> tuple[Verdict, str]:
+    """Return what a statistical verdict becomes, and the reason if the arms cannot be ranked.
+
+    margin_percent: the difference that the error of the costs could account for.
+    unequal_work: the answer of `sim.results.work.unequal_work`.
+    """
+    if unequal_work:
+        return "unequal work", unequal_work
+    if verdict in DECIDED and abs(change_percent) < margin_percent:
+        return (
+            TOO_CLOSE,
+            f"the costs cannot decide a difference below {margin_percent:g} % between these setups",
+        )
+    return data.qualified(verdict) if data else verdict, ""
+
+
+def is_negligible(verdict: Verdict, change_percent: float) -> bool:
+    """Whether the seeds agree on a difference that is too small for a search to claim."""
+    return verdict != "undecided" and abs(change_percent) < NEGLIGIBLE_PERCENT
+
+
+def outcome_of(verdict: Verdict, change_percent: float, half_width_percent: float) -> Outcome:
+    """Return how a final verdict counts in the matrix of wins (`sim.results.wins`)."""
+    if verdict == "equal" or (abs(change_percent) < MARGIN_PERCENT and half_width_percent <= MARGIN_PERCENT):
+        return "tied"
+    if abs(change_percent) >= MARGIN_PERCENT and verdict in ("better", "worse"):
+        return "won" if verdict == "better" else "lost"
+    return "undecided"
+
+
+def discarded_share(runs: Sequence[Metrics]) -> float:
+    """Return the share of discarded prompts among those that were trained or discarded."""
+    discarded = mean_of(runs, "num_discarded_prompts")
+    return discarded / (discarded + mean_of(runs, "num_trained_prompts"))
+
+
+def distortion(metrics: Metrics) -> float:
+    """Return a run's length bias or its discarded prompts, whichever is the larger multiple of its tolerance."""
+    if not metrics.get("num_trained", nan) > 0:
+        return nan
+    return max(abs(metrics["length_bias"]) / LENGTH_TOLERANCE, discarded_share([metrics]) / DISCARD_TOLERANCE)
+
+
+def distorts_more(given: Metrics, found: Metrics) -> bool:
+    """Whether a run trains on other data than the given one, and is further from what the workload offered."""
+    return bool(DataDifference.of([(given, found)])) and not distortion(found) <= distortion(given)
+
+
+def benchmark_distortion(length_bias: float, untrained: float) -> tuple[float, bool]:
+    """Return the benchmark's distortion, and whether the data count as undistorted.
+
+    untrained: the share of the samples that no step took. Every method gets the same samples and steps, so this share
+    has no tolerance.
+    """
+    return abs(length_bias) + untrained, bool(abs(length_bias) <= LENGTH_TOLERANCE and untrained <= 0)
