@@ -1,13 +1,19 @@
-"""Waits for a submitted job from a script or notebook."""
+"""Polls Slurm while a submitted job lives, and outlasts a short outage of its controller."""
 
 import math
 import time
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Iterator
+from typing import Final, TypeVar
 
 from libra.core.errors import UserError
 from libra.system.slurm import commands
 
+_Answer = TypeVar("_Answer")
+
+ENDED_STATES: Final = frozenset(
+    "BOOT_FAIL CANCELLED COMPLETED DEADLINE FAILED NODE_FAIL OUT_OF_MEMORY PREEMPTED TIMEOUT".split()  # noqa: SIM905
+)
+"""Final states (squeue's manual page, JOB STATE CODES)."""
 _POLL_S: Final = (0.5, 15.0)
 """At first and at most: a short job ends promptly, and a long one spares a controller that many users share."""
 _OUTAGE_S: Final = 600.0
@@ -22,28 +28,37 @@ def require_slurm() -> None:
         )
 
 
+def poll(ask: Callable[[], _Answer], goes_on: str, timeout_s: float | None = None) -> Iterator[_Answer]:
+    """Yield the answers of `ask` without end, with growing pauses. A UserError from it counts as an outage.
+
+    Raises TimeoutError, and UserError if Slurm stays silent. goes_on: what both say of the job.
+    """
+    answered_s = time.monotonic()
+    deadline_s = math.inf if timeout_s is None else answered_s + timeout_s
+    pause_s, longest_s = _POLL_S
+    while True:
+        try:
+            yield ask()
+            answered_s = time.monotonic()
+        except UserError as error:
+            if time.monotonic() - answered_s > _OUTAGE_S:
+                raise UserError(f"{error}; {goes_on}") from None
+        if (left_s := deadline_s - time.monotonic()) <= 0:
+            raise TimeoutError(f"not ended after {timeout_s:g} s: {goes_on}")
+        time.sleep(min(pause_s, left_s))
+        pause_s = min(1.1 * pause_s, longest_s)
+
+
 def wait_while(is_active: Callable[[], bool], timeout_s: float | None, name: str, reopen: str) -> None:
     """Poll until the job has ended. No exception ends the job. reopen: the call that returns its handle.
 
     Raises TimeoutError, and UserError if Slurm stays silent.
     """
     goes_on = f"{name} continues; {reopen} returns it, to wait() or cancel()"
-    answered_s = time.monotonic()
-    deadline_s = math.inf if timeout_s is None else answered_s + timeout_s
-    pause_s, longest_s = _POLL_S
     try:
-        while True:
-            try:
-                if not is_active():
-                    return
-                answered_s = time.monotonic()
-            except UserError as error:
-                if time.monotonic() - answered_s > _OUTAGE_S:
-                    raise UserError(f"{error}; {goes_on}") from None
-            if (left_s := deadline_s - time.monotonic()) <= 0:
-                raise TimeoutError(f"not ended after {timeout_s:g} s: {goes_on}")
-            time.sleep(min(pause_s, left_s))
-            pause_s = min(1.1 * pause_s, longest_s)
+        for active in poll(is_active, goes_on, timeout_s):
+            if not active:
+                return
     except KeyboardInterrupt as interrupt:
         interrupt.add_note(goes_on)
         raise

@@ -2,15 +2,11 @@
 
 import re
 from dataclasses import dataclass
-from typing import Final
 
 from libra.core.errors import UserError
+from libra.system.slurm._waiting import ENDED_STATES
 from libra.system.slurm.commands import ask
 
-_ENDED: Final = frozenset(
-    "BOOT_FAIL CANCELLED COMPLETED DEADLINE FAILED NODE_FAIL OUT_OF_MEMORY PREEMPTED TIMEOUT".split()  # noqa: SIM905
-)
-"""Final states (squeue's manual page, JOB STATE CODES)."""
 _SHARE = re.compile(r"^\s*Nodes=(\S+) CPU_IDs=\S+ Mem=\d+ GRES(?:_IDX)?=(.*)$", re.MULTILINE)
 _GPU_INDICES = re.compile(r"gpu[^(,]*\(IDX:([\d,-]+)\)")
 
@@ -42,7 +38,7 @@ class Job:
     @property
     def has_ended(self) -> bool:
         """Whether it is neither queued nor running."""
-        return self.state in _ENDED
+        return self.state in ENDED_STATES
 
 
 def find_job(job_id: str) -> Job | None:

@@ -17,6 +17,7 @@ from typing import Final
 
 from libra.core.errors import UserError
 from libra.system.slurm import script
+from libra.system.slurm._waiting import ENDED_STATES, poll
 from libra.system.slurm.commands import ask, is_here
 from libra.system.slurm.config import SlurmConfig
 from sim.sweeps._carrying import with_policies
@@ -27,17 +28,10 @@ from sim.sweeps.grid import Cell
 from sim.sweeps.inputs import Inputs
 
 ARRAYS: Final = "slurm"
-_POLL_S: Final = (0.5, 15.0)
-"""At first and at most: a short sweep ends promptly, a long one spares a controller that many users share."""
-_OUTAGE_S: Final = 600.0
-"""How long Slurm's controller may be away, as for a restart."""
 _FILE_DELAY_S: Final = 60.0
 """How long another node's files may take to show: NFS caches a directory this long by default (acdirmax)."""
 _GONE: Final = "no longer in the queue"
-_ENDED: Final = {
-    _GONE, "COMPLETED",
-    "BOOT_FAIL", "CANCELLED", "DEADLINE", "FAILED", "NODE_FAIL", "OUT_OF_MEMORY", "PREEMPTED", "TIMEOUT",
-}  # fmt: skip
+_ENDED: Final = ENDED_STATES | {_GONE}
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,11 +144,8 @@ def _follow(
     awaited, elements = dict(owners), set(owners.values())
     ended_s: dict[Element, float] = {}
     told = {"None"}  # squeue's word for no reason
-    pause_s = _POLL_S[0]
-    while awaited or len(ended_s) < len(elements):
-        time.sleep(pause_s)
-        pause_s = min(1.1 * pause_s, _POLL_S[1])
-        known = _queue_despite_outage(directory)  # before the files: what had ended has written its own
+    # The queue is read before the files, so an element that had ended has written its own.
+    for known in poll(lambda: _queue(directory), "the job continues, and the same command follows it again"):
         statuses = {each: known.get(each, Status("", _GONE, "")) for each in elements}
         now_s = time.monotonic()
         ended_s = {each: ended_s.get(each, now_s) for each in elements if statuses[each].state in _ENDED}
@@ -170,6 +161,8 @@ def _follow(
             if element in ended_s and now_s - ended_s[element] >= _patience_s(element, state):
                 del awaited[name]
                 yield CellResult(name, _loss(element, state))
+        if not awaited and len(ended_s) == len(elements):
+            return
 
 
 def check_no_array(directory: Path) -> None:
@@ -217,19 +210,6 @@ def _queue(directory: Path) -> dict[Element, Status]:
             if folder.parent == directory / ARRAYS:
                 found[Element(folder, int(index))] = Status(job_id, state, reason)
     return found
-
-
-def _queue_despite_outage(directory: Path) -> dict[Element, Status]:
-    deadline_s = time.monotonic() + _OUTAGE_S
-    while True:
-        try:
-            return _queue(directory)
-        except UserError as error:
-            if time.monotonic() >= deadline_s:
-                raise UserError(
-                    f"{error}; the job continues, and the same command follows it again"
-                ) from None
-        time.sleep(_POLL_S[1])
 
 
 def _queued_cells(directory: Path, cells: Sequence[Cell]) -> tuple[dict[str, Element], list[str]]:

@@ -8,6 +8,7 @@ import pytest
 
 from libra.config.document import load_document
 from libra.core.errors import UserError
+from libra.system.slurm import _waiting
 from libra.system.slurm.config import SlurmConfig
 from sim.runner.provenance import Provenance
 from sim.sweeps._workers import element, slurm_array
@@ -66,6 +67,7 @@ def cluster(tmp_path, monkeypatch):
     made = Cluster(tmp_path)
     clock = SimpleNamespace(sleep=made.sleep, monotonic=lambda: made.now_s, strftime=time.strftime)
     monkeypatch.setattr(slurm_array, "time", clock)
+    monkeypatch.setattr(_waiting, "time", clock)
     monkeypatch.setattr(slurm_array, "ask", made.ask)
     monkeypatch.setattr(slurm_array, "is_here", lambda: True)
     monkeypatch.setattr(slurm_array.script, "check", lambda site, script: None)
