@@ -4,7 +4,8 @@ from collections.abc import Iterator, Mapping
 from itertools import combinations
 from typing import Any
 
-from libra.config.document import Document, apply_overrides
+from libra.config._key_tree import dotted, leaves
+from libra.config.document import Document, KeyPath, apply_overrides
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
 
@@ -53,16 +54,13 @@ def assignment_warnings(base: Document, points: Points) -> Iterator[str]:
 
 
 def _given_by(base: Document, origins: tuple[str, ...]) -> dict[str, Any]:
+    values = {dotted(path): value for path, value in leaves(base.tree, _has_plain_keys)}
     return {
         key: value
-        for key, value in _values(base.tree)
+        for key, value in values.items()
         if key != "seed" and origin_at(base, key).startswith(origins)
     }
 
 
-def _values(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for key, value in tree.items():
-        if isinstance(value, dict) and not any("." in str(name) for name in value):
-            yield from _values(value, f"{prefix}{key}.")
-        else:
-            yield f"{prefix}{key}", value
+def _has_plain_keys(path: KeyPath, value: Any) -> bool:
+    return isinstance(value, dict) and not any("." in str(name) for name in value)

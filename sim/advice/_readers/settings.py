@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config import _key_tree
 from libra.config.document import Document
 from libra.core.errors import UserError
 from sim.advice._readers.files import is_file, parse_yaml, read_text
@@ -344,9 +345,8 @@ def flat_entries(tree: dict[str, Any], place: str) -> dict[str, Entry]:
 
 def leaves(tree: Mapping[Any, Any], path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
     """Yield each value of nested dictionaries after its keys."""
-    for key, value in tree.items():
-        own = (*path, str(key))
-        yield from leaves(value, own) if isinstance(value, dict) else [(own, value)]
+    for keys, value in _key_tree.leaves(tree, place=path):
+        yield tuple(map(str, keys)), value
 
 
 def _flattened(document: Document, tree: dict[str, Any]) -> Iterator[tuple[str, Word]]:
