@@ -26,6 +26,7 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from libra.core._averages import mean
 from libra.core.errors import UserError
 from libra.cost._regression import (
     decorrelated,
@@ -119,7 +120,8 @@ def fit_run_costs(
     load_s = _numbers(loads["finished_s"]) - _numbers(loads["started_s"])
     loaded = np.asarray(loads["replica_id"]).astype(np.int64)
     load_means = {
-        degree: _mean(load_s[np.isin(loaded, replica_id[tp == degree])], _mean(load_s)) for degree in degrees
+        degree: mean(load_s[np.isin(loaded, replica_id[tp == degree])], mean(load_s, 0.0))
+        for degree in degrees
     }
     publish_s = _numbers(train_steps["publish_finished_s"]) - _numbers(train_steps["publish_started_s"])
     seconds = _numbers(train_steps["finished_s"]) - _numbers(train_steps["started_s"])
@@ -127,7 +129,7 @@ def fit_run_costs(
     return RunCosts(
         steps={degree: fit_steps(turns, loads, degree, (replicas or {}).get(degree)) for degree in degrees},
         train=fit_train(_numbers(train_steps["num_tokens"]), seconds, trainer) if len(seconds) else None,
-        publish_s=_mean(publish_s[np.isfinite(publish_s)]),
+        publish_s=mean(publish_s[np.isfinite(publish_s)], 0.0),
         load_s=load_means,
     )
 
@@ -290,7 +292,3 @@ def _mean_error(fitted_s: Floats, seconds: Floats) -> float:
 
 def _numbers(column: Any) -> Floats:
     return np.asarray(column, dtype=np.float64)
-
-
-def _mean(values: Floats, otherwise: float = 0.0) -> float:
-    return float(values.mean()) if len(values) else otherwise

@@ -15,6 +15,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from libra.core._averages import mean, percentile
 from libra.core.ids import FailureKind
 from libra.cost.hardware import GIB
 from libra.record._summary.figures import BOUNDS, METRICS, OF_MIGRATIONS, OF_STEPS, RANKS, TP_DEGREES
@@ -53,8 +54,8 @@ def plan_changes(plans: Mapping[str, Any], steps: Mapping[str, Any], pools: Mapp
         before = (began_s >= since_s) & (finished_s <= ready_s[i])
         after = (began_s >= applied_s[i]) & (finished_s <= until_s)
         lengths_s = finished_s - began_s
-        before_s[i] = _mean(lengths_s[before][-NEAR_STEPS:])
-        after_s[i] = _mean(lengths_s[after][:NEAR_STEPS])
+        before_s[i] = mean(lengths_s[before][-NEAR_STEPS:])
+        after_s[i] = mean(lengths_s[after][:NEAR_STEPS])
         lost_s[i] = _in_transition_s(pools, ready_s[i], applied_s[i])
     return out | {"before_s": before_s, "after_s": after_s, "lost_s": lost_s}
 
@@ -64,7 +65,7 @@ def change_figures(changes: Columns) -> dict[str, float]:
     predicted = 1.0 - changes["predicted_after_s"] / changes["predicted_before_s"]
     realised = 1.0 - changes["after_s"] / changes["before_s"]
     known = realised == realised
-    gains = (float(len(known)), _mean(predicted[known]), _mean(realised[known]))
+    gains = (float(len(known)), mean(predicted[known]), mean(realised[known]))
     return dict(zip(NO_CHANGES, gains, strict=True))
 
 
@@ -79,14 +80,6 @@ def _in_transition_s(pools: Mapping[str, Any], begin_s: float, end_s: float) -> 
 
 Floats = npt.NDArray[np.float64]
 TAIL_FRACTION: Final = 0.9
-
-
-def _mean(values: Floats) -> float:
-    return float(values.mean()) if len(values) else nan
-
-
-def _percentile(values: Floats, percent: float) -> float:
-    return float(np.percentile(values, percent)) if len(values) else nan
 
 
 def _share(part: float, whole: float) -> float:
@@ -258,14 +251,14 @@ class SummaryBuilder:
             busy = _share(float(train_s.sum()), makespan)
             out["num_train_steps"] = float(len(train_s))
             out["train_tokens_per_s"] = _share(float(steps["num_tokens"].sum()), makespan)
-            out["step_s"] = _mean(np.diff(steps["finished_s"], prepend=0.0))
+            out["step_s"] = mean(np.diff(steps["finished_s"], prepend=0.0))
             publish_s = publication_s(steps)
             wait_s = steps["rollout_wait_s"] - streamed_s(steps)
-            out["step_rollout_wait_s"] = _mean(wait_s - publish_s - steps["resize_s"])
-            out["step_resize_s"] = _mean(steps["resize_s"])
-            out["step_publish_s"] = _mean(publish_s)
-            out["step_train_s"] = _mean(train_s)
-            out["sync_s"] = _mean(sync_s[sync_s == sync_s])
+            out["step_rollout_wait_s"] = mean(wait_s - publish_s - steps["resize_s"])
+            out["step_resize_s"] = mean(steps["resize_s"])
+            out["step_publish_s"] = mean(publish_s)
+            out["step_train_s"] = mean(train_s)
+            out["sync_s"] = mean(sync_s[sync_s == sync_s])
             out["train_busy_share"], out["train_idle_share"] = busy, 1.0 - busy
             out["step_tail_share"] = self._step_tail_share()
             wasted = self._sums["output"] - self._trained_tokens
@@ -289,7 +282,7 @@ class SummaryBuilder:
             if len(rows) and step[rows[0]] >= 0
         ]
         known = np.array([share for share in shares if share == share], dtype=np.float64)
-        return _mean(known)
+        return mean(known)
 
     def _rollout(self) -> dict[str, float]:
         out = {f"rollout_{part}_share": nan for part in ("busy", "paused", "idle", "down")}
@@ -357,6 +350,6 @@ class SummaryBuilder:
         ):
             # Sorted, so that a mean does not depend on the order in which turns were added.
             values = np.sort(np.asarray(column, dtype=np.float64))
-            out[f"{name}_mean_s"] = _mean(values)
-            out |= {f"{name}_{RANKS[percent]}_s": _percentile(values, percent) for percent in percents}
+            out[f"{name}_mean_s"] = mean(values)
+            out |= {f"{name}_{RANKS[percent]}_s": percentile(values, percent) for percent in percents}
         return out

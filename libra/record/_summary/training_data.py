@@ -12,6 +12,7 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
+from libra.core._averages import mean, percentile
 from libra.core.ids import REQUEUE_ID_STEP
 from libra.record.derived.columns import FINISHED_PLACES
 
@@ -60,24 +61,16 @@ class TrainingData:
         drawn = rows[rows["id"] < REQUEUE_ID_STEP]
         offered = drawn[drawn["id"] <= drawn["id"][drawn["is_touched"]].max(initial=-1)]
         lengths = offered["tokens"][offered["is_whole"] | (offered["tokens"] > 0)]
-        trained_mean, offered_mean = _mean(trained["tokens"]), _mean(lengths)
+        trained_mean, offered_mean = mean(trained["tokens"]), mean(lengths)
         return {
             "num_trained": len(trained),
             "trained_length_mean": trained_mean,
-            "trained_length_p95": _p95(trained["tokens"]),
+            "trained_length_p95": percentile(trained["tokens"], 95),
             "offered_length_mean": offered_mean,
-            "offered_length_p95": _p95(lengths),
+            "offered_length_p95": percentile(lengths, 95),
             "length_bias": trained_mean / offered_mean - 1 if offered_mean else nan,
             "num_unknown_lengths": int(np.count_nonzero(~offered["is_whole"])),
             "num_trained_prompts": len(np.unique(trained["group"])),
             "num_untrained_prompts": len(np.setdiff1d(offered["group"], trained["group"])),
             "num_discarded_prompts": len(np.setdiff1d(rows["group"][rows["is_discarded"]], trained["group"])),
         }
-
-
-def _mean(tokens: npt.NDArray[np.int64]) -> float:
-    return int(tokens.sum()) / len(tokens) if len(tokens) else nan
-
-
-def _p95(tokens: npt.NDArray[np.int64]) -> float:
-    return float(np.percentile(tokens, 95)) if len(tokens) else nan
