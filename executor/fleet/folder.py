@@ -13,8 +13,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from executor.fleet.plan import PIPELINES, FleetPlan, PipelinePlan, of_pipeline
+from executor.runtime._roots import default_root as default_root  # released here
+from executor.runtime._roots import fleet_root as fleet_root  # released here
+from executor.runtime._roots import is_fleet_file as is_fleet_file  # released here
 from executor.runtime.store.run_folder import RunFinished, RunFolder, stored_config, write_json
-from libra.config.document import load_document
 from libra.core.errors import UserError
 from libra.record.versions import VERSION_KEY
 
@@ -22,27 +24,6 @@ POOL_FILE: Final = "pool.json"
 _POOL_VERSION: Final = 1
 _IDENTITY: Final = {"kind": "fleet"}
 """Each pipeline's folder checks its own experiment. The pool, the allocator and who takes part may change."""
-
-
-def is_fleet_file(path: Path) -> bool:
-    """Whether an experiment, by path or name, describes a fleet. False if it cannot be read."""
-    try:
-        return "fleet" in load_document(path).tree
-    except UserError:
-        return False
-
-
-def default_root(name: str) -> Path:
-    """The folder of a run or fleet that is given no `--out`."""
-    return Path("runs") / f"{name}-real"
-
-
-def fleet_root(path: Path) -> Path | None:
-    """The default folder of the fleet that `path` describes; None if that is no fleet file. Raises UserError."""
-    if not (path.suffix in (".yaml", ".yml") and path.is_file()):
-        return None
-    tree = load_document(path).tree
-    return default_root(tree["name"]) if "fleet" in tree and "name" in tree else None
 
 
 def unfinished_pipelines(plan: FleetPlan, root: Path, *, fresh: bool) -> list[str]:

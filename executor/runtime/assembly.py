@@ -61,10 +61,10 @@ from executor.startup.plan import RunPlan, train_layout
 from executor.system import _progress
 from executor.system.clock import WallClock, WallClockPort
 from executor.system.launchers.base import Launcher
-from executor.tasks._agents.environment import Agent
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks._rewards.groups import Schedule
 from executor.tasks._rewards.weighted_rewards import rewards_of
+from executor.tasks.environments._hosting import HostsPrograms
 from executor.tasks.environments._lifetime import OpenEpisodes
 from executor.tasks.environments._serving import serving_notes
 from executor.tasks.episodes import Episode, EpisodeStore
@@ -387,8 +387,8 @@ class RealWorld:
     def _environment_port(self, tokens: ChatTokens) -> RealEnvironment:
         held_out = self._plan.splits.held_out
         for each in (self._plan.environment, held_out and held_out.environment):
-            if isinstance(each, Agent):
-                each.runner.log_path = self._folder.logs / "agents.log"
+            if isinstance(each, HostsPrograms):
+                each.use_logs(self._folder.logs)
         port = port_type(self._plan.environment)(
             self._plan.environment,
             tokens,

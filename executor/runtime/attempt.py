@@ -33,8 +33,8 @@ from executor.startup._threads import cpu_threads
 from executor.startup.plan import RunPlan
 from executor.system import _progress
 from executor.system.launchers.base import Launcher, Node
-from executor.tasks._agents.environment import Agent
 from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks.environments._hosting import HostsPrograms
 from executor.trainer.client import TrainerClient, TrainerLost
 from executor.trainer.processes import TrainerProcesses
 from libra.core.errors import UserError
@@ -171,8 +171,8 @@ def _enter_environments(stack: AsyncExitStack, plan: RunPlan, launcher: Launcher
     held_out = plan.splits.held_out
     for environment in (plan.environment, *([held_out.environment] if held_out else [])):
         stack.push_async_callback(close_environment, environment)
-        if isinstance(environment, Agent):
-            environment.runner.launcher = launcher
+        if isinstance(environment, HostsPrograms):
+            environment.use_launcher(launcher)
 
 
 def _resume(

@@ -5,9 +5,9 @@ from typing import Final, NamedTuple
 
 from executor.config import ExecutorConfig
 from executor.runtime.results.held_out import Splits, load_splits
-from executor.tasks._agents.environment import Agent
 from executor.tasks._rewards.groups import Schedule
 from executor.tasks._rewards.weighted_rewards import rewards_of
+from executor.tasks.environments._hosting import HostsPrograms
 from executor.tasks.environments.base import Environment
 from executor.tasks.environments.playback import Playback
 from executor.tasks.environments.registry import find_environment
@@ -48,8 +48,8 @@ def find_tasks(resolved: Resolved) -> Callable[[], Tasks]:
         made = entry.make()
         splits = load_splits(workload.environment, resolved.document, made, config.evaluation)
         for each in (made, splits.held_out and splits.held_out.environment):
-            if isinstance(each, Agent):
-                each.runner.hidden_variables = (config.engines.api_key_variable,)
+            if isinstance(each, HostsPrograms):
+                each.hide_variables((config.engines.api_key_variable,))
             if rewards := rewards_of(each):
                 rewards.schedule = Schedule.of(resolved.experiment, len(made.tasks))
         return Tasks(workload, made, entry.kind, splits)

@@ -5,8 +5,8 @@ from typing import Final
 
 from executor.startup._checks.trial import Trial
 from executor.startup.plan import RunPlan
-from executor.tasks._agents.environment import Agent
 from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks.environments._hosting import HostsPrograms
 from executor.tasks.environments._lifetime import fault_of
 from executor.tasks.environments._oversized import is_oversized, most_characters
 from executor.tasks.environments.base import Observation, Task
@@ -90,7 +90,9 @@ class _Survey:
         added_tokens = 0
         shapes: set[tuple[object, ...]] = set()
         environment = self._trial.environment
-        tasks = environment.tasks[:_NUM_AGENTS] if isinstance(environment, Agent) else environment.tasks
+        tasks = (
+            environment.tasks[:_NUM_AGENTS] if isinstance(environment, HostsPrograms) else environment.tasks
+        )
         for index, task in enumerate(tasks):
             is_sample = index < (_NUM_SLOW_RESETS if self._trial.is_slow else NUM_PROMPTS_LOOKED_AT)
             shape = (bool(_tools(task)), *((each.role, *each.extra) for each in task.messages))

@@ -7,8 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
-from executor.tasks._agents.environment import Agent
 from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks.environments._hosting import HostsPrograms
 from executor.tasks.environments._lifetime import (
     IS_TRIAL,
     OpenEpisodes,
@@ -28,8 +28,8 @@ class Trial:
     def __init__(
         self, environment: Environment, seed: int, reset_limit_s: float, tokens: ChatTokens | None = None
     ) -> None:
-        if isinstance(environment, Agent):
-            environment.trial_tokens = tokens
+        if isinstance(environment, HostsPrograms):
+            environment.use_trial_tokens(tokens)
         self.environment = environment
         self._seed = seed
         self._reset_limit_s = reset_limit_s

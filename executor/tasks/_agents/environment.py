@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from executor.system.launchers.base import Launcher
 from executor.tasks._agents.config import AgentConfig
 from executor.tasks._agents.protocols.protocol import _SAMPLING, ApiError, ChatRequest
 from executor.tasks._agents.protocols.system_messages import with_system_joined
@@ -62,6 +63,22 @@ class Agent:
         data = load(config.data_path, _task_of, skip_bad_rows=config.skip_bad_rows)
         self._summary = data.summary
         self.tasks = tuple(replace(task, prompt_id=i) for i, task in enumerate(data.items))
+
+    def hide_variables(self, names: tuple[str, ...]) -> None:
+        """See `HostsPrograms`."""
+        self.runner.hidden_variables = names
+
+    def use_trial_tokens(self, tokens: ChatTokens | None) -> None:
+        """See `HostsPrograms`."""
+        self.trial_tokens = tokens
+
+    def use_launcher(self, launcher: Launcher) -> None:
+        """See `HostsPrograms`."""
+        self.runner.launcher = launcher
+
+    def use_logs(self, folder: Path) -> None:
+        """See `HostsPrograms`."""
+        self.runner.log_path = folder / "agents.log"
 
     async def start(
         self,
