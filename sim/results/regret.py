@@ -17,6 +17,7 @@ import numpy as np
 import pandas as pd
 
 from libra.record.frames import Frame
+from sim.results._grouping import grouped
 from sim.results.labels import number
 from sim.results.reading import SweepFile
 from sim.results.stats import Floats, Interval, mean_interval
@@ -102,7 +103,7 @@ def regrets(sweep: Sweep) -> list[Regret]:
         return []
     others = [name for name in sweep.axes if name != axis]
     oracle = oracle_point(sweep, axis)
-    parts = _parts(sweep.frame, others)
+    parts = grouped(sweep.frame, others)
     per_seed: dict[str, list[tuple[Floats, Floats, Floats]]] = {}
     rows: list[Regret] = []
     for place, part in parts:
@@ -231,10 +232,3 @@ def _by_seed(cells: Frame, seeds: list[int]) -> tuple[Floats, Floats]:
     if BOUND not in ordered:
         return makespan_s, np.full(len(seeds), np.nan)
     return makespan_s, ordered[BOUND].to_numpy(dtype=np.float64)
-
-
-def _parts(frame: Frame, axes: list[str]) -> list[tuple[dict[str, str], Frame]]:
-    if not axes:
-        return [({}, frame)]
-    grouped = frame.groupby(axes, sort=False)
-    return [(dict(zip(axes, map(str, key), strict=True)), part) for key, part in grouped]

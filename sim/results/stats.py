@@ -26,6 +26,7 @@ import numpy.typing as npt
 from libra.core import _averages
 from libra.core.streams import stream
 from libra.record._summary.metrics import METRICS
+from sim.results._grouping import grouped
 
 if TYPE_CHECKING:  # It loads pandas, which a run's summary does not need.
     from libra.record.frames import Frame
@@ -159,7 +160,7 @@ def paired_difference(
     `sim.results.SweepResult.frame`. Rows come in the frame's order of first appearance.
     """
     rows: list[PairedDifference] = []
-    for others, group in _groups(frame, other_axes):
+    for others, group in grouped(frame, other_axes):
         by_seed: dict[str, dict[int, float]] = {}
         for point, seed, value in zip(group[axis], group["seed"], group[metric], strict=True):
             by_seed.setdefault(str(point), {})[seed] = value
@@ -183,13 +184,6 @@ def paired_difference(
                 )
             )
     return rows
-
-
-def _groups(frame: Frame, axes: Sequence[str]) -> list[tuple[dict[str, str], Frame]]:
-    if not axes:
-        return [({}, frame)]
-    grouped = frame.groupby(list(axes), sort=False)
-    return [(dict(zip(axes, map(str, key), strict=True)), part) for key, part in grouped]
 
 
 def _verdict(change: Floats, interval: Interval, better: Better) -> Verdict:

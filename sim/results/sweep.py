@@ -322,7 +322,7 @@ class SweepResult:
     def representative(self) -> RunResult | None:
         """The baseline's cell of the first seed, or the cell with tables that comes closest to it; finished ones
         come before those that were cut off."""
-        baseline = [self.file.baseline.get(axis, points[0]) for axis, points in self.file.axes.items()]
+        baseline = self.complete_point().values()
         full = [(key, run) for key, run in self._cells.items() if run.is_full]
         # max keeps the first of equals, which is the one with the earliest seed.
 
@@ -465,10 +465,8 @@ class SweepResult:
         `others`: axis=point; axes left out stand at the baseline, else at their first point. Cells recorded as
         summaries have no turns, and cells that were cut off do not count; a point with none but those is left out.
         """
-        at = {
-            axis: others.get(axis, self.file.baseline.get(axis, self.file.axes[axis][0]))
-            for axis in self.other_axes
-        }
+        chosen = self.complete_point() | others
+        at = {axis: chosen[axis] for axis in self.other_axes}
         parts: dict[str, Any] = {}
         for name in self.file.axes.get(self.axis, [self.name]):
             runs = self.runs(at | ({self.axis: name} if self.axis else {}))

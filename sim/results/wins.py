@@ -13,6 +13,7 @@ Two policies that did unequal work (`sim.results.work`) or trained on different 
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass
+from itertools import combinations
 from math import isfinite
 from typing import Final
 
@@ -21,7 +22,7 @@ import numpy as np
 from sim.results._verdicts import MARGIN_PERCENT, Outcome, final_verdict, outcome_of
 from sim.results.labels import label
 from sim.results.regret import MAKESPAN, Sweep, policy_axis
-from sim.results.stats import difference_of_pairs, direction
+from sim.results.stats import PairedDifference, direction, paired_difference
 from sim.results.text import MAX_WIDTH, columns_of_text
 
 
@@ -49,56 +50,28 @@ def duels(sweep: Sweep) -> list[Duel]:
     if not axis or metric not in sweep.frame:
         return []
     others = [name for name in sweep.axes if name != axis]
-    found: list[Duel] = []
-    grouped = sweep.frame.groupby(others, sort=False) if others else [((), sweep.frame)]
-    for key, part in grouped:
-        place = dict(zip(others, map(str, key), strict=True))
-        values = {
-            point: part[part[axis] == point]
-            .set_index("seed")[metric]
-            .reindex(sweep.file.seeds)
-            .to_numpy(float)
-            for point in sweep.file.axes[axis]
-        }
-        points = list(values)
-        for i, first in enumerate(points):
-            for second in points[i + 1 :]:
-                arms = place | {axis: first}, place | {axis: second}
-                if not sweep.unequal_work(*arms, metric) and not sweep.trains_on_other_data(*arms):
-                    margin = sweep.cost_margin_percent(*arms, metric)
-                    found += _duel(first, second, place, values[first], values[second], metric, margin)
-    return found
+    frame, seeds = sweep.frame, sweep.file.seeds
+    by_pair = [
+        paired_difference(frame[frame[axis].isin(pair)], metric, axis, pair[1], others, seeds)
+        for pair in combinations(sweep.file.axes[axis], 2)
+    ]
+    return [duel for case in zip(*by_pair, strict=True) for row in case for duel in _duel(sweep, row)]
 
 
-_TURNED: Final[dict[Outcome, Outcome]] = {
-    "won": "lost",
-    "lost": "won",
-    "tied": "tied",
-    "undecided": "undecided",
-}
+_TURNED: Final[dict[Outcome, Outcome]] = {"won": "lost", "lost": "won"}
 
 
-def _duel(
-    first: str,
-    second: str,
-    place: Mapping[str, str],
-    mine: np.ndarray,
-    theirs: np.ndarray,
-    metric: str,
-    margin: float = 0.0,
-) -> list[Duel]:
-    """One comparison, told from both sides; none where no seed has both."""
-    both = np.isfinite(mine) & np.isfinite(theirs)
-    if not both.any():
+def _duel(sweep: Sweep, row: PairedDifference) -> list[Duel]:
+    """One comparison, told from both sides; none where no seed has both, or the two are not comparable."""
+    arms = row.points[1], row.points[0]
+    if not row.num_pairs or sweep.unequal_work(*arms, row.metric) or sweep.trains_on_other_data(*arms):
         return []
-    fields = difference_of_pairs(theirs[both], mine[both], direction(metric))
-    percent = fields["relative_percent"]
-    width = (fields["high_percent"] - fields["low_percent"]) / 2
-    verdict, _ = final_verdict(fields["verdict"], percent, margin)
+    percent, width = row.relative_percent, (row.high_percent - row.low_percent) / 2
+    verdict, _ = final_verdict(row.verdict, percent, sweep.cost_margin_percent(*arms, row.metric))
     outcome = outcome_of(verdict, percent, width)
     return [
-        Duel(first, second, place, outcome, percent, width),
-        Duel(second, first, place, _TURNED[outcome], -percent, width),
+        Duel(row.point, row.baseline_point, row.others, outcome, percent, width),
+        Duel(row.baseline_point, row.point, row.others, _TURNED.get(outcome, outcome), -percent, width),
     ]
 
 

@@ -16,7 +16,7 @@ from tqdm import tqdm
 
 from libra.config.document import Document
 from libra.config.job._concurrency import concurrency_warnings, staleness_window
-from libra.config.job._margins import error_of, margin_percent
+from libra.config.job._margins import error_of, least_certain, margin_percent
 from libra.config.job.planned_file import planned_experiment
 from libra.config.job.priced_model import model_warnings
 from libra.config.planning import configured_plan
@@ -226,7 +226,7 @@ def _ranking_lines(standings: Standings) -> list[str]:
 def _margin_percent(space: Space, winner: Setup) -> float:
     """The gain over the experiment as given that the error of the costs could account for."""
     given, best = space.given, space.resolved(winner)
-    error = max((error_of(each.experiment) for each in (given, best)), key=lambda each: each["percent"])
+    error = least_certain(error_of(each.experiment) for each in (given, best))
     return margin_percent((given.tree(), best.tree()), error)
 
 

@@ -28,6 +28,11 @@ def error_of(experiment: ExperimentConfig, replicas: Iterable[ReplicaCost] = ())
     return asdict(cost_error(gpu, model, costs, training=experiment.training, fitted=fitted))
 
 
+def least_certain(errors: Iterable[Mapping[str, Any]]) -> Mapping[str, Any]:
+    """Return the largest of one or more errors, by that of a step and then by that of the engines."""
+    return max(errors, key=lambda error: (error["percent"], error["engine_percent"]))
+
+
 def describe_error(error: Mapping[str, Any], *, training: bool) -> str:
     """Return the part of a `costs:` line that states an error."""
     basis = {

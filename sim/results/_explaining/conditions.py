@@ -8,7 +8,7 @@ from operator import attrgetter
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from libra.config.job._margins import describe_error
+from libra.config.job._margins import describe_error, least_certain
 from libra.cost.hardware import find_gpu
 
 if TYPE_CHECKING:  # it loads pandas, which a refusal need not wait for
@@ -101,7 +101,7 @@ def costs_line(runs: Sequence[Run]) -> str:
 def largest_error(runs: Sequence[Run]) -> Mapping[str, Any] | None:
     """The `cost_error` of the least certain run; None for real runs and for records of earlier releases."""
     errors = [error for run in runs if (error := run.manifest.get("cost_error"))]
-    return max(errors, key=lambda error: (error["percent"], error["engine_percent"]), default=None)
+    return least_certain(errors) if errors else None
 
 
 def describe_costs(

@@ -11,6 +11,7 @@ from matplotlib.ticker import EngFormatter, FuncFormatter
 from libra.record.frames import Frame
 from libra.record.results._plots.fonts import legible
 from libra.record.results._plots.style import MUTED, colours_of, empty, label_rows, note, place, styled
+from sim.results._grouping import grouped
 from sim.results.stats import mean_interval
 
 _BAR = 0.36
@@ -38,7 +39,7 @@ def plot_bars(
     """
     values = frame[[*other_axes, axis, metric]].copy()
     values = values[np.isfinite(values[metric])]
-    groups = list(values.groupby(list(other_axes), sort=False)) if other_axes else [((), values)]
+    groups = grouped(values, other_axes)
     colours = colours or colours_of(dict.fromkeys(frame[axis].astype(str)))
     num_bars = sum(part[axis].nunique() for _, part in groups)
     figure, ax = place(ax, 8.0, 1.2 + _BAR * (num_bars + 0.8 * len(groups)))
@@ -46,9 +47,9 @@ def plot_bars(
         empty(ax, f"no finished cell has {label}")
         return figure
     at, ticks, names, num_seeds = 0.0, [], [], 0
-    for key, part in groups:
+    for points, part in groups:
         if other_axes:
-            title = ", ".join(f"{name}: {point}" for name, point in zip(other_axes, key, strict=True))
+            title = ", ".join(f"{name}: {point}" for name, point in points.items())
             ax.text(
                 0.006,
                 at - 0.62,

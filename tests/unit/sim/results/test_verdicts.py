@@ -5,6 +5,7 @@ from math import nan
 import pandas as pd
 import pytest
 
+from libra.config.job._margins import least_certain
 from sim._benchmark.result import BenchmarkResult, Outcome
 from sim._benchmark.suite import Scenario
 from sim.results._verdicts import DataDifference, distorts_more, final_verdict, outcome_of
@@ -114,3 +115,8 @@ def test_the_benchmark_counts_length_bias_and_untrained_samples(tmp_path, change
     assert result.frame["distortion"].tolist() == pytest.approx([0, distortion])
     assert ("2.00*" in str(result)) == is_marked
     assert result.over_best("sync").isna().all() == is_marked
+
+
+def test_of_equal_step_errors_the_larger_error_of_the_engines_counts():
+    measured, analytic = ({"percent": 27, "engine_percent": each} for each in (5, 13))
+    assert least_certain([measured, analytic]) == least_certain([analytic, measured]) == analytic
