@@ -24,6 +24,8 @@ from pathlib import Path
 from typing import Any, get_args
 
 import pandas as pd
+from libra.config.policies._edits import reload_edited
+from libra.config.policies._pickling import is_from_main, pack, unsendable
 
 from libra.config._sources.arguments import (
     Arms,
@@ -39,8 +41,6 @@ from libra.config._sources.arguments import scheduling_of as scheduling_of
 from libra.config._sources.backends import BackendName, ChosenBackend, chosen_backend
 from libra.config.document import Document
 from libra.config.job.priced_model import default_to_hub_model, require_trained_model
-from libra.config.policies._edits import reload_edited
-from libra.config.policies._pickling import is_from_main, pack, unsendable
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved, resolve
 from libra.core.errors import UserError

@@ -19,14 +19,13 @@ from typing import Any, Protocol
 
 from libra.config._workload import workload_of
 from libra.config.document import Document
-from libra.config.policies._pickling import is_from_main, load_stored
+from libra.config.policies._snapshots import is_from_main, load_stored
 from libra.config.policies.sections import as_recorded, own_kinds
 from libra.config.resolve import Resolved, resolve
 from libra.controller import Controller
 from libra.core.errors import PolicyError, UserError
 from libra.core.invariants import InvariantViolation
 from libra.core.step import Step
-from libra.policies._pickled import is_pickled
 from libra.policies._state import STATE_FILE, load_states
 from libra.policies.guard import breach
 from libra.record.evidence import read_given
@@ -34,6 +33,7 @@ from libra.record.own_files import POLICIES_FILE
 from libra.record.reader import Run
 from libra.record.upgrades import UnreadableRow
 from libra.system._usercode.loading import is_file
+from libra.system._usercode.snapshot import is_saved
 from sim.fleet.replay import is_fleet, replay_fleet
 from sim.model.config import SimConfig
 from sim.model.world.faults import ToolFaults
@@ -71,17 +71,17 @@ def _replay_any(directory: Path, trust_code: bool) -> ReplayResult:
     return replay_fleet(directory) if is_fleet(directory) else _replay_run(directory, trust_code)
 
 
-def _is_saved(kind: str, run: Run) -> bool:
+def _needs_trust(kind: str, run: Run) -> bool:
     """Return whether a policy's code is a pickle, or a file that came with the run's folder."""
     source = kind.rpartition(":")[0]
-    return is_pickled(kind) or (
+    return is_saved(kind) or (
         is_file(source) and Path(source).resolve().is_relative_to(run.directory.resolve())
     )
 
 
 def _recorded_document(run: Run, trust_code: bool) -> Document:
     document = Document(as_recorded(run.config, run.policies), {}, run.directory, str(run.directory))
-    if not trust_code and (saved := [kind for _, kind in own_kinds(document) if _is_saved(kind, run)]):
+    if not trust_code and (saved := [kind for _, kind in own_kinds(document) if _needs_trust(kind, run)]):
         raise UserError(
             f"{run.directory}: its policy is saved in {saved[0]}; if you trust that file, add --trust-code "
             "(in Python: trust_code=True) to execute it"

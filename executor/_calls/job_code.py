@@ -1,4 +1,4 @@
-"""Writes a caller's functions into the files of a job, pickled with what they use, so that no script runs twice."""
+"""Writes a caller's functions into the files of a job, as snapshots, so that no script runs twice."""
 
 import keyword
 import math
@@ -6,14 +6,15 @@ import os
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import fields
 from numbers import Real
-from types import FunctionType
+from pickle import PicklingError
 from typing import Any, Final, cast
 
 from executor._calls.trl_objects import plain
-from executor.tasks._rewards.identity import identity
 from executor.tasks._rewards.worker import in_trls_form
 from libra.config.job._algorithm import Traits
 from libra.core.errors import UserError
+from libra.system._usercode.digest import identity
+from libra.system._usercode.snapshot import pickled
 
 _HEAD: Final = b"import pickle as _pickle\nfrom pathlib import Path as _Path\n\n"
 
@@ -78,7 +79,7 @@ def _weights(reward: Any, weights: Any, count: int) -> list[float]:
 def algorithm_key(role: str, function: Callable[..., Any], files: dict[str, bytes], notes: list[str]) -> str:
     """Return the job's name for an estimator or a loss, and add it to `files`. role: `advantage` or `loss`."""
     key = _store(function, role, "job_algorithm.py", "", f"own_{role}", files, notes)
-    files["job_algorithm.py"] += f"# identity: {identity(function)[0]}\n".encode()  # A resume compares these.
+    files["job_algorithm.py"] += f"# {identity(function)[0]}\n".encode()  # A resume compares these.
     for trait in (each.name for each in fields(Traits) if getattr(function, each.name, False)):
         files["job_algorithm.py"] += (
             f"{key.rpartition(':')[2]}.{trait} = True\n".encode()
@@ -89,14 +90,12 @@ def algorithm_key(role: str, function: Callable[..., Any], files: dict[str, byte
 def _store(
     function: Any, role: str, file: str, unnamed: str, spare: str, files: dict[str, bytes], notes: list[str]
 ) -> str:
-    from executor._calls.pickling import pickled
-
     name = getattr(getattr(function, "func", function), "__name__", unnamed)
     if not name.isidentifier() or keyword.iskeyword(name) or f"{name}.pickle" in files:
         name = spare
     try:
         files[f"{name}.pickle"], module = pickled(function)
-    except Exception as error:
+    except PicklingError as error:
         raise UserError(
             f"{role}: {name} cannot be sent to another process ({error}); create that object inside the "
             "function, or define both at the top level of another file and give 'file.py:function'"
@@ -104,9 +103,5 @@ def _store(
     if module:
         notes.append(f"note: {name} gets a copy of its {module}, which training does not update")
     source = f"{name} = _pickle.loads(_Path(__file__).with_name('{name}.pickle').read_bytes())\n"
-    if isinstance(function, FunctionType):  # cloudpickle drops the file's name, which errors should show.
-        source += (
-            f"{name}.__code__ = {name}.__code__.replace(co_filename={function.__code__.co_filename!a})\n"
-        )
     files[file] = files.get(file, _HEAD) + source.encode()
     return f"{file}:{name}"

@@ -9,6 +9,7 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 import pandas as pd
+from libra.config.policies._pickling import move_to_files
 
 from executor._calls.hub_push import push
 from executor._calls.job_folder import JobFolder
@@ -37,7 +38,6 @@ from libra.config.document import Document, apply_overrides
 from libra.config.job._cell_files import find_cell_file
 from libra.config.job._smallest_job import name_after_file
 from libra.config.job.planned_file import _dumped, _standing_alone, may_replace
-from libra.config.policies._pickling import move_to_files
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 from libra.system.attempts import RUN_FILE

@@ -15,13 +15,14 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from executor.runtime._digests import code_of, environment_code, environment_files, model_files, task_details
+from executor.runtime._files_read import changed_files
 from executor.runtime.store.checkpoints import version_reached
 from executor.runtime.store.run_folder import CHECKPOINTS, RUN_FILE, RunFolder, with_new_defaults
 from executor.runtime.world.source import fingerprint
 from executor.startup._start_adapter import start_folder
 from executor.startup.plan import RunPlan
 from executor.tasks._rewards.weighted_rewards import rewards_of
-from executor.tasks.environments.registry import EnvironmentEntry, find_environment
+from executor.tasks.environments.registry import BUILT_IN, EnvironmentEntry, find_environment, loaded_digest
 from executor.trainer._models.base_model import base_digest
 from executor.trainer.checkpoint_facts import MODEL_FILES
 from libra.config.resolve import hash_tree
@@ -29,6 +30,7 @@ from libra.core.errors import UserError
 from libra.record.derived._evaluations import curve_of
 from libra.record.derived.curves import EVAL_FILE, read_curve
 from libra.record.versions import VERSION_KEY
+from libra.system._usercode.digest import differs
 
 _ENVIRONMENT: Final = "workload.environment."
 _EVALUATION: Final = "executor.evaluation."
@@ -82,6 +84,7 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
                 warnings.append(
                     f"{name} changed after step {step}{_values(name, before.training, now.training)}"
                 )
+        warnings += [f"{each} changed after step {step}" for each in changed_files(folder.root)]
         warnings += _schedule_changes(plan, before.steps, step)
     curves = _curves_before(known, entry, folder.root)
     if plan.splits.held_out is not None:
@@ -123,6 +126,7 @@ def changed_since_finished(plan: RunPlan, root: Path) -> str:
         now = _inputs(plan, entry, model)
     changed = [f"the start model's {name}" for name in _changed_files(before.model, now.model, plan)]
     changed += _changed(before.training, _without_outputs(now.training, before.training))
+    changed += changed_files(root)
     rows, curves = read_curve(root / EVAL_FILE), _curves_before(known, entry, root)
     if plan.splits.held_out is not None and rows and curve_of(rows[-1]) < len(curves):
         changed += _evaluation_changes(curves[curve_of(rows[-1])], _evaluation(plan, entry, now.model))
@@ -162,6 +166,8 @@ def _inputs(plan: RunPlan, entry: EnvironmentEntry | None, model: Path) -> _Inpu
         training |= environment_code(entry.kind, entry.config) | environment_files(
             plan.environment, entry.config
         )
+    if entry is not None and entry.kind not in BUILT_IN:
+        training[f"the environment {entry.environment.__name__}"] = loaded_digest(entry.environment)
     return _Inputs(_model(model), training, _settings(config, entry, _STEP_KEYS))
 
 
@@ -230,7 +236,7 @@ def _curves_before(known: _Values, entry: EnvironmentEntry | None, root: Path) -
 
 def _changed(before: _Values, now: _Values) -> list[str]:
     """Only what both have recorded can be compared."""
-    return [name for name, value in now.items() if before.get(name, value) != value]
+    return [name for name, value in now.items() if differs(before.get(name, value), value)]
 
 
 def _values(name: str, before: _Values, now: _Values) -> str:

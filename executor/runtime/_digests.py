@@ -1,11 +1,9 @@
 """Digests of what can change under an unchanged key: the model's files, the user's code, and data."""
 
-import ast
 import dataclasses
 import hashlib
 import json
 import re
-import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import date
 from decimal import Decimal
@@ -14,15 +12,13 @@ from typing import Any, Final
 
 import numpy as np
 
-from executor.startup._freezing import with_imports
 from executor.tasks._agents.config import AgentConfig
 from executor.tasks.environments.base import Environment, Task
 from executor.tasks.environments.playback import Playback
 from executor.tasks.environments.registry import BUILT_IN
 from executor.tasks.repos.files import Files
 from executor.trainer._models.shape import SMALL_FILE_SUFFIXES, TOKENIZER_PREFIXES
-from libra.system._usercode.loading import is_file
-from libra.system._usercode.submitted import as_submitted
+from libra.system._usercode.sources import source_digests as code_of
 
 Digests = dict[str, str | None]
 """By the name that messages give the thing. None for a file that does not exist."""
@@ -150,37 +146,3 @@ def environment_code(kind: str, config: Any) -> Digests:
     names += [f"{each}:" for each in scripts if each.suffix == ".py"]
     others = {f"the code in {each.name}": _content(each) for each in scripts if each.suffix != ".py"}
     return code_of(names, folder) | others
-
-
-def code_of(names: Iterable[str], *more_folders: Path) -> Digests:
-    """Identify the files of `file.py:name` or `module:name`, and the user's files that they import, by file name."""
-    sources = [name.rpartition(":")[0] for name in names if ":" in name]
-    files = [Path(each).resolve() for each in sources if is_file(each)]
-    folders = {*more_folders, *(file.parent for file in files), *(Path(each).resolve() for each in sys.path)}
-    by_name: dict[str, list[bytes]] = {}
-    for file in with_imports(files, [each for each in sources if not is_file(each)], folders):
-        if code := _code(file):
-            by_name.setdefault(file.name, []).append(code)
-    return {f"the code in {name}": _digest(sorted(codes)) for name, codes in sorted(by_name.items())}
-
-
-def _code(file: Path) -> bytes:
-    """Return a file's code without comments, docstrings and layout."""
-    try:
-        source = as_submitted(file).read_bytes()
-    except OSError:
-        return b""
-    if file.parent.suffix == ".job":  # `executor.train` writes these files, which only load pickles.
-        return b"".join(re.findall(rb"# identity: \w+", source))
-    try:
-        tree = ast.parse(source)
-    except (SyntaxError, ValueError):  # An agent may run in a newer Python.
-        return source
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
-            node.body = [each for each in node.body if not _is_bare_constant(each)]
-    return ast.unparse(tree).encode(errors="replace")
-
-
-def _is_bare_constant(statement: ast.stmt) -> bool:
-    return isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)

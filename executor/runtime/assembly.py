@@ -83,6 +83,7 @@ from libra.policies._state import STATE_FILE, save_states
 from libra.record.derived._learning import has_fixed_lengths
 from libra.record.evidence import GIVEN_FILE, RunEvidence
 from libra.record.manifest import HostInfo, RunInfo
+from libra.system._usercode.reads import watching_reads
 
 _WITH_ITS_REPLICA = (FailureKind.REPLICA_LOST, FailureKind.ABORTED)
 """A load that ends so has not failed: its replica was lost, or a plan has stopped it."""
@@ -140,9 +141,10 @@ class RealWorld:
         self.start_s = 0.0
         self.clock = WallClock()
         self._evidence, self._loads = evidence, loads
-        self.controller: Controller = plan.resolved.build_controller(
-            {"evidence": evidence.given}, debug=config.debug
-        )
+        with watching_reads() as self._reads:
+            self.controller: Controller = plan.resolved.build_controller(
+                {"evidence": evidence.given}, debug=config.debug
+            )
         self._learn = evidence.observer(self.controller.view)
         self.driver = ExecutorDriver(self.controller, self.clock, self._record, self._on_step)
         self._giving_up = GivingUp(max(64, 4 * experiment.batch_size))
@@ -383,6 +385,11 @@ class RealWorld:
             self._columns_of = task_columns(self._plan.environment.tasks, controller.prompt_columns)
         else:
             self._columns_of = resolved.prompt_columns(controller)
+
+    def files_read(self) -> list[str]:
+        """Return the user's files that the policies read when they were built, and the rewards so far."""
+        rewards = rewards_of(self._plan.environment)
+        return [*self._reads.files(), *(rewards.files_read() if rewards else ())]
 
     def _environment_port(self, tokens: ChatTokens) -> RealEnvironment:
         held_out = self._plan.splits.held_out

@@ -8,7 +8,7 @@ however it comes: the record is closed, then engines and trainer are stopped; no
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -16,6 +16,7 @@ from executor.engines._http.client import new_session
 from executor.engines.command import has_own_worker_extension
 from executor.engines.weights import Packing
 from executor.runtime._changes import check_changes, with_tasks_of
+from executor.runtime._files_read import remember_files
 from executor.runtime.assembly import Host, Outcome, RealWorld
 from executor.runtime.results.dashboards import open_dashboards
 from executor.runtime.results.final_model import FINAL
@@ -157,13 +158,23 @@ async def execute(
         stack.push_async_callback(world.close)
         await world.start(start_version)
         on_world(world)
-        outcome = await world.run(host, WeightVersion(start_version))
+        outcome = await _run(world, host, folder)
         outcome = await _with_last_checkpoint(await _with_its_cause(outcome, trainer), checkpoints)
         with _progress.stage("driver", "stopping engines and trainer"):
             await asyncio.gather(world.close(), _end(trainer))
         for note in outcome.notes:
             say(note)
         return outcome
+
+
+async def _run(world: RealWorld, host: Host, folder: RunFolder) -> Outcome:
+    """Run the world. What users' code has read is stored first too, since the attempt may be killed."""
+    version = WeightVersion(folder.progress.version)
+    remember_files(folder.root, world.files_read(), afresh=True)
+    outcome = await world.run(host, version)
+    with suppress(OSError):  # The outcome has the cause of a full disk.
+        remember_files(folder.root, world.files_read(), afresh=False)
+    return outcome
 
 
 def _enter_environments(stack: AsyncExitStack, plan: RunPlan, launcher: Launcher) -> None:

@@ -21,7 +21,6 @@ from libra.config.job._executor_block import check_executor_keys
 from libra.config.job._profiles import with_profile
 from libra.config.job.trainer_spec import SYNC_MODE, is_stored, unified, without_aliases
 from libra.config.policies._start_ahead import ahead_limits, check_admission
-from libra.config.policies.code import policy_code
 from libra.config.policies.sections import SECTIONS, check_unused_planner, kind_key, with_implied_settings
 from libra.config.problem import planning_problem
 from libra.config.router_files import EvidencePaths, evidence_paths, locate_evidence
@@ -39,6 +38,7 @@ from libra.policies.planning.replan import ReplanConfig
 from libra.policies.planning.splitter import Splitter
 from libra.policies.registry import PolicyEntry, Role, find_policy, source_of
 from libra.record.manifest import config_sha256
+from libra.system._usercode.digest import code_of
 from libra.workloads._shaping.prompt_columns import workload_columns
 
 
@@ -243,7 +243,7 @@ def _shared_errors(tree: Tree, document: Document) -> list[str]:
 
 def policy_hash(entry: PolicyEntry) -> str:
     """SHA-256 of a built-in policy's module, or of the loaded code of the user's own."""
-    return entry.digest or (policy_code(entry).digest if entry.is_own else _source_hash(entry))
+    return entry.digest or (code_of(entry.policy).digest if entry.is_own else _source_hash(entry))
 
 
 def _source_hash(entry: PolicyEntry) -> str:

@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterable, Iterator
 from copy import copy
 from inspect import isdatadescriptor
 from operator import attrgetter
-from types import FrameType, TracebackType
 from typing import Any, Final, NoReturn, TypeAlias, cast, get_args
 
 from libra.core._bookkeeping.entities import Group, Replica, Trainer, Trajectory
@@ -18,6 +17,7 @@ from libra.core.events import Event
 from libra.core.invariants import InvariantViolation
 from libra.core.state import ClusterState
 from libra.core.views import ClusterView
+from libra.system._usercode.classes import described
 
 _ACTIONS: tuple[type[Any], ...] = get_args(Action)
 NOTHING_YET: Any = object()
@@ -75,19 +75,6 @@ def breach(error: InvariantViolation) -> str:
     return f"invariant {error} ({notes})" if notes else f"invariant {error}"
 
 
-def described(error: BaseException, module: str) -> str:
-    """`ExcType: msg (file:line)`, the place being the last that ran in the module of that name, else the last."""
-    lines = str(error).splitlines()
-    text = f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
-    places = [
-        (frame.f_globals.get("__name__") == module, f"{frame.f_code.co_filename}:{line}")
-        for frame, line in _frames(error.__traceback__)
-        if not frame.f_code.co_filename.startswith("<frozen")  # the import system's own
-    ]
-    own = [place for is_own, place in places if is_own] or [place for _, place in places]
-    return f"{text} ({own[-1]})" if own and not isinstance(error, SyntaxError) else text  # that names its own
-
-
 def _bad_answer(error: BaseException, action: object) -> str:
     """What is wrong with the answer, where it is not a policy's own code that raised the error."""
     trace = error.__traceback__
@@ -99,14 +86,6 @@ def _bad_answer(error: BaseException, action: object) -> str:
     if action is NOTHING_YET or isinstance(action, _ACTIONS):
         return ""
     return f"it returned {repr(action)[:80]}, which is not an action{mend}"
-
-
-def _frames(trace: TracebackType | None) -> list[tuple[FrameType, int]]:
-    found: list[tuple[FrameType, int]] = []
-    while trace is not None:
-        found.append((trace.tb_frame, trace.tb_lineno))
-        trace = trace.tb_next
-    return found
 
 
 OnEvent: TypeAlias = Callable[[float, Event, ClusterView], Iterable[Action]]

@@ -8,13 +8,11 @@ import dataclasses
 import inspect
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, Literal, TypeAlias, get_type_hints
+from typing import Any, Final, Literal, TypeAlias
 
 from libra.core.errors import UserError
-from libra.policies._pickled import is_pickled, load_file
 from libra.policies.admission import Admission, AdmissionConfig
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE
-from libra.policies.guard import described
 from libra.policies.kv_aware import KvAware, KvAwareConfig
 from libra.policies.over_provision import OverProvision, OverProvisionConfig
 from libra.policies.planning.replan import Replan, ReplanConfig
@@ -30,8 +28,10 @@ from libra.policies.routing.oracle import Oracle, OracleConfig
 from libra.policies.routing.srpt import Srpt, SrptConfig
 from libra.policies.tail_batching import TailBatching, TailBatchingConfig
 from libra.policies.train_loop import TrainLoop, TrainLoopConfig
-from libra.system._usercode.edits import remember
-from libra.system._usercode.loading import is_file, load_module, module_name
+from libra.system._usercode.classes import is_importable, load_class
+from libra.system._usercode.loading import config_class
+from libra.system._usercode.pickling import with_hints
+from libra.system._usercode.snapshot import is_saved, load_saved
 
 Role: TypeAlias = Literal["admission", "training", "planning", "routing", "recovery"]
 
@@ -127,8 +127,8 @@ def find_policy(role: Role, kind: str) -> PolicyEntry:
     entry = BUILT_IN.get((role, kind))
     if entry is not None:
         return entry
-    if is_pickled(kind):
-        saved: PolicyEntry = load_file(kind)
+    if is_saved(kind):
+        saved = load_file(kind)
         if saved.role != role:
             raise UserError(f"{kind}: was saved as a {saved.role} policy; name a {role} policy here")
         return saved
@@ -137,41 +137,18 @@ def find_policy(role: Role, kind: str) -> PolicyEntry:
         raise UserError(
             f"{kind!r} is not a known {role} policy; known: {known}, file.py:Class or package.module:Class"
         )
-    return entry_for_class(role, _users_class(kind), kind)
+    return entry_for_class(role, load_class(kind), kind)
 
 
-def _users_class(kind: str) -> type[Any]:
-    source, _, class_name = kind.rpartition(":")
-    parts = () if is_file(source) else source.split(".")
-    if not all(part.isidentifier() for part in (*parts, class_name)):
-        raise UserError(f"{kind!r} names no class; write it as file.py:Class or package.module:Class")
-    if is_file(source) and not Path(source).is_file():
-        raise UserError(
-            f"{kind}: no such file; give its path relative to the experiment file, or on the command line "
-            "relative to the current folder"
-        )
-    try:
-        module = load_module(source)
-    except (Exception, SystemExit) as error:  # its code runs now, and may do anything
-        if isinstance(error, ImportError) and not is_file(source):
-            raise UserError(
-                f"{kind}: cannot import {source} ({error}); start from the folder that holds it or "
-                "put that on PYTHONPATH"
-            ) from error
-        raise UserError(
-            f"{kind}: importing {source} failed with {described(error, module_name(source))}; fix the module"
-        ) from error
-    remember(module.__name__)
-    policy = getattr(module, class_name, None)
-    if not isinstance(policy, type):
-        fix = ""
-        if source == "__main__":
-            fix = (
-                "; a class from a notebook or script is known only there: save its code as my_policy.py and name "
-                f"it my_policy:{class_name}"
-            )
-        raise UserError(f"{kind}: {source} has no class {class_name}{fix}")
-    return policy
+def load_file(kind: str) -> PolicyEntry:
+    """Return the policy at `FILE.pickle:Class`, under its own name if importing gave it. Raises UserError."""
+    entry: PolicyEntry = load_saved(Path(kind.rpartition(":")[0]), lambda saved: with_hints(*saved))
+    return entry if is_importable(entry.policy) else dataclasses.replace(entry, kind=kind)
+
+
+def saved_entry(role: Role, policy: type[Any], kind: str, digest: str) -> PolicyEntry:
+    """Return the entry of a class from a snapshot. Stored jobs name this function."""
+    return dataclasses.replace(entry_for_class(role, policy, kind), digest=digest)
 
 
 def entry_for_class(role: Role, policy: type[Any], kind: str) -> PolicyEntry:
@@ -179,13 +156,13 @@ def entry_for_class(role: Role, policy: type[Any], kind: str) -> PolicyEntry:
     if not callable(getattr(policy, "on_event", None)):
         raise UserError(f"{kind}: a policy needs a method on_event(self, now, event, view)")
     try:
-        config = get_type_hints(policy.__init__).get("config")
+        config = config_class(policy)
     except Exception as error:  # text annotations are code
         raise UserError(
             f"{kind}: the constructor's annotations cannot be read ({type(error).__name__}: {error}); "
             "name the config's class there"
         ) from error
-    if not (isinstance(config, type) and dataclasses.is_dataclass(config)):
+    if config is None:
         raise UserError(f"{kind}: the constructor must be (self, config: <a dataclass>, rng)")
     asks = _asks(policy)
     if not asks <= GIVEN.keys():

@@ -11,12 +11,12 @@ from urllib.parse import quote
 
 from libra.config._sources.arguments import Policy, plain, put_policies
 from libra.config.document import Document
-from libra.config.policies._edits import reload_edited
 from libra.config.policies.sections import kind_key, section_key
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 from libra.policies.registry import Role
 from libra.record.frames import Frame
+from libra.system._usercode.edits import reload_edited
 from sim._benchmark import suite
 from sim._benchmark.result import THROUGHPUT, BenchmarkResult, Outcome
 from sim._benchmark.suite import AXIS, BASELINE, MethodSweep, Scenario

@@ -19,7 +19,6 @@ import numpy as np
 from libra.config._sources.arguments import Experiment, Policy, document_of, put_policies
 from libra.config.document import apply_overrides
 from libra.config.planning import with_initial_plan
-from libra.config.policies.code import policy_code
 from libra.config.resolve import Resolved, resolve
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
@@ -28,6 +27,7 @@ from libra.policies._state import has_state_dict
 from libra.policies.guard import breach
 from libra.policies.recovery import Recovery
 from libra.policies.registry import BUILT_IN, PolicyEntry, Role, find_policy
+from libra.system._usercode.digest import code_of
 from libra.system._usercode.loading import located
 from sim._calls.policy_faults import Checkpoint, Disturbing, EnoughSeen, Remaining, Watch
 from sim.model.cluster import build_world
@@ -243,7 +243,7 @@ def _shared_state(entries: list[PolicyEntry]) -> dict[str, object]:
     """Return what outlives a policy object, by name: its classes' attributes, and the globals that they use."""
     state: dict[str, object] = {_GENERATORS: pickle.dumps((random.getstate(), np.random.get_state()))}  # noqa: NPY002
     for entry in entries:
-        code = policy_code(entry)
+        code = code_of(entry.policy)
         for cls in code.classes:
             values = {f"{cls.__name__}.{key}": value for key, value in vars(cls).items() if key[:2] != "__"}
             for method in filter(inspect.isfunction, vars(cls).values()):

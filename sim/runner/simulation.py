@@ -15,7 +15,7 @@ from libra.config.job._margins import error_of
 from libra.config.job._unpriced import unpriced_warnings
 from libra.config.job.priced_model import model_warnings
 from libra.config.planning import with_initial_plan
-from libra.config.policies._pickling import store
+from libra.config.policies._snapshots import store
 from libra.config.resolve import Resolved
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason

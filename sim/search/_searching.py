@@ -20,7 +20,7 @@ from libra.config.job._margins import error_of, least_certain, margin_percent
 from libra.config.job.planned_file import planned_experiment
 from libra.config.job.priced_model import model_warnings
 from libra.config.planning import configured_plan
-from libra.config.policies._pickling import move_to_files
+from libra.config.policies._snapshots import move_to_files
 from libra.core.errors import UserError
 from libra.cost.serving.sources import rollout_costs
 from libra.record._summary.data_text import describe_data

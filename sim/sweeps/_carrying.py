@@ -1,36 +1,36 @@
-"""Sends the classes of a notebook or script with the cells that use them, to machines that cannot import them."""
+"""Gives each cell of a sweep the snapshot of its own policies, which it then runs wherever it is sent."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from functools import cache
 
-from libra.config.policies._pickling import PackedPolicy, is_from_main, pack_or_refuse, unpack
-from libra.config.policies.sections import own_kinds
-from libra.policies.registry import PolicyEntry
+from libra.config.policies._snapshots import CapturedPolicies, check_can_travel, own_policies
+from libra.system._usercode.snapshot import Snapshot
 from sim.sweeps.grid import Cell
 
 
-def with_policies(cells: Sequence[Cell]) -> list[Cell]:
-    """Return the cells in a form that can be pickled. Raises UserError for a class that cannot be."""
-    packed, carrying = cache(pack_or_refuse), []
+def with_snapshots(cells: Sequence[Cell]) -> list[Cell]:
+    """Return the cells with their snapshots. Those that have the same policies share one."""
+    captured: dict[object, CapturedPolicies] = {}
+    carrying: list[Cell] = []
     for cell in cells:
-        keys = [(role, kind) for role, kind in own_kinds(cell.document) if is_from_main(kind)]
-        policies = _Carried({key: packed(*key) for key in keys})
-        carrying.append(replace(cell, document=replace(cell.document, policies=policies)))
+        document = cell.document
+        if not isinstance(document.policies, CapturedPolicies) and (entries := own_policies(document)):
+            key = *entries, *(each.policy for each in entries.values())
+            captured[key] = captured.get(key) or CapturedPolicies(entries)
+            document = replace(document, policies=captured[key])
+        carrying.append(replace(cell, document=document))
     return carrying
 
 
-class _Carried(Mapping[tuple[str, str], PolicyEntry]):
-    """`Document.policies`, which loads a class where it is looked up."""
+def snapshots_of(cells: Sequence[Cell]) -> list[Snapshot]:
+    """Return the snapshots that these cells carry, each once."""
+    carried = (cell.document.policies for cell in cells)
+    return list(dict.fromkeys(each.snapshot for each in carried if isinstance(each, CapturedPolicies)))
 
-    def __init__(self, packed: Mapping[tuple[str, str], PackedPolicy]) -> None:
-        self._packed = packed
 
-    def __getitem__(self, key: tuple[str, str]) -> PolicyEntry:
-        return unpack(self._packed[key])
-
-    def __iter__(self) -> Iterator[tuple[str, str]]:
-        return iter(self._packed)
-
-    def __len__(self) -> int:
-        return len(self._packed)
+def with_policies(cells: Sequence[Cell]) -> list[Cell]:
+    """Return the cells in a form that another machine can run. Raises UserError for a class that cannot travel."""
+    cells = with_snapshots(cells)
+    for snapshot in snapshots_of(cells):
+        check_can_travel(snapshot)
+    return cells

@@ -16,7 +16,7 @@ from libra.config.resolve import Resolved, hash_tree, policy_hash
 from libra.core.errors import UserError
 from libra.record.directory import read_json
 from libra.record.versions import stored_version
-from sim.sweeps._reads import Reads, digest_of, watching_reads
+from libra.system._usercode.reads import Reads, digest_of, watching_reads
 from sim.sweeps.config import CELLS, SWEEP_VERSION
 from sim.sweeps.grid import Cell, Grid, declared_files, entries_of
 

@@ -10,11 +10,11 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from libra.config.policies._pickling import copies
-from libra.config.policies.code import policy_code
-from libra.config.policies.sections import own_kinds
+from libra.config.policies._snapshots import CapturedPolicies
 from libra.config.resolve import Resolved
 from libra.policies.registry import PolicyEntry
+from libra.system._usercode.digest import code_of
+from sim.sweeps._carrying import with_snapshots
 from sim.sweeps.grid import Cell
 
 
@@ -32,24 +32,22 @@ class Isolated:
         return tuple(
             f"{entry.kind} keeps state on its class or module, {effect}; keep it on self"
             for entry, digest in self.digests.items()
-            if policy_code(entry).digest != digest
+            if code_of(entry.policy).digest != digest
         )
 
 
 @contextmanager
 def isolated(cell: Cell) -> Iterator[Isolated]:
     """Resolve a cell with copies of its own policies, where they can be pickled. Raises UserError."""
-    resolved = cell.resolve()
-    own = _own(resolved)
-    if not own:
+    (cell,) = with_snapshots([cell])
+    resolved, policies = cell.resolve(), cell.document.policies
+    if not isinstance(policies, CapturedPolicies):
         yield Isolated(resolved, {}, False)
         return
-    if copied := copies(own):
-        kinds = dict(own_kinds(cell.document))
-        pinned = {(each.role, kinds[each.role]): each for each in copied}
-        resolved = replace(cell, document=replace(cell.document, policies=pinned)).resolve()
+    if copied := policies.copies():
+        resolved = replace(cell, document=replace(cell.document, policies=copied)).resolve()
     with _seeded_globals(cell.seed):
-        yield Isolated(resolved, {each: policy_code(each).digest for each in _own(resolved)}, bool(copied))
+        yield Isolated(resolved, {each: code_of(each.policy).digest for each in _own(resolved)}, bool(copied))
 
 
 def _own(resolved: Resolved) -> list[PolicyEntry]:

@@ -2,15 +2,14 @@
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from libra.config.job._cell_files import HEADER, JOBS, cell_file
 from libra.config.job.planned_file import _dumped, _standing_alone, may_replace
 from libra.config.job.trainer_spec import is_real_job
-from libra.config.policies._pickling import file_name, is_from_main, pack
-from libra.config.policies.sections import kind_key, own_kinds, section_key
+from libra.config.policies._snapshots import move_to_files
 from libra.core.errors import UserError
-from libra.policies.registry import Role, find_policy
 from libra.system import atomic
 from sim.sweeps.execute import is_finished
 from sim.sweeps.grid import Cell
@@ -18,7 +17,6 @@ from sim.sweeps.grid import Cell
 
 def write_jobs(directory: Path, cells: Sequence[Cell]) -> None:
     """Write the cells' files. That of a finished cell stays as it is. Raises UserError."""
-    saved: dict[tuple[Role, str], str] = {}
     try:
         for cell in cells:
             file = cell_file(directory, cell.name)
@@ -26,11 +24,9 @@ def write_jobs(directory: Path, cells: Sequence[Cell]) -> None:
                 continue
             file.parent.mkdir(exist_ok=True)
             document = _standing_alone(cell.document.copy())
-            for role, kind in own_kinds(cell.document):
-                if is_from_main(kind):
-                    if (role, kind) not in saved:
-                        saved[role, kind] = _save_policy(file.parent, role, kind)
-                    document.replace(f"{section_key(role)}.{kind_key(role)}", saved[role, kind], "the sweep")
+            with suppress(UserError):  # The executor then says that the class must move to a module.
+                for name, content in move_to_files(document, file.parent, by_hash=True).items():
+                    _write(file.parent / name, content)
             _write(file, f"{HEADER}: {cell.name}\n{_dumped(document)}")
     except OSError as error:
         raise UserError(
@@ -41,16 +37,6 @@ def write_jobs(directory: Path, cells: Sequence[Cell]) -> None:
 def job_files(directory: Path) -> list[Path]:
     """Return the files that `--fresh` replaces. Saved policies stay, because real runs resume with them."""
     return [file for file in (directory / JOBS).glob("*seed=*.yaml") if may_replace(file, HEADER)]
-
-
-def _save_policy(folder: Path, role: Role, kind: str) -> str:
-    """Save a class that no other process could import, and return its new name."""
-    packed, name = pack(find_policy(role, kind)), kind.partition(":")[2]
-    if packed.problem:
-        return kind  # the executor then says that the class must move to a module
-    file = folder.resolve() / file_name(packed)
-    _write(file, packed.pickled)
-    return f"{file}:{name}"
 
 
 def _write(file: Path, content: str | bytes) -> None:

@@ -15,29 +15,27 @@ from concurrent.futures import as_completed
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import closing, suppress
 from dataclasses import asdict, dataclass, field, replace
-from itertools import chain
 from pathlib import Path
 from typing import Any, Protocol
 
 from libra.config.document import Document
-from libra.config.policies._pickling import PackedPolicy, is_from_main, pack, unpack, unsendable
-from libra.config.policies.sections import own_kinds
+from libra.config.policies._snapshots import check_can_travel
 from libra.config.resolve import hash_tree
 from libra.core.errors import PolicyError, UserError
 from libra.core.invariants import InvariantViolation
 from libra.policies.guard import breach
-from libra.policies.registry import find_policy
 from libra.record.manifest import HostInfo
 from libra.record.versions import VERSION_KEY
 from libra.record.writer import Level
 from libra.system import atomic
+from libra.system._usercode.reads import watching_reads
 from libra.system.locks import in_use
 from sim.runner.locks import BusyError, wait_for_writer
 from sim.runner.provenance import Provenance
 from sim.runner.simulation import simulate
+from sim.sweeps._carrying import snapshots_of, with_snapshots
 from sim.sweeps._identity import Identity, check_same, further_files, without_site
 from sim.sweeps._isolation import isolated
-from sim.sweeps._reads import watching_reads
 from sim.sweeps._workers.processes import worker_pool
 from sim.sweeps.config import CELLS as CELLS
 from sim.sweeps.config import SWEEP_FILE as SWEEP_FILE
@@ -100,20 +98,16 @@ class LocalProcesses:
 
     def map(self, output: Output, cells: Sequence[Cell]) -> Generator[CellResult, None, None]:
         """See `Backend`."""
+        cells = with_snapshots(cells)
         if self.jobs == 1 or len(cells) < 2:
             for cell in cells:
                 yield run_cell(output, cell)
             return
-        needs = [tuple(own_kinds(cell.document)) for cell in cells]
-        packed = {key: pack(find_policy(*key)) for key in dict.fromkeys(chain.from_iterable(needs))}
-        unpicklable = [each for each in packed.values() if each.problem and is_from_main(each.kind)]
-        if unpicklable and not hasattr(sys.modules["__main__"], "__file__"):
-            raise unsendable(unpicklable[0])
-        with worker_pool(min(self.jobs, len(cells)), __name__, import_main=bool(unpicklable)) as pool:
-            futures = [
-                pool.submit(_run_with_policies, output, cell, [packed[key] for key in keys])
-                for cell, keys in zip(cells, needs, strict=True)
-            ]
+        in_script = [each for each in snapshots_of(cells) if not each.can_travel]
+        if in_script and not hasattr(sys.modules["__main__"], "__file__"):
+            check_can_travel(in_script[0], "use jobs=1")
+        with worker_pool(min(self.jobs, len(cells)), __name__, import_main=bool(in_script)) as pool:
+            futures = [pool.submit(run_cell, output, cell) for cell in cells]
             for future in as_completed(futures):
                 try:
                     yield future.result()
@@ -121,15 +115,6 @@ class LocalProcesses:
                     raise UserError(
                         "a worker process died (out of memory, or killed); finished cells are kept, start again"
                     ) from error
-
-
-def _run_with_policies(output: Output, cell: Cell, packed: Sequence[PackedPolicy]) -> CellResult:
-    """One cell in a worker, with the user's policies as the sweep's own process has them."""
-    try:
-        policies = {(each.role, each.kind): unpack(each) for each in packed}
-    except UserError as error:
-        return CellResult(cell.name, str(error))
-    return run_cell(output, replace(cell, document=replace(cell.document, policies=policies)))
 
 
 def prepare(

@@ -25,10 +25,10 @@ from libra.policies.registry import PolicyEntry
 from libra.record._summary.figures import METRICS, headline
 from libra.record.evidence import evidence_files
 from libra.record.manifest import file_sha256
+from libra.system._usercode.reads import digest_of
 from libra.workloads.opening import workload_files
 from sim.model.config import SimConfig
 from sim.sweeps._assignments import assign, assignment_warnings, assignments
-from sim.sweeps._reads import digest_of
 from sim.sweeps.config import MAX_CELLS, SweepConfig
 
 _LONGEST_NAME = 240

@@ -12,9 +12,9 @@ import pytest
 
 import sim
 from executor.cli.main import main as executor_main
-from libra.config.policies.code import policy_code
 from libra.core.errors import UserError
 from libra.policies.registry import find_policy
+from libra.system._usercode.digest import code_of
 from sim.cli.main import main
 from tests.system.tiny import write_experiment
 
@@ -169,7 +169,7 @@ def test_running_a_cell_again_or_adding_comments_is_no_edit(experiment, notebook
 )
 def test_a_helper_module_counts_as_it_is_loaded(modules, use):
     def digest():
-        return policy_code(find_policy("routing", "mine:Mine")).digest
+        return code_of(find_policy("routing", "mine:Mine").policy).digest
 
     modules(helper="def pick(ids): return min(ids)", mine=f"{CELL}\n{use}\n")
     before = digest()
@@ -194,13 +194,12 @@ def test_workers_run_a_class_as_loaded_and_a_name_as_edited(experiment, modules)
 
 @pytest.mark.soak
 @pytest.mark.slow
-def test_workers_refuse_an_edited_module_that_a_function_imports(experiment, modules):
+def test_workers_run_a_module_that_a_function_imports_as_it_is_loaded(experiment, modules):
     lazy = "def pick(ids):\n    import helper\n    return helper.pick(ids)"
     modules(helper="def pick(ids): return min(ids)", mine=f"{CELL}\n{lazy}\n")
     sim.run(experiment, "mine:Mine")
     modules(helper="def pick(ids): return max(ids)")
-    with pytest.raises(UserError, match="was edited since Python loaded it"):
-        sim.sweep(experiment, [sys.modules["mine"].Mine], seeds=2, jobs=2)
+    assert replicas(sim.sweep(experiment, [sys.modules["mine"].Mine], seeds=2, jobs=2)) == [{0}, {0}]
 
 
 @pytest.mark.slow

@@ -32,6 +32,8 @@ _IMPORT_S: Final = 900.0
 """The file may load a reward model."""
 _EXIT_S: Final = 5.0
 _POLL_S: Final = 0.02
+_MOST_FILES: Final = 256
+"""A function may open new files for every call."""
 _Loaded: TypeAlias = tuple[inspect.Signature, str, str]
 """A function's signature, digest and place."""
 
@@ -125,6 +127,11 @@ class RewardPool:
         self._idle = [worker]
         self._waiting: deque[asyncio.Future[None]] = deque()
         self._num_busy = self._num_starting = 0
+        self._is_written: dict[str, bool] = {}
+
+    def files_read(self) -> list[str]:
+        """Return the user's files that calls have opened, and never written."""
+        return [path for path, is_written in self._is_written.items() if not is_written]
 
     def _importable(self, path: Path) -> tuple[str, list[str]]:
         """Return a name under which any process can import the file, and the folders to add to `sys.path`.
@@ -147,9 +154,11 @@ class RewardPool:
             worker = await self._idle_worker() or await self._new_worker()
         self._num_busy += 1
         try:
-            answer = await worker.ask(arguments, limit_s)
+            answer, read, written = await worker.ask(arguments, limit_s)
         finally:
             self._num_busy -= 1
+        if len(self._is_written) < _MOST_FILES:
+            self._is_written = dict.fromkeys(read, False) | self._is_written | dict.fromkeys(written, True)
         self._idle.append(worker)
         while self._waiting:
             if not (waiter := self._waiting.popleft()).done():

@@ -21,7 +21,6 @@ from typing import Any, Final
 
 from executor.tasks._prompts.tool_calls import without_open_thought, without_thoughts
 from executor.tasks._rewards.groups import Completion, Schedule, trial_group
-from executor.tasks._rewards.identity import identity
 from executor.tasks._rewards.pool import RewardPool
 from executor.tasks._rewards.worker import (
     GIVEN_AS_TRLS,
@@ -38,6 +37,7 @@ from executor.tasks.environments._faults import INFRASTRUCTURE, kind_of_name
 from executor.tasks.environments.base import EnvironmentFailed, Task, describe_error
 from executor.tasks.tools.queueing import Slots
 from libra.core.errors import UserError
+from libra.system._usercode.digest import identity
 from libra.system._usercode.loading import is_file
 
 _ARGUMENTS: Final[dict[str, Callable[[Task, str], Any]]] = {
@@ -105,6 +105,15 @@ class RewardFunction:
             key for key, each in parameters.items() if each.default is each.empty and key not in kwargs
         }
         self.needs_answer = bool(required & {"answer", "ground_truth"})
+
+    @property
+    def digest(self) -> str:
+        """What identifies the function's code, and the values that it reads."""
+        return self._runner.digest
+
+    def files_read(self) -> list[str]:
+        """Return the user's files that calls in the function's own processes have read."""
+        return self._runner.files_read() if isinstance(self._runner, RewardPool) else []
 
     async def __call__(self, task: Task, text: str) -> float:
         """Return the reward of a response. Raises RewardFailed."""

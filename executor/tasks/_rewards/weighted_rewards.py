@@ -94,7 +94,11 @@ class WeightedRewards:
     @property
     def digests(self) -> dict[str, str]:
         """What identifies each function's code, by label."""
-        return {label: function._runner.digest for label, (_, function) in self._functions.items()}
+        return {label: function.digest for label, (_, function) in self._functions.items()}
+
+    def files_read(self) -> list[str]:
+        """Return the user's files that the functions have read so far."""
+        return [path for _, function in self._functions.values() for path in function.files_read()]
 
     async def __call__(self, task: Task, text: str, token_ids: Sequence[int]) -> Reward:
         """Return the weighted sum of the functions that apply to one response alone. Raises RewardFailed."""

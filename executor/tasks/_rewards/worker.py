@@ -1,6 +1,6 @@
-"""Calls a user's reward function on the main thread of its own process. See `_reward_pool`.
+"""Calls a user's reward function on the main thread of its own process. See `pool`.
 
-Standard library only, and run by path. Its arguments are two file descriptors: a socket for length-prefixed pickles,
+It is run by path. Its arguments are two file descriptors: a socket for length-prefixed pickles,
 and a pipe that the driver never writes to.
 """
 
@@ -13,7 +13,6 @@ import json
 import math
 import os
 import pickle
-import runpy
 import socket
 import sys
 import traceback
@@ -174,6 +173,9 @@ def _end_with_driver(pipe: int) -> None:
 
 
 def _serve(connection: socket.socket) -> None:
+    from libra.system._usercode.digest import identity
+    from libra.system._usercode.reads import watching_reads
+
     incoming = connection.makefile("rb")
 
     def receive() -> bytes:
@@ -184,30 +186,30 @@ def _serve(connection: socket.socket) -> None:
         function: Any = getattr(importlib.import_module(module), attribute, None)
         loaded: Any = f"{source} has no function {attribute!r}"
         if callable(function):
-            describe = runpy.run_path(os.path.join(os.path.dirname(__file__), "identity.py"))["identity"]
-            loaded = signature_of(function), *describe(function)
+            loaded = signature_of(function), *identity(function)
     except BaseException as error:
         loaded, function = f"importing {source} failed with {_described(error)}", None
     connection.sendall(framed(loaded))
     loop = None
     while data := receive():
-        try:
-            arguments = pickle.loads(data)
-            group = GroupCall(function, arguments) if GROUP in arguments else None
-            value = function(**(group.arguments if group else arguments))
-            if inspect.isawaitable(value):
-                loop = loop or importlib.import_module("asyncio").new_event_loop()
-                value = loop.run_until_complete(value)
-            answer = group.answer(value) if group else scores_in(value, arguments)
-        except BaseException as error:
-            answer = _described(error)
-        connection.sendall(framed(answer))
+        with watching_reads() as reads:
+            try:
+                arguments = pickle.loads(data)
+                group = GroupCall(function, arguments) if GROUP in arguments else None
+                value = function(**(group.arguments if group else arguments))
+                if inspect.isawaitable(value):
+                    loop = loop or importlib.import_module("asyncio").new_event_loop()
+                    value = loop.run_until_complete(value)
+                answer = group.answer(value) if group else scores_in(value, arguments)
+            except BaseException as error:
+                answer = _described(error)
+        connection.sendall(framed((answer, reads.files(), reads.written)))
 
 
 if __name__ in ("__main__", "__mp_main__"):  # The second is a process that the reward has spawned.
-    runpy.run_path(os.path.join(os.path.dirname(__file__), "../../../libra/system/_usercode/submitted.py"))[
-        "redirect_imports"
-    ]()
+    sys.path.insert(0, os.path.normpath(f"{__file__}/../../../.."))
+    importlib.import_module("libra")  # In a submitted job, this makes imports read the job's copies.
+    del sys.path[0]
 if __name__ == "__main__":
     _end_with_driver(int(sys.argv[2]))
     with (

@@ -7,8 +7,9 @@ A class is found with its config: the dataclass that its constructor declares fo
 import dataclasses
 from collections.abc import Mapping
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
-from typing import Any, Final, get_type_hints
+from typing import Any, Final
 
 from executor.tasks._agents.environment import Agent
 from executor.tasks.builtin.arithmetic import Arithmetic
@@ -25,8 +26,10 @@ from executor.tasks.environments.base import Environment, TurnRules
 from libra.config.document import Document, KeyPath
 from libra.config.validate import validate
 from libra.core.errors import UserError
-from libra.policies.guard import described
-from libra.system._usercode.loading import is_file, load_module, located, module_name
+from libra.system._usercode.classes import load_class
+from libra.system._usercode.digest import code_of
+from libra.system._usercode.loading import config_class, located
+from libra.system._usercode.snapshot import is_saved, load_saved
 
 _OWN: Final = "file.py:Class or package.module:Class"
 PLACE: Final[KeyPath] = ("workload", "environment")
@@ -139,36 +142,27 @@ def _with_files(config: Any, document: Document, place: KeyPath = PLACE) -> Any:
 
 
 def _import(kind: str) -> type[Any]:
-    source, colon, class_name = kind.rpartition(":")
-    if not colon:
+    if ":" not in kind:
         raise UserError(f"no environment {kind!r}; known: {', '.join(BUILT_IN)}, {_OWN}")
-    if is_file(source) and not Path(source).is_file():
-        raise UserError(f"{kind}: no such file; give its path relative to the experiment file")
-    try:
-        module = load_module(source)
-    except (Exception, SystemExit) as error:  # its code runs now, and may do anything
-        fix = (
-            "fix the file"
-            if is_file(source)
-            else "start from the folder that holds it or put that on PYTHONPATH"
-        )
-        raise UserError(
-            f"{kind}: importing {source} failed with {described(error, module_name(source))}; {fix}"
-        ) from error
-    environment = getattr(module, class_name, None)
-    if not isinstance(environment, type):
-        raise UserError(f"{kind}: {source} has no class {class_name}")
+    environment = load_saved(Path(kind.rpartition(":")[0])) if is_saved(kind) else load_class(kind)
+    loaded_digest(environment)
     return environment
+
+
+@cache
+def loaded_digest(environment: type[Any]) -> str:
+    """Return the digest of the user's class as it was loaded, before any episode has changed its data."""
+    return code_of(environment).digest
 
 
 def _config_class(environment: type[Any], kind: str) -> type[Any]:
     if not callable(getattr(environment, "reset", None)):
         raise UserError(f"{kind}: an environment needs a method reset(self, task, rng)")
     try:
-        config = get_type_hints(environment.__init__).get("config")
+        config = config_class(environment)
     except Exception as error:  # text annotations are code
         raise UserError(f"{kind}: its constructor's annotations cannot be read ({error})") from error
-    if not (isinstance(config, type) and dataclasses.is_dataclass(config)):
+    if config is None:
         raise UserError(f"{kind}: the constructor must be (self, config: <a frozen dataclass>)")
     return config
 

@@ -2,10 +2,10 @@
 
 from typing import Final
 
-from libra.config.policies.code import policy_code
 from libra.config.policies.sections import kind_key, section_key
 from libra.core.errors import UserError
 from libra.policies.registry import BUILT_IN, ROUTER_ALIASES, PolicyEntry, Role
+from libra.system._usercode.digest import code_of
 
 ARGUMENTS: Final[dict[Role, str]] = {
     "routing": "policy",
@@ -42,7 +42,7 @@ def check_role(entry: PolicyEntry) -> None:
     """Raise UserError if a user's class names what another role is built from, and nothing of its own role."""
     if not entry.is_own or entry.role not in ARGUMENTS:
         return
-    names = policy_code(entry).names - {entry.policy.__name__}
+    names = code_of(entry.policy).names - {entry.policy.__name__}
     if names & _parts_of(entry.role, with_action=True):
         return
     for role in ARGUMENTS:

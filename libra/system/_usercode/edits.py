@@ -1,19 +1,20 @@
 """Notices that the user's modules were edited after Python loaded them, as happens beside a notebook."""
 
-import ast
+import linecache
 import sys
-import sysconfig
-from collections.abc import Iterable, Iterator
+import warnings
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache
 from importlib.machinery import SourceFileLoader
 from importlib.util import cache_from_source, resolve_name
 from pathlib import Path
-from types import CodeType, FunctionType, ModuleType
-from typing import Any, Final
+from types import FunctionType, ModuleType
+from typing import Any, cast
 
-_LIBRA: Final = tuple(Path(__file__).resolve().parents[3] / name for name in ("libra", "sim", "executor"))
+from libra.core.errors import ResultWarning
+from libra.system._usercode.digest import code_of, nested_code
+from libra.system._usercode.sources import imports_in, is_users_file
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,14 +30,24 @@ class _Loaded:
 _loaded: dict[str, _Loaded] = {}
 
 
-@cache
-def is_users_file(file: str | None) -> bool:
-    """Return whether a file belongs neither to Python, nor to an installed package, nor to Libra."""
-    if file is None or file in ("built-in", "frozen"):
-        return False
-    path = Path(file).resolve()
-    is_installed = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
-    return not is_installed and not any(map(path.is_relative_to, (_stdlib(), *_LIBRA)))
+def reload_edited(*arguments: object) -> None:
+    """Have edited files loaded again, but warn of those behind a class in the arguments, which stays as it is."""
+    held: set[str] = set()
+    for cls in dict.fromkeys(_classes(arguments, 0)):
+        modules = [module.__name__ for module in code_of(cls).modules]
+        for name in modules:
+            remember(name)
+        held.update(modules)
+        for file in edited_files(modules):
+            warnings.warn(
+                f"{file} was edited, but {cls.__name__} runs as Python loaded it; reload that module with "
+                "importlib.reload and import from it again, or name the policy as file.py:Class",
+                ResultWarning,
+                stacklevel=3,
+            )
+    for file in unload_edited(held):
+        linecache.checkcache(str(file))
+        sys.stderr.write(f"note: {file} was edited, and is loaded again\n")
 
 
 def remember(name: str) -> None:
@@ -102,9 +113,13 @@ def _is_known(name: str) -> bool:
     return name in _loaded and name in sys.modules and sys.modules[name].__spec__ is _loaded[name].spec
 
 
-@cache
-def _stdlib() -> Path:
-    return Path(sysconfig.get_path("stdlib")).resolve()
+def _classes(value: object, depth: int) -> Iterator[type[Any]]:
+    """Yield the classes in nested mappings and sequences. The depth is limited, because these may hold themselves."""
+    if isinstance(value, type):
+        yield value
+    elif depth < 8 and isinstance(value, (Mapping, list, tuple)):
+        for item in cast(Any, value.values() if isinstance(value, Mapping) else value):
+            yield from _classes(item, depth + 1)
 
 
 def _read(file: Path) -> bytes | None:
@@ -116,13 +131,9 @@ def _read(file: Path) -> bytes | None:
 
 def _imports(source: bytes, package: str | None) -> Iterator[str]:
     """Yield the names of all modules that the source may import."""
-    with suppress(SyntaxError, ValueError, ImportError):
-        for node in ast.walk(ast.parse(source)):
-            if isinstance(node, ast.Import):
-                yield from (alias.name for alias in node.names)
-            elif isinstance(node, ast.ImportFrom):
-                base = resolve_name("." * node.level + (node.module or ""), package)
-                yield from (base, *(f"{base}.{alias.name}" for alias in node.names))
+    for level, name in imports_in(source):
+        with suppress(ImportError):
+            yield resolve_name("." * level + name, package)
 
 
 def _is_source(source: bytes | None, module: ModuleType) -> bool:
@@ -137,11 +148,3 @@ def _is_source(source: bytes | None, module: ModuleType) -> bool:
     values += [member for each in values if isinstance(each, type) for member in vars(each).values()]
     codes = (each.__code__ for each in values if isinstance(each, FunctionType))
     return all(code in compiled for code in codes if code.co_filename == module.__file__)
-
-
-def nested_code(code: CodeType) -> Iterator[CodeType]:
-    """Yield a code object and all that it defines."""
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from nested_code(constant)

@@ -3,12 +3,14 @@
 Standard library only, because the agents' fork server runs it by path, possibly in another environment.
 """
 
+import dataclasses
 import importlib
 import importlib.util
 import sys
 import zlib
 from pathlib import Path
 from types import ModuleType
+from typing import Any, get_type_hints
 
 
 def is_file(source: str) -> bool:
@@ -37,6 +39,18 @@ def module_name(source: str) -> str:
         except ValueError:  # A module without a spec has that name.
             pass
     return f"libra_file_{zlib.crc32(bytes(path))}"
+
+
+def source_of(members: dict[str, Any]) -> str:
+    """Return what `load_module` needs to load the module with these members in another process."""
+    file = str(members.get("__file__"))
+    return file if is_file(file) and not members.get("__package__") else members["__name__"]
+
+
+def config_class(cls: type[Any]) -> type[Any] | None:
+    """Return the dataclass that a constructor declares for `config`. Raises whatever text annotations raise."""
+    config = get_type_hints(cls.__init__).get("config")
+    return config if isinstance(config, type) and dataclasses.is_dataclass(config) else None
 
 
 def load_module(source: str, shadows: bool = False) -> ModuleType:

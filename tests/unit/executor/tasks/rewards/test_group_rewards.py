@@ -15,10 +15,10 @@ import pytest
 import sim
 from executor.startup._checks.preflight import look_at_environment
 from executor.startup._checks.prompts import check_prompts
-from executor.tasks._rewards.identity import identity
 from executor.tasks._rewards.pool import RewardPool
 from executor.testing import fake_engine
 from libra.core.errors import UserError
+from libra.system._usercode.digest import identity
 from sim.replay import replay
 from tests.support import fake_run
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake

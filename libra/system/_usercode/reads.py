@@ -4,6 +4,7 @@ Python reports each `open` to an audit hook. A library that opens files in nativ
 workloads also declare their files (`sim.sweeps.grid.file_digests`). Modules count as code, by what was loaded.
 """
 
+import hashlib
 import os
 import sys
 from collections.abc import Iterator
@@ -14,8 +15,7 @@ from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any, Final
 
-from libra.record.manifest import file_sha256
-from libra.system._usercode.edits import is_users_file
+from libra.system._usercode.sources import is_users_file
 
 _NO_INPUTS: Final = ("/proc", "/sys", "/dev", "/etc", "/usr/share", "/usr/lib")
 _CODE: Final = (".py", ".pyc", ".egg-info", ".dist-info", ".compiled")
@@ -33,11 +33,11 @@ class Reads:
     written: set[str] = field(default_factory=set)
 
     def files(self) -> list[str]:
-        """Return the absolute paths of the user's files that were only read."""
+        """Return the absolute paths of the user's files that were only read, or that were missing."""
         return [
             path
             for path, stamp in self.opened.items()
-            if stamp and path not in self.written and _is_input(path)
+            if (stamp or not os.path.lexists(path)) and path not in self.written and _is_input(path)
         ]
 
     def has_changed(self, path: str) -> bool:
@@ -61,16 +61,22 @@ def watching_reads() -> Iterator[Reads]:
 
 def digest_of(path: str) -> str:
     """Return the SHA-256 of a file as it is now, or an empty string if it cannot be read."""
-    stamp = _stamp(path)
+    if (stamp := _stamp(path)) is None:
+        return ""
     try:
-        return _large_digest(path, stamp) if stamp and stamp[0] >= _LARGE_BYTES else file_sha256(Path(path))
+        return _large_digest(path, stamp) if stamp[0] >= _LARGE_BYTES else _sha256(path)
     except OSError:
         return ""
 
 
 @lru_cache(maxsize=1024)
 def _large_digest(path: str, stamp: _Stamp) -> str:
-    return file_sha256(Path(path))
+    return _sha256(path)
+
+
+def _sha256(path: str) -> str:
+    with open(path, "rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 @cache

@@ -1,0 +1,180 @@
+"""Takes the snapshot of an experiment's own policies, for the cells of a sweep, a real job and a later replay."""
+
+import hashlib
+import pickle
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from functools import cache
+from pathlib import Path
+from typing import Any, Final, TypeAlias
+
+from libra.config.document import Document
+from libra.config.policies.sections import kind_key, own_kinds, section_key
+from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import UserError
+from libra.policies.registry import PolicyEntry, Role, find_policy, saved_entry
+from libra.record.own_files import POLICIES_FILE
+from libra.system._usercode.classes import is_as_imported, load_class
+from libra.system._usercode.digest import code_of
+from libra.system._usercode.loading import located, module_name
+from libra.system._usercode.pickling import Call, with_hints
+from libra.system._usercode.snapshot import SUFFIX, Snapshot, capture, is_saved, load_saved
+
+Key: TypeAlias = tuple[Role, str]
+"""A policy's role, and its name in the experiment."""
+_ENVIRONMENT: Final = "workload.environment.kind"
+
+
+class CapturedPolicies(Mapping[Any, PolicyEntry]):
+    """`Document.policies` that can be pickled. Another process restores the classes when it looks one up."""
+
+    def __init__(self, entries: Mapping[Key, PolicyEntry]) -> None:
+        self.snapshot = capture({each.kind: each.policy for each in entries.values()})
+        self._loaded: list[Any] = list({each.kind: each.policy for each in entries.values()}.values())
+        self._places = {key: self.snapshot.names.index(each.kind) for key, each in entries.items()}
+        self._digests = {
+            key: each.digest or self.snapshot.digests[self._places[key]] for key, each in entries.items()
+        }
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_loaded": []}
+
+    def __getitem__(self, key: Key) -> PolicyEntry:
+        return self._entry(key, self._places[key], self._loaded or _restored(self.snapshot))
+
+    def __iter__(self) -> Iterator[Key]:
+        return iter(self._places)
+
+    def __len__(self) -> int:
+        return len(self._places)
+
+    def copies(self) -> dict[Any, PolicyEntry]:
+        """Return the policies with new classes and module data, or none if they cannot be copied."""
+        try:
+            classes = self.snapshot.copies()
+        except Exception:  # There is no copy, or an object refuses to be loaded in its own way.
+            return {}
+        return {key: self._entry(key, place, classes) for key, place in self._places.items()}
+
+    def pickled(self, key: Key) -> bytes:
+        """Return the content of a file that `FILE.pickle:Class` can name."""
+        place = self._places[key]
+        arguments = key[0], self.snapshot.saved(place), self.snapshot.names[place], self._digests[key]
+        return pickle.dumps((Call(saved_entry, arguments), ()))
+
+    def file_name(self, key: Key) -> str:
+        """Return a name that only this version of the policy and its companions has."""
+        together = hashlib.sha256("".join(self._digests.values()).encode()).hexdigest()
+        return f"{key[0]}-{together[:12]}{SUFFIX}"
+
+    def _entry(self, key: Key, place: int, classes: list[Any]) -> PolicyEntry:
+        return saved_entry(key[0], classes[place], self.snapshot.names[place], self._digests[key])
+
+
+def is_from_main(kind: str) -> bool:
+    """Whether the name is that of a class in a notebook or in the script that runs."""
+    return kind.startswith("__main__:")
+
+
+def own_policies(document: Document) -> dict[Key, PolicyEntry]:
+    """Return the user's policies that a document names.
+
+    Resolving the document explains a file that cannot be loaded. Raises UserError for a class of a notebook or
+    script, which the process that resolves it may not have.
+    """
+    found: dict[Key, PolicyEntry] = {}
+    for key in own_kinds(document):
+        try:
+            found[key] = document.policies.get(key) or find_policy(*key)
+        except UserError:
+            if is_from_main(key[1]):
+                raise
+    return {key: entry for key, entry in found.items() if entry.is_own}
+
+
+def check_can_travel(snapshot: Snapshot, alternative: str = "") -> None:
+    """Raise UserError unless another process has a way to get these classes."""
+    if not snapshot.can_travel:
+        name = next((each for each in snapshot.names if is_from_main(each)), snapshot.names[0])
+        alternative = (
+            alternative or f"save the class in a file and name it as 'file.py:{name.rpartition(':')[2]}'"
+        )
+        raise UserError(
+            f"{name}: cannot be pickled for another process ({snapshot.problem}); create that object in the "
+            f"constructor, or {alternative}"
+        )
+
+
+def move_to_files(document: Document, folder: Path, *, by_hash: bool) -> dict[str, bytes]:
+    """Make the document name snapshots in `folder` for its own classes, and return those files by name.
+
+    A name stays where it is known to give the same class in a new process. by_hash: each version of a class gets a
+    file of its own. Raises UserError.
+    """
+    files: dict[str, bytes] = {}
+
+    def move(key: str, name: str, content: bytes) -> None:
+        files[name] = content
+        class_name = value_at(document, key).rpartition(":")[2]
+        document.replace(key, f"{folder.resolve() / name}:{class_name}", origin_at(document, key))
+
+    entries = {key: entry for key, entry in own_policies(document).items() if not is_saved(key[1])}
+    if not all(is_as_imported(each.kind, code_of(each.policy).digest) for each in entries.values()):
+        policies = CapturedPolicies(entries)
+        check_can_travel(policies.snapshot)
+        for role, kind in policies:
+            name = policies.file_name((role, kind)) if by_hash else f"{role}-policy{SUFFIX}"
+            move(f"{section_key(role)}.{kind_key(role)}", name, policies.pickled((role, kind)))
+    if snapshot := _environment(document):
+        check_can_travel(snapshot)
+        version = f"-{snapshot.digests[0][:12]}" if by_hash else ""
+        move(_ENVIRONMENT, f"environment{version}{SUFFIX}", pickle.dumps(snapshot.saved(0)))
+    return files
+
+
+def _environment(document: Document) -> Snapshot | None:
+    """Capture the environment's class if this process has loaded it. Any other is what its file gives."""
+    kind = located(str(value_at(document, _ENVIRONMENT)), document.folder_of(tuple(_ENVIRONMENT.split("."))))
+    if module_name(kind.rpartition(":")[0]) not in sys.modules:
+        return None
+    snapshot = capture({kind: load_class(kind)})
+    return None if is_as_imported(kind, snapshot.digests[0]) else snapshot
+
+
+def store(entries: Iterable[PolicyEntry], folder: Path) -> list[str]:
+    """Save the policies that no later process could import in a run's folder. Returns notes on what was left out.
+
+    The manifest has the hashes of the policies, not of this file, whose bytes differ between processes.
+    """
+    own: dict[Key, PolicyEntry] = {
+        (each.role, each.kind): each for each in entries if is_from_main(each.kind)
+    }
+    if not own:
+        return []
+    policies = CapturedPolicies(own)
+    if not policies.snapshot.can_travel:
+        problem = policies.snapshot.problem
+        return [
+            f"{kind} cannot be pickled ({problem}), so the run replays only where that class is defined"
+            for _, kind in own
+        ]
+    (folder / POLICIES_FILE).write_bytes(pickle.dumps([policies.pickled(key) for key in policies]))
+    return []
+
+
+def load_stored(folder: Path) -> list[PolicyEntry]:
+    """Return the policies of `store`. This runs code from the folder. Raises UserError."""
+    return load_saved(
+        folder / POLICIES_FILE, lambda saved: [with_hints(*pickle.loads(each)) for each in saved]
+    )
+
+
+@cache
+def _restored(snapshot: Snapshot) -> list[Any]:
+    """A worker runs many cells. If the classes cannot travel, it has run their script again."""
+    if snapshot.can_travel:
+        return snapshot.restore()
+    classes = [load_class(name) for name in snapshot.names]
+    if tuple(code_of(each).digest for each in classes) != snapshot.digests:
+        check_can_travel(snapshot, "use jobs=1")
+    return classes

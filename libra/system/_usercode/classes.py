@@ -1,0 +1,76 @@
+"""Finds the class of a user's policy or environment by its name, and says in one line why it cannot."""
+
+import sys
+import traceback
+from pathlib import Path
+from typing import Any, Final
+
+from libra.core.errors import UserError
+from libra.system._usercode.digest import MAIN, code_of
+from libra.system._usercode.edits import remember
+from libra.system._usercode.loading import is_file, load_module, module_name
+
+_as_imported: Final[dict[str, str]] = {}
+"""The digest of each class for which Libra itself imported all of the user's modules, at that moment."""
+
+
+def load_class(name: str) -> type[Any]:
+    """Return the class at `file.py:Class` or `package.module:Class`. Raises UserError."""
+    source, _, class_name = name.rpartition(":")
+    parts = () if is_file(source) else source.split(".")
+    if not all(part.isidentifier() for part in (*parts, class_name)):
+        raise UserError(f"{name!r} names no class; write it as file.py:Class or package.module:Class")
+    if is_file(source) and not Path(source).is_file():
+        raise UserError(
+            f"{name}: no such file; give its path relative to the experiment file, or on the command line "
+            "relative to the current folder"
+        )
+    before = set(sys.modules)
+    try:
+        module = load_module(source)
+    except (Exception, SystemExit) as error:  # its code runs now, and may do anything
+        if isinstance(error, ImportError) and not is_file(source):
+            raise UserError(
+                f"{name}: cannot import {source} ({error}); start from the folder that holds it or "
+                "put that on PYTHONPATH"
+            ) from error
+        raise UserError(
+            f"{name}: importing {source} failed with {described(error, module_name(source))}; fix the module"
+        ) from error
+    remember(module.__name__)
+    found = getattr(module, class_name, None)
+    if not isinstance(found, type):
+        fix = ""
+        if source in MAIN:
+            fix = (
+                "; a class from a notebook or script is known only there: save its code as my_policy.py and name "
+                f"it my_policy:{class_name}"
+            )
+        raise UserError(f"{name}: {source} has no class {class_name}{fix}")
+    if module.__name__ not in before:
+        code = code_of(found)
+        _as_imported[name] = code.digest if before.isdisjoint(each.__name__ for each in code.modules) else ""
+    return found
+
+
+def is_as_imported(name: str, digest: str) -> bool:
+    """Return whether a class is known to be what its name gives in a new process."""
+    return _as_imported.get(name) == digest
+
+
+def is_importable(cls: type[Any]) -> bool:
+    """Return whether a class is the one that its module has, and neither a copy nor from a notebook or script."""
+    return cls.__module__ not in MAIN and getattr(sys.modules.get(cls.__module__), cls.__name__, None) is cls
+
+
+def described(error: BaseException, module: str) -> str:
+    """`ExcType: msg (file:line)`, the place being the last that ran in the module of that name, else the last."""
+    lines = str(error).splitlines()
+    text = f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
+    places = [
+        (frame.f_globals.get("__name__") == module, f"{frame.f_code.co_filename}:{line}")
+        for frame, line in traceback.walk_tb(error.__traceback__)
+        if not frame.f_code.co_filename.startswith("<frozen")  # the import system's own
+    ]
+    own = [place for is_own, place in places if is_own] or [place for _, place in places]
+    return f"{text} ({own[-1]})" if own and not isinstance(error, SyntaxError) else text  # that names its own

@@ -1,0 +1,232 @@
+# pyright: standard
+"""Pickles users' code through cloudpickle, so that its copy behaves as the original does.
+
+Code from a notebook or script is always copied. That of a module is copied on request, and otherwise imported.
+"""
+
+import copy
+import dataclasses
+import functools
+import inspect
+import io
+import marshal
+import pickle
+import sys
+from collections import deque
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, suppress
+from importlib import import_module
+from types import CodeType, FunctionType, MethodType, ModuleType
+from typing import Any, Final, get_type_hints
+
+import cloudpickle
+
+from libra.core.errors import UserError
+from libra.system._usercode.classes import is_importable
+from libra.system._usercode.digest import MAIN, Code, code_of, copied_modules, nested_code
+from libra.system._usercode.loading import load_module, source_of
+from libra.system._usercode.values import can_copy, is_model, loaded_class, process_name
+
+_CACHED_FUNCTION: Final[Any] = type(functools.cache(len))
+_NOT_COPIED: Final = ("__builtins__", "__loader__", "__spec__")
+
+
+@dataclasses.dataclass(eq=False)
+class Call:
+    """Pickles as the result of a call, which is made when the pickle is loaded."""
+
+    function: Any
+    arguments: tuple[Any, ...]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self.function, self.arguments
+
+
+def dumps(
+    content: tuple[list[Any], Any], codes: Sequence[Code], modules: Sequence[ModuleType]
+) -> tuple[bytes, str]:
+    """Return the pickle, and the class of the first torch model in it, if any. modules: those to copy.
+
+    content: the objects of `codes`, and anything else that travels with them.
+    Raises PicklingError, with the name of the variable if it is found.
+    """
+    stream = io.BytesIO()
+    pickler = _Pickler(stream, codes, modules)
+    with ExitStack() as stack:
+        for module in modules:
+            if module.__name__ not in cloudpickle.list_registry_pickle_by_value():
+                cloudpickle.register_pickle_by_value(module)
+                stack.callback(cloudpickle.unregister_pickle_by_value, module)
+        try:
+            pickler.dump(Call(with_hints, (content, list(pickler.hints()))))
+        except Exception as error:  # objects refuse in their own ways
+            variable = _variable_holding(pickler.last_object, content[0], codes)
+            raise pickle.PicklingError(" ".join(f"{variable}{error}".split())) from error
+    return stream.getvalue(), pickler.first_model
+
+
+def loads(pickled: bytes) -> Any:
+    """Load what `dumps` wrote. Every load makes new classes. Raises whatever the pickle's code raises."""
+    return _Unpickler(io.BytesIO(pickled)).load()
+
+
+def with_hints(content: Any, hints: Sequence[tuple[Any, dict[str, Any]]]) -> Any:
+    """Give copied dataclasses and constructors the types that their annotations had, and return `content`."""
+    for owner, types in hints:
+        for field in dataclasses.fields(owner) if dataclasses.is_dataclass(owner) else ():
+            field.type = types[field.name]
+        for name in inspect.get_annotations(owner):
+            owner.__annotations__[name] = types[name]
+    return content
+
+
+class _Pickler(cloudpickle.Pickler):
+    """A copied module shares its globals with its functions. Its clients, locks and models are imported."""
+
+    def __init__(self, file: io.BytesIO, codes: Sequence[Code], modules: Sequence[ModuleType]) -> None:
+        super().__init__(file)
+        self.first_model = ""
+        self.last_object: Any = None
+        self._codes, self._names = codes, {*MAIN, *(module.__name__ for module in modules)}
+        self._scopes = {id(vars(module)) for module in modules}
+        self._blanks: dict[int, Call] = {}
+        self._imported: dict[int, tuple[str, str, str]] = {}
+
+    def hints(self) -> Iterator[tuple[Any, dict[str, Any]]]:
+        """Yield the types of copied dataclasses and constructors. The receiver lacks what their text names."""
+        for cls in (cls for code in self._codes for cls in code.classes):
+            if cls.__module__ not in self._names and is_importable(cls):
+                continue
+            with suppress(NameError):  # then nothing reads them
+                if dataclasses.is_dataclass(cls):
+                    yield cls, get_type_hints(cls, include_extras=True)
+                if "config" in getattr(vars(cls).get("__init__"), "__annotations__", ()):
+                    yield cls.__init__, get_type_hints(cls.__init__, include_extras=True)
+
+    def persistent_id(self, obj: Any) -> Any:
+        """See `pickle.Pickler`."""
+        return self._imported.get(id(obj))
+
+    def reducer_override(self, obj: Any) -> Any:
+        """See `pickle.Pickler`."""
+        self.last_object = obj
+        if obj is dataclasses.MISSING:  # compared by identity
+            return getattr, (dataclasses, "MISSING")
+        if name := process_name(obj):
+            return getattr, (Call(import_module, name[:1]), name[1])
+        if isinstance(obj, CodeType):  # cloudpickle drops the file's name, which errors should show.
+            return marshal.loads, (marshal.dumps(obj),)
+        if isinstance(obj, functools.cached_property):
+            return functools.cached_property, (obj.func,), {"attrname": obj.attrname}
+        if isinstance(obj, _CACHED_FUNCTION) and (
+            obj.__module__ in self._names or "<locals>" in obj.__qualname__
+        ):
+            return cached, (obj.__wrapped__, obj.cache_parameters())
+        if isinstance(obj, ModuleType) and (blank := self._blank(vars(obj))):
+            members = {name: value for name, value in vars(obj).items() if name not in _NOT_COPIED}
+            self._choose_imports(vars(obj), members)
+            return with_hints, (blank, ()), members
+        if is_model(obj):
+            self.first_model = self.first_model or type(obj).__name__
+        if isinstance(obj, loaded_class("transformers.modeling_utils", "PreTrainedModel")):
+            return _new_model, (type(obj), obj.config), obj.__getstate__()
+        reduced: Any = super().reducer_override(obj)
+        if isinstance(obj, FunctionType) and isinstance(reduced, tuple):
+            return self._function(obj, *reduced)
+        if isinstance(reduced, tuple) and reduced[0].__name__.startswith("_make_skeleton"):
+            # With its tracking id, loading it in the sender's process would overwrite the live class.
+            build, (*arguments, _, extra), *rest = reduced
+            return build, (*arguments, None, extra), *rest
+        return reduced
+
+    def _function(self, function: FunctionType, build: Any, arguments: Any, state: Any, *rest: Any) -> Any:
+        scope, used = function.__globals__, state[1]["__globals__"]
+        if any({"globals", "eval"}.intersection(each.co_names) for each in nested_code(function.__code__)):
+            used |= self._reads(scope)
+        if blank := self._blank(scope):
+            code, header, *others = arguments
+            used |= header
+            arguments = code, Call(vars, (blank,)), *others
+            self._choose_imports(scope, used)
+        return build, arguments, state, *rest
+
+    def _blank(self, scope: dict[str, Any]) -> Call | None:
+        """Return the empty module that takes the copies of these globals, or None if they are not copied."""
+        name = scope.get("__name__", "")
+        is_copy = name in copied_modules and getattr(sys.modules.get(name), "__dict__", None) is not scope
+        if is_copy or id(scope) in self._scopes:
+            return self._blanks.setdefault(id(scope), Call(ModuleType, (name,)))
+        return None
+
+    def _reads(self, scope: dict[str, Any]) -> dict[str, Any]:
+        return {name: value for code in self._codes for name, value in code.reads.get(id(scope), {}).items()}
+
+    def _choose_imports(self, scope: dict[str, Any], members: dict[str, Any]) -> None:
+        """Let the receiver take from the module's file each of these globals that cannot be copied."""
+        for name, value in members.items():
+            is_code = isinstance(value, FunctionType | type | ModuleType)
+            if not is_code and id(value) not in self._imported and not can_copy(value):
+                digest = code_of(value).digest if name in self._reads(scope) else ""
+                self._imported[id(value)] = source_of(scope), name, digest
+
+
+class _Unpickler(pickle.Unpickler):
+    def persistent_load(self, pid: Any) -> Any:
+        source, name, digest = pid
+        value = getattr(load_module(source), name, None)
+        if digest and code_of(value).digest != digest:
+            raise UserError(
+                f"{source}: {name} cannot be pickled, and is no longer what importing that module gives; make the "
+                "change in the file and restart Python, or create that object where it is used"
+            )
+        return value
+
+
+def cached(function: Any, parameters: dict[str, Any]) -> Any:
+    """Return a function with an empty cache."""
+    return functools.lru_cache(**parameters)(function)
+
+
+def _new_model(kind: Any, config: Any) -> Any:
+    """The constructor registers the class, without which the model returns no hidden states."""
+    sys.modules["transformers.modeling_utils"].PreTrainedModel.__init__(
+        kind.__new__(kind), copy.deepcopy(config)
+    )
+    return kind.__new__(kind)
+
+
+def _variable_holding(target: Any, objects: list[Any], codes: Sequence[Code]) -> str:
+    """Return how the code would name an object, as in `logger.file: `, or nothing if it is not found."""
+    queue = deque(("self", each) for each in objects)
+    for code in codes:
+        queue += [each for scope in code.reads.values() for each in scope.items()]
+        queue += [
+            (f"{cls.__name__}.{name}", each) for cls in code.classes for name, each in vars(cls).items()
+        ]
+    seen: set[int] = set()
+    while queue:
+        name, value = queue.popleft()
+        if value is target:
+            return f"{name}: "
+        if id(value) not in seen:
+            seen.add(id(value))
+            queue += _parts(name, value)
+    return ""
+
+
+def _parts(name: str, value: Any) -> list[tuple[str, Any]]:
+    """Return the objects that a value refers to, with their names."""
+    if isinstance(value, FunctionType):
+        with suppress(ValueError):  # One of its variables has no value yet.
+            return list(inspect.getclosurevars(value).nonlocals.items())
+    if isinstance(value, MethodType):
+        return [("self", value.__self__), (name, value.__func__)]
+    if isinstance(value, functools.partial):
+        return [(name, value.func), ("args", value.args), *value.keywords.items()]
+    if isinstance(value, dict):
+        return [(f"{name}[{key!r}]", each) for key, each in value.items()]
+    if isinstance(value, list | tuple):
+        return [(f"{name}[{index}]", each) for index, each in enumerate(value)]
+    if isinstance(value, ModuleType | type):
+        return []
+    return [(f"{name}.{key}", each) for key, each in getattr(value, "__dict__", {}).items()]

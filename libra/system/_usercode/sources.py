@@ -1,0 +1,117 @@
+"""Finds the user's source files, and identifies those whose code the driver never loads.
+
+An agent runs in another environment, and a loss needs torch. Their files count without comments and layout.
+"""
+
+import ast
+import hashlib
+import os
+import re
+import sys
+import sysconfig
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from functools import cache
+from pathlib import Path
+from typing import Final
+
+from libra.system._usercode.loading import is_file
+from libra.system._usercode.submitted import as_submitted
+
+PACKAGES: Final = frozenset({"libra", "sim", "executor"})
+_ROOT: Final = Path(__file__).resolve().parents[3]
+_MODULE: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
+
+
+@cache
+def is_users_file(file: str | None) -> bool:
+    """Return whether a file belongs neither to Python, nor to an installed package, nor to Libra."""
+    if file is None or file in ("built-in", "frozen"):
+        return False
+    path = Path(file).resolve()
+    is_installed = not {"site-packages", "dist-packages"}.isdisjoint(path.parts)
+    return not is_installed and not any(map(path.is_relative_to, _folders_of_others()))
+
+
+def imports_in(source: bytes) -> Iterator[tuple[int, str]]:
+    """Yield the number of leading dots and the name of each module that a source may import."""
+    with suppress(SyntaxError, ValueError):  # Whoever loads the file reports that.
+        for node in ast.walk(ast.parse(source)):
+            if isinstance(node, ast.Import):
+                yield from ((0, alias.name) for alias in node.names)
+            elif isinstance(node, ast.ImportFrom):
+                yield node.level, node.module or ""
+                package = f"{node.module}." if node.module else ""
+                yield from ((node.level, package + alias.name) for alias in node.names)
+
+
+def with_imports(files: Iterable[Path], modules: Iterable[str], folders: Collection[Path]) -> set[Path]:
+    """Return these files, those of these modules, and the user's files in `folders` that any of them may import."""
+    found: set[Path] = set()
+    pending = [*files, *(file for module in set(modules) for file in _files_of(module, folders))]
+    while pending:
+        if (file := pending.pop()) not in found:
+            found.add(file)
+            for level, module in imports_in(_source(file)):
+                pending += _files_of(module, file.parents[level - 1 : level] if level else folders)
+    return found
+
+
+def files_behind(sources: Collection[str], *more_folders: Path) -> set[Path]:
+    """Return the files of these files and modules, and the user's files that they may import."""
+    files = [Path(each).resolve() for each in sources if is_file(each)]
+    folders = {*more_folders, *(file.parent for file in files), *(Path(each).resolve() for each in sys.path)}
+    return with_imports(files, [each for each in sources if not is_file(each)], folders)
+
+
+def source_digests(names: Iterable[str], *more_folders: Path) -> dict[str, str | None]:
+    """Identify the files behind each `file.py:name` or `module:name`, by file name."""
+    by_name: dict[str, list[bytes]] = {}
+    for file in files_behind([name.rpartition(":")[0] for name in names if ":" in name], *more_folders):
+        if code := _code(file):
+            kind = "snapshot" if file.parent.suffix == ".job" else "code"
+            by_name.setdefault(f"the {kind} in {file.name}", []).append(code)
+    return {
+        name: hashlib.sha256(b"".join(sorted(codes))).hexdigest()[:16]
+        for name, codes in sorted(by_name.items())
+    }
+
+
+@cache
+def _folders_of_others() -> list[Path]:
+    return [Path(sysconfig.get_path("stdlib")).resolve(), *(_ROOT / name for name in PACKAGES)]
+
+
+def _files_of(module: str, folders: Iterable[Path]) -> Iterator[Path]:
+    """Yield the user's files that importing a module could run, with those of its packages."""
+    for folder in folders if _MODULE.fullmatch(module) else ():
+        for part in module.split(".") if is_users_file(str(folder)) else ():
+            files = (folder / f"{part}.py", folder / part / "__init__.py")
+            yield from (file for file in files if os.path.isfile(file) and is_users_file(str(file)))
+            folder = folder / part
+
+
+def _source(file: Path) -> bytes:
+    try:
+        return as_submitted(file).read_bytes()
+    except OSError:
+        return b""
+
+
+def _code(file: Path) -> bytes:
+    """Return a file's code without comments, docstrings and layout."""
+    source = _source(file)
+    if file.parent.suffix == ".job":  # `executor.train` writes these files, which only load snapshots.
+        return b"".join(re.findall(rb"# snapshot:\w+", source))
+    try:
+        tree = ast.parse(source)
+    except (SyntaxError, ValueError):  # An agent may run in a newer Python.
+        return source
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
+            node.body = [each for each in node.body if not _is_bare_constant(each)]
+    return ast.unparse(tree).encode(errors="replace")
+
+
+def _is_bare_constant(statement: ast.stmt) -> bool:
+    return isinstance(statement, ast.Expr) and isinstance(statement.value, ast.Constant)
