@@ -8,15 +8,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import date
 from decimal import Decimal
 from pathlib import Path, PurePath
-from typing import Any, Final
+from typing import Any, Final, Protocol, runtime_checkable
 
 import numpy as np
 
-from executor.tasks._agents.config import AgentConfig
 from executor.tasks.environments.base import Environment, Task
 from executor.tasks.environments.playback import Playback
 from executor.tasks.environments.registry import BUILT_IN
-from executor.tasks.repos.files import Files
 from executor.trainer._models.shape import SMALL_FILE_SUFFIXES, TOKENIZER_PREFIXES
 from libra.system._usercode.sources import source_digests as code_of
 
@@ -28,6 +26,22 @@ _MOST_BLOCKS: Final = 64
 _MOST_FILES: Final = 256
 _NO_INPUTS: Final = ("cwd_path", "interpreter_path")
 _SCRIPT: Final = re.compile(r"[\w./-]+\.(?:py|sh|[cm]?js|ts)\b")
+
+
+@runtime_checkable
+class _TaskFiles(Protocol):
+    """The files that a task starts from."""
+
+    texts: Mapping[str, str]
+    folder: Path | None
+
+
+@runtime_checkable
+class _Command(Protocol):
+    """The config of an environment that runs a shell command."""
+
+    command: str
+    cwd_path: str
 
 
 def _digest(parts: Iterable[bytes]) -> str:
@@ -88,7 +102,7 @@ def _as_json(value: Any) -> bytes:
 
 def _plain(value: Any) -> Any:
     """An object of unknown type stands for its class, since its text may hold an address."""
-    if isinstance(value, Files):
+    if isinstance(value, _TaskFiles):
         return [value.texts, value.folder and _content(value.folder)]
     if dataclasses.is_dataclass(value):
         return {each.name: getattr(value, each.name, None) for each in dataclasses.fields(value)}
@@ -138,7 +152,7 @@ def environment_code(kind: str, config: Any) -> Digests:
         return code_of([kind])
     names = [getattr(config, name, "") for name in ("function", "reward_function")]
     names += [part.function for part in getattr(config, "rewards", ())]
-    if not isinstance(config, AgentConfig):
+    if not isinstance(config, _Command):
         return code_of(names)
     folder = Path(config.cwd_path).resolve()
     scripts = [folder / each for each in _SCRIPT.findall(config.command)]

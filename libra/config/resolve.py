@@ -11,6 +11,7 @@ from typing import Any, cast
 
 import numpy as np
 
+from libra.config._key_tree import dotted, leaves
 from libra.config._messages import ALSO
 from libra.config._sizes import check_sizes
 from libra.config.document import Document, KeyPath, Tree, apply_overrides, locate_files
@@ -367,13 +368,14 @@ def _put(tree: Tree, section: KeyPath, value: Any) -> None:
 
 def flatten(value: Any, place: KeyPath, document: Document, rows: list[tuple[str, Any, str]]) -> None:
     """Append (key path, value, origin) of every leaf of `value`, which stands at `place`."""
-    branch = cast(Tree, value) if isinstance(value, dict) else {}
-    if branch:
-        for key, item in branch.items():
-            flatten(item, (*place, key), document, rows)
-        return
-    given = _is_given(document.tree, place)
-    rows.append((".".join(map(str, place)), cast(Any, value), document.origin(place) if given else "default"))
+    is_tree = _is_section(place, value)
+    for path, leaf in leaves(value, _is_section, place) if is_tree else [(place, value)]:
+        origin = document.origin(path) if _is_given(document.tree, path) else "default"
+        rows.append((dotted(path), leaf, origin))
+
+
+def _is_section(path: KeyPath, value: Any) -> bool:
+    return isinstance(value, dict) and value != {}
 
 
 def _is_given(tree: Any, place: KeyPath) -> bool:

@@ -11,6 +11,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from libra.core._averages import mean
 from libra.core.errors import UserError
 from libra.system.attempts import attempts_of
 from libra.workloads.formats.detect import read_trace
@@ -57,7 +58,7 @@ def describe(chunks: Iterable[Chunk | TurnData]) -> dict[str, Any]:
     tenth = max(1, len(output) // 10)
     result["longest_tenth_share"] = float(output[-tenth:].sum() / max(1, output.sum()))
     known = reward[~np.isnan(reward)]
-    result["reward"] = float(known.mean()) if len(known) else float("nan")
+    result["reward"] = mean(known)
     return result
 
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._key_tree import dotted, leaves
 from libra.config.document import Document
 from libra.config.resolve import Resolved, hash_tree, policy_hash
 from libra.core.errors import UserError
@@ -140,10 +141,10 @@ def _declared(resolved: Resolved) -> Sequence[str]:
     return [os.path.abspath(path) for path in declared_files(resolved)]
 
 
-def _settings(tree: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, str]]:
+def _settings(tree: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield a short digest of each value, down to the third level of keys."""
-    for key, value in tree.items():
-        if isinstance(value, dict) and value and prefix.count(".") < 2:
-            yield from _settings(value, f"{prefix}{key}.")
-        else:
-            yield f"{prefix}{key}", hash_tree(value)[:12]
+    return ((dotted(path), hash_tree(value)[:12]) for path, value in leaves(tree, _is_upper_section))
+
+
+def _is_upper_section(path: tuple[str, ...], value: Any) -> bool:
+    return isinstance(value, dict) and bool(value) and dotted(path[:-1]).count(".") < 1

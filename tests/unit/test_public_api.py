@@ -43,7 +43,8 @@ def test_released_signatures_and_field_orders_are_only_extended(file):
     today = declared_signatures()
     today |= {name.partition(":")[2]: words for name, words in reversed(today.items())}  # 0.1 names no module
     for name, text in json.loads(file.read_text()).items():
-        now = today[name]
+        module, colon, rest = name.rpartition(":")
+        now = today[current_path(module) + colon + rest]
         before = [
             f"{word}=" if f"{word}=" in now else word for word in text.split()
         ]  # It may have got a default.

@@ -24,6 +24,7 @@ from executor.tasks.episodes import Episode, EpisodeStore, _mean_parts, truncate
 from executor.tasks.overlong import OverlongConfig
 from executor.trainer.batch import Sample, Softmax, TrainBatch
 from libra.core import events as ev
+from libra.core._averages import mean
 from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTrainer, StartTrainStep
 from libra.core.errors import UserError
 from libra.core.ids import ActionId, FailureKind, GroupId, WeightVersion
@@ -366,14 +367,14 @@ def _log_of(
     return StepLog(
         version=version,
         prompts=[int(group_id) for group_id in group_ids],
-        reward_mean=float(rewards.mean()) if len(rewards) else float("nan"),
+        reward_mean=mean(rewards),
         reward_std=float(rewards.std()) if len(rewards) else float("nan"),
         num_trajectories=len(episodes),
         num_groups=len(group_ids),
         started_s=started_s,
         finished_s=finished_s,
-        staleness_mean=float(np.mean(lag)) if lag else float("nan"),
-        output_tokens_mean=float(generated.mean()) if len(generated) else float("nan"),
+        staleness_mean=mean(lag),
+        output_tokens_mean=mean(generated),
         truncated_fraction=truncated_fraction(episodes),
         agent_calls=_agent_calls(episodes),
         reward_parts=_mean_parts(episodes),

@@ -73,10 +73,10 @@ def loads(pickled: bytes) -> Any:
 def with_hints(content: Any, hints: Sequence[tuple[Any, dict[str, Any]]]) -> Any:
     """Give copied dataclasses and constructors the types that their annotations had, and return `content`."""
     for owner, types in hints:
-        for field in dataclasses.fields(owner) if dataclasses.is_dataclass(owner) else ():
-            field.type = types[field.name]
         for name in inspect.get_annotations(owner):
             owner.__annotations__[name] = types[name]
+        for field in dataclasses.fields(owner) if dataclasses.is_dataclass(owner) else ():
+            field.type = types[field.name]
     return content
 
 

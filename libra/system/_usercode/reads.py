@@ -7,7 +7,7 @@ workloads also declare their files (`sim.sweeps.grid.file_digests`). Modules cou
 import hashlib
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -29,8 +29,8 @@ _Stamp = tuple[int, int, int, int]
 class Reads:
     """The files that were opened, in order, each with its size and times at that moment."""
 
-    opened: dict[str, _Stamp | None] = field(default_factory=dict)
-    written: set[str] = field(default_factory=set)
+    opened: dict[str, _Stamp | None] = field(default_factory=dict[str, _Stamp | None])
+    written: set[str] = field(default_factory=set[str])
 
     def files(self) -> list[str]:
         """Return the absolute paths of the user's files that were only read, or that were missing."""
@@ -49,7 +49,7 @@ _current: ContextVar[Reads | None] = ContextVar("reads", default=None)
 
 
 @contextmanager
-def watching_reads() -> Iterator[Reads]:
+def watching_reads() -> Generator[Reads]:
     """Note the files that this thread opens inside the block."""
     _install_hook()
     token = _current.set(reads := Reads())
