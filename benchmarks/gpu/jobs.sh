@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Run the measurements that docs/status.md lacks, unattended, on one H200. The limits are in seconds.
+# Run the measurements that docs/status.md lacks, unattended, on one H200. The limits are in seconds, and
+# LIMIT_FACTOR, a whole number, multiplies them for a slower host.
 #
 #   PY=.venv-gpu/bin/python bash benchmarks/gpu/jobs.sh OUT [JOB...]
 #
@@ -9,6 +10,7 @@
 set -u
 JOBS=(e2e4 trl4 layouts wave join train policy spec draft e2etail fp8tail trltail lora shared moe trltiny e2elora
   trllora e2e06 trl06 e2e4d fleet readme bare4 fp8train fp8resume)
+LIMIT_FACTOR=${LIMIT_FACTOR:-1}
 PY=${PY:-python}
 [[ $PY != */* || $PY == /* ]] || PY=$PWD/$PY
 HUB_ID=HuggingFaceTB/SmolLM2-135M-Instruct
@@ -22,7 +24,7 @@ SMALL=("${LITTLE_MEMORY[@]}" --set executor.engines.kv_cache_memory_bytes=536870
   --set "$ROLLOUT.engine.enforce_eager=true")
 
 limited() {  # LIMIT NAME COMMAND...
-  local limit=$1 name=$2 begun=$SECONDS status=0
+  local limit=$(($1 * LIMIT_FACTOR)) name=$2 begun=$SECONDS status=0
   shift 2
   timeout -k 8 "$limit" "$@" >>"$OUT/$name.log" 2>&1 || status=$?
   ((status == 0)) || echo "$name" >>"$OUT/failed"
@@ -31,7 +33,8 @@ limited() {  # LIMIT NAME COMMAND...
 }
 
 phase() {  # LIMIT NAME PHASE OPTIONS...
-  limited $(($1 + 35)) "$2" "$PY" -m benchmarks.gpu --out "$OUT/$2" --phase-limit "$1" --phases "${@:3}"
+  limited $(($1 + 35)) "$2" "$PY" -m benchmarks.gpu --out "$OUT/$2" --phase-limit $(($1 * LIMIT_FACTOR)) \
+    --phases "${@:3}"
 }
 
 train() {  # NAME OPTIONS...: `make train`, whose goal is a held-out reward of 0.9
@@ -119,6 +122,7 @@ job_fp8resume() { phase 400 fp8resume learn --set "executor.model_path=$MODEL" "
 
 refuse() { echo "error: $1" >&2; exit 2; }
 (($#)) || refuse "no folder for the results; use: jobs.sh OUT [JOB...]"
+[[ $LIMIT_FACTOR =~ ^[1-9][0-9]*$ ]] || refuse "LIMIT_FACTOR=$LIMIT_FACTOR: give a whole number of 1 or more"
 for job in "${@:2}"; do declare -F "job_$job" >/dev/null || refuse "no job $job; choose among ${JOBS[*]}"; done
 (($# == 1)) || JOBS=("${@:2}")
 mkdir -p "$1" && OUT=$(realpath "$1") && cd "$(dirname "$0")/../.." || exit 2

@@ -116,6 +116,8 @@ class Steps:
             trainer.train()
         except torch.OutOfMemoryError:
             return None
+        if not all(each.isfinite().all() for each in trainer.model.parameters()):
+            raise RuntimeError("TRL's weights are no longer finite, so its times do not count")
         train_s = (sum(self._updated_at[first:]) - sum(self._generated_at[first:])) / (steps - first)
         if trial:
             return {"train_s": train_s}

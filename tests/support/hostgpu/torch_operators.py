@@ -66,7 +66,8 @@ def attend(q, k, v, scale, causal=True, window=None, bias=None):
     hidden = (distance < 0) & causal
     if window is not None and window >= 0:
         hidden |= distance > window
-    return (scores.masked_fill(hidden, -torch.inf).softmax(-1) @ v).transpose(0, 1)
+    weights = aten._safe_softmax(scores.masked_fill(hidden, -torch.inf), -1)  # Left padding sees no key.
+    return (weights @ v).transpose(0, 1)
 
 
 def _sequences(q, k, v, q_ends, k_ends, bias=None, **settings):

@@ -1,12 +1,17 @@
 """Runs Triton's kernels in its own interpreter, directly on the stand-in's memory."""
 
+from functools import partial
+
 import numpy as np
 import torch
-from triton.language import tensor
+from triton.language import float32, tensor
 from triton.language.extra import libdevice
 from triton.runtime import interpreter
 
 from tests.support.hostgpu.launches import CPU, launch, tensors_in
+
+_LIBDEVICE = {"log1p": np.log1p, "expm1": np.expm1, "rsqrt": lambda x: 1 / np.sqrt(x)}
+"""The interpreter returns None for every function of libdevice."""
 
 
 def _widened(_executor, args, kwargs):
@@ -26,8 +31,15 @@ def _narrowed(_executor, args, wide_args, kwargs, wide_kwargs):
             each.copy_(wide)
 
 
-def _log1p(x):
-    return tensor(interpreter.TensorHandle(np.log1p(x.handle.data), x.handle.dtype), x.type)
+def _elementwise(function, x):
+    return tensor(interpreter.TensorHandle(function(x.handle.data), x.handle.dtype), x.type)
+
+
+def _converted(convert, argument):
+    """A compiled kernel gets a float as a tensor, and the interpreter would leave it a float."""
+    if isinstance(argument, float):
+        return tensor(interpreter.TensorHandle(np.array([argument], np.float32), float32), float32)
+    return convert(argument)
 
 
 def install():
@@ -42,4 +54,6 @@ def install():
 
     executor.__call__, executor._init_args_hst, executor._restore_args_dev = call, _widened, _narrowed
     interpreter.interpreter_builder.options = interpreter.InterpreterOptions(sanitize_overflow=False)
-    libdevice.log1p = _log1p
+    interpreter._implicit_cvt = partial(_converted, interpreter._implicit_cvt)
+    for name, function in _LIBDEVICE.items():
+        setattr(libdevice, name, partial(_elementwise, function))

@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[3]
 RECORDS = '#!/bin/sh\nprintf "%s\\0" "$@" > "$CALLS/$$"\ncase "$*" in *--eagle3*) exit 3;; esac\n'
 
 
-def run_jobs(folder, *names):
+def run_jobs(folder, *names, **variables):
     """Run the script with a Python that records its arguments, and fails in the job `draft`."""
     (folder / "calls").mkdir()
     for name, text in (("python", RECORDS), ("sleep", "#!/bin/sh\n"), ("nvidia-smi", "#!/bin/sh\n")):
@@ -31,7 +31,7 @@ def run_jobs(folder, *names):
     done = subprocess.run(
         ["bash", ROOT / "benchmarks/gpu/jobs.sh", "out", *names],
         cwd=folder,
-        env=os.environ | own | {"MODEL": str(folder / "out/model-moe")},
+        env=os.environ | own | {"MODEL": str(folder / "out/model-moe")} | variables,
         capture_output=True,
         text=True,
         check=False,
@@ -65,6 +65,18 @@ def test_an_unknown_job_is_refused_before_any_runs(tmp_path):
     done, calls = run_jobs(tmp_path, "e2e4", "e2e5")
     assert (done.returncode, calls, (tmp_path / "out").exists()) == (2, [], False)
     assert done.stderr.startswith("error: no job e2e5; choose among e2e4 trl4 layouts")
+
+
+def test_a_slower_host_gets_longer_limits(tmp_path):
+    _, (call,) = run_jobs(tmp_path, "e2e06", LIMIT_FACTOR="3")
+    assert benchmark.parser().parse_args(call[2:]).phase_limit == 600
+
+
+@pytest.mark.parametrize("factor", ["0", "1.5"])
+def test_a_factor_that_is_no_positive_whole_number_is_refused(tmp_path, factor):
+    done, calls = run_jobs(tmp_path, "e2e06", LIMIT_FACTOR=factor)
+    assert (done.returncode, calls) == (2, [])
+    assert done.stderr == f"error: LIMIT_FACTOR={factor}: give a whole number of 1 or more\n"
 
 
 def test_no_engine_that_sleeps_shares_the_gpu(tmp_path):
