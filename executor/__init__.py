@@ -21,13 +21,17 @@ if TYPE_CHECKING:
 __all__ = ["TrainedRun", "reopen", "run", "train"]
 
 
-def __getattr__(name: str) -> Any:
-    if name not in __all__:
-        return moved_attribute(__name__, name)
-    return getattr(
-        import_module("executor._calls.train" if name in ("run", "train") else "executor._calls.trained_run"),
-        name,
-    )
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
+
+if not TYPE_CHECKING:  # A type checker would accept any name.
+
+    def __getattr__(name: str) -> Any:
+        if name not in __all__:
+            return moved_attribute(__name__, name)
+        module = "train" if name in ("run", "train") else "trained_run"
+        return getattr(import_module(f"executor._calls.{module}"), name)
 
 
 class _Package(ModuleType):

@@ -1,11 +1,11 @@
 """Libra's simulator: the cluster as a SimPy model that drives the same controller as the real one.
 
-`sim.run`, `sim.sweep` and the other functions are loaded when first used, so that importing the package costs next to
-nothing; `python -m sim` is the command line.
+The calls are `run`, `sweep`, `search`, `compare`, `benchmark`, `check_policy`, `replay`, `reopen` and `advise`.
+Each is loaded when first used, so that importing the package is quick. `python -m sim` is the command line.
 """
 
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 import libra as libra  # before any module of this package: it settles which of them are compiled
 from libra.system._moved import moved_attribute
@@ -21,17 +21,23 @@ if TYPE_CHECKING:
 __all__ = ["advise", "benchmark", "check_policy", "compare", "reopen", "replay", "run", "search", "sweep"]
 
 
-def __getattr__(name: str) -> Any:
-    if name in ("replay", "search"):  # modules that can be called
-        return import_module(f"sim.{name}")
-    if name == "advise":
-        return import_module("sim.advice.api").advise
-    if name in ("benchmark", "BenchmarkResult"):
-        return getattr(import_module("sim._benchmark.running"), name)
-    if name == "check_policy":
-        return import_module("sim._calls.policy_check").check_policy
-    if name in __all__:
-        from sim import api
+_MODULE_OF: Final = dict.fromkeys(("compare", "reopen", "run", "sweep"), "sim.api") | {
+    "BenchmarkResult": "sim._benchmark.result",
+    "advise": "sim.advice.api",
+    "benchmark": "sim._benchmark.running",
+    "check_policy": "sim._calls.policy_check",
+}
 
-        return getattr(api, name)
-    return moved_attribute(__name__, name)
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__, *_MODULE_OF})
+
+
+if not TYPE_CHECKING:  # A type checker would accept any name.
+
+    def __getattr__(name: str) -> Any:
+        if name in ("replay", "search"):  # modules that can be called
+            return import_module(f"sim.{name}")
+        if name in _MODULE_OF:
+            return getattr(import_module(_MODULE_OF[name]), name)
+        return moved_attribute(__name__, name)

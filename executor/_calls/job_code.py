@@ -13,8 +13,7 @@ from executor._calls.trl_objects import plain
 from executor.tasks._rewards.worker import in_trls_form
 from libra.config.job._algorithm import Traits
 from libra.core.errors import UserError
-from libra.system._usercode.digest import identity
-from libra.system._usercode.snapshot import pickled
+from libra.system._usercode.snapshot import identity, pickled
 
 _HEAD: Final = b"import pickle as _pickle\nfrom pathlib import Path as _Path\n\n"
 

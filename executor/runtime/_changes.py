@@ -30,7 +30,7 @@ from libra.core.errors import UserError
 from libra.record.derived._evaluations import curve_of
 from libra.record.derived.curves import EVAL_FILE, read_curve
 from libra.record.versions import VERSION_KEY
-from libra.system._usercode.digest import differs
+from libra.system._usercode.snapshot import differs
 
 _ENVIRONMENT: Final = "workload.environment."
 _EVALUATION: Final = "executor.evaluation."

@@ -44,9 +44,9 @@ class LaminarConfig:
 class Laminar:
     def __init__(self, config: LaminarConfig, rng: Any) -> None:
         self.config = config
-        self.homes: dict[int, int] = {}  # the replica of each unfinished trajectory that is in a batch
-        self.batches: dict[int, set[int]] = {}  # the same by replica, for those that have a batch
-        self.kv_used: dict[int, float] = {}  # by replica, at the last poll
+        self.homes: dict[api.TrajectoryId, api.ReplicaId] = {}  # of unfinished trajectories in a batch
+        self.batches: dict[api.ReplicaId, set[api.TrajectoryId]] = {}  # of the replicas that have one
+        self.kv_used: dict[api.ReplicaId, float] = {}  # by replica, at the last poll
 
     def on_event(self, now: float, event: api.Event, view: api.ClusterView) -> Iterator[api.Action]:
         ready = [r for r in view.replicas.values() if r.status is api.ReplicaStatus.READY]
@@ -75,14 +75,16 @@ class Laminar:
                 for key in list(islice(waiting, min(size, ceil(num_waiting / (len(idle) - i))))):
                     yield from self.assign(key, r.replica_id, view)
 
-    def release(self, *trajectory_ids: int) -> None:
+    def release(self, *trajectory_ids: api.TrajectoryId) -> None:
         for key in self.homes.keys() & trajectory_ids:
             home = self.homes.pop(key)
             self.batches[home].remove(key)
             if not self.batches[home]:
                 del self.batches[home]
 
-    def assign(self, key: int, replica_id: int, view: api.ClusterView) -> Iterator[api.Action]:
+    def assign(
+        self, key: api.TrajectoryId, replica_id: api.ReplicaId, view: api.ClusterView
+    ) -> Iterator[api.Action]:
         self.release(key)
         self.homes[key] = replica_id
         self.batches.setdefault(replica_id, set()).add(key)
@@ -91,12 +93,12 @@ class Laminar:
             yield api.AbortTurn(key, t.submit_id, "repacked")
         yield from self.submit(key, view)
 
-    def submit(self, key: int, view: api.ClusterView) -> Iterator[api.Action]:
+    def submit(self, key: api.TrajectoryId, view: api.ClusterView) -> Iterator[api.Action]:
         t = view.trajectories.get(key)
         if t is not None and t.place is api.Place.READY and key in self.homes:
             yield api.SubmitTurn(key, t.turn, self.homes[key], t.prompt_tokens, 0, "its batch")
 
-    def repack(self, kv_used: dict[int, float], view: api.ClusterView) -> Iterator[api.Action]:
+    def repack(self, kv_used: dict[api.ReplicaId, float], view: api.ClusterView) -> Iterator[api.Action]:
         """Among replicas whose KV use falls, move the smallest tails to the fullest of the same version that fit."""
         before, self.kv_used = self.kv_used, kv_used
         if view.num_active == len(self.homes):

@@ -172,7 +172,7 @@ class PaceAdmission(api.Admission):
         self.last_block: set[int] = set()  # its prompts
         self.num_blocks = self.num_arrived = 0
         self.num_up = Counter[int]()  # environments, by group
-        self.latest: int | None = None  # the only group that may have started in part
+        self.latest = api.GroupId(-1)  # the only group that may have started in part
         self.starts_ahead = self.has_begun = False
 
     def state_dict(self) -> dict[str, Any]:

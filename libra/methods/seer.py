@@ -36,7 +36,7 @@ class Seer:
     def __init__(self, config: SeerConfig, rng: Any) -> None:
         self.config = config
         self.longest: dict[int, int] = {}  # by group; a resume restarts the groups in flight
-        self.queue: list[tuple[tuple[float, ...], int]] = []  # a heap of ranks and trajectories
+        self.queue: list[tuple[tuple[float, ...], api.TrajectoryId]] = []  # a heap of ranks and trajectories
         self.chunks: dict[int, int] = {}  # the KV tokens that each trajectory in flight has reserved
         self.reserved: Counter[int] = Counter()  # their sum by replica
 
@@ -87,7 +87,7 @@ class Seer:
                 yield api.SubmitTurn(trajectory_id, t.turn, replica_id, t.prompt_tokens, 0, "a chunk", chunk)
             heappop(self.queue)
 
-    def select(self, t: api.TrajectoryView, need: int, view: api.ClusterView) -> int | None:
+    def select(self, t: api.TrajectoryView, need: int, view: api.ClusterView) -> api.ReplicaId | None:
         """Return the replica for a chunk. An empty one takes any chunk."""
         room = {
             r.replica_id: r.kv_capacity_tokens - self.reserved[r.replica_id]

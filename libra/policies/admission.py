@@ -164,7 +164,7 @@ class Admission:
         self._config = config
         self._intake = Intake(config)
 
-    def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Sequence[Action]:
+    def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
         """Start what the gates let through; fetch when the backlog is low."""
         if opens_no_gate(event, view):
             return ()

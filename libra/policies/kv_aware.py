@@ -233,7 +233,7 @@ class KvAware(Admission):
         """The policy that takes the router's place."""
         return HeldRouting(router, self._budget)
 
-    def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Sequence[Action]:
+    def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
         """Resume what fits, then start what fits."""
         match event:
             case ev.ToolReturned() if event.trajectory_id in view.trajectories:

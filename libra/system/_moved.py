@@ -45,7 +45,7 @@ MOVED: Final = {
     "executor.engines.tasks": "executor.engines.serving",
     "executor.engines.transport": "executor.engines._http.client",
     "executor.engines.worker_extension": "executor.engines.vllm_plugins.worker_extension",
-    "executor.environments._reward_identity": "libra.system._usercode.digest",
+    "executor.environments._reward_identity": "libra.system._usercode.snapshot",
     "executor.environments.arithmetic": "executor.tasks.builtin.arithmetic",
     "executor.environments.builtin._agent": "executor.tasks._agents.environment",
     "executor.environments.cipher": "executor.tasks.builtin.cipher",

@@ -1,8 +1,6 @@
-"""`python -m sim search`: finds the fastest setup of an experiment by simulation. docs/sweeps.md has the method.
+"""`python -m sim search`: finds the fastest setup of an experiment by simulation. docs/sweeps.md has the method."""
 
-Calling this package calls `sim.api.search`, whose `help()` describes the arguments.
-"""
-
+import inspect
 import sys
 from importlib import import_module
 from types import ModuleType
@@ -10,13 +8,20 @@ from typing import Any
 
 
 class _CallablePackage(ModuleType):
-    """`sim.search` was released as this package, and users call it as they call `sim.run`."""
+    # `sim.search` was released as this package, and users call it as they call `sim.run`.
 
     @property
     def __call__(self) -> Any:
         return import_module("sim.api").search
 
     __wrapped__ = __call__  # for `inspect.signature`
+
+    @property
+    def __doc__(self) -> str:  # pyright: ignore[reportIncompatibleVariableOverride]
+        summary, _, rest = str(inspect.getdoc(self.__call__)).partition("\n\n")
+        parameters = inspect.signature(self.__call__).parameters.values()
+        call = inspect.Signature([each.replace(annotation=each.empty) for each in parameters])
+        return f"{summary}\n\nsearch{call}\n\n{rest}"
 
 
 sys.modules[__name__].__class__ = _CallablePackage

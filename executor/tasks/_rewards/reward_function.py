@@ -37,8 +37,8 @@ from executor.tasks.environments._faults import INFRASTRUCTURE, kind_of_name
 from executor.tasks.environments.base import EnvironmentFailed, Task, describe_error
 from executor.tasks.tools.queueing import Slots
 from libra.core.errors import UserError
-from libra.system._usercode.digest import identity
 from libra.system._usercode.loading import is_file
+from libra.system._usercode.snapshot import identity
 
 _ARGUMENTS: Final[dict[str, Callable[[Task, str], Any]]] = {
     "response": lambda task, text: without_thoughts(text),

@@ -173,8 +173,8 @@ def _end_with_driver(pipe: int) -> None:
 
 
 def _serve(connection: socket.socket) -> None:
-    from libra.system._usercode.digest import identity
     from libra.system._usercode.reads import watching_reads
+    from libra.system._usercode.snapshot import identity
 
     incoming = connection.makefile("rb")
 

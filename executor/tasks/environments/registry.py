@@ -27,9 +27,8 @@ from libra.config.document import Document, KeyPath
 from libra.config.validate import validate
 from libra.core.errors import UserError
 from libra.system._usercode.classes import load_class
-from libra.system._usercode.digest import code_of
 from libra.system._usercode.loading import config_class, located
-from libra.system._usercode.snapshot import is_saved, load_saved
+from libra.system._usercode.snapshot import identity, is_saved, load_saved
 
 _OWN: Final = "file.py:Class or package.module:Class"
 PLACE: Final[KeyPath] = ("workload", "environment")
@@ -152,7 +151,7 @@ def _import(kind: str) -> type[Any]:
 @cache
 def loaded_digest(environment: type[Any]) -> str:
     """Return the digest of the user's class as it was loaded, before any episode has changed its data."""
-    return code_of(environment).digest
+    return identity(environment)[0]
 
 
 def _config_class(environment: type[Any], kind: str) -> type[Any]:

@@ -37,8 +37,6 @@ _BOOKKEEPING: Final = re.compile(
 """Class attributes that Python or a library derives, some of them only on first use."""
 _COMPUTED: Final = frozenset({"getattr", "vars", "__dict__", "getmembers", "attrgetter"})
 """With these, a function can read any member of a module."""
-_FUNCTION_FORM: Final = "snapshot:"
-"""Begins the digest of a function. Earlier releases stored digests without it, which hashed other bytes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,7 +58,7 @@ class Code:
 
 def code_of(root: Any) -> Code:
     """Describe a class with its config class, or any other object, as this process has it."""
-    home = getattr(_innermost(root), "__module__", None) or "__main__"
+    home = getattr(innermost(root), "__module__", None) or "__main__"
     pending: list[Any] = [root]
     if isinstance(root, type):
         home = root.__module__.partition(".")[0]
@@ -80,21 +78,6 @@ def code_of(root: Any) -> Code:
     return Code(digest.hexdigest(), modules, imported, tuple(walk.classes), frozenset(walk.names), walk.reads)
 
 
-def identity(function: Any) -> tuple[str, str]:
-    """Return a function's digest, and the file and line of its definition if they are known."""
-    inner = _innermost(function)
-    code = getattr(inner, "__code__", None) or getattr(type(inner).__call__, "__code__", None)
-    return _FUNCTION_FORM + code_of(
-        function
-    ).digest, f"{code.co_filename}:{code.co_firstlineno}" if code else ""
-
-
-def differs(stored: object, current: object) -> bool:
-    """Return whether a stored value has changed. A function's digest from an earlier release cannot tell."""
-    is_older = str(current).startswith(_FUNCTION_FORM) and not str(stored).startswith(_FUNCTION_FORM)
-    return stored != current and not is_older
-
-
 def nested_code(code: CodeType) -> Iterator[CodeType]:
     """Yield a code object and all that it defines."""
     yield code
@@ -103,7 +86,8 @@ def nested_code(code: CodeType) -> Iterator[CodeType]:
             yield from nested_code(constant)
 
 
-def _innermost(function: Any) -> Any:
+def innermost(function: Any) -> Any:
+    """Return the function behind a partial and its wrappers."""
     return inspect.unwrap(function.func if isinstance(function, partial) else function)
 
 

@@ -15,11 +15,15 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.core.errors import UserError
-from libra.system._usercode.digest import code_of, copied_modules
+from libra.system._usercode.digest import code_of, copied_modules, innermost
 from libra.system._usercode.loading import load_module, source_of
 from libra.system._usercode.pickling import Call, dumps, loads
 
 SUFFIX: Final = ".pickle"
+_FORM: Final = "snapshot:"
+"""Begins what `identity` returns. The digests that earlier releases stored for functions hashed other bytes."""
+_captured: Final[dict[int, tuple[object, str]]] = {}
+"""Each object that this process has restored from a file, with the digest of its snapshot, by its id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +118,20 @@ def pickled(function: Any) -> tuple[bytes, str]:
     return pickle.dumps(snapshot.saved(0)), snapshot.model
 
 
+def identity(function: Any) -> tuple[str, str]:
+    """Return the digest of a function or class as it was captured, and the place of its definition if known."""
+    digest = _captured[id(function)][1] if id(function) in _captured else code_of(function).digest
+    inner = innermost(function)
+    code = getattr(inner, "__code__", None) or getattr(type(inner).__call__, "__code__", None)
+    return _FORM + digest, f"{code.co_filename}:{code.co_firstlineno}" if code else ""
+
+
+def differs(stored: object, current: object) -> bool:
+    """Return whether a stored value has changed. A function's digest from an earlier release cannot tell."""
+    is_older = str(current).startswith(_FORM) and not str(stored).startswith(_FORM)
+    return stored != current and not is_older
+
+
 def is_saved(name: str) -> bool:
     """Return whether a class is named as `FILE.pickle:Class`. A module's name has no slash."""
     file = name.rpartition(":")[0]
@@ -141,7 +159,10 @@ def texts_in(file: Path) -> Iterator[str]:
 
 def _restored(fields: dict[str, Any], index: int) -> Any:
     """Stored jobs name this function, and give it the fields of a `Snapshot`."""
-    return Snapshot(**fields).restore()[index]
+    snapshot = Snapshot(**fields)
+    found = snapshot.restore()[index]
+    _captured[id(found)] = found, snapshot.digests[index]
+    return found
 
 
 def _digests(objects: list[Any]) -> tuple[str, ...]:

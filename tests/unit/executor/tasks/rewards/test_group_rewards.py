@@ -18,7 +18,7 @@ from executor.startup._checks.prompts import check_prompts
 from executor.tasks._rewards.pool import RewardPool
 from executor.testing import fake_engine
 from libra.core.errors import UserError
-from libra.system._usercode.digest import identity
+from libra.system._usercode.snapshot import identity
 from sim.replay import replay
 from tests.support import fake_run
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake

@@ -1,7 +1,7 @@
 """Declares the public Python API. docs/api.md is generated from `PUBLIC` by `python -m tools.api`.
 
-The names that `libra` defines can also be imported from here, and each is loaded on first use. Type checkers know
-their types only when they are imported from their own modules.
+The names that `libra` defines can also be imported from here, and each is loaded on first use. Type checkers read
+the stub beside this file, which the same command writes.
 """
 
 from importlib import import_module
