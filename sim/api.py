@@ -16,8 +16,7 @@ import sys
 import tempfile
 import warnings
 import weakref
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from numbers import Integral
 from pathlib import Path
@@ -35,7 +34,6 @@ from libra.config._sources.arguments import (
     given_document,
     put_policies,
     put_sweep,
-    with_python_names,
 )
 from libra.config._sources.arguments import scheduling_of as scheduling_of
 from libra.config._sources.backends import BackendName, ChosenBackend, chosen_backend
@@ -43,32 +41,30 @@ from libra.config.document import Document
 from libra.config.job.priced_model import default_to_hub_model, require_trained_model
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved, resolve
-from libra.core.errors import UserError
+from libra.core.errors import UserError, worded_for_python
 from libra.core.ids import EndReason
 from libra.record._summary.metrics import METRICS
-from libra.record.host import HostClock
 from libra.record.results.run import RecordedRun
 from libra.record.writer import Level
+from sim._calls.one_run import simulate_into
 from sim._calls.sweep_job import SweepJob as SweepJob
 from sim._calls.sweep_job import reopen as reopen
+from sim._calls.sweeping import run_sweep
 from sim._calls.warnings import warn_if_resumed, warn_of_run, warn_of_sweep
 from sim.model.config import SimConfig
 from sim.results import RunResult
 from sim.runner.inputs._completing import complete
 from sim.runner.provenance import provenance
-from sim.runner.simulation import simulate
 from sim.search._searching import SearchOptions, run_search, space_of
 from sim.search._searching import SearchResult as SearchResult
 from sim.search.halving import DEFAULT_CANDIDATES
 from sim.search.setups import KEEPABLE
 from sim.sweeps._carrying import with_policies
-from sim.sweeps._jobs import write_jobs
 from sim.sweeps._workers.choice import open_backend
-from sim.sweeps.execute import Backend, CellResult, LocalProcesses, Output, run_cells
+from sim.sweeps.execute import Backend, LocalProcesses
 from sim.sweeps.grid import Cell, entries_of, expand
 from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import check_worlds, opened_sweep
-from sim.sweeps.replacing import check_removable
 
 SCHEDULING = section_key("routing")
 _BACKENDS = ("local", "slurm", "ray")
@@ -97,6 +93,7 @@ def check_processes(resolved: Iterable[Resolved]) -> None:
                 raise unsendable(packed)
 
 
+@worded_for_python()
 def run(
     experiment: Experiment,
     policy: Policy | None = None,
@@ -133,22 +130,16 @@ def run(
         config,
     )
     resolved = resolve(document, {"sim": SimConfig})
-    clock = HostClock()
     folder, temporary = _folder(out)
     directory = folder / "run" if temporary else folder
-    problems: list[str] = []
     try:
-        if fresh:
-            check_removable(directory, "manifest.json")
-        reason, _ = simulate(
-            resolved,
+        reason, _, problems = simulate_into(
             directory,
+            resolved,
+            fresh=fresh,
             level=record,
             provenance=provenance(_warn),
-            overwrite=fresh,
-            host=clock.info,
             keep_stalled=temporary is None,
-            on_problem=problems.append,
         )
         result = RunResult(directory)
     except BaseException:
@@ -157,12 +148,13 @@ def run(
     if problems and reason is not EndReason.TIME_LIMIT:
         raise UserError(f"{problems[0]}; what happened is in {directory}")
     if problems:
-        warnings.warn(problems[0], stacklevel=2)
+        warnings.warn(problems[0], stacklevel=3)
     _keep_while(temporary, [result.record])
     warn_of_run(result)
     return result
 
 
+@worded_for_python()
 def sweep(
     experiment: Experiment,
     policies: Arms | None = None,
@@ -216,7 +208,8 @@ def sweep(
     options: dict[str, Any] = {"level": record, "fresh": fresh, "allow_code_change": allow_code_change}
     try:
         opened = opened_sweep(directory, grid, document, resolved, provenance(_warn), warn=_warn, **options)
-        failed = _run_sweep(opened, grid.cells, where)
+        with opened as output:
+            _, failed = run_sweep(output, grid.cells, where)
         result = SweepJob(directory)
     except BaseException:
         _discard(temporary)
@@ -226,21 +219,6 @@ def sweep(
     _keep_while(temporary, [result, *(cell.record for cell in result.runs({}))])
     warn_of_sweep(result, failed)
     return result
-
-
-def _run_sweep(
-    opened: AbstractContextManager[Output], cells: Sequence[Cell], backend: Backend
-) -> list[CellResult]:
-    """Run or queue the cells, and return those that failed. Raises UserError if all did."""
-    results: list[CellResult] = []
-    with opened as output:
-        write_jobs(output.directory, cells)
-        with _python_names():
-            outcome = run_cells(output, cells, backend, results.append)
-    failed = [result for result in results if result.error]
-    if failed and outcome.num_failed == outcome.num_cells:
-        raise UserError(f"every cell failed; the first: {failed[0].error}")
-    return failed
 
 
 def _sweep_backend(
@@ -253,10 +231,10 @@ def _sweep_backend(
         return LocalProcesses(jobs)
     with_policies(cells)
     check_worlds(resolved)
-    with _python_names():
-        return open_backend(chosen, jobs, document, Inputs.of(resolved), follows=False)
+    return open_backend(chosen, jobs, document, Inputs.of(resolved), follows=False)
 
 
+@worded_for_python()
 def search(
     experiment: Experiment,
     policy: Policy | None = None,
@@ -312,19 +290,8 @@ def search(
     options = SearchOptions(
         folder, candidates, steps, seeds, kept, static, fp8, fresh, allow_code_change, allow_other_data
     )
-    with _python_names():
-        space = space_of(document, options)
-        return run_search(original, space, options, partial(open_backend, chosen, jobs, document))
-
-
-@contextmanager
-def _python_names() -> Iterator[None]:
-    """Make errors of the commands' code name arguments in place of flags."""
-    try:
-        yield
-    except UserError as error:
-        error.args = (with_python_names(str(error)),)
-        raise
+    space = space_of(document, options)
+    return run_search(original, space, options, partial(open_backend, chosen, jobs, document))
 
 
 def _warn(text: str) -> None:

@@ -167,7 +167,7 @@ def _foreseen(run: Run, resolved: Resolved) -> EpisodeReplay:
         workload = workload_of(experiment, Path(run.host.get("workload_folder") or run.directory))
     except UserError as error:
         raise UserError(
-            f"{run.directory}: a policy with foresight is replayed with the workload of its run: {error}"
+            (f"{run.directory}: a policy with foresight is replayed with the workload of its run: ", error)
         ) from error
     faults = ToolFaults(config.faults.slow_tool, experiment.seed)
     return EpisodeReplay(

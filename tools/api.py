@@ -73,6 +73,11 @@ def definitions(module: str) -> dict[str, ast.stmt]:
     return exported | members(body)
 
 
+def _is_shown(decorator: ast.expr) -> bool:
+    """How a call words its errors is no part of its signature."""
+    return ast.unparse(decorator) != "worded_for_python()"
+
+
 def _stub(name: str, node: ast.stmt, indent: str = "") -> Iterator[str]:
     if isinstance(node, ast.ClassDef):
         bases = ", ".join(map(ast.unparse, node.bases))
@@ -86,7 +91,7 @@ def _stub(name: str, node: ast.stmt, indent: str = "") -> Iterator[str]:
         if any(ast.unparse(each).endswith("property") for each in node.decorator_list):
             yield f"{indent}{name}: {returns}  # property"
         else:
-            yield from (f"{indent}@{ast.unparse(each)}" for each in node.decorator_list)
+            yield from (f"{indent}@{ast.unparse(each)}" for each in node.decorator_list if _is_shown(each))
             keyword = "async def" if isinstance(node, ast.AsyncFunctionDef) else "def"
             arguments = ast.unparse(node.args).replace("=", " = ")
             if len(indent + name + arguments + returns) > 90:

@@ -158,12 +158,12 @@ class JobModel:
                 if each != self._copy:
                     shutil.rmtree(each, ignore_errors=True)
 
+    def is_other_copy(self, first: str | None) -> bool:
+        """Whether the job has a copy of the model, and the run that it resumes began with another, `first`."""
+        return self._copy is not None and first not in (None, str(self._copy))
+
     def explain(self, error: str) -> str:
-        """Return a remark for an error that the names of two copies would not explain, or ""."""
-        if self._copy and f"is {str(self._copy)!r})" in error:
-            return (
-                " (the loaded model or tokenizer differs from the run's first; load it as then, with a seed)"
-            )
+        """Return no remark, since text has no parts to explain. Libra uses `JobWriter.wording`."""
         return ""
 
     def out_of_the_way(self) -> AbstractContextManager[None]:

@@ -3,18 +3,18 @@
 import json
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final
 
 from executor._calls.job_code import algorithm_key, reward_key
 from executor._calls.job_data import count_rows, storable, stream_limit, write_rows
+from executor._calls.job_errors import ARGUMENT_OF, JobWording
 from executor._calls.job_folder import JobFolder
 from executor._calls.job_model import JobModel
 from executor._calls.trl_objects import TrlArguments
 from executor.tasks.datasets.files import data_files
 from executor.tasks.datasets.loading import load
-from libra.config._messages import ALSO
 from libra.config._trl.table import GRPO, LORA, SETTINGS
 from libra.config._trl.translation import DEFAULTS, Translation
 from libra.config.document import Document, apply_overrides
@@ -22,7 +22,7 @@ from libra.config.job.planned_file import _absolute_yaml
 from libra.config.resolve import flatten
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import value_at
-from libra.core.errors import UserError
+from libra.core.errors import UserError, all_of
 
 _UNLIKE_LIBRAS: Final = (
     "num_train_epochs", "per_device_train_batch_size", "num_generations", "max_completion_length",
@@ -32,14 +32,7 @@ _UNLIKE_LIBRAS: Final = (
 _OWN_NAMES: Final = {"train_dataset": "data", "reward_funcs": "reward", "eval_dataset": "eval_data"}
 _TASKS: Final = "workload.environment."
 _EVAL_PATH: Final = "executor.evaluation.data_path"
-_ARGUMENT_OF: Final = {
-    **dict.fromkeys(("model", "executor.model_path"), "model"),
-    **dict.fromkeys(("data", f"{_TASKS}data_path"), "data"),
-    **dict.fromkeys(("reward", f"{_TASKS}reward_function", f"{_TASKS}rewards"), "reward"),
-}
 _MANY_ROWS: Final = 2**40
-_SECTIONS: Final = ("executor.", "heterogeneous_rollout.", "trainer.", "workload.")
-_HOW_TO_SET: Final = " (give a key as set={'its.path': value})"
 
 
 class JobWriter:
@@ -58,6 +51,7 @@ class JobWriter:
     ) -> None:
         self.notes: list[str] = []
         self._model, self._trl, self._folder, self._is_resumed = model, trl, folder, resumed is not None
+        self._first_model = value_at(Document(resumed or {}), "executor.model_path")
         self._files: dict[str, bytes] = {}
         self._files_keys: dict[str, Any] = {}
         self._own = Document(source="")
@@ -67,8 +61,8 @@ class JobWriter:
         rows: list[tuple[str, Any, str]] = []
         flatten(self._own.tree, (), self._own, rows)
         self._leaves = {key: value for key, value, _ in rows if key}
-        for key in self._leaves.keys() & _ARGUMENT_OF:
-            raise UserError(f"set=: {key}: is given by the argument {_ARGUMENT_OF[key]}; leave that key out")
+        for key in self._leaves.keys() & ARGUMENT_OF:
+            raise UserError(f"set=: {key}: is given by the argument {ARGUMENT_OF[key]}; leave that key out")
         model.check_keys(self._leaves)
         self._is_trls = trl.is_trls or (bool(trl.values) and _began_as_trls(resumed))
         if self._is_trls and os.environ.get("WORLD_SIZE", "1") != "1":
@@ -198,7 +192,7 @@ class JobWriter:
         if self._model.lora is not None:
             translation.add_lora(self._model.lora)
         if translation.refused:
-            raise UserError(ALSO.join(translation.refused.values()))
+            raise all_of([UserError(why) for why in translation.refused.values()])
         return translation
 
     def _describe(self, translation: Translation) -> None:
@@ -255,39 +249,28 @@ class JobWriter:
             )
             raise UserError(f"set=: {key}: {error}; {fix}") from None
 
-    def in_callers_terms(self, message: str, given: Document) -> str:
-        """Return an error of the job's command with the call's arguments as its places, and with remarks.
+    def wording(self, given: Document) -> JobWording:
+        """Return what words the job's errors. given: the keys of arguments other than `set`, with their origins."""
+        is_other_copy = self._model.is_other_copy(self._first_model)
+        return JobWording(self._folder.path, (given, self._own), self._trl_names, is_other_copy)
 
-        given: the keys of arguments other than `set`, with their origins.
-        """
-        for file in self._files:  # Functions keep their own names.
-            message = message.replace(f"{self._folder.path / file}:", "")
-        errors = [[self._place(part, given) for part in each.split(": ")] for each in message.split(ALSO)]
-        said = ALSO.join(": ".join(filter(None, parts)) for parts in errors)
-        names_keys = "=: " not in said and any(word.startswith(_SECTIONS) for word in said.split())
-        return said + _HOW_TO_SET * names_keys + self.origin_of(said) + self._model.explain(said)
-
-    def _place(self, part: str, given: Document) -> str:
-        """Return the argument behind a key or a line of the job's files, and any other text as it is."""
-        file, _, line = part.removeprefix(f"{self._folder.path}{os.sep}").partition(":")
-        if file == "job.yaml":
-            return ""
-        if file in ("data.jsonl", "eval_data.jsonl"):
-            return file.removesuffix(".jsonl") + (f"[{int(line) - 1}]" if line.isdecimal() else "")
-        key = tuple(part.partition(" ")[0].split("."))
-        argument = given.origin(key) or self._own.origin(key)
-        return _ARGUMENT_OF.get(part) or (f"{argument}: {part}" if argument else part)
-
-    def origin_of(self, message: str) -> str:
-        """Return a remark that names TRL's settings behind the keys in an error, if there are any."""
-        rows = (SETTINGS | LORA).items()
+    def _trl_names(self, keys: Iterable[str]) -> str:
+        """Return a remark that names TRL's settings behind these keys, if there are any."""
+        translated = (self._translated.keys() - self._leaves.keys()).intersection(keys)
         names = [
             name
-            for name, each in rows
-            if each.key in message and each.key in self._translated and each.key not in self._leaves
-            if each.is_copied or name in self._trl.values
+            for name, each in (SETTINGS | LORA).items()
+            if each.key in translated and (each.is_copied or name in self._trl.values)
         ]
         return f" (TRL's names: {', '.join(names)})" if names else ""
+
+    def in_callers_terms(self, message: str, given: Document) -> str:
+        """Return the message as it is, since text has no parts to word. Libra uses `wording`."""
+        return self.wording(given)(UserError(message))
+
+    def origin_of(self, message: str) -> str:
+        """Return a remark on TRL's names for those words of a message that are keys. Libra uses `wording`."""
+        return self._trl_names(word.strip(":;,()") for word in message.split())
 
 
 def _data_path(argument: str, data: str | os.PathLike[str]) -> str:

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+import tempfile
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -17,20 +18,15 @@ from executor._calls.job_model import JobModel
 from executor._calls.job_writer import JobWriter
 from executor._calls.trained_run import TrainedRun, job_file_of
 from executor._calls.trl_objects import TrlArguments
+from executor.cli._handover import handed_over
 from executor.fleet.folder import default_root
 from executor.runtime import attempt
 from executor.runtime.batch_job import refuse_if_taken
-from executor.runtime.store.run_folder import _FINISHED, stored_config
+from executor.runtime.store.run_folder import RunFinished, stored_config
 from executor.runtime.store.run_state import Exit, RunState, request_stop
 from executor.system.launchers.base import import_path
 from executor.system.launchers.local import guarded
-from libra.config._sources.arguments import (
-    Experiment,
-    Policy,
-    given_document,
-    put_policies,
-    with_python_names,
-)
+from libra.config._sources.arguments import Experiment, Policy, given_document, put_policies
 from libra.config._sources.backends import BackendName, chosen_backend
 from libra.config._sources.env_table import VARIABLES
 from libra.config._trl.table import GRPO
@@ -39,7 +35,7 @@ from libra.config.job._cell_files import find_cell_file
 from libra.config.job._smallest_job import name_after_file
 from libra.config.job.planned_file import _dumped, _standing_alone, may_replace
 from libra.config.unchecked import value_at
-from libra.core.errors import UserError
+from libra.core.errors import UserError, worded_for_python
 from libra.system.attempts import RUN_FILE
 from libra.system.slurm._waiting import require_slurm
 
@@ -54,6 +50,7 @@ _LONGEST_NAME: Final = 240
 """File systems allow 255 bytes, and the job's folder adds some."""
 
 
+@worded_for_python()
 def run(
     experiment: Experiment,
     policy: Policy | None = None,
@@ -107,6 +104,7 @@ def run(
 vars(run).update({name: value for name, value in vars(attempt).items() if not name.startswith("_")})
 
 
+@worded_for_python()
 def train(
     model: str | os.PathLike[str] | Any,
     data: _Data | None = None,
@@ -158,7 +156,7 @@ def train(
             own.replace(f"{GRPO}{role}", chosen_one, f"{role}=")
     keys = {**(set or {}), **_given(own)}
     with JobFolder(file.parent, root) as folder:
-        job = JobWriter(start, given, keys, folder, None if fresh else _stored_config(root))
+        job = JobWriter(start, given, keys, folder, None if fresh else stored_config(root))
         job.add_tasks(data, reward, eval_data)
         text = job.as_yaml(root.name)
         folder.write({**files, file.name: f"{_HEADER}train.\n{text}".encode()})
@@ -167,11 +165,8 @@ def train(
         if start.is_empty_folder:
             folder.keep_if_new()
             raise UserError(f"model: the folder {start.name} is empty; put the model there, and call again")
-        try:
-            with start.out_of_the_way():
-                trained = _start(folder, keys, chosen.kind, fresh=fresh)
-        except UserError as error:
-            raise UserError(job.in_callers_terms(str(error), own)) from None
+        with worded_for_python(job.wording(own)), start.out_of_the_way():
+            trained = _start(folder, keys, chosen.kind, fresh=fresh)
         start.remove_earlier_copies()
     if chosen.kind == "slurm" and wait:
         trained.wait()
@@ -222,13 +217,6 @@ def _folders(out: str | os.PathLike[str], output_dir: Any) -> tuple[Path, Path]:
     return asked, asked
 
 
-def _stored_config(root: Path) -> dict[str, Any] | None:
-    try:
-        return stored_config(root)
-    except UserError as error:
-        raise UserError(with_python_names(str(error))) from None
-
-
 def _given(document: Document) -> dict[str, Any]:
     """Return the key paths and values that come from the call's arguments."""
     keys = (".".join(map(str, path)) for path, origin in document.origins.items() if origin.endswith("="))
@@ -244,13 +232,7 @@ def _free_job_file(root: Path, backend: str) -> Path:
         raise UserError(f"out: {root} is a file, or below one; name a folder")
     if not may_replace(file, _HEADER) or (not file.exists() and any(file.parent.glob("*"))):
         raise UserError(f"out: {file.parent} holds files that Libra did not write; name another folder")
-    try:
-        refuse_if_taken(root, "")
-    except UserError as error:
-        again = f"executor.reopen({str(root)!r}) returns it, to wait() or cancel()"
-        raise UserError(
-            with_python_names(str(error).replace("`python -m executor stop` it", again))
-        ) from None
+    refuse_if_taken(root, "")
     return file
 
 
@@ -259,17 +241,26 @@ def _start(folder: JobFolder, given: Iterable[str], backend: str, *, fresh: bool
     root = folder.root
     trained = TrainedRun(root, job_file_of(root))
     folder.install()
-    argv = [*_without_variables_of(given), sys.executable, "-m", "executor"]
-    argv += ["submit" if backend == "slurm" else "run", str(trained.job), "--out", str(root)]
+    verb = ["submit" if backend == "slurm" else "run", str(trained.job), "--out", str(root)]
     try:
-        _run([*argv, "--fresh"] if fresh else argv, root)
-    except UserError as error:
-        if not str(error).startswith(f"{root}{_FINISHED};"):
-            said = str(error).replace("`python -m executor submit`", "backend='slurm'")
-            raise UserError(with_python_names(said)) from None
+        _command([*verb, "--fresh"] if fresh else verb, given, root)
+    except RunFinished as error:
+        if error.difference:
+            raise
         folder.undo()  # The run keeps the files that describe it.
         _say(f"{root}: this run is finished already; fresh=True would train it again")
     return trained
+
+
+def _command(words: list[str], given: Iterable[str], root: Path) -> None:
+    """Run `python -m executor` with these words, and raise the error that it hands over."""
+    with tempfile.TemporaryDirectory(prefix="libra-") as scratch:
+        file = Path(scratch, "error")
+        program = [*_without_variables_of(given), sys.executable, "-m", "executor", "--error-file", str(file)]
+        try:
+            _run([*program, *words], root)
+        except UserError as ending:
+            raise handed_over(file) or ending from None
 
 
 def _without_variables_of(keys: Iterable[str]) -> list[str]:
@@ -283,7 +274,10 @@ def _without_variables_of(keys: Iterable[str]) -> list[str]:
 
 
 def _run(argv: list[str], root: Path) -> None:
-    """Run the command in a session of its own, and print its lines here, where a notebook shows them."""
+    """Run the command in a session of its own, and print its lines here, where a notebook shows them.
+
+    Raises UserError with its status and last line if it fails.
+    """
     # A pickled function may import the caller's own modules.
     paths = os.pathsep.join([import_path(), *map(os.path.abspath, sys.path)])
     env = os.environ | {"PYTHONPATH": paths, "PYTHONUNBUFFERED": "1"}
@@ -297,11 +291,7 @@ def _run(argv: list[str], root: Path) -> None:
         while process.returncode is None:
             try:
                 for line in process.stdout or ():
-                    text = line.decode(errors="replace").rstrip("\n")
-                    if not text.startswith("error: "):  # which is raised
-                        _say(text)
-                    if text.startswith("error: ") or not last.startswith("error: "):
-                        last = text
+                    _say(last := line.decode(errors="replace").rstrip("\n"))
                 process.wait()
             except KeyboardInterrupt:
                 num_interrupts += 1
@@ -315,7 +305,9 @@ def _run(argv: list[str], root: Path) -> None:
                 else:
                     process.terminate()
     if process.returncode not in (Exit.DONE, Exit.STOPPED, Exit.CUT_OFF) and not num_interrupts:
-        raise UserError(last.removeprefix("error: ") or f"the run ended with status {process.returncode}")
+        raise UserError(
+            f"the run ended with status {process.returncode}" + (f" after: {last}" if last else "")
+        )
 
 
 def _say(text: str) -> None:

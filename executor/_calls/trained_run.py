@@ -9,10 +9,10 @@ from typing import Final, Self
 import pandas as pd
 
 from executor.cli._control import find_run, stop_run
-from executor.runtime._dead_job import why_dead
+from executor.runtime._dead_job import cause_of_death
 from executor.runtime.batch_job import job_of, phase_of
 from executor.runtime.store.run_state import Exit, RunState
-from libra.core.errors import UserError
+from libra.core.errors import UserError, worded_for_python
 from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
 from libra.record.reader import Run
 from libra.record.results._attempts import attempts_of
@@ -79,6 +79,7 @@ class TrainedRun(RecordedRun):
         """The record of its last attempt. Raises UserError before the first has ended."""
         return Run.open((attempts_of(self.folder) or [self.folder])[-1])
 
+    @worded_for_python()
     def wait(self, timeout_s: float | None = None) -> Self:
         """Print the job's log until the run has ended, and return the run. An interrupt leaves the job running.
 
@@ -97,7 +98,7 @@ class TrainedRun(RecordedRun):
         wait_while(is_active, timeout_s, str(self.folder), f"executor.reopen({str(self.folder)!r})")
         state, status = RunState.read(self.folder), self.status
         if status == "dead":
-            raise UserError(why_dead(state, job_of(state), self.folder))
+            raise UserError(cause_of_death(state, job_of(state), self.folder))
         if status == "failed":
             raise UserError(state.first_error + (f" (log: {state.log})" if state.log else ""))
         return self
@@ -110,6 +111,7 @@ class TrainedRun(RecordedRun):
         print(stop_run(self.folder, job_of(RunState.read(self.folder)), now=now))  # noqa: T201
 
 
+@worded_for_python()
 def reopen(run: str | int | os.PathLike[str]) -> TrainedRun:
     """Return the run in a folder, or that of a Slurm job's id, as `run` or `train` did. Raises UserError.
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from executor.runtime._dead_job import why_not_started
+from executor.runtime._dead_job import not_started
 from executor.runtime.batch_job import _check_script, job_log
 from executor.startup._checks.preflight import existing_parent
 from executor.startup._checks.submitting import check_reach, cluster_hosts, has_other_hosts
@@ -43,7 +43,7 @@ def check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path, say: Calla
         if errors:
             raise UserError(errors[0].removeprefix("error: ").replace(str(folder), str(root)))
         if job is None or job.state != "COMPLETED":
-            raise UserError(why_not_started(job_id, job, log, root).partition(" (log: ")[0])
+            raise UserError(not_started(job_id, job, log, root, names_log=False))
         print(*lines, sep="\n")
     return 0
 

@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 from executor.runtime._changes import changed_since_finished, check_resume
-from executor.runtime.store.run_folder import _FINISHED, RUN_FILE, RunFinished, RunFolder
+from executor.runtime.store.run_folder import RUN_FILE, RunFinished, RunFolder, run_finished
 from executor.runtime.world.source import fingerprint
 from executor.startup.plan import RunPlan
 from executor.tasks._rewards.weighted_rewards import rewards_of
@@ -19,7 +19,7 @@ def check_folder(plan: RunPlan, root: Path, *, fresh: bool) -> None:
         tasks, digests = fingerprint(plan.environment.tasks), rewards.digests if rewards else {}
         other = RunFolder._changed_since_finished(root, resolved.experiment.total_steps, tasks, digests)
         if other := other or _edited_policy(plan, root) or changed_since_finished(plan, root):
-            raise RunFinished(str(error).replace(_FINISHED, f"{_FINISHED}, with {other}")) from None
+            raise run_finished(root, error.fix, other) from None
         raise
     if not fresh:
         check_resume(plan, root)

@@ -31,6 +31,8 @@ _ENDPOINTS: Final = "executor.engines.endpoints"
 _DATA: Final = f"{TASKS}.data_path"
 _PRICED: Final = "model_arch_config"
 _TRAINED: Final = "executor.model_path"
+_SIZED: Final = ("trainer", "heterogeneous_rollout", "cost.rollout")
+"""Where a job is refused for the shape of its model."""
 _DEFAULT_MODEL: Final = str(ExperimentConfig.__dataclass_fields__[_PRICED].default)
 
 
@@ -67,7 +69,7 @@ def load(args: argparse.Namespace) -> Resolved:
     try:
         resolved = resolve_for_executor(document)
     except UserError as error:
-        if _DEFAULT_MODEL in str(error):  # It was priced only because the trained model cannot be read.
+        if error.key.startswith(_SIZED):  # The default model is priced if the trained one cannot be read.
             require_trained_model(document)
         raise
     for line in (*notes, *_without_data(document)):

@@ -12,12 +12,13 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from executor.cli._handover import report
 from executor.system import _progress
 from executor.system.importing import lasting_imports
 from libra.config._launchers import LAUNCHERS
 from libra.config._shipped import install_executor
 from libra.config._sizes import check_command
-from libra.core.errors import PolicyError, UserError, escape_unencodable_output, refused_by_file_system
+from libra.core.errors import PolicyError, UserError, escape_unencodable_output, file_system_error
 from libra.system._usercode import submitted as _submitted
 from libra.system.version import __version__
 
@@ -36,7 +37,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         check_command(sys.argv[1:] if argv is None else argv)
         _choose_files(args)
     except UserError as error:
-        _say(f"error: {error}")
+        report(error, args.error_file)
         return 2
     try:
         with _progress.reporting(_say) if args.verb == ("running", "run") else nullcontext():
@@ -45,10 +46,8 @@ def main(argv: Sequence[str] | None = None) -> int:
         package = (error.name or "").partition(".")[0]
         if package not in _EXTRA:
             raise
-        print(
-            f"error: the executor needs the package {package}; run `{install_executor()}`",
-            file=sys.stderr,
-        )
+        missing = UserError(f"the executor needs the package {package}; run `{install_executor()}`")
+        report(missing, args.error_file)
         return 2
 
 
@@ -90,16 +89,16 @@ def _dispatch(args: argparse.Namespace) -> int:
         with copies_first(getattr(args, "out", None) if resumes else None):
             return verb(args)
     except UserError as error:
-        print(f"error: {error}", file=sys.stderr)
+        report(error, args.error_file)
         return Exit.REFUSED
     except PolicyError as error:
-        print(f"error: {error}", file=sys.stderr)
+        report(UserError(str(error)), args.error_file)
         return Exit.FAILED
     except KeyboardInterrupt:
         print(f"interrupted; {GOES_ON}", file=sys.stderr)
         return Exit.STOPPED
     except OSError as error:
-        print(f"error: {refused_by_file_system(error)}", file=sys.stderr)
+        report(file_system_error(error), args.error_file)
         return Exit.REFUSED
 
 
@@ -110,6 +109,7 @@ def _parser() -> argparse.ArgumentParser:
         epilog="Start with: python -m executor check train/lookup_cpu",
     )
     parser.add_argument("--version", action="version", version=f"libra {__version__}")
+    parser.add_argument("--error-file", type=Path, help=argparse.SUPPRESS)  # for the Python calls
     verbs = parser.add_subparsers(required=True, metavar="VERB")
 
     run = verbs.add_parser("run", help="start an experiment, or resume it from its newest checkpoint")

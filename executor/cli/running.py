@@ -10,6 +10,7 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
+from executor.cli._handover import report
 from executor.cli._resuming import check_folder
 from executor.cli.checking import PACKAGES, notes_of, run_root, say
 from executor.cli.loading import load, show_config
@@ -32,6 +33,7 @@ from executor.startup.launching import allocation_for, open_launcher
 from executor.startup.plan import RunPlan, make_plan
 from executor.system import _progress, liveness
 from executor.system.launchers.allocation import Allocation
+from libra.core._parts import Option
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.record._summary.data_text import describe_data
@@ -42,6 +44,8 @@ from libra.system.slurm.jobs import Job
 
 _FIGURES = ("makespan_s", "num_train_steps", "train_tokens_per_s", "output_tokens_per_s", "staleness_mean")
 _OPEN_FILES = 65_536
+_SUBMIT = Option("`python -m executor submit`", "backend='slurm'")
+_LOCAL = Option("--launcher local", "set={'executor.launcher': 'local'}")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -89,7 +93,7 @@ def _run(args: argparse.Namespace) -> int:
         time_left_s=lambda: time_left_s(job),
     )
     ending = asyncio.run(_supervised(plan, allocation, root, supervisor, fresh=fresh))
-    _tell(ending, supervisor.state.first_error, root)
+    _tell(ending, supervisor.state.first_error, root, getattr(args, "error_file", None))
     if ending.wants_allocation:
         go_on(job, plan.slurm.max_requeues, supervisor.state, root)
     return ending.status
@@ -108,7 +112,9 @@ def job_to_run_in(plan: RunPlan, allocation: Allocation | None, root: Path | Non
     """None without Slurm. Raises UserError outside of a job, and in one that was requeued too often."""
     if plan.abilities.needs_allocation and allocation is None:
         raise UserError(
-            "executor.launcher: slurm runs inside a job; use `python -m executor submit`, salloc, or --launcher local"
+            "slurm runs inside a job",
+            fix=("use ", _SUBMIT, ", salloc, or ", _LOCAL),
+            key="executor.launcher",
         )
     job = allocation.job if allocation else None
     if job is None:
@@ -116,8 +122,8 @@ def job_to_run_in(plan: RunPlan, allocation: Allocation | None, root: Path | Non
     count = requeues_without_progress(root, job.job_id, job.num_requeues) if root else job.num_requeues
     if count > plan.slurm.max_requeues:
         raise UserError(
-            f"slurm.max_requeues: job {job.job_id} was requeued {count} times without a new checkpoint; "
-            "submit it again"
+            f"job {job.job_id} was requeued {count} times without a new checkpoint; submit it again",
+            key="slurm.max_requeues",
         )
     return job
 
@@ -212,7 +218,7 @@ def host_of(plan: RunPlan, folder: RunFolder) -> Host:
     return Host(info, clock.info)
 
 
-def _tell(ending: Ending, first_error: str, root: Path) -> None:
+def _tell(ending: Ending, first_error: str, root: Path, error_file: Path | None = None) -> None:
     if (outcome := ending.outcome) is not None:
         for name in _FIGURES:
             if name in outcome.figures:
@@ -222,5 +228,7 @@ def _tell(ending: Ending, first_error: str, root: Path) -> None:
         say(f"{outcome.reason}; record in {outcome.attempt}, steps in {root / 'steps.jsonl'}")
     if first_error not in ending.why:
         say(f"first error: {first_error}")
-    if ending.why:
-        say(f"error: {ending.why}" if ending.status in (Exit.FAILED, Exit.REFUSED) else ending.why)
+    if ending.status in (Exit.FAILED, Exit.REFUSED):
+        report(ending.error or UserError(ending.why), error_file)
+    elif ending.why:
+        say(ending.why)

@@ -150,16 +150,18 @@ def find_vllm(python: str, *container: str, timeout_s: float = 60.0) -> Installe
         found = json.loads(done.stdout.strip().rpartition("\n")[2])  # images greet
     except (OSError, subprocess.SubprocessError, json.JSONDecodeError):
         raise UserError(
-            f"executor.engines.python: {' '.join((*container, python))!r} does not run; name a Python that has vLLM"
+            f"{' '.join((*container, python))!r} does not run; name a Python that has vLLM",
+            key="executor.engines.python",
         ) from None
     advice = install_vllm(with_trainer=python == sys.executable and not container)
     if not found:
-        raise UserError(f"executor.engines.python: {python} has no vLLM; {advice}")
+        raise UserError(f"{python} has no vLLM; {advice}", key="executor.engines.python")
     installed = Installed(**found)
     if installed.release is not None and installed.release < VLLM_RANGE[0]:
         raise UserError(
-            f"executor.engines.python: {python} has {installed.package} {installed.version}, and Libra supports "
-            f"{supported_versions()}; {advice}"
+            f"{python} has {installed.package} {installed.version}, and Libra supports {supported_versions()}; "
+            f"{advice}",
+            key="executor.engines.python",
         )
     return installed
 
@@ -175,8 +177,8 @@ def check_engines(
     """Refuse, in one line, what the engine would refuse after a minute."""
     if device is Device.CPU and engine.block_size % _CPU_BLOCK:
         raise UserError(
-            f"heterogeneous_rollout.engine.block_size: {engine.block_size} does not work on CPU; "
-            f"use a multiple of {_CPU_BLOCK}"
+            f"{engine.block_size} does not work on CPU; use a multiple of {_CPU_BLOCK}",
+            key="heterogeneous_rollout.engine.block_size",
         )
     taken = _driver_flags(config, engine, device, colocated)
     if device is Device.CUDA and not colocated:
@@ -186,7 +188,7 @@ def check_engines(
         name = _flag_name(given)
         # argparse takes the beginning of a flag for the whole of it
         if given.startswith("-tp") or (len(name) > 2 and any(flag.startswith(name) for flag in taken)):
-            raise UserError(f"executor.engines.extra_args: {given} is set by the driver; leave it out")
+            raise UserError(f"{given} is set by the driver; leave it out", key="executor.engines.extra_args")
 
 
 def _driver_flags(config: EnginesConfig, engine: EngineConfig, device: Device, colocated: bool) -> set[str]:

@@ -242,8 +242,9 @@ class StaticLauncher:
     def __init__(self, endpoints: Sequence[str], num_replicas: int) -> None:
         if len(endpoints) != num_replicas:
             raise UserError(
-                f"executor.engines.endpoints: {len(endpoints)} addresses for {num_replicas} replicas of "
-                "heterogeneous_rollout.instances; give one each"
+                f"{len(endpoints)} addresses for {num_replicas} replicas of heterogeneous_rollout.instances; "
+                "give one each",
+                key="executor.engines.endpoints",
             )
         self._endpoints = tuple(endpoints)
 

@@ -26,6 +26,7 @@ from executor.tasks.environments.registry import BUILT_IN, EnvironmentEntry, fin
 from executor.trainer._models.base_model import base_digest
 from executor.trainer.checkpoint_facts import MODEL_FILES
 from libra.config.resolve import hash_tree
+from libra.core._parts import ANOTHER_OUT
 from libra.core.errors import UserError
 from libra.record.derived._evaluations import curve_of
 from libra.record.derived.curves import EVAL_FILE, read_curve
@@ -267,12 +268,17 @@ def _check_model(before: _Values, now: _Values, plan: RunPlan, root: Path) -> No
         return
     if changed[0] == _WEIGHTS:
         raise UserError(
-            f"{root}: was trained from other weights than {plan.model_path} holds; restore that model, or give "
-            "another --out"
+            f"was trained from other weights than {plan.model_path} holds",
+            place=root,
+            fix=("restore that model, or ", ANOTHER_OUT),
         )
     raise UserError(
-        f"{root}: began with another {changed[0]} than {plan.model_path} holds; restore the model's files from "
-        f"trainer/{MODEL_FILES}/ in the newest checkpoint, or give another --out"
+        f"began with another {changed[0]} than {plan.model_path} holds",
+        place=root,
+        fix=(
+            f"restore the model's files from trainer/{MODEL_FILES}/ in the newest checkpoint, or ",
+            ANOTHER_OUT,
+        ),
     )
 
 

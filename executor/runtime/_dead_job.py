@@ -7,6 +7,8 @@ from typing import Final
 
 from executor.runtime.store.run_state import RunState
 from executor.system.launchers.local import _last_lines
+from libra.core._parts import OUT
+from libra.core.errors import Text, UserError
 from libra.system.slurm.jobs import Job
 
 _FULL_BYTES: Final = 2**20
@@ -21,11 +23,16 @@ _BY_SLURM: Final = {
 
 def why_dead(state: RunState, job: Job | None, root: Path) -> str:
     """Return one line with the host, the likely cause and the fix."""
+    return str(UserError(cause_of_death(state, job, root)))
+
+
+def cause_of_death(state: RunState, job: Job | None, root: Path) -> Text:
+    """Return the parts of `why_dead`."""
     with contextlib.suppress(OSError):
         if shutil.disk_usage(root).free < _FULL_BYTES:
             return f"{root}: its file system is full; free space, then the same command resumes"
     if not state.has_driver:
-        return why_not_started(state.job_id, job, Path(job.log if job else state.log), root)
+        return not_started(state.job_id, job, Path(job.log if job else state.log), root)
     if job and job.state in _BY_SLURM:
         return f"job {job.job_id} {_BY_SLURM[job.state]} before the driver on {state.host} could end the run"
     return f"the driver on {state.host} was killed, or that host is lost; the same command resumes"
@@ -33,13 +40,18 @@ def why_dead(state: RunState, job: Job | None, root: Path) -> str:
 
 def why_not_started(job_id: str, job: Job | None, log: Path, root: Path) -> str:
     """Explain a job that ended before Libra wrote anything in it."""
+    return str(UserError(not_started(job_id, job, log, root)))
+
+
+def not_started(job_id: str, job: Job | None, log: Path, root: Path, *, names_log: bool = True) -> Text:
+    """Return the parts of `why_not_started`."""
     where = f" on {job.batch_host}" if job and job.batch_host else ""
     if job and job.state in _BY_SLURM:
         return f"job {job_id} {_BY_SLURM[job.state]} before the run began{where}"
     if not log.exists():
         return (
-            f"job {job_id} ended{where} without writing its log, so that node probably cannot see {root}; "
-            "give an --out that all nodes share"
+            f"job {job_id} ended{where} without writing its log, so that node probably cannot see {root}; ",
+            ("give an ", OUT, " that all nodes share"),
         )
     said = next(filter(str.strip, reversed(_last_lines(log))), "it said nothing")
-    return f"job {job_id} ended{where} before the run began: {said} (log: {log})"
+    return f"job {job_id} ended{where} before the run began: {said}" + f" (log: {log})" * names_log

@@ -49,8 +49,9 @@ def gpus(given: Sequence[str], gpus_per_node: int) -> tuple[list[str], list[str]
     counts = [each.rpartition(":")[2] for each in listed]
     if listed and (total := sum(int(each) if each.isdecimal() else 1 for each in counts)) < gpus_per_node:
         raise UserError(
-            f"slurm.options: {','.join(listed)} gives each node {total} GPUs, and cluster.gpus_per_node is "
-            f"{gpus_per_node}; ask for that many, or configure fewer"
+            f"{','.join(listed)} gives each node {total} GPUs, and cluster.gpus_per_node is {gpus_per_node}; "
+            "ask for that many, or configure fewer",
+            key="slurm.options",
         )
     if listed or option_values(given, "--gpus", "-G", "--gpus-per-socket"):
         return [], []

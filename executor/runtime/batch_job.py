@@ -17,6 +17,7 @@ from executor.startup._freezing import submitted_folder
 from executor.startup.plan import RunPlan
 from executor.system import liveness
 from libra.config.schema import ClusterConfig
+from libra.core._parts import ANOTHER_OUT, OUT, Option
 from libra.core.errors import UserError
 from libra.system.slurm import commands, script
 from libra.system.slurm._options import for_sbatch
@@ -82,11 +83,12 @@ def _node_options(
     """Return the job's own options, and the site with those that must follow its own."""
     if isinstance(site.nodes, int) and site.nodes < cluster.num_nodes:
         raise UserError(
-            f"slurm.nodes: {site.nodes} are fewer than cluster.num_nodes; give {cluster.num_nodes} or more"
+            f"{site.nodes} are fewer than cluster.num_nodes; give {cluster.num_nodes} or more",
+            key="slurm.nodes",
         )
     if set("%\\'\n") & set(str(root.resolve())):
         raise UserError(
-            f"--out: sbatch cannot write to {shlex.quote(str(root))}; use a path without %, \\ and '"
+            f"sbatch cannot write to {shlex.quote(str(root))}; use a path without %, \\ and '", place=OUT
         )
     before, after = gpus(site.options, cluster.gpus_per_node) if plans[0].layout.on_gpus else ([], [])
     options = [] if isinstance(site.nodes, int) else [f"--nodes={cluster.num_nodes}"]
@@ -124,7 +126,11 @@ def refuse_if_taken(root: Path, own_job_id: str = "") -> None:
     job = job_of(state)
     if phase_of(state, job, time.time()) in ("queued", "starting", "running", "saving"):
         who = f"job {job.job_id} is {job.state}" if job else f"a driver on {state.host} is at work"
-        raise UserError(f"{root}: {who} for this run; `python -m executor stop` it, or give another --out")
+        stop = Option(
+            "`python -m executor stop` it",
+            f"executor.reopen({str(root)!r}) returns it, to wait() or cancel()",
+        )
+        raise UserError(f"{who} for this run", place=root, fix=(stop, ", or ", ANOTHER_OUT))
 
 
 @contextmanager
@@ -169,7 +175,7 @@ def _when_slurm_answers(job: Job, say: Callable[[str], None]) -> Job | None:
                 deadline = time.monotonic() + _SLURM_PATIENCE_S
                 say(f"{job.batch_host} cannot reach Slurm, and tries for {_SLURM_PATIENCE_S:g} s to requeue")
             if time.monotonic() > deadline:
-                raise UserError(f"{job.batch_host} cannot reach Slurm: {error}") from None
+                raise UserError((f"{job.batch_host} cannot reach Slurm: ", error)) from None
         time.sleep(_ASK_AGAIN_S)
 
 

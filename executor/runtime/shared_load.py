@@ -32,6 +32,7 @@ from executor.system.clock import SystemClock
 from libra.config.resolve import Resolved
 from libra.config.router_files import SharedLoadSettings, shared_load_settings
 from libra.core import events as ev
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
 from libra.core.ports import Emit
@@ -249,7 +250,8 @@ def open_load_files(folder: Path, rank: int, ttl_s: float) -> Iterator[LoadFiles
         ) from error
     if lock is None:
         raise UserError(
-            f"{folder}: another process reports the load of rank {rank} there; give each its own executor.rank"
+            f"{folder}: another process reports the load of rank {rank} there",
+            fix=("give each its own ", Key("executor.rank")),
         )
     files = LoadFiles(folder, rank, ttl_s=ttl_s, clock=SystemClock())
     try:

@@ -53,12 +53,13 @@ _PHASES: Final[dict[Exit, Phase]] = {Exit.DONE: "done", Exit.STOPPED: "stopped",
 @dataclass(frozen=True)
 class Ending:
     """why: for a person, empty where all is done. outcome: of the last attempt, None where that did not begin.
-    wants_allocation: it would go on in a new one."""
+    wants_allocation: it would go on in a new one. error: `why` with its parts, where it has any."""
 
     status: Exit
     why: str = ""
     outcome: Outcome | None = None
     wants_allocation: bool = False
+    error: UserError | None = None
 
 
 def ending_of(outcome: Outcome) -> Ending:
@@ -72,6 +73,8 @@ def ending_of(outcome: Outcome) -> Ending:
         outcome.reason is EndReason.INTERRUPTED
     ):  # Slurm signals all steps at once, so they may have failed meanwhile
         return Ending(Exit.STOPPED, f"interrupted; {GOES_ON}", outcome)
+    if isinstance(error, UserError):
+        return Ending(Exit.FAILED, str(error), outcome, error=error)
     if error is not None or outcome.reason is EndReason.STALLED:
         return Ending(Exit.FAILED, str(error or _STALLED), outcome)
     if outcome.reason is EndReason.TIME_LIMIT:
@@ -182,7 +185,7 @@ class Supervisor:
                 raise
             return Ending(Exit.STOPPED), None
         except UserError as error:
-            return Ending(Exit.REFUSED, str(error)), error
+            return Ending(Exit.REFUSED, str(error), error=error), error
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise

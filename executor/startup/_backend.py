@@ -13,6 +13,7 @@ from executor.trainer.spec import TrainerConfig
 from libra.config.job._smallest_job import CHOSEN
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.cost._lora import target_names
 from libra.cost.model_config import ModelConfig
@@ -34,7 +35,7 @@ def with_backend_for(resolved: Resolved, folder: Path) -> Resolved:
         return resolve_for_executor(document)
     except UserError as error:
         raise UserError(
-            f"{error} (only the FSDP backend trains {config.fields['architectures'][0]})"
+            (error, f" (only the FSDP backend trains {config.fields['architectures'][0]})")
         ) from None
 
 
@@ -71,23 +72,26 @@ def check_backend(
     """Refuse engines that cannot serve the adapter, and a checkpoint that this trainer cannot resume."""
     if trainer.lora and (installed is None or has_own_worker_extension(engines)):
         raise UserError(
-            "trainer.lora: the engines need Libra's worker extension to load adapters; let Libra start them, "
-            "without --worker-extension-cls"
+            "the engines need Libra's worker extension to load adapters; let Libra start them, without "
+            "--worker-extension-cls",
+            key="trainer.lora",
         )
     if trainer.trust_remote_code and not trainer.fsdp:
         raise UserError(
-            "executor.trainer.trust_remote_code: true, but Megatron runs no such code; set trainer.fsdp: true"
+            "true, but Megatron runs no such code; set trainer.fsdp: true",
+            key="executor.trainer.trust_remote_code",
         )
     if not trainer.lora and (model / "config.json").is_file() and _is_gpt_oss(model):
         raise UserError(
             f"model {model}: vLLM keeps gpt-oss's old experts and attention sinks when it reloads weights, so "
-            "only an adapter can be trained; set trainer.lora"
+            "only an adapter can be trained",
+            fix=("set ", Key("trainer.lora")),
         )
     is_recurrent = any(layer.mixer.kind == "linear" for layer in shape.priced.layers)
     if is_recurrent and installed and installed.device is Device.CPU and engines.dtype != "bfloat16":
         raise UserError(
-            f"executor.engines.dtype: {engines.dtype}, but on a CPU vLLM runs recurrent layers "
-            "only in bfloat16; set that"
+            f"{engines.dtype}, but on a CPU vLLM runs recurrent layers only in bfloat16; set that",
+            key="executor.engines.dtype",
         )
     saved = sorted((resumes / CHECKPOINTS).glob("step-*[0-9]/trainer/trainer.json")) if resumes else []
     if saved and any(model.glob("*.safetensors")):  # Otherwise the trainer checks it, after the download.

@@ -55,8 +55,9 @@ def model_on_paper(resolved: Resolved) -> tuple[ModelSource, ModelShape]:
     known = catalogue_name_of_hub_id(name) if on_hub else None
     if known is None and value_at(resolved.document, "model_arch_config") is None:
         raise UserError(
-            f"{_KEY}: {name} has no config.json on this machine; correct the path, or set model_arch_config to "
-            "the model's config.json or catalogue name"
+            f"{name} has no config.json on this machine; correct the path, or set model_arch_config to the "
+            "model's config.json or catalogue name",
+            key=_KEY,
         )
     model = find_model(known or experiment.model_arch_config)
     return ModelSource(Path(name)), _shape_of(model, experiment.heterogeneous_rollout.max_model_len, fsdp)
@@ -66,12 +67,12 @@ def _shape_of(model: Model, max_length_tokens: int, fsdp: bool) -> ModelShape:
     """The values that no plan depends on are placeholders."""
     if (model.weight_dtype, model.kv_dtype) != ("bf16", "bf16"):
         raise UserError(
-            f"{_KEY}: the executor cannot train {model.name} in this precision; use its bfloat16 release"
+            f"the executor cannot train {model.name} in this precision; use its bfloat16 release", key=_KEY
         )
     if fsdp:
         return _layered_shape(model, max_length_tokens)
     if model.layers:
-        raise UserError(f"{_KEY}: Megatron's backend cannot train {model.name}; set trainer.fsdp: true")
+        raise UserError(f"Megatron's backend cannot train {model.name}; set trainer.fsdp: true", key=_KEY)
     return _shape_with(
         model,
         normalize_expert_weights=True,

@@ -35,14 +35,14 @@ def check_adapter(lora: LoraConfig | None, source: ModelSource, shape: ModelShap
     for key in ("rank", "alpha"):
         if (given := getattr(lora, key)) != (own := getattr(stored.lora, key)):
             raise UserError(
-                f"trainer.lora.{key}: {given:g}, but the adapter in {folder} has {own:g}; leave it out"
+                f"{given:g}, but the adapter in {folder} has {own:g}; leave it out", key=f"trainer.lora.{key}"
             )
     for name in stored.lora.target_modules:
         if name not in known and not shape.priced.caveat:
             raise UserError(f"{folder}: adapts {name}, which vLLM cannot adapt in {model}; {MERGE}")
         if name not in (lora.target_modules or known):
             raise UserError(
-                f"trainer.lora.target_modules: lacks {name}, which the adapter in {folder} has; add it"
+                f"lacks {name}, which the adapter in {folder} has; add it", key="trainer.lora.target_modules"
             )
     if _is_another(stored.base, source):
         raise UserError(

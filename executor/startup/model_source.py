@@ -63,7 +63,7 @@ class ModelSource:
         from huggingface_hub import hf_hub_download
 
         for name in shard_names(self.folder):
-            with _hub_errors(f"executor.model_path: cannot download {name} of {self.repo_id}:"):
+            with _hub_errors(f"cannot download {name} of {self.repo_id}:"):
                 hf_hub_download(self.repo_id, name, revision=self.folder.name)
         read_shape(self.folder, fsdp=fsdp)
 
@@ -76,10 +76,11 @@ def find_source(name: str, base: Path, commit: str = "") -> ModelSource:
     folder = (base / name).resolve()
     if not is_hub_id(name, base):
         return ModelSource(folder)
-    place = f"executor.model_path: {name}: there is no folder {folder}, and"
+    place = f"{name}: there is no folder {folder}, and"
     if importlib.util.find_spec("huggingface_hub") is None:
         raise UserError(
-            f"{place} hub ids need huggingface_hub; correct the path, or pip install huggingface-hub"
+            f"{place} hub ids need huggingface_hub; correct the path, or pip install huggingface-hub",
+            key="executor.model_path",
         )
     from huggingface_hub import hf_hub_download, model_info
 
@@ -95,8 +96,9 @@ def find_source(name: str, base: Path, commit: str = "") -> ModelSource:
         files = [sibling.rfilename for sibling in info.siblings or ()]
         if ADAPTER_CONFIG in files:
             raise UserError(
-                f"executor.model_path: {name} has a peft adapter; run `hf download {repo_id} --local-dir FOLDER`, "
-                "and name that folder"
+                f"{name} has a peft adapter; run `hf download {repo_id} --local-dir FOLDER`, and name that "
+                "folder",
+                key="executor.model_path",
             )
         snapshot = Path(hf_hub_download(repo_id, "config.json", revision=revision)).parent.resolve()
         for file in sorted(files, key=lambda file: file in TOKENIZER_FILES):  # which mark it complete
@@ -104,7 +106,7 @@ def find_source(name: str, base: Path, commit: str = "") -> ModelSource:
                 hf_hub_download(repo_id, file, revision=snapshot.name)
     if missing := [shard for shard in shard_names(snapshot) if shard not in files]:
         raise UserError(
-            f"executor.model_path: {name} has no {missing[0]}; use a model with safetensors weights"
+            f"{name} has no {missing[0]}; use a model with safetensors weights", key="executor.model_path"
         )
     return ModelSource(snapshot, repo_id)
 
@@ -129,7 +131,7 @@ def _hub_errors(place: str) -> Iterator[None]:
     except UserError:
         raise
     except Exception as error:  # the client's HTTP library, and so its errors, differ between its releases
-        raise UserError(f"{place} {_explain(error)}") from error
+        raise UserError(f"{place} {_explain(error)}", key="executor.model_path") from error
     finally:
         log.setLevel(level)
 

@@ -43,6 +43,7 @@ from libra.config._launchers import LauncherAbilities, abilities_of
 from libra.config.resolve import Resolved
 from libra.config.schema import ClusterConfig, ExperimentConfig
 from libra.core._bookkeeping.ranks import dedicated_replicas
+from libra.core._parts import ANOTHER_OUT
 from libra.core.errors import UserError
 from libra.core.events import RunStarted
 from libra.core.ids import NodeId, ReplicaId, Supply, WeightVersion
@@ -156,7 +157,7 @@ class RunPlan:
         key = os.environ.get(name, "").strip() if name else ""
         if name and not key:
             raise UserError(
-                f"executor.engines.api_key_variable: ${name} is not set; export the engines' key in it"
+                f"${name} is not set; export the engines' key in it", key="executor.engines.api_key_variable"
             )
         return key
 
@@ -245,8 +246,9 @@ class RunPlan:
             return self.with_split(trainer, split.rollout_tp)
         except UserError as error:
             raise UserError(
-                f"{root / PLANS_FILE}: the plan in force does not fit this experiment ({error}); give another "
-                "--out, or remove this file to resume with the configured split"
+                ("the plan in force does not fit this experiment (", error, ")"),
+                place=root / PLANS_FILE,
+                fix=(ANOTHER_OUT, ", or remove this file to resume with the configured split"),
             ) from None
 
     def as_forced(self) -> "RunPlan | None":
@@ -264,7 +266,9 @@ class RunPlan:
                 now, forced, experiment.transition_cost(), experiment.global_resource_planner.transition()
             )
         except UserError as error:
-            raise UserError(f"global_resource_planner: the forced plan cannot be applied: {error}") from None
+            raise UserError(
+                ("the forced plan cannot be applied: ", error), key="global_resource_planner"
+            ) from None
         return then
 
     @property
@@ -318,12 +322,13 @@ def make_plan(resolved: Resolved, resumes: Path | None = None, *, on_paper: bool
     config: ExecutorConfig = resolved.private["executor"]
     if not (config.playback or isinstance(experiment.workload, EnvironmentWorkload)):
         raise UserError(
-            f"workload.kind: {experiment.workload.kind} gives lengths without texts; to train, take kind: "
-            "environment, or set executor.playback: true to play these lengths"
+            f"{experiment.workload.kind} gives lengths without texts; to train, take kind: environment, or set "
+            "executor.playback: true to play these lengths",
+            key="workload.kind",
         )
     if not experiment.training:
         raise UserError(
-            "train_gpus: 0; a real run trains, so give the trainer at least one GPU (or CPU process)"
+            "0; a real run trains, so give the trainer at least one GPU (or CPU process)", key="train_gpus"
         )
     resolved.check_policies()
     _refuse_simulated_engines(experiment)
@@ -406,26 +411,26 @@ def _find_engines(
         check_device(resolved, installed)
     if installed is not None and config.engines.api_key_variable:
         raise UserError(
-            "executor.engines.api_key_variable: is for launcher: static, and these engines get the run's own secret; "
-            "remove it"
+            "is for launcher: static, and these engines get the run's own secret; remove it",
+            key="executor.engines.api_key_variable",
         )
     if installed is None and rollout.engine.num_gpu_blocks_override:
         raise UserError(
-            "heterogeneous_rollout.engine.num_gpu_blocks_override: Libra does not start these engines; remove it, "
-            "and give them --num-gpu-blocks-override yourself"
+            "Libra does not start these engines; remove it, and give them --num-gpu-blocks-override yourself",
+            key="heterogeneous_rollout.engine.num_gpu_blocks_override",
         )
     if installed is not None:
         check_engines(config.engines, rollout.engine, installed.device, colocated=experiment.colocate)
     elif experiment.kv_transfer:
         raise UserError(
-            "heterogeneous_rollout.engine.kv_transfer: externally started engines cannot copy KV caches; set "
-            "none, or executor.launcher: local"
+            "externally started engines cannot copy KV caches; set none, or executor.launcher: local",
+            key="heterogeneous_rollout.engine.kv_transfer",
         )
     if installed and installed._is_before(0, 31) and config.trainer.routing_replay and experiment.kv_transfer:
         raise UserError(
-            f"executor.trainer.routing_replay: {installed.package} {installed.version} returns no experts from an "
-            "engine that copies KV caches; set heterogeneous_rollout.engine.kv_transfer: none, or use vLLM 0.31 "
-            "or later"
+            f"{installed.package} {installed.version} returns no experts from an engine that copies KV caches; "
+            "set heterogeneous_rollout.engine.kv_transfer: none, or use vLLM 0.31 or later",
+            key="executor.trainer.routing_replay",
         )
     return installed
 
@@ -439,32 +444,35 @@ def _check_sampling(sampling: SamplingConfig, engines: EnginesConfig, grpo: Grpo
     """A real run always trains, so the loss must know the distribution that is sampled from."""
     if sampling.temperature == 0:
         raise UserError(
-            "executor.sampling.temperature: 0 makes all samples of a group equal, so there is nothing to learn; set 1"
+            "0 makes all samples of a group equal, so there is nothing to learn; set 1",
+            key="executor.sampling.temperature",
         )
     lowest, highest = _TEMPERATURES
     if not lowest <= sampling.temperature <= highest:
         raise UserError(
-            f"executor.sampling.temperature: vLLM cannot sample at {sampling.temperature:g}; "
-            f"set a value from {lowest:g} to {highest:g}"
+            f"vLLM cannot sample at {sampling.temperature:g}; set a value from {lowest:g} to {highest:g}",
+            key="executor.sampling.temperature",
         )
     is_uncorrected = grpo.convention == "trl" and grpo.importance_cap is None and grpo.recompute_logprobs
     for name, neutral in (("top_p", 1), ("top_k", 0)):
         if (value := getattr(sampling, name)) != neutral and not is_uncorrected:
             raise UserError(
-                f"executor.sampling.{name}: {value:g} truncates the distribution, but the loss uses "
-                f"log-probs over the whole vocabulary; set {neutral}, or train as TRL does, with "
-                "executor.trainer.grpo: {convention: trl, importance_cap: null, recompute_logprobs: true}"
+                f"{value:g} truncates the distribution, but the loss uses log-probs over the whole vocabulary; "
+                f"set {neutral}, or train as TRL does, with executor.trainer.grpo: {{convention: trl, "
+                "importance_cap: null, recompute_logprobs: true}",
+                key=f"executor.sampling.{name}",
             )
     if not sampling.seeded and len(engines.endpoints) > 1:
         raise UserError(
-            "executor.sampling.seeded: false would let external engines with the same --seed draw the same "
-            "samples; set true"
+            "false would let external engines with the same --seed draw the same samples; set true",
+            key="executor.sampling.seeded",
         )
     flags = [arg.replace("_", "-") for arg in engines.extra_args]
     if sampling.temperature != 1 and any(flag.startswith(PROCESSED_LOGPROBS[0]) for flag in flags):
         raise UserError(
-            f"executor.engines.extra_args: {PROCESSED_LOGPROBS[0]} is set by the driver at temperature "
-            f"{sampling.temperature:g}; leave it out"
+            f"{PROCESSED_LOGPROBS[0]} is set by the driver at temperature {sampling.temperature:g}; leave it "
+            "out",
+            key="executor.engines.extra_args",
         )
 
 
@@ -472,8 +480,8 @@ def _refuse_simulated_engines(experiment: ExperimentConfig) -> None:
     rollout, per_node = experiment.heterogeneous_rollout, experiment.cluster.gpus_per_node
     if (tp := max(rollout.tp_list())) > per_node:
         raise UserError(
-            f"heterogeneous_rollout.instances: tp {tp} spans several nodes, which is simulated only; use a divisor "
-            f"of {per_node}"
+            f"tp {tp} spans several nodes, which is simulated only; use a divisor of {per_node}",
+            key="heterogeneous_rollout.instances",
         )
 
 
@@ -481,8 +489,8 @@ def _check_engine_tp(sizes: Sequence[int], shape: ModelShape, model_path: Path) 
     for tp in sorted(set(sizes)):
         if shape.num_kv_heads % tp and tp % shape.num_kv_heads:
             raise UserError(
-                f"heterogeneous_rollout.instances: tp {tp} is incompatible with the {shape.num_kv_heads} KV "
-                f"heads of {model_path}; use a divisor"
+                f"tp {tp} is incompatible with the {shape.num_kv_heads} KV heads of {model_path}; use a divisor",
+                key="heterogeneous_rollout.instances",
             )
 
 
@@ -493,7 +501,7 @@ def _check_engines_fit(experiment: ExperimentConfig, shape: ModelShape) -> None:
         for tp in sorted(set(rollout.tp_list())):
             kv_capacity_tokens(gpu, as_served(shape.priced, experiment), tp, rollout.gpu_memory_utilization)
     except UserError as error:
-        raise UserError(f"executor.model_path: {error}") from None
+        raise UserError(error, key="executor.model_path") from None
 
 
 def _find_model(
@@ -502,8 +510,9 @@ def _find_model(
     """The experiment comes back with the backend that trains this model."""
     if not name:
         raise UserError(
-            "executor.model_path: is missing; name a folder of a Hugging Face model or its hub id there or in "
-            "MODEL_PATH (`python -m executor.testing.tiny_model FOLDER` makes a tiny one)"
+            "is missing; name a folder of a Hugging Face model or its hub id there or in MODEL_PATH (`python "
+            "-m executor.testing.tiny_model FOLDER` makes a tiny one)",
+            key="executor.model_path",
         )
     if on_paper:
         local = local_source(resolved)
@@ -534,8 +543,9 @@ def _layout(
     on_gpus = installed.device is Device.CUDA if installed else experiment.hardware_config != CPU
     if experiment.colocate and on_gpus and installed is None:
         raise UserError(
-            "executor.launcher: static, but with colocate Libra must start the engines on the trainer's GPUs itself; "
-            "set local or slurm"
+            "static, but with colocate Libra must start the engines on the trainer's GPUs itself; set local or "
+            "slurm",
+            key="executor.launcher",
         )
     try:
         return lay_out(
@@ -546,4 +556,4 @@ def _layout(
             colocate=experiment.colocate,
         )
     except UserError as error:
-        raise UserError(f"cluster: {error}; add a node, or use smaller TP sizes") from None
+        raise UserError((error, "; add a node, or use smaller TP sizes"), key="cluster") from None

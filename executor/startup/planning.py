@@ -32,7 +32,8 @@ from libra.config.planning import (
 )
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at, value_at
-from libra.core.errors import UserError
+from libra.core._parts import Key
+from libra.core.errors import UserError, changed
 from libra.core.ports import Solve
 from libra.cost.hardware import find_model
 from libra.cost.training.layout import TrainLayout
@@ -98,7 +99,9 @@ def with_initial_split(resolved: Resolved, resumes: Path | None) -> Resolved:
         if value_at(resolved.document, _STRATEGY) is None:
             return resolved
         raise UserError(
-            f"{origin_at(resolved.document, _STRATEGY)}: {_STRATEGY}: grp, but {obstacle}, or set configured"
+            f"grp, but {obstacle}, or set configured",
+            place=origin_at(resolved.document, _STRATEGY),
+            key=_STRATEGY,
         )
     return resolve_for_executor(with_initial_plan(resolved, SimulatorProcess(resolved.tree())).document)
 
@@ -179,8 +182,9 @@ def real_solver(
         return None
     if installed is None and planner.runtime_dynamic_reconfiguration_enabled:
         raise UserError(
-            "global_resource_planner.enabled: externally started engines cannot be changed by a plan; use "
-            "executor.launcher: local, or only record plans (runtime_dynamic_reconfiguration_enabled: false)"
+            "externally started engines cannot be changed by a plan; use executor.launcher: local, or only "
+            "record plans (runtime_dynamic_reconfiguration_enabled: false)",
+            key="global_resource_planner.enabled",
         )
     _check_prices(resolved, shape, installed)
     abilities = TrainerAbilities(layout=() if _plans_other_trainers(resolved) else layout)
@@ -191,8 +195,8 @@ def real_solver(
 def _check_lending(resolved: Resolved, shape: ModelShape, installed: Installed | None) -> None:
     if installed is None:
         raise UserError(
-            "global_resource_planner.elastic_hybrid_planning_enabled: the GPUs of externally started engines cannot "
-            "be lent; use executor.launcher: local or slurm"
+            "the GPUs of externally started engines cannot be lent; use executor.launcher: local or slurm",
+            key="global_resource_planner.elastic_hybrid_planning_enabled",
         )
     experiment, key = resolved.experiment, "global_resource_planner.elastic_hybrid_min_rollout_gpus"
     least, num_gpus = (
@@ -201,8 +205,10 @@ def _check_lending(resolved: Resolved, shape: ModelShape, installed: Installed |
     )
     if least >= num_gpus:
         raise UserError(
-            f"{origin_at(resolved.document, key)}: {key}: {least} leaves none of the cluster's {num_gpus} GPUs to "
-            f"train; set less than the {sum(experiment.heterogeneous_rollout.tp_list())} that serve"
+            f"{least} leaves none of the cluster's {num_gpus} GPUs to train; set less than the "
+            f"{sum(experiment.heterogeneous_rollout.tp_list())} that serve",
+            place=origin_at(resolved.document, key),
+            key=key,
         )
     _check_prices(resolved, shape, installed)
 
@@ -214,8 +220,8 @@ def _require_plan(resolved: Resolved, abilities: TrainerAbilities) -> None:
     try:
         require_plan(problem_of(resolved, abilities))
     except UserError as error:
-        message = str(error)
-        if "force_train_gpus" not in message:
+        forced = Key("global_resource_planner.force_train_gpus")
+        if forced not in error.parts:
             raise
         name = next(name for name in _TRAIN_GPUS if getattr(planner, name))
         hint = "the trainer has whole replicas of TP x PP x CP GPUs, beside the engines"
@@ -223,8 +229,9 @@ def _require_plan(resolved: Resolved, abilities: TrainerAbilities) -> None:
             hint = (
                 "the trainer keeps its size without runtime_reconfigure_training (GRP_RECONFIGURE_TRAINING=1)"
             )
-        origin = origin_at(resolved.document, f"global_resource_planner.{name}")
-        raise UserError(f"{origin}: {message.replace('force_train_gpus', name)}: {hint}") from None
+        given = Key(f"global_resource_planner.{name}")
+        named = changed(error, lambda part: given if part == forced else part)
+        raise UserError((named, f": {hint}"), place=origin_at(resolved.document, given.path)) from None
 
 
 def _check_prices(resolved: Resolved, shape: ModelShape, installed: Installed | None) -> None:
@@ -234,13 +241,15 @@ def _check_prices(resolved: Resolved, shape: ModelShape, installed: Installed | 
     if installed is not None and on_cpu != (experiment.hardware_config == CPU):
         runs_on = f"a CPU; set {CPU}" if on_cpu else "GPUs; name these"
         raise UserError(
-            f"hardware_config: plans would be made for {experiment.hardware_config}, and engines run on {runs_on}"
+            f"plans would be made for {experiment.hardware_config}, and engines run on {runs_on}",
+            key="hardware_config",
         )
     model = find_model(experiment.model_arch_config)
     if (model.num_layers, model.hidden) != (shape.num_layers, shape.hidden_size):
         raise UserError(
-            f"model_arch_config: plans would be made for {model.name}, another model than that of "
-            "executor.model_path; give the same path here"
+            f"plans would be made for {model.name}, another model than that of executor.model_path; give the "
+            "same path here",
+            key="model_arch_config",
         )
 
 

@@ -38,7 +38,8 @@ def find_tasks(resolved: Resolved) -> Callable[[], Tasks]:
     if config.playback:
         if config.evaluation.is_on:
             raise UserError(
-                "executor.evaluation: executor.playback has no tasks to evaluate; set its enabled: false"
+                "executor.playback has no tasks to evaluate; set its enabled: false",
+                key="executor.evaluation",
             )
         return lambda: _played(resolved)
     assert isinstance(workload, EnvironmentWorkload)
@@ -61,8 +62,10 @@ def _check_room_for_evaluation(resolved: Resolved, config: ExecutorConfig) -> No
     ahead, evaluation = resolved.experiment.start_ahead, config.evaluation
     if ahead.enabled and evaluation.is_on and evaluation.interval_steps and not ahead.evaluation_environments:
         raise UserError(
-            f"{origin_at(resolved.document, 'start_ahead.enabled')}: start_ahead.evaluation_environments: is 0, but "
-            "evaluations between train steps open environments too; set it to the number that they may have"
+            "is 0, but evaluations between train steps open environments too; set it to the number that they "
+            "may have",
+            place=origin_at(resolved.document, "start_ahead.enabled"),
+            key="start_ahead.evaluation_environments",
         )
 
 
@@ -70,7 +73,9 @@ def _played(resolved: Resolved) -> Tasks:
     experiment = resolved.experiment
     workload, n_samples = experiment.workload, experiment.n_samples
     if isinstance(workload, EnvironmentWorkload) and workload.simulated is None:
-        raise UserError("executor.playback: there are no lengths to play; name them in workload.simulated")
+        raise UserError(
+            "there are no lengths to play; name them in workload.simulated", key="executor.playback"
+        )
     filters = bool(getattr(resolved.policies["training"].config, "dynamic_sampling", False))
     steps = experiment.total_steps + experiment.max_head_offpolicyness + 1
     wanted = (steps * experiment.batch_size + experiment.max_concurrent_rollouts) / n_samples

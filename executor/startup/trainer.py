@@ -40,7 +40,9 @@ def resolve_trainer(
     planned, num_gpus: a plan's layout (`libra.core.events.LAYOUT`), or only its size, in place of the experiment's.
     """
     if own.seed not in (0, experiment.seed):
-        raise UserError(f"executor.trainer.seed: {own.seed}, but seed is {experiment.seed}; give it once")
+        raise UserError(
+            f"{own.seed}, but seed is {experiment.seed}; give it once", key="executor.trainer.seed"
+        )
     shared = experiment.running_trainer
     if planned:
         num_gpus, sizes = prod(planned[:4]), dict(zip(LAYOUT, planned, strict=True))

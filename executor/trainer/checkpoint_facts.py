@@ -17,6 +17,7 @@ from executor.trainer._models.any_family import weights_digest
 from executor.trainer._models.base_model import base_digest, check_base
 from executor.trainer.spec import TrainerConfig
 from libra.config.job._adapter import ADAPTER_WEIGHTS
+from libra.core._parts import ANOTHER_OUT, Key
 from libra.core.errors import UserError
 
 FORMAT_VERSION: Final = 3
@@ -89,11 +90,12 @@ def _check_resumable(
 
     trains: training goes on from it, so the adapter that it started from is needed too, as the reference.
     """
-    stored, fix = read_facts(folder).get("fsdp"), "or give another --out"
+    stored, fix = read_facts(folder).get("fsdp"), ("or ", ANOTHER_OUT)
     if bool(stored) != config.fsdp:
         backend, settings = ("FSDP", "true") if stored else ("Megatron", "false and trainer.lora: null")
         raise UserError(
-            f"{folder}: was written by the {backend} backend; set trainer.fsdp: {settings} to resume, {fix}"
+            f"{folder}: was written by the {backend} backend",
+            fix=("set ", Key("trainer.fsdp"), f": {settings} to resume, ", fix),
         )
     if not stored:
         check_base(folder, read_facts(folder).get("base"), base_digest(Path(model_path)), model_path)
@@ -101,8 +103,13 @@ def _check_resumable(
     wanted = _fsdp_facts(config, model_path)
     if stored["lora"] != wanted["lora"]:
         raise UserError(
-            f"{folder}: was trained with trainer.lora: {json.dumps(stored['lora'])}, which is now "
-            f"{json.dumps(wanted['lora'])}; restore that value to resume, {fix}"
+            (
+                f"{folder}: was trained with ",
+                Key("trainer.lora"),
+                f": {json.dumps(stored['lora'])}, which is now {json.dumps(wanted['lora'])}; restore that "
+                "value to resume, ",
+                fix,
+            )
         )
     check_base(folder, stored["base"], wanted["base"], model_path)
     if trains and stored.get("start") != wanted.get("start"):

@@ -85,7 +85,7 @@ class TrainerClient:
             return await asyncio.wait_for(self._unless_dead(self._healthy()), timeout_s)
         except TimeoutError:
             raise UserError(
-                f"trainer: not ready after {timeout_s:g} s; see {self.logs}, or allow it more"
+                f"not ready after {timeout_s:g} s; see {self.logs}, or allow it more", key="trainer"
             ) from None
 
     async def watch(self) -> None:
@@ -95,7 +95,9 @@ class TrainerClient:
                 await unless_silent(self._unless_dead(self._healthy()), self._silence_s)
                 await self._unless_dead(asyncio.sleep(_BEAT_S))
         except TimeoutError:
-            raise TrainerLost(f"trainer: no heartbeat for {self._silence_s:g} s; see {self.logs}") from None
+            raise TrainerLost(
+                f"no heartbeat for {self._silence_s:g} s; see {self.logs}", key="trainer"
+            ) from None
 
     async def _healthy(self) -> int:
         while True:
@@ -236,7 +238,7 @@ class TrainerClient:
             )
         except aiohttp.ClientError as error:
             raise UserError(
-                f"trainer: {name}: no connection to {self._url} ({error}); see {self.logs}"
+                f"{name}: no connection to {self._url} ({error}); see {self.logs}", key="trainer"
             ) from error
         except TimeoutError:
             self._stuck = (

@@ -239,8 +239,9 @@ class TrainerConfig(TrainerKeys, _RELEASED):
         if dp_size < 1 or model_size * dp_size != train_gpus:
             cp = f" x CP {self.train_cp_size}" if self.train_cp_size > 1 else ""
             raise UserError(
-                f"trainer: TP {self.train_tp_size} x PP {self.train_pp_size}{cp} x DP {self.train_dp_size or 'any'} "
-                f"does not make {train_gpus} GPUs; change a size or the number of GPUs"
+                f"TP {self.train_tp_size} x PP {self.train_pp_size}{cp} x DP {self.train_dp_size or 'any'} "
+                f"does not make {train_gpus} GPUs; change a size or the number of GPUs",
+                key="trainer",
             )
         return dataclasses.replace(self, train_dp_size=dp_size)
 
@@ -276,7 +277,7 @@ class TrainerSpec:
         path, roots = Path(folder).resolve(), set(map(Path, self.writable))
         if roots and (path in roots or roots.isdisjoint(path.parents)):
             raise UserError(
-                f"trainer: {folder} is not a folder for it to write; name one below {self.writable[0]}"
+                f"{folder} is not a folder for it to write; name one below {self.writable[0]}", key="trainer"
             )
 
     @property
@@ -324,17 +325,19 @@ def check_trainer(
     model.priced.with_lora(config.lora)
     if config.routing_replay and config.fsdp:
         raise UserError(
-            "executor.trainer.routing_replay: true, which the FSDP backend does not implement; set it to false"
+            "true, which the FSDP backend does not implement; set it to false",
+            key="executor.trainer.routing_replay",
         )
     if config.routing_replay and not model.num_experts:
         raise UserError(
-            "executor.trainer.routing_replay: true, but the model is dense and has no routing to replay; set it "
-            "to false"
+            "true, but the model is dense and has no routing to replay; set it to false",
+            key="executor.trainer.routing_replay",
         )
     if config.routing_replay and config.share_prompts:
         raise UserError(
-            "trainer.share_prompts: true, but with routing_replay each trajectory has its own experts for the "
-            "prompt, so one pass over it would change the gradient; set one of them to false"
+            "true, but with routing_replay each trajectory has its own experts for the prompt, so one pass "
+            "over it would change the gradient; set one of them to false",
+            key="trainer.share_prompts",
         )
     if group_size is not None and group_size < 2 and traits_of(config.grpo.advantage).skips_equal_rewards:
         raise UserError(
@@ -342,8 +345,9 @@ def check_trainer(
         )
     if num_trajectories is not None and config.grpo.mini_batches * (group_size or 1) > num_trajectories:
         raise UserError(
-            f"trainer.mini_batches: {config.grpo.mini_batches} exceed the {num_trajectories // (group_size or 1)} "
-            "groups of a batch; use fewer, or a larger batch"
+            f"{config.grpo.mini_batches} exceed the {num_trajectories // (group_size or 1)} groups of a batch; "
+            "use fewer, or a larger batch",
+            key="trainer.mini_batches",
         )
     longest = min(layout.max_seq_length_tokens, model.max_length_tokens)
     if max_length_tokens is not None and max_length_tokens > longest:

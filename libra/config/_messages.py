@@ -1,6 +1,3 @@
-"""What the error messages about a configuration share."""
+"""The released path of `ALSO`."""
 
-from typing import Final
-
-ALSO: Final = " | also "
-"""Separates the errors of one message, which is always one line."""
+from libra.core._parts import ALSO as ALSO

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from libra.config.document import Document, KeyPath, Tree, apply_sets, load_document
+from libra.core._parts import Subject
 from libra.core.errors import UserError
 
 MAX_CELLS: Final = 50_000
@@ -37,7 +38,9 @@ def check_sizes(document: Document) -> None:
     for path, name, value in _whole_numbers(document.tree, (), ""):
         if value > (limit := _LIMITS.get(name, _LARGEST)) and not _NOT_A_SIZE.search(name):
             key = ".".join(map(str, path))
-            raise UserError(f"{document.origin(path)}: {key} must be at most {limit:,}, not {value:,}")
+            raise UserError(
+                (Subject(key), f" must be at most {limit:,}, not {value:,}"), place=document.origin(path)
+            )
 
 
 def _whole_numbers(value: Any, path: KeyPath, name: str) -> Iterator[tuple[KeyPath, str, int]]:

@@ -86,7 +86,9 @@ class Document:
             child: Any = node.setdefault(key, {})
             if not isinstance(child, dict):
                 place = ".".join(path[: i + 1])
-                raise UserError(f"{origin}: {dotted}: {place} is a value, not a section; set {place} itself")
+                raise UserError(
+                    f"{place} is a value, not a section; set {place} itself", place=origin, key=dotted
+                )
             node = cast(Tree, child)
         _put(node, path[-1], value)
         self.claim(path, origin)
@@ -161,9 +163,9 @@ def _load(path: Path, seen: tuple[Path, ...]) -> Document:
         expand_short_keys(document)
         return document
     if not isinstance(base, str):
-        raise UserError(f"{base_origin}: {BASE_KEY} must be the path of one file")
+        raise UserError(f"{BASE_KEY} must be the path of one file", place=base_origin)
     if not settings_file(path.parent / base).is_file():
-        raise UserError(f"{base_origin}: {BASE_KEY}: there is no file {path.parent / base}")
+        raise UserError(f"{BASE_KEY}: there is no file {path.parent / base}", place=base_origin)
     merged = _load(path.parent / base, (*seen, resolved))
     merged.merge(document)
     expand_short_keys(merged)
@@ -352,9 +354,9 @@ def _copy(value: Any) -> Any:
 def _split(dotted: str, origin: str) -> list[str]:
     keys = dotted.split(".")
     if not all(keys):
-        raise UserError(f"{origin}: {dotted!r} is not a key path such as a.b.c")
+        raise UserError(f"{dotted!r} is not a key path such as a.b.c", place=origin)
     if len(keys) > MAX_DEPTH:
-        raise UserError(f"{origin[:80]}: the key path has {len(keys)} parts; the limit is {MAX_DEPTH}")
+        raise UserError(f"the key path has {len(keys)} parts; the limit is {MAX_DEPTH}", place=origin[:80])
     return keys
 
 
@@ -380,7 +382,7 @@ def _read_gpu(tree: Tree, document: Document) -> None:
         try:
             find_gpu(str(path))
         except UserError as error:
-            raise UserError(f"{document.origin(key)}: hardware_config: {error}") from None
+            raise UserError(error, place=document.origin(key), key="hardware_config") from None
         tree["hardware_config"] = read_gpu_file(path)
 
 
@@ -392,7 +394,7 @@ def _locate_model(tree: Tree, document: Document) -> None:
             folder = document.folder_of(key if isinstance(given, str) else (*key, "base"))
             tree["model_arch_config"] = locate_model(cast(str | Tree, given), folder)
         except UserError as error:
-            raise UserError(f"{document.origin(key)}: model_arch_config: {error}") from None
+            raise UserError(error, place=document.origin(key), key="model_arch_config") from None
 
 
 def _locate_draft(tree: Tree, document: Document) -> None:

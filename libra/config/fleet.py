@@ -220,7 +220,7 @@ def resolve_pipeline(
     except RegistrationRefused as refused:
         raise registration_error(refused, name, document) from None
     except UserError as error:
-        raise UserError(f"pipeline {name}: {error}") from None
+        raise UserError(error, place=f"pipeline {name}") from None
 
 
 def move_costs(experiment: ExperimentConfig, tp: int, drain_s: float) -> MoveCosts:

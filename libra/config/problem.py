@@ -77,7 +77,9 @@ def _nodes(experiment: ExperimentConfig, num_gpus: int) -> tuple[int, int]:
     """Nodes, and GPUs of each."""
     cluster = experiment.cluster
     if (wanted := num_gpus or cluster.num_gpus) > MAX_GPUS:
-        raise UserError(f"cluster: {wanted:,} GPUs exceed the planner's limit; use {MAX_GPUS:,} at most")
+        raise UserError(
+            f"{wanted:,} GPUs exceed the planner's limit; use {MAX_GPUS:,} at most", key="cluster"
+        )
     if num_gpus == 0:
         return cluster.num_nodes, cluster.gpus_per_node
     if 0 < num_gpus < cluster.gpus_per_node:
@@ -117,8 +119,8 @@ def _mixes(router: Any, degrees: Sequence[int], may_differ: bool) -> tuple[tuple
         taken.append(mix)
     if not taken:
         raise UserError(
-            "heterogeneous_rollout.scheduling: has no bucket for replicas of TP "
-            f"{', '.join(map(str, degrees))}; fix its buckets"
+            f"has no bucket for replicas of TP {', '.join(map(str, degrees))}; fix its buckets",
+            key="heterogeneous_rollout.scheduling",
         )
     return () if len(taken) == len(mixes) else tuple(taken)
 
@@ -131,8 +133,9 @@ def _replicas(
     named = [*planner.allowed_rollout_tp, *planner.rollout_node_tp_pattern, *planner.force_rollout_tp_list]
     if misfit := planner.constraints().misfit(gpus_per_node):
         raise UserError(
-            f"global_resource_planner: TP {misfit[0]} does not divide {misfit[1]}; among the allowed TP sizes "
-            f"and a node's {gpus_per_node} GPUs, each must divide the next larger"
+            f"TP {misfit[0]} does not divide {misfit[1]}; among the allowed TP sizes and a node's "
+            f"{gpus_per_node} GPUs, each must divide the next larger",
+            key="global_resource_planner",
         )
 
     def priced(degrees: Iterable[int]) -> dict[int, ReplicaCost]:

@@ -6,13 +6,13 @@ import json
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
 import numpy as np
 
 from libra.config._key_tree import dotted, leaves
-from libra.config._messages import ALSO
 from libra.config._sizes import check_sizes
 from libra.config.document import Document, KeyPath, Tree, apply_overrides, locate_files
 from libra.config.job._backend import with_real_backend
@@ -27,8 +27,9 @@ from libra.config.problem import planning_problem
 from libra.config.router_files import EvidencePaths, evidence_paths, locate_evidence
 from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
 from libra.config.unchecked import origin_at
-from libra.config.validate import PRIVATE_BLOCKS, nearest_hint, take_private, validate
+from libra.config.validate import PRIVATE_BLOCKS, named_field, nearest_hint, take_private, validate
 from libra.controller import Controller, ControllerConfig
+from libra.core._parts import Subject
 from libra.core.errors import PolicyError, UserError
 from libra.core.streams import stream
 from libra.policies._start_ahead import StartAhead
@@ -216,7 +217,7 @@ def resolve(document: Document, blocks: Mapping[str, type[Any]]) -> Resolved:
     try:
         private = take_private(tree, blocks, document)
     except UserError as error:
-        raise UserError(ALSO.join([str(error), *_shared_errors(tree, document)])) from None
+        raise UserError(error, also=_shared_errors(tree, document)) from None
     locate_files(tree, document)
     experiment = validate(ExperimentConfig, tree, document)
     if experiment.cost.sync.mode == "none":
@@ -231,14 +232,14 @@ def resolve(document: Document, blocks: Mapping[str, type[Any]]) -> Resolved:
     return Resolved(experiment, policies, private, document)
 
 
-def _shared_errors(tree: Tree, document: Document) -> list[str]:
+def _shared_errors(tree: Tree, document: Document) -> list[UserError]:
     """Return what else is wrong with a document whose private block was refused."""
     shared = {key: value for key, value in tree.items() if key not in PRIVATE_BLOCKS}
     try:
         locate_files(shared, document)
         validate(ExperimentConfig, shared, document)
     except UserError as error:
-        return [str(error)]
+        return [error]
     return []
 
 
@@ -265,8 +266,9 @@ def _without_syncs(experiment: ExperimentConfig, document: Document) -> tuple[Ex
     """Engines keep their first weights, so no step may wait for newer ones: both limits lie beyond the run."""
     if experiment.colocate:
         raise UserError(
-            f"{origin_at(document, SYNC_MODE)}: executor.weight_sync.mode: none, but colocated replicas discard "
-            "their weights at every step; set direct or disk"
+            "none, but colocated replicas discard their weights at every step; set direct or disk",
+            place=origin_at(document, SYNC_MODE),
+            key="executor.weight_sync.mode",
         )
     limits = {"sync_interval": experiment.total_steps + 1, "max_head_offpolicyness": experiment.total_steps}
     document = document.copy()
@@ -309,25 +311,28 @@ def _choose(
     place = ".".join(map(str, section))
     if not isinstance(kind, str):
         raise UserError(
-            f"{document.origin((*section, key))}: {place}.{key} must name a policy, such as {DEFAULT_KINDS[role]}"
+            (Subject(f"{place}.{key}"), f" must name a policy, such as {DEFAULT_KINDS[role]}"),
+            place=document.origin((*section, key)),
         )
     try:
         entry = document.policies.get((role, kind)) or find_policy(role, kind)
     except UserError as error:
-        raise UserError(f"{document.origin((*section, key))}: {place}.{key}: {error}") from error
+        raise UserError(error, place=document.origin((*section, key)), key=f"{place}.{key}") from error
     declared = {field.name for field in dataclasses.fields(entry.config)}
     if role == "training" and experiment.stream_training and "stream_training" not in declared:
         raise UserError(
-            f"{origin_at(document, 'stream_training')}: stream_training: true, but the config of {entry.kind} has no "
-            "field stream_training; add it there, or set this to false"
+            f"true, but the config of {entry.kind} has no field stream_training; add it there, or set this to "
+            "false",
+            place=origin_at(document, "stream_training"),
+            key="stream_training",
         )
     for name in own:
-        at = f"{document.origin((*section, name))}: {place}.{name}"
+        at = partial(UserError, place=document.origin((*section, name)), key=f"{place}.{name}")
         if name in SHARED_SETTINGS:
-            raise UserError(f"{at}: set {name} at the top of the experiment; every policy shares it")
+            raise at(f"set {name} at the top of the experiment; every policy shares it")
         if name not in declared:
             offered = sorted(declared - SHARED_SETTINGS - {key})
-            raise UserError(f"{at}: unknown key of {entry.kind}{nearest_hint(name, offered)}")
+            raise at(f"unknown key of {entry.kind}{nearest_hint(name, offered)}")
     for name in declared & SHARED_SETTINGS:
         own[name] = to_plain(getattr(experiment, name))
     locate_evidence(own, section, document)
@@ -339,7 +344,7 @@ def _choose(
     except (Exception, SystemExit) as error:  # from the checks of a user's own config class
         what = described(error, entry.config.__module__)
         raise UserError(
-            f"{document.origin(section)}: {place}: {entry.kind} refuses its config: {what}"
+            f"{entry.kind} refuses its config: {what}", place=document.origin(section), key=place
         ) from error
     return ChosenPolicy(entry, config)
 
@@ -350,8 +355,9 @@ def _check_replicas(config: Any, tp_degrees: list[int], section: KeyPath, docume
     try:
         config.check_replicas(tp_degrees)
     except ValueError as error:
-        at = document.origin((*section, str(error).partition(":")[0]))
-        raise UserError(f"{at}: {'.'.join(map(str, section))}.{error}") from None
+        field, rest = named_field(error)
+        path = (*section, field)
+        raise UserError((Subject(".".join(map(str, path))), rest), place=document.origin(path)) from None
 
 
 def _get(config: Any, section: KeyPath) -> dict[str, Any]:

@@ -7,6 +7,7 @@ have these keys.
 """
 
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path, PurePath
 from typing import Any, Final
 
@@ -59,11 +60,12 @@ def locate_evidence(own: dict[str, Any], section: KeyPath, document: Document) -
     if not isinstance(tree, str) or not tree:
         return
     path = PurePath(tree)
-    at = f"{document.origin((*section, TREE_PATH))}: {'.'.join(map(str, section))}.{TREE_PATH}: {tree}"
+    key = (*section, TREE_PATH)
+    at = partial(UserError, place=document.origin(key), key=".".join(map(str, key)))
     if ".." in path.parts:
-        raise UserError(f"{at} leads out of the run's directory; give a path below it, or an absolute one")
+        raise at(f"{tree} leads out of the run's directory; give a path below it, or an absolute one")
     if not path.name or path.suffix == ".jsonl":
-        raise UserError(f"{at} is not a file stem; give a name such as cmlfq_tree.json")
+        raise at(f"{tree} is not a file stem; give a name such as cmlfq_tree.json")
 
 
 _PREFIX: Final = "cmlfq_shared_load_"
@@ -82,8 +84,8 @@ class SharedLoadSettings:
     def __post_init__(self) -> None:
         if ".." in PurePath(self.directory).parts:
             raise UserError(
-                f"heterogeneous_rollout.scheduling.{DIRECTORY}: {self.directory} leads out of the run's directory; "
-                "give a path below it, or an absolute one"
+                f"{self.directory} leads out of the run's directory; give a path below it, or an absolute one",
+                key=f"heterogeneous_rollout.scheduling.{DIRECTORY}",
             )
         try:
             check_shared_load(self.ttl_s, self.heartbeat_s)

@@ -309,8 +309,9 @@ class ExperimentConfig:
             )
         if self.trainer.mini_batches > self.batch_size // self.n_samples:
             raise UserError(
-                f"trainer.mini_batches: {self.trainer.mini_batches} exceed the {self.batch_size // self.n_samples} "
-                "groups of a batch (batch_size / n_samples); use fewer, or a larger batch"
+                f"{self.trainer.mini_batches} exceed the {self.batch_size // self.n_samples} groups of a batch "
+                "(batch_size / n_samples); use fewer, or a larger batch",
+                key="trainer.mini_batches",
             )
         if self.max_head_offpolicyness < self.sync_interval - 1:
             raise ValueError(

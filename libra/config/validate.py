@@ -10,18 +10,18 @@ import difflib
 import json
 import types
 from collections.abc import Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Annotated, Any, Final, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 from pydantic import BaseModel, ConfigDict, ValidationError, create_model
 from pydantic_core import ErrorDetails
 
-from libra.config._messages import ALSO
 from libra.config._trl.table import LORA, key_for
 from libra.config.document import Document, KeyPath, Tree
 from libra.config.job._executor_keys import KEYS
-from libra.core.errors import UserError
-from libra.workloads.environment import under_simulated
+from libra.core._parts import Subject
+from libra.core.errors import UserError, all_of
+from libra.workloads.environment import keys_under_simulated
 
 T = TypeVar("T")
 
@@ -44,6 +44,7 @@ _MESSAGES = {
     "list_type": "must be a list",
 }
 
+_UNKNOWN: Final = "unexpected_keyword_argument"
 _MOST_ERRORS: Final = 10
 _EXAMPLES: Final[dict[str | int, str]] = {
     "name": "first_try",
@@ -80,16 +81,15 @@ def validate(target: type[T], tree: Any, document: Document, place: KeyPath = ()
     try:
         text = json.dumps({"root": tree})
     except TypeError as error:
-        raise UserError(f"{document.origin(place)}: {_dotted(place)}: {error}") from error
+        raise UserError(str(error), place=document.origin(place), key=_dotted(place)) from error
     try:
         return cast(T, model.model_validate_json(text).root)  # type: ignore[attr-defined]
     except ValidationError as error:
-        raise UserError(_explain(target, error.errors(include_url=False), document, place)) from None
-    except UserError as error:  # from a dataclass's own checks; it starts with the key path
+        raise _explain(target, error.errors(include_url=False), document, place) from None
+    except UserError as error:  # from a dataclass's own checks
         is_real = document.section(("workload",)).tree.get("kind") == "environment"
-        message = under_simulated(str(error)) if is_real else str(error)
-        path = tuple(message.partition(":")[0].split("."))
-        raise UserError(f"{document.origin(path)}: {message}") from None
+        found = keys_under_simulated(error) if is_real else error
+        raise UserError(found, place=document.origin(tuple(found.key.split(".")))) from None
 
 
 def take_private(tree: Tree, blocks: Mapping[str, type[Any]], document: Document) -> dict[str, Any]:
@@ -108,80 +108,96 @@ def _model_of(target: type[Any]) -> type[BaseModel]:
     return create_model("Root", __config__=_STRICT, root=(target, ...))
 
 
-def _explain(target: Any, errors: Sequence[ErrorDetails], document: Document, place: KeyPath) -> str:
+def _explain(target: Any, errors: Sequence[ErrorDetails], document: Document, place: KeyPath) -> UserError:
     """Name each wrong key, unknown ones first. A union reports one key once for each of its members."""
-    lines: dict[KeyPath, str] = {}
-    for error in sorted(errors, key=lambda each: each["type"] != "unexpected_keyword_argument"):
-        path = _walk(target, tuple(error["loc"][1:]))[1]
-        is_reported = any(path[: len(known)] == known[: len(path)] for known in lines)
+    found: dict[KeyPath, UserError] = {}
+    meant: set[str] = set()
+    for error in sorted(errors, key=lambda each: each["type"] != _UNKNOWN):
+        container, path = _walk(target, tuple(error["loc"][1:]))
+        is_reported = any(path[: len(known)] == known[: len(path)] for known in found)
         # An unknown key often brings a "required" error for the one it was meant to be: name the typo.
-        is_meant = error["type"] == "missing" and any(f"mean {path[-1]}?" in line for line in lines.values())
-        if not (is_reported or is_meant):
-            lines[path] = _explain_one(target, error, document, place)
-    more = [f"{len(lines) - _MOST_ERRORS:,} more"] if len(lines) > _MOST_ERRORS else []
-    return ALSO.join([*list(lines.values())[:_MOST_ERRORS], *more])
+        if is_reported or (error["type"] == "missing" and path[-1] in meant):
+            continue
+        if error["type"] == _UNKNOWN:
+            meant.add(_meant((*place, *path), _field_names(container)))
+        found[path] = _explain_one(container, error, document, (*place, *path))
+    more = [UserError(f"{len(found) - _MOST_ERRORS:,} more")] if len(found) > _MOST_ERRORS else []
+    return all_of([*list(found.values())[:_MOST_ERRORS], *more])
 
 
-def _explain_one(target: Any, first: ErrorDetails, document: Document, place: KeyPath) -> str:
-    loc = tuple(first["loc"][1:])
-    inner, shown = _walk(target, loc)
-    path = (*place, *shown)
-    origin = document.origin(path)
-    if first["type"] == "unexpected_keyword_argument":
-        return f"{origin}: {_dotted(path)}: unknown key{_nearest(path, inner)}"
+def _explain_one(container: Any, first: ErrorDetails, document: Document, path: KeyPath) -> UserError:
+    at = partial(UserError, place=document.origin(path), key=_dotted(path))
+    if first["type"] == _UNKNOWN:
+        known = _field_names(container)
+        return at(f"unknown key{hint_for(path, known) if known else ''}")
     if first["type"] == "value_error":
-        return _explain_check(first["msg"].removeprefix("Value error, "), document, path)
+        return _explain_check(first.get("ctx", {})["error"], document, path)
     if first["type"] == "union_tag_invalid":
         context = first.get("ctx", {})
         tag, known = str(context.get("tag")), str(context.get("expected_tags"))
-        return f"{origin}: {_dotted(path)}: no kind {tag!r}; known: {known}"
+        return at(f"no kind {tag!r}; known: {known}")
     if first["type"] == "union_tag_not_found":
-        return f"{origin}: {_dotted(path)}: needs a key `kind`"
+        return at("needs a key `kind`")
     message = _MESSAGES.get(first["type"], first["msg"][:1].lower() + first["msg"][1:])
     given = f", not {_short(first['input'])}"
     if first["type"] == "missing":
         given = f", for example {path[-1]}: {_EXAMPLES[path[-1]]}" if path[-1] in _EXAMPLES else ""
-    at = f"{_dotted(path)}: " if path else ""
-    return f"{origin}: {at}{message}{given}"
+    return at(f"{message}{given}")
 
 
-def _explain_check(message: str, document: Document, path: KeyPath) -> str:
+def _explain_check(error: ValueError, document: Document, path: KeyPath) -> UserError:
     """A dataclass's own complaint. Where it begins with the name of a field, that field's line is the place."""
-    named = message.partition(" ")[0]
-    full = (*path, *named.rstrip(":").split("."))
+    field, rest = named_field(error)
+    full = (*path, *field.split("."))
     if full in document.origins:
-        return f"{document.origins[full]}: {'.'.join(map(str, path))}{'.' if path else ''}{message}"
-    at = f"{_dotted(path)}: " if path else ""
-    return f"{document.origin(path)}: {at}{message}"
+        return UserError((Subject(_dotted(full)), rest), place=document.origins[full])
+    if not path and rest.startswith(": "):  # The experiment's own checks name whole paths.
+        return UserError((Subject(field), rest), place=document.source)
+    return UserError(f"{field}{rest}", place=document.origin(path), key=_dotted(path))
+
+
+def named_field(error: ValueError) -> tuple[str, str]:
+    """Return the field that a config class refuses, and the rest of its complaint.
+
+    A config class, the user's own included, names the field as the first word of a plain ValueError.
+    """
+    field = str(error).partition(" ")[0].rstrip(":")
+    return field, str(error)[len(field) :]
 
 
 def nearest_hint(key: str, known: Sequence[str]) -> str:
     """`; did you mean x?` or the list of known keys."""
-    close = [name for name in _SYNONYMS.get(key, ()) if name.partition(".")[0] in known]
-    close = close or difflib.get_close_matches(key, known, n=1, cutoff=0.6)
-    return f"; did you mean {close[0]}?" if close else f"; known keys: {', '.join(known)}"
+    return _hint(_nearest(key, known), known)
 
 
 def hint_for(path: KeyPath, known: Sequence[str]) -> str:
     """Like `nearest_hint`, but also recognise a training setting under another framework's name or section."""
+    return _hint(_meant(path, known), known)
+
+
+def _hint(meant: str, known: Sequence[str]) -> str:
+    return f"; did you mean {meant}?" if meant else f"; known keys: {', '.join(known)}"
+
+
+def _nearest(key: str, known: Sequence[str], cutoff: float = 0.6) -> str:
+    close = [name for name in _SYNONYMS.get(key, ()) if name.partition(".")[0] in known]
+    return next(iter(close or difflib.get_close_matches(key, known, n=1, cutoff=cutoff)), "")
+
+
+def _meant(path: KeyPath, known: Sequence[str]) -> str:
     key = str(path[-1])
-    is_near = any(name.partition(".")[0] in known for name in _SYNONYMS.get(key, ()))
-    is_near = is_near or difflib.get_close_matches(key, known, n=1, cutoff=0.85)
     is_training = path[0] in ("trainer", "executor") or (len(path) == 1 and "heterogeneous_rollout" in known)
-    if is_near or not is_training:
-        return nearest_hint(key, known)
+    if _nearest(key, known, cutoff=0.85) or not is_training:
+        return _nearest(key, known)
     moved = [each for each in (*KEYS, "trainer.lora") if each.rpartition(".")[2] == key]
-    found = key_for(key) or min(moved, key=lambda each: each.count("."), default="")
-    return f"; did you mean {found}?" if found else nearest_hint(key, known)
+    return key_for(key) or min(moved, key=lambda each: each.count("."), default="") or _nearest(key, known)
 
 
-def _nearest(path: KeyPath, container: Any) -> str:
-    container = next(
-        filter(dataclasses.is_dataclass, _members(container)), container
-    )  # of an optional section
-    if dataclasses.is_dataclass(container):
-        return hint_for(path, [field.name for field in dataclasses.fields(container)])
-    return ""
+def _field_names(container: Any) -> list[str]:
+    section = next(
+        filter(dataclasses.is_dataclass, (*_members(container), container)), None
+    )  # may be optional
+    return [field.name for field in dataclasses.fields(section)] if section else []
 
 
 _UNION_LABELS = frozenset({"int", "float", "str", "bool", "none"})

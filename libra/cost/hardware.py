@@ -234,8 +234,9 @@ class Model:
         for target in lora.target_modules if lora and not self.caveat else ():
             if target not in names:
                 raise UserError(
-                    f"trainer.lora.target_modules: {target[:60]} matches no layer of {self.name} that engines can "
-                    f"adapt; choose among {', '.join(names)}, or leave it out for all of them"
+                    f"{target[:60]} matches no layer of {self.name} that engines can adapt; choose among "
+                    f"{', '.join(names)}, or leave it out for all of them",
+                    key="trainer.lora.target_modules",
                 )
         return self if lora == self.lora else replace(self, lora=lora)
 
@@ -402,7 +403,7 @@ def find_gpu(name: str | Mapping[str, Any]) -> Gpu:
     try:
         return find_gpu(given)
     except UserError as error:
-        raise UserError(f"{name}: {error}") from None
+        raise UserError((f"{name}: ", error)) from None
 
 
 def catalogue_twin(gpu: Gpu) -> Gpu | None:

@@ -73,6 +73,10 @@ def context_warnings(name: str | Mapping[str, Any], max_model_len: int) -> list[
     ]
 
 
+class UnsupportedModel(UserError):
+    """A model's file is sound, but Libra does not know its kind of layers."""
+
+
 class ModelConfig:
     """One file's fields, checked as they are read. prefix: of the keys of a nested section, for messages."""
 
@@ -179,11 +183,11 @@ class ModelConfig:
                 self.refuse("architectures", f"is missing; supported: {known}")
             if model_type not in _ARCHITECTURES.values():
                 types = ", ".join(_ARCHITECTURES.values())
-                self.refuse("model_type", f"{model_type} is not supported; supported: {types}")
+                self.refuse_kind("model_type", f"{model_type} is not supported", f"supported: {types}")
             return model_type
         name = str(cast(list[Any], named)[0])
         if name not in _ARCHITECTURES:
-            self.refuse("architectures", f"{name} is not supported; supported: {known}")
+            self.refuse_kind("architectures", f"{name} is not supported", f"supported: {known}")
         if model_type not in (None, _ARCHITECTURES[name]):
             self.refuse(
                 "model_type", f"{model_type} does not match architectures {name}; correct one of them"
@@ -193,14 +197,14 @@ class ModelConfig:
     def _check_layers(self, family: str) -> None:
         for key in _QUANTIZATION_KEYS:
             if self.fields.get(key) is not None:
-                self.refuse(key, QUANTIZED)
+                self.refuse_kind(key, QUANTIZED)
         for key, accepted in _ONLY:
             self.require(key, *accepted)
         if family == "llama":  # Qwen configs state a window even where use_sliding_window is false
             self.require("sliding_window", None)
         layers: Any = self.fields.get("layer_types") or []
         if not isinstance(layers, list) or any(kind != "full_attention" for kind in cast(list[Any], layers)):
-            self.refuse("layer_types", "only full_attention is supported")
+            self.refuse_kind("layer_types", "only full_attention is supported")
         if self.fields.get("attention_bias", family == "qwen2") != (family == "qwen2"):
             self.refuse("attention_bias", "biases of the projections are those of Qwen2 only here")
 
@@ -212,15 +216,21 @@ class ModelConfig:
             self.refuse("num_attention_heads", f"{num_heads} must divide hidden_size {hidden}")
         return hidden // num_heads
 
-    def refuse(self, key: str, why: str) -> NoReturn:
+    def refuse(self, key: str, why: str, fix: str = "") -> NoReturn:
         """Raise, naming file and field."""
-        raise UserError(f"{self._path}: {self._prefix}{key}: {why}")
+        raise UserError(f"{self._path}: {self._prefix}{key}: {why}", fix=fix)
+
+    def refuse_kind(self, key: str, why: str, fix: str = "") -> NoReturn:
+        """Raise for a sound file of a kind that is not supported."""
+        raise UnsupportedModel(f"{self._path}: {self._prefix}{key}: {why}", fix=fix)
 
     def require(self, key: str, *accepted: Any) -> None:
         """Refuse any other value; an absent key means the first."""
         value = self.fields.get(key, accepted[0])
         if value not in accepted:
-            self.refuse(key, f"{json.dumps(value)[:40]} is not supported; only {json.dumps(accepted[0])} is")
+            self.refuse_kind(
+                key, f"{json.dumps(value)[:40]} is not supported", f"only {json.dumps(accepted[0])} is"
+            )
 
     def section(self, key: str) -> "ModelConfig":
         """A nested mapping; empty where it is absent."""
@@ -233,7 +243,7 @@ class ModelConfig:
         """A finite number above 0."""
         value = default if self.fields.get(key) is None else self.fields[key]
         if value is None:
-            self.refuse(key, "is missing; use a complete config.json")
+            self.refuse(key, "is missing", "use a complete config.json")
         if not isinstance(value, int | float) or isinstance(value, bool) or not 0 < value < math.inf:
             self.refuse(key, f"must be a number above 0, not {json.dumps(value)[:40]}")
         return float(value)
@@ -242,7 +252,7 @@ class ModelConfig:
         """A whole number above 0."""
         value = self.fields.get(key)
         if value is None:
-            self.refuse(key, "is missing; use a complete config.json")
+            self.refuse(key, "is missing", "use a complete config.json")
         if not isinstance(value, int) or isinstance(value, bool) or value < 1:
             self.refuse(key, f"must be a whole number above 0, not {json.dumps(value)[:40]}")
         return value

@@ -198,7 +198,7 @@ class PlannerConfig(ElasticHybridConfig):
         try:
             self.replica_gpus(layout)
         except UserError as error:
-            raise UserError(f"global_resource_planner.{error}") from None
+            raise UserError(("global_resource_planner.", error)) from None
 
     @property
     def ignored(self) -> str:

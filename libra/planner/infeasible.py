@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, Final, TypeAlias
 
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.cost.training.layout_search import TrainerPool, choose_layout
 from libra.planner.problem import Constraints, Problem
@@ -40,8 +41,8 @@ def why_not(problem: Problem) -> UserError:
         relaxed = replace(problem, constraints=replace(limits, **{name: getattr(Constraints(), name)}))
         splits = _splits(relaxed)
         if splits:
-            given = f"global_resource_planner.{setting} is {_shown(value)}; " if setting else ""
-            return UserError(f"{start}: {given}{nearest(relaxed, splits, value)}")
+            given = (Key(f"global_resource_planner.{setting}"), f" is {_shown(value)}; ") if setting else ""
+            return UserError((f"{start}: ", given, nearest(relaxed, splits, value)))
     open_sizes = replace(
         problem.trainer, train_tp_size=0, train_pp_size=0, train_dp_size=0, train_ep_size=0, train_cp_size=1
     )
@@ -104,14 +105,17 @@ def _what_lacks(problem: Problem, start: str) -> UserError:
             (cost.kv_capacity_tokens for cost in problem.replicas if not named or cost.tp in named), default=0
         )
         return UserError(
-            f"{start}: no replica holds a trajectory of {problem.longest_sequence_tokens:,} tokens "
-            f"(heterogeneous_rollout.max_model_len), the largest {most:,}; allow a larger TP or lower it"
+            (
+                f"{start}: no replica holds a trajectory of {problem.longest_sequence_tokens:,} tokens (",
+                Key("heterogeneous_rollout.max_model_len"),
+                f"), the largest {most:,}; allow a larger TP or lower it",
+            )
         )
     pool = TrainerPool(problem.gpu, problem.num_gpus, problem.gpus_per_node, problem.longest_sequence_tokens)
     try:
         choose_layout(problem.trainer, problem.model, pool, "trainer")
     except UserError as error:
-        return UserError(f"{start}: {error}")
+        return UserError((f"{start}: ", error))
     return UserError(f"{start}: its constraints exclude each other; drop some of global_resource_planner")
 
 

@@ -148,8 +148,8 @@ class Problem:
         pattern = self.constraints.node_pattern
         if sum(pattern) > self.gpus_per_node:
             raise UserError(
-                f"global_resource_planner.rollout_node_tp_pattern: {list(pattern)} takes {sum(pattern)} GPUs of a "
-                f"node with {self.gpus_per_node}; list fewer"
+                f"{list(pattern)} takes {sum(pattern)} GPUs of a node with {self.gpus_per_node}; list fewer",
+                key="global_resource_planner.rollout_node_tp_pattern",
             )
         degrees = [cost.tp for cost in self.replicas]
         if not degrees or len(set(degrees)) < len(degrees):

@@ -119,8 +119,9 @@ def _degrees(name: str, given: int, allowed: tuple[int, ...], otherwise: tuple[i
     """The degree that the trainer is given, or those that are allowed."""
     if given and allowed and given not in allowed:
         raise UserError(
-            f"trainer.train_{name}_size: {given} is not in global_resource_planner.allowed_train_{name} "
-            f"{list(allowed)}; leave it out, or allow it"
+            f"{given} is not in global_resource_planner.allowed_train_{name} {list(allowed)}; "
+            "leave it out, or allow it",
+            key=f"trainer.train_{name}_size",
         )
     return (given,) if given else allowed or otherwise
 

@@ -378,7 +378,11 @@ def _choose(current: Placement, plan: Plan, config: TransitionConfig) -> tuple[S
             return strategy, after, ""
         if strategy == "blue_green":
             raise UserError(
-                f"runtime_rollout_reconfigure_strategy: blue_green needs spare GPUs ({error}); use cluster_swap"
+                (
+                    "runtime_rollout_reconfigure_strategy: blue_green needs spare GPUs (",
+                    error,
+                    "); use cluster_swap",
+                )
             ) from None
         fallback = config.runtime_prewarm_no_spare_fallback_strategy
         return fallback, after, f"prewarm needs spare GPUs ({error}): {fallback} instead"

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, cast
 
+from libra.core._parts import FRESH
 from libra.core.errors import UserError
 from libra.record.manifest import HostInfo, config_sha256, file_sha256, host, write_json
 from libra.record.own_files import record_files, remove
@@ -23,9 +24,7 @@ class RecordDraft:
 
     def __init__(self, directory: Path, *, overwrite: bool = False) -> None:
         if directory.exists() and not overwrite:
-            raise UserError(
-                f"{directory}: exists already; give another directory, or --fresh (in Python: fresh=True)"
-            )
+            raise UserError("exists already", place=directory, fix=("give another directory, or ", FRESH))
         self._directory = directory
         self._overwrite = overwrite
         try:

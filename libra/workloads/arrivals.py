@@ -5,11 +5,13 @@ from typing import Final
 
 import numpy as np
 
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.system.tables.table import Table
 from libra.workloads.table import Floats
 
 _PER_SECOND: Final = {"s": 1.0, "ms": 1e3, "us": 1e6, "ns": 1e9}
+_SET_UNIT: Final = ("set ", Key("workload.time_unit"), " to ")
 _WORDS: Final = {"s": "seconds", "ms": "milliseconds", "us": "microseconds", "ns": "nanoseconds"}
 _SPELLINGS: Final = {
     "ms": r"ms|msecs?|milli(s|secs?|seconds?)?",
@@ -32,13 +34,15 @@ def seconds_of(table: Table, column: str, unit: str | None) -> Floats:
     """Read a column of dates, or of numbers in `unit`, which defaults to seconds. Raises UserError."""
     if table.has_dates(column):
         if unit is not None:
-            raise UserError(f"workload.time_unit: {table.path} has dates, which need no unit; remove the key")
+            raise UserError(
+                f"{table.path} has dates, which need no unit; remove the key", key="workload.time_unit"
+            )
         return table.elapsed_s(column)
     values = table.floats(column, required=True)
     seconds = values / _PER_SECOND[unit or "s"]
     if seconds[0] > LATEST_UNIX_S:
-        fix = "set workload.time_unit to ms, us or ns"
-        raise table.error(0, column, f"{values[0]:.0f} is too late for a time in {unit or 'seconds'}; {fix}")
+        fix = (_SET_UNIT, "ms, us or ns")
+        raise table.error(0, column, f"{values[0]:.0f} is too late for a time in {unit or 'seconds'}", fix)
     return seconds
 
 
@@ -55,8 +59,8 @@ def read_arrivals(
     named = _named_unit(name)
     if given is None and named not in (None, unit):
         raise UserError(
-            f"{table.header_place}: column {name} would be read as {_WORDS[unit]}, but its name says otherwise; "
-            f"set workload.time_unit to {named}"
+            f"{table.header_place}: column {name} would be read as {_WORDS[unit]}, but its name says otherwise",
+            fix=(_SET_UNIT, named),
         )
     seconds = seconds_of(table, column, given or (None if unit == "s" else unit))
     if given is None:
@@ -89,11 +93,11 @@ def _check_values(table: Table, column: str, seconds: Floats, unit: str) -> None
     )
     if unix_unit != unit:
         what = f"{first:.0f} is a Unix time in {_WORDS[unix_unit]}, but would be read as {_WORDS[unit]}"
-        raise table.error(0, column, f"{what}; set workload.time_unit to {unix_unit}")
+        raise table.error(0, column, what, (_SET_UNIT, unix_unit))
     gaps_s = np.diff(np.unique(seconds))
     if gaps_s.sum() > _LONGEST_SPAN_S or (len(gaps_s) >= 9 and np.median(gaps_s) > _LONGEST_GAP_S):
         what = f"read as {_WORDS[unit]}, {len(seconds):,} rows span {gaps_s.sum() / 86_400:,.0f} days"
-        raise table.error(int(seconds.argmax()), column, f"{what}; set workload.time_unit to s, ms, us or ns")
+        raise table.error(int(seconds.argmax()), column, what, (_SET_UNIT, "s, ms, us or ns"))
 
 
 def with_durations_in_seconds(table: Table) -> tuple[Table, list[str]]:

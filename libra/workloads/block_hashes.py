@@ -2,6 +2,7 @@
 
 import numpy as np
 
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.system.tables.table import Table
 from libra.workloads.table import Ints, Prefix
@@ -24,8 +25,8 @@ class BlockHashes:
             row = int(np.argmax(misfits))
             raise UserError(
                 f"{table.path}, {table.unit} {table.lines[row]}: {sizes[row]} hash_ids do not fit "
-                f"{prompt_tokens[row]} tokens in blocks of {block_tokens}; set workload.block_tokens, "
-                f"probably to {likely}"
+                f"{prompt_tokens[row]} tokens in blocks of {block_tokens}",
+                fix=("set ", Key("workload.block_tokens"), f", probably to {likely}"),
             )
 
     def common_blocks(self, row: int, other: int) -> int:

@@ -125,7 +125,7 @@ def check_trace(
     """
     for name, value in (("limit", limit), ("block_tokens", block_tokens)):
         if value is not None and value < 1:
-            raise UserError(f"workload.{name}: must be at least 1, got {value}")
+            raise UserError(f"must be at least 1, got {value}", key=f"workload.{name}")
     options = ReadOptions(
         dict(columns or {}), limit, tokenizer_source(tokenizer, Path()), time_unit, block_tokens
     )

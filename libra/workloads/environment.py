@@ -5,11 +5,13 @@ record of an earlier run.
 """
 
 import re
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from typing import Annotated, Any, Literal
 
 from pydantic import Field
 
+from libra.core._parts import Key
+from libra.core.errors import UserError, changed
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.turn_table import TurnTableWorkload
@@ -18,8 +20,15 @@ _KEYS = {each.name for kind in (PresetWorkload, TurnTableWorkload, RunWorkload) 
 
 
 def under_simulated(message: str) -> str:
-    """A workload's message, with its keys named as they are written under `workload.simulated`."""
+    """A workload's note or key, with its keys named as they are written under `workload.simulated`."""
     return re.sub(rf"(?<![\w/.-])workload\.(?=({'|'.join(_KEYS)})\b)", "workload.simulated.", message)
+
+
+def keys_under_simulated(error: UserError) -> UserError:
+    """Return a workload's error with its keys as they are written under `workload.simulated`."""
+    return changed(
+        error, lambda part: replace(part, path=under_simulated(part.path)) if isinstance(part, Key) else part
+    )
 
 
 @dataclass(frozen=True, slots=True)

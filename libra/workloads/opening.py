@@ -7,6 +7,7 @@ from typing import assert_never
 
 import numpy as np
 
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.workloads._shaping.groups import RegroupedSource, group_sizes
@@ -18,7 +19,7 @@ from libra.workloads._shaping.limits import (
     truncation_notes,
     turns_within,
 )
-from libra.workloads.environment import EnvironmentWorkload, under_simulated
+from libra.workloads.environment import EnvironmentWorkload, keys_under_simulated, under_simulated
 from libra.workloads.formats.logs import log_files
 from libra.workloads.formats.tokens import tokenizer_source
 from libra.workloads.parquet import RunSource, RunWorkload
@@ -63,15 +64,20 @@ def open_workload(
                     trained_groups=trained_groups,
                 )
             except UserError as error:
-                raise UserError(under_simulated(str(error))) from None
+                raise keys_under_simulated(error) from None
             if isinstance(source, _Noted):
                 source.notes = [under_simulated(note) for note in source.notes]
             return source
         case EnvironmentWorkload():
             raise UserError(
-                "workload.kind: environment plays real episodes, whose lengths are not known in advance; set "
-                "workload.simulated to a preset or a trace, or run it with `python -m executor run` and name "
-                "its record there with `kind: run` and `path`"
+                "environment plays real episodes, whose lengths are not known in advance",
+                key="workload.kind",
+                fix=(
+                    "set ",
+                    Key("workload.simulated"),
+                    " to a preset or a trace, or run it with `python -m executor run` and name its record "
+                    "there with `kind: run` and `path`",
+                ),
             )
         case _:
             assert_never(config)

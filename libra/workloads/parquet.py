@@ -71,7 +71,7 @@ class RunWorkload:
         """Raise `UserError` for a missing path or a limit out of its domain."""
         check_limits(self)
         if not self.path:
-            raise UserError("workload.path: missing; name the directory of a run")
+            raise UserError("missing; name the directory of a run", key="workload.path")
 
 
 def write_chunks(chunks: Iterable[Chunk], directory: Path, *, supply: Supply = Supply.PULL) -> None:

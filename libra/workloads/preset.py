@@ -159,7 +159,9 @@ def preset_names() -> tuple[str, ...]:
 def load_preset(name: str) -> Preset:
     """The preset called `name`. Raises `UserError` for an unknown name."""
     if name not in preset_names():
-        raise UserError(f"workload.preset: no preset {name!r}; choose one of {', '.join(preset_names())}")
+        raise UserError(
+            f"no preset {name!r}; choose one of {', '.join(preset_names())}", key="workload.preset"
+        )
     text = resources.files("libra.workloads.presets").joinpath(f"{name}.yaml").read_text(encoding="utf-8")
     return parse_preset(name, cast("Mapping[str, Any]", load_shipped(text)))
 

@@ -57,13 +57,13 @@ class RequestTraceWorkload:
         """Raise `UserError` for a value out of its domain."""
         check_limits(self)
         if not self.path:
-            raise UserError("workload.path: missing; name the file of the request trace")
+            raise UserError("missing; name the file of the request trace", key="workload.path")
         if not 0 < self.rate_scale < np.inf:
-            raise UserError(f"workload.rate_scale: must be above 0, got {self.rate_scale}")
+            raise UserError(f"must be above 0, got {self.rate_scale}", key="workload.rate_scale")
         for name in ("limit", "block_tokens"):
             value = getattr(self, name)
             if value is not None and value < 1:
-                raise UserError(f"workload.{name}: must be at least 1, got {value}")
+                raise UserError(f"must be at least 1, got {value}", key=f"workload.{name}")
 
 
 class RequestTraceSource:

@@ -14,6 +14,7 @@ from typing import Literal
 import numpy as np
 import numpy.typing as npt
 
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.core.streams import stream
@@ -206,22 +207,23 @@ class Drift:
         for name in ("payload_factor", "tool_latency_factor"):
             if not 0 <= getattr(self, name) <= _LARGEST_FACTOR:
                 raise UserError(
-                    f"workload.drift.{name}: must lie between 0 and {_LARGEST_FACTOR:,}, got {getattr(self, name)}"
+                    f"must lie between 0 and {_LARGEST_FACTOR:,}, got {getattr(self, name)}",
+                    key=f"workload.drift.{name}",
                 )
         if self.over_groups is not None and self.over_groups < 1:
-            raise UserError(f"workload.drift.over_groups: must be at least 1, got {self.over_groups}")
+            raise UserError(f"must be at least 1, got {self.over_groups}", key="workload.drift.over_groups")
         means = ("from_mean_tokens", "to_mean_tokens")
         missing = [name for name in means if getattr(self, name) is None]
         if len(missing) == 1 or (missing and self.payload_factor == self.tool_latency_factor == 1.0):
             raise UserError(
-                f"workload.drift.{missing[0]}: is missing; give both means, or only payload_factor or "
-                "tool_latency_factor"
+                "is missing; give both means, or only payload_factor or tool_latency_factor",
+                key=f"workload.drift.{missing[0]}",
             )
         for name in () if missing else means:
             if not 1 <= getattr(self, name) < math.inf:
                 raise UserError(
-                    f"workload.drift.{name}: must be at least 1 token, got {getattr(self, name)}; give a mean "
-                    "such as 2500"
+                    f"must be at least 1 token, got {getattr(self, name)}; give a mean such as 2500",
+                    key=f"workload.drift.{name}",
                 )
 
 
@@ -257,24 +259,30 @@ class PresetWorkload:
         """Raise `UserError` for a value out of its domain or a contradiction."""
         preset = load_preset(self.preset)
         if self.num_prompts < 1:
-            raise UserError(f"workload.num_prompts: must be at least 1, got {self.num_prompts}")
+            raise UserError(f"must be at least 1, got {self.num_prompts}", key="workload.num_prompts")
         if not 0 < self.length_scale < math.inf:
-            raise UserError(f"workload.length_scale: must be above 0, got {self.length_scale}")
+            raise UserError(f"must be above 0, got {self.length_scale}", key="workload.length_scale")
         if not 0 <= self.tail_weight < math.inf:
-            raise UserError(f"workload.tail_weight: must be 0 or more, got {self.tail_weight}")
+            raise UserError(f"must be 0 or more, got {self.tail_weight}", key="workload.tail_weight")
         for name in ("group_correlation", "reward_probability"):
             value = getattr(self, name)
             if value is not None and not 0 <= value <= 1:
-                raise UserError(f"workload.{name}: must lie between 0 and 1, got {value}")
+                raise UserError(f"must lie between 0 and 1, got {value}", key=f"workload.{name}")
         if self.failure_lengthens is not None and not -1 < self.failure_lengthens < math.inf:
-            raise UserError(f"workload.failure_lengthens: must be above -1, got {self.failure_lengthens}")
+            raise UserError(
+                f"must be above -1, got {self.failure_lengthens}", key="workload.failure_lengthens"
+            )
         if self.drift is not None and self.drift.to_mean_tokens is not None and self.length_scale != 1.0:
-            raise UserError("workload.length_scale: has no effect beside workload.drift; remove one of them")
+            raise UserError(
+                ("has no effect beside ", Key("workload.drift"), "; remove one of them"),
+                key="workload.length_scale",
+            )
         largest = preset.first_prompt_tokens.maximum
         if self.max_context_tokens is not None and self.max_context_tokens <= largest:
             raise UserError(
-                f"workload.max_context_tokens: first prompts of {self.preset} reach {largest:.0f} tokens; "
-                f"give more than that, not {self.max_context_tokens}"
+                f"first prompts of {self.preset} reach {largest:.0f} tokens; give more than that, not "
+                f"{self.max_context_tokens}",
+                key="workload.max_context_tokens",
             )
         check_limits(self)
 
@@ -292,7 +300,7 @@ class SyntheticSource:
         self, config: PresetWorkload, *, seed: int, n_samples: int, trained_groups: int | None = None
     ) -> None:
         if n_samples < 1:
-            raise UserError(f"n_samples: must be at least 1, got {n_samples}")
+            raise UserError(f"must be at least 1, got {n_samples}", key="n_samples")
         self._config = config
         self._preset: Preset = load_preset(config.preset)
         self._seed = seed
@@ -466,14 +474,19 @@ def _drift_scales(config: PresetWorkload, preset: Preset) -> Floats | None:
     means = np.linspace(drift.from_mean_tokens, drift.to_mean_tokens, _DRIFT_KNOTS)
     if means.max() > _LARGEST_MEAN * room:
         raise UserError(
-            f"workload.drift: a mean of {means.max():.0f} output tokens does not fit a context of {cap} tokens; "
-            f"stay below {max(0.0, _LARGEST_MEAN * room):.0f} or raise workload.max_context_tokens"
+            f"a mean of {means.max():.0f} output tokens does not fit a context of {cap} tokens",
+            key="workload.drift",
+            fix=(
+                f"stay below {max(0.0, _LARGEST_MEAN * room):.0f} or raise ",
+                Key("workload.max_context_tokens"),
+            ),
         )
     room = min(room, config.max_new_tokens or room)
     if means.max() > _LARGEST_MEAN * room:
         raise UserError(
-            f"workload.drift: a mean of {means.max():.0f} output tokens does not fit a response limit of {room:.0f}; "
-            f"stay below {_LARGEST_MEAN * room:.0f} or raise workload.max_new_tokens"
+            f"a mean of {means.max():.0f} output tokens does not fit a response limit of {room:.0f}",
+            key="workload.drift",
+            fix=(f"stay below {_LARGEST_MEAN * room:.0f} or raise ", Key("workload.max_new_tokens")),
         )
     return preset.trajectory_output_tokens.scale_for(means, tail_weight=config.tail_weight, ceiling=room)
 

@@ -406,13 +406,13 @@ class TurnTableWorkload:
         """Raise `UserError` for a value out of its domain."""
         check_limits(self)
         if not self.path:
-            raise UserError("workload.path: missing; name the file of the turn table")
+            raise UserError("missing; name the file of the turn table", key="workload.path")
         for name in ("limit", "repeat"):
             value = getattr(self, name)
             if value is not None and value < 1:
-                raise UserError(f"workload.{name}: must be at least 1, got {value}")
+                raise UserError(f"must be at least 1, got {value}", key=f"workload.{name}")
         if self.tool_timeout_s is not None and not self.tool_timeout_s > 0:
-            raise UserError(f"workload.tool_timeout_s: must be above 0, got {self.tool_timeout_s}")
+            raise UserError(f"must be above 0, got {self.tool_timeout_s}", key="workload.tool_timeout_s")
 
 
 def _copies_note(prompt_id: Ints, n_samples: int) -> list[str]:
@@ -465,7 +465,7 @@ class TurnTableSource:
             )
         self.supply = Supply.PULL if self._facts.arrival_s is None else Supply.PUSH
         if self.supply is Supply.PUSH and config.order == "shuffle":
-            raise UserError("workload.order: a trace with arrival_s has its own order; use 'file'")
+            raise UserError("a trace with arrival_s has its own order; use 'file'", key="workload.order")
         if self.supply is Supply.PULL and config.repeat is None:
             self.notes += _copies_note(self._facts.prompt_id[: config.limit], n_samples)
         self._arrangement = config, seed, n_samples

@@ -13,7 +13,7 @@ from libra.config._sources.arguments import Policy, plain, put_policies
 from libra.config.document import Document
 from libra.config.policies.sections import kind_key, section_key
 from libra.config.unchecked import value_at
-from libra.core.errors import UserError
+from libra.core.errors import UserError, worded_for_python
 from libra.policies.registry import Role
 from libra.record.frames import Frame
 from libra.system._usercode.edits import reload_edited
@@ -27,6 +27,7 @@ from sim.sweeps.grid import Grid, entries_of, expand
 from sim.sweeps.opening import opened_sweep
 
 
+@worded_for_python()
 def benchmark(
     policy: Policy | None = None,
     *,

@@ -20,7 +20,7 @@ from libra.config._sources.arguments import Experiment, Policy, document_of, put
 from libra.config.document import apply_overrides
 from libra.config.planning import with_initial_plan
 from libra.config.resolve import Resolved, resolve
-from libra.core.errors import PolicyError, UserError
+from libra.core.errors import PolicyError, UserError, worded_for_python
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
 from libra.policies._state import has_state_dict
@@ -64,6 +64,7 @@ _DEFINING_NAMES: Final[dict[str, Role]] = {
 }
 
 
+@worded_for_python()
 def check_policy(
     policy: Policy | None = None,
     *,
@@ -166,7 +167,7 @@ class _Check:
                 warnings.warn(
                     f"{entry.policy.__name__} resumes without its state; give it state_dict and load_state_dict, "
                     "and return {} if it has no state",
-                    stacklevel=3,
+                    stacklevel=4,
                 )
 
     def run_once(self, name: str) -> None:

@@ -4,9 +4,10 @@ import os
 from pathlib import Path
 from typing import Self
 
-from libra.core.errors import UserError
+from libra.core.errors import worded_for_python
 from libra.system.slurm._waiting import wait_while
 from libra.system.slurm.commands import ask
+from sim._calls.sweeping import every_cell_failed
 from sim._calls.warnings import warn_of_sweep
 from sim.results.sweep import SweepResult
 from sim.sweeps._workers.slurm_array import failures_of_arrays, live_elements
@@ -23,6 +24,7 @@ class SweepJob(SweepResult):
         statuses = SweepResult(self.directory).frame["status"]
         return "incomplete" if statuses.isin(["failed", "missing"]).any() else "done"
 
+    @worded_for_python()
     def wait(self, timeout_s: float | None = None) -> Self:
         """Wait until its job has ended, read the cells, and return the sweep. An interrupt leaves the job running.
 
@@ -35,7 +37,7 @@ class SweepJob(SweepResult):
         vars(self).clear()  # what was computed from fewer cells
         SweepResult.__init__(self, directory)
         if failed and not self.runs({}):
-            raise UserError(f"every cell failed; the first: {failed[0].error}")
+            raise every_cell_failed(failed)
         warn_of_sweep(self, failed)
         return self
 

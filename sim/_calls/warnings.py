@@ -48,9 +48,9 @@ def _warn(runs: Sequence[RunResult], problems: Iterable[str], of_result: Iterabl
         if note.startswith("workload: "):  # Unless logging is configured, this goes to stderr.
             logging.getLogger("libra").warning("note: %s", note)
     for line in (*_unapplied_splits(runs), *problems):
-        warnings.warn(line, stacklevel=4)
+        warnings.warn(line, stacklevel=5)
     for line in of_result:
-        warnings.warn(line, ResultWarning, stacklevel=4)
+        warnings.warn(line, ResultWarning, stacklevel=5)
 
 
 def _unapplied_splits(runs: Iterable[RunResult]) -> list[str]:

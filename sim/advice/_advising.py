@@ -12,14 +12,15 @@ from tqdm import tqdm
 
 from libra.config.document import Document
 from libra.config.job._margins import TOO_CLOSE, error_of, margin_percent
-from libra.core.errors import UserError
+from libra.core.errors import UserError, without_place
 from sim.advice._diagnosis import diagnosed
 from sim.advice._evidence import LEAST_GAIN, LEAST_MEMORY_GAIN, LEAST_TP_GAIN, Evidence, ranges_of
 from sim.advice._lengths import LENGTHS_FILE
 from sim.advice._preparing import Prepared
 from sim.advice._readers.job import MAX_GPUS, Deployment, Mode
+from sim.advice._readers.options import GPU, GPUS
 from sim.advice._readers.source import shown
-from sim.advice._request import Inputs
+from sim.advice._request import JOB, Inputs
 from sim.advice._space import FrameworkSpace
 from sim.advice._steps import BudgetedTrials, StepTimes
 from sim.advice._studies import FrameworkStudy, Render, Study
@@ -104,7 +105,13 @@ class _Adviser:
         if not any(each.step_s for each in options):
             place = self._inputs.request.file or "the job"
             raise UserError(
-                f"{place}: {options[0].problem}; no other setup fits either, so give more --gpus or another --gpu"
+                f"{place}: {options[0].problem}",
+                fix=(
+                    "no other setup fits either, so give more ",
+                    GPUS,
+                    " or another ",
+                    GPU,
+                ),
             )
         prepared.assumptions += [
             f"no {name} setup is shown: {why[:140]}"
@@ -220,7 +227,7 @@ class _Adviser:
         try:
             times = self._timer.times(given := study.given())
         except UserError as error:
-            problem = str(error).removeprefix("the job: ")
+            problem = str(without_place(error, JOB))
             self._prepared.warnings.append(f"the setup as given cannot run: {problem}")
             return Option(
                 "as given", job["framework"], job["staleness"], job["colocate"], job["gpus"], problem=problem

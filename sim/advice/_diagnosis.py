@@ -8,13 +8,14 @@ from statistics import mean, median
 from typing import Any, Final
 
 from libra.config.document import load_document
-from libra.core.errors import UserError
+from libra.core.errors import UserError, without_place
 from sim.advice._costs.calibration import MOST_FACTOR, calibrate
 from sim.advice._costs.models import model_of
 from sim.advice._preparing import Prepared, prepare
 from sim.advice._readers.logs import Log
+from sim.advice._readers.options import GPU, GPUS, RESPONSE_TOKENS
 from sim.advice._readers.source import Source
-from sim.advice._request import Inputs
+from sim.advice._request import JOB, Inputs
 from sim.advice._studies import FrameworkStudy
 from sim.advice._wording import number
 
@@ -53,15 +54,23 @@ def diagnosed(inputs: Inputs, scratch: Path, on_work: Callable[[int], object]) -
     then, now = (each.job["max_new_tokens"] or 0 for each in (logged, prepared))
     is_cut = then < now and (log.truncated_share or (log.longest_tokens or 0) >= then)
     if is_cut and not (inputs.request.mean_response_tokens or inputs.request.workload):
-        raise UserError(f"{log.path}: has responses cut at {then:,} tokens; give --mean-response-tokens")
+        raise UserError(
+            f"has responses cut at {then:,} tokens",
+            place=log.path,
+            fix=("give ", RESPONSE_TOKENS),
+        )
     if not (log.step_s or log.generation_s or log.training_s):
         prepared.warnings.append(f"{log.path} has no step times, so nothing is calibrated")
         return prepared
     try:
         unfitted_s = logged.timer.times(given := logged.study.given()).step_s
     except UserError as error:
-        problem = str(error).removeprefix("the job: ")
-        raise UserError(f"{log.path}: cannot be fitted, since {problem}; check --gpu and --gpus") from None
+        problem = without_place(error, JOB)
+        raise UserError(
+            f"cannot be fitted, since {problem}",
+            place=log.path,
+            fix=("check ", GPU, " and ", GPUS),
+        ) from None
     fit = calibrate(logged.timer, given, as_logged.log or log, logged.study)
     unexplained = {row["stage"]: max(0.0, row["unexplained_s"]) for row in fit["diagnosis"]}
     if inputs.source is None or inputs.source.is_presumed:

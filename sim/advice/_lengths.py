@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from libra.core._parts import option
 from libra.core.errors import UserError
 from libra.core.streams import stream
 from libra.planner.history import TrajectorySizes, expected_longest
@@ -18,6 +19,7 @@ from libra.workloads.preset import preset_names
 from libra.workloads.table import Ints
 from sim.advice._readers.job import Job, Turns
 from sim.advice._readers.logs import Log
+from sim.advice._readers.options import RESPONSE_TOKENS
 
 LENGTHS_FILE: Final = "lengths.csv"
 _NUM_DRAWN: Final = 4096
@@ -76,7 +78,8 @@ def _from_means(
     if mean > limit:
         fix = f"it comes from {log.path}, so give" if log and not means.response else "give a lower one with"
         raise UserError(
-            f"a mean of {mean:,.0f} tokens exceeds the job's limit of {limit:,}; {fix} --mean-response-tokens"
+            f"a mean of {mean:,.0f} tokens exceeds the job's limit of {limit:,}",
+            fix=(f"{fix} ", RESPONSE_TOKENS),
         )
     if not prompt:  # where prompt and response share one limit, the mean that was given decides
         prompt_tokens = max(1, min(prompt_tokens, context - math.ceil(mean)))
@@ -170,7 +173,8 @@ def from_workload(name: str, limits: tuple[int, int]) -> Lengths:
     path = Path(name).resolve()
     if not path.exists():
         raise UserError(
-            f"--workload {name}: is neither a file nor a preset; presets: {', '.join(preset_names())}"
+            f"is neither a file nor a preset; presets: {', '.join(preset_names())}",
+            place=option("workload", name),
         )
     is_run = (path / "manifest.json").exists() or (path / "attempts").is_dir()
     kind = "run" if is_run else read_trace(path, None, ReadOptions()).kind

@@ -14,7 +14,8 @@ from libra.config.job._unpriced import unpriced_warnings
 from libra.config.job.priced_model import default_to_hub_model, model_warnings, require_trained_model
 from libra.config.planning import _computed_share, _opened, _start_latencies, preset_for_episodes
 from libra.config.unchecked import value_at
-from libra.core.errors import UserError
+from libra.core._parts import Option, option
+from libra.core.errors import UserError, without_place
 from libra.cost.gpu_config import is_gpu_path
 from libra.cost.hardware import find_gpu, find_model, gpu_names
 from libra.cost.serving._speculation import KEY
@@ -28,9 +29,10 @@ from sim.advice._lengths import Lengths, Means, _from_means, from_workload
 from sim.advice._readers.accounting import unknown_keys
 from sim.advice._readers.job import Job
 from sim.advice._readers.logs import Log
+from sim.advice._readers.options import RESPONSE_TOKENS, WORKLOAD
 from sim.advice._readers.settings import holding
 from sim.advice._readers.source import Source
-from sim.advice._request import Inputs, Request
+from sim.advice._request import JOB, Inputs, Request
 from sim.advice._steps import StepTimer, resolved_of
 from sim.advice._studies import FrameworkStudy, LibraStudy, Study, executor_job, on_gpus, static, with_start
 from sim.runner.inputs._defaults import sync_warnings
@@ -94,7 +96,7 @@ def _gpu_name(name: str) -> str:
     try:
         find_gpu(name)
     except UserError as error:
-        raise UserError(f"--gpu: {error}") from None
+        raise UserError(error, place="--gpu") from None
     return name
 
 
@@ -108,8 +110,8 @@ def _lengths(
         means = Means(request.mean_response_tokens, request.mean_prompt_tokens, request.mean_turns, log)
         return _from_means(means, n_samples, limits, scratch, job)
     if request.mean_prompt_tokens or request.mean_turns:
-        option = "--mean-prompt-tokens" if request.mean_prompt_tokens else "--mean-turns"
-        raise UserError(f"{option} has no effect on the experiment's workload; add --mean-response-tokens")
+        given = option("mean_prompt_tokens" if request.mean_prompt_tokens else "mean_turns")
+        raise UserError((given, " has no effect on the experiment's workload"), fix=("add ", RESPONSE_TOKENS))
     return None
 
 
@@ -203,11 +205,16 @@ def _by_turns(job: Job, request: Request) -> Job:
     """Return a job whose turns are samples: a generation batch for each turn, and one train step on all of them."""
     if request.workload is not None:
         raise UserError(
-            "--workload: this job trains on single turns; give their --mean-response-tokens instead"
+            "this job trains on single turns",
+            place=WORKLOAD,
+            fix=("give their ", RESPONSE_TOKENS, " instead"),
         )
     most, mini = job.turns.most, job.turns.mini_batch
     if (turns := request.mean_turns or most) > most:
-        raise UserError(f"--mean-turns {turns:g}: exceeds the job's limit of {most}; give fewer")
+        raise UserError(
+            f"exceeds the job's limit of {most}; give fewer",
+            place=Option(f"--mean-turns {turns:g}", f"mean_turns={turns:g}"),
+        )
     updates = max(1, round(job.batch_size * turns / mini))
     note = (
         f"lengths are those of one turn, environments take no time, the longest episode has {most} turns, and the "
@@ -296,7 +303,7 @@ def _add_executor(prepared: Prepared, inputs: Inputs, source: Source, pricing: P
         if needs:
             prepared.assumptions.append(f"in libra.yaml, the job for Libra's executor, {' and '.join(needs)}")
     except UserError as error:
-        reason = str(error).removeprefix("the job: ")[:160]
+        reason = str(without_place(error, JOB))[:160]
         prepared.assumptions.append(f"Libra's executor is left out: {reason}")
         if inputs.speculation:
             prepared.warnings.append("--acceptance has no effect without Libra's executor")
@@ -314,7 +321,7 @@ def _job_on(source: Source, num_gpus: int | None) -> Job:
         changes = framework.changes(source.settings, job, resized(job, num_gpus))
         source.settings = source.settings.changed(changes, "--gpus")
     except UserError as error:
-        raise UserError(f"--gpus {num_gpus}: {error}") from None
+        raise UserError(error, place=option("gpus", num_gpus)) from None
     return framework.read(source.settings)
 
 

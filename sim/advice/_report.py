@@ -7,6 +7,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Final
 
+from libra.core._parts import ANOTHER_OUT
 from libra.core.errors import UserError
 from libra.record.own_files import REPORT_INDEX
 from sim.advice._wording import diagnosis_table, gains_text, legend_of, summary_of
@@ -39,14 +40,14 @@ def write_advice(
 def check_folder(folder: Path, inputs: Collection[Path]) -> None:
     """Refuse a folder in which an earlier advice or report wrote one of the user's inputs, or that holds a run."""
     if folder.exists() and not folder.is_dir():
-        raise UserError(f"{folder}: is not a folder; give another --out")
+        raise UserError("is not a folder", place=folder, fix=ANOTHER_OUT)
     index = folder / REPORT_INDEX
     listed = index.read_text(encoding="utf-8", errors="replace") if index.is_file() else ""
     for path in inputs:
         if path.resolve().parent == folder.resolve() and f'"{path.resolve().name}"' in listed:
-            raise UserError(f"{path}: the advice would replace its own input; give another --out")
+            raise UserError("the advice would replace its own input", place=path, fix=ANOTHER_OUT)
     if '.png"' in listed or '"timeline.json"' in listed:
-        raise UserError(f"{folder}: holds the report of a run or sweep; give another --out")
+        raise UserError("holds the report of a run or sweep", place=folder, fix=ANOTHER_OUT)
 
 
 def _page(advice: Advice) -> str:

@@ -10,14 +10,18 @@ from typing import Any, Final
 
 from libra.config._sources.examples import EXAMPLES
 from libra.config.document import Document, apply_sets, load_document
+from libra.core._parts import option
 from libra.core.errors import UserError
 from sim.advice._readers.files import is_file
 from sim.advice._readers.job import MAX_BATCH, MAX_GPUS, MAX_STALENESS, MAX_STEPS, MAX_TOKENS
-from sim.advice._readers.logs import Log, read_log
+from sim.advice._readers.logs import Log, NoLog, read_log
 from sim.advice._readers.matching import logged_job
+from sim.advice._readers.options import GPUS, LOG, MODEL, RESPONSE_TOKENS, VERSION, WORKLOAD, number_of
 from sim.advice._readers.settings import leaves
 from sim.advice._readers.source import Source, is_yaml, open_source
 
+JOB: Final = "the job"
+"""The place of values that come from no experiment file."""
 SCRIPTS: Final = EXAMPLES / "scripts"
 _SCRIPTS: Final = (".sh", ".bash", ".slurm", ".sbatch", ".py")
 _LENGTHS: Final = ("response_tokens", "prompt_tokens", "truncated_share", "longest_tokens", "turns")
@@ -75,8 +79,15 @@ class Request:
         has_means = self.mean_response_tokens or self.mean_prompt_tokens or self.mean_turns
         if self.workload is not None and has_means:
             raise UserError(
-                "--workload has its own lengths; leave out --mean-response-tokens, --mean-prompt-tokens and "
-                "--mean-turns"
+                (WORKLOAD, " has its own lengths"),
+                fix=(
+                    "leave out ",
+                    RESPONSE_TOKENS,
+                    ", ",
+                    option("mean_prompt_tokens"),
+                    " and ",
+                    option("mean_turns"),
+                ),
             )
 
     @property
@@ -85,7 +96,9 @@ class Request:
         if self.framework_version is None:
             return None
         if not (match := re.fullmatch(r"v?(\d{1,3})\.(\d{1,3})(\..*)?", self.framework_version)):
-            raise UserError(f"--framework-version {self.framework_version[:40]}: write it as in 0.4.1")
+            raise UserError(
+                "write it as in 0.4.1", place=option("framework_version", self.framework_version[:40])
+            )
         return int(match[1]), int(match[2])
 
 
@@ -130,15 +143,15 @@ def read_inputs(request: Request) -> Inputs:
     opened = partial(opened, has_steps=request.steps is not None)
     if request.file is None:
         if request.model is None or request.gpus is None:
-            raise UserError("give a launch script or a YAML file, or else --model and --gpus")
-        experiment = Document(source="the job")
+            raise UserError(("give a launch script or a YAML file, or else ", MODEL, " and ", GPUS))
+        experiment = Document(source=JOB)
     elif (source := opened(request.file, request.sets)) is None:
         experiment = load_document(request.file)
     if experiment is not None:
         apply_sets(experiment, [f"{key}={value}" for key, value in request.sets.items()])
         _check_sizes(experiment)
         if request.framework_version is not None:
-            raise UserError("--framework-version has no effect on a Libra experiment; leave it out")
+            raise UserError((VERSION, " has no effect on a Libra experiment; leave it out"))
     logged = logged_job(source, log, request.sets, opened) if source and log else None
     if source and log and not logged:  # another job's log can only stand in for missing lengths
         note = f"the lengths are those of {log.path} (--mean-response-tokens)"
@@ -149,8 +162,17 @@ def read_inputs(request: Request) -> Inputs:
     has_lengths = request.workload or request.mean_response_tokens or (log and log.response_tokens)
     if not has_lengths and (experiment is None or "workload" not in experiment.tree):
         raise UserError(
-            f"{request.file or 'the job'}: the response lengths are needed too; give --mean-response-tokens N, "
-            "--workload with a rollout dump or a preset, or --log with a training log that has them"
+            "the response lengths are needed too",
+            place=request.file or JOB,
+            fix=(
+                "give ",
+                number_of("mean_response_tokens"),
+                ", ",
+                WORKLOAD,
+                " with a rollout dump or a preset, or ",
+                LOG,
+                " with a training log that has them",
+            ),
         )
     return Inputs(request, source, experiment, log, _speculation(request.acceptance), logged)
 
@@ -161,13 +183,13 @@ def _as_log(path: Path) -> Log | None:
         return None
     try:
         log = read_log(path)
-    except UserError as error:
-        if "has no step times" in str(error):
-            return None
-        raise
+    except NoLog:
+        return None
     if log.dump is None:
         raise UserError(
-            f"{path}: is a log without the job's configuration; give the script, and this file as --log"
+            "is a log without the job's configuration",
+            place=path,
+            fix=("give the script, and this file as ", LOG),
         )
     return log
 
@@ -177,7 +199,10 @@ def _check_turns(source: Source, request: Request, log: Log | None) -> None:
     job = source.framework.read(source.settings.changed({}))
     has_turns = request.mean_turns or request.workload or (log and log.turns) or job.turns.most != 1
     for doubt in () if has_turns else source.fork.doubts:
-        raise UserError(f"{doubt}, so a trajectory could take several turns; give --mean-turns N, or 1")
+        raise UserError(
+            f"{doubt}, so a trajectory could take several turns",
+            fix=("give ", number_of("mean_turns"), ", or 1"),
+        )
 
 
 def _speculation(path: Path | None) -> dict[str, Any]:
@@ -191,7 +216,8 @@ def _speculation(path: Path | None) -> dict[str, Any]:
     document = load_document(path)
     if not value_at(document, f"{_SPECULATION}.acceptance.accepted_tokens"):
         raise UserError(
-            f"--acceptance {path}: has no accepted_tokens; give a file that `libra acceptance` wrote"
+            "has no accepted_tokens; give a file that `libra acceptance` wrote",
+            place=option("acceptance", str(path)),
         )
     block = value_at(document, _SPECULATION)
     validate(SpeculationConfig, block, document, tuple(_SPECULATION.split(".")))

@@ -216,7 +216,9 @@ def with_start(document: Document, *, replace_own: bool = False) -> Document:
     elif value_at(document, _INSTANCES) and value_at(document, "train_gpus"):
         return document
     if value_at(started, "train_gpus") == 0:
-        raise UserError(f"{origin_at(document, 'train_gpus')}: train_gpus: 0 trains nothing; leave it out")
+        raise UserError(
+            "0 trains nothing; leave it out", place=origin_at(document, "train_gpus"), key="train_gpus"
+        )
     fill_starting_split(started)
     return started
 

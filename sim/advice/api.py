@@ -6,12 +6,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from libra.config._sources.arguments import plain
+from libra.core.errors import worded_for_python
 from sim.advice._request import Request, read_inputs
 
 if TYPE_CHECKING:
     from sim.advice.result import Advice
 
 
+@worded_for_python()
 def advise(
     file: str | Path | None = None,
     *,

@@ -10,6 +10,8 @@ from typing import Any
 import yaml
 
 from libra.config.document import Document, apply_overrides
+from libra.config.validate import named_field
+from libra.core._parts import option
 from libra.core.errors import UserError
 from libra.cost.serving._speculation import KEY, AcceptanceConfig, SpeculationConfig
 from libra.system.tables.names import value_at
@@ -125,4 +127,5 @@ def _proposer(args: argparse.Namespace, of_run: Any) -> SpeculationConfig:
     try:
         return SpeculationConfig(**settings)
     except ValueError as error:
-        raise UserError(f"--{str(error).replace('_', '-')}") from None
+        field, rest = named_field(error)
+        raise UserError((option(field), rest)) from None

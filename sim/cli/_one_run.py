@@ -8,11 +8,11 @@ from pathlib import Path
 
 from libra.config.resolve import Resolved, resolve
 from libra.record.host import HostClock
+from sim._calls.one_run import simulate_into
 from sim.cli.loading import load
 from sim.model.config import SimConfig
 from sim.runner.provenance import provenance
-from sim.runner.simulation import priced_by, simulate
-from sim.sweeps._removable import check_removable
+from sim.runner.simulation import priced_by
 
 _RUN_BAR = "{desc}{n:,.0f} sim-s [{elapsed}, {rate_fmt}]"
 
@@ -39,20 +39,15 @@ def run(args: argparse.Namespace) -> int:
             file=sys.stderr,
         )
     directory = args.out or Path("runs") / f"{resolved.experiment.name}-run"
-    if args.fresh:
-        check_removable(directory, "manifest.json")
     clock = HostClock()
-    problems: list[str] = []
     with _progress() as on_progress:
-        reason, figures = simulate(
-            resolved,
+        reason, figures, problems = simulate_into(
             directory,
+            resolved,
+            fresh=args.fresh,
             level=args.record,
             provenance=provenance(),
-            host=clock.info,
-            overwrite=args.fresh,
             on_progress=on_progress,
-            on_problem=problems.append,
             on_note=lambda note: print(f"note: {note}", file=sys.stderr),
         )
     if experiment.global_resource_planner.enabled and args.record == "full":

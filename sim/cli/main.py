@@ -37,7 +37,7 @@ def main(argv: Sequence[str] | None = None, prog: str = "python -m sim") -> int:
     except UserError as error:
         if getattr(args, "traceback", False):
             traceback.print_exception(error)
-        print(f"error: {error}", file=sys.stderr)
+        print(f"error: {error.worded()}", file=sys.stderr)  # A verb may go through a Python call.
         return 2
     except (PolicyError, InvariantViolation) as error:
         if getattr(args, "traceback", False):

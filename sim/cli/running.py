@@ -12,12 +12,12 @@ from libra.config._sources.examples import EXAMPLES, find_experiment
 from libra.config.document import Document
 from libra.core.errors import UserError
 from libra.record.directory import read_json
+from sim._calls.sweeping import run_sweep
 from sim.cli._one_run import run as run  # released under this module
 from sim.cli._one_run import show_config as show_config
 from sim.cli.loading import load
 from sim.runner.endings import cells_cut_off, cut_off_message
 from sim.runner.provenance import provenance
-from sim.sweeps._jobs import write_jobs
 from sim.sweeps._removable import check_removable as check_removable  # released under this module
 from sim.sweeps._workers.choice import open_backend
 from sim.sweeps.execute import (
@@ -28,7 +28,6 @@ from sim.sweeps.execute import (
     Output,
     SweepOutcome,
     is_finished,
-    run_cells,
 )
 from sim.sweeps.grid import Cell, expand
 from sim.sweeps.inputs import Inputs
@@ -60,17 +59,14 @@ def sweep(args: argparse.Namespace) -> int:
         allow_code_change=getattr(args, "allow_code_change", False),
         warn=lambda warning: print(f"warning: {warning}", file=sys.stderr),
     ) as output:
-        write_jobs(directory, cells)
         for note in notes:
             print(f"note: workload: {note}", file=sys.stderr)
-        outcome, errors = _run_with_progress(output, cells, backend)
+        outcome = _run_with_progress(output, cells, backend)
     print(
         f"{outcome.num_done} cells done, {outcome.num_skipped} were finished before, "
         f"{outcome.num_failed} failed; {directory}",
         file=sys.stderr,
     )
-    if errors and outcome.num_failed == outcome.num_cells:
-        raise UserError(f"every cell failed; the first: {errors[0].error}")
     if not args.no_report:
         from sim.cli.inspect import write_and_print_report
 
@@ -103,10 +99,8 @@ def backend_for(args: argparse.Namespace, document: Document, inputs: Inputs) ->
     return open_backend(ChosenBackend(kind, {}, args.ray or ""), args.jobs, document, inputs)
 
 
-def _run_with_progress(
-    output: Output, cells: list[Cell], backend: Backend
-) -> tuple[SweepOutcome, list[CellResult]]:
-    """The counts, and the cells that failed."""
+def _run_with_progress(output: Output, cells: list[Cell], backend: Backend) -> SweepOutcome:
+    """Return the counts. Raises UserError if every cell failed."""
     errors: list[CellResult] = []
     num_finished = sum(is_finished(output.directory, cell.name) for cell in cells)
     with tqdm(total=len(cells), initial=num_finished, unit="cell", smoothing=0.1, file=sys.stderr) as bar:
@@ -118,7 +112,7 @@ def _run_with_progress(
                 bar.set_postfix(failed=len(errors))
             bar.update()
 
-        return run_cells(output, cells, backend, on_result), errors
+        return run_sweep(output, cells, backend, on_result)[0]
 
 
 _ROUTERS = EXAMPLES / "quickstart.yaml"

@@ -247,7 +247,7 @@ def _check_stragglers(resolved: Resolved, config: SimConfig) -> None:
     num_replicas = len(resolved.experiment.heterogeneous_rollout.tp_list())
     if straggler.fraction > 0 and not straggler.num_slow(num_replicas):
         raise UserError(
-            f"{resolved.document.origin(('sim', 'faults', 'straggler', 'fraction'))}: sim.faults.straggler.fraction: "
-            f"{straggler.fraction:g} of {num_replicas} replicas is less than one; give at least "
-            f"{math.ceil(1000 / num_replicas) / 1000:g}, or 0 for none"
+            f"sim.faults.straggler.fraction: {straggler.fraction:g} of {num_replicas} replicas is less than "
+            f"one; give at least {math.ceil(1000 / num_replicas) / 1000:g}, or 0 for none",
+            place=resolved.document.origin(("sim", "faults", "straggler", "fraction")),
         )

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from libra.core._parts import ANOTHER_OUT
 from libra.core.errors import UserError
 from libra.system.locks import take_lock, wait_until_free
 
@@ -29,7 +30,7 @@ def only_writer(directory: Path) -> Iterator[None]:
         raise UserError(f"{directory}: cannot be made ({error.strerror}); give a writable place") from error
     if lock is None:
         raise BusyError(
-            f"{directory}: another process is making it; wait for it to finish or give another --out"
+            "another process is making it", place=directory, fix=("wait for it to finish or ", ANOTHER_OUT)
         )
     try:
         yield

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from libra.config.resolve import hash_tree
+from libra.core.errors import UserError
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,11 +25,12 @@ class Trial:
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """The metrics of a trial, or why it has none. warnings: of its manifest."""
+    """The metrics of a trial, or why it has none. warnings: of its manifest. cause: `error` with its parts."""
 
     metrics: dict[str, float]
     error: str = ""
     warnings: tuple[str, ...] = ()
+    cause: UserError | None = None
 
 
 def throughput(measurements: Sequence[Measurement]) -> float:

@@ -2,10 +2,14 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, Final
 
+from libra.core._parts import option
+from libra.core.errors import UserError
 from sim.results._verdicts import DataDifference, distortion, distorts_more
 from sim.search.trials import Measurement, Trial, Trials
+
+_ACCEPTING: Final = (option("allow_other_data", True), " accepts that")
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,6 +31,6 @@ class SameData:
         if not distorts_more(given.metrics, found.metrics):
             return found
         difference = DataDifference.of([(given.metrics, found.metrics)])
-        error = f"against the experiment as given, {difference}; --allow-other-data accepts that"
-        self.on_barred(trial, error)
-        return replace(found, error=error)
+        error = UserError(f"against the experiment as given, {difference}", fix=_ACCEPTING)
+        self.on_barred(trial, str(error))
+        return replace(found, error=str(error), cause=error)

@@ -21,6 +21,7 @@ from libra.config.job.planned_file import planned_experiment
 from libra.config.job.priced_model import model_warnings
 from libra.config.planning import configured_plan
 from libra.config.policies._snapshots import move_to_files
+from libra.core._parts import ANOTHER_OUT, option
 from libra.core.errors import UserError
 from libra.cost.serving.sources import rollout_costs
 from libra.record._summary.data_text import describe_data
@@ -134,8 +135,8 @@ def run_search(
         found = trials.run([Trial(name, keys, num_steps, seed) for name, keys in arms for seed in seeds])
         bar.total = bar.n  # a small space has fewer setups than the budget allows
     given, best = found[: len(seeds)], found[len(seeds) :]
-    if error := next((each.error for each in best if each.error), ""):
-        raise UserError(f"the winner ({winner}) failed on a fresh seed: {error}")
+    if error := next((each.cause or each.error for each in best if each.error), ""):
+        raise UserError((f"the winner ({winner}) failed on a fresh seed: ", error))
     print(*_ranking_lines(standings), "", sep="\n")
     confirmation = _confirm(winner, given, best, num_steps, _margin_percent(space, winner))
     _warn_of_fit({"as given": given[0], "the winner": best[0]})
@@ -152,21 +153,23 @@ def _check_numbers(args: SearchOptions) -> None:
         if not isinstance(value, Integral):
             raise UserError(f"{name}={value!r:.40}: must be a whole number")
         if value < 1:
-            raise UserError(f"--{name} {value}: must be at least 1")
+            raise UserError("must be at least 1", place=option(name, int(value)))
         if name in _MOST and int(value) > _MOST[name]:
-            raise UserError(f"--{name} {value}: must be at most {_MOST[name]:,}")
+            raise UserError(f"must be at most {_MOST[name]:,}", place=option(name, int(value)))
 
 
 def _check_outputs(directory: Path, experiment: Path) -> None:
     """Refuse to replace the input, or a file that no search wrote."""
     if directory.exists() and not directory.is_dir():
-        raise UserError(f"{directory}: is not a folder; give another --out")
+        raise UserError("is not a folder", place=directory, fix=ANOTHER_OUT)
     if (directory / BEST_FILE).resolve() == experiment.resolve():
-        raise UserError(f"{experiment}: the search would replace its own input; give another --out")
+        raise UserError(f"{experiment}: the search would replace its own input", fix=ANOTHER_OUT)
     for name, mark in ((BEST_FILE, _HEADER), (RESULT_FILE, '"ranking"')):
         path = directory / name
         if path.exists() and not (path.is_file() and mark.encode() in path.read_bytes()):
-            raise UserError(f"{path}: exists and was not written by a search; move it, or give another --out")
+            raise UserError(
+                "exists and was not written by a search", place=path, fix=("move it, or ", ANOTHER_OUT)
+            )
 
 
 def _notes(space: Space) -> list[str]:

@@ -96,7 +96,12 @@ class Standings(Generic[_Setup]):
         ranking = self.ranking()
         if not ranking:
             setup, measurements = next(iter(self.measured.items()))
-            raise UserError(f"every setup failed; the first ({setup}): {measurements[-1].error}")
+            raise UserError(
+                (
+                    f"every setup failed; the first ({setup}): ",
+                    measurements[-1].cause or measurements[-1].error,
+                )
+            )
         leader = ranking[0]
         latest = [setup for setup in ranking if len(self.measured[setup]) == len(self.measured[leader])]
         rival = next((setup for setup in latest if setup.colocated != leader.colocated), leader)

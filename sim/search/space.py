@@ -10,6 +10,7 @@ from libra.config.job._engines.fast_rollouts import fp8_problem
 from libra.config.planning import _computed_share, _opened, _start_latencies, problem_of, workload_sizes
 from libra.config.resolve import Resolved, resolve
 from libra.config.unchecked import value_at
+from libra.core._parts import option
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu
 from libra.planner.infeasible import why_not
@@ -69,21 +70,22 @@ class Space:
         self.given = given = resolve(document, {"sim": SimConfig})
         if not given.experiment.training:
             raise UserError(
-                f"{document.origin(('train_gpus',))}: train_gpus: 0 trains nothing, so there is no setup to "
-                "search; give any number to start from"
+                "0 trains nothing, so there is no setup to search; give any number to start from",
+                place=document.origin(("train_gpus",)),
+                key="train_gpus",
             )
         self._sizes = workload_sizes(given)
         self._kept = kept_settings(given, (*keep, *self._not_worth_trying()))
         self._static = static
-        self._refusals: dict[Setup, str] = {}
+        self._refusals: dict[Setup, UserError | None] = {}
         unsearched = {KEEPABLE[name] for name in self._kept}
         self.mechanisms = [
             each for each in MECHANISMS if (fp8 if each is FP8 else not (static or each in unsearched))
         ]
         if fp8 and not (gpu := find_gpu(given.experiment.hardware_config)).peak_fp8_flops:
-            raise UserError(f"--fp8: {gpu.name} has no FP8 units; leave the option out")
+            raise UserError(f"{gpu.name} has no FP8 units; leave the option out", place=option("fp8", True))
         if fp8 and (lacking := fp8_problem(given)):
-            raise UserError(f"--fp8: {lacking}")
+            raise UserError(lacking, place=option("fp8", True))
         self.sync_modes = sync_modes(given, self._kept)
         problem = replace(problem_of(given), train_scale=_computed_share(given))
         first_sync = replace(problem.sync.config, mode=self.sync_modes[0])
@@ -131,8 +133,9 @@ class Space:
             self.splits = []
             if not self.colocations:
                 raise UserError(
-                    f"--keep colocate: no trainer and replicas on all {experiment.cluster.num_gpus} GPUs keep to the "
-                    "limits under trainer and global_resource_planner; relax them, or leave the option out"
+                    f"no trainer and replicas on all {experiment.cluster.num_gpus} GPUs keep to the "
+                    "limits under trainer and global_resource_planner; relax them, or leave the option out",
+                    place=option("keep", "colocate"),
                 )
         else:
             self.colocations = []
@@ -179,7 +182,9 @@ class Space:
         found: list[Setup] = list(islice(filter(None, in_turn), count))
         if not found:
             setup, reason = min(self._refusals.items(), key=lambda each: len(each[0].mechanisms))
-            raise UserError(f"no setup fits the experiment; the simplest ({setup}) is refused: {reason}")
+            raise UserError(
+                (f"no setup fits the experiment; the simplest ({setup}) is refused: ", reason or "")
+            )
         return found
 
     def neighbours(self, setup: Setup) -> Iterator[tuple[str, Setup]]:
@@ -233,9 +238,9 @@ class Space:
         if setup not in self._refusals:
             try:
                 self.resolved(setup).experiment.require_trainer_fits()
-                self._refusals[setup] = ""
+                self._refusals[setup] = None
             except UserError as error:
-                self._refusals[setup] = str(error)
+                self._refusals[setup] = UserError(error)  # without its frames
         return not self._refusals[setup]
 
     def resolved(self, setup: Setup) -> Resolved:

@@ -14,14 +14,15 @@ from typing import Any, Final
 from libra.config._key_tree import dotted, leaves
 from libra.config.document import Document
 from libra.config.resolve import Resolved, hash_tree, policy_hash
-from libra.core.errors import UserError
+from libra.core._parts import ANOTHER_OUT, FRESH, option
+from libra.core.errors import Text, UserError
 from libra.record.directory import read_json
 from libra.record.versions import stored_version
 from libra.system._usercode.reads import Reads, digest_of, watching_reads
 from sim.sweeps.config import CELLS, SWEEP_VERSION
 from sim.sweeps.grid import Cell, Grid, declared_files, entries_of
 
-FRESH: Final = "give another --out, or --fresh, which deletes its finished cells"
+_BEGIN_ANEW: Final = (ANOTHER_OUT, ", or ", FRESH, ", which deletes its finished cells")
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,11 +81,13 @@ def check_same(file: Path, described: Mapping[str, Any], grid: Grid, allow_code_
     try:
         found = {**json.loads(file.read_bytes())}
     except (OSError, TypeError, ValueError) as error:
-        raise UserError(f"{file}: cannot be read as JSON; remove the folder or give another --out") from error
+        raise UserError(
+            "cannot be read as JSON", place=file, fix=("remove the folder or ", ANOTHER_OUT)
+        ) from error
     stored_version(found, file, newest=SWEEP_VERSION)
     before, now = (Identity(**each.get("inputs", {})) for each in (found, described))
     if what := _other_input(found, described, before, now) or _changed_further_file(file.parent):
-        raise UserError(f"{file.parent}: holds the sweep of {what}; {FRESH}")
+        raise UserError(("holds the sweep of ", what), place=file.parent, fix=_BEGIN_ANEW)
     if found.get("code_hash") == described["code_hash"]:
         return ""
     other_code = f"{file.parent}: holds the sweep of another version of the code"
@@ -92,18 +95,21 @@ def check_same(file: Path, described: Mapping[str, Any], grid: Grid, allow_code_
         other_code += f" ({edited} was edited)"
     if allow_code_change or all(_is_up_to_date(file.parent, cell) for cell in grid.cells):
         return f"{other_code}; its finished cells are kept and do not reflect later changes"
-    raise UserError(f"{other_code}; add --allow-code-change to keep its cells and run the rest, {FRESH}")
+    raise UserError(
+        other_code,
+        fix=("add ", option("allow_code_change", True), " to keep its cells and run the rest, ", _BEGIN_ANEW),
+    )
 
 
 def _other_input(
     found: Mapping[str, Any], described: Mapping[str, Any], before: Identity, now: Identity
-) -> str:
+) -> Text:
     """Say which input differs. Released sweeps have no `Identity`, but only the hashes."""
     if found.get("experiment_hash") != described["experiment_hash"]:
         key = _first_change(before.settings, now.settings)
         return f"another experiment ({key} differs)" if key else "another experiment"
     if found.get("level") != described["level"]:
-        return f"another level of recording (--record {found.get('level')})"
+        return "another level of recording (", option("record", found.get("level")), ")"
     same_arms = before.arms_hash == now.arms_hash or not (before.arms_hash and now.arms_hash)
     if same_arms and found.get("trace_hash") == described["trace_hash"]:
         return ""

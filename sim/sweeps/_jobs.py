@@ -9,6 +9,7 @@ from libra.config.job._cell_files import HEADER, JOBS, cell_file
 from libra.config.job.planned_file import _dumped, _standing_alone, may_replace
 from libra.config.job.trainer_spec import is_real_job
 from libra.config.policies._snapshots import move_to_files
+from libra.core._parts import ANOTHER_OUT
 from libra.core.errors import UserError
 from libra.system import atomic
 from sim.sweeps.execute import is_finished
@@ -30,7 +31,7 @@ def write_jobs(directory: Path, cells: Sequence[Cell]) -> None:
             _write(file, f"{HEADER}: {cell.name}\n{_dumped(document)}")
     except OSError as error:
         raise UserError(
-            f"{directory / JOBS}: cannot be written ({error.strerror}); give another --out"
+            f"cannot be written ({error.strerror})", place=directory / JOBS, fix=ANOTHER_OUT
         ) from error
 
 

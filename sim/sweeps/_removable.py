@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 from typing import Any, cast
 
+from libra.core._parts import ANOTHER_OUT, FRESH
 from libra.core.errors import UserError
 from libra.system.locks import is_in_use
 from sim.sweeps.config import SWEEP_FILE
@@ -15,13 +16,17 @@ def check_removable(directory: Path, marker: str) -> None:
         return
     path = directory / marker
     if not path.exists():
-        raise UserError(f"{directory}: holds no {marker}, so --fresh does not remove it; give another --out")
+        raise UserError(
+            (f"holds no {marker}, so ", FRESH, " does not remove it"), place=directory, fix=ANOTHER_OUT
+        )
     if not is_ours(path):
         raise UserError(
-            f"{path}: was not written by Libra, so --fresh does not remove it; give another --out"
+            ("was not written by Libra, so ", FRESH, " does not remove it"), place=path, fix=ANOTHER_OUT
         )
     if is_in_use(path):
-        raise UserError(f"{directory}: a sweep is running in it; wait for it to finish or give another --out")
+        raise UserError(
+            "a sweep is running in it", place=directory, fix=("wait for it to finish or ", ANOTHER_OUT)
+        )
 
 
 def is_ours(path: Path) -> bool:

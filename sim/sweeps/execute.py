@@ -21,6 +21,7 @@ from typing import Any, Protocol
 from libra.config.document import Document
 from libra.config.policies._snapshots import check_can_travel
 from libra.config.resolve import hash_tree
+from libra.core._parts import ANOTHER_OUT
 from libra.core.errors import PolicyError, UserError
 from libra.core.invariants import InvariantViolation
 from libra.policies.guard import breach
@@ -153,14 +154,14 @@ def prepare(
         return check_same(file, described, grid, allow_code_change)
     is_taken = directory.exists() and (not directory.is_dir() or any(map(_is_foreign, directory.iterdir())))
     if is_taken and not beside_others:
-        raise UserError(f"{directory}: is not empty and holds no sweep; give another --out")
+        raise UserError("is not empty and holds no sweep", place=directory, fix=ANOTHER_OUT)
     try:
         (directory / CELLS).mkdir(parents=True, exist_ok=True)
         part = directory / f".{SWEEP_FILE}.{os.getpid()}.part"
         part.write_text(json.dumps(described, indent=2) + "\n", encoding="utf-8")
         _publish(part, file)
     except OSError as error:
-        raise UserError(f"{directory}: cannot be written ({error.strerror}); give another --out") from error
+        raise UserError(f"cannot be written ({error.strerror})", place=directory, fix=ANOTHER_OUT) from error
     # Of two that begin in one folder at a time, the second joins or is refused.
     return check_same(file, described, grid, allow_code_change)
 

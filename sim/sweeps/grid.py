@@ -52,8 +52,9 @@ class Cell:
         if paths is not None and paths.is_shared:
             key = ("heterogeneous_rollout", "scheduling", TREE_PATH)
             raise UserError(
-                f"{self.document.origin(key)}: {'.'.join(key)}: cells run concurrently and cannot share "
-                f"{paths.tree}; give a relative path, and {WARM_START} for a shared initial history"
+                f"{'.'.join(key)}: cells run concurrently and cannot share {paths.tree}; give a relative path, "
+                f"and {WARM_START} for a shared initial history",
+                place=self.document.origin(key),
             )
         return resolved
 
@@ -76,8 +77,8 @@ def expand(document: Document) -> Grid:
     config = validate(SweepConfig, {} if block is None else block, document, ("sweep",))
     if config.metric and config.metric not in METRICS:
         raise UserError(
-            f"{document.origin(('sweep', 'metric'))}: sweep.metric: {config.metric} is not a "
-            f"metric{nearest_hint(config.metric, list(METRICS))}"
+            f"sweep.metric: {config.metric} is not a metric{nearest_hint(config.metric, list(METRICS))}",
+            place=document.origin(("sweep", "metric")),
         )
     base = document.copy()
     base.tree.pop("sweep", None)
@@ -186,8 +187,8 @@ def _check_size(num_points: int, config: SweepConfig, document: Document) -> Non
         key, fix = "seeds", f"a number is a count of seeds, and one seed is written [{num_seeds}]"
     points = f"{num_points:,}" if num_points < 10**18 else "over 10^18"
     raise UserError(
-        f"{document.origin(('sweep', key))}: sweep.{key}: too many cells ({points} x {num_seeds:,} seeds; the "
-        f"limit is {MAX_CELLS:,}); {fix}"
+        f"sweep.{key}: too many cells ({points} x {num_seeds:,} seeds; the limit is {MAX_CELLS:,}); {fix}",
+        place=document.origin(("sweep", key)),
     )
 
 
@@ -195,11 +196,11 @@ def _seeds(config: SweepConfig, document: Document) -> list[int]:
     first = document.tree.get("seed", 0)
     if isinstance(first, bool) or not isinstance(first, int) or first < 0:
         origin = document.origin(("seed",))
-        raise UserError(f"{origin}: seed must be a whole number of at least 0, not {first}")
+        raise UserError(f"seed must be a whole number of at least 0, not {first}", place=origin)
     try:
         return config.seed_list(first)
     except UserError as error:
-        raise UserError(f"{document.origin(('sweep', 'seeds'))}: {error}") from None
+        raise UserError(error, place=document.origin(("sweep", "seeds"))) from None
 
 
 def _baseline(config: SweepConfig, axes: Mapping[str, list[str]], document: Document) -> dict[str, str]:
@@ -219,7 +220,8 @@ def _cell_name(point: Mapping[str, str], seed: int, document: Document) -> str:
     name = cell_name(point, seed)
     if len(name) > _LONGEST_NAME:
         raise UserError(
-            f"{document.origin(('sweep', 'axes'))}: sweep.axes: the folder of a cell would have a name of "
-            f"{len(name)} characters ({name[:40]}...), {_LONGEST_NAME} fit; shorten the names of the points"
+            f"sweep.axes: the folder of a cell would have a name of {len(name)} characters ({name[:40]}...), "
+            f"{_LONGEST_NAME} fit; shorten the names of the points",
+            place=document.origin(("sweep", "axes")),
         )
     return name

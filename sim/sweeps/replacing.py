@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from libra.core._parts import ANOTHER_OUT, FRESH
 from libra.core.errors import UserError
 from libra.record.own_files import record_files, remove, report_files
 from sim.sweeps._jobs import job_files
@@ -42,7 +43,7 @@ def replacing_sweep(directory: Path, inputs: Iterable[str]) -> Iterator[None]:
     own, needed = _sweep_files(directory), {Path(each).resolve() for each in inputs}
     if read := [path for path in own if path.resolve() in needed]:
         raise UserError(
-            f"{read[0]}: the sweep reads this file, which --fresh would delete; give another --out"
+            (f"{read[0]}: the sweep reads this file, which ", FRESH, " would delete"), fix=ANOTHER_OUT
         )
     aside = directory / _ASIDE
     shutil.rmtree(aside, ignore_errors=True)  # left by a replacement that was killed

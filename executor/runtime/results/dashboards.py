@@ -82,7 +82,9 @@ class Wandb:
             )
         except (wandb.Error, ValueError) as error:
             reason = str(error).strip().partition("\n")[0]
-            raise UserError(f"executor.logging.wandb: {reason}; fix that, or set mode: offline") from error
+            raise UserError(
+                f"{reason}; fix that, or set mode: offline", key="executor.logging.wandb"
+            ) from error
         # An evaluation can end after the next train step, and W&B's own step must never decrease.
         self._run.define_metric("*", step_metric="step")
 
@@ -101,7 +103,9 @@ def check_dashboards(config: LoggingConfig) -> None:
     for key, package, is_on in wanted:
         # A log folder named `wandb` in the current directory is found too, but has no origin.
         if is_on and not getattr(importlib.util.find_spec(package), "origin", None):
-            raise UserError(f"executor.logging.{key}: {package} is not installed; pip install {package}")
+            raise UserError(
+                f"{package} is not installed; pip install {package}", key=f"executor.logging.{key}"
+            )
 
 
 @asynccontextmanager

@@ -12,6 +12,7 @@ from executor.tasks.environments._oversized import most_characters
 from executor.tasks.environments.base import Environment, Task
 from executor.tasks.environments.registry import BUILT_IN, PLACE, EnvironmentEntry, find_environment
 from libra.config.document import Document
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.streams import stream
 
@@ -59,7 +60,7 @@ def load_splits(
     try:
         whole, trained = _load(_with_overrides(settings, document, config), document, training, config)
     except UserError as error:
-        raise UserError(f"executor.evaluation: {error}") from error
+        raise UserError(error, key="executor.evaluation") from error
     total, count = len(whole.tasks), config.max_tasks
     if not 0 < count < total:
         return _splits(whole, whole.tasks, trained, notes, "")
@@ -122,7 +123,8 @@ def _held_out_settings(
     if getattr(own, "data_path", ""):
         if (found := held_out_path(Path(own.data_path))) is None:
             raise UserError(
-                f"{own.data_path} is not a folder with a validation or test file; set executor.evaluation.data_path"
+                f"{own.data_path} is not a folder with a validation or test file",
+                fix=("set ", Key("executor.evaluation.data_path")),
             )
         return {"data_path": str(found)}
     if hasattr(own, "task_seed"):

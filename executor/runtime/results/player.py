@@ -20,6 +20,7 @@ from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks._rewards.groups import Schedule
 from executor.tasks.environments._lifetime import OpenEpisodes
 from executor.tasks.episodes import Episode, EpisodeStore
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import GroupId, TrajectoryId
 from libra.core.streams import stream
@@ -99,8 +100,9 @@ class EpisodePlayer:
         """Raise UserError if no prompt leaves room for an answer."""
         if all(map(self._is_too_long, range(self.num_episodes))):
             raise UserError(
-                f"executor.evaluation: no prompt of {self._held_out.source} fits into {self._max_model_len} tokens; "
-                "raise heterogeneous_rollout.max_model_len"
+                f"no prompt of {self._held_out.source} fits into {self._max_model_len} tokens",
+                key="executor.evaluation",
+                fix=("raise ", Key("heterogeneous_rollout.max_model_len")),
             )
 
     def _is_too_long(self, index: int) -> bool:

@@ -34,7 +34,9 @@ from executor.runtime.store.journal import recover
 from libra.config.document import Document
 from libra.config.job.trainer_spec import ALIASES
 from libra.config.router_files import EVIDENCE_FOLDER
-from libra.core.errors import UserError
+from libra.core._parts import ANOTHER_OUT, FRESH, OUT, Key
+from libra.core.errors import RunFinished as RunFinished  # released under this module
+from libra.core.errors import Text, UserError
 from libra.core.ids import EndReason
 from libra.record.host import WORLD_PACKAGES, code_hash
 from libra.record.manifest import config_sha256
@@ -148,10 +150,14 @@ def stored_config(root: Path) -> dict[str, Any] | None:
 
 def first_difference(known: Any, wanted: Any, place: str = "") -> str:
     """Path and both values of the first value that differs. Keys that `known` lacks are named last."""
-    found = min(
+    return "".join(map(str, _first_difference(known, wanted, place)))
+
+
+def _first_difference(known: Any, wanted: Any, place: str) -> tuple[Key, str]:
+    key, was, now = min(
         _differences(known, wanted, place), key=lambda each: each[1] is None, default=(place, known, wanted)
     )
-    return "{} was {!r}, is {!r}".format(*found)
+    return Key(key), f" was {was!r}, is {now!r}"
 
 
 def _differences(known: Any, wanted: Any, place: str) -> Iterator[tuple[str, Any, Any]]:
@@ -184,15 +190,14 @@ _DONE = (EndReason.STEPS_DONE, EndReason.COMPLETED)
 _FOLDERS = (ATTEMPTS, CHECKPOINTS, "weights", "logs", EVIDENCE_FOLDER, _HUB_CACHE, _START_MODEL, _REJECTED)
 _OUTPUTS = ("final", ".final.partial", "samples", "tensorboard", "wandb", "eval.jsonl", "eval.partial")
 _FILES = ("steps.jsonl", "steps.partial", STATE_FILE, STOP_FILE, PLANS_FILE)
-_FRESH = "--fresh, which deletes this run and its checkpoints"
+_FRESH = (FRESH, ", which deletes this run and its checkpoints")
 
 
-_FINISHED = ": this run is finished"
-"""Follows the folder's name in `RunFinished`. A semicolon follows it only for the very same job."""
-
-
-class RunFinished(UserError):
-    """The run in a folder has no steps left."""
+def run_finished(root: Path, fix: Text, difference: str = "") -> RunFinished:
+    """Return the error for the finished run in `root`."""
+    error = RunFinished(("this run is finished", difference and f", with {difference}"), place=root, fix=fix)
+    error.difference = difference
+    return error
 
 
 class RunFolder:
@@ -266,10 +271,12 @@ class RunFolder:
             root.mkdir(parents=True, exist_ok=True)
             lock = take_lock(root / LOCK_FILE)
         except OSError as error:
-            raise UserError(f"{root}: cannot be made ({error.strerror}); give a writable --out") from error
+            raise UserError(
+                f"cannot be made ({error.strerror})", place=root, fix=("give a writable ", OUT)
+            ) from error
         if lock is None:
             raise UserError(
-                f"{root}: another executor is using this folder; wait for it, or give another --out"
+                "another executor is using this folder", place=root, fix=("wait for it, or ", ANOTHER_OUT)
             )
         return cls(root, lock)
 
@@ -298,23 +305,21 @@ class RunFolder:
             before = identity(with_new_defaults(known["config"]))
         if before != now:
             raise UserError(
-                f"{self.root}: belongs to another configuration ({first_difference(before, now)}); "
-                f"restore that value to resume, give another --out, or {_FRESH}"
+                ("belongs to another configuration (", _first_difference(before, now, ""), ")"),
+                place=self.root,
+                fix=("restore that value to resume, ", ANOTHER_OUT, ", or ", _FRESH),
             )
         steps, reached = int(config.get("total_steps", 0)), version_reached(self.root / CHECKPOINTS)
         was = known["config"].get("total_steps")
         grows = isinstance(was, int) and steps > was
         if known.get("done") and not (known.get("end_reason") == EndReason.STEPS_DONE and grows):
-            mend = (
-                f"give another --out, or {_FRESH}"
-                if known.get("end_reason") == EndReason.COMPLETED
-                else f"raise total_steps to resume, give another --out, or {_FRESH}"
-            )
-            raise RunFinished(f"{self.root}{_FINISHED}; {mend}")
+            more = "" if known.get("end_reason") == EndReason.COMPLETED else "raise total_steps to resume, "
+            raise run_finished(self.root, (more, ANOTHER_OUT, ", or ", _FRESH))
         if steps < reached:
             raise UserError(
-                f"{self.root}: step {reached} is reached already, so total_steps cannot be {steps}; "
-                f"give at least {reached}, another --out, or {_FRESH}"
+                (f"step {reached} is reached already, so ", Key("total_steps"), f" cannot be {steps}"),
+                place=self.root,
+                fix=(f"give at least {reached}, another ", OUT, ", or ", _FRESH),
             )
 
     def resume(self, checkpoints: Checkpoints) -> None:
@@ -354,8 +359,14 @@ class RunFolder:
         changed = f"prompts or their order ({before.get('count')} tasks then, {tasks['count']} now)"
         if not allow_change:
             raise UserError(
-                f"{root}: the training data has changed in its {changed}, so prompts would repeat or be "
-                "skipped; restore the data, give another --out, or set executor.checkpoint.allow_changed_data"
+                f"the training data has changed in its {changed}, so prompts would repeat or be skipped",
+                place=root,
+                fix=(
+                    "restore the data, ",
+                    ANOTHER_OUT,
+                    ", or set ",
+                    Key("executor.checkpoint.allow_changed_data"),
+                ),
             )
         return changed
 
@@ -434,12 +445,12 @@ def _refuse_foreign(root: Path) -> dict[str, Any] | None:
     if not path.exists():
         ours = {LOCK_FILE, *(part.name for part in _half_written(root))}
         if any(entry.name not in ours for entry in root.iterdir()):
-            raise UserError(f"{root}: is not empty and holds no run; give another --out")
+            raise UserError("is not empty and holds no run", place=root, fix=ANOTHER_OUT)
         return None
     try:
         known = json.loads(path.read_bytes())
     except OSError as error:
-        raise UserError(f"{path}: cannot be read ({error.strerror}); give another --out") from error
+        raise UserError(f"cannot be read ({error.strerror})", place=path, fix=ANOTHER_OUT) from error
     except ValueError:
         known = None
     if (
@@ -447,7 +458,7 @@ def _refuse_foreign(root: Path) -> dict[str, Any] | None:
         or not isinstance(known.get("config_sha256"), str)
         or not isinstance(known.get("config"), dict)
     ):
-        raise UserError(f"{path}: is not a run of this program; give another --out")
+        raise UserError("is not a run of this program", place=path, fix=ANOTHER_OUT)
     return known
 
 

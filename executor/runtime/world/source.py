@@ -214,6 +214,7 @@ class TaskSource:
         self._too_long.add(index)
         if len(self._too_long) == len(self._tasks):
             raise UserError(
-                f"heterogeneous_rollout.max_model_len: {self._store.max_model_len} leaves no room for an answer to "
-                f"any of the {len(self._tasks):,} prompts; raise it"
+                f"{self._store.max_model_len} leaves no room for an answer to any of the {len(self._tasks):,} "
+                "prompts; raise it",
+                key="heterogeneous_rollout.max_model_len",
             )

@@ -25,6 +25,7 @@ from executor.tasks.overlong import OverlongConfig
 from executor.trainer.batch import Sample, Softmax, TrainBatch
 from libra.core import events as ev
 from libra.core._averages import mean
+from libra.core._parts import Key
 from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTrainer, StartTrainStep
 from libra.core.errors import UserError
 from libra.core.ids import ActionId, FailureKind, GroupId, WeightVersion
@@ -254,8 +255,13 @@ class RealTrainer:
         self._num_empty = self._num_empty + 1 if all_equal or all_masked else 0
         if self._num_empty >= self._max_empty_batches and not all_equal:
             raise UserError(
-                f"{self._num_empty} train steps in a row had nothing to learn from: executor.overlong.mask left out "
-                "every trajectory, because all were cut off. Raise executor.sampling.max_new_tokens, or switch it off"
+                (
+                    f"{self._num_empty} train steps in a row had nothing to learn from: ",
+                    Key("executor.overlong.mask"),
+                    " left out every trajectory, because all were cut off. Raise ",
+                    Key("executor.sampling.max_new_tokens"),
+                    ", or switch it off",
+                )
             )
         if self._num_empty >= self._max_empty_batches:
             cut_off = (

@@ -38,6 +38,7 @@ from executor.trainer._models.any_family import MAX_PROBE_ERROR, PROBE_TOKENS, r
 from executor.trainer.batch import Sample
 from executor.trainer.buckets import BUCKET_BYTES
 from executor.trainer.client import weights_folder
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId, WeightVersion
 
@@ -333,8 +334,12 @@ class PublishedWeights:
         if gap := await self._disagreement(probe, client):
             if self._tolerance > MAX_PROBE_ERROR["bfloat16"]:
                 raise UserError(
-                    f"model {self._start_path}: the engines in FP8 and the trainer disagree, so training would be "
-                    f"wrong: {gap}; leave out kv_cache_dtype or quantization under heterogeneous_rollout.engine"
+                    f"model {self._start_path}: the engines in FP8 and the trainer disagree, so training would "
+                    f"be wrong: {gap}",
+                    fix=(
+                        "leave out kv_cache_dtype or quantization under ",
+                        Key("heterogeneous_rollout.engine"),
+                    ),
                 )
             raise UserError(
                 f"model {self._start_path}: vLLM and transformers disagree, so training would be wrong: {gap}; "
@@ -347,8 +352,9 @@ class PublishedWeights:
         effect = float(np.abs(adapted.expected[0] - probe.expected[0]).mean())
         if why := error or await self._disagreement(adapted, client, _ADAPTER_ROUNDING * effect):
             raise UserError(
-                f"trainer.lora: vLLM does not apply an adapter to {self._start_path} as the trainer does: {why}; "
-                "name other layers in trainer.lora.target_modules, or train all weights"
+                f"vLLM does not apply an adapter to {self._start_path} as the trainer does: {why}",
+                key="trainer.lora",
+                fix=("name other layers in ", Key("trainer.lora.target_modules"), ", or train all weights"),
             )
         await client.call_workers("libra_try_adapter", folder="")
         await client.reset_prefix_cache()

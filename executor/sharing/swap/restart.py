@@ -160,7 +160,7 @@ class Restarts:
             try:
                 await self._start(self.config, self.ranks, old_gpus, checkpoint)
             except (UserError, OSError) as again:
-                raise TrainerLost(f"trainer: {failure}; nor under its old layout: {again}") from again
+                raise TrainerLost(f"{failure}; nor under its old layout: {again}", key="trainer") from again
             self.watch()
             raise ResizeFailed(failure) from error
         self.config, self.ranks = config, ranks

@@ -73,5 +73,5 @@ class LaunchedTrainer(TrainerClient):
 
     async def _send(self, name: str, arguments: dict[str, Any], body: bytes = b"") -> bytes:
         if self.processes is None:  # its port may be somebody else's by now
-            raise UserError(f"trainer: {name}: it is stopped for a change of its layout")
+            raise UserError(f"{name}: it is stopped for a change of its layout", key="trainer")
         return await super()._send(name, arguments, body)

@@ -2,6 +2,7 @@
 
 import json
 import os
+import pickle
 import re
 import subprocess
 from dataclasses import asdict
@@ -31,7 +32,7 @@ def try_plugins(plan: RunPlan) -> list[Verdict]:
         done = subprocess.run(argv, env=env, stdin=subprocess.DEVNULL, capture_output=True, timeout=limit_s)
     except subprocess.TimeoutExpired:
         raise UserError(
-            f"{SECTION}: {grpo.advantage} or {grpo.loss} hung for {limit_s:g} s; fix it"
+            f"{grpo.advantage} or {grpo.loss} hung for {limit_s:g} s; fix it", key=SECTION
         ) from None
     except OSError as error:
         return [
@@ -40,13 +41,14 @@ def try_plugins(plan: RunPlan) -> list[Verdict]:
     if done.returncode or not done.stdout.endswith(b"}\n"):
         said = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
         raise UserError(
-            f"{SECTION}: {grpo.advantage} or {grpo.loss} ended with status {done.returncode} ({said}); fix it"
+            f"{grpo.advantage} or {grpo.loss} ended with status {done.returncode} ({said}); fix it",
+            key=SECTION,
         )
     answer = json.loads(done.stdout.splitlines()[-1])
     if error := answer.get("error"):
         if plan.layout.on_gpus and _NEEDS_GPU.search(error):
             return [Verdict("plug-ins", "warning", f"it may need a GPU: {error}")]
-        raise UserError(error)
+        raise pickle.loads(bytes.fromhex(answer["pickled"]))
     return [Verdict("plug-ins", *note.split(": ", 1)) for note in answer["notes"]]
 
 

@@ -68,8 +68,9 @@ def ask_vllm(plan: RunPlan) -> list[Verdict]:
         return [Verdict("engines", "warning", f"{vllm} could not check their settings on this host ({said})")]
     if causes == [_dry_start.MODEL]:
         raise UserError(
-            f"executor.model_path: {vllm} cannot serve {plan.model_path} ({said}); use another model, or a newer "
-            f"vLLM (Libra supports {supported_versions()})"
+            f"{vllm} cannot serve {plan.model_path} ({said}); use another model, or a newer vLLM (Libra "
+            f"supports {supported_versions()})",
+            key="executor.model_path",
         )
     fix = "change it" if len(causes) == 1 else "change one of them"
     raise UserError(f"{' or '.join(causes)}: {vllm} refuses this ({said}); {fix}")

@@ -21,22 +21,27 @@ def check_draft(
         if (folder / "config.json").is_file():
             _check_head(model, folder)
     elif not speculation.draft_model:
-        raise UserError(f"{KEY}.draft_model: is missing; name the folder of an EAGLE-3 draft of this model")
+        raise UserError(
+            "is missing; name the folder of an EAGLE-3 draft of this model", key=f"{KEY}.draft_model"
+        )
     else:
         draft = Path(speculation.draft_model)
         if (draft.exists() or not on_paper) and (problem := draft_problem(draft, model, max_model_len)):
-            raise UserError(f"{KEY}.draft_model: {problem}")
+            raise UserError(problem, key=f"{KEY}.draft_model")
 
 
 def _check_head(model: Model, folder: Path) -> None:
     if not has_mtp_head(text_part(ModelConfig.read(folder))):
-        raise UserError(f"{KEY}.method: mtp, but {folder} has no multi-token prediction head; use eagle3")
+        raise UserError(
+            f"mtp, but {folder} has no multi-token prediction head; use eagle3", key=f"{KEY}.method"
+        )
     if not all((folder / name).exists() for name in shard_names(folder)) and not any(
         folder.glob("*.index.json")
     ):
         return  # The weights are still on the hub.
     if not any("mtp." in name or f"layers.{model.num_layers}." in name for name in weight_files(folder)):
         raise UserError(
-            f"{KEY}.method: mtp, but the weights in {folder} lack the head that its config.json names, as after "
-            "saving with transformers; use the original release, or eagle3"
+            f"mtp, but the weights in {folder} lack the head that its config.json names, as after saving with "
+            "transformers; use the original release, or eagle3",
+            key=f"{KEY}.method",
         )

@@ -42,7 +42,7 @@ def check_fp8(experiment: ExperimentConfig, config: ExecutorConfig, installed: I
     """Raise UserError if the engines lack FP8, or the loss would not correct for it. installed: None if external."""
     for key in fp8_keys(experiment):
         if problem := _uncorrected(config) or _lacking(experiment, config, installed, key):
-            raise UserError(f"{key}: fp8, but {problem}")
+            raise UserError(f"fp8, but {problem}", key=key)
 
 
 def _rounds_on_gpu(experiment: ExperimentConfig, installed: Installed) -> bool:
@@ -76,9 +76,10 @@ def check_widths(experiment: ExperimentConfig, installed: Installed | None, mode
         for name, width in widths:
             if width % _ALIGNMENT:
                 raise UserError(
-                    f"heterogeneous_rollout.engine.quantization: fp8, but at TP {tp} a rank has {width} outputs in "
-                    f"the product with {name}, and vllm {installed.version} needs a multiple of {_ALIGNMENT}; "
-                    f"{'use a smaller tp, ' * (tp > 1)}leave it out, or use vLLM 0.33 or later"
+                    f"fp8, but at TP {tp} a rank has {width} outputs in the product with {name}, and vllm "
+                    f"{installed.version} needs a multiple of {_ALIGNMENT}; "
+                    f"{'use a smaller tp, ' * (tp > 1)}leave it out, or use vLLM 0.33 or later",
+                    key="heterogeneous_rollout.engine.quantization",
                 )
 
 

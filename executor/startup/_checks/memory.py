@@ -63,7 +63,7 @@ def trainer_fit(plan: RunPlan, gpu_gib: float = 0.0) -> Verdict:
         fix = f"hardware_config is {named.name} with {named.memory_gib:g} GiB, so name the GPU in use there"
     else:
         fix = _advice(plan, gpu_gib) or "no layout fits; add nodes, or shorten the context (MAX_MODEL_LEN)"
-    raise UserError(f"trainer: {found} at {_layout(plan)} ({memory.parts()}); {fix}")
+    raise UserError(f"{found} at {_layout(plan)} ({memory.parts()}); {fix}", key="trainer")
 
 
 def check_host_memory(plan: RunPlan, node_id: NodeId, name: str, available_gib: float) -> None:

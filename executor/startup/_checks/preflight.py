@@ -57,6 +57,7 @@ from executor.trainer._models.fast_kernels import SLOW_PATH
 from executor.trainer.processes import NUM_PORTS, rank_environment
 from libra.config.job._concurrency import concurrency_warnings, staleness_window
 from libra.config.job.priced_model import price_mismatch
+from libra.core._parts import ANOTHER_OUT, OUT, Key
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
 
@@ -167,11 +168,11 @@ async def _look(environment: Environment) -> list[str]:
         raise
     except OverdueError:
         raise UserError(
-            f"workload.environment: {name} took more than {PREFLIGHT_S:g} s; "
-            "check the services and downloads that it waits for"
+            f"{name} took more than {PREFLIGHT_S:g} s; check the services and downloads that it waits for",
+            key="workload.environment",
         ) from None
     except (Exception, SystemExit) as error:
-        raise UserError(f"workload.environment: {name} failed: {describe_error(error)}") from error
+        raise UserError(f"{name} failed: {describe_error(error)}", key="workload.environment") from error
     finally:
         await close_environment(environment)
 
@@ -189,7 +190,7 @@ async def knock(endpoints: Sequence[str], key: str = "") -> None:
         )
     for answer in answers:
         if isinstance(answer, EngineError):
-            raise UserError(f"executor.engines.endpoints: {answer}; start this engine, or name another")
+            raise UserError(f"{answer}; start this engine, or name another", key="executor.engines.endpoints")
         if isinstance(answer, BaseException):
             raise answer
 
@@ -201,8 +202,9 @@ async def _knock(engine: EngineHttp) -> None:
     except RequestRefused as error:
         if error.status == 401:
             raise UserError(
-                f"executor.engines.endpoints: {engine.base_url} refuses requests without its key; export the key, "
-                "and name that variable in executor.engines.api_key_variable"
+                f"{engine.base_url} refuses requests without its key; export the key, and name that variable "
+                "in executor.engines.api_key_variable",
+                key="executor.engines.endpoints",
             ) from None
 
 
@@ -214,11 +216,12 @@ async def check_logprobs_mode(endpoints: Sequence[str], timeout_s: float, key: s
             try:
                 result = await EngineClient(endpoint, session, time.monotonic).generate(request, timeout_s)
             except EngineError as error:
-                raise UserError(f"executor.engines.endpoints: {error}; restart this engine") from error
+                raise UserError(f"{error}; restart this engine", key="executor.engines.endpoints") from error
             if list(result.logprobs) != [0.0]:
                 raise UserError(
-                    f"executor.sampling.temperature: {endpoint} does not report log-probs at the sampling "
-                    f"temperature; start it with {' '.join(PROCESSED_LOGPROBS)}, or set 1"
+                    f"{endpoint} does not report log-probs at the sampling temperature; start it with "
+                    f"{' '.join(PROCESSED_LOGPROBS)}, or set 1",
+                    key="executor.sampling.temperature",
                 )
 
 
@@ -239,7 +242,7 @@ def check_disk(plan: RunPlan, out: Path) -> Verdict:
     free_gib, needed_gib = free_disk_gib(out), disk_needed_gib(plan, out)
     found = f"{free_gib:,.1f} GiB are free, and checkpoints and weights take about {needed_gib:,.1f} GiB"
     if needed_gib > free_gib:
-        raise UserError(f"{out}: {found}; give another --out, or lower executor.checkpoint.keep")
+        raise UserError(found, place=out, fix=(ANOTHER_OUT, ", or lower ", Key("executor.checkpoint.keep")))
     return Verdict("disk", "ok", found)
 
 
@@ -247,7 +250,7 @@ def free_disk_gib(out: Path) -> float:
     """Where the folder `out` is, or will be. Raises UserError if it cannot be made."""
     place = existing_parent(out)
     if not (place.is_dir() and os.access(place, os.W_OK)):
-        raise UserError(f"{out}: cannot be made in {place}; give a writable --out")
+        raise UserError(f"cannot be made in {place}", place=out, fix=("give a writable ", OUT))
     return shutil.disk_usage(place).free / 2**30
 
 
@@ -288,12 +291,14 @@ async def check_nodes(plan: RunPlan, launcher: Launcher, out: Path) -> list[Verd
     for node, fact in facts.items():
         if not fact["listens"]:
             raise UserError(
-                f"slurm.addresses: nothing can listen on {node.address} on {node.name}; give its own"
+                f"nothing can listen on {node.address} on {node.name}; give its own", key="slurm.addresses"
             )
         if fact["missing"]:
             path = fact["missing"][0]
-            what = f"--out: {out}" if path == probe.name else f"executor.model_path: {path}"
-            raise UserError(f"{what} cannot be read on {node.name}; use a file system that all nodes share")
+            problem = f"cannot be read on {node.name}; use a file system that all nodes share"
+            if path == probe.name:
+                raise UserError(f"{out} {problem}", place=OUT)
+            raise UserError(f"{path} {problem}", key="executor.model_path")
     if plan.on_slurm and uses_container(plan.slurm):
         await check_mounts(plan.slurm, nodes, [*to_read[:1], str(existing_parent(out.resolve()))])
     used = {node_id: launcher.node(node_id) for node_id in plan.layout.used_nodes}
@@ -336,7 +341,7 @@ def _check_forced(forced: RunPlan, facts: Facts) -> None:
         for node_id in forced.layout.used_nodes:
             check_host_memory(forced, node_id, node.name, facts[node]["memory_gib"])
     except UserError as error:
-        raise UserError(f"global_resource_planner: under the forced plan, {error}") from None
+        raise UserError(("under the forced plan, ", error), key="global_resource_planner") from None
 
 
 async def _check_ports(plan: RunPlan, node: Node, num_trainer_ports: int, num_engines: int) -> None:
@@ -346,9 +351,10 @@ async def _check_ports(plan: RunPlan, node: Node, num_trainer_ports: int, num_en
             ports.append(await node.take_port())
     except UserError:
         raise UserError(
-            f"executor.engines.ports: {len(ports)} of {plan.config.engines.ports} on {node.address} are free, "
-            f"and the run needs {needed}: {num_trainer_ports} for the trainer and one per engine; stop what "
-            "uses them, or name a wider range"
+            f"{len(ports)} of {plan.config.engines.ports} on {node.address} are free, and the run needs "
+            f"{needed}: {num_trainer_ports} for the trainer and one per engine; stop what uses them, or name a "
+            "wider range",
+            key="executor.engines.ports",
         ) from None
     finally:
         for port in ports:
@@ -375,7 +381,7 @@ def check_gpus(plan: RunPlan, facts: Facts) -> list[Verdict]:
             )
         if len(fact["gpus"]) < needed:
             raise UserError(
-                f"cluster: needs {needed} GPUs of {node.name}, which has {len(fact['gpus'])}; use fewer"
+                f"needs {needed} GPUs of {node.name}, which has {len(fact['gpus'])}; use fewer", key="cluster"
             )
         for index, gpu in enumerate(fact["gpus"][:needed]):
             if gpu["used_gib"] > busy_share * gpu["total_gib"]:
@@ -420,8 +426,8 @@ async def _probe_gpu(plan: RunPlan, node: Node, log_path: Path) -> str:
         status = await asyncio.wait_for(probe.wait(), timeout_s)
     except TimeoutError:
         raise UserError(
-            f"{node.name}: the trainer ran no kernel within {timeout_s:g} s; check its GPU driver, or raise "
-            "executor.engines.startup_timeout_s"
+            f"{node.name}: the trainer ran no kernel within {timeout_s:g} s",
+            fix=("check its GPU driver, or raise ", Key("executor.engines.startup_timeout_s")),
         ) from None
     finally:
         await probe.stop(0.0)
@@ -473,4 +479,7 @@ async def check_collective(
 async def _succeeds(rank: Process) -> None:
     if await rank.wait():
         words = last_words(rank).partition(" (log: ")[0]
-        raise UserError(f"collective: {words}; check executor.trainer_python and the network of that node")
+        raise UserError(
+            f"collective: {words}",
+            fix=("check ", Key("executor.trainer_python"), " and the network of that node"),
+        )

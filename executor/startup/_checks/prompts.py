@@ -10,6 +10,7 @@ from executor.tasks.environments._hosting import HostsPrograms
 from executor.tasks.environments._lifetime import fault_of
 from executor.tasks.environments._oversized import is_oversized, most_characters
 from executor.tasks.environments.base import Observation, Task
+from libra.core._parts import Key
 from libra.core.errors import UserError
 
 _LOG: Final = logging.getLogger(__name__)
@@ -48,10 +49,15 @@ def check_prompts(plan: RunPlan, tokens: ChatTokens | None) -> None:
 def _report_lengths(survey: "_Survey", plan: RunPlan) -> None:
     kind, tasks = plan.environment_kind, plan.environment.tasks
     if huge := survey.oversized:
-        found = f"{_place(tasks[huge[0]], huge[0])}: its prompt exceeds {most_characters(survey.limit):,} characters"
+        place, found = (
+            _place(tasks[huge[0]], huge[0]),
+            f"its prompt exceeds {most_characters(survey.limit):,} characters",
+        )
         if len(huge) == len(tasks):
-            raise UserError(f"{found}; shorten it")
-        _LOG.warning("warning: %s; such tasks are skipped (%d of %d)", found, len(huge), len(tasks))
+            raise UserError(f"{found}; shorten it", place=place)
+        _LOG.warning(
+            "warning: %s: %s; such tasks are skipped (%d of %d)", place, found, len(huge), len(tasks)
+        )
     enough = max([*survey.cramped, *survey.too_long.values()], default=0) + survey.room
     if survey.cramped:
         _LOG.warning(
@@ -61,13 +67,18 @@ def _report_lengths(survey: "_Survey", plan: RunPlan) -> None:
         )
     if not (too_long := survey.too_long):
         return
-    problem = f"heterogeneous_rollout.max_model_len: {survey.limit} leaves no room for an answer to"
+    key, problem = "heterogeneous_rollout.max_model_len", f"{survey.limit} leaves no room for an answer to"
     remedy = f"{enough} would fit all"
     if len(too_long) + len(huge) == len(tasks):
-        raise UserError(f"{problem} any task of {kind}; raise it ({remedy})")
+        raise UserError(f"{problem} any task of {kind}; raise it ({remedy})", key=key)
     counts = f"{len(too_long):,} of {len(plan.environment.tasks):,} tasks"
     _LOG.warning(
-        "warning: %s %s, which are skipped (the first is task %d; %s)", problem, counts, min(too_long), remedy
+        "warning: %s: %s %s, which are skipped (the first is task %d; %s)",
+        key,
+        problem,
+        counts,
+        min(too_long),
+        remedy,
     )
 
 
@@ -132,7 +143,9 @@ class _Survey:
         may_skip = getattr(getattr(self._trial.environment, "config", None), "skip_bad_rows", False)
         if prompt is not None and getattr(task, "place", "") and not may_skip:
             raise UserError(
-                f"{task.place}: {self.faults[index]}; fix its prompt, or set workload.environment.skip_bad_rows: true"
+                self.faults[index],
+                place=task.place,
+                fix=("fix its prompt, or set ", Key("workload.environment.skip_bad_rows"), ": true"),
             )
         return 0
 

@@ -40,8 +40,9 @@ def installed_vllm(resolved: Resolved, find_vllm: Callable[..., Installed]) -> I
         return find_vllm(python, *srun, *pyxis, timeout_s=_IMAGE_S)
     if not shutil.which(site.container[0]):
         raise UserError(
-            f"slurm.container: there is no program {site.container[0]} in this job; load its module in "
-            "slurm.prologue, or give its whole path"
+            f"there is no program {site.container[0]} in this job; load its module in slurm.prologue, or give "
+            "its whole path",
+            key="slurm.container",
         )
     return find_vllm(python, *site.container, timeout_s=_IMAGE_S)
 
@@ -61,7 +62,7 @@ def device_mismatch(resolved: Resolved, installed: Installed | None) -> str:
 def check_device(resolved: Resolved, installed: Installed | None) -> None:
     """Raise UserError for a new job that names its GPU and would train on CPUs."""
     if value_at(resolved.document, "hardware_config") and (line := device_mismatch(resolved, installed)):
-        raise UserError(f"hardware_config: {line}")
+        raise UserError(line, key="hardware_config")
 
 
 async def check_mounts(site: SlurmConfig, nodes: Sequence[Node], paths: Sequence[str]) -> None:
@@ -76,9 +77,9 @@ async def check_mounts(site: SlurmConfig, nodes: Sequence[Node], paths: Sequence
         if problem:
             key, flag = ("container", "--bind") if site.container else ("options", "--container-mounts")
             raise UserError(
-                f"slurm.{key}: the container cannot be used on {node.name} ({problem}); it needs "
-                f"executor.trainer_python, and {flag} for Libra's checkout, the model and the run's folder, "
-                "under the same paths"
+                f"the container cannot be used on {node.name} ({problem}); it needs executor.trainer_python, "
+                f"and {flag} for Libra's checkout, the model and the run's folder, under the same paths",
+                key=f"slurm.{key}",
             )
 
 

@@ -47,25 +47,27 @@ def check_speculation(
     extra_args = [arg.replace("_", "-") for arg in config.engines.extra_args]
     if inexact := _INEXACT.search(" ".join(extra_args)):
         raise UserError(
-            f"{_EXTRA_ARGS}: {inexact[1] or inexact[2]} rejection sampling accepts tokens that the policy did not "
-            f"sample, so the gradient would be wrong; leave it out, and use {KEY}"
+            f"{inexact[1] or inexact[2]} rejection sampling accepts tokens that the policy did not sample, so "
+            f"the gradient would be wrong; leave it out, and use {KEY}",
+            key=_EXTRA_ARGS,
         )
     if not speculation.enabled:
         return
     if installed is None:
         raise UserError(
-            f"{KEY}.enabled: Libra does not start these engines; set it to false, and give them "
-            "--speculative-config yourself"
+            "Libra does not start these engines; set it to false, and give them --speculative-config yourself",
+            key=f"{KEY}.enabled",
         )
     for arg in extra_args:
         if SPECULATIVE_FLAG.match(arg):
-            raise UserError(f"{_EXTRA_ARGS}: {re.split('[=. ]', arg)[0]} is set by {KEY}; leave it out")
+            raise UserError(f"{re.split('[=. ]', arg)[0]} is set by {KEY}; leave it out", key=_EXTRA_ARGS)
     vllm = f"{installed.package} {installed.version}"
     offered = proposer_of(installed)
     if speculation.is_trained and has_own_worker_extension(config.engines):
         raise UserError(
-            f"{_EXTRA_ARGS}: --worker-extension-cls replaces the extension that keeps the {speculation.method} "
-            "draft while an engine sleeps; leave it out"
+            f"--worker-extension-cls replaces the extension that keeps the {speculation.method} draft while an "
+            "engine sleeps; leave it out",
+            key=_EXTRA_ARGS,
         )
     if not speculation.is_trained and speculation.method != offered:
         lacks = (
@@ -73,10 +75,10 @@ def check_speculation(
             if offered == "ngram_gpu"
             else "cannot draft by batch size on a GPU"
         )
-        raise UserError(f"{KEY}.method: {speculation.method}, but {vllm} {lacks}; set {offered}")
+        raise UserError(f"{speculation.method}, but {vllm} {lacks}; set {offered}", key=f"{KEY}.method")
     if speculation.method == "ngram" and "--async-scheduling" in extra_args:
         raise UserError(
-            f"{_EXTRA_ARGS}: --async-scheduling does not work with {KEY}.method: ngram; leave it out"
+            f"--async-scheduling does not work with {KEY}.method: ngram; leave it out", key=_EXTRA_ARGS
         )
     if not _is_complete(installed) and (stop or config.trainer.routing_replay):
         cause = (
@@ -84,7 +86,7 @@ def check_speculation(
             if stop
             else "is not known to return the right experts of drafted tokens for routing_replay"
         )
-        raise UserError(f"{KEY}.enabled: {vllm} {cause}; use vLLM 0.32 or later, or set it to false")
+        raise UserError(f"{vllm} {cause}; use vLLM 0.32 or later, or set it to false", key=f"{KEY}.enabled")
     if speculation.group_drafts:
         _check_group_drafts(config, installed)
 
@@ -93,13 +95,15 @@ def _check_group_drafts(config: ExecutorConfig, installed: Installed) -> None:
     if not (installed.is_tested and _is_complete(installed)):
         versions = " to ".join(f"{major}.{minor}" for major, minor in (_COMPLETE_FROM, VLLM_RANGE[1]))
         raise UserError(
-            f"{KEY}.group_drafts: extends the proposers of vLLM {versions}, but this is {installed.package} "
-            f"{installed.version}; use one of those, or set it to false"
+            f"extends the proposers of vLLM {versions}, but this is {installed.package} {installed.version}; "
+            "use one of those, or set it to false",
+            key=f"{KEY}.group_drafts",
         )
     if has_own_worker_extension(config.engines):
         raise UserError(
-            f"{_EXTRA_ARGS}: --worker-extension-cls replaces the extension that {KEY}.group_drafts needs; leave "
-            "it out, or set that to false"
+            f"--worker-extension-cls replaces the extension that {KEY}.group_drafts needs; leave it out, or "
+            "set that to false",
+            key=_EXTRA_ARGS,
         )
 
 
@@ -124,8 +128,9 @@ def with_lengths_for(resolved: Resolved, installed: Installed | None, model: Mod
         ):
             return resolved
         raise UserError(
-            f"{_LENGTHS}: {installed.package} {installed.version} cannot capture CUDA graphs of a draft whose length "
-            f"changes with the batch; leave it out, set [[1, {most}, {longest}]], or use vLLM 0.32 or later"
+            f"{installed.package} {installed.version} cannot capture CUDA graphs of a draft whose length "
+            f"changes with the batch; leave it out, set [[1, {most}, {longest}]], or use vLLM 0.32 or later",
+            key=_LENGTHS,
         )
     choices: list[Resolved] = []
     for length in range(1, longest + 1):

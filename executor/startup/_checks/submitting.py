@@ -8,6 +8,7 @@ from pathlib import Path
 from executor.startup._checks.memory import Verdict
 from executor.startup._checks.mounts import mount_of, own_scratch
 from executor.startup.plan import RunPlan
+from libra.core._parts import OUT, Part, Subject
 from libra.core.errors import UserError
 from libra.system.slurm.commands import ask
 
@@ -36,17 +37,21 @@ def check_reach(
         verdicts.append(Verdict("slurm.addresses", "warning", found))
     if not has_other_hosts(hosts):
         return verdicts
-    needed = [("--out", root), ("the experiment", experiment), ("Python", Path(sys.prefix))]
-    needed += [("executor.model_path", plan.model_path) for plan in plans if not plan.repo_id]
+    needed: list[tuple[Part, Path]] = [
+        (OUT, root),
+        ("the experiment", experiment),
+        ("Python", Path(sys.prefix)),
+    ]
+    needed += [(Subject("executor.model_path"), plan.model_path) for plan in plans if not plan.repo_id]
     adapters = (plan.trainer.lora.adapter_path for plan in plans if plan.trainer.lora)
-    needed += [("trainer.lora.adapter_path", Path(each)) for each in adapters if each]
+    needed += [(Subject("trainer.lora.adapter_path"), Path(each)) for each in adapters if each]
     named = ((key, getattr(plan.trainer.grpo, key)) for plan in plans for key in ("advantage", "loss"))
-    needed += [(f"executor.trainer.grpo.{key}", Path(name)) for key, name in named if ".py:" in name]
+    needed += [(Subject(f"executor.trainer.grpo.{key}"), Path(name)) for key, name in named if ".py:" in name]
     for place, path in needed if here not in hosts.values() else ():
         if scratch := own_scratch(path):
             raise UserError(
-                f"{place}: {path} is in {scratch} of {here}, which the nodes cannot see; "
-                "use a file system that all nodes share"
+                (place, f": {path} is in {scratch} of {here}, which the nodes cannot see"),
+                fix="use a file system that all nodes share",
             )
     if (mount := mount_of(root)).is_local:
         found = (

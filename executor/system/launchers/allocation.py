@@ -39,14 +39,16 @@ class Allocation:
         """Raise UserError where it is smaller than this."""
         if len(self.nodes) < num_nodes:
             raise UserError(
-                f"cluster.num_nodes: {num_nodes}, and job {self.job.job_id} has {len(self.nodes)}; "
-                f"ask for --nodes={num_nodes}, or configure fewer"
+                f"{num_nodes}, and job {self.job.job_id} has {len(self.nodes)}; ask for --nodes={num_nodes}, "
+                "or configure fewer",
+                key="cluster.num_nodes",
             )
         for node in self.nodes:
             if node.num_gpus < gpus_per_node:
                 raise UserError(
-                    f"cluster.gpus_per_node: {gpus_per_node}, and job {self.job.job_id} has {node.num_gpus} on "
-                    f"{node.name}; ask for --gres=gpu:{gpus_per_node}, or configure fewer"
+                    f"{gpus_per_node}, and job {self.job.job_id} has {node.num_gpus} on {node.name}; ask for "
+                    f"--gres=gpu:{gpus_per_node}, or configure fewer",
+                    key="cluster.gpus_per_node",
                 )
 
 
@@ -77,8 +79,9 @@ def current_allocation(addresses: Mapping[str, str]) -> Allocation | None:
     hidden = [node for node in nodes if is_loopback(node.address)]
     if 0 < len(hidden) < len(nodes):
         raise UserError(
-            f"slurm.addresses: {hidden[0].name} resolves to {hidden[0].address}, where other nodes cannot reach it; "
-            "give its address here"
+            f"{hidden[0].name} resolves to {hidden[0].address}, where other nodes cannot reach it; give its "
+            "address here",
+            key="slurm.addresses",
         )
     return Allocation(job, tuple(sorted(nodes, key=lambda node: node.name == job.batch_host)))
 
@@ -93,5 +96,5 @@ def _resolved(name: str, address: str) -> str:
         return socket.gethostbyname(address)
     except (OSError, UnicodeError):
         raise UserError(
-            f"slurm.addresses: {address!r} of {name} does not resolve to an IPv4 address; give one here"
+            f"{address!r} of {name} does not resolve to an IPv4 address; give one here", key="slurm.addresses"
         ) from None

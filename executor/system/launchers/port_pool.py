@@ -103,13 +103,14 @@ def check_host(host: str) -> None:
             probe.bind((host, 0))
         except (socket.gaierror, UnicodeError):
             raise UserError(
-                f"executor.engines.host: {host!r} does not resolve to an IPv4 address; "
-                "name one of this machine, such as 127.0.0.1"
+                f"{host!r} does not resolve to an IPv4 address; name one of this machine, such as 127.0.0.1",
+                key="executor.engines.host",
             ) from None
         except OSError as error:
             raise UserError(
-                f"executor.engines.host: nothing can listen on {host} ({error.strerror}); "
-                "name an address of this machine, such as 127.0.0.1"
+                f"nothing can listen on {host} ({error.strerror}); name an address of this machine, such as "
+                "127.0.0.1",
+                key="executor.engines.host",
             ) from None
 
 

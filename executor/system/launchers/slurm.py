@@ -28,6 +28,7 @@ from executor.system.launchers.steps import (
     srun_command,
     step_environment,
 )
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
 from libra.system.slurm.config import SlurmConfig
@@ -228,8 +229,12 @@ class SlurmLauncher:
             if failure:
                 (address, port), other = targets[failure[0]], nodes[failure[0]]
                 raise UserError(
-                    f"{node.name} cannot connect to {other.name} at {address}:{port} ({failure[1]}); open "
-                    "executor.engines.ports between the nodes, or give other addresses in slurm.addresses"
+                    f"{node.name} cannot connect to {other.name} at {address}:{port} ({failure[1]})",
+                    fix=(
+                        "open ",
+                        Key("executor.engines.ports"),
+                        " between the nodes, or give other addresses in slurm.addresses",
+                    ),
                 )
         uses = (
             f"{name} uses {env.get('GLOO_SOCKET_IFNAME', 'its default')} for gloo and "

@@ -17,7 +17,7 @@ from executor.tasks._agents.protocols.protocol import ApiError, ChatMessage, Cha
 from executor.tasks._agents.protocols.replies import first_stop, fits_its_tool, reply_of
 from executor.tasks._agents.protocols.system_messages import with_system_joined
 from executor.tasks._agents.session import Call, Session
-from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks._prompts.chat import NO_CHAT, ChatTokens
 from executor.tasks._prompts.tool_calls import INVALID
 from executor.tasks.environments._faults import INFRASTRUCTURE, REFUSED
 from executor.tasks.environments._limits import blamed_limit, has_malformed_call, is_quoted
@@ -111,7 +111,8 @@ class Conversation:
                 Observation(messages), [earlier.sequence.tokens[earlier.end - 1]], called
             )
         except UserError as error:
-            raise ApiError(str(error).removesuffix("; set chat: false"), param="messages") from None
+            said = UserError(error.statement) if error.fix == (NO_CHAT,) else error  # Agents always chat.
+            raise ApiError(str(said), param="messages") from None
 
     def _template_variables(self, request: ChatRequest) -> dict[str, Any]:
         """Return those that the template reads, and that differ from the run's. Raises ApiError."""

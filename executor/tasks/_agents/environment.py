@@ -40,12 +40,16 @@ class Agent:
 
     def __init__(self, config: AgentConfig) -> None:
         if not config.data_path:
-            raise UserError("workload.environment.data_path: is missing; set it, for example to train.jsonl")
+            raise UserError(
+                "is missing; set it, for example to train.jsonl", key="workload.environment.data_path"
+            )
         source = config.function.rpartition(":")[0]
         if is_file(source) and not Path(source).is_file():
             raise UserError(f"agent {config.name}: no such file; correct its path")
         if not Path(config.cwd_path).is_dir():
-            raise UserError(f"workload.environment.cwd_path: {config.cwd_path} is not a folder; create it")
+            raise UserError(
+                f"{config.cwd_path} is not a folder; create it", key="workload.environment.cwd_path"
+            )
         self.config = config
         self.runner = AgentRunner(config)
         self._noted: set[str] = set()
@@ -57,8 +61,9 @@ class Agent:
             self._reward.assume_groups()
             if self._reward.of_responses:
                 raise UserError(
-                    f"workload.environment.rewards: {self._reward.of_responses[0]} does not name `completions`; "
-                    "give it TRL's form, or call it in the agent"
+                    f"{self._reward.of_responses[0]} does not name `completions`; give it TRL's form, or call "
+                    "it in the agent",
+                    key="workload.environment.rewards",
                 )
         data = load(config.data_path, _task_of, skip_bad_rows=config.skip_bad_rows)
         self._summary = data.summary

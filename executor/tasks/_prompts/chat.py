@@ -29,8 +29,10 @@ from executor.tasks._prompts.dialects import Dialect, dialect_of
 from executor.tasks._prompts.tags import masked
 from executor.tasks._prompts.tool_calls import INVALID, without_thoughts
 from executor.tasks.environments.base import Message, Observation
+from libra.core._parts import Key
 from libra.core.errors import UserError
 
+NO_CHAT: Final = "set chat: false"
 _NO_TEXT: Final = "\ufffd"
 _PROBE: Final = "a 1"
 _OWN_OPTIONS: Final = ("messages", "tools", "tokenize", "add_generation_prompt")
@@ -167,15 +169,15 @@ class ChatTokens:
     def with_options(self, options: Mapping[str, Any]) -> "ChatTokens":
         """Return these with variables for the chat template. Raises UserError for one that would have no effect."""
         for name, value in options.items():
-            place = f"executor.chat_template_kwargs.{name}"
+            key = f"executor.chat_template_kwargs.{name}"
             if name in _OWN_OPTIONS:
-                raise UserError(f"{place}: is set by the environment; remove it")
+                raise UserError("is set by the environment; remove it", key=key)
             if not self._reads(name):
                 raise UserError(
-                    f"{place}: the model's chat template has no such variable; correct or remove it"
+                    "the model's chat template has no such variable; correct or remove it", key=key
                 )
             if name == "enable_thinking" and not isinstance(value, bool):
-                raise UserError(f"{place}: got {value!r}; write true or false, without quotes")
+                raise UserError(f"got {value!r}; write true or false, without quotes", key=key)
         return (
             ChatTokens(self._tokenizer, self.stop_token_ids, {**self._options, **options})
             if options
@@ -433,8 +435,8 @@ class ChatTokens:
     def _render(self, messages: Sequence[Mapping[str, Any]], tools: Any, *, prompt: bool) -> str:
         if not self.has_chat_template:
             raise UserError(
-                "the model's tokenizer has no chat template; set chat: false in workload.environment, or use "
-                "a model that has one"
+                "the model's tokenizer has no chat template",
+                fix=("set chat: false in ", Key("workload.environment"), ", or use a model that has one"),
             )
         if prompt and self._continues:
             *before, last = messages
@@ -469,7 +471,7 @@ class ChatTokens:
         if not frame.startswith(ending) and (token := self._leading_token(frame)):
             ending = frame[: frame.index(token)] + token  # A call or a chat's last message ends otherwise.
         if _SAID not in before or not frame.startswith(ending):
-            raise UserError("the model's chat template cannot continue after a tool; set chat: false")
+            raise UserError("the model's chat template cannot continue after a tool", fix=NO_CHAT)
         self._filled(frame, messages)  # Refuses a template that leaves one out.
         return ending, frame.removeprefix(ending)
 
@@ -482,7 +484,7 @@ class ChatTokens:
             before, mark, frame = frame.partition(_PLACEHOLDER.format(i))
             if not mark:
                 raise UserError(
-                    f"the model's chat template leaves out a message of {message.role}; set chat: false"
+                    f"the model's chat template leaves out a message of {message.role}", fix=NO_CHAT
                 )
             tokens += self.encode(before) + self.encode(message.content, plain=True)
         return tokens + self.encode(frame)

@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from executor.system._function_names import shown_name
 from executor.tasks._prompts.tool_calls import without_open_thought, without_thoughts
 from executor.tasks._rewards.groups import Completion, Schedule, trial_group
 from executor.tasks._rewards.pool import RewardPool
@@ -71,7 +72,7 @@ class RewardFunction:
     def __init__(
         self, name: str, kwargs: Mapping[str, Any], *, timeout_s: float, max_concurrent: int
     ) -> None:
-        self._name = name
+        self._name, self._file_and_name = shown_name(name), name
         self._runner = _load(name)
         self._kwargs = dict(kwargs)
         self._timeout_s = timeout_s
@@ -98,7 +99,7 @@ class RewardFunction:
             signature.bind(**dict.fromkeys(self._wanted), **kwargs)
         except (TypeError, ValueError) as error:
             raise UserError(
-                f"reward_function {name}: {error}; its parameters can be {', '.join(_ARGUMENTS)}, "
+                f"reward_function {self._name}: {error}; its parameters can be {', '.join(_ARGUMENTS)}, "
                 "and it must take the keys of reward_kwargs"
             ) from error
         required = {
@@ -187,7 +188,9 @@ class RewardFunction:
         reward = await asyncio.shield(call)
         if isinstance(reward, str):
             place = self._runner.place
-            is_named = not place or Path(place.rpartition(":")[0]).name in self._name or " (at " in reward
+            is_named = (
+                not place or Path(place.rpartition(":")[0]).name in self._file_and_name or " (at " in reward
+            )
             failure = RewardFailed(
                 f"reward_function {self._name}, task {task.prompt_id} ({task.text[:40]!r}): {reward}"
                 + ("" if is_named else f" (defined at {place})")
@@ -307,4 +310,4 @@ def _load(name: str) -> RewardPool | _InThread:
     try:
         return RewardPool(source, attribute)
     except EnvironmentFailed as error:
-        raise UserError(f"reward_function {name}: {error}") from error
+        raise UserError(f"reward_function {shown_name(name)}: {error}") from error

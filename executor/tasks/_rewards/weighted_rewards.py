@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any, Final, Self
 
+from executor.system._function_names import shown_name
 from executor.tasks._rewards.groups import Completion, Schedule, Scores, trial_group
 from executor.tasks._rewards.groups import Reward as Reward  # released here
 from executor.tasks._rewards.reward_function import RewardFailed, RewardFunction
@@ -44,7 +45,7 @@ class WeightedRewards:
         on_error: float | None = None,
         is_all: bool = True,
     ) -> None:
-        self.name = " + ".join(name for name, _, _ in functions)
+        self.name = " + ".join(shown_name(name) for name, _, _ in functions)
         self.needs_answer = any(function.needs_answer for _, _, function in functions)
         labels = [name.rpartition(":")[2] for name, _, _ in functions]
         self._functions = {

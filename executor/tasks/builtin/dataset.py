@@ -17,6 +17,7 @@ from executor.tasks.environments.base import End, Observation, Task, TurnRules
 from executor.tasks.environments.dialogue import opening_messages
 from executor.tasks.environments.task_data import GROUND_TRUTH, ColumnsConfig
 from executor.tasks.tools.result import ToolResult
+from libra.core._parts import Key
 from libra.core.errors import UserError
 
 _PROMPTS: Final = ("prompt", "messages", "question", "problem")
@@ -74,7 +75,9 @@ class Dataset:
     def __init__(self, config: DatasetConfig) -> None:
         for name, example in (("data_path", "train.jsonl"), ("reward_function", "reward.py:score")):
             if not getattr(config, name) and not (config.rewards and name == "reward_function"):
-                raise UserError(f"workload.environment.{name}: is missing; set it, for example to {example}")
+                raise UserError(
+                    f"is missing; set it, for example to {example}", key=f"workload.environment.{name}"
+                )
         self.config = config
         parts = config.rewards or (Part(config.reward_function, 1.0, config.reward_kwargs),)
         self._reward = WeightedRewards.load(
@@ -105,7 +108,8 @@ class Dataset:
                 reward = await rewards.own_part(self.tasks[0], "")
             except UserError as error:
                 raise UserError(
-                    f"scoring an empty response: {error}; fix it, or set workload.environment.reward_on_error"
+                    ("scoring an empty response: ", error),
+                    fix=("fix it, or set ", Key("workload.environment.reward_on_error")),
                 ) from error
             name = " + ".join(rewards.of_responses) if rewards.of_groups else rewards.name
             lines.append(f"{name} gives {reward:g} for an empty response")

@@ -198,8 +198,9 @@ class R2EGym:
             if not problems[-1]:
                 return
         raise UserError(
-            f"workload.environment.backend: {problems[0]}; check docker_image in the data, and that "
-            f"{runtime.backend} can start it on this machine"
+            f"{problems[0]}; check docker_image in the data, and that {runtime.backend} can start it on this "
+            "machine",
+            key="workload.environment.backend",
         )
 
     async def close(self) -> None:

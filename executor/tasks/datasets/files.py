@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from executor.tasks.datasets.rows import BadRow, Row
-from libra.core.errors import UserError
+from libra.core.errors import MissingFile, UserError
 from libra.system.tables import streams
 
 SUFFIXES: Final = (".jsonl", ".parquet")
@@ -53,7 +53,7 @@ def data_files(path: Path) -> list[Path]:
         if found:
             return found
     if not path.is_file():
-        raise UserError(f"{path}: no such file; name a data set in {streams.CONTAINERS}")
+        raise MissingFile(f"no such file; name a data set in {streams.CONTAINERS}", place=path)
     return [path]
 
 

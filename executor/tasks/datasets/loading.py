@@ -14,13 +14,14 @@ from typing import Final, Generic, TypeVar
 from executor.tasks.datasets.files import read_rows
 from executor.tasks.datasets.rows import BadRow, LeftOut, Row
 from executor.tasks.datasets.splits import task_files
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.system.tables.names import folded
 
 T = TypeVar("T")
 
 _TOTAL: Final = re.compile(r"(?:(?:grand |sub-? ?)?totals?|summe|gesamt|合计|总计|合計)\s*:?", re.IGNORECASE)
-_SKIP: Final = "set workload.environment.skip_bad_rows: true"
+_SKIP: Final = Key("workload.environment.skip_bad_rows")
 _NUMBER: Final = re.compile(r"[-+(]?[\d.,' ]+[%)]?")
 
 
@@ -74,7 +75,8 @@ def collect(
     items: list[T] = []
     left_out: Counter[str] = Counter()
     seen: dict[Hashable, T] = {}
-    num_rows, first_bad = 0, ""
+    num_rows = 0
+    first_bad: UserError | None = None
     for place, row in rows:
         num_rows += 1
         try:
@@ -84,7 +86,7 @@ def collect(
             item = make(row)
         except BadRow as error:
             left_out["unusable"] += 1
-            first_bad = first_bad or f"{place}: {error}"
+            first_bad = first_bad or UserError(error.args, place=place)
             continue
         except LeftOut as reason:
             left_out[str(reason)] += 1
@@ -96,15 +98,15 @@ def collect(
                 continue
         items.append(item)
     if first_bad and not (skip_bad_rows and items):
-        mend = f"fix them, or {_SKIP}" if items else "name a data set with these columns"
+        mend = ("fix them, or set ", _SKIP, ": true") if items else "name a data set with these columns"
         count = left_out["unusable"]
-        raise UserError(f"{first_bad}; {count:,} of {num_rows:,} rows cannot be used: {mend}")
+        raise UserError(first_bad, fix=(f"{count:,} of {num_rows:,} rows cannot be used: ", mend))
     if not items:
         reasons = ", ".join(f"{count:,} {reason}" for reason, count in left_out.items())
         raise UserError(
-            f"{name}: has no task ({reasons or 'no row'}); use a data set with at least one usable row"
+            f"has no task ({reasons or 'no row'}); use a data set with at least one usable row", place=name
         )
-    return Loaded(name, tuple(items), num_rows, dict(left_out), first_bad)
+    return Loaded(name, tuple(items), num_rows, dict(left_out), str(first_bad or ""))
 
 
 def _leave_out_if_no_data(row: Row) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from executor.tasks.datasets.files import data_files
+from libra.core._parts import Key
 from libra.core.errors import UserError
 
 _HELD_OUT: Final = ("validation", "valid", "val", "dev", "eval", "evaluation", "test", "testset", "testing")
@@ -41,8 +42,8 @@ def held_out_path(path: Path) -> Path | None:
             pattern = path / f"{glob.escape(prefix)}*{glob.escape(suffix)}"
             if data_files(pattern) != shards:
                 raise UserError(
-                    f"{path}: has unrelated {split} files ({file_names(shards)}); "
-                    "name one in executor.evaluation.data_path"
+                    f"{path}: has unrelated {split} files ({file_names(shards)})",
+                    fix=("name one in ", Key("executor.evaluation.data_path")),
                 )
             return pattern
     return None

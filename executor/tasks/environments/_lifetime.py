@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from executor.tasks.environments._deadline import CANCEL_S, OverdueError, await_in_time, stop_left_behind
 from executor.tasks.environments.base import Closing, Environment, EnvironmentFailed, describe_error
+from libra.core._parts import Key
 
 _CLOSE_S: Final = 120.0
 _LOG: Final = logging.getLogger(__name__)
@@ -72,7 +73,9 @@ async def reset_in_time(
     try:
         return await await_in_time(name, limit_s, lambda: pending, on_late)
     except OverdueError:
-        raise EnvironmentFailed(f"{name} took more than executor.tool_timeout_s, {limit_s:g} s") from None
+        raise EnvironmentFailed(
+            (f"{name} took more than ", Key("executor.tool_timeout_s"), f", {limit_s:g} s")
+        ) from None
 
 
 async def close_environment(environment: Environment, limit_s: float = _CLOSE_S) -> None:

@@ -40,6 +40,7 @@ import numpy as np
 from executor.tasks.environments._deadline import OverdueError, await_in_time
 from executor.tasks.tools.result import EnvironmentFailed as EnvironmentFailed
 from executor.tasks.tools.result import ToolResult
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
 
@@ -198,7 +199,7 @@ async def _in_time(score: Callable[[], Awaitable[float]], time_limit_s: float) -
     except OverdueError:
         name = getattr(score, "__qualname__", "score")
         raise EnvironmentFailed(
-            f"reward: {name} took more than executor.score_timeout_s, {time_limit_s:g} s"
+            (f"reward: {name} took more than ", Key("executor.score_timeout_s"), f", {time_limit_s:g} s")
         ) from None
 
 

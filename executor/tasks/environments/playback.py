@@ -13,6 +13,7 @@ import numpy as np
 
 from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
 from executor.tasks.tools.result import ToolResult
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import Supply, ToolStatus
 from libra.core.streams import stream
@@ -103,7 +104,7 @@ class Playback:
         exact_rewards: bool,
     ) -> None:
         if source.supply is not Supply.PULL:
-            raise UserError(f"{_KEY}: this workload has arrival times; use a preset or a table of turns")
+            raise UserError("this workload has arrival times; use a preset or a table of turns", key=_KEY)
         self._reward_step = 0.0 if exact_rewards else _REWARD_STEP
         self._source = source
         self.tasks: list[Task] = []
@@ -117,7 +118,7 @@ class Playback:
                     text, place = f"group {chunk.group_id[first]}", {"chunk": chunk, "first": first}
                     self.tasks.append(Task(int(chunk.prompt_id[first]), text, meta=place))
         if not self.tasks:
-            raise UserError(f"{_KEY}: the workload has no trajectories; name one that has")
+            raise UserError("the workload has no trajectories; name one that has", key=_KEY)
 
     def reset(
         self, task: Task, rng: np.random.Generator, sample_index: int = 0, draw: int = 0
@@ -131,12 +132,17 @@ class Playback:
 
 def _check(chunk: Chunk, n_samples: int, max_model_len: int) -> None:
     if other := [int(size) for size in chunk.group_size if size != n_samples]:
-        raise UserError(f"{_KEY}: the workload has a group of {other[0]}; set n_samples: {other[0]}")
+        raise UserError(f"the workload has a group of {other[0]}; set n_samples: {other[0]}", key=_KEY)
     contexts = chunk.prompt_tokens + chunk.output_tokens
     if contexts.max(initial=0) > max_model_len:
         raise UserError(
-            f"{_KEY}: a trajectory has {contexts.max():,} tokens; raise heterogeneous_rollout.max_model_len from "
-            f"{max_model_len:,}, or lower the workload's max_context_tokens"
+            f"a trajectory has {contexts.max():,} tokens",
+            key=_KEY,
+            fix=(
+                "raise ",
+                Key("heterogeneous_rollout.max_model_len"),
+                f" from {max_model_len:,}, or lower the workload's max_context_tokens",
+            ),
         )
     rewritten = chunk.prefix_tokens < np.roll(contexts, 1)
     rewritten[chunk.first_turn[:-1]] = False
@@ -144,6 +150,7 @@ def _check(chunk: Chunk, n_samples: int, max_model_len: int) -> None:
         row = int(rewritten.argmax())
         index = int(np.searchsorted(chunk.first_turn, row, side="right")) - 1
         raise UserError(
-            f"{_KEY}: turn {row - chunk.first_turn[index]} of trajectory {chunk.trajectory_id[index]} rewrites its "
-            "context, and real contexts only grow; use a workload whose prompts continue the turn before"
+            f"turn {row - chunk.first_turn[index]} of trajectory {chunk.trajectory_id[index]} rewrites its "
+            "context, and real contexts only grow; use a workload whose prompts continue the turn before",
+            key=_KEY,
         )

@@ -7,7 +7,7 @@ A class is found with its config: the dataclass that its constructor declares fo
 import dataclasses
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -25,7 +25,7 @@ from executor.tasks.builtin.search_r1 import SearchR1
 from executor.tasks.environments.base import Environment, TurnRules
 from libra.config.document import Document, KeyPath
 from libra.config.validate import validate
-from libra.core.errors import UserError
+from libra.core.errors import MissingFile, UserError
 from libra.system._usercode.classes import load_class
 from libra.system._usercode.loading import config_class, located
 from libra.system._usercode.snapshot import identity, is_saved, load_saved
@@ -63,24 +63,26 @@ class EnvironmentEntry:
             made: Environment = self.environment(self.config)
             num_tasks = len(made.tasks)
             _check_attributes(made)
-        except UserError as error:
-            if place := self._place_of_missing_file(error):
-                raise UserError(f"{place}: {error}") from error
+        except MissingFile as error:
+            raise self._at_its_setting(error) from None
+        except UserError:
             raise
         except (Exception, SystemExit) as error:
             raise UserError(
-                f"{_dotted()}: {self.kind} cannot be made: {type(error).__name__}: {error}"
+                f"{self.kind} cannot be made: {type(error).__name__}: {error}", key=_dotted()
             ) from error
         if num_tasks == 0:
-            raise UserError(f"{_dotted()}: {self.kind} has no task; give it at least one")
+            raise UserError(f"{self.kind} has no task; give it at least one", key=_dotted())
         return made
 
-    def _place_of_missing_file(self, error: UserError) -> str:
-        """Return where the experiment names the file that `error` misses, or nothing for another error."""
+    def _at_its_setting(self, error: MissingFile) -> UserError:
+        """Return the error at the setting that names its file, if one does."""
         for name in (field.name for field in dataclasses.fields(self.config)):
-            if str(error).startswith(f"{getattr(self.config, name)}: no such file"):
-                return f"{self._document.origin((*PLACE, name))}: {_dotted()}.{name}"
-        return ""
+            if str(getattr(self.config, name)) == error.place:
+                return UserError(
+                    error, place=self._document.origin((*PLACE, name)), key=f"{_dotted()}.{name}"
+                )
+        return error
 
 
 def _check_attributes(made: Any) -> None:
@@ -100,15 +102,15 @@ def find_environment(settings: Mapping[str, Any], document: Document | None = No
     document = document if document is not None else Document()
     own = dict(settings)
     kind = own.pop("kind", None)
-    at = f"{document.origin((*PLACE, 'kind'))}: {_dotted()}.kind"
+    at = partial(UserError, place=document.origin((*PLACE, "kind")), key=f"{_dotted()}.kind")
     if not isinstance(kind, str):
-        raise UserError(f"{at}: must name an environment; known: {', '.join(BUILT_IN)}, {_OWN}")
+        raise at(f"must name an environment; known: {', '.join(BUILT_IN)}, {_OWN}")
     kind = located(kind, document.folder_of((*PLACE, "kind")))
     try:
         environment = BUILT_IN.get(kind) or _import(kind)
         config = _config_class(environment, kind)
     except UserError as error:
-        raise UserError(f"{at}: {error}") from error
+        raise at(error) from error
     if kind in BUILT_IN:
         own = _with_block_defaults(config, own)
     found = validate(config, own, document, PLACE)

@@ -12,6 +12,8 @@ from typing import Any, Final
 from executor.tasks.datasets.loading import collect, load
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.environments.base import Message, Task
+from libra.core._parts import Key
+from libra.core.errors import UserError
 from libra.system.tables.names import find_name, folded
 
 GROUND_TRUTH: Final = "reward_model.ground_truth"
@@ -53,7 +55,8 @@ class ColumnsConfig:
             try:
                 row.value(column)
             except BadRow as error:
-                raise BadRow(f"{error}; workload.environment.columns.prompt names another") from None
+                fix = (Key("workload.environment.columns.prompt"), " names another")
+                raise BadRow(UserError(str(error), fix=fix)) from None
         system: tuple[Message, ...] = ()
         if self.system and row.value(self.system) not in (None, ""):
             system = (Message("system", row.text(self.system)),)

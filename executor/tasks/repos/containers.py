@@ -147,15 +147,15 @@ class ContainerRuntime:
         program = self.commands.probe[0]
         if shutil.which(program) is None:
             raise UserError(
-                f"workload.environment.backend: {self.backend} is not installed (no program {program}); install it, "
-                "or set backend: local"
+                f"{self.backend} is not installed (no program {program}); install it, or set backend: local",
+                key="workload.environment.backend",
             )
         answer = await self.tell(self.commands.probe, b"", _PROBE_S)
         if answer.status is not ToolStatus.SUCCESS:
             line = answer.payload.strip().split("\n")[-1]
             raise UserError(
-                f"workload.environment.backend: {self.backend} does not work here ({line}); start it, "
-                "or set backend: local"
+                f"{self.backend} does not work here ({line}); start it, or set backend: local",
+                key="workload.environment.backend",
             )
         return f"{self.backend} {answer.payload.strip()}"
 

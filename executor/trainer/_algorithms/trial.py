@@ -5,6 +5,7 @@ Its last line of output is JSON, with an `error` or with `notes`. SIZE is that o
 
 import importlib.util
 import json
+import pickle
 import sys
 from dataclasses import replace
 
@@ -60,7 +61,7 @@ def _answer(config: GrpoConfig, size: int) -> dict[str, object]:
         notes = [] if config.advantage in ESTIMATORS else [_try_estimator(config.advantage, size)]
         return {"notes": notes if config.loss in LOSSES else [*notes, _try_loss(config)]}
     except UserError as error:
-        return {"error": str(error)}
+        return {"error": str(error), "pickled": pickle.dumps(UserError(error)).hex()}
 
 
 if __name__ == "__main__":

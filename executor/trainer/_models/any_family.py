@@ -13,7 +13,7 @@ from executor.trainer.batch import Sample
 from libra.core.errors import UserError
 from libra.cost import _families
 from libra.cost.hardware import Model
-from libra.cost.model_config import _QUANTIZATION_KEYS, QUANTIZED, ModelConfig
+from libra.cost.model_config import _QUANTIZATION_KEYS, QUANTIZED, ModelConfig, UnsupportedModel
 
 _SAMPLED_BYTES: Final = 4096
 MAX_PROBE_ERROR: Final = {"float32": 1e-3, "bfloat16": 0.25}
@@ -41,14 +41,12 @@ def read_any_model(config: ModelConfig) -> tuple[Model, int]:
         config.refuse("architectures", f"{named[0]} is not supported; use a model that generates text")
     try:
         fields = _families.model_fields(config, name)
-    except UserError as error:
-        if "supported" not in str(error):  # The file is broken, and not merely of an unknown kind.
-            raise
+    except UnsupportedModel:
         try:
             fields = _families.model_fields(config, name, is_approximate=True)
         except UserError as unknown:
             raise UserError(
-                f"{str(unknown).partition(';')[0]}, so Libra cannot size this unlisted family; use another model"
+                (unknown.statement, ", so Libra cannot size this unlisted family"), fix="use another model"
             ) from None
     return Model(**fields), config.longest_context() or 2**31
 

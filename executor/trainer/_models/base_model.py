@@ -4,6 +4,7 @@ from pathlib import Path
 
 from executor.trainer._models.any_family import digest_of_tensors
 from executor.trainer._models.shape import shard_names
+from libra.core._parts import ANOTHER_OUT
 from libra.core.errors import UserError
 
 
@@ -17,6 +18,6 @@ def check_base(checkpoint: Path, stored: str | None, found: str, model: str | Pa
     """Raise UserError if the checkpoint's digest and that of the model are both known, and differ."""
     if stored and found and stored != found:
         raise UserError(
-            f"{checkpoint}: was trained from other weights than {model} holds; restore that model, or give "
-            "another --out"
+            f"{checkpoint}: was trained from other weights than {model} holds",
+            fix=("restore that model, or ", ANOTHER_OUT),
         )

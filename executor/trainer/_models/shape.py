@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 from executor.trainer._models.any_family import read_any_model
 from libra.config._models.safetensors import read_header
 from libra.config.job._adapter import ADAPTER_CONFIG
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.cost.hardware import Model
 from libra.cost.model_config import QUANTIZED, ModelConfig
@@ -203,8 +204,11 @@ def refuse_adapter(folder: str | Path) -> None:
     """Raise UserError if an adapter lies beside the weights, since some loaders would apply it and others not."""
     if (Path(folder) / ADAPTER_CONFIG).exists():
         raise UserError(
-            f"model {folder}: has a peft adapter; to train it further, download or copy it into a folder, and name "
-            "that as the model or in trainer.lora.adapter_path"
+            f"model {folder}: has a peft adapter",
+            fix=(
+                "to train it further, download or copy it into a folder, and name that as the model or in ",
+                Key("trainer.lora.adapter_path"),
+            ),
         )
 
 

@@ -3,7 +3,6 @@
 
 import dataclasses
 import os
-import re
 import sys
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -40,15 +39,6 @@ _AXES: Final[dict[Role, tuple[str, str]]] = {
     "recovery": ("recovery", "recoveries="),  # Only `check_policy` takes one.
 }
 """The axis and the argument of `sweep` for each role."""
-_FLAGS: Final = {
-    r"--(fresh|static|fp8)\b": r"\1=True",
-    r"--allow-(code|other)-(change|data)\b": r"allow_\1_\2=True",
-    r"--(jobs|candidates|steps|seeds|keep) (?=-?\d|colocate)": r"\1=",
-    r"--(out|jobs|candidates)\b": r"\1=",
-    r"--slurm\b": "backend='slurm'",
-    r"--ray\b": "backend='ray'",
-    r"--launcher local\b": "set={'executor.launcher': 'local'}",
-}
 _ENABLED: Final = "global_resource_planner.enabled"
 
 
@@ -79,9 +69,7 @@ def given_document(experiment: Experiment, overrides: Mapping[str, Any] | None, 
 
 
 def with_python_names(message: str) -> str:
-    """Return a command's message with the arguments that stand for its flags."""
-    for flag, argument in _FLAGS.items():
-        message = re.sub(rf"(?<![\w-]){flag}", argument, message)
+    """Return the message as it is, since text has no parts to word. Libra uses `worded_for_python`."""
     return message
 
 
@@ -206,7 +194,7 @@ def _check_role(role: Role, kind: Any, argument: str) -> None:
         else:
             check_role(entry)
     except UserError as error:
-        raise UserError(f"{argument}: {error}") from None
+        raise UserError(error, place=argument) from None
 
 
 def _section(role: Role, policy: Any, config: Any, argument: str) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from libra.config._models.safetensors import read_header
 from libra.config.document import Document
 from libra.config.job.trainer_spec import is_stored
 from libra.config.unchecked import origin_at, value_at
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.cost._lora import MAX_RANK, LoraConfig
 from libra.cost.model_config import is_hub_id
@@ -121,8 +122,9 @@ def base_model(name: str, folder: Path) -> str:
     if is_hub_id(base, folder) or (base and (folder / base / "config.json").is_file()):
         return base
     raise UserError(
-        f"{path / ADAPTER_CONFIG}: the adapter's base_model_name_or_path, {base!r:.200}, is neither a model's folder "
-        f"nor a hub id; name the base as the model, and set trainer.lora.adapter_path: {path}"
+        f"{path / ADAPTER_CONFIG}: the adapter's base_model_name_or_path, {base!r:.200}, is neither a model's "
+        "folder nor a hub id",
+        fix=("name the base as the model, and set ", Key("trainer.lora.adapter_path"), f": {path}"),
     )
 
 
@@ -139,13 +141,14 @@ def follow_adapter(document: Document) -> None:
         base, origin = base_model(name, folder), origin_at(document, _MODEL)
         if path and path != own and base != name:
             raise UserError(
-                f"{origin}: {_MODEL}: {name} is an adapter, and {path_key} names another; give one"
+                f"{name} is an adapter, and {path_key} names another; give one", place=origin, key=_MODEL
             )
         section = value_at(document, "trainer")
         if not path and isinstance(section, dict) and cast(Any, section).get("lora", {}) is None:
             raise UserError(
-                f"{origin}: {_MODEL}: {name} has an adapter, so trainer.lora cannot be null; remove it, "
-                f"or {MERGE}"
+                f"{name} has an adapter, so trainer.lora cannot be null; remove it, or {MERGE}",
+                place=origin,
+                key=_MODEL,
             )
         document.replace(_MODEL, base, origin)
         path = path or own

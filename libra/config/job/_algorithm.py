@@ -102,18 +102,22 @@ def checked_estimator(document: Document) -> Traits:
             elif name not in LOSSES:
                 parsed_source(located(name, folder))
         except UserError as error:
-            raise UserError(f"{origin_at(document, dotted)}: {dotted}: {error}") from None
+            raise UserError(error, place=origin_at(document, dotted), key=dotted) from None
         except ValueError:
             continue
     name, switch = value_at(document, f"{SECTION}.advantage"), f"{SECTION}.normalize_advantage_std"
     if name not in (None, "grpo") and value_at(document, switch) is not None:
         raise UserError(
-            f"{origin_at(document, switch)}: {switch}: applies only to advantage grpo, not {name}; leave it out"
+            f"applies only to advantage grpo, not {name}; leave it out",
+            place=origin_at(document, switch),
+            key=switch,
         )
     if traits.needs_whole_batch and value_at(document, "stream_training") is True:
         raise UserError(
-            f"{origin_at(document, 'stream_training')}: stream_training: true, but advantage {name} needs the "
-            "whole batch before its first gradient; set stream_training to false"
+            f"true, but advantage {name} needs the whole batch before its first gradient; set stream_training "
+            "to false",
+            place=origin_at(document, "stream_training"),
+            key="stream_training",
         )
     return traits
 

@@ -32,16 +32,18 @@ def _check(value: Any, path: tuple[str, ...], document: Document) -> None:
     if key in KEYS:
         types, wanted = _TYPES[KEYS[key]]
         if type(value) not in types:
-            raise UserError(f"{document.origin(path)}: {key}: must be {wanted}, not {value!r:.40}")
+            raise UserError(f"must be {wanted}, not {value!r:.40}", place=document.origin(path), key=key)
         return
     if not isinstance(value, dict):
         raise UserError(
-            f"{document.origin(path)}: {key}: must be a mapping of keys to values, not {value!r:.40}"
+            f"must be a mapping of keys to values, not {value!r:.40}", place=document.origin(path), key=key
         )
     known = list(dict.fromkeys(each.split(".")[len(path)] for each in KEYS if each.startswith(f"{key}.")))
     for name, item in cast(Tree, value).items():
         if name not in known:
             raise UserError(
-                f"{document.origin((*path, name))}: {key}.{name}: unknown key{hint_for((*path, name), known)}"
+                f"unknown key{hint_for((*path, name), known)}",
+                place=document.origin((*path, name)),
+                key=f"{key}.{name}",
             )
         _check(item, (*path, name), document)

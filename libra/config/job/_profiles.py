@@ -21,7 +21,9 @@ def with_profile(document: Document, *, runs: bool) -> Document:
     if not isinstance(name, str) or name not in catalogue("profiles"):
         return document  # validation reports an unknown name
     if runs and name != "libra":
-        raise UserError(f"{origin_at(document, PROFILE)}: {PROFILE}: {name} is simulated only; leave it out")
+        raise UserError(
+            f"{name} is simulated only; leave it out", place=origin_at(document, PROFILE), key=PROFILE
+        )
     document = document.copy()
     for key, value in catalogue("profiles")[name].items():
         if _is_open(document.tree, key):

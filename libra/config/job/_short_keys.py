@@ -41,7 +41,7 @@ def expand_short_keys(document: "Document") -> None:
                 and other.rpartition(":")[0] == origin.rpartition(":")[0] != ""
             ):
                 raise UserError(
-                    f"{origin}: {short}: stands for {rival}, which {other} gives too; give it once"
+                    f"stands for {rival}, which {other} gives too; give it once", place=origin, key=short
                 )
             _section(document, section).pop(name, None)
         if short == "reward" and value and isinstance(value, list | dict):
@@ -50,7 +50,7 @@ def expand_short_keys(document: "Document") -> None:
             key, value = _SEVERAL, [{"function": each, "weight": weight} for each, weight in weights]
         elif not (value and isinstance(value, str)):
             raise UserError(
-                f"{origin}: {short}: must be text, not {value!r:.40}; for example {short}: {example}"
+                f"must be text, not {value!r:.40}; for example {short}: {example}", place=origin, key=short
             )
         document.replace(key, value, origin)
         if short != "model":
@@ -60,10 +60,15 @@ def expand_short_keys(document: "Document") -> None:
 
 
 def missing_short_keys(document: "Document") -> list[str]:
-    """Return a line for each of the three that a job on the user's own data lacks."""
+    """Return the lines of `short_key_errors`."""
+    return list(map(str, short_key_errors(document)))
+
+
+def short_key_errors(document: "Document") -> list[UserError]:
+    """Return an error for each of the three that a job on the user's own data lacks."""
     tasks = _section(document, _TASKS)
     return [
-        f"{document.source}: {short}: is required, for example {short}: {example}"
+        UserError(f"is required, for example {short}: {example}", place=document.source, key=short)
         for short, (key, example) in _KEYS.items()
         if tasks.get("kind") == "dataset"
         and not _section(document, key.rpartition(".")[0]).get(key.rpartition(".")[2])

@@ -10,13 +10,12 @@ from pathlib import Path
 from typing import Any, Final, cast
 
 from libra.config._launchers import abilities_of
-from libra.config._messages import ALSO
 from libra.config._models.hub_config import locate_model
 from libra.config.document import Document, apply_overrides
 from libra.config.job import _this_machine
 from libra.config.job._engines.state_blocks import state_blocks
 from libra.config.job._executor_keys import DEFAULTS
-from libra.config.job._short_keys import missing_short_keys
+from libra.config.job._short_keys import short_key_errors
 from libra.config.job.priced_model import require_trained_model
 from libra.config.planning import PLANNED, plan_settings, problem_of, workload_sizes
 from libra.config.problem import ROLLOUT_TP
@@ -24,7 +23,8 @@ from libra.config.resolve import Resolved, resolve
 from libra.config.schema import ClusterConfig, EngineConfig, ExperimentConfig
 from libra.config.unchecked import origin_at, router_defaults, value_at
 from libra.config.validate import validate
-from libra.core.errors import UserError
+from libra.core._parts import Key
+from libra.core.errors import UserError, all_of
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.training.layout_search import choose_layout
 from libra.cost.training.memory import AUTO_MEMORY_SHARE
@@ -62,8 +62,8 @@ def complete_job(document: Document, stored: Mapping[str, Any] | None = None) ->
     name_after_file(document)
     if value_at(document, _INSTANCES) is not None or value_at(document, "workload.kind") != "environment":
         return []
-    if missing := missing_short_keys(document) + _missing_hardware(document):
-        raise UserError(ALSO.join(missing))
+    if missing := short_key_errors(document) + _missing_hardware(document):
+        raise all_of(missing)
     if not value_at(document, "executor.model_path"):
         return []
     require_trained_model(document)
@@ -87,13 +87,13 @@ def _fill(document: Document, settings: Mapping[str, Any], origin: str = CHOSEN)
     )
 
 
-def _missing_hardware(document: Document) -> list[str]:
+def _missing_hardware(document: Document) -> list[UserError]:
     """The host that submits a job tells nothing about the nodes that will run it."""
     if not abilities_of(value_at(document, "executor.launcher")).spans_nodes:
         return []
     examples = {"hardware_config": "H100", "cluster": "{num_nodes: 1, gpus_per_node: 8}"}
     return [
-        f"{document.source}: {key}: is required on a cluster, for example {key}: {example}"
+        UserError(f"is required on a cluster, for example {key}: {example}", place=document.source, key=key)
         for key, example in examples.items()
         if key not in document.tree
     ]
@@ -176,10 +176,10 @@ def _layout(document: Document) -> dict[str, Any]:
         located = locate_model(document.tree[_PRICED], document.folder_of((_PRICED,)))
         if (model := find_model(located)).weight_dtype != "bf16":
             raise UserError(
-                f"executor.model_path: the executor cannot train {model.name} in this precision; use its bfloat16 "
-                "release"
+                f"the executor cannot train {model.name} in this precision; use its bfloat16 release",
+                key="executor.model_path",
             ) from None
-        raise UserError(f"{str(error).rsplit('; ', 1)[0]}; the job would fit {ways}") from None
+        raise UserError(error.statement, fix=f"the job would fit {ways}", also=error.also) from None
     if (
         cluster.num_gpus > 1
         and "train_gpus" not in document.tree
@@ -255,8 +255,9 @@ def _fitting(document: Document, settings: Mapping[str, Any]) -> dict[str, Any]:
     tokens = {tp: cost.kv_capacity_tokens for tp, cost in experiment.rollout_costs().items()}
     if any(each - model.state_tokens(tp) < longest for tp, each in tokens.items()):
         raise UserError(
-            f"{document.source}: no engine has room for a sequence of {longest:,} tokens; lower {_NEW_TOKENS}, or "
-            "use a smaller model or more GPUs"
+            f"no engine has room for a sequence of {longest:,} tokens",
+            place=document.source,
+            fix=("lower ", Key(_NEW_TOKENS), ", or use a smaller model or more GPUs"),
         )
     found = (
         state_blocks(model, tp, each * model.kv_bytes_per_token(tp), rollout.engine)
@@ -268,8 +269,11 @@ def _fitting(document: Document, settings: Mapping[str, Any]) -> dict[str, Any]:
     wanted = rollout.engine.max_num_seqs
     if value_at(document, _SEQUENCES) is not None and blocks < wanted:
         raise UserError(
-            f"{origin_at(document, _SEQUENCES)}: {_SEQUENCES}: {wanted}, but vLLM needs a cache block for each "
-            f"sequence of this model, and no engine has more than about {blocks}, so leave it out; or use more GPUs"
+            f"{wanted}, but vLLM needs a cache block for each sequence of this model, and no engine has more "
+            f"than about {blocks}, so leave it out",
+            place=origin_at(document, _SEQUENCES),
+            key=_SEQUENCES,
+            fix="or use more GPUs",
         )
     # A running sequence takes at least two blocks, so half as many cost nothing, and allow for an estimate's error.
     return {**settings, _SEQUENCES: max(1, blocks // 2)} if blocks < 2 * wanted else dict(settings)

@@ -43,7 +43,7 @@ def require_trained_model(document: Document) -> None:
         model = find_model(located)
     except UserError as error:
         raise UserError(
-            f"{origin}: {_TRAINED}: {error} (as {_PRICED}, which names the model to price)"
+            (error, f" (as {_PRICED}, which names the model to price)"), place=origin, key=_TRAINED
         ) from None
     document.replace(
         _PRICED, catalogue_name(model) or (located if isinstance(located, str) else name), origin

@@ -131,7 +131,9 @@ def _merge(document: Document, alias: str, key: str) -> None:
         _default(document, key, value, origin)
     elif shared != value and not _overrides(other, origin) and (is_set or not is_other_set):
         raise UserError(
-            f"{origin}: {alias}: {_shown(value)}, but {key} is {_shown(shared)}; give it once (see {other})"
+            f"{_shown(value)}, but {key} is {_shown(shared)}; give it once (see {other})",
+            place=origin,
+            key=alias,
         )
 
 
@@ -149,7 +151,9 @@ def _apply_real_defaults(document: Document, runs: bool) -> None:
     _default(document, IMPLEMENTATION, "libra", "default")
     for key, simulated, fix in ((SYNC_MODE, "host", "disk or direct"), (IMPLEMENTATION, "generic", "libra")):
         if runs and value_at(document, key) == simulated:
-            raise UserError(f"{origin_at(document, key)}: {key}: {simulated} is simulated only; set {fix}")
+            raise UserError(
+                f"{simulated} is simulated only; set {fix}", place=origin_at(document, key), key=key
+            )
     # Playback and length penalties set apart the rewards that a workload gives as equal.
     is_apart = value_at(document, "executor.playback") is True or _is_positive(
         value_at(document, "executor.overlong.penalty")
@@ -181,8 +185,10 @@ def _follow_loss(document: Document) -> None:
         _default(document, key, value, origin_at(document, cause) if is_given else "default")
         if value_at(document, key) is (not value):
             raise UserError(
-                f"{origin_at(document, key)}: {key}: {_shown(not value)}, but in a real job it follows from {cause}, "
-                f"which makes it {_shown(value)}; leave it out"
+                f"{_shown(not value)}, but in a real job it follows from {cause}, which makes it "
+                f"{_shown(value)}; leave it out",
+                place=origin_at(document, key),
+                key=key,
             )
 
 
@@ -204,8 +210,10 @@ def _follow_micro_batch_size(document: Document) -> None:
         _remove(document, key)
     else:
         raise UserError(
-            f"{origin}: {key}: {size} trajectories of {longest} tokens make {size * longest}, but {_TOKENS} is "
-            f"{tokens} ({origin_at(document, _TOKENS)}); give it once"
+            f"{size} trajectories of {longest} tokens make {size * longest}, but {_TOKENS} is {tokens} "
+            f"({origin_at(document, _TOKENS)}); give it once",
+            place=origin,
+            key=key,
         )
 
 

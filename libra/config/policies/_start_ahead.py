@@ -27,6 +27,8 @@ def check_admission(experiment: ExperimentConfig, admission: PolicyEntry, docume
     if experiment.start_ahead.enabled and not getattr(admission.policy, "admits_in_order", False):
         fix = "give its class admits_in_order = True if it does" if admission.is_own else "choose another"
         raise UserError(
-            f"{origin_at(document, 'start_ahead.enabled')}: start_ahead.enabled: true needs an admission policy "
-            f"that takes prompts in order, and {admission.kind} may not; {fix}, or set this to false"
+            f"true needs an admission policy that takes prompts in order, and {admission.kind} may not; {fix}, "
+            "or set this to false",
+            place=origin_at(document, "start_ahead.enabled"),
+            key="start_ahead.enabled",
         )

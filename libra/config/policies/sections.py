@@ -68,8 +68,10 @@ def _of_router_alias(document: Document) -> dict[str, tuple[Any, str]]:
     strategy, key = ROUTER_ALIASES[name], f"{section}.load_balance_strategy"
     if value_at(document, key) not in (None, strategy):
         raise UserError(
-            f"{origin_at(document, key)}: {key}: {value_at(document, key)} contradicts scheduler_type: {name}; "
-            "remove it, or set scheduler_type: load_balance"
+            f"{value_at(document, key)} contradicts scheduler_type: {name}; remove it, or set scheduler_type: "
+            "load_balance",
+            place=origin_at(document, key),
+            key=key,
         )
     return {f"{section}.scheduler_type": ("load_balance", origin), key: (strategy, origin)}
 
@@ -81,8 +83,9 @@ def _of_own_planner(document: Document) -> dict[str, tuple[Any, str]]:
     origin = origin_at(document, "policies.planning.kind")
     if not document.tree.get("train_gpus"):
         raise UserError(
-            f"{origin}: policies.planning: planning needs train steps, but train_gpus is 0; remove the planner, or "
-            "give the trainer GPUs"
+            "planning needs train steps, but train_gpus is 0; remove the planner, or give the trainer GPUs",
+            place=origin,
+            key="policies.planning",
         )
     defaults = {"enabled": True, "initial_allocation_strategy": "configured"}
     keys = {f"{_PLANNER}.{name}": value for name, value in defaults.items()}
@@ -98,8 +101,10 @@ def check_unused_planner(document: Document) -> None:
     if not section or (section == {"kind": "replan"} and value_at(document, f"{_PLANNER}.enabled") is False):
         return
     raise UserError(
-        f"{origin_at(document, 'policies.planning')}: policies.planning: {section.get('kind', 'replan')} would not "
-        f"run, because {_PLANNER}.enabled is false; set it to true, or remove policies.planning"
+        f"{section.get('kind', 'replan')} would not run, because {_PLANNER}.enabled is false; set it to true, "
+        "or remove policies.planning",
+        place=origin_at(document, "policies.planning"),
+        key="policies.planning",
     )
 
 

@@ -110,11 +110,11 @@ def _refuse_unknown(config: ModelConfig, key: str, value: str) -> NoReturn:
     shown = ", ".join(each[:40] for each in ignored[:12]) + (
         f" and {len(ignored) - 12} more" * (len(ignored) > 12)
     )
-    config.refuse(
+    config.refuse_kind(
         key,
         f"{value[:60]} is not supported"
-        + (f", and these keys were not understood: {shown}" if ignored else "")
-        + "; to price the nearest shape, set model_arch_config: {base: PATH_OR_HUB_ID, approximate: true}",
+        + (f", and these keys were not understood: {shown}" if ignored else ""),
+        "to price the nearest shape, set model_arch_config: {base: PATH_OR_HUB_ID, approximate: true}",
     )
 
 
@@ -131,10 +131,10 @@ def _weight_dtype(config: ModelConfig) -> str:
     if "fp8" in method or is_float8:
         return "fp8"
     if method != "mxfp4":
-        config.refuse(
+        config.refuse_kind(
             key,
-            f"{method[:40]} is not supported, only fp8 and mxfp4 are; to price the model in bfloat16, set "
-            f"model_arch_config: {{base: PATH_OR_HUB_ID, {key}: null}}",
+            f"{method[:40]} is not supported, only fp8 and mxfp4 are",
+            f"to price the model in bfloat16, set model_arch_config: {{base: PATH_OR_HUB_ID, {key}: null}}",
         )
     return method
 
@@ -149,7 +149,7 @@ def _fields(config: ModelConfig, layers: list[Layer]) -> dict[str, Any]:
     """The flat fields describe the first attention layer, and the experts or else the first FFN."""
     mixer = next((layer.mixer for layer in layers if layer.mixer.kv_width), None)
     if mixer is None:
-        config.refuse("num_hidden_layers", "a model without an attention layer is not supported")
+        config.refuse_kind("num_hidden_layers", "a model without an attention layer is not supported")
     ffn = max((layer.ffn for layer in layers), key=lambda ffn: (ffn.num_experts, ffn.width))
     return {
         "num_layers": len(layers),

@@ -39,7 +39,7 @@ def per_layer(config: ModelConfig, key: str, known: Sequence[str], default: list
         config.refuse(key, f"must be a list with an entry for each of the {len(default)} layers")
     for kind in cast(list[Any], value):
         if kind not in known:
-            config.refuse(key, f"{str(kind)[:40]} is not supported; supported: {', '.join(known)}")
+            config.refuse_kind(key, f"{str(kind)[:40]} is not supported", f"supported: {', '.join(known)}")
     return cast(list[str], value)
 
 
@@ -68,7 +68,7 @@ def attention(
 def latent_attention(config: ModelConfig) -> Mixer:
     """Multi-head latent attention."""
     if "q_lora_rank" not in config.fields:
-        config.refuse("q_lora_rank", "is missing; use a complete config.json")
+        config.refuse("q_lora_rank", "is missing", "use a complete config.json")
     return _layers.latent_attention(
         config.size("hidden_size"),
         config.size("num_attention_heads"),
@@ -108,7 +108,7 @@ def dense_then_experts(config: ModelConfig) -> list[FeedForward]:
     shared = optional(config, "n_shared_experts", 1) * config.size("moe_intermediate_size")
     routed = experts(config, "moe_intermediate_size", shared_width=shared)
     if "first_k_dense_replace" not in config.fields and "mlp_layer_types" not in config.fields:
-        config.refuse("first_k_dense_replace", "is missing; use a complete config.json")
+        config.refuse("first_k_dense_replace", "is missing", "use a complete config.json")
     first = optional(config, "first_k_dense_replace")
     default = ["dense" if i < first else "sparse" for i in range(num_layers(config))]
     kinds = per_layer(config, "mlp_layer_types", ("dense", "sparse"), default)

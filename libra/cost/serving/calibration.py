@@ -57,7 +57,7 @@ class Sections:
         try:
             return kind(**values)
         except UserError as error:
-            raise UserError(f"{self._origin}: {name}: {error}") from None
+            raise UserError((f"{name}: ", error), place=self._origin) from None
         except TypeError as error:
             missing = str(error).partition(": ")[2] or str(error)
             raise UserError(f"{self._origin}: {name}: {missing} missing; calibrate again") from None

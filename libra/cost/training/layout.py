@@ -73,18 +73,19 @@ class TrainLayout:
             )
         if not 0.0 <= self.optimizer_offload_fraction <= 1.0:
             raise UserError(
-                "trainer: optimizer_offload_fraction must lie in [0, 1], got "
-                f"{self.optimizer_offload_fraction}"
+                f"optimizer_offload_fraction must lie in [0, 1], got {self.optimizer_offload_fraction}",
+                key="trainer",
             )
         if self.logits_chunk_tokens < 0:
             raise UserError(
-                "trainer: logits_chunk_tokens must not be negative (0 for no chunks), got "
-                f"{self.logits_chunk_tokens}"
+                f"logits_chunk_tokens must not be negative (0 for no chunks), got {self.logits_chunk_tokens}",
+                key="trainer",
             )
         if (self.tp * self.cp * self.dp) % (self.ep * self.etp):
             raise UserError(
-                f"trainer: EP {self.ep} x ETP {self.etp} must divide TP {self.tp} x CP {self.cp} x DP {self.dp}; "
-                "change train_ep_size"
+                f"EP {self.ep} x ETP {self.etp} must divide TP {self.tp} x CP {self.cp} x DP {self.dp}; change "
+                "train_ep_size",
+                key="trainer",
             )
 
     def __str__(self) -> str:
@@ -153,7 +154,7 @@ def check_layout(model: Model, layout: TrainLayout) -> None:
     """Refuse in one UserError what Megatron-Core does not build for this model."""
     if layout.is_libra_fsdp and layout.model_gpus * layout.ep * layout.etp > 1:
         raise UserError(
-            f"trainer: {layout}, but the FSDP backend is only data-parallel; leave the other sizes out"
+            f"{layout}, but the FSDP backend is only data-parallel; leave the other sizes out", key="trainer"
         )
     _check_tp(model, layout)
     is_libra = layout.implementation == "libra"
@@ -167,23 +168,28 @@ def check_layout(model: Model, layout: TrainLayout) -> None:
         )
     if layout.recompute_layers > (most := -(-model.num_layers // layout.pp)):
         raise UserError(
-            f"trainer.recompute_layers: {layout.recompute_layers} exceed the {most} layers "
-            f"of a stage of {model.name} at PP {layout.pp}; set 0 for all"
+            f"{layout.recompute_layers} exceed the {most} layers of a stage of {model.name} at PP {layout.pp}; "
+            "set 0 for all",
+            key="trainer.recompute_layers",
         )
     if not model.num_experts:
         if layout.ep > 1 or layout.etp > 1:
-            raise UserError(f"trainer.train_ep_size: {model.name} has no experts; set 1")
+            raise UserError(f"{model.name} has no experts; set 1", key="trainer.train_ep_size")
         return
     if model.num_experts % layout.ep:
         raise UserError(
-            f"trainer.train_ep_size: {layout.ep} does not divide the {model.num_experts} experts of {model.name}"
+            f"{layout.ep} does not divide the {model.num_experts} experts of {model.name}",
+            key="trainer.train_ep_size",
         )
     if model.ffn % layout.etp:
         raise UserError(
-            f"trainer.expert_tensor_parallel_size: {layout.etp} does not divide an expert's FFN of {model.ffn}"
+            f"{layout.etp} does not divide an expert's FFN of {model.ffn}",
+            key="trainer.expert_tensor_parallel_size",
         )
     if layout.tp > 1 and not layout.sequence_parallel:
-        raise UserError("trainer.sequence_parallel: a mixture of experts with TP above 1 needs it; set true")
+        raise UserError(
+            "a mixture of experts with TP above 1 needs it; set true", key="trainer.sequence_parallel"
+        )
 
 
 def _check_tp(model: Model, layout: TrainLayout) -> None:
@@ -200,7 +206,8 @@ def _check_tp(model: Model, layout: TrainLayout) -> None:
     for what, size in (*sizes, ("vocabulary", model.vocabulary * is_libra)):
         if size % tp:
             raise UserError(
-                f"trainer.train_tp_size: {tp} does not divide the {what} ({size}) of {model.name}; use a divisor"
+                f"{tp} does not divide the {what} ({size}) of {model.name}; use a divisor",
+                key="trainer.train_tp_size",
             )
 
 

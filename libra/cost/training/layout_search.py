@@ -137,7 +137,7 @@ def choose_layout(config: TrainerLayoutConfig, model: Model, pool: TrainerPool, 
     layout = nearest_layout(config, model, pool, place)
     found = _feasibility(layout, model, pool)
     if not found.fits and (advice := working_layout(config, model, pool)):
-        raise UserError(f"{place}: {found.explanation}; {advice}")
+        raise UserError(found.explanation, key=place, fix=advice)
     found.require(place)
     return layout
 
@@ -148,7 +148,7 @@ def nearest_layout(config: TrainerLayoutConfig, model: Model, pool: TrainerPool,
     With `recompute: auto`, layouts that keep within its share of the memory come first.
     """
     if config.fp8 and not pool.gpu.peak_fp8_flops:
-        raise UserError(f"trainer.fp8: {pool.gpu.name} has no FP8 matrix units; set it to false")
+        raise UserError(f"{pool.gpu.name} has no FP8 matrix units; set it to false", key="trainer.fp8")
     room_gib = pool.gpu.memory_gib * (AUTO_MEMORY_SHARE if config.recompute == "auto" else 1.0)
     needed_gib: dict[TrainLayout, float] = {}
     refusal: UserError | None = None
@@ -163,11 +163,11 @@ def nearest_layout(config: TrainerLayoutConfig, model: Model, pool: TrainerPool,
         needed_gib[layout] = found.memory.total_gib
     if needed_gib:
         return min(needed_gib, key=needed_gib.__getitem__)
-    problem = refusal or (
-        f"{place}: no layout with {_sizes(config)} makes {pool.num_gpus} GPUs; change a size in trainer or train_gpus"
+    problem = refusal or UserError(
+        f"no layout with {_sizes(config)} makes {pool.num_gpus} GPUs; change a size in trainer or train_gpus",
+        key=place,
     )
-    advice = working_layout(config, model, pool)
-    raise UserError(f"{problem}; {advice}" if advice else str(problem))
+    raise UserError(problem, fix=working_layout(config, model, pool))
 
 
 def _feasibility(layout: TrainLayout, model: Model, pool: TrainerPool) -> Feasibility:

@@ -371,8 +371,10 @@ class Feasibility:
         """Raise UserError at `place` unless it fits."""
         if not self.fits:
             raise UserError(
-                f"{place}: {self.explanation}; use more GPUs per replica (train_tp_size, train_pp_size, "
-                "train_cp_size), fewer micro_batch_tokens or more recompute, or offload the optimizer"
+                self.explanation,
+                key=place,
+                fix="use more GPUs per replica (train_tp_size, train_pp_size, train_cp_size), fewer "
+                "micro_batch_tokens or more recompute, or offload the optimizer",
             )
 
 

@@ -43,7 +43,7 @@ def reload_edited(*arguments: object) -> None:
                 f"{file} was edited, but {cls.__name__} runs as Python loaded it; reload that module with "
                 "importlib.reload and import from it again, or name the policy as file.py:Class",
                 ResultWarning,
-                stacklevel=3,
+                stacklevel=4,
             )
     for file in unload_edited(held):
         linecache.checkcache(str(file))

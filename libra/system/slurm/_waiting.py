@@ -42,7 +42,7 @@ def poll(ask: Callable[[], _Answer], goes_on: str, timeout_s: float | None = Non
             answered_s = time.monotonic()
         except UserError as error:
             if time.monotonic() - answered_s > _OUTAGE_S:
-                raise UserError(f"{error}; {goes_on}") from None
+                raise UserError((error, f"; {goes_on}")) from None
         if (left_s := deadline_s - time.monotonic()) <= 0:
             raise TimeoutError(f"not ended after {timeout_s:g} s: {goes_on}")
         time.sleep(min(pause_s, left_s))

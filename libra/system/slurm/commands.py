@@ -9,6 +9,7 @@ import shutil
 import subprocess
 from collections.abc import Sequence
 
+from libra.core._parts import Key
 from libra.core.errors import UserError
 
 TIMEOUT_S = 60.0
@@ -42,7 +43,8 @@ def ask(
         )
     except FileNotFoundError:
         raise UserError(
-            f"{argv[0]}: no such program; install Slurm's clients, or run without Slurm (executor.launcher: local)"
+            f"{argv[0]}: no such program",
+            fix=("install Slurm's clients, or run without Slurm (", Key("executor.launcher"), ": local)"),
         ) from None
     except subprocess.TimeoutExpired:
         raise UserError(f"{argv[0]}: no answer within {timeout_s:.0f} s; is Slurm's controller up?") from None

@@ -34,7 +34,7 @@ def render(site: SlurmConfig, name: str, log: Path, options: Sequence[str], argv
     ]
     for line in directives:
         if _CONTROL.search(line):
-            raise UserError(f"slurm: {line!r} has a line break or control character; remove it")
+            raise UserError(f"{line!r} has a line break or control character; remove it", key="slurm")
     # No `set -u`: the scripts behind `module load` and `conda activate` read variables that are not set.
     body = ["set -eo pipefail", *site.prologue, f"exec {shlex.join(argv)}"]
     return "\n".join(["#!/bin/bash", *(f"#SBATCH {line}" for line in directives), *body, ""])
@@ -52,12 +52,14 @@ def check(site: SlurmConfig, script: str) -> None:
         for name in site.partition.split(","):
             if name not in known:
                 raise UserError(
-                    f"slurm.partition: there is no partition {name}; use one of {', '.join(known)}"
+                    f"there is no partition {name}; use one of {', '.join(known)}", key="slurm.partition"
                 )
     try:
         ask(["sbatch", "--test-only"], stdin=script)
     except UserError as error:
-        raise UserError(f"slurm: {error}; compare the sections cluster and slurm with `sinfo`") from None
+        raise UserError(
+            (error, "; compare the sections cluster and slurm with `sinfo`"), key="slurm"
+        ) from None
 
 
 def submit(script: Path) -> str:

@@ -23,7 +23,7 @@ from libra.core.errors import UserError
 from libra.system.tables.delimited import Irregular, find_layout
 from libra.system.tables.json_values import document_values, line_values
 from libra.system.tables.names import find_name, top_name, value_at
-from libra.system.tables.streams import Unreadable, binary, open_stream
+from libra.system.tables.streams import BadRecord, Unreadable, binary, open_stream
 from libra.system.tables.table import Cells, Ints, Lines, Table, to_array, to_text
 
 RowFilter = Callable[[Cells], npt.NDArray[np.bool_]]
@@ -191,7 +191,7 @@ class TableFile:
         with closing(records):
             for number, record in records:
                 if isinstance(record, Unreadable):
-                    raise UserError(f"{self.path}, {self.unit} {number}: {record.reason}; {record.fix}")
+                    raise BadRecord(f"{self.path}, {self.unit} {number}: {record.reason}; {record.fix}")
                 yield number, record
 
     def _empty(self) -> UserError:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Final, Literal, TextIO, cast
 
-from libra.core.errors import UserError
+from libra.core.errors import MissingFile, UserError
 
 Container = Literal["delimited", "json", "jsonl", "parquet"]
 
@@ -34,6 +34,10 @@ _UNSUPPORTED: Final = {
     b"ARROW1": "an Arrow file",
     b"\xff\xff\xff\xff": "an Arrow stream",
 }
+
+
+class BadRecord(UserError):
+    """One record cannot be read, or has a number that is not finite. The others may be sound."""
 
 
 @dataclass(frozen=True)
@@ -88,7 +92,7 @@ def open_stream(path: Path) -> Stream:
     if path.is_dir():
         raise UserError(f"{path}: is a directory; name the file inside it")
     if not path.exists():
-        raise UserError(f"{path}: no such file; check the path")
+        raise MissingFile("no such file; check the path", place=path)
     with binary(path, gzipped=False) as file:
         gzipped = file.read(2) == b"\x1f\x8b"
     with binary(path, gzipped) as file:

@@ -20,9 +20,10 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute
 
-from libra.core.errors import UserError
+from libra.core.errors import Text, UserError
 from libra.system.tables._arrow import from_floats, to_numbers
 from libra.system.tables.names import find_name, listed
+from libra.system.tables.streams import BadRecord
 
 Ints = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float64]
@@ -157,10 +158,10 @@ class Table:
         """Return the table with these columns added or replaced."""
         return replace(self, columns={**self._cells.arrays, **columns})
 
-    def error(self, row: int, column: str, what: str) -> UserError:
+    def error(self, row: int, column: str, what: str, fix: Text = "") -> UserError:
         """Return a `UserError` at a cell."""
         name = self.labels.get(column, column)
-        return UserError(f"{self.path}, {self.unit} {self.lines[row]}, column {name}: {what}")
+        return UserError(f"{self.path}, {self.unit} {self.lines[row]}, column {name}: {what}", fix=fix)
 
     def has(self, *names: str) -> bool:
         """Whether all these columns are there."""
@@ -170,7 +171,7 @@ class Table:
         """Return whether the table has rows, and none of them has a value in this column."""
         return 0 < self.num_rows == self._cells.array(name).null_count
 
-    def require(self, *names: str, otherwise: str = "") -> None:
+    def require(self, *names: str, otherwise: Text = "") -> None:
         """Raise `UserError` unless all columns are there. The message suggests the nearest name not required."""
         for name in names:
             if name not in self.columns:
@@ -178,8 +179,8 @@ class Table:
                 spare = [column for column in present if find_name(column, names) is None]
                 near = difflib.get_close_matches(name, spare, n=1, cutoff=0.5)
                 fix = f"rename {near[0]!r}" if near else f"add it (present: {listed(present)})"
-                fix += f", or {otherwise}" if otherwise else ""
-                raise UserError(f"{self.header_place}: no column {name!r}; {fix}")
+                other = (", or ", otherwise) if otherwise else ""
+                raise UserError(f"{self.header_place}: no column {name!r}", fix=(fix, other))
 
     def first_of(self, *names: str) -> str | None:
         """The first of these names that is a column."""
@@ -204,7 +205,10 @@ class Table:
         """A numeric column; empty cells are nan, or an error where `required`."""
         values, empty = self._numbers(name)
         wrong = ~np.isfinite(values) & ~empty
-        self._refuse(wrong, name, "{!r} is not a finite number; correct it or leave it empty")
+        try:
+            self._refuse(wrong, name, "{!r} is not a finite number; correct it or leave it empty")
+        except UserError as error:
+            raise BadRecord(error) from None
         if required:
             self._refuse(empty, name, _EMPTY)
         self._refuse(values < minimum, name, f"{{}} is below {minimum:g}; correct it")

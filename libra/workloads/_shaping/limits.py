@@ -33,7 +33,7 @@ def check_limits(limits: Limits) -> None:
     """Raise `UserError` for a limit that leaves nothing to play."""
     for name, least in (*_TOKEN_LIMITS.items(), ("num_epochs", 1)):
         if (value := getattr(limits, name)) is not None and value < least:
-            raise UserError(f"workload.{name}: must be at least {least}, got {value}")
+            raise UserError(f"must be at least {least}, got {value}", key=f"workload.{name}")
 
 
 def token_limits(limits: Limits) -> dict[str, int]:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.system.tables.names import find_name, listed
 from libra.system.tables.reader import RowFilter, TableFile
@@ -55,13 +56,15 @@ def read_trace(path: Path, kind: Kind | None, options: ReadOptions) -> Trace:
     """Read a file, or a folder of logs, as a trace of this kind. None takes its own kind. Raises UserError."""
     trace = _read(path, kind, options)
     if kind not in (None, trace.kind):
-        raise UserError(f"{path}: its format is {trace.format}; set workload.kind to {trace.kind}")
+        raise UserError(
+            f"{path}: its format is {trace.format}", fix=("set ", Key("workload.kind"), f" to {trace.kind}")
+        )
     unused = {
         "time_unit": options.time_unit and not trace.table.first_of(*TIME_COLUMNS),
         "block_tokens": options.block_tokens != BLOCK_TOKENS and trace.kind == "turns" and not trace.openings,
     }
     for key in filter(unused.get, unused):
-        raise UserError(f"workload.{key}: has no effect on {path}; remove it")
+        raise UserError(f"has no effect on {path}; remove it", key=f"workload.{key}")
     return trace
 
 
@@ -81,7 +84,9 @@ def _read(path: Path, kind: Kind | None, options: ReadOptions) -> Trace:
             f"{path}: is a directory, and {files[0].name} is not a message log; name one trace file"
         )
     if options.tokenizer is not None:
-        raise UserError(f"workload.tokenizer: {path} holds no messages or texts to count; remove the key")
+        raise UserError(
+            f"{path} holds no messages or texts to count; remove the key", key="workload.tokenizer"
+        )
     if form is not None:
         return _read_serving(file, form, kind, options)
     if not has_counts and serving.is_vllm_bench(file):
@@ -95,8 +100,8 @@ def _read(path: Path, kind: Kind | None, options: ReadOptions) -> Trace:
         return _read_requests(file, options)
     raise UserError(
         f"{path}, {file.unit} {file.header_line}: neither a turn table (trajectory_id, turn, prompt_tokens, "
-        f"output_tokens), a request trace (t, prompt_tokens, output_tokens) nor one of {', '.join(FORMAT_NAMES)}; "
-        f"map Libra's columns to the file's ({listed(file.names)}) with {MAPPING_HINT}"
+        f"output_tokens), a request trace (t, prompt_tokens, output_tokens) nor one of {', '.join(FORMAT_NAMES)}",
+        fix=(f"map Libra's columns to the file's ({listed(file.names)}) with ", MAPPING_HINT),
     )
 
 
@@ -115,13 +120,14 @@ def _read_columns(
     for ours, theirs in mapping.items():
         if ours not in table.columns:
             raise UserError(
-                f"workload.columns.{ours}: {file.path} has no column {theirs!r}; choose from {listed(file.names)}"
+                f"{file.path} has no column {theirs!r}; choose from {listed(file.names)}",
+                key=f"workload.columns.{ours}",
             )
         is_nested = find_name(theirs, file.names) is None
         if is_nested and limit is None and table.is_null(ours):
             raise UserError(
-                f"workload.columns.{ours}: no record of {file.path} has a value at {theirs!r}; correct the "
-                "path, or remove the entry"
+                f"no record of {file.path} has a value at {theirs!r}; correct the path, or remove the entry",
+                key=f"workload.columns.{ours}",
             )
     return table
 
@@ -143,7 +149,7 @@ def _read_requests(file: TableFile, options: ReadOptions) -> Trace:
     own = COLUMNS["requests"]
     check_mapping(options.columns, own, "a request trace")
     table = _read_columns(file, {name: name for name in own}, options.columns, limit=options.limit)
-    table.require(*TOKEN_COLUMNS, otherwise=f"set {MAPPING_HINT}")
+    table.require(*TOKEN_COLUMNS, otherwise=("set ", MAPPING_HINT))
     ignored = ignored_columns(table, own)
     if options.columns:  # another program's log, which may be in order of completion
         trace = serving.playable(table, serving.ServingFormat(OWN_FORMAT, {}), options)
@@ -159,7 +165,7 @@ def _read_turns(file: TableFile, options: ReadOptions) -> Trace:
     check_mapping(options.columns, own, "a turn table")
     row_filter = _first_trajectories(options.limit) if options.limit else None
     table = _read_columns(file, {name: name for name in own}, options.columns, row_filter=row_filter)
-    table.require(*_TURN_KEYS, *TOKEN_COLUMNS, otherwise=f"set {MAPPING_HINT}")
+    table.require(*_TURN_KEYS, *TOKEN_COLUMNS, otherwise=("set ", MAPPING_HINT))
     table, notes = with_durations_in_seconds(table)
     if "arrival_s" in table.columns:
         arrival_s, assumed = read_arrivals(table, "arrival_s", options.time_unit)

@@ -111,14 +111,16 @@ def read_logs(path: Path, form: str, options: ReadOptions) -> Trace:
             try:
                 rows.add(record, form)
             except BadMessage as error:
-                raise UserError(f"{record.place}: {error}; correct it, or set {MAPPING_HINT}") from None
+                raise UserError(
+                    f"{record.place}: {error}", fix=("correct it, or set ", MAPPING_HINT)
+                ) from None
             if len(rows.names) == options.limit:
                 break
     if not rows.names:
         raise UserError(f"{path}: no conversation has an assistant message; use logs that hold the replies")
     for ours in options.columns.keys() - rows.found:
         raise UserError(
-            f"workload.columns.{ours}: no record of {path} has {options.columns[ours]}; correct it"
+            f"no record of {path} has {options.columns[ours]}; correct it", key=f"workload.columns.{ours}"
         )
     return Trace(form, "turns", rows.table(path), tuple(rows.notes()))
 

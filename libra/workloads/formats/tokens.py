@@ -45,7 +45,7 @@ def _load(source: str) -> Any:
         tokenizers: Any = import_module("tokenizers")
     except ImportError:
         raise UserError(
-            "workload.tokenizer: needs the tokenizers package; pip install 'tokenizers<1'"
+            "needs the tokenizers package; pip install 'tokenizers<1'", key="workload.tokenizer"
         ) from None
     is_file = source.endswith(".json") or Path(source).is_file()
     try:
@@ -53,8 +53,9 @@ def _load(source: str) -> Any:
     except Exception as error:  # the library raises plain Exception
         reason = str(error).strip().split("\n")[0][:200]
         raise UserError(
-            f"workload.tokenizer: cannot load {source} ({reason}); name a tokenizer.json, a folder with one, or a "
-            "model on the Hugging Face Hub"
+            f"cannot load {source} ({reason}); name a tokenizer.json, a folder with one, or a model on the "
+            "Hugging Face Hub",
+            key="workload.tokenizer",
         ) from None
     tokenizer.no_truncation()
     tokenizer.no_padding()

@@ -5,6 +5,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
+from libra.core._parts import Key, Option
 from libra.core.errors import UserError
 from libra.system.tables.names import folded, listed
 from libra.system.tables.table import Table
@@ -35,7 +36,7 @@ COLUMNS: Final[dict[Kind, tuple[str, ...]]] = {
 }
 """Libra's own columns."""
 
-MAPPING_HINT: Final = "workload.columns (--column on the command line)"
+MAPPING_HINT: Final = (Key("workload.columns"), Option(" (--column on the command line)", ""))
 
 
 @dataclass(frozen=True)
@@ -71,8 +72,9 @@ def check_mapping(columns: Mapping[str, str], allowed: Collection[str], what: st
     for name in columns:
         if name not in allowed:
             raise UserError(
-                f"workload.columns.{name}: is not a column of {what}; write Libra's name as the key and the "
-                f"file's as the value. Libra's are {', '.join(allowed)}"
+                f"is not a column of {what}; write Libra's name as the key and the file's as the value. "
+                f"Libra's are {', '.join(allowed)}",
+                key=f"workload.columns.{name}",
             )
 
 

@@ -11,6 +11,7 @@ from typing import Any, Final
 from libra.config.document import Document
 from libra.core.errors import UserError
 from sim.advice._readers.logs import Log
+from sim.advice._readers.options import GPU, GPUS
 from sim.advice._steps import Calibration, StepTimer, StepTimes
 from sim.advice._studies import FrameworkStudy, LibraStudy, Study
 
@@ -179,8 +180,9 @@ def _fit_overlapped(study: Study, timer: StepTimer, log: Log, before: StepTimes)
 def _checked(factor: float, name: str, log: Log) -> float:
     if factor < _LEAST_FACTOR:
         raise UserError(
-            f"{log.path}: its {name} takes {factor:.3g} times as long as simulated, so it is hardly of this job; "
-            "check --gpu, --gpus and the lengths"
+            f"its {name} takes {factor:.3g} times as long as simulated, so it is hardly of this job",
+            place=log.path,
+            fix=("check ", GPU, ", ", GPUS, " and the lengths"),
         )
     return factor
 

@@ -14,6 +14,7 @@ from libra.cost.hardware import Model, catalogue, catalogue_name_of_hub_id, find
 from libra.cost.model_config import is_hub_id
 from sim.advice._readers.files import is_file
 from sim.advice._readers.job import Job, Scorer
+from sim.advice._readers.options import MODEL, setting
 from sim.advice._readers.source import Source
 
 _NO_SHAPE: Final = {"num_hidden_layers": 0, "hidden_size": 0}
@@ -35,7 +36,7 @@ def named_model(name: str) -> PricedModel:
         config = locate_model(str(Path(name).resolve()) if Path(name).exists() else exact, Path())
         find_model(config)
     except UserError as error:
-        raise UserError(f"--model: {error}") from None
+        raise UserError(error, place=MODEL) from None
     return PricedModel(config)
 
 
@@ -87,7 +88,10 @@ def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) 
     missing = source.settings.entries[key].value if key in source.settings else None
     if missing is not None and missing.missing:
         name = missing.variable or key.lstrip("-")
-        raise UserError(f"{missing.missing}, and {key} depends on it; give --model, or --set {name}=VALUE")
+        raise UserError(
+            f"{missing.missing}, and {key} depends on it",
+            fix=("give ", MODEL, ", or ", setting(name)),
+        )
     if known := _by_name([source.path.stem]):
         return PricedModel(known, f"the model is {known}, as the file's name says (--model)")
     if stand_in := _by_size(source.path.stem, job):
@@ -96,7 +100,7 @@ def model_of(job: Job, source: Source, logged: Mapping[str, Any] | None = None) 
         )
         return PricedModel(stand_in, note, is_guess=True)
     raise source.settings.error(
-        key, f"{path[:80]!r} names no known model; give its name or config.json with --model"
+        key, (f"{path[:80]!r} names no known model; give its name or config.json with ", MODEL)
     )
 
 

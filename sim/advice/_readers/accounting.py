@@ -8,6 +8,7 @@ from typing import Final
 from libra.core.errors import UserError
 from sim.advice._readers.dialect import SAMPLES
 from sim.advice._readers.job import Framework, Job
+from sim.advice._readers.options import setting
 from sim.advice._readers.settings import ENTRY, Settings, split_outside
 
 _PARALLELISM: Final = re.compile(r"(?<=[-_.])e?[tpdec]p(?=[-_])")
@@ -85,7 +86,8 @@ def require_sizes(read: Settings, framework: Framework, job: Job, unread: Sequen
     if doubts:
         raise UserError(
             f"{read.source}: {' and '.join(dict.fromkeys(doubts.values()))}, and could set what would otherwise be "
-            f"a default; give {' '.join(f'--set {key.lstrip(chr(45))}=VALUE' for key in doubts)}"
+            "a default",
+            fix=("give ", setting(doubts)),
         )
     return warnings
 

@@ -8,6 +8,7 @@ from typing import Any, Final
 from libra.config._trl.table import GRPO
 from libra.config._trl.translation import Translation
 from libra.core.errors import UserError
+from sim.advice._readers.options import SET
 from sim.advice._readers.settings import Settings, to_number
 
 _ESTIMATORS: Final = {
@@ -75,7 +76,7 @@ class Algorithm:
         if self.loss not in _LOSSES:
             raise UserError(f"it has no built-in loss {self.loss}")
         if not all(map(math.isfinite, (*self.clip, self.kl_coef))):
-            raise UserError("a clip bound or the KL coefficient is not known; give it with --set")
+            raise UserError("a clip bound or the KL coefficient is not known", fix=("give it with ", SET))
         advantage = _ESTIMATORS[self.estimator]
         return {
             "advantage": advantage,

@@ -10,6 +10,7 @@ from typing import Final
 from sim.advice._readers.accounting import OTHER_PURPOSE, is_foreign, suspects
 from sim.advice._readers.dialect import SAMPLES
 from sim.advice._readers.job import UNLIMITED_TURNS, Framework, Job
+from sim.advice._readers.options import setting
 from sim.advice._readers.settings import ENTRY, Settings
 from sim.advice._readers.trainers import Loop, loop_of, parse_python
 
@@ -123,7 +124,7 @@ def _samples(both: Settings, framework: Framework, job: Job, loop: Loop, unknown
     ]
     if counts and job.n_samples == 1 and job.algorithm != "gae" and both.place(own) != "--set":
         raise both.error(
-            counts[0], f"may give the samples of a prompt; give their number with --set {own}=VALUE"
+            counts[0], ("may give the samples of a prompt; give their number with ", setting(own))
         )
     return [
         f"{both.place(key)}: {key} is not priced, and changes the number of samples in {loop.repeats[key]}"

@@ -9,6 +9,7 @@ from typing import Any, Final, Literal, Protocol
 from libra.core.errors import UserError
 from sim.advice._readers.algorithm import Algorithm
 from sim.advice._readers.dialect import Dialect
+from sim.advice._readers.options import VERSION
 from sim.advice._readers.settings import MAX_GPUS, Changes, Release, Settings
 
 MAX_BATCH: Final = 262_144
@@ -272,7 +273,7 @@ def only_release(name: str, version: tuple[int, int] | None) -> Release:
     """Return the one release whose keys are known. Raises UserError if the user names another."""
     number = name.rpartition(" ")[2]
     if version is not None and not f"{number}.".startswith(f"{version[0]}.{version[1]}."):
-        raise UserError(f"--framework-version: only the keys of {name} are known; leave it out")
+        raise UserError(f"only the keys of {name} are known; leave it out", place=VERSION)
     return Release(name=name)
 
 

@@ -8,6 +8,7 @@ import math
 import re
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
@@ -15,6 +16,7 @@ from statistics import median
 from typing import Any, Final, TextIO
 
 from libra.core.errors import UserError
+from libra.system.tables.streams import BadRecord
 from sim.advice._readers.dumps import Dump, DumpFinder
 from sim.advice._readers.files import encoding_of, require_file
 from sim.advice._readers.frameworks import FRAMEWORKS, TITLES
@@ -39,6 +41,10 @@ _MOST_STEPS: Final = 20_000
 _LARGE_TABLE_BYTES: Final = 20_000_000
 _MOST: Final = 1e8
 Step = dict[str, float]
+
+
+class NoLog(UserError):
+    """A file has no figures of a run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +144,7 @@ def read_log(path: Path) -> Log:
         notes = _read_table(path, found)
     steps, more = found.counted()
     if not steps and finder.dump is None:
-        raise UserError(
+        raise NoLog(
             f"{path}: has no step times or response lengths; give the console output of one of {TITLES}, or a CSV "
             "or JSON Lines file with columns such as timing_s/step and response_length/mean"
         )
@@ -264,13 +270,10 @@ def _read_table(path: Path, steps: _Steps) -> list[str]:
         return []
     rows = (record for _, record in file.records())
     if is_flat and path.stat().st_size < _LARGE_TABLE_BYTES:  # whole columns show how numbers are spelled
-        try:
+        with suppress(BadRecord):  # The rows are then read one by one.
             table = file.read()
             columns = {label: table.floats(label, required=False).tolist() for label in labels}
             rows = (dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True))
-        except UserError as error:
-            if not re.search(r"cells|fields|columns|nan|inf", str(error).rpartition(path.name)[2], re.I):
-                raise
     num_unreadable = 0
     for row in rows:
         if not isinstance(row, dict):

@@ -9,8 +9,9 @@ from typing import Any, Final
 
 from libra.config import _key_tree
 from libra.config.document import Document
-from libra.core.errors import UserError
+from libra.core.errors import Text, UserError
 from sim.advice._readers.files import is_file, parse_yaml, read_text
+from sim.advice._readers.options import setting
 from sim.advice._readers.syntax.words import Word
 
 ENTRY: Final = "entry point"
@@ -105,9 +106,9 @@ class Settings:
         """Return the file and line of a key."""
         return self.entries[key].value.place if key in self else self.source
 
-    def error(self, key: str, problem: str) -> UserError:
+    def error(self, key: str, problem: Text) -> UserError:
         """Return a UserError at a key."""
-        return UserError(f"{self.place(key)}: {key}: {problem}")
+        return UserError(problem, place=self.place(key), key=key)
 
     def peek(self, key: str) -> str:
         """Return a value without requiring that all of it is known; empty if there is none."""
@@ -155,7 +156,7 @@ class Settings:
         """Return a number from 0 to `most`. Without a default the key is required. Raises UserError."""
         text = self.text(key, default)
         if not text and key not in self:
-            raise UserError(f"{self.source}: {key} is missing; give it with --set {key.lstrip('-')}=VALUE")
+            raise UserError(f"{self.source}: {key} is missing", fix=("give it with ", setting(key)))
         value = to_number(text)
         if value > most:
             raise self.error(key, f"{text[:40]} exceeds the limit of {most:,}; give a smaller value")
@@ -199,12 +200,12 @@ class Settings:
         word = (self.entries.get(key) or self.release.base[key]).value
         if word.missing:
             name = word.variable or key.lstrip("-")
-            raise UserError(f"{word.missing}, and {key} depends on it; give it with --set {name}=VALUE")
+            raise UserError(f"{word.missing}, and {key} depends on it", fix=("give it with ", setting(name)))
         text = word.text
         for _ in range(_MAX_DEPTH):
             if not (match := re.search(r"\$\{([^${}]*)\}", text)):
                 if text == "???":
-                    raise self.error(key, f"is left open (???); give it with --set {key}=VALUE")
+                    raise self.error(key, ("is left open (???); give it with ", setting(key)))
                 return text[1:-1] if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"" else text
             if depth > _MAX_DEPTH or len(text) > 4096:
                 break
@@ -225,7 +226,7 @@ class Settings:
         if resolver in ("oc.select", "oc.env") and others:
             return others[0]
         name = first if resolver == "oc.env" else key
-        raise self.error(key, f"${{{body[:60]}}} has no value here; give it with --set {name}=VALUE")
+        raise self.error(key, (f"${{{body[:60]}}} has no value here; give it with ", setting(name)))
 
 
 def to_number(value: Any) -> float:

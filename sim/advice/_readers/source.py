@@ -14,6 +14,7 @@ from typing import Final
 import yaml
 
 from libra.config.document import Document
+from libra.core._parts import Option
 from libra.core.errors import UserError
 from sim.advice._readers.accounting import is_foreign, misspellings, require_sizes
 from sim.advice._readers.algorithm import Algorithm
@@ -127,13 +128,14 @@ def open_source(
     except UserError as error:
         absent = (note for note in source.notes if "was not found" in note)
         causes = [*source.warnings, *source.unread, *absent]
-        raise UserError(f"{error} ({causes[0]})" if causes else str(error)) from None
+        raise UserError((error, f" ({causes[0]})") if causes else error) from None
     known = [*sorted(probe.asked), *written.entries, *framework.DIALECT.sizes, framework.MODEL_KEY]
     for key in (key for key in keys if key not in known):
         close = difflib.get_close_matches(key, known, n=1)
         raise UserError(
-            f"--set {key.lstrip('-')}: is no variable or key of {path}, and no setting that is modelled"
-            + (f"; did you mean {close[0].lstrip('-')}?" if close else "; check the name")
+            f"is no variable or key of {path}, and no setting that is modelled"
+            + (f"; did you mean {close[0].lstrip('-')}?" if close else "; check the name"),
+            place=Option(f"--set {key.lstrip('-')}", f"set=: {key}"),
         )
     source.warnings += source.fork.warnings
     source.warnings += [*misspellings(probe), *require_sizes(probe, framework, job, source.unread)]

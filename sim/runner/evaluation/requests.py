@@ -30,7 +30,7 @@ from libra.config.document import Document
 from libra.config.planning import SCHEMA_VERSION
 from libra.config.resolve import resolve
 from libra.config.validate import validate
-from libra.core.errors import UserError
+from libra.core.errors import UserError, without_place
 from libra.core.events import LAYOUT
 from libra.planner.evaluation import NUM_STEPS
 from libra.planner.history import TrajectorySizes
@@ -140,4 +140,4 @@ def _at(source: str, *entry: str) -> Iterator[None]:
     try:
         yield
     except UserError as error:
-        raise UserError(": ".join((source, *entry, str(error).removeprefix(f"{source}: ")))) from None
+        raise UserError(without_place(error, source), place=source, key="".join(entry)) from None

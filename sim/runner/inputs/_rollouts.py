@@ -8,7 +8,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from libra.core.errors import UserError
+from libra.core._parts import Key, option
+from libra.core.errors import UserError, changed
 from libra.system.attempts import RUN_FILE
 from libra.system.tables.names import items_of, value_at
 from libra.system.tables.reader import TableFile
@@ -18,6 +19,7 @@ from libra.workloads.formats.trace import TASK_COLUMNS, ReadOptions
 from sim.model.engine._acceptance import Rollout
 
 _OMITTED: Final = re.compile(r"\[\.\.\. [\d,]+ characters omitted \.\.\.\]")
+_TOKENIZER: Final = option("tokenizer")
 _FORMS: Final = "turns, messages, input and output, or prompt_token_ids and output_token_ids"
 _TASK_KEYS: Final = ("instance_id", *TASK_COLUMNS)
 _MAX_TOKEN_ID: Final = 2**31 - 1
@@ -97,12 +99,12 @@ class RolloutReader:
             source = tokens.tokenizer_source(self._tokenizer_name or None, Path())
             if source is None:
                 raise UserError(
-                    "--tokenizer: is needed for rollouts that are text; name the model's tokenizer"
+                    "is needed for rollouts that are text; name the model's tokenizer", place=_TOKENIZER
                 )
             try:
                 self._tokenizer = tokens._load(source)
             except UserError as error:
-                raise UserError(str(error).replace("workload.tokenizer", "--tokenizer", 1)) from None
+                raise changed(error, lambda part: _TOKENIZER if isinstance(part, Key) else part) from None
         return self._tokenizer.encode(text.encode(errors="replace").decode(), add_special_tokens=False).ids
 
 

@@ -10,6 +10,7 @@ from collections.abc import Generator, Sequence
 from pathlib import Path
 from typing import Any
 
+from libra.core._parts import RAY
 from libra.core.errors import UserError
 from sim.sweeps._carrying import with_policies
 from sim.sweeps.execute import SWEEP_FILE, CellResult, Output, run_cell
@@ -27,7 +28,7 @@ class RayTasks:
         try:
             self._ray: Any = importlib.import_module("ray")
         except ImportError as error:
-            raise UserError(f"--ray: {error}; install it: pip install 'ray>=2.40'") from None
+            raise UserError(f"{error}; install it: pip install 'ray>=2.40'", place=RAY) from None
         self._address = address
         self._jobs = jobs
         self._inputs = inputs
@@ -53,7 +54,10 @@ class RayTasks:
             self._ray.init(self._address, logging_level="error", **own)
         except (OSError, ValueError, RuntimeError) as error:
             raise UserError(
-                f"--ray {self._address}: {' '.join(str(error).split())}; check the cluster with `ray status`"
+                (
+                    RAY,
+                    f" {self._address}: {' '.join(str(error).split())}; check the cluster with `ray status`",
+                )
             ) from None
 
     def _result(self, task: Any, cell: Cell) -> CellResult:

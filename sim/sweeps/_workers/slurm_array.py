@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from libra.core._parts import SLURM, option
 from libra.core.errors import UserError
 from libra.system.slurm import script
 from libra.system.slurm._waiting import ENDED_STATES, poll
@@ -73,15 +74,23 @@ class SlurmArray:
         follows: bool = True,
     ) -> None:
         if not is_here():
-            raise UserError("--slurm: there is no sbatch here; start on a login node, or leave --slurm out")
+            raise UserError(
+                "there is no sbatch here",
+                place=SLURM,
+                fix=("start on a login node, or leave ", SLURM, " out"),
+            )
         if any(option.startswith(("--array", "-a")) for option in site.options):
-            raise UserError("slurm.options: a sweep sets --array itself; give its size as --jobs")
+            raise UserError(
+                "a sweep sets --array itself", key="slurm.options", fix=("give its size as ", option("jobs"))
+            )
         self._site = replace(site, nodes="")  # those of a real run; each element would take them all
         self._inputs = inputs
         self._note, self._follows = note, follows
         self._max_elements = min([jobs or DEFAULT_ELEMENTS, *_array_limits()])
         if not self._max_elements:
-            raise UserError("--slurm: this cluster allows no job arrays; submit one job for each --shard i/n")
+            raise UserError(
+                "this cluster allows no job arrays; submit one job for each --shard i/n", place=SLURM
+            )
         script.check(self._site, self._script(Path(), 1))
 
     def map(self, output: Output, cells: Sequence[Cell]) -> Generator[CellResult, None, None]:

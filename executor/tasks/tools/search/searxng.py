@@ -20,7 +20,7 @@ import aiohttp
 from executor.tasks.tools.queueing import queued
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.search.base import Hit, SearchError, SearchTimeout
-from libra.core.errors import UserError
+from libra.core.errors import UserError, without_place
 
 _MAX_ANSWER_BYTES: Final = 8 << 20
 _TRY_AGAIN: Final = frozenset({500, 502, 503, 504})
@@ -113,7 +113,7 @@ class SearxngSearch:
         except _NoEngine:  # The other engines work, and have found nothing.
             return []
         except _Unreachable as error:
-            raise EnvironmentFailed(f"{self.config.url}: {error}") from error
+            raise EnvironmentFailed(str(error), place=self.config.url) from error
 
     async def _try(self, query: str) -> list[Hit]:
         wait_s = self.config.retry_wait_s
@@ -144,9 +144,9 @@ class SearxngSearch:
             for _ in range(_NUM_CHECKS):
                 await self._try(_PROBE)
         except (SearchError, EnvironmentFailed) as error:
-            problem = str(error).removeprefix(f"{self.config.url}: ")
+            problem = without_place(error, self.config.url) if isinstance(error, UserError) else str(error)
             raise UserError(
-                f"{self.config.url}: {problem}; start SearXNG there, or use another backend"
+                problem, place=self.config.url, fix="start SearXNG there, or use another backend"
             ) from error
         return f"{self.config.url}: SearXNG answers"
 
@@ -193,7 +193,7 @@ class SearxngSearch:
             _check_status(response.status, response.headers.get("Location", ""))
             return _read(body)
         except EnvironmentFailed as error:
-            raise EnvironmentFailed(f"{self.config.url}: {error}") from error
+            raise EnvironmentFailed(str(error), place=self.config.url) from error
 
 
 def _check_status(status: int, location: str) -> None:

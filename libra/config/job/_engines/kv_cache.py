@@ -32,8 +32,9 @@ def with_real_kv_cache(document: Document, *, runs: bool) -> Document:
         size = -(-size // 2)
     if (given := value_at(document, _PRICED)) not in (None, size):
         raise UserError(
-            f"{origin_at(document, _PRICED)}: {_PRICED}: {given}, but in a real job it follows from {_REAL}, "
-            f"which makes it {size}; leave it out"
+            f"{given}, but in a real job it follows from {_REAL}, which makes it {size}; leave it out",
+            place=origin_at(document, _PRICED),
+            key=_PRICED,
         )
     document = document.copy()
     document.replace(_PRICED, size, origin)

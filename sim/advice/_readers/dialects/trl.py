@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.config._trl.table import ADAM, GRPO, ONLY, SETTINGS
+from libra.core._parts import option
 from libra.core.errors import UserError
 from sim.advice._readers import dialect
 from sim.advice._readers import job as jobs
@@ -21,6 +22,7 @@ from sim.advice._readers.algorithm import Algorithm
 from sim.advice._readers.dialects.trl_program import SIZES, TRAINER_KEY, TRAINERS
 from sim.advice._readers.files import is_file, locate, program_file, read_text, roots_of
 from sim.advice._readers.job import Deployment, Engines, Job, Mode, Trainer, Turns
+from sim.advice._readers.options import SET, VERSION, setting
 from sim.advice._readers.settings import ENTRY, Changes, Entry, Release, Settings, holding, read_yaml
 from sim.advice._readers.syntax.words import Word
 from sim.advice._readers.trainers import trainer_files
@@ -109,7 +111,7 @@ def release(settings: Settings, folders: Sequence[Path], version: tuple[int, int
     It also reads the launcher's own files, and leaves the number of GPUs open where nothing gives it.
     """
     if version is not None and version < (0, 14):
-        raise UserError("--framework-version: TRL has GRPO from 0.14 on; give that or a later one")
+        raise UserError("TRL has GRPO from 0.14 on; give that or a later one", place=VERSION)
     base, program = _launcher_defaults(settings, folders), program_file(settings.peek(ENTRY), folders)
     if not any(key in settings or key in base for key in (_PROCESSES, *_PER_NODE)):
         missing = f"{settings.source}: TRL's batch grows with the GPUs, and --gpus is not given"
@@ -204,8 +206,8 @@ def read(settings: Settings) -> Job:
     words = {key[2:]: settings.entries[key].value for key in keys if key in settings}
     if names := [name for name, word in words.items() if word.missing and not word.variable]:
         first = words[names[0]]  # one question takes all that its line leaves open
-        answers = " ".join(f"--set {name}=VALUE" for name in names if words[name].place == first.place)
-        raise UserError(f"{first.missing}; give {answers}")
+        answers = setting(name for name in names if words[name].place == first.place)
+        raise UserError(first.missing, fix=("give ", answers))
     if _is_async(settings):
         return _read_async(settings)
     job = _read_sync(settings)
@@ -233,8 +235,8 @@ def _read_async(settings: Settings) -> Job:
     """Read `AsyncGRPOTrainer`, whose ranks each pack a budget of tokens for every accumulation step."""
     if not settings.peek("--token_budget"):
         raise UserError(
-            f"{settings.source}: the batch of {TRAINERS[1]} follows the max_model_len of its vLLM server; give that "
-            "with --set token_budget=N"
+            f"{settings.source}: the batch of {TRAINERS[1]} follows the max_model_len of its vLLM server",
+            fix=("give that with ", setting("token_budget", "N")),
         )
     budget, ranks = settings.count("--token_budget", None, jobs.MAX_TOKENS), _num_processes(settings)
     n_samples, interval = settings.count("--num_generations", 8), settings.count("--weight_sync_steps", 1, 8)
@@ -310,8 +312,11 @@ def _read_sync(settings: Settings) -> Job:
     if batch_size % n_samples:
         raise settings.error(
             "--num_generations",
-            f"{n_samples} does not divide the {batch_size} samples of {ranks} GPUs; correct it, or give "
-            "--framework-version 0.14 if the batch counts prompts",
+            (
+                f"{n_samples} does not divide the {batch_size} samples of {ranks} GPUs; correct it, or give ",
+                option("framework_version", "0.14"),
+                " if the batch counts prompts",
+            ),
         )
     rounds = accumulation if version < (0, 17) else 1
     epochs = settings.count("--num_iterations", 1, 100)
@@ -445,7 +450,8 @@ def changes(settings: Settings, job: Job, wanted: Deployment) -> Changes:
         steps, rest = divmod(settings.count(key, 1) * given.train_gpus, wanted.train_gpus)
         if rest:
             raise UserError(
-                f"TRL cannot keep the batch on {wanted.train_gpus} training GPUs; change it with --set"
+                f"TRL cannot keep the batch on {wanted.train_gpus} training GPUs",
+                fix=("change it with ", SET),
             )
         found[key] = str(steps)
     if key := next((key for key in _PER_NODE if key in settings), ""):

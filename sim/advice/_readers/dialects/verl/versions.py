@@ -18,6 +18,7 @@ from sim.advice._readers.dialects.verl.keys import (
     V1,
 )
 from sim.advice._readers.files import config_file, is_file, program_file, read_text, roots_of, search
+from sim.advice._readers.options import VERSION
 from sim.advice._readers.settings import ENTRY, Entry, Release, Settings, read_yaml
 
 NEWEST: Final = 9
@@ -57,9 +58,7 @@ _ADDED: Final = ("trainer.val_before_train", "trainer.val_only", f"{RECOMPUTE}gr
 def release(settings: Settings, folders: Sequence[Path], version: tuple[int, int] | None) -> Release:
     """Return the version: the user's word, that of the log or the checkout, or one that fits the keys."""
     if version is not None and not (0, 2) <= version <= (0, NEWEST):
-        raise UserError(
-            f"--framework-version: the keys of verl 0.2 to 0.{NEWEST} are known; give the nearest"
-        )
+        raise UserError(f"the keys of verl 0.2 to 0.{NEWEST} are known; give the nearest", place=VERSION)
     base, name, evidence = settings.release.base, "", "the log's configuration"
     if not base and (package := _checkout(settings, folders)):
         base, evidence = _defaults_of(package, settings, folders), f"the checkout in {package}"

@@ -1,0 +1,66 @@
+"""Words the errors of a job in terms of the arguments of `executor.train`, whose caller never sees its files."""
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from libra.config.document import Document
+from libra.config.unchecked import origin_at
+from libra.core._parts import Key, Part, Place, Subject, in_python
+from libra.core.errors import UserError
+
+_TASKS: Final = "workload.environment."
+ARGUMENT_OF: Final = {
+    **dict.fromkeys(("model", "executor.model_path"), "model"),
+    **dict.fromkeys(("data", f"{_TASKS}data_path"), "data"),
+    **dict.fromkeys(("reward", f"{_TASKS}reward_function", f"{_TASKS}rewards"), "reward"),
+}
+"""The keys that only an argument can give."""
+_SECTIONS: Final = ("executor.", "heterogeneous_rollout.", "trainer.", "workload.")
+_HOW_TO_SET: Final = " (give a key as set={'its.path': value})"
+_OF_MODEL: Final = frozenset(
+    map(Key, ("executor.model_path", "model_arch_config", "trainer.lora.adapter_path"))
+)
+_OTHER_MODEL: Final = (
+    " (the loaded model or tokenizer differs from the run's first; load it as then, with a seed)"
+)
+
+
+@dataclass(frozen=True)
+class JobWording:
+    """folder: has the job's files. given: the keys that arguments set, whose origins are those arguments.
+
+    trl_names: returns a remark on TRL's names for some keys. is_other_copy: the job has a copy of a loaded model,
+    and the run that it resumes began with another.
+    """
+
+    folder: Path
+    given: Sequence[Document]
+    trl_names: Callable[[Iterable[str]], str]
+    is_other_copy: bool
+
+    def __call__(self, error: UserError) -> str:
+        """Return the error's line with arguments as its places, and with remarks."""
+        keys = [part for part in error.parts if isinstance(part, Key)]
+        subjects = [key.path for key in keys if isinstance(key, Subject)]
+        shown = [key.path for key in keys if not (isinstance(key, Subject) and key.path in ARGUMENT_OF)]
+        needs_set = any(key.startswith(_SECTIONS) for key in shown) and not any(map(self._argument, subjects))
+        is_about_model = self.is_other_copy and not _OF_MODEL.isdisjoint(keys)
+        remarks = _HOW_TO_SET * needs_set + self.trl_names(shown) + _OTHER_MODEL * is_about_model
+        return error.worded(self._word) + remarks
+
+    def _word(self, part: Part) -> str:
+        if isinstance(part, Subject):
+            argument = self._argument(part.path)
+            return ARGUMENT_OF.get(part.path) or (f"{argument}: {part}" if argument else part.path)
+        if isinstance(part, Place) and isinstance(part.name, str) and Path(part.name).parent == self.folder:
+            file, _, line = Path(part.name).name.partition(":")
+            if file == "job.yaml":
+                return ""
+            if file in ("data.jsonl", "eval_data.jsonl"):
+                return file.removesuffix(".jsonl") + (f"[{int(line) - 1}]: " if line.isdecimal() else ": ")
+        return in_python(part)
+
+    def _argument(self, key: str) -> str:
+        return next(filter(None, (origin_at(document, key) for document in self.given)), "")
