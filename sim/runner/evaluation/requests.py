@@ -30,7 +30,8 @@ from libra.config.document import Document
 from libra.config.planning import SCHEMA_VERSION
 from libra.config.resolve import resolve
 from libra.config.validate import validate
-from libra.core.errors import UserError, without_place
+from libra.core._parts import Part, Place
+from libra.core.errors import UserError, changed
 from libra.core.events import LAYOUT
 from libra.planner.evaluation import NUM_STEPS
 from libra.planner.history import TrajectorySizes
@@ -140,4 +141,6 @@ def _at(source: str, *entry: str) -> Iterator[None]:
     try:
         yield
     except UserError as error:
-        raise UserError(without_place(error, source), place=source, key="".join(entry)) from None
+        inner: dict[Part, Part] = {Place(source): "", Place(f"{source}: experiment"): Place("experiment")}
+        within = changed(error, lambda part: inner.get(part, part))
+        raise UserError(within, place=source, key="".join(entry)) from None
