@@ -1,7 +1,7 @@
 """The one policy interface.
 
 A policy hears every event, reads the view, and returns the actions it wants. It is a plain object: no base
-class, no clock, no I/O, no randomness but the generator that it was given. The same object runs in the
+class, no clock, no I/O after its construction, no randomness but its given generator. The same object runs in the
 simulator and on a cluster, and a recorded run can be fed to a fresh one to get the same actions.
 
 The constructor takes `(config, rng)`: the policy's own frozen dataclass and a numpy Generator of its own
