@@ -23,8 +23,6 @@ from pathlib import Path
 from typing import Any, get_args
 
 import pandas as pd
-from libra.config.policies._edits import reload_edited
-from libra.config.policies._pickling import is_from_main, pack, unsendable
 
 from libra.config._sources.arguments import (
     Arms,
@@ -39,6 +37,7 @@ from libra.config._sources.arguments import scheduling_of as scheduling_of
 from libra.config._sources.backends import BackendName, ChosenBackend, chosen_backend
 from libra.config.document import Document
 from libra.config.job.priced_model import default_to_hub_model, require_trained_model
+from libra.config.policies._snapshots import check_can_travel, is_from_main
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved, resolve
 from libra.core.errors import UserError, worded_for_python
@@ -46,6 +45,8 @@ from libra.core.ids import EndReason
 from libra.record._summary.metrics import METRICS
 from libra.record.results.run import RecordedRun
 from libra.record.writer import Level
+from libra.system._usercode.edits import reload_edited
+from libra.system._usercode.snapshot import capture
 from sim._calls.one_run import simulate_into
 from sim._calls.sweep_job import SweepJob as SweepJob
 from sim._calls.sweep_job import reopen as reopen
@@ -89,8 +90,8 @@ def check_processes(resolved: Iterable[Resolved]) -> None:
     """Raise UserError for a class from a notebook that cannot be sent to other processes."""
     if not hasattr(sys.modules["__main__"], "__file__"):
         for entry in entries_of(resolved):
-            if is_from_main(entry.kind) and (packed := pack(entry)).problem:
-                raise unsendable(packed)
+            if is_from_main(entry.kind):
+                check_can_travel(capture({entry.kind: entry.policy}), "use jobs=1")
 
 
 @worded_for_python()

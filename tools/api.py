@@ -1,4 +1,4 @@
-"""Write docs/api.md from `libra.api.PUBLIC`, and the end of docs/policies.md: `python -m tools.api`.
+"""Write docs/api.md and the stub from `libra.api.PUBLIC`, and the end of docs/policies.md: `python -m tools.api`.
 
 Signatures are read from the source, so the page does not depend on the Python version or on a compiled build.
 """
@@ -11,25 +11,26 @@ from functools import cache
 from pathlib import Path
 
 from libra.api import PUBLIC
+from tools._api_stub import stub
 from tools._policy_reference import MARK, reference
 
 ROOT = Path(__file__).resolve().parents[1]
 PAGE = ROOT / "docs" / "api.md"
+STUB = ROOT / "libra" / "api" / "__init__.pyi"
 POLICIES_PAGE = ROOT / "docs" / "policies.md"
 _IN_POLICIES = {"libra.core.events": "events", "libra.core.actions": "actions", "libra.core.views": "views"}
 """Modules that docs/policies.md describes, with the anchor there."""
 _INTRO = """\
 # Python API
 
-<!-- Written by `python -m tools.api` from libra/api.py. Do not edit. -->
+<!-- Written by `python -m tools.api` from libra/api. Do not edit. -->
 
 These names are the interface for scripts and plug-ins, and [stay compatible](upgrading.md#what-stays-compatible).
 `help()` on a name shows its documentation.
 
 ```python
 import sim                                            # sim.run, sim.sweep, sim.compare
-from libra.policies.routing.placement import Placement
-from libra.api import SubmitTurn, TurnFinished        # a shortcut to every libra name below, without static types
+from libra.api import Placement, SubmitTurn           # every libra name below, with its types
 ```
 
 vLLM loads two plug-ins by path: `executor.engines.vllm_plugins.worker_extension.WorkerExtension` and
@@ -131,4 +132,5 @@ def policies_page() -> str:
 
 if __name__ == "__main__":
     PAGE.write_text(page(), encoding="utf-8")
+    STUB.write_text(stub(), encoding="utf-8")
     POLICIES_PAGE.write_text(policies_page(), encoding="utf-8")

@@ -10,7 +10,6 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 import pandas as pd
-from libra.config.policies._pickling import move_to_files
 
 from executor._calls.hub_push import push
 from executor._calls.job_folder import JobFolder
@@ -19,14 +18,14 @@ from executor._calls.job_writer import JobWriter
 from executor._calls.trained_run import TrainedRun, job_file_of
 from executor._calls.trl_objects import TrlArguments
 from executor.cli._handover import handed_over
-from executor.fleet.folder import default_root
 from executor.runtime import attempt
+from executor.runtime._roots import default_root
 from executor.runtime.batch_job import refuse_if_taken
 from executor.runtime.store.run_folder import RunFinished, stored_config
 from executor.runtime.store.run_state import Exit, RunState, request_stop
 from executor.system.launchers.base import import_path
 from executor.system.launchers.local import guarded
-from libra.config._sources.arguments import Experiment, Policy, given_document, put_policies
+from libra.config._sources.arguments import Experiment, Policy, given_document, plain, put_policies
 from libra.config._sources.backends import BackendName, chosen_backend
 from libra.config._sources.env_table import VARIABLES
 from libra.config._trl.table import GRPO
@@ -34,8 +33,12 @@ from libra.config.document import Document, apply_overrides
 from libra.config.job._cell_files import find_cell_file
 from libra.config.job._smallest_job import name_after_file
 from libra.config.job.planned_file import _dumped, _standing_alone, may_replace
+from libra.config.policies._snapshots import move_to_files
+from libra.config.policies.sections import section_key
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError, worded_for_python
+from libra.system._usercode.edits import reload_edited
+from libra.system._usercode.shadowing import module_command
 from libra.system.attempts import RUN_FILE
 from libra.system.slurm._waiting import require_slurm
 
@@ -78,6 +81,7 @@ def run(
     """
     _check_types(out, set, fresh, wait)
     chosen = chosen_backend(backend, _BACKENDS, wait=wait)
+    reload_edited(experiment, policy, set, admission, planner, training)
     if isinstance(experiment, str | os.PathLike):
         experiment = find_cell_file(Path(experiment), None) or experiment
     document = given_document(experiment, set, seed)
@@ -139,10 +143,9 @@ def train(
     """
     _check_types(out, set, fresh, wait)
     chosen = chosen_backend(backend, _BACKENDS, wait=wait)
-    own = Document(source="")
-    put_policies(
-        own, {"routing": policy, "admission": admission, "planning": planner, "training": training}, config
-    )
+    reload_edited(policy, admission, planner, training)
+    roles = {"routing": policy, "admission": admission, "planning": planner, "training": training}
+    own = _policies_of(roles, config, set or {})
     apply_overrides(own, chosen.overrides, "backend=")
     given = TrlArguments(trl)
     if given.values.get("push_to_hub") and not wait:
@@ -172,6 +175,15 @@ def train(
         trained.wait()
     _hand_over(trained, start, given, asked.name)
     return trained
+
+
+def _policies_of(roles: Mapping[Any, Policy | None], config: Any, keys: Mapping[str, Any]) -> Document:
+    """Return the sections of the policies that a call gives, as arguments or among its keys."""
+    own = Document(source="")
+    sections = (section_key("routing"), "policies")
+    apply_overrides(own, plain({key: keys[key] for key in keys if key.startswith(sections)}, "set="), "set=")
+    put_policies(own, roles, config)
+    return own
 
 
 def _hand_over(trained: TrainedRun, start: JobModel, given: TrlArguments, name: str) -> None:
@@ -256,7 +268,12 @@ def _command(words: list[str], given: Iterable[str], root: Path) -> None:
     """Run `python -m executor` with these words, and raise the error that it hands over."""
     with tempfile.TemporaryDirectory(prefix="libra-") as scratch:
         file = Path(scratch, "error")
-        program = [*_without_variables_of(given), sys.executable, "-m", "executor", "--error-file", str(file)]
+        program = [
+            *_without_variables_of(given),
+            *module_command(sys.executable, "executor"),
+            "--error-file",
+            str(file),
+        ]
         try:
             _run([*program, *words], root)
         except UserError as ending:

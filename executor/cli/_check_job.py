@@ -3,10 +3,8 @@
 import argparse
 import contextlib
 import tempfile
-import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final
 
 from executor.runtime._dead_job import not_started
 from executor.runtime.batch_job import _check_script, job_log
@@ -16,9 +14,8 @@ from executor.startup._hub_copy import with_shared_model
 from executor.startup.plan import RunPlan
 from libra.core.errors import UserError
 from libra.system.slurm import commands, script
+from libra.system.slurm._waiting import poll
 from libra.system.slurm.jobs import Job, find_job
-
-_POLL_S: Final = (0.5, 10.0)
 
 
 def check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path, say: Callable[[str], None]) -> int:
@@ -49,12 +46,10 @@ def check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path, say: Calla
 
 
 def _until_ended(job_id: str) -> Job | None:
-    pause_s, longest_s = _POLL_S
+    answers = poll(lambda: find_job(job_id), f"if job {job_id} is still queued, scancel {job_id} ends it")
     try:
-        while (job := find_job(job_id)) is not None and not job.has_ended:
-            time.sleep(pause_s := min(1.2 * pause_s, longest_s))
+        return next(job for job in answers if job is None or job.has_ended)
     except (KeyboardInterrupt, UserError):
         with contextlib.suppress(UserError):
             commands.ask(["scancel", job_id])
         raise
-    return job

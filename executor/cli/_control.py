@@ -3,7 +3,7 @@
 import time
 from pathlib import Path
 
-from executor.fleet.folder import fleet_root
+from executor.runtime._roots import fleet_root
 from executor.runtime.batch_job import job_of, phase_of
 from executor.runtime.store.run_folder import RUN_FILE
 from executor.runtime.store.run_state import RunState, folder_of_job, request_stop

@@ -13,7 +13,7 @@ from executor.cli._plan_check import plan_verdicts, why_plan_only
 from executor.cli._previewing import brief_preview
 from executor.cli.loading import load, show_config
 from executor.engines.command import supported_versions
-from executor.fleet.folder import default_root
+from executor.runtime._roots import default_root
 from executor.runtime.batch_job import job_script
 from executor.startup._checks import speculation as _speculation
 from executor.startup._checks.algorithm import try_plugins

@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Final
 
 from executor.config import resolve_for_executor
-from executor.fleet.folder import default_root
+from executor.runtime._roots import default_root
 from executor.runtime.store.run_folder import stored_config
 from libra.config._launchers import abilities_of
 from libra.config._models.hub_config import locate_model

@@ -70,7 +70,7 @@ def _say(text: str) -> None:
 def _dispatch(args: argparse.Namespace) -> int:
     module, function = args.verb
     with _progress.stage("driver", "importing"), lasting_imports() if args.own_process else nullcontext():
-        from executor.fleet.folder import is_fleet_file
+        from executor.runtime._roots import is_fleet_file
         from executor.runtime.store.run_state import Exit
         from executor.runtime.supervisor import GOES_ON
         from executor.startup._hub_copy import copies_first

@@ -21,6 +21,7 @@ from libra.config._shipped import install_vllm
 from libra.config.job._engines.kv_cache import CPU_KV_BYTES
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError
+from libra.system._usercode.shadowing import module_command
 
 SERVED_NAME = "libra"
 _EXTENSION = "executor.engines.vllm_plugins.worker_extension.WorkerExtension"
@@ -221,7 +222,13 @@ def engine_command(
     device = installed.device
     can_fork = device is Device.CPU and 1 in (config.omp_threads, spec.tp)
     module = cpu_server.__name__ if can_fork else installed.server_module
-    argv = [config.python, "-m", module, "--model", spec.model_path, "--served-model-name", SERVED_NAME]
+    argv = [
+        *module_command(config.python, module),
+        "--model",
+        spec.model_path,
+        "--served-model-name",
+        SERVED_NAME,
+    ]
     argv += [
         "--host",
         config.host,

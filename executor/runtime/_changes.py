@@ -31,7 +31,7 @@ from libra.core.errors import UserError
 from libra.record.derived._evaluations import curve_of
 from libra.record.derived.curves import EVAL_FILE, read_curve
 from libra.record.versions import VERSION_KEY
-from libra.system._usercode.snapshot import differs
+from libra.system._usercode.snapshot import differs, is_older
 
 _ENVIRONMENT: Final = "workload.environment."
 _EVALUATION: Final = "executor.evaluation."
@@ -72,6 +72,7 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
     """Return the lines to print, and store this attempt's inputs. Raises UserError. Call it after `folder.resume`."""
     known, entry = _read(folder.root), _entry(plan)
     before = _inputs_before(known, entry, folder.checkpoint)
+    earlier = known.get("rewards") or {}
     now = _inputs(plan, entry, plan.model_path)
     now = now._replace(training=_without_outputs(now.training, before.training))
     if folder.checkpoint is not None:
@@ -92,6 +93,11 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
         warnings += _choose_curve(_evaluation(plan, entry, now.model), curves, folder)
     folder._store({"inputs": now._asdict(), "curves": curves}, warnings)
     lines = [f"warning: {each}" for each in (*of_data, *of_rewards, *warnings)]
+    if folder.checkpoint and (labels := [each for each, was in earlier.items() if is_older(was)]):
+        lines.append(
+            f"note: an earlier release identified the reward {' and '.join(labels)} in another way, so only its "
+            "files were compared"
+        )
     is_unchecked = folder.checkpoint and _WEIGHTS not in before.model and not plan.trainer.fsdp
     if is_unchecked and plan.trainer.grpo.kl_coef:
         lines.append(

@@ -19,6 +19,7 @@ from executor.system import liveness
 from libra.config.schema import ClusterConfig
 from libra.core._parts import ANOTHER_OUT, OUT, Option
 from libra.core.errors import UserError
+from libra.system._usercode.shadowing import module_command
 from libra.system.slurm import commands, script
 from libra.system.slurm._options import for_sbatch
 from libra.system.slurm.config import SlurmConfig
@@ -97,7 +98,13 @@ def _node_options(
 
 
 def _command(verb: str, experiment: Path, root: Path, sets: Sequence[str], cell: str | None) -> list[str]:
-    argv = [sys.executable, "-m", "executor", verb, str(experiment.resolve()), "--launcher", "slurm"]
+    argv = [
+        *module_command(sys.executable, "executor"),
+        verb,
+        str(experiment.resolve()),
+        "--launcher",
+        "slurm",
+    ]
     argv += ["--out", str(root.resolve()), *(word for value in sets for word in ("--set", value))]
     return argv if cell is None else [*argv, "--cell", cell]
 

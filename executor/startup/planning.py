@@ -45,6 +45,7 @@ from libra.planner.placement import place
 from libra.planner.plan import Plan
 from libra.planner.problem import TrainerAbilities
 from libra.planner.train_options import train_layouts
+from libra.system._usercode.shadowing import module_command
 from libra.workloads.environment import EnvironmentWorkload
 
 
@@ -58,7 +59,7 @@ class SimulatorProcess:
         """See `Evaluator`."""
         request = request_of(self.experiment, plans, sizes, num_steps)
         done = subprocess.run(
-            [sys.executable, "-m", "sim", "evaluate"],
+            [*module_command(sys.executable, "sim"), "evaluate"],
             input=request,
             capture_output=True,
             text=True,

@@ -15,6 +15,7 @@ from typing import Final, Self
 from executor.system.access import SECRET_VARIABLE
 from executor.system.launchers.base import Node, Process, Program, import_path, last_words, thread_variables
 from executor.trainer.spec import TrainerConfig, TrainerSpec
+from libra.system._usercode.shadowing import module_command
 
 NUM_PORTS: Final = 2
 """On the node of rank 0: of the ranks' rendezvous, and of its server."""
@@ -80,7 +81,7 @@ class TrainerProcesses:
         )
         path = folder.resolve() / "trainer_spec.json"
         spec.write(path)
-        argv = [python, "-m", "executor.trainer.worker", str(path)]
+        argv = [*module_command(python, "executor.trainer.worker"), str(path)]
         places = [(node, local_rank) for node, count in nodes.items() for local_rank in range(count)]
         made, role = cls(spec, master), "joiner" if joiner else "trainer"
         try:

@@ -1,6 +1,7 @@
 """What Python has loaded is what a sweep's workers and a real job run, and what a resume compares."""
 
 import importlib
+import json
 import os
 import pickle
 import runpy
@@ -14,8 +15,8 @@ import executor
 import sim
 from executor._calls.job_code import reward_key
 from executor.runtime._changes import changed_since_finished
-from libra.config.document import load_document
-from libra.config.policies._snapshots import load_stored
+from libra.config.document import Document, load_document
+from libra.config.policies._snapshots import load_stored, move_to_files
 from libra.config.resolve import policy_hash
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
@@ -178,7 +179,9 @@ def train(folder, source, steps, *sets):
         (folder / "run.job" / file).write_bytes(content)
     data = {"kind": "dataset", "data_path": "run.job/rows.jsonl", "reward_function": f"run.job/{name}"}
     plan = plan_with(folder, data, f"total_steps={steps}", *sets)
-    return plan, [line for line in run_fake(folder, given=plan).said if "changed" in line]
+    return plan, [
+        line for line in run_fake(folder, given=plan).said if "changed" in line or "compared" in line
+    ]
 
 
 @pytest.mark.parametrize("source", REWARDS.values(), ids=REWARDS)
@@ -202,6 +205,30 @@ def test_a_resume_notices_the_files_that_a_reward_and_a_policy_read(tmp_path, mo
     assert train(tmp_path, source, 3, OWN_ROUTER)[1] == [
         f"warning: the content of {tmp_path / name} changed after step 2"
         for name in ("table.txt", "weight.txt")
+    ]
+
+
+def test_a_run_resumes_with_a_module_that_has_been_tuned_since(tmp_path, modules):
+    modules(mine=POLICY)
+    train(tmp_path, REWARDS["array"].replace("NUMBER", "1"), 1, OWN_ROUTER)
+    importlib.import_module("mine").LIMIT = 8
+    (document := Document({})).replace(ROUTER, "mine:Mine", "policy=")
+    for name, content in move_to_files(document, tmp_path, by_hash=False).items():
+        (tmp_path / name).write_bytes(content)
+    del sys.modules["mine"]
+    tuned = OWN_ROUTER.replace("mine:Mine", value_at(document, ROUTER))
+    train(tmp_path, REWARDS["array"].replace("NUMBER", "1"), 2, tuned)
+    warnings = json.loads((tmp_path / "run/run.json").read_text())["warnings"]
+    assert warnings == ["the source code of the routing policy changed after step 1"]
+
+
+def test_the_digest_that_a_release_stored_for_a_reward_is_not_taken_for_an_edit(tmp_path):
+    source = REWARDS["array"].replace("NUMBER", "1")
+    train(tmp_path, source, 1)
+    stored = json.loads((file := tmp_path / "run/run.json").read_text())
+    file.write_text(json.dumps(stored | {"rewards": {"score": 64 * "a"}}))
+    assert train(tmp_path, source, 2)[1] == [
+        "note: an earlier release identified the reward score in another way, so only its files were compared"
     ]
 
 

@@ -2,8 +2,10 @@
 
 import ast
 import importlib
+import inspect
 import json
 import pickle
+import pydoc
 import re
 import subprocess
 import sys
@@ -12,9 +14,11 @@ from typing import get_args
 import pytest
 from libra._moved import MOVED, REGROUPED, current_path
 
+import executor
+import sim
 from libra import api
 from tests.fixtures.write_signatures import declared_signatures
-from tools.api import PAGE, POLICIES_PAGE, ROOT, members, page, policies_page
+from tools.api import PAGE, POLICIES_PAGE, ROOT, STUB, members, page, policies_page, stub
 
 DECLARED = [
     (module, name) for topic in api.PUBLIC.values() for module in topic for name in topic[module].split()
@@ -33,6 +37,7 @@ def python(*words):
 
 def test_the_reference_page_is_a_snapshot_of_todays_api():
     assert PAGE.read_text() == page(), "the public API changed; if that is intended, run: python -m tools.api"
+    assert STUB.read_text() == stub(), "the public API changed; run: python -m tools.api"
     assert POLICIES_PAGE.read_text() == policies_page(), "a docstring changed; run: python -m tools.api"
 
 
@@ -64,6 +69,34 @@ def test_declared_names_are_unique_and_importable():
 
 def test_every_event_and_action_is_declared():
     assert {each.__name__ for each in (*get_args(api.Event), *get_args(api.Action))} <= set(api.__all__)
+
+
+@pytest.mark.slow
+def test_the_type_checker_knows_the_api_and_the_calls(tmp_path):
+    (tmp_path / "mine.py").write_text(
+        "import sim\nfrom libra.api import ClusterView\n"
+        "def decide(view: ClusterView):\n"
+        "    view.num_active = 3\n"
+        "    sim.sweeep, sim.sweep('reasoning', seeds=view.num_active), sim.search('reasoning', steps=2)\n"
+        "    return view.num_actve\n"
+    )
+    (tmp_path / "pyrightconfig.json").write_text(json.dumps({"extraPaths": [str(ROOT)]}))
+    said = python("-m", "pyright", "--pythonpath", sys.executable, "--project", tmp_path).stdout
+    assert re.findall(r"mine.py:(\d+):\d+ - error: .*?\"(\w+)\"", said) == [
+        ("4", "num_active"),
+        ("5", "sweeep"),
+        ("6", "num_actve"),
+    ]
+
+
+@pytest.mark.parametrize("package", [sim, executor])
+def test_dir_and_help_show_every_call_with_its_arguments(package):
+    assert set(package.__all__) <= set(dir(package))
+    for name in package.__all__:
+        call = getattr(package, name)
+        shown = pydoc.render_doc(call, renderer=pydoc.plaintext)
+        assert name in pydoc.render_doc(package, renderer=pydoc.plaintext)
+        assert [each for each in inspect.signature(call).parameters if each not in shown] == [], name
 
 
 def test_importing_the_api_loads_only_what_is_asked_for():

@@ -33,6 +33,7 @@ from executor.runtime.store.checkpoints import Checkpoints, Progress, read_progr
 from executor.runtime.store.journal import recover
 from libra.config.document import Document
 from libra.config.job.trainer_spec import ALIASES
+from libra.config.policies.sections import SECTIONS, kind_key
 from libra.config.router_files import EVIDENCE_FOLDER
 from libra.core._parts import ANOTHER_OUT, FRESH, OUT, Key
 from libra.core.errors import RunFinished as RunFinished  # released under this module
@@ -43,6 +44,7 @@ from libra.record.manifest import config_sha256
 from libra.record.own_files import remove, report_files
 from libra.record.versions import VERSION_KEY, stored_version
 from libra.system import atomic
+from libra.system._usercode.snapshot import differs, is_saved
 from libra.system.attempts import ATTEMPTS, RUN_FILE, STATE_FILE
 from libra.system.attempts import LOCK_FILE as LOCK_FILE  # released under this module
 from libra.system.locks import HeldLock, take_lock
@@ -131,6 +133,18 @@ def identity(config: Mapping[str, Any]) -> dict[str, Any]:
     return kept
 
 
+def _with_classes_of(now: dict[str, Any], before: dict[str, Any]) -> dict[str, Any]:
+    """A class may be named once by its module and once by a snapshot. Its digest tells whether it has changed."""
+    for path in (
+        *((*SECTIONS[role], kind_key(role)) for role in SECTIONS),
+        ("workload", "environment", "kind"),
+    ):
+        names = [str(_at(tree, path)) for tree in (before, now)]
+        if any(map(is_saved, names)) and len({name.rpartition(":")[2] for name in names}) == 1:
+            _at(before, path[:-1])[path[-1]] = names[1]
+    return before
+
+
 def with_new_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Resolve a stored configuration again, so that keys added since it was written have their defaults.
 
@@ -168,7 +182,7 @@ def _differences(known: Any, wanted: Any, place: str) -> Iterator[tuple[str, Any
         yield place, known, wanted
 
 
-def _at(tree: Any, path: tuple[str, ...]) -> Any:
+def _at(tree: Any, path: tuple[str | int, ...]) -> Any:
     for key in path:
         tree = tree.get(key) if isinstance(tree, dict) else None
     return tree
@@ -300,9 +314,10 @@ class RunFolder:
 
     def _check_identity(self, known: Mapping[str, Any], config: Mapping[str, Any]) -> None:
         stored_version(known, self.root / RUN_FILE, newest=RUN_VERSION)
-        before, now = identity(known["config"]), identity(config)
+        now = identity(config)
+        before = _with_classes_of(now, identity(known["config"]))
         if before != now:
-            before = identity(with_new_defaults(known["config"]))
+            before = _with_classes_of(now, identity(with_new_defaults(known["config"])))
         if before != now:
             raise UserError(
                 ("belongs to another configuration (", _first_difference(before, now, ""), ")"),
@@ -426,7 +441,7 @@ class RunFolder:
 
 def _remembered(known: Mapping[str, Any], is_version_1: bool) -> dict[str, Any]:
     """Return what `run.json` knows of the last attempt. In version 1, its configuration stands in for `inputs`."""
-    kept = {name: known.get(name) for name in ("tasks", "rewards", "inputs", "curves")}
+    kept = {name: known.get(name) for name in ("tasks", "rewards", "inputs", "curves", "files_read")}
     if is_version_1 and kept["inputs"] is None:
         kept["earlier_config"] = known.get("earlier_config", known["config"])
     return kept
@@ -434,7 +449,9 @@ def _remembered(known: Mapping[str, Any], is_version_1: bool) -> dict[str, Any]:
 
 def _changed_rewards(known: Mapping[str, Any], digests: Mapping[str, str]) -> str:
     before = known.get("rewards") or {}
-    return " and ".join(label for label, digest in digests.items() if before.get(label, digest) != digest)
+    return " and ".join(
+        label for label, digest in digests.items() if differs(before.get(label, digest), digest)
+    )
 
 
 def _refuse_foreign(root: Path) -> dict[str, Any] | None:

@@ -16,6 +16,7 @@ from executor.system.launchers.local import guarded
 from libra.core.actions import SolvePlan
 from libra.core.errors import PolicyError, UserError
 from libra.core.ports import Solution, Solve
+from libra.system._usercode.shadowing import module_command
 
 _ORPHAN_GRACE_S: Final = 1.0
 
@@ -23,7 +24,7 @@ _ORPHAN_GRACE_S: Final = 1.0
 async def solve_apart(solve: Solve, action: SolvePlan) -> Solution:
     """`solve(action)`. Raises UserError as it does, and PolicyError for anything else that it raises."""
     process = await asyncio.create_subprocess_exec(
-        *guarded([sys.executable, "-m", "executor.runtime.world.solving"], _ORPHAN_GRACE_S),
+        *guarded(module_command(sys.executable, "executor.runtime.world.solving"), _ORPHAN_GRACE_S),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,

@@ -14,6 +14,7 @@ from executor.system.launchers._containers import uses_container
 from executor.system.launchers.base import import_path
 from libra.config.job._algorithm import ESTIMATORS, LOSSES, SECTION
 from libra.core.errors import UserError
+from libra.system._usercode.shadowing import module_command
 
 _NEEDS_GPU: Final = re.compile(r"cuda|nvidia|triton", re.IGNORECASE)
 
@@ -25,7 +26,10 @@ def try_plugins(plan: RunPlan) -> list[Verdict]:
         return []
     if plan.on_slurm and uses_container(plan.slurm):
         return [Verdict("plug-ins", "skipped", "they run in the job's container")]
-    argv = [plan.config.trainer_python, "-m", "executor.trainer._algorithms.trial", json.dumps(asdict(grpo))]
+    argv = [
+        *module_command(plan.config.trainer_python, "executor.trainer._algorithms.trial"),
+        json.dumps(asdict(grpo)),
+    ]
     argv.append(str(plan.resolved.experiment.n_samples))
     try:
         env = os.environ | {"PYTHONPATH": import_path()}

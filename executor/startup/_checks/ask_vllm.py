@@ -22,6 +22,7 @@ from executor.system.launchers.local import LocalLauncher
 from libra.core.errors import UserError
 from libra.cost._architectures import architecture_of
 from libra.cost.hardware import GIB, find_gpu
+from libra.system._usercode.shadowing import module_command
 from libra.system.slurm._options import for_containers
 
 _ENGINE: Final = "heterogeneous_rollout.engine"
@@ -124,7 +125,7 @@ def _answer(plan: RunPlan, commands: Sequence[EngineCommand]) -> dict[str, Any] 
         container = (*container, "env", f"PYTHONPATH={commands[0].env['PYTHONPATH']}")
     try:
         done = subprocess.run(
-            [*container, config.python, "-m", _dry_start.__name__, json.dumps(question)],
+            [*container, *module_command(config.python, _dry_start.__name__), json.dumps(question)],
             env=os.environ | commands[0].env,
             stdin=subprocess.DEVNULL,
             capture_output=True,

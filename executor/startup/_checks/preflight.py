@@ -60,6 +60,7 @@ from libra.config.job.priced_model import price_mismatch
 from libra.core._parts import ANOTHER_OUT, OUT, Key
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
+from libra.system._usercode.shadowing import module_command
 
 HEALTH_TIMEOUT_S: Final = 3.0
 PREFLIGHT_S: Final = 3000.0
@@ -418,7 +419,7 @@ async def check_kernels(plan: RunPlan, launcher: Launcher) -> list[Verdict]:
 
 
 async def _probe_gpu(plan: RunPlan, node: Node, log_path: Path) -> str:
-    argv = [plan.config.trainer_python, "-m", "executor.trainer._gpu_probe"]
+    argv = module_command(plan.config.trainer_python, "executor.trainer._gpu_probe")
     argv += [str(plan.model_path)] * plan.trainer.fsdp
     timeout_s, env = plan.config.engines.startup_timeout_s, rank_environment(0, 0, on_gpus=True)
     probe = await node.start(Program("the GPU probe", argv, log_path, env, (0,)))
@@ -451,7 +452,7 @@ async def check_collective(
         return Verdict("collective", "skipped", "there is one node")
     timeout_s = plan.config.engines.startup_timeout_s
     port = await nodes[0].take_port()
-    argv = [plan.config.trainer_python, "-m", "executor.trainer.round_trip", nodes[0].address]
+    argv = [*module_command(plan.config.trainer_python, "executor.trainer.round_trip"), nodes[0].address]
     gpus = {node: tuple(range(counts[node] * on_gpus)) for node in nodes}
     places = [(node, local_rank) for node in nodes for local_rank in gpus[node] or (0,)]
     argv += map(str, (port, len(places), "nccl" if on_gpus else "gloo", timeout_s))

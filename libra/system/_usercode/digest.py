@@ -23,7 +23,8 @@ from typing import Any, Final
 
 from libra.system._moved import path_before_regrouping
 from libra.system._usercode.loading import config_class
-from libra.system._usercode.sources import PACKAGES, is_users_file
+from libra.system._usercode.shadowing import PACKAGES
+from libra.system._usercode.sources import is_users_file
 from libra.system._usercode.values import parts_of, sorted_alike
 
 MAIN: Final = frozenset({"__main__", "__mp_main__"})

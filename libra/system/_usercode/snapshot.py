@@ -126,10 +126,14 @@ def identity(function: Any) -> tuple[str, str]:
     return _FORM + digest, f"{code.co_filename}:{code.co_firstlineno}" if code else ""
 
 
+def is_older(stored: object) -> bool:
+    """Return whether an earlier release stored this digest of a function."""
+    return not str(stored).startswith(_FORM)
+
+
 def differs(stored: object, current: object) -> bool:
     """Return whether a stored value has changed. A function's digest from an earlier release cannot tell."""
-    is_older = str(current).startswith(_FORM) and not str(stored).startswith(_FORM)
-    return stored != current and not is_older
+    return stored != current and (is_older(current) or not is_older(stored))
 
 
 def is_saved(name: str) -> bool:

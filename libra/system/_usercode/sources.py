@@ -16,10 +16,9 @@ from pathlib import Path
 from typing import Final
 
 from libra.system._usercode.loading import is_file
+from libra.system._usercode.shadowing import PACKAGES, ROOT
 from libra.system._usercode.submitted import as_submitted
 
-PACKAGES: Final = frozenset({"libra", "sim", "executor"})
-_ROOT: Final = Path(__file__).resolve().parents[3]
 _MODULE: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
 
 
@@ -79,7 +78,7 @@ def source_digests(names: Iterable[str], *more_folders: Path) -> dict[str, str |
 
 @cache
 def _folders_of_others() -> list[Path]:
-    return [Path(sysconfig.get_path("stdlib")).resolve(), *(_ROOT / name for name in PACKAGES)]
+    return [Path(sysconfig.get_path("stdlib")).resolve(), *(ROOT / name for name in PACKAGES)]
 
 
 def _files_of(module: str, folders: Iterable[Path]) -> Iterator[Path]:

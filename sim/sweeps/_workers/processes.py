@@ -19,6 +19,8 @@ from multiprocessing.connection import wait
 from types import ModuleType
 from typing import Any, cast
 
+from libra.system._usercode.shadowing import is_shadowed
+
 _START_TIMEOUT_S = 120.0
 _MANAGER_TIMEOUT_S = 5.0
 
@@ -32,7 +34,7 @@ def worker_pool(
     import_main: workers run the parent's script again, as is usual, so that needs an `if __name__` guard.
     """
     context = get_context("forkserver")
-    context.set_forkserver_preload([preload])
+    context.set_forkserver_preload([] if is_shadowed() else [preload])  # It would search the current folder.
     with _main_hidden():
         _start_fork_server()
     with nullcontext() if import_main else _main_hidden(), _interrupts_noted():

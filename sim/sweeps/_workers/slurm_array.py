@@ -17,6 +17,7 @@ from typing import Final
 
 from libra.core._parts import SLURM, option
 from libra.core.errors import UserError
+from libra.system._usercode.shadowing import module_command
 from libra.system.slurm import script
 from libra.system.slurm._waiting import ENDED_STATES, poll
 from libra.system.slurm.commands import ask, is_here
@@ -142,7 +143,7 @@ class SlurmArray:
         if not any(option.startswith("--mem") for option in self._site.options):
             options.append("--mem=4G")  # Slurm's own default is all memory of a node
         log = Path(str(folder).replace("%", "%%")) / "%a.log"
-        argv = [sys.executable, "-m", program.__name__, str(folder)]
+        argv = [*module_command(sys.executable, program.__name__), str(folder)]
         return script.render(self._site, "libra-sweep", log, options, argv)
 
 
