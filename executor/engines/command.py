@@ -222,13 +222,8 @@ def engine_command(
     device = installed.device
     can_fork = device is Device.CPU and 1 in (config.omp_threads, spec.tp)
     module = cpu_server.__name__ if can_fork else installed.server_module
-    argv = [
-        *module_command(config.python, module),
-        "--model",
-        spec.model_path,
-        "--served-model-name",
-        SERVED_NAME,
-    ]
+    argv = module_command(config.python, module)
+    argv += ["--model", spec.model_path, "--served-model-name", SERVED_NAME]
     argv += [
         "--host",
         config.host,

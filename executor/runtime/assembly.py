@@ -142,9 +142,7 @@ class RealWorld:
         self.clock = WallClock()
         self._evidence, self._loads = evidence, loads
         with watching_reads() as self._reads:
-            self.controller: Controller = plan.resolved.build_controller(
-                {"evidence": evidence.given}, debug=config.debug
-            )
+            self.controller = plan.resolved.build_controller({"evidence": evidence.given}, debug=config.debug)
         self._learn = evidence.observer(self.controller.view)
         self.driver = ExecutorDriver(self.controller, self.clock, self._record, self._on_step)
         self._giving_up = GivingUp(max(64, 4 * experiment.batch_size))

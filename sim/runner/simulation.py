@@ -74,8 +74,7 @@ def simulate(
     or InvariantViolation for a policy that fails. `keep_stalled` keeps the record of a run that fails, stalls or
     drops everything; otherwise nothing stays, and the last two raise UserError. `on_problem` hears why a kept run is
     unfinished (`sim.runner.endings`); one that was cut off at `sim.max_sim_s` is always kept. `on_note` hears what
-    else a person should know. evidence: for policies that ask, in place of the experiment's; then none is written
-    either.
+    else a person should know. evidence: for policies that ask, in place of the experiment's; then none is written.
     """
     known = provenance or Provenance()
     if world is None:
