@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from sim._calls.policy_check import check_policy as check_policy
     from sim.advice.api import advise
     from sim.api import compare, reopen, run, search, sweep
-    from sim.replay import replay
+    from sim.validation.replay import replay
 
 __all__ = ["advise", "benchmark", "check_policy", "compare", "reopen", "replay", "run", "search", "sweep"]
 
@@ -36,8 +36,8 @@ def __dir__() -> list[str]:
 if not TYPE_CHECKING:  # A type checker would accept any name.
 
     def __getattr__(name: str) -> Any:
-        if name in ("replay", "search"):  # modules that can be called
-            return import_module(f"sim.{name}")
+        if name == "search":  # It is a module that can be called, and so is `replay`.
+            return import_module("sim.search")
         if name in _MODULE_OF:
             return getattr(import_module(_MODULE_OF[name]), name)
         return moved_attribute(__name__, name)

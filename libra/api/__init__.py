@@ -13,7 +13,7 @@ PUBLIC: Final = {
         "sim": "benchmark BenchmarkResult",
         "sim.advice.api": "advise",
         "sim.advice.result": "Advice Option",
-        "sim.replay": "replay ReplayResult",
+        "sim.validation.replay": "replay ReplayResult",
         "sim.results.run": "RunResult",
         "sim.results.sweep": "SweepResult",
         "sim.sweeps.execute": "Backend run_cell run_cells",

@@ -420,6 +420,7 @@ REGROUPED: Final = {
     "sim.plots.fleet": "sim.fleet._plot",
     "sim.provenance": "sim.runner.provenance",
     "sim.replacing": "sim.sweeps.replacing",
+    "sim.replay": "sim.validation.replay",
     "sim.report": "sim.results.report",
     "sim.report._advice": "sim.advice._report",
     "sim.results._hints": "sim.results._explaining.hints",

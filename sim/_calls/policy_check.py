@@ -32,8 +32,8 @@ from libra.system._usercode.loading import located
 from sim._calls.policy_faults import Checkpoint, Disturbing, EnoughSeen, Remaining, Watch
 from sim.model.cluster import build_world
 from sim.model.config import SimConfig
-from sim.replay import replay
 from sim.runner.simulation import simulate
+from sim.validation.replay import replay
 
 _WORKLOAD: Final = {"kind": "preset", "preset": "search_r1", "num_prompts": 12, "num_epochs": 20}
 _EXPERIMENT: Final = {

@@ -15,9 +15,9 @@ from libra.record._summary.metrics import METRICS
 from sim.cli.checking import check as check
 from sim.cli.examples import described_experiments
 from sim.fleet.replay import is_fleet
-from sim.replay import replay as replay_run
-from sim.replay import runs_below
 from sim.runner.attempts import last_attempt
+from sim.validation.replay import replay as replay_run
+from sim.validation.replay import runs_below
 
 
 def report(args: argparse.Namespace) -> int:

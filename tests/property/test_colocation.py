@@ -8,7 +8,7 @@ from hypothesis import HealthCheck, given, settings
 
 from libra.core.ids import EndReason
 from libra.record.reader import Run
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.property.sim_experiments import Small, experiments, run_in
 from tests.property.test_sim_runs import check_conservation, check_replicas, check_staleness
 from tests.support.examples import examples

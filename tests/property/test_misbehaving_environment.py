@@ -21,7 +21,7 @@ from executor.tasks.environments.base import (
 from executor.tasks.tools.result import ToolResult
 from libra.core.ids import EndReason, ToolStatus
 from libra.record.reader import Run
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support.draws import SampleDraws
 from tests.support.examples import examples
 from tests.support.fake_run import plan_of, run_fake, tokens_of

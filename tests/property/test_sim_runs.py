@@ -9,7 +9,7 @@ from hypothesis import HealthCheck, event, given, settings
 
 from libra.core.ids import EndReason
 from libra.record.reader import Run
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.property.sim_experiments import Small, experiments, run_in
 from tests.support.examples import examples
 

@@ -13,7 +13,7 @@ from libra.core.invariants import InvariantViolation
 from libra.policies.admission import Admission, AdmissionConfig
 from libra.record.reader import Run
 from sim.fleet.simulation import simulate_fleet
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support.fake_fleet import for_both
 from tests.system.test_fleet_turns import fleet_of
 

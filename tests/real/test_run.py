@@ -21,7 +21,7 @@ from executor.testing.tiny_model import make_tiny_model
 from libra.core import events as ev
 from libra.core.ids import ToolStatus
 from libra.record.reader import Run
-from sim.replay import replay
+from sim.validation.replay import replay
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwarnings("default")]
 

@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from libra.record.reader import Run
-from sim.replay import replay
 from sim.runner.attempts import attempts_of
+from sim.validation.replay import replay
 from tests.support.examples import soak_except
 from tests.support.stored import FIXTURES, unpack, versions_with
 

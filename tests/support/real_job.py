@@ -5,8 +5,8 @@ import contextlib
 import psutil
 
 from executor.runtime.store.plan_file import PlanFile
-from sim.replay import replay
 from sim.runner.attempts import attempts_of, trained_trajectories
+from sim.validation.replay import replay
 from tests.support.slurm import ROOT
 from tests.support.slurm_runs import SlurmRun
 

@@ -14,7 +14,7 @@ from libra.config.document import load_document
 from libra.core.ids import EndReason
 from libra.record.reader import Run
 from sim.cli.main import main
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support.examples import soak_except
 from tests.support.fake_run import run_fake
 from tests.system.tiny import write_experiment

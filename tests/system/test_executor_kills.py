@@ -5,8 +5,8 @@ import random
 
 import pytest
 
-from sim.replay import replay
 from sim.runner.attempts import attempts_of, trained_trajectories
+from sim.validation.replay import replay
 from tests.support.kills import attempt, weights_in
 
 pytestmark = pytest.mark.slow

@@ -10,8 +10,8 @@ from libra.config.resolve import resolve
 from libra.core.ids import EndReason
 from libra.record.reader import Run
 from sim.model.config import SimConfig
-from sim.replay import replay
 from sim.runner.simulation import simulate
+from sim.validation.replay import replay
 
 pytestmark = pytest.mark.slow
 SEEDS_PER_TEST, STEPS, BATCH = 20, 8, 8

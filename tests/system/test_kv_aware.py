@@ -9,7 +9,7 @@ from libra.core import events as ev
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
 from libra.policies.routing.load_balance import LoadBalance, LoadBalanceConfig
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.property.sim_experiments import Small, run_in
 from tests.support.examples import soak_except
 

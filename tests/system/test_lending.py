@@ -15,11 +15,11 @@ from libra.record.reader import Run
 from libra.record.timeline import trace
 from sim.model.cluster import build_world
 from sim.model.config import SimConfig
-from sim.replay import replay
 from sim.results import RunResult
 from sim.results.labels import number
 from sim.results.report.plans import plan_sections
 from sim.runner.simulation import simulate
+from sim.validation.replay import replay
 
 TREE = {
     "name": "lending",

@@ -20,7 +20,7 @@ from libra.cost.training.memory import AUTO_MEMORY_SHARE
 from libra.record.evidence import read_evidence
 from libra.record.reader import Run
 from sim.cli.main import main as sim_main
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support import manual
 from tests.support.examples import soak_except
 from tests.support.fake_parts import FakeLauncher

@@ -6,7 +6,7 @@ import pytest
 
 from libra.record.reader import Run
 from sim.cli.main import main
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.system.tiny import files_below, write_experiment
 
 POLICY = """

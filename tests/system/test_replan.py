@@ -12,10 +12,10 @@ from libra.core.ids import EndReason
 from libra.record.reader import Run
 from sim.cli.main import main
 from sim.model.config import SimConfig
-from sim.replay import replay
 from sim.results import RunResult
 from sim.results.report.plans import plan_sections
 from sim.runner.simulation import simulate
+from sim.validation.replay import replay
 
 PLANNER = {
     "enabled": True,

@@ -30,10 +30,10 @@ from libra.record.evidence import read_evidence
 from libra.record.reader import Run
 from libra.record.schema import ACTIONS, DERIVED, EVENTS, derived_schema
 from sim.cli.main import main
-from sim.replay import replay
 from sim.results import RunResult
 from sim.runner.attempts import attempts_of, trained_trajectories
 from sim.sweeps._workers.element import run_share
+from sim.validation.replay import replay
 from tests.support.fake_run import run_fake, write_model
 from tests.support.stored import unpack, versions_with
 from tests.system.tiny import files_below

@@ -26,7 +26,7 @@ from libra.policies.train_loop import TrainLoop
 from sim.model.clock import Clock, to_ticks
 from sim.model.world.plan import Cluster, TrainerPlan
 from sim.model.world.trainer import SimTrainer
-from sim.replay import replay
+from sim.validation.replay import replay
 from sim.validation.validate import validate
 
 

@@ -23,7 +23,7 @@ from libra.policies.routing.load_balance import LoadBalance
 from libra.record import upgrades
 from libra.record.reader import Run
 from sim.fleet.replay import replay_fleet
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support.stored import FIRST_RELEASE, unpack
 
 ROOT = Path(__file__).resolve().parents[2]

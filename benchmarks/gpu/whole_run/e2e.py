@@ -42,8 +42,8 @@ from libra.cost.training.step_time import TrainCost
 from libra.record.manifest import HostInfo, RunInfo, package_versions
 from libra.record.reader import Run
 from sim.model.config import SimConfig
-from sim.replay import replay
 from sim.runner.simulation import simulate
+from sim.validation.replay import replay
 from sim.validation.validate import action_durations
 
 _INPUTS = ("turns.csv", "experiment.yaml", "fleet.yaml", "config.json", "on_gpu")

@@ -45,8 +45,8 @@ from libra.record.reader import Run
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet
 from sim.model.config import SimConfig
-from sim.replay import replay
 from sim.runner.simulation import simulate
+from sim.validation.replay import replay
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ from executor.tasks.builtin.compare import CompareConfig, compare_reward
 from executor.tasks.environments.base import Task
 from libra.config.document import apply_sets, load_document
 from libra.core.errors import UserError
-from sim.replay import replay
+from sim.validation.replay import replay
 
 _EXPERIMENTS = Path(__file__).resolve().parents[3] / "experiments" / "train"
 _EXIT_S = 60.0

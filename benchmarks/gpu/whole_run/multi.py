@@ -32,7 +32,7 @@ from libra.config.document import Document, apply_overrides, apply_sets, load_do
 from libra.core.errors import UserError
 from libra.core.views import ClusterView
 from libra.record.reader import Run
-from sim.replay import replay
+from sim.validation.replay import replay
 
 _MAX_LOGPROB_DIFF: Final = 0.05
 """Between engine and trainer, in the mean of a step. The runs are on-policy, so only rounding should part them."""

@@ -6,8 +6,8 @@ import pytest
 import yaml
 
 from libra.system.slurm.commands import ask
-from sim.replay import replay
 from sim.runner.attempts import trained_trajectories
+from sim.validation.replay import replay
 from tests.support.fake_run import EXPERIMENT
 from tests.support.slurm_runs import SlurmRun
 from tests.support.stand_in import write_programs

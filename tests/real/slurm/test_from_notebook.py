@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from libra.policies._state import STATE_FILE, load_states
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.real.slurm.hosts import LOGIN
 from tests.support.slurm import ROOT, until
 from tests.support.slurm_runs import SlurmRun

@@ -11,8 +11,8 @@ from safetensors.numpy import load_file
 from executor.testing.tiny_model import make_tiny_model
 from libra.record.evidence import read_evidence
 from libra.record.reader import Run
-from sim.replay import replay
 from sim.runner.attempts import attempts_of
+from sim.validation.replay import replay
 from tests.support import manual
 from tests.support.slurm_runs import SlurmRun
 

@@ -12,8 +12,8 @@ import yaml
 from executor.startup.model_source import find_source
 from executor.testing.tiny_model import make_tiny_model
 from libra.core import events as ev
-from sim.replay import replay
 from sim.runner.attempts import trained_trajectories
+from sim.validation.replay import replay
 from tests.real.slurm.hosts import LOGIN
 from tests.real.test_agents import EXAMPLE
 from tests.real.test_fleet import SMALL

@@ -10,7 +10,7 @@ from executor.runtime.store.run_state import request_stop
 from executor.startup.plan import make_plan
 from executor.testing.tiny_model import make_tiny_model
 from libra.config.document import apply_sets, load_document
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.real.test_run import ROOT, Command, attempts_of, steps_of
 from tests.support.oracle import train_again
 

@@ -18,7 +18,7 @@ from libra.fleet.view import FleetPlan, PlanRefused
 from libra.record.fleet_runs.figures import fleet_figures
 from libra.record.reader import Run
 from sim.cli.main import main as sim_main
-from sim.replay import replay, runs_below
+from sim.validation.replay import replay, runs_below
 from tests.support.fake_fleet import LAYOUTS, for_both, run_fake_fleet
 from tests.support.fake_run import FakeTrainer
 

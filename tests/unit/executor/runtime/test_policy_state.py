@@ -9,7 +9,7 @@ from libra.api import Admission, AdmissionConfig, SetTimer, TrainStepFinished
 from libra.core.errors import PolicyError, UserError
 from libra.policies._state import STATE_FILE, load_states, save_states
 from libra.record.reader import Run
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support.fake_run import FakeTrainer, run_fake
 
 

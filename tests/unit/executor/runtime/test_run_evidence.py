@@ -13,7 +13,7 @@ from libra.core.ids import EndReason
 from libra.record.evidence import GIVEN_FILE, read_evidence, read_given
 from libra.record.reader import Run
 from libra.system.locks import take_lock
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support.fake_run import FakeTrainer, document, plan_of, run_fake
 
 TALK = "workload.environment={kind: 'tests.support.talk:Talk', num_turns: 3, tools: [ok, bad]}"

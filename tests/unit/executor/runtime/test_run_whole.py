@@ -15,7 +15,7 @@ from libra.core import events as ev
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason, FailureKind, ToolStatus
 from libra.record.reader import Run
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support.fake_run import FakeTrainer, run_fake
 
 TALK = "workload.environment={kind: 'tests.support.talk:Talk', num_turns: 3, tools: [ok, bad]}"

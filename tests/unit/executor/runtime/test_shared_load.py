@@ -17,7 +17,7 @@ from libra.policies.routing.cmlfq_config import CmlfqConfig
 from libra.policies.routing.cmlfq_cost import CmlfqCostConfig
 from libra.record.reader import Run
 from libra.system.locks import take_lock
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support.fake_run import document, run_fake
 from tests.support.virtual_time import VirtualLoop
 from tests.unit.libra.policies.board import Board

@@ -13,7 +13,7 @@ from libra.config.schema import ClusterConfig
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.cost.training.layout import TrainLayout
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support.fake_run import plan_of, run_fake
 from tests.unit.executor.sharing.test_colocation import COLOCATED, SharingTrainer
 

@@ -15,7 +15,7 @@ from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.cost.training.layout import TrainLayout
 from libra.record.reader import Run
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support.fake_run import FakeTrainer, plan_of, run_fake
 
 COLOCATED = (

@@ -15,7 +15,7 @@ from libra.core.errors import UserError
 from libra.core.ids import EndReason, ToolStatus
 from libra.policies.failure_rate import FailureRate
 from libra.record.reader import Run
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support.fake_run import run_fake
 
 

@@ -6,7 +6,7 @@ import sim
 from executor.testing.fake_engine import FakeConfig
 from libra.core.errors import UserError
 from libra.record.reader import Run
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support.fake_run import document, plan_of, run_fake
 from tests.support.virtual_time import use_virtual_time
 

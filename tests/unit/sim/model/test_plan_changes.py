@@ -14,10 +14,10 @@ from libra.record.reader import Run
 from libra.record.timeline import trace
 from sim.model.cluster import build_world
 from sim.model.config import SimConfig
-from sim.replay import replay
 from sim.results import RunResult
 from sim.results.report.build import write_report
 from sim.runner.simulation import simulate
+from sim.validation.replay import replay
 from sim.validation.validate import validate
 from tests.support.planning import twice_the_trainer
 

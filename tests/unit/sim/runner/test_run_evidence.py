@@ -12,9 +12,9 @@ from libra.policies.registry import find_policy, kinds
 from libra.record.evidence import GIVEN_FILE, read_evidence, read_given
 from libra.record.reader import Run
 from sim.model.config import SimConfig
-from sim.replay import replay
 from sim.runner.simulation import simulate
 from sim.sweeps.grid import expand, hash_files
+from sim.validation.replay import replay
 from sim.validation.validate import validate
 from tests.support.examples import soak_except
 from tests.system.tiny import EXPERIMENT, TURNS

@@ -13,9 +13,9 @@ from libra.cost.serving.sources import rollout_costs
 from libra.record.reader import Run
 from sim.cli.main import main
 from sim.model.config import SimConfig
-from sim.replay import replay
 from sim.runner.simulation import simulate
 from sim.validation.plots import Figure
+from sim.validation.replay import replay
 from sim.validation.validate import experiment_of, fitted, validate
 
 EXPERIMENT = {

@@ -14,8 +14,8 @@ from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.system.locks import take_lock
 from sim.cli.main import main as sim_main
-from sim.replay import replay
 from sim.runner.attempts import attempts_of, trained_trajectories
+from sim.validation.replay import replay
 from tests.support.fake_run import FakeTrainer, run_fake
 
 pytestmark = pytest.mark.slow

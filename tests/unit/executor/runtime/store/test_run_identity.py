@@ -7,7 +7,7 @@ import pytest
 from executor.runtime.store.run_folder import RunFolder, identity
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support.fake_run import run_fake
 
 CONFIG = {"name": "x", "seed": 0, "total_steps": 10, "executor": {"trainer": {"lr": 0.1}}}

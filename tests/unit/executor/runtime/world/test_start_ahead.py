@@ -19,7 +19,7 @@ from libra.core import actions as act
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.record.reader import Run
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support.agents import call, speak
 from tests.support.examples import soak_except
 from tests.support.fake_run import STOP, FakeTrainer, plan_with, run_fake

@@ -19,7 +19,7 @@ from libra.core import events as ev
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.record.reader import Run
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support.fake_parts import FakeLauncher
 from tests.support.fake_run import plan_of, run_fake, write_model
 from tests.support.stand_in_joiners import StandInCore

@@ -17,7 +17,7 @@ from libra.cost.sync import SyncCost, SyncCostConfig
 from libra.cost.training.layout import TrainLayout
 from libra.cost.transitions import TransitionCost
 from libra.policies.planning.measured import Measurements
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support.swapping import Swaps, events_of
 
 ESTIMATES = TransitionCost(SyncCost(find_gpu("H200"), find_model("Qwen3-4B"), SyncCostConfig(), 8))

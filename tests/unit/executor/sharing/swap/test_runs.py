@@ -19,9 +19,9 @@ from libra.core import events as ev
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.record.reader import Run
-from sim.replay import replay
 from sim.results import RunResult
 from sim.results.report.plans import plan_sections
+from sim.validation.replay import replay
 from tests.support import manual
 from tests.support.full_size import write_full_model
 from tests.support.stored import FIXTURES

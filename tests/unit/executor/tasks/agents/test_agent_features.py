@@ -11,7 +11,7 @@ from libra.core import events as ev
 from libra.core.ids import EndReason
 from libra.planner.history import sizes_of
 from libra.workloads.recorded import RecordedSource
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support import fake_run, swapping
 from tests.support.swapping import Swaps, events_of, forced
 from tests.unit.executor.runtime.test_streaming import check_finished, streamed_run

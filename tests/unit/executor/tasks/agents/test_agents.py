@@ -32,8 +32,8 @@ from libra.record.reader import Run
 from libra.workloads.parquet import RunSource, RunWorkload, write_chunks
 from libra.workloads.recorded import RecordedSource
 from sim.model.config import SimConfig
-from sim.replay import replay
 from sim.runner.simulation import simulate
+from sim.validation.replay import replay
 from tests.support import outside_agents
 from tests.support.agents import speak
 from tests.support.fake_run import STOP, document, plan_with, run_fake, tokens_of

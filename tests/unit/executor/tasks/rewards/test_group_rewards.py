@@ -19,7 +19,7 @@ from executor.tasks._rewards.pool import RewardPool
 from executor.testing import fake_engine
 from libra.core.errors import UserError
 from libra.system._usercode.snapshot import identity
-from sim.replay import replay
+from sim.validation.replay import replay
 from tests.support import fake_run
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake
 
