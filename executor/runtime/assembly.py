@@ -70,7 +70,6 @@ from executor.tasks.environments._serving import serving_notes
 from executor.tasks.episodes import Episode, EpisodeStore
 from executor.trainer._models.any_family import probe_tokens
 from libra.config.policies._start_ahead import ahead_limits
-from libra.controller import Controller
 from libra.core import events as ev
 from libra.core.actions import AbortTurn, LoadWeights, PublishWeights, SolvePlan, WakeReplica
 from libra.core.errors import UserError
