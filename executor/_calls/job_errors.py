@@ -7,7 +7,7 @@ from typing import Final
 
 from libra.config.document import Document
 from libra.config.unchecked import origin_at
-from libra.core._parts import Key, Part, Place, Subject, in_python
+from libra.core._parts import Function, Key, Part, Place, Subject, in_python
 from libra.core.errors import UserError
 
 _TASKS: Final = "workload.environment."
@@ -54,6 +54,9 @@ class JobWording:
         if isinstance(part, Subject):
             argument = self._argument(part.path)
             return ARGUMENT_OF.get(part.path) or (f"{argument}: {part}" if argument else part.path)
+        if isinstance(part, Function):
+            file, _, function = part.name.rpartition(":")
+            return function if Path(file).parent == self.folder else part.name
         if isinstance(part, Place) and isinstance(part.name, str) and Path(part.name).parent == self.folder:
             file, _, line = Path(part.name).name.partition(":")
             if file == "job.yaml":

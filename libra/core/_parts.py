@@ -42,7 +42,17 @@ class Subject(Key):
     """The key whose value is wrong."""
 
 
-Part: TypeAlias = str | Option | Place | Key
+@dataclass(frozen=True)
+class Function:
+    """A user's function, as `file.py:function` or `package.module:function`."""
+
+    name: str
+
+    def __str__(self) -> str:
+        return self.name
+
+
+Part: TypeAlias = str | Option | Place | Key | Function
 
 
 def option(name: str, value: object = None) -> Option:

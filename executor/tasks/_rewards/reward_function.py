@@ -19,7 +19,6 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from executor.system._function_names import shown_name
 from executor.tasks._prompts.tool_calls import without_open_thought, without_thoughts
 from executor.tasks._rewards.groups import Completion, Schedule, trial_group
 from executor.tasks._rewards.pool import RewardPool
@@ -37,7 +36,8 @@ from executor.tasks.environments._deadline import OverdueError, await_in_time
 from executor.tasks.environments._faults import INFRASTRUCTURE, kind_of_name
 from executor.tasks.environments.base import EnvironmentFailed, Task, describe_error
 from executor.tasks.tools.queueing import Slots
-from libra.core.errors import UserError
+from libra.core._parts import Function
+from libra.core.errors import Text, UserError
 from libra.system._usercode.loading import is_file
 from libra.system._usercode.snapshot import identity
 
@@ -72,7 +72,7 @@ class RewardFunction:
     def __init__(
         self, name: str, kwargs: Mapping[str, Any], *, timeout_s: float, max_concurrent: int
     ) -> None:
-        self._name, self._file_and_name = shown_name(name), name
+        self._name = name
         self._runner = _load(name)
         self._kwargs = dict(kwargs)
         self._timeout_s = timeout_s
@@ -99,8 +99,8 @@ class RewardFunction:
             signature.bind(**dict.fromkeys(self._wanted), **kwargs)
         except (TypeError, ValueError) as error:
             raise UserError(
-                f"reward_function {self._name}: {error}; its parameters can be {', '.join(_ARGUMENTS)}, "
-                "and it must take the keys of reward_kwargs"
+                _about(name, f": {error}"),
+                fix=f"its parameters can be {', '.join(_ARGUMENTS)}, and it must take the keys of reward_kwargs",
             ) from error
         required = {
             key for key, each in parameters.items() if each.default is each.empty and key not in kwargs
@@ -119,7 +119,7 @@ class RewardFunction:
     async def __call__(self, task: Task, text: str) -> float:
         """Return the reward of a response. Raises RewardFailed."""
         if "score" not in (scores := await self._scores(task, text, ())):
-            raise RewardFailed(f"reward_function {self._name}, task {task.prompt_id}: returned None")
+            raise RewardFailed(_about(self._name, f", task {task.prompt_id}: returned None"))
         return scores["score"]
 
     async def settle_form(self, task: Task) -> None:
@@ -135,12 +135,10 @@ class RewardFunction:
         if not (is_given_as_trls and as_group):
             answers["response"] = await self._call(self._of_response(task, ""), self._timeout_s)
             as_response = _fit(answers["response"])
-        opening = f"reward_function {self._name} names neither `response` nor `completions`"
+        opening = UserError(_about(self._name, " names neither `response` nor `completions`"))
         if not (as_group or as_response or is_given_as_trls):
-            raise UserError(
-                f"{opening}, and fails with one response ({answers['response']}) "
-                f"and with a group ({answers['group']}){_WRAPPER_FIX}"
-            )
+            failures = f"with one response ({answers['response']}) and with a group ({answers['group']})"
+            raise UserError((opening, f", and fails {failures}{_WRAPPER_FIX}"))
         self.take_form("group" if as_group > as_response or not as_response else "response")
         outcome = "both forms fit a trial" if as_group == as_response > 0 else "it had a trial"
         form = "a group in TRL's form" if self._is_trls else "one response at a time"
@@ -188,15 +186,14 @@ class RewardFunction:
         reward = await asyncio.shield(call)
         if isinstance(reward, str):
             place = self._runner.place
-            is_named = (
-                not place or Path(place.rpartition(":")[0]).name in self._file_and_name or " (at " in reward
-            )
-            failure = RewardFailed(
-                f"reward_function {self._name}, task {task.prompt_id} ({task.text[:40]!r}): {reward}"
+            is_named = not place or Path(place.rpartition(":")[0]).name in self._name or " (at " in reward
+            said = (
+                f", task {task.prompt_id} ({task.text[:40]!r}): {reward}"
                 + ("" if is_named else f" (defined at {place})")
                 + _WRAPPER_FIX
                 * (reward.startswith("TypeError") and not form_of(self._runner.signature.parameters))
             )
+            failure = RewardFailed(_about(self._name, said))
             if (raised := reward.partition(": ")[0]).isidentifier():
                 failure.fault_kind = kind_of_name(raised)
             raise failure
@@ -291,6 +288,10 @@ def in_daemon_thread(call: Callable[[], Any]) -> asyncio.Future[Any]:
     return asyncio.wrap_future(future)
 
 
+def _about(name: str, said: str) -> Text:
+    return "reward_function ", Function(name), said
+
+
 def _load(name: str) -> RewardPool | _InThread:
     source, _, attribute = name.rpartition(":")
     if is_file(source) and not Path(source).is_file():
@@ -310,4 +311,4 @@ def _load(name: str) -> RewardPool | _InThread:
     try:
         return RewardPool(source, attribute)
     except EnvironmentFailed as error:
-        raise UserError(f"reward_function {shown_name(name)}: {error}") from error
+        raise UserError(_about(name, f": {error}")) from error

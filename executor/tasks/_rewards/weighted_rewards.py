@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any, Final, Self
 
-from executor.system._function_names import shown_name
 from executor.tasks._rewards.groups import Completion, Schedule, Scores, trial_group
 from executor.tasks._rewards.groups import Reward as Reward  # released here
 from executor.tasks._rewards.reward_function import RewardFailed, RewardFunction
 from executor.tasks.environments.base import Task
+from libra.core._parts import Function
 from libra.core.errors import UserError
 
 _LOG: Final = logging.getLogger(__name__)
@@ -45,7 +45,8 @@ class WeightedRewards:
         on_error: float | None = None,
         is_all: bool = True,
     ) -> None:
-        self.name = " + ".join(shown_name(name) for name, _, _ in functions)
+        self.name = " + ".join(name for name, _, _ in functions)
+        self._named = [part for name, _, _ in functions for part in (" + ", Function(name))][1:]
         self.needs_answer = any(function.needs_answer for _, _, function in functions)
         labels = [name.rpartition(":")[2] for name, _, _ in functions]
         self._functions = {
@@ -157,7 +158,9 @@ class WeightedRewards:
                     label if key == "score" else f"{label}/{key}": value for key, value in found.items()
                 }
         if not terms:
-            raise RewardFailed(f"reward_function {self.name}, task {task.prompt_id}: returned only None")
+            raise RewardFailed(
+                ("reward_function ", *self._named, f", task {task.prompt_id}: returned only None")
+            )
         reward = Reward(sum(terms))
         reward.parts = parts
         return reward

@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Callable
 from typing import Any
 
-from executor.system._function_names import shown_name
+from libra.core._parts import Function
 from libra.core.errors import UserError
 from libra.policies.guard import described
 from libra.system._usercode.loading import load_module, module_name
@@ -14,7 +14,7 @@ class Plugin:
     """A user's function. key: `advantage` or `loss`. offered: the arguments that it can get. Raises UserError."""
 
     def __init__(self, key: str, name: str, offered: tuple[str, ...]) -> None:
-        self._key, self._name = f"executor.trainer.grpo.{key}", shown_name(name)
+        self._key, self._name = f"executor.trainer.grpo.{key}", Function(name)
         self._source, _, attribute = name.rpartition(":")
         function = getattr(self._guarded(load_module, self._source), attribute, None)
         if not callable(function):
@@ -35,7 +35,7 @@ class Plugin:
 
     def error(self, what: str) -> UserError:
         """Return an error that names the function and its file."""
-        return UserError(f"{self._name} {what}", key=self._key)
+        return UserError((self._name, f" {what}"), key=self._key)
 
     def _guarded(self, function: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
         try:

@@ -9,7 +9,7 @@ import pytest
 import executor
 from executor.cli._handover import handed_over, report
 from executor.testing.tiny_model import make_tiny_model
-from libra.core._parts import FRESH
+from libra.core._parts import FRESH, Function
 from libra.core.errors import RunFinished, UserError
 
 ROWS = [{"prompt": "a"}] * 8
@@ -50,6 +50,14 @@ def test_only_the_parts_of_an_error_are_worded():
         train_with_child(lambda file: report(error, file), 2)
     assert str(caught.value) == f"set=: seed: {OWN}; give fresh=True"
     assert (caught.value.place, caught.value.key) == (place, "seed")
+
+
+def test_a_function_in_the_jobs_own_file_is_named_alone():
+    stored = f"{Path.cwd()}/run.job/job_rewards.py:score"
+    error = UserError((Function(stored), " + ", Function("mine.py:other"), f" failed in {stored}"))
+    with pytest.raises(UserError) as caught:
+        train_with_child(lambda file: report(error, file), 1)
+    assert str(caught.value) == f"score + mine.py:other failed in {stored}"
 
 
 def test_a_key_that_trl_names_otherwise_gets_that_name():
