@@ -91,15 +91,17 @@ def usage_by_tp(tables: Tables) -> pd.DataFrame:
 def turns_by_tp(tables: Tables) -> pd.DataFrame:
     """Finished turns by TP degree: count, output tokens, latency p50/p95/p99, queueing and TTFT means (s).
 
-    The times count from `ready_s`, like the figures of the same names.
+    The times count from `ready_s`, like the figures of the same names. A turn belongs to the TP degree that finished
+    it, and the tokens of each chunk to the one that generated them.
     """
-    done = tables.turns[tables.turns["status"] == "finished"]
+    is_done = tables.turns["status"] == "finished"
+    done = tables.turns[is_done]
     latency = done["finished_s"] - done["ready_s"]
     waits = waits_of(tables.turns)
     done = done.assign(queue_s=waits.queue_s, ttft_s=waits.first_token_s)
     rows = {
-        "num_turns": done.groupby("tp").size(),
-        "output_tokens": done.groupby("tp")["output_tokens"].sum(),
+        "num_turns": is_done.groupby(tables.turns["tp"]).sum(),
+        "output_tokens": tables.turns.groupby("tp")["output_tokens"].sum(),
         "queue_mean_s": done.groupby("tp")["queue_s"].mean(),
         "ttft_mean_s": done.groupby("tp")["ttft_s"].mean(),
     }

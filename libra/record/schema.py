@@ -145,8 +145,8 @@ the start of the trajectory, or its arrival where requests push themselves; betw
 router lets it wait (and before a pushed first turn, admission and start). prefix_tokens: known (prompt and
 output of the previous turn) where this prompt is longer than those by exactly the tool's payload, and for
 every later turn of an outside agent, whose prompt may share less; else null.
-status: `finished` or the failure. The last turn's tool_latency_s is the time to the end of the episode and it has
-no tool_status."""
+status: `finished`, `aborted` (as at a chunk's end) or the failure. The last turn's tool_latency_s is the time to the
+end of the episode and it has no tool_status."""
 
 TRAJECTORIES: Final = (
     *_columns("exogenous", int, "trajectory_id group_id prompt_id sample_index group_size prompt_tokens"),
@@ -163,11 +163,13 @@ TRAJECTORIES: Final = (
     *_columns("endogenous", float, "staleness_min staleness_mean staleness_max"),
     *_columns("exogenous", str, "source_id", nullable=True),
     *_columns("exogenous", int, "forked_tokens offered_tokens", nullable=True),
+    *_columns("endogenous", int, "num_aborted_turns", nullable=True),
 )
 """One row per trajectory that arrived, in the order in which it left the run.
 
 source_id: the workload's own id, such as a trace's `trajectory_id`; null in a real run.
 forked_tokens: see `TrajectoryFinished`.
+num_aborted_turns: attempts that ended early on purpose, as chunks do. If null, num_failed_turns includes them.
 offered_tokens: the output tokens of its whole episode, finished or not; known only in a simulation with a trainer.
 train_step: version that the step made. Staleness: trainer version when the step began (train_step - 1) minus
 the version that generated a token; nan unless trained."""

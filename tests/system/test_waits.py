@@ -36,9 +36,10 @@ def test_generating_before_an_abort_is_no_waiting_but_the_engines_queue_is(tmp_p
     path = write_experiment(tmp_path, changes | {"workload": {"kind": "requests", "path": "r.csv"}})
     (tmp_path / "r.csv").write_text("t,prompt_tokens,output_tokens\n0,50,100\n0,50,100\n0,50,1500\n")
     plain, chunked = sim.run(path, record=record), sim.run(path, Preempts, record=record)
-    assert chunked.summary["num_failed_turns"] == 2
+    assert chunked.summary["num_aborted_turns"] == 2
+    assert chunked.summary["num_failed_turns"] == 0
     assert plain.summary["queue_p95_s"] > 0.5  # the third waits for one of the others
-    for name in ("ttft_mean_s", "ttft_p95_s"):
+    for name in ("ttft_mean_s", "ttft_p95_s", "engine_ttft_mean_s", "prefix_hit_rate"):
         assert chunked.summary[name] == plain.summary[name]
     for name in ("queue_mean_s", "queue_p95_s", "replica_wait_mean_s"):
         assert chunked.summary[name] == pytest.approx(plain.summary[name], abs=0.02)

@@ -154,11 +154,13 @@ METRICS: Final[dict[str, Metric]] = {
     "engine_queue_mean_s": Metric(
         "s",
         "lower",
-        "Mean time from submission to the first step: the engine's part alone. A policy that holds turns back "
-        "lowers it.",
+        "Mean time from submission to the first step, summed over a turn's chunks: the engine's part alone. A policy "
+        "that holds turns back lowers it.",
     ),
     "engine_queue_p95_s": Metric("s", "lower", "95th percentile of the same."),
-    "engine_latency_p50_s": Metric("s", "lower", "Median time from submission to the last token of a turn."),
+    "engine_latency_p50_s": Metric(
+        "s", "lower", "Median time that a turn spent on replicas, summed over its chunks."
+    ),
     "engine_latency_p95_s": Metric("s", "lower", "95th percentile of the same."),
     "engine_latency_p99_s": Metric("s", "lower", "99th percentile of the same."),
     "engine_ttft_mean_s": Metric("s", "lower", "Mean time from submission to the first token of a turn."),
@@ -207,8 +209,8 @@ METRICS: Final[dict[str, Metric]] = {
     "lost_prefix_tokens": Metric(
         "tokens",
         "lower",
-        "Context of a previous turn that was prefilled again: evicted, flushed by a weight load, or on another "
-        "replica.",
+        "Context of a previous turn or chunk that was prefilled again: evicted, flushed by a weight load, or on "
+        "another replica.",
     ),
     "decode_batch_mean": Metric(
         "sequences", "neutral", "Output tokens per engine step; simulated runs only."
@@ -217,7 +219,10 @@ METRICS: Final[dict[str, Metric]] = {
         "trajectories", "neutral", "Mean number of trajectories between start and end, dropped ones aside."
     ),
     "prefix_hit_rate": Metric(
-        "1", "higher", "Prompt tokens found in the prefix cache over all prompt tokens."
+        "1",
+        "higher",
+        "Prompt tokens found in the prefix cache over all prompt tokens. A turn counts once, in the attempt of "
+        "its first token; lost_prefix_tokens has what later chunks computed again.",
     ),
     "num_kv_migrations": Metric("1", "neutral", "Trajectories whose KV was copied to another replica."),
     "num_failed_migrations": Metric("1", "lower", "Copies that were asked for and refused, or cut off."),
@@ -230,7 +235,9 @@ METRICS: Final[dict[str, Metric]] = {
     ),
     "migration_visible_s": Metric("s", "lower", "The rest of it: trajectories were ready and waited."),
     "num_recompute_migrations": Metric(
-        "1", "neutral", "Turns served by another replica than the context before them, without a copy."
+        "1",
+        "neutral",
+        "Turns or chunks served by another replica than the context before them, without a copy.",
     ),
     "migration_recomputed_tokens": Metric(
         "tokens", "lower", "Prompt tokens that the other replica had had and these turns computed again."
@@ -241,7 +248,12 @@ METRICS: Final[dict[str, Metric]] = {
     "num_trajectories": Metric("1", "neutral", "Trajectories that arrived."),
     "num_finished": Metric("1", "higher", "Trajectories whose episode finished and that were not dropped."),
     "num_dropped": Metric("1", "lower", "Trajectories given up."),
-    "num_failed_turns": Metric("1", "lower", "Attempts of turns that failed, were refused or were aborted."),
+    "num_failed_turns": Metric("1", "lower", "Attempts of turns that failed or were refused."),
+    "num_aborted_turns": Metric(
+        "1",
+        "neutral",
+        "Attempts of turns that ended early on purpose: by a chunk's end, an abort, a drop or a replica's sleep.",
+    ),
     "num_refused_prompts": Metric("1", "lower", "Turns refused because the prompt was too long."),
 }
 """Every figure of a summary, in the order in which reports show them."""

@@ -122,7 +122,18 @@ class SummaryBuilder:
         self._trajectory_latency = array("d")
         self._started, self._finished, self._step = array("d"), array("d"), array("q")
         self._sums = dict.fromkeys(
-            ("prompt", "output", "cached", "recomputed", "preemptions", "failed", "refused", "turns"), 0
+            (
+                "prompt",
+                "output",
+                "cached",
+                "recomputed",
+                "preemptions",
+                "failed",
+                "aborted",
+                "refused",
+                "turns",
+            ),
+            0,
         )
         self._unfinished_started = array("d")
         self._num_trajectories = self._num_finished = self._num_dropped = 0
@@ -145,30 +156,31 @@ class SummaryBuilder:
         ready_s: when each could first have been submitted. The wait for the router belongs to what its trajectory
         waits for, so queue, first token and latency count from there; `engine_*` figures count from submission.
         """
-        submitted = turns["submitted_s"]
         waits = self._attempts.waits(turns, ready_s)
         self._queue.frombytes(waits.queue_s.tobytes())
         self._latency.frombytes((turns["finished_s"] - ready_s).tobytes())
         self._ttft.frombytes(waits.first_token_s.tobytes())
         self._replica_wait.frombytes(waits.replica_s.tobytes())
-        self._engine_queue.frombytes((turns["started_s"] - submitted).tobytes())
-        self._engine_latency.frombytes((turns["finished_s"] - submitted).tobytes())
-        self._engine_ttft.frombytes((turns["first_token_s"] - submitted).tobytes())
-        self._sums["turns"] += len(submitted)
-        self._count_tokens(turns)
+        self._engine_queue.frombytes(waits.engine_queue_s.tobytes())
+        self._engine_latency.frombytes(waits.engine_latency_s.tobytes())
+        self._engine_ttft.frombytes(waits.engine_first_token_s.tobytes())
+        self._sums["turns"] += len(ready_s)
+        self._count_tokens(turns, ~waits.is_continued)
 
     def add_failed_turns(self, turns: Any) -> None:
-        """Some failed attempts, with the columns of `turns`. Add them before their turns finish."""
-        self._attempts.add_failed(turns)
-        self._sums["failed"] += len(turns["status"])
+        """Some failed or aborted attempts, with the columns of `turns`. Add them before their turns finish."""
+        num_aborted = int(np.count_nonzero(turns["status"] == FailureKind.ABORTED.value))
+        self._sums["aborted"] += num_aborted
+        self._sums["failed"] += len(turns["status"]) - num_aborted
         self._sums["refused"] += int(np.count_nonzero(turns["status"] == FailureKind.PROMPT_TOO_LONG.value))
-        self._count_tokens(turns)
+        self._count_tokens(turns, self._attempts.add_failed(turns))
 
-    def _count_tokens(self, turns: Any) -> None:
+    def _count_tokens(self, turns: Any, firsts: npt.NDArray[np.bool_] | list[int]) -> None:
+        """Add up some attempts. Prompts count only in `firsts`, which gave their turns the first token."""
         sums = self._sums
-        sums["prompt"] += int(turns["prompt_tokens"].sum())
+        sums["prompt"] += int(turns["prompt_tokens"][firsts].sum())
         sums["output"] += int(turns["output_tokens"].sum())
-        sums["cached"] += int(turns["cached_tokens"].sum())
+        sums["cached"] += int(turns["cached_tokens"][firsts].sum())
         sums["recomputed"] += int(turns["recomputed_tokens"].sum())
         sums["preemptions"] += int(turns["num_preemptions"].sum())
 
@@ -333,6 +345,7 @@ class SummaryBuilder:
             "num_finished": self._num_finished,
             "num_dropped": self._num_dropped,
             "num_failed_turns": sums["failed"],
+            "num_aborted_turns": sums["aborted"],
             "num_refused_prompts": sums["refused"],
         }
 

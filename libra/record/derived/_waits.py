@@ -4,24 +4,36 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import numpy as np
+import numpy.typing as npt
 
 from libra.workloads.table import Floats
 
 
 class Waits(NamedTuple):
-    """The seconds that each finished turn waited for a replica, for an engine step, and for its first token."""
+    """The seconds that each finished turn waited for a replica, for an engine step, and for its first token.
+
+    The `engine_` times leave out the router's part. is_continued: an earlier attempt generated some of its tokens.
+    """
 
     replica_s: Floats
     queue_s: Floats
     first_token_s: Floats
+    engine_queue_s: Floats
+    engine_first_token_s: Floats
+    engine_latency_s: Floats
+    is_continued: npt.NDArray[np.bool_]
 
 
 class _Earlier(NamedTuple):
-    """Of a turn's failed attempts: their seconds on replicas and in engine steps, and the time of the first token."""
+    """A turn's attempts that ended early with tokens.
 
+    It holds when the first was submitted and gave a token, and the seconds of all on replicas and in engine steps.
+    """
+
+    first_submitted_s: float
+    first_token_s: float
     submitted_s: float = 0.0
     running_s: float = 0.0
-    first_token_s: float = np.inf
 
 
 class Attempts:
@@ -30,23 +42,45 @@ class Attempts:
     def __init__(self) -> None:
         self._earlier: dict[tuple[int, float], _Earlier] = {}
 
-    def add_failed(self, turns: Mapping[str, Any]) -> None:
-        """Note rows of failed attempts. One without a token only waited, and one without times began at once."""
+    def add_failed(self, turns: Mapping[str, Any]) -> list[int]:
+        """Note rows of failed attempts, and return those that gave their turn its first token.
+
+        An attempt without a token only waited, and one without times began at once.
+        """
         names = ("trajectory_id", "ready_s", "submitted_s", "started_s", "first_token_s", "finished_s")
-        has_tokens = turns["output_tokens"] > 0
-        rows = zip(*(turns[name][has_tokens].tolist() for name in names), strict=True)
-        for trajectory_id, ready_s, submitted_s, started_s, first_token_s, failed_s in rows:
-            before = self._earlier.get((trajectory_id, ready_s), _Earlier())
+        with_tokens = np.flatnonzero(turns["output_tokens"] > 0)
+        rows = zip(with_tokens.tolist(), *(turns[name][with_tokens].tolist() for name in names), strict=True)
+        firsts: list[int] = []
+        for row, trajectory_id, ready_s, submitted_s, started_s, first_token_s, failed_s in rows:
             began_s = started_s if started_s >= 0 else submitted_s
+            before = self._earlier.get((trajectory_id, ready_s))
+            if before is None:
+                before = _Earlier(submitted_s, first_token_s if first_token_s >= 0 else began_s)
+                firsts.append(row)
             self._earlier[trajectory_id, ready_s] = _Earlier(
+                before.first_submitted_s,
+                before.first_token_s,
                 before.submitted_s + failed_s - submitted_s,
                 before.running_s + failed_s - began_s,
-                min(before.first_token_s, first_token_s if first_token_s >= 0 else began_s),
             )
+        return firsts
 
     def waits(self, turns: Any, ready_s: Floats) -> Waits:
         """Return the waits of finished turns, whose failed attempts must have been added."""
-        found = Waits(*(turns[name] - ready_s for name in ("submitted_s", "started_s", "first_token_s")))
+        submitted_s, started_s, first_token_s = (
+            turns["submitted_s"],
+            turns["started_s"],
+            turns["first_token_s"],
+        )
+        found = Waits(
+            replica_s=submitted_s - ready_s,
+            queue_s=started_s - ready_s,
+            first_token_s=first_token_s - ready_s,
+            engine_queue_s=started_s - submitted_s,
+            engine_first_token_s=first_token_s - submitted_s,
+            engine_latency_s=turns["finished_s"] - submitted_s,
+            is_continued=np.zeros(len(ready_s), dtype=np.bool_),
+        )
         if not self._earlier:
             return found
         for row, key in enumerate(zip(turns["trajectory_id"].tolist(), ready_s.tolist(), strict=True)):
@@ -54,6 +88,10 @@ class Attempts:
                 found.replica_s[row] = max(0.0, found.replica_s[row] - earlier.submitted_s)
                 found.queue_s[row] = max(0.0, found.queue_s[row] - earlier.running_s)
                 found.first_token_s[row] = earlier.first_token_s - key[1]
+                found.engine_queue_s[row] += earlier.submitted_s - earlier.running_s
+                found.engine_first_token_s[row] = earlier.first_token_s - earlier.first_submitted_s
+                found.engine_latency_s[row] += earlier.submitted_s
+                found.is_continued[row] = True
         return found
 
 

@@ -126,6 +126,7 @@ _LIFE_INTS = [
     "num_turns",
     "output_tokens",
     "num_failed_turns",
+    "num_aborted_turns",
     "num_preemptions",
     "recomputed_tokens",
     "version_first",

@@ -13,7 +13,7 @@ from typing import Any, cast
 
 from libra.core import actions as ac
 from libra.core import events as ev
-from libra.core.ids import DropReason, Place, Supply
+from libra.core.ids import DropReason, FailureKind, Place, Supply
 from libra.core.step import Step
 from libra.record.derived.cluster import ACTIONS, EVENTS, ClusterRows
 from libra.record.derived.replicas import ReplicaLife, ReplicaUsage, count_preempted
@@ -30,6 +30,7 @@ from libra.record.derived.trajectories import (
 # Reading a member off its enumeration costs as much as the rest of a handler's assignment.
 _STARTING, _READY, _GENERATING, _IN_TOOL = Place.STARTING, Place.READY, Place.GENERATING, Place.IN_TOOL
 _FINISHED, _TRAINING, _DROPPED = Place.FINISHED, Place.TRAINING, Place.DROPPED
+_ABORTED = FailureKind.ABORTED
 
 
 class Deriver:
@@ -168,7 +169,10 @@ class Deriver:
             replica.prefilled(event, life.kv_tokens if life.attempt else life.prefix_tokens)
         self.migrations.served(life, event)
         life.generated(event.version_first, event.version_last, event.version_token_sum, tokens)
-        life.num_failed_turns += 1
+        if event.kind is _ABORTED:
+            life.num_aborted_turns += 1
+        else:
+            life.num_failed_turns += 1
         count_preempted(event, replica, life)
         self.failed.append(
             (event, self._seq, life.attempt, replica.ready.tp, life.prefix_tokens, life.ready_s)

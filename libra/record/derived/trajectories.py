@@ -61,6 +61,7 @@ class Life:
         "forked_tokens",
         "is_agent",
         "kv_tokens",
+        "num_aborted_turns",
         "num_failed_turns",
         "num_preemptions",
         "num_turns",
@@ -96,6 +97,7 @@ class Life:
         self.num_turns = 0
         self.output_tokens = 0
         self.num_failed_turns = 0
+        self.num_aborted_turns = 0
         self.num_preemptions = 0
         self.recomputed_tokens = 0
         self.version_first = NO_VERSION

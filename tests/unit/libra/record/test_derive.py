@@ -235,7 +235,7 @@ def test_a_turn_of_a_dropped_trajectory_still_counts():
         ]
     )
     (life,) = deriver.trajectories
-    assert (life.place, life.drop_reason, life.output_tokens, life.num_failed_turns) == (
+    assert (life.place, life.drop_reason, life.output_tokens, life.num_aborted_turns) == (
         "dropped",
         "stale",
         3,

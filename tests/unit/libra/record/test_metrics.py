@@ -199,7 +199,7 @@ EXPECTED = {
     "lost_prefix_tokens": 38,
     "decode_batch_mean": 100 / 20,
     "in_flight_mean": (10 + 18 + 25) / 50,
-    "prefix_hit_rate": 0.25,
+    "prefix_hit_rate": 100 / 360,
     "num_kv_migrations": 2,
     "num_failed_migrations": 1,
     "migrated_kv_tokens": 128,
@@ -214,7 +214,8 @@ EXPECTED = {
     "num_trajectories": 4,
     "num_finished": 3,
     "num_dropped": 1,
-    "num_failed_turns": 2,
+    "num_failed_turns": 1,
+    "num_aborted_turns": 1,
     "num_refused_prompts": 1,
 }
 
