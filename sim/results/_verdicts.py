@@ -1,17 +1,19 @@
 """Decides verdicts and distortion for sweeps, searches and the benchmark.
 
-A comparison begins with the statistical verdict of `sim.results.stats`. Unequal work voids it, a difference within
-the error of the costs is too close to call, and a gain or loss that comes with other training data says so.
+A comparison begins with the statistical verdict of `sim.results.stats`. Seeds that repeat one run count as one seed.
+Unequal work voids the verdict, a difference within the error of the costs is too close to call, and a gain or loss
+that comes with other training data says so.
 """
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from math import nan
-from typing import Final, Literal, TypeAlias, cast
+from typing import Any, Final, Literal, TypeAlias, cast
 
 from libra.config.job._margins import TOO_CLOSE
 from libra.record._summary.data_text import Metrics, longer_than, mean_of, percent
-from sim.results.stats import DECIDED, Verdict
+from sim.results._explaining.unused import same_outcome
+from sim.results.stats import DECIDED, PairedDifference, Verdict
 
 LENGTH_TOLERANCE: Final = 0.03
 """Arms whose trained lengths differ by less train on the same data: the last step cuts each run off elsewhere."""
@@ -20,7 +22,7 @@ DISCARD_TOLERANCE: Final = 0.02
 MARGIN_PERCENT: Final = 1.0
 """Less than this is no difference worth a policy, and about what a calibrated cost model is good for."""
 NEGLIGIBLE_PERCENT: Final = 0.05
-"""A smaller difference prints as 0.0 %. Its interval can exclude zero, for seeds may not change a trace's run."""
+"""A smaller difference prints as 0.0 %. Its interval can still exclude zero."""
 
 Outcome: TypeAlias = Literal["won", "tied", "lost", "undecided"]
 
@@ -71,6 +73,27 @@ class DataDifference:
             text += f", and it discards {percent(self.discarded)} of the prompts against "
             text += percent(self.baseline_discarded)
         return text
+
+
+def seeds_are_copies(pairs: Sequence[tuple[Metrics, Metrics]]) -> bool:
+    """Whether there are several seeds, and all gave the same run in both arms. pairs: their metrics, seed by seed."""
+    return len(pairs) > 1 and all(all(map(same_outcome, pairs[0], pair)) for pair in pairs[1:])
+
+
+def as_one_seed(row: PairedDifference) -> PairedDifference:
+    """Return a comparison whose seeds are copies as that of one seed, which has no interval and no verdict."""
+    verdict = "equal" if row.verdict == "equal" else "undecided"
+    return replace(row, low=nan, high=nan, low_percent=nan, high_percent=nan, method="none", verdict=verdict)
+
+
+def copies_warning(workload: Mapping[str, Any]) -> str:
+    """Return why copies give no verdict, and how to get real seeds. workload: that section of the configuration."""
+    fix = "use a workload with more, and more varied, prompts"
+    if workload.get("order") == "file":
+        fix = "to draw from the trace by seed, set order: shuffle in the workload"
+    elif workload.get("path"):
+        fix = "compare the arms on several traces, or on a preset"
+    return f"every seed gave the same run, so there is no interval and no verdict; {fix}"
 
 
 def final_verdict(

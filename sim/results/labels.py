@@ -145,7 +145,8 @@ def sentence(row: PairedDifference) -> str:
         f"the same for each of {seeds}" if shown == _AGREE else f"95 % interval {shown}{_unit(row)}, {seeds}"
     )
     if row.method == "none":
-        bounds = "one seed, so no interval and no verdict"
+        sample = "one seed" if row.num_pairs == 1 else f"the same run on {row.num_pairs} seeds"
+        bounds = f"{sample}, so no interval and no verdict"
         if row.num_missing:
             bounds += f"; {row.num_missing} left out"
     text = f"{point} {_change(row)} {against} ({bounds})"

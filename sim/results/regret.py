@@ -4,7 +4,7 @@ Guarantees that seeds are compared pair by pair: a seed's regret is its makespan
 least of the policies' lower bounds, which holds for all of them) under the same seed and the same points of the other
 axes, less 1, in %. The figure is the mean over seeds with the interval of `sim.results.stats.mean_interval`; a row
 for all points of the other axes takes the mean over them within each seed first. A seed that lacks one of the two
-makespans is left out, and n counts the others.
+makespans is left out, and n counts the others. Seeds that all give one figure have no interval.
 """
 
 import json
@@ -20,7 +20,7 @@ from libra.record.frames import Frame
 from sim.results._grouping import grouped
 from sim.results.labels import number
 from sim.results.reading import SweepFile
-from sim.results.stats import Floats, Interval, mean_interval
+from sim.results.stats import Floats, Interval, interval_over_seeds
 
 MAKESPAN: Final = "makespan_s"
 BOUND: Final = "makespan_bound_s"
@@ -49,6 +49,7 @@ class Sweep(Protocol):
         self, first: Mapping[str, str], second: Mapping[str, str], metric: str
     ) -> float: ...
     def unequal_work(self, first: Mapping[str, str], second: Mapping[str, str], metric: str) -> str: ...
+    def seeds_are_copies(self, first: Mapping[str, str], second: Mapping[str, str]) -> bool: ...
     def trains_on_other_data(self, first: Mapping[str, str], second: Mapping[str, str]) -> bool: ...
 
 
@@ -207,7 +208,7 @@ def _row(
 
 def _known_interval(percents: Floats) -> tuple[Interval, int] | None:
     known = percents[np.isfinite(percents)]
-    return (mean_interval(known), len(known)) if len(known) else None
+    return (interval_over_seeds(known), len(known)) if len(known) else None
 
 
 def _interval_cells(value: tuple[Interval, int] | None) -> list[str]:

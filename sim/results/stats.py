@@ -65,7 +65,8 @@ class PairedDifference:
     interval excludes 0; `higher` and `lower` for metrics without one; `equal` where every pair is. A sweep
     replaces it by `unequal work` where the arms cannot be ranked, and by `too close to call` where the difference
     lies within the error of the costs. It says why in `caveat`. It adds `other data` to `better` and `worse` where
-    the arms train on different data, and says by how much in `data_difference`, whatever the verdict.
+    the arms train on different data, and says by how much in `data_difference`, whatever the verdict. Where every
+    seed gave the same run, it removes the interval, and the verdict is `undecided` or `equal`.
     """
 
     metric: str
@@ -113,6 +114,11 @@ def mean_interval(values: Floats) -> Interval:
         return Interval(mean, low, high, "student t")
     low, high = _percentiles(values[_resamples(count)].mean(axis=1), count)
     return Interval(mean, low, high, "bootstrap")
+
+
+def interval_over_seeds(values: Floats) -> Interval:
+    """Return `mean_interval` of one arm's values, but no interval if the seeds did not change them."""
+    return mean_interval(values if len(set(values)) > 1 else values[:1])
 
 
 def difference_of_pairs(baseline: Floats, arm: Floats, better: Better) -> dict[str, Any]:

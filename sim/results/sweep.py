@@ -21,7 +21,7 @@ from matplotlib.figure import Figure
 from libra.config.job._cell_files import cell_name, existing_cell_file
 from libra.config.job._margins import is_timed, margin_percent
 from libra.core.errors import UserError
-from libra.record._summary.data_text import describe_data
+from libra.record._summary.data_text import Metrics, describe_data
 from libra.record._summary.metrics import METRICS
 from libra.record.frames import Frame
 from libra.record.reader import Run
@@ -29,10 +29,16 @@ from libra.record.results._plots.steps import plot_steps
 from sim.results import plots
 from sim.results._explaining import explanation
 from sim.results._explaining.bottleneck import Bottleneck
-from sim.results._explaining.conditions import costs_line, largest_error, mixed_cost_warnings, setup_line
+from sim.results._explaining.conditions import (
+    costs_line,
+    largest_error,
+    mixed_cost_warnings,
+    setting,
+    setup_line,
+)
 from sim.results._explaining.summary import wrapped
 from sim.results._explaining.unused import NEVER_ACTED, same_outcome, stored_warnings, unused_settings
-from sim.results._verdicts import DataDifference, final_verdict
+from sim.results._verdicts import DataDifference, as_one_seed, copies_warning, final_verdict, seeds_are_copies
 from sim.results.labels import label, sentence
 from sim.results.reading import CellKey, FailedCell, SweepFile, finished_cells, read_failed, read_sweep_file
 from sim.results.regret import MAKESPAN, REGRET_TITLE, makespan_frame, policy_axis, regret_notes, regret_rows
@@ -128,6 +134,8 @@ class SweepResult:
         return list(self._differences[chosen])
 
     def _checked(self, row: PairedDifference) -> PairedDifference:
+        if self.seeds_are_copies(*row.points):
+            row = as_one_seed(row)
         data = self._data_difference(*row.points)
         margin = self.cost_margin_percent(*row.points, row.metric)
         unequal = self.unequal_work(*row.points, row.metric)
@@ -135,14 +143,21 @@ class SweepResult:
         return replace(row, verdict=verdict, caveat=caveat, data_difference=str(data) if data else "")
 
     def _data_difference(self, baseline: Mapping[str, str], arm: Mapping[str, str]) -> DataDifference:
-        return DataDifference.of(
-            [(first.metrics, second.metrics) for first, second in self._pairs(baseline, arm)]
-        )
+        return DataDifference.of(self._paired_metrics(baseline, arm))
+
+    def _paired_metrics(
+        self, first: Mapping[str, str], second: Mapping[str, str]
+    ) -> list[tuple[Metrics, Metrics]]:
+        return [(mine.metrics, theirs.metrics) for mine, theirs in self._pairs(first, second)]
 
     def _pairs(self, first: Mapping[str, str], second: Mapping[str, str]) -> list[tuple[Work, Work]]:
         """The work of two arms on each seed that both have finished."""
         mine, theirs = (self._work.get(self._arm_key(point), {}) for point in (first, second))
         return [(work, theirs[seed]) for seed, work in mine.items() if seed in theirs]
+
+    def seeds_are_copies(self, first: Mapping[str, str], second: Mapping[str, str]) -> bool:
+        """Whether every seed gave the same run in both arms, as on a trace that is played in file order."""
+        return seeds_are_copies(self._paired_metrics(first, second))
 
     def trains_on_other_data(self, first: Mapping[str, str], second: Mapping[str, str]) -> bool:
         """Whether two arms differ in the lengths of their trained samples, or in the prompts that they discard."""
@@ -213,7 +228,18 @@ class SweepResult:
             for line, names in arms.items()
         ]
         runs = self._records()
-        return [*mixed_cost_warnings(runs), *_mixed_file_warnings(runs), *self._arm_warnings(), *lines]
+        mixed = [*mixed_cost_warnings(runs), *_mixed_file_warnings(runs)]
+        return [*mixed, *self._copies_warnings(), *self._arm_warnings(), *lines]
+
+    def _copies_warnings(self) -> list[str]:
+        """Return one line if the seeds of any comparison are copies. It names the arms unless it holds for all."""
+        pairs = [row.points for row in self.differences()] or [(each, each) for each in self.file.points()]
+        copied = [arm for baseline, arm in pairs if self.seeds_are_copies(baseline, arm)]
+        if not copied:
+            return []
+        line = copies_warning(setting(self._records(copied[0])[0], "workload", {}))
+        names = [", ".join(map("=".join, arm.items())) for arm in copied]
+        return [line if len(copied) == len(pairs) else f"{_first_of(names)}: {line}"]
 
     def _arm_warnings(self) -> Iterator[str]:
         """Yield a line for each arm that trains on other data than its baseline, or does not differ from it."""

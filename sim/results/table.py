@@ -78,7 +78,7 @@ def sweep_footnotes(sweep: Sweep) -> list[str]:
         methods = {row.method for row in rows}
         if "student t" in methods:
             notes.append(f"interval: Student t, because a bootstrap needs {MIN_BOOTSTRAP_PAIRS} pairs")
-        if "none" in methods:
+        if any(row.method == "none" and row.num_pairs < 2 for row in rows):
             notes.append("one pair of seeds gives no interval: run more seeds for a verdict")
         for verdict, caveat in dict.fromkeys((row.verdict, row.caveat) for row in rows if row.caveat):
             notes.append(f"{verdict}: no verdict on an arm and its baseline, because {caveat}")

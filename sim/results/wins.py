@@ -19,7 +19,7 @@ from typing import Final
 
 import numpy as np
 
-from sim.results._verdicts import MARGIN_PERCENT, Outcome, final_verdict, outcome_of
+from sim.results._verdicts import MARGIN_PERCENT, Outcome, as_one_seed, final_verdict, outcome_of
 from sim.results.labels import label
 from sim.results.regret import MAKESPAN, Sweep, policy_axis
 from sim.results.stats import PairedDifference, direction, paired_difference
@@ -29,7 +29,7 @@ from sim.results.text import MAX_WIDTH, columns_of_text
 @dataclass(frozen=True, slots=True)
 class Duel:
     """`first` against `second` in one case. difference_percent: of the metric, first over second; half_width_percent:
-    of its interval (nan for one seed)."""
+    of its interval (nan for one seed, or for seeds that repeat one run)."""
 
     first: str
     second: str
@@ -66,6 +66,8 @@ def _duel(sweep: Sweep, row: PairedDifference) -> list[Duel]:
     arms = row.points[1], row.points[0]
     if not row.num_pairs or sweep.unequal_work(*arms, row.metric) or sweep.trains_on_other_data(*arms):
         return []
+    if sweep.seeds_are_copies(*arms):
+        row = as_one_seed(row)
     percent, width = row.relative_percent, (row.high_percent - row.low_percent) / 2
     verdict, _ = final_verdict(row.verdict, percent, sweep.cost_margin_percent(*arms, row.metric))
     outcome = outcome_of(verdict, percent, width)
@@ -107,7 +109,10 @@ def win_notes(found: list[Duel]) -> list[str]:
     """How wide the intervals are, so that a reader sees what they could tell."""
     widths = [duel.half_width_percent for duel in found[::2] if isfinite(duel.half_width_percent)]
     if not widths:
-        return ["one pair of seeds gives no interval, so nothing but equal runs is decided: run more seeds"]
+        return [
+            "one pair of seeds gives no interval, nor do seeds that repeat one run, so nothing but equal runs is "
+            "decided: run more seeds, on a workload that they change"
+        ]
     wide = sum(width >= MARGIN_PERCENT for width in widths)
     return [
         f"half the width of the paired 95 % intervals: median {np.median(widths):.2f} %, largest "

@@ -29,7 +29,14 @@ from libra.record.directory import read_json
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.system import atomic
 from sim.results._explaining.conditions import describe_costs
-from sim.results._verdicts import NEGLIGIBLE_PERCENT, DataDifference, final_verdict, is_negligible
+from sim.results._verdicts import (
+    NEGLIGIBLE_PERCENT,
+    DataDifference,
+    copies_warning,
+    final_verdict,
+    is_negligible,
+    seeds_are_copies,
+)
 from sim.results._writing import write_whole
 from sim.results.stats import difference_of_pairs
 from sim.results.text import columns_of_text
@@ -138,7 +145,9 @@ def run_search(
     if error := next((each.cause or each.error for each in best if each.error), ""):
         raise UserError((f"the winner ({winner}) failed on a fresh seed: ", error))
     print(*_ranking_lines(standings), "", sep="\n")
-    confirmation = _confirm(winner, given, best, num_steps, _margin_percent(space, winner))
+    is_one_run = seeds_are_copies([(a.metrics, b.metrics) for a, b in zip(given, best, strict=True)])
+    copies = copies_warning(space.given.tree()["workload"]) if is_one_run else ""
+    confirmation = _confirm(winner, given, best, num_steps, _margin_percent(space, winner), copies)
     _warn_of_fit({"as given": given[0], "the winner": best[0]})
     confirmation |= _duration(best, experiment.total_steps, experiment.cluster.num_gpus)
     _write(directory, original, space, standings, {"seeds": seeds, "num_steps": num_steps, **confirmation})
@@ -239,13 +248,18 @@ def _confirm(
     best: Sequence[Measurement],
     num_steps: int,
     margin: float = 0.0,
+    copies: str = "",
 ) -> dict[str, Any]:
-    """Print how the winner compares with the experiment as given, and return that for the file."""
+    """Print how the winner compares with the experiment as given, and return that for the file.
+
+    copies: the warning, if every seed gave the same run. The seeds then count as one.
+    """
     rates = np.array([throughput([each]) for each in best])
     print(f"winner: {winner}")
     done = int(min(each.metrics["num_train_steps"] for each in best))
     steps = f"{done} of {num_steps}" if done < num_steps else num_steps
-    print(f"{rates.mean():,.0f} trained tokens/s over {steps} steps on {len(best)} fresh seeds")
+    sample = "in one run" if copies else f"on {len(best)} fresh seeds"
+    print(f"{rates.mean():,.0f} trained tokens/s over {steps} steps {sample}")
     if trained_on := describe_data([each.metrics for each in best]):
         print(f"training data: {trained_on}")
     if done < num_steps:
@@ -255,11 +269,15 @@ def _confirm(
         "winner_tokens_per_s": rates.tolist(),
         "given_tokens_per_s": None,
     }
+    if copies:
+        content["caveat"] = copies
+        print(f"warning: {copies}", file=sys.stderr)
     if error := next((each.error for each in given if each.error), ""):
         print(f"the experiment as given fails: {error}")
         return content
     before = np.array([throughput([each]) for each in given])
-    found = difference_of_pairs(before, rates, "higher")
+    num_pairs = 1 if copies else len(rates)
+    found = difference_of_pairs(before[:num_pairs], rates[:num_pairs], "higher")
     content["given_tokens_per_s"] = before.tolist()
     change, low, high = found["relative_percent"], found["low_percent"], found["high_percent"]
     if is_negligible(found["verdict"], change):
@@ -272,7 +290,7 @@ def _confirm(
     verdict, _ = final_verdict(found["verdict"], change, margin, data)
     interval = f" (95 %: {low:+.1f} to {high:+.1f})" if np.isfinite(low) else ""
     print(f"{change:+.1f} %{interval} against the experiment as given: {verdict}")
-    if found["verdict"] == "worse":
+    if found["verdict"] == "worse" or (copies and change < 0):
         print("warning: keep the experiment as given, or search more with --candidates", file=sys.stderr)
     return content | {"verdict": verdict}
 

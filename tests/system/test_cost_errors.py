@@ -115,7 +115,7 @@ def test_a_result_says_how_sure_it_is(tmp_path, gpu, model, basis, said):
 def test_a_small_difference_between_gpus_has_no_verdict_and_a_large_one_has(tmp_path):
     gpus = {name: {"hardware_config": name} for name in ("H100", "H800", "L40S")}
     axes = {"seeds": 3, "axes": {"gpu": gpus}, "baseline": {"gpu": "H100"}, "metric": "makespan_s"}
-    changes = {"train_gpus": 0, "sweep": axes, "workload.repeat": 4}
+    changes = {"train_gpus": 0, "sweep": axes, "workload.repeat": 4, "workload.order": "shuffle"}
     sweep = sim.sweep(write_experiment(tmp_path, changes), out=tmp_path / "sweep")
     close, far = sweep.differences()
     assert close.low > 0

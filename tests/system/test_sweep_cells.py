@@ -126,7 +126,7 @@ def test_a_sweep_from_python_leaves_a_file_for_each_cell(tmp_path, monkeypatch, 
         real = loaded(given, cell)
         assert (real.experiment.seed, real.policies["admission"].config.prefetch_trajectories) == (seed, 8)
     assert "few, 8" in str(sweep)
-    assert "seeds agree" in str(sweep)
+    assert "every seed gave the same run" in str(sweep)
     monkeypatch.chdir(tmp_path)
     capsys.readouterr()
     for words, message in [

@@ -18,6 +18,7 @@ from sim.results.report import write_report
 pytestmark = pytest.mark.slow
 
 LENGTHS = [[3000] * 4 if prompt % 7 == 3 else [150, 140, 160, 150] for prompt in range(200)]
+SHUFFLED = {"workload.order": "shuffle"}
 RACE = {"kind": "over_provision", "surplus": "drop", "over_provision_factor": 1.5}
 
 
@@ -38,7 +39,7 @@ def experiment(tmp_path_factory):
         "total_steps": 7,
         "max_head_offpolicyness": 0,
         "max_concurrent_rollouts": 64,
-        "workload": {"kind": "turns", "path": str(path)},
+        "workload": {"kind": "turns", "path": str(path), "order": "file"},
     }
 
 
@@ -47,6 +48,13 @@ def race(experiment, tmp_path_factory):
     arms = {"all": "concurrency_and_staleness", "first": RACE}
     out = tmp_path_factory.mktemp("race") / "sweep"
     return sim.sweep(experiment, admissions=arms, seeds=2, metric="makespan_s", out=out)
+
+
+@pytest.fixture(scope="module")
+def shuffled_race(experiment):
+    """The race on seeds that differ, which a verdict needs."""
+    arms = {"all": "concurrency_and_staleness", "first": RACE}
+    return sim.sweep(experiment, admissions=arms, seeds=4, metric="makespan_s", set=SHUFFLED)
 
 
 def offered_by_the_file(run):
@@ -70,14 +78,14 @@ def test_a_run_reports_its_trained_lengths_against_the_workloads(race):
     assert (plain.length_bias, plain.num_untrained_prompts, plain.num_unknown_lengths) == (0, 0, 0)
 
 
-def test_equal_batches_get_a_verdict_on_time_that_names_the_other_data(race):
+def test_equal_batches_get_a_verdict_on_time_that_names_the_other_data(race, shuffled_race):
     (row,) = race.differences()
     shorter = 1 - 150 / pd.Series(sum(LENGTHS[:28], [])).mean()  # noqa: RUF017
     said = f"{100 * shorter:.0f} % shorter"
-    assert row.verdict == "better, other data"
+    assert shuffled_race.differences()[0].verdict == "better, other data"
     assert said in row.data_difference
     assert race.comparison()["trained length [%]"].item() == pytest.approx(-100 * shorter)
-    assert "better, other data" in race.table()
+    assert "better, other data" in str(shuffled_race)
     assert said in " ".join(race.table().split())
     assert any(said in line for line in race.warnings)
     assert any(
@@ -85,7 +93,8 @@ def test_equal_batches_get_a_verdict_on_time_that_names_the_other_data(race):
     )
 
 
-def test_the_report_shows_both_arms_with_their_data_stragglers_and_decisions(race):
+def test_the_report_shows_both_arms_with_their_data_stragglers_and_decisions(shuffled_race):
+    race = shuffled_race
     page = write_report(race.directory).read_text()
     assert "better, other data" in page
     assert 'class="better"' not in page
@@ -112,9 +121,8 @@ def test_a_steps_straggler_is_its_long_sample(race):
 
 def test_dropping_stale_groups_is_not_plainly_better(experiment):
     axes = {"stale": {"wait": {}, "drop": {"policies.training.on_stale": "drop"}}}
-    sweep = sim.sweep(
-        experiment | {"max_head_offpolicyness": 2, "total_steps": 25, "sweep": {"axes": axes}}, seeds=2
-    )
+    job = experiment | {"max_head_offpolicyness": 2, "total_steps": 25, "sweep": {"axes": axes}}
+    sweep = sim.sweep(job, seeds=4, set=SHUFFLED, record="summary")
     (row,) = sweep.differences("makespan_s")
     assert row.verdict == "better, other data"
     assert "shorter" in row.data_difference
@@ -197,7 +205,8 @@ def test_search_picks_a_setup_that_distorts_the_data_only_if_asked(experiment, t
     """Four groups in flight cannot become too stale. With more, the long ones do, and are dropped."""
     job = experiment | {"max_head_offpolicyness": 2, "max_concurrent_rollouts": 4, "total_steps": 12}
     job |= {"policies": {"training": {"on_stale": "drop"}}}
-    options = {"candidates": 8, "seeds": 2, "static": True, "keep": ["colocate"], "out": tmp_path}
+    options = {"candidates": 8, "seeds": 4, "static": True, "keep": ["colocate"], "out": tmp_path}
+    options["set"] = SHUFFLED
     asked = sim.search(job, allow_other_data=True, **options)
     assert asked.confirmation["verdict"] == "better, other data"
     assert "shorter" in asked.confirmation["data_difference"]

@@ -43,7 +43,10 @@ def test_an_arm_that_refuses_work_gets_no_verdict(tmp_path, capsys):
     result = SweepResult(tmp_path / "out")
     (row,) = result.differences()
     assert (row.relative_percent < -90, row.verdict) == (True, "unequal work")
-    assert result.differences("num_refused_prompts")[0].verdict == "worse"
+    (refused,) = result.differences(
+        "num_refused_prompts"
+    )  # Its seeds are copies, but the work is comparable.
+    assert (refused.difference, refused.verdict, refused.caveat) == (2, "undecided", "")
     assert duels(result) == []
 
 

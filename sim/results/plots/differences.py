@@ -63,5 +63,10 @@ def plot_differences(
     is_name = len(baselines) == 1 and len(baselines[0]) <= 20 and any(map(str.isalpha, baselines[0]))
     against = baselines[0] if is_name else "the baseline"
     ax.set_title(legible(f"Against {against}"))
-    note(ax, "circle: mean, line: 95 % interval, dot: one seed")
+    sample = "every seed gave the same run" if any(row.num_pairs > 1 for row, *_ in shown) else "one seed"
+    has_interval = any(row.method != "none" for row, *_ in shown)
+    note(
+        ax,
+        "circle: mean, line: 95 % interval, dot: one seed" if has_interval else f"{sample}, so no interval",
+    )
     return figure

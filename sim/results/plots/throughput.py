@@ -12,7 +12,7 @@ from libra.record.frames import Frame
 from libra.record.results._plots.fonts import legible
 from libra.record.results._plots.style import MUTED, colours_of, empty, label_rows, note, place, styled
 from sim.results._grouping import grouped
-from sim.results.stats import mean_interval
+from sim.results.stats import interval_over_seeds
 
 _BAR = 0.36
 """Height of one bar in inches."""
@@ -34,8 +34,8 @@ def plot_bars(
     """Mean of `metric` (times `scale`, named and with its unit in `label`) of each point of `axis`.
 
     `frame`: one row per cell (`sim.results.SweepResult.frame`). Bars are grouped by the combination of the
-    other axes; a lighter edge line is the 95 % interval over seeds (`sim.results.stats.mean_interval`). A point that
-    `colours` lacks is grey.
+    other axes; a lighter edge line is the 95 % interval over seeds (`sim.results.stats.interval_over_seeds`). A point
+    that `colours` lacks is grey.
     """
     values = frame[[*other_axes, axis, metric]].copy()
     values = values[np.isfinite(values[metric])]
@@ -46,7 +46,7 @@ def plot_bars(
     if not num_bars:
         empty(ax, f"no finished cell has {label}")
         return figure
-    at, ticks, names, num_seeds = 0.0, [], [], 0
+    at, ticks, names, num_seeds, varies = 0.0, [], [], 0, False
     for points, part in groups:
         if other_axes:
             title = ", ".join(f"{name}: {point}" for name, point in points.items())
@@ -63,6 +63,7 @@ def plot_bars(
         for point, arm in part.groupby(axis, sort=False):
             seeds = arm[metric].to_numpy(dtype=np.float64) * scale
             num_seeds = max(num_seeds, len(seeds))
+            varies |= len(set(seeds)) > 1
             _bar(ax, at, seeds, colours.get(str(point), MUTED))
             ticks.append(at)
             names.append(f"{point} (baseline)" if str(point) == baseline_point else str(point))
@@ -74,14 +75,14 @@ def plot_bars(
     ax.xaxis.set_major_formatter(_plain_numbers(float(values[metric].abs().max()) * scale))
     ax.set_xlabel(label)
     ax.grid(axis="x")
-    several = num_seeds > 1
+    sample = "every seed gave the same value" if num_seeds > 1 else "one seed"
     ax.set_title(label.partition(" [")[0].capitalize())
-    note(ax, "bar: mean, line: 95 % interval, dot: one seed" if several else "one seed, so no interval")
+    note(ax, "bar: mean, line: 95 % interval, dot: one seed" if varies else f"{sample}, so no interval")
     return figure
 
 
 def _bar(ax: Axes, at: float, seeds: np.ndarray, colour: str) -> None:
-    found = mean_interval(seeds)
+    found = interval_over_seeds(seeds)
     ax.barh(at, found.mean, height=0.72, color=colour, alpha=0.75)
     if isfinite(found.low):
         ax.plot([found.low, found.high], [at, at], color="black", linewidth=1.6, solid_capstyle="butt")
