@@ -54,6 +54,7 @@ from sim._calls.sweeping import run_sweep
 from sim._calls.warnings import warn_if_resumed, warn_of_run, warn_of_sweep
 from sim.model.config import SimConfig
 from sim.results import RunResult
+from sim.results._progress import simulated_time
 from sim.runner.inputs._completing import complete
 from sim.runner.provenance import provenance
 from sim.search._searching import SearchOptions, run_search, space_of
@@ -134,14 +135,16 @@ def run(
     folder, temporary = _folder(out)
     directory = folder / "run" if temporary else folder
     try:
-        reason, _, problems = simulate_into(
-            directory,
-            resolved,
-            fresh=fresh,
-            level=record,
-            provenance=provenance(_warn),
-            keep_stalled=temporary is None,
-        )
+        with simulated_time() as on_progress:
+            reason, _, problems = simulate_into(
+                directory,
+                resolved,
+                fresh=fresh,
+                level=record,
+                provenance=provenance(_warn),
+                keep_stalled=temporary is None,
+                on_progress=on_progress,
+            )
         result = RunResult(directory)
     except BaseException:
         _discard(temporary)
@@ -259,7 +262,7 @@ def search(
     allow_code_change: bool = False,
     allow_other_data: bool = False,
 ) -> SearchResult:
-    """Find the fastest setup of an experiment, print the ranking, and write the winner's experiment file.
+    """Find the fastest setup of an experiment, print the verdict, and write the winner's experiment file.
 
     The experiment, the policies, `config`, `set` and `seed` are those of `run`, and `jobs`, `backend`, `fresh` and
     `allow_code_change` those of `sweep`. Every setup has the policies that are given here; a planner also keeps

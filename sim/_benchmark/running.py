@@ -1,6 +1,5 @@
 """`sim.benchmark`: runs the sweep of each method, and reuses its cells while their code and settings are the same."""
 
-import sys
 import warnings
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
@@ -20,6 +19,7 @@ from libra.system._usercode.edits import reload_edited
 from sim._benchmark import suite
 from sim._benchmark.result import THROUGHPUT, BenchmarkResult, Outcome
 from sim._benchmark.suite import AXIS, BASELINE, MethodSweep, Scenario
+from sim.results._progress import progress_bar
 from sim.results.sweep import SweepResult
 from sim.runner.provenance import Provenance, provenance
 from sim.sweeps.execute import Backend, LocalProcesses, Output, run_cells, stored_results
@@ -190,8 +190,8 @@ class _Runner:
         stored = stored_results(directory, [cell.name for cell in cells])
         kept = {each.name for each in stored if not (each.error and self._retries)}
         if missing := [cell for cell in cells if cell.name not in kept]:
-            sys.stderr.write(f"{self._method}: {phase}, {len(missing)} simulations\n")
-            run_cells(self._output, missing, self._backend, lambda result: None)
+            with progress_bar("cell", total=len(missing), desc=f"{self._method}: {phase}", delay=0) as bar:
+                run_cells(self._output, missing, self._backend, lambda _: bar.update())
         frame = SweepResult(directory).frame.set_index([AXIS, "seed"])
         is_untrained = (frame["status"] == "finished") & ~(frame[THROUGHPUT] > 0)
         frame.loc[is_untrained, ["status", "error", THROUGHPUT]] = ["failed", "it trained on nothing", None]

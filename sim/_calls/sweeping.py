@@ -1,10 +1,12 @@
 """The cells of one sweep, for `sim.sweep` and the verb `sweep`."""
 
-from collections.abc import Callable, Sequence
+import sys
+from collections.abc import Sequence
 
 from libra.core.errors import UserError
+from sim.results._progress import progress_bar
 from sim.sweeps._jobs import write_jobs
-from sim.sweeps.execute import Backend, CellResult, Output, SweepOutcome, run_cells
+from sim.sweeps.execute import Backend, CellResult, Output, SweepOutcome, is_finished, run_cells
 from sim.sweeps.grid import Cell
 
 
@@ -12,7 +14,8 @@ def run_sweep(
     output: Output,
     cells: Sequence[Cell],
     backend: Backend,
-    on_result: Callable[[CellResult], None] = lambda _: None,
+    *,
+    prints_failures: bool = False,
 ) -> tuple[SweepOutcome, list[CellResult]]:
     """Run or queue the cells, and return the counts and the cells that failed. Raises UserError if all did."""
     failed: list[CellResult] = []
@@ -20,10 +23,15 @@ def run_sweep(
     def note(result: CellResult) -> None:
         if result.error:
             failed.append(result)
-        on_result(result)
+            bar.set_postfix(failed=len(failed), refresh=False)
+            if prints_failures:
+                bar.write(f"failed: {result.name}: {result.error}", file=sys.stderr)
+        bar.update()
 
     write_jobs(output.directory, cells)
-    outcome = run_cells(output, cells, backend, note)
+    num_finished = sum(is_finished(output.directory, cell.name) for cell in cells)
+    with progress_bar("cell", total=len(cells), initial=num_finished) as bar:
+        outcome = run_cells(output, cells, backend, note)
     if failed and outcome.num_failed == outcome.num_cells:
         raise every_cell_failed(failed)
     return outcome, failed

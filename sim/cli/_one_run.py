@@ -2,8 +2,6 @@
 
 import argparse
 import sys
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
 from pathlib import Path
 
 from libra.config.resolve import Resolved, resolve
@@ -11,10 +9,9 @@ from libra.record.host import HostClock
 from sim._calls.one_run import simulate_into
 from sim.cli.loading import load
 from sim.model.config import SimConfig
+from sim.results._progress import simulated_time
 from sim.runner.provenance import provenance
 from sim.runner.simulation import priced_by
-
-_RUN_BAR = "{desc}{n:,.0f} sim-s [{elapsed}, {rate_fmt}]"
 
 
 def run(args: argparse.Namespace) -> int:
@@ -40,7 +37,7 @@ def run(args: argparse.Namespace) -> int:
         )
     directory = args.out or Path("runs") / f"{resolved.experiment.name}-run"
     clock = HostClock()
-    with _progress() as on_progress:
+    with simulated_time() as on_progress:
         reason, figures, problems = simulate_into(
             directory,
             resolved,
@@ -60,22 +57,6 @@ def run(args: argparse.Namespace) -> int:
     for problem in problems:
         print(f"unfinished: {problem}", file=sys.stderr)
     return 1 if problems else 0
-
-
-@contextmanager
-def _progress() -> Generator[Callable[[float], None] | None]:
-    """Yield what shows the simulated time on a terminal, or None where stderr is no terminal."""
-    if not sys.stderr.isatty():
-        yield None
-        return
-    from tqdm import tqdm
-
-    with tqdm(unit=" sim-s", leave=False, bar_format=_RUN_BAR) as bar:
-
-        def on_progress(now_s: float) -> None:
-            bar.update(now_s - bar.n)
-
-        yield on_progress
 
 
 def _print_result(directory: Path, args: argparse.Namespace) -> list[str]:

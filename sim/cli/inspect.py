@@ -4,8 +4,6 @@ import argparse
 import sys
 from pathlib import Path
 
-from tqdm import tqdm
-
 from libra.config._shipped import manual_page
 from libra.cost.config import CostConfig
 from libra.cost.hardware import find_gpu, find_model, gpu_names, model_names
@@ -15,6 +13,7 @@ from libra.record._summary.metrics import METRICS
 from sim.cli.checking import check as check
 from sim.cli.examples import described_experiments
 from sim.fleet.replay import is_fleet
+from sim.results._progress import progress_bar
 from sim.runner.attempts import last_attempt
 from sim.validation.replay import replay as replay_run
 from sim.validation.replay import runs_below
@@ -22,12 +21,12 @@ from sim.validation.replay import runs_below
 
 def report(args: argparse.Namespace) -> int:
     """Write and print the report of a run or sweep."""
-    write_and_print_report(args.directory, args.out)
+    write_and_print_report(args.directory, args.out, details=getattr(args, "details", False))
     return 0
 
 
-def write_and_print_report(directory: Path, out: Path | None) -> None:
-    """Table on stdout; report.html, figures/, tables/ and timeline.json beside the data."""
+def write_and_print_report(directory: Path, out: Path | None, *, details: bool = False) -> None:
+    """Print a result, and write report.html, figures/, tables/ and timeline.json. details: of a sweep."""
     from sim.results import RunResult, open_result
     from sim.results._explaining.learning import Learning
     from sim.results.report import write_report
@@ -41,7 +40,11 @@ def write_and_print_report(directory: Path, out: Path | None) -> None:
         return
     path = write_report(directory, out)
     result = open_result(directory)
-    if isinstance(result, RunResult) and (learning := Learning.read(directory, result.record)):
+    if not isinstance(result, RunResult):
+        print(f"report: {path}", file=sys.stderr)  # first, so that a terminal ends with the verdict
+        print(result.details() if details else result)
+        return
+    if learning := Learning.read(directory, result.record):
         print(learning.text(result.name))
         print(f"all metrics: {path.parent / 'tables' / 'summary.csv'}", file=sys.stderr)
     else:
@@ -55,7 +58,7 @@ def replay(args: argparse.Namespace) -> int:
     trust_code = getattr(args, "trust_code", False)
     num_events = num_actions = 0
     differing: list[str] = []
-    for directory in tqdm(directories, unit="run", disable=len(directories) < 2, file=sys.stderr):
+    for directory in progress_bar("run", iterable=directories):
         result = replay_run(directory, trust_code=trust_code)
         num_events += result.num_events
         num_actions += result.num_actions

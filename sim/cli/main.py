@@ -22,6 +22,7 @@ from libra.system.version import __version__
 from sim.sweeps.config import DEFAULT_ELEMENTS
 
 EXPERIMENT_HELP = "experiment file (*.yaml), or a name from `list experiments`"
+_SWEEP_DETAILS = "a sweep's further metrics, regret, wins, GPU time, bottlenecks and training data"
 
 
 def main(argv: Sequence[str] | None = None, prog: str = "python -m sim") -> int:
@@ -122,6 +123,7 @@ def _parser(chosen: str, prog: str) -> argparse.ArgumentParser:
         "directory", type=Path, help="run or sweep directory, or folder of a real run (its last attempt)"
     )
     report.add_argument("--out", type=Path, help="output folder (default: the given directory)")
+    _add_details(report, _SWEEP_DETAILS)
     report.set_defaults(verb=_verb("inspect", "report"))
 
     _add_replay(verbs)
@@ -251,6 +253,7 @@ def _add_sweep(verbs: Any) -> None:
     _add_cell_options(sweep, "sweep")
     sweep.add_argument("--shard", default="0/1", help="i/n: run only every n-th cell, from cell i (0-based)")
     sweep.add_argument("--no-report", action="store_true", help="do not write report.html")
+    _add_details(sweep, _SWEEP_DETAILS)
     sweep.set_defaults(verb=_verb("running", "sweep"))
 
 
@@ -260,6 +263,11 @@ def _add_search(verbs: Any, chosen: str) -> None:
     if chosen == "search":
         import_module("sim.cli.searching").add_arguments(search)
     _add_cell_options(search, "search")
+    _add_details(search, "every setup, and the winner's training data")
+
+
+def _add_details(parser: argparse.ArgumentParser, what: str) -> None:
+    parser.add_argument("--details", action="store_true", help=f"also print {what}")
 
 
 def _add_cell_options(parser: argparse.ArgumentParser, verb: str) -> None:

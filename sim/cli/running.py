@@ -5,8 +5,6 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from tqdm import tqdm
-
 from libra.config._sources.backends import ChosenBackend
 from libra.config._sources.examples import EXAMPLES, find_experiment
 from libra.config.document import Document
@@ -24,12 +22,8 @@ from sim.sweeps.execute import (
     CELLS,
     SWEEP_FILE,
     Backend,
-    CellResult,
-    Output,
-    SweepOutcome,
-    is_finished,
 )
-from sim.sweeps.grid import Cell, expand
+from sim.sweeps.grid import expand
 from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import check_worlds, opened_sweep
 from sim.sweeps.replacing import make_room as make_room  # released under this module
@@ -61,7 +55,7 @@ def sweep(args: argparse.Namespace) -> int:
     ) as output:
         for note in notes:
             print(f"note: workload: {note}", file=sys.stderr)
-        outcome = _run_with_progress(output, cells, backend)
+        outcome, _ = run_sweep(output, cells, backend, prints_failures=True)
     print(
         f"{outcome.num_done} cells done, {outcome.num_skipped} were finished before, "
         f"{outcome.num_failed} failed; {directory}",
@@ -70,7 +64,7 @@ def sweep(args: argparse.Namespace) -> int:
     if not args.no_report:
         from sim.cli.inspect import write_and_print_report
 
-        write_and_print_report(directory, None)
+        write_and_print_report(directory, None, details=getattr(args, "details", False))
     mine = [directory / CELLS / cell.name for cell in cells]
     cut_off = cells_cut_off(mine)
     if cut_off:
@@ -97,22 +91,6 @@ def backend_for(args: argparse.Namespace, document: Document, inputs: Inputs) ->
         raise UserError(f"--jobs {args.jobs}: must be at least 1, or 0 for one per core")
     kind = "slurm" if args.slurm else "ray" if args.ray else "local"
     return open_backend(ChosenBackend(kind, {}, args.ray or ""), args.jobs, document, inputs)
-
-
-def _run_with_progress(output: Output, cells: list[Cell], backend: Backend) -> SweepOutcome:
-    """Return the counts. Raises UserError if every cell failed."""
-    errors: list[CellResult] = []
-    num_finished = sum(is_finished(output.directory, cell.name) for cell in cells)
-    with tqdm(total=len(cells), initial=num_finished, unit="cell", smoothing=0.1, file=sys.stderr) as bar:
-
-        def on_result(result: CellResult) -> None:
-            if result.error:
-                errors.append(result)
-                bar.write(f"failed: {result.name}: {result.error}", file=sys.stderr)
-                bar.set_postfix(failed=len(errors))
-            bar.update()
-
-        return run_sweep(output, cells, backend, on_result)[0]
 
 
 _ROUTERS = EXAMPLES / "quickstart.yaml"

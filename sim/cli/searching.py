@@ -58,5 +58,7 @@ def search_verb(args: argparse.Namespace) -> int:
     space = space_of(document, options)
     if args.show_config:
         return show_config(space.given)
-    run_search(original, space, options, partial(backend_for, args, document))
+    result = run_search(original, space, options, partial(backend_for, args, document))
+    if getattr(args, "details", False):
+        print(f"\n{result.details()}")
     return 0

@@ -25,28 +25,28 @@ from libra.record._summary.data_text import Metrics, describe_data
 from libra.record._summary.metrics import METRICS
 from libra.record.frames import Frame
 from libra.record.reader import Run
+from libra.record.results._gpu_time import run_metrics
 from libra.record.results._plots.steps import plot_steps
-from sim.results import plots
+from sim.results import _sweep_text, plots
 from sim.results._explaining import explanation
 from sim.results._explaining.bottleneck import Bottleneck
+from sim.results._explaining.cause import cause
 from sim.results._explaining.conditions import (
+    basis_line,
     costs_line,
     largest_error,
     mixed_cost_warnings,
     setting,
     setup_line,
 )
-from sim.results._explaining.summary import wrapped
 from sim.results._explaining.unused import NEVER_ACTED, same_outcome, stored_warnings, unused_settings
 from sim.results._verdicts import DataDifference, as_one_seed, copies_warning, final_verdict, seeds_are_copies
-from sim.results.labels import label, sentence
+from sim.results.labels import label
 from sim.results.reading import CellKey, FailedCell, SweepFile, finished_cells, read_failed, read_sweep_file
-from sim.results.regret import MAKESPAN, REGRET_TITLE, makespan_frame, policy_axis, regret_notes, regret_rows
+from sim.results.regret import MAKESPAN, makespan_frame, policy_axis
 from sim.results.run import RunResult
 from sim.results.stats import PairedDifference, paired_difference
 from sim.results.table import ordered_points, sweep_footnotes, sweep_rows
-from sim.results.text import fit_columns, markup, paragraphs
-from sim.results.wins import duels, win_lines, win_notes, win_rows, win_title
 from sim.results.work import Work, unequal_work, work_warnings
 from sim.runner.endings import FINISHED
 
@@ -162,6 +162,14 @@ class SweepResult:
     def trains_on_other_data(self, first: Mapping[str, str], second: Mapping[str, str]) -> bool:
         """Whether two arms differ in the lengths of their trained samples, or in the prompts that they discard."""
         return bool(self._data_difference(first, second))
+
+    def cause(self, first: Mapping[str, str], second: Mapping[str, str]) -> str:
+        """Where the second arm saved or lost GPU time against the first, in one sentence."""
+        mine, theirs = (self._arms.get(self._arm_key(point), {}) for point in (first, second))
+        pairs = [
+            (run_metrics(run), run_metrics(theirs[seed])) for seed, run in mine.items() if seed in theirs
+        ]
+        return cause(pairs, self.file.metric)
 
     def cost_margin_percent(self, first: Mapping[str, str], second: Mapping[str, str], metric: str) -> float:
         """The difference in `metric` between two arms that the error of their costs could account for."""
@@ -358,54 +366,23 @@ class SweepResult:
         best = max(full, key=closeness, default=None)
         return None if best is None else best[1]
 
-    def table(self) -> str:
-        """The comparison as text of at most 110 columns: the sweep's metric, then others beside it.
+    def details(self) -> str:
+        """The comparison with further metrics, and regret, wins, GPU time, bottlenecks and training data.
 
         A `*` marks a mean whose paired difference from the baseline has an interval without 0.
         """
-        shown = label(self.file.metric)
-        count = len(self.file.seeds)
-        head = f"{self.name}: {shown.text}, mean over {count} seed{'s' if count > 1 else ''}"
-        rows = self.rows()
-        if not rows:
-            return "\n".join([head, "no cell has finished", *self.footnotes()])
-        lines = fit_columns(rows, left=len(self.axes), keep=len(self.axes) + 5)
-        lines += wrapped([*self.footnotes(), self.setup, self.costs])
-        warnings = wrapped(f"warning: {line}" for line in self.warnings)
-        blocks = [[head, *lines], self._about_policies(), self._why(), wrapped(self.description.splitlines())]
-        return "\n\n".join("\n".join(block) for block in (*blocks, warnings) if block)
+        return _sweep_text.details(self)
 
-    def _why(self) -> list[str]:
-        """The featured comparison, its GPU time and the bottlenecks of its two arms."""
-        row = explanation.featured(self)
-        points = row.points if row else (self.complete_point(),)
-        moved = explanation.movers(self, row) if row else ""
-        lines = wrapped([sentence(row) if row else "", moved and f"moved most: {moved}"])
-        if rows := explanation.gpu_time_rows(self.gpu_time(points)):
-            lines += fit_columns(rows, left=1, keep=len(rows[0]))
-        found = [(self.arm_name(point), self.bottleneck(point)) for point in points]
-        lines += wrapped(f"bottleneck of {name}: {limit}" for name, limit in found if limit)
-        data = [(self.arm_name(point), self.training_data(point)) for point in points]
-        return lines + wrapped(f"training data of {name}: {text}" for name, text in data if text)
-
-    def _about_policies(self) -> list[str]:
-        """Regret and wins as text."""
-        regret, found = regret_rows(self), duels(self)
-        lines: list[str] = []
-        if regret:
-            lines += [REGRET_TITLE, *fit_columns(regret, left=len(self.axes), keep=len(self.axes) + 4)]
-        lines += regret_notes(self)
-        wins = win_rows(self, found)
-        if wins:
-            lines += ["", win_title(self), *win_lines(wins), *win_notes(found)]
-        return lines
+    def table(self) -> str:
+        """The same as `details`."""
+        return self.details()
 
     def rows(self) -> list[list[str]]:
-        """Cells of `table`, the head first; no rows at all where no cell has finished. n: seeds in the means."""
+        """Cells of the comparison, the head first; none where no cell has finished. n: seeds in the means."""
         return sweep_rows(self)
 
     def footnotes(self) -> list[str]:
-        """What a reader of `table` has to know, line by line."""
+        """What a reader of `details` has to know, line by line."""
         return sweep_footnotes(self)
 
     def at(self, point: Mapping[str, str]) -> Frame:
@@ -440,7 +417,7 @@ class SweepResult:
         )
 
     def plot_steps(self, point: Mapping[str, str] | None = None, seed: int | None = None) -> Figure:
-        """The train steps and stragglers of an arm under its baseline's. By default, the arm of `table`."""
+        """The train steps and stragglers of an arm under its baseline's. By default, the verdict's arm."""
         row = explanation.featured(self)
         arm = self.complete_point(row.points[1] if row and point is None else point)
         baseline = row.points[0] if row and point is None else arm | dict(self.file.baseline)
@@ -507,15 +484,10 @@ class SweepResult:
         return f"SweepResult({str(self.directory)!r})"
 
     def __str__(self) -> str:
-        return self.table()
+        return _sweep_text.answer(self, basis_line(self._records()))
 
     def _repr_html_(self) -> str:
-        rows = self.rows()
-        if not rows:
-            return markup(["status"], [["no cell has finished"]], caption=self.name)
-        caption = f"{self.name}: {label(self.file.metric).text}"
-        notes = [*(f"warning: {line}" for line in self.warnings), self.costs]
-        return markup(rows[0], rows[1:], caption=caption, left=len(self.axes)) + paragraphs(notes)
+        return _sweep_text.answer_html(self, basis_line(self._records()))
 
 
 def _mixed_file_warnings(runs: Sequence[Run]) -> list[str]:

@@ -78,16 +78,23 @@ def sweep_footnotes(sweep: Sweep) -> list[str]:
         methods = {row.method for row in rows}
         if "student t" in methods:
             notes.append(f"interval: Student t, because a bootstrap needs {MIN_BOOTSTRAP_PAIRS} pairs")
-        if any(row.method == "none" and row.num_pairs < 2 for row in rows):
-            notes.append("one pair of seeds gives no interval: run more seeds for a verdict")
-        for verdict, caveat in dict.fromkeys((row.verdict, row.caveat) for row in rows if row.caveat):
-            notes.append(f"{verdict}: no verdict on an arm and its baseline, because {caveat}")
         if any(row.verdict.endswith("other data") for row in rows):
             notes.append(
                 "other data: the arm does not train on what its baseline does; the warnings say by how much"
             )
         if any(name in sweep.metrics for name in HEADLINE):
             notes.append("*: the paired difference from the baseline has an interval without 0")
+    return notes + verdict_notes(sweep)
+
+
+def verdict_notes(sweep: Sweep) -> list[str]:
+    """Those of `sweep_footnotes` that withhold a verdict, or say which cells it lacks."""
+    notes: list[str] = []
+    rows = sweep.differences()
+    if any(row.method == "none" and row.num_pairs < 2 for row in rows):
+        notes.append("one pair of seeds gives no interval: run more seeds for a verdict")
+    for verdict, caveat in dict.fromkeys((row.verdict, row.caveat) for row in rows if row.caveat):
+        notes.append(f"{verdict}: no verdict on an arm and its baseline, because {caveat}")
     status = sweep.frame["status"].value_counts()
     for word in ("failed", "missing"):
         if word in status:

@@ -12,7 +12,6 @@ from typing import Any, Final
 
 import numpy as np
 import pandas as pd
-from tqdm import tqdm
 
 from libra.config.document import Document
 from libra.config.job._concurrency import concurrency_warnings, staleness_window
@@ -28,7 +27,10 @@ from libra.record._summary.data_text import describe_data
 from libra.record.directory import read_json
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.system import atomic
+from sim.results._explaining.cause import cause
 from sim.results._explaining.conditions import describe_costs
+from sim.results._explaining.summary import wrapped
+from sim.results._progress import progress_bar
 from sim.results._verdicts import (
     NEGLIGIBLE_PERCENT,
     DataDifference,
@@ -39,7 +41,7 @@ from sim.results._verdicts import (
 )
 from sim.results._writing import write_whole
 from sim.results.stats import difference_of_pairs
-from sim.results.text import columns_of_text
+from sim.results.text import columns_of_text, paragraphs
 from sim.runner._fitted_sizes import OUTSIDE
 from sim.runner.inputs._defaults import sync_warnings
 from sim.runner.inputs._starting_split import STARTING_SPLIT
@@ -57,7 +59,7 @@ BEST_FILE: Final = "best.yaml"
 RESULT_FILE: Final = "search.json"
 _HEADER: Final = "# Written by `python -m sim search`"
 _AS_GIVEN: Final = "as given"
-_SHOWN: Final = 8
+_SHOWN: Final = 5
 """Setups in the printed ranking; `search.json` has all."""
 _MOST: Final = {"candidates": 10_000, "seeds": 1_000}
 
@@ -82,7 +84,8 @@ class SearchResult:
     """A finished search. winner: its setup in words. job: its experiment file, for `sim.run` or `executor.run`.
 
     ranking: a row for each setup, the winner first, with its settings and the throughput of each round that it ran.
-    confirmation: the winner's throughput on fresh seeds, that of the experiment as given, and the `verdict`.
+    confirmation: the winner's throughput on fresh seeds, that of the experiment as given, the `verdict` and its
+    `cause`. Printing the result gives the winner, the verdict and the cause.
     """
 
     def __init__(self, directory: Path | str) -> None:
@@ -92,6 +95,25 @@ class SearchResult:
         self.winner: str = content["ranking"][0]["setup"]
         self.ranking = pd.DataFrame(content["ranking"]).set_index("setup")
         self.confirmation: dict[str, Any] = content["confirmation"]
+
+    def details(self) -> str:
+        """Every setup with its throughput in each round, the winner's training data, and the source of the costs."""
+        notes = [self.confirmation.get(key, "") for key in ("training_data", "costs")]
+        table = _ranking_lines(list(self.ranking["tokens_per_s"].items()), len(self.ranking))
+        return "\n".join([*table, *wrapped(notes)])
+
+    def _answer(self) -> list[str]:
+        """The files of earlier releases have only the verdict."""
+        found = self.confirmation
+        caveats = [f"warning: {found[key]}" for key in ("caveat", "data_difference") if key in found]
+        comparison = found.get("comparison", found.get("verdict", ""))
+        return [*caveats, f"winner: {self.winner}", comparison, found.get("cause", "")]
+
+    def __str__(self) -> str:
+        return "\n".join(wrapped(self._answer()))
+
+    def _repr_html_(self) -> str:
+        return paragraphs(self._answer())
 
     def __repr__(self) -> str:
         return f"SearchResult({str(self.directory)!r})"
@@ -122,7 +144,7 @@ def run_search(
         print(f"note: {note}", file=sys.stderr)
     total = sum(each.num_setups * each.num_steps for each in rounds) + 2 * len(seeds) * num_steps
     with (
-        tqdm(total=total, unit="step", smoothing=0.1, file=sys.stderr) as bar,
+        progress_bar("step", total=total) as bar,
         opened_trials(
             directory / "trials",
             document,
@@ -140,18 +162,36 @@ def run_search(
         winner = standings.ranking()[0]
         arms = [as_given, (str(winner), space.settings(winner))]
         found = trials.run([Trial(name, keys, num_steps, seed) for name, keys in arms for seed in seeds])
-        bar.total = bar.n  # a small space has fewer setups than the budget allows
     given, best = found[: len(seeds)], found[len(seeds) :]
     if error := next((each.cause or each.error for each in best if each.error), ""):
         raise UserError((f"the winner ({winner}) failed on a fresh seed: ", error))
-    print(*_ranking_lines(standings), "", sep="\n")
+    _write_best(directory, original, space, winner)
+    print(f"experiment: {directory / BEST_FILE}", file=sys.stderr)
+    confirmation = _report(space, standings, given, best, num_steps)
+    _write_result(directory, space, standings, {"seeds": seeds, "num_steps": num_steps, **confirmation})
+    return SearchResult(directory)
+
+
+def _report(
+    space: Space,
+    standings: Standings,
+    given: Sequence[Measurement],
+    best: Sequence[Measurement],
+    num_steps: int,
+) -> dict[str, Any]:
+    """Print the leaders, and last the winner's verdict with its cause. Return the confirmation for the file."""
+    ranking, experiment = standings.ranking(), space.given.experiment
+    winner, costs = ranking[0], _costs(space, ranking[0])
+    print(costs, file=sys.stderr)
+    _warn_of_fit({"as given": given[0], "the winner": best[0]})
+    leaders = [(setup, _rates(standings, setup)) for setup in ranking[:_SHOWN]]
+    print(*_ranking_lines(leaders, len(standings.measured)), sep="\n")
+    duration = _duration(best, experiment.total_steps, experiment.cluster.num_gpus)
+    print()
     is_one_run = seeds_are_copies([(a.metrics, b.metrics) for a, b in zip(given, best, strict=True)])
     copies = copies_warning(space.given.tree()["workload"]) if is_one_run else ""
     confirmation = _confirm(winner, given, best, num_steps, _margin_percent(space, winner), copies)
-    _warn_of_fit({"as given": given[0], "the winner": best[0]})
-    confirmation |= _duration(best, experiment.total_steps, experiment.cluster.num_gpus)
-    _write(directory, original, space, standings, {"seeds": seeds, "num_steps": num_steps, **confirmation})
-    return SearchResult(directory)
+    return confirmation | duration | {"costs": costs}
 
 
 def _check_numbers(args: SearchOptions) -> None:
@@ -226,12 +266,15 @@ def _say_barred(bar: Any, trial: Trial, reason: str) -> None:
     bar.write(f"left out: {trial.label}: {reason}", file=sys.stderr)
 
 
-def _ranking_lines(standings: Standings) -> list[str]:
+def _rates(standings: Standings, setup: Setup) -> list[float]:
+    return [throughput([each]) for each in standings.measured[setup]]
+
+
+def _ranking_lines(setups: Sequence[tuple[object, Sequence[float]]], num_tried: int) -> list[str]:
     rows = [["setup", "round 1", "round 2", "round 3"]]
-    for setup in standings.ranking()[:_SHOWN]:
-        rates = [f"{throughput([each]):,.0f}" for each in standings.measured[setup]]
-        rows.append([str(setup), *rates, *[""] * (3 - len(rates))])
-    title = f"trained tokens/s of the best of {len(standings.measured)} setups"
+    for setup, rates in setups:
+        rows.append([str(setup), *(f"{rate:,.0f}" for rate in rates), *[""] * (3 - len(rates))])
+    title = f"trained tokens/s of the best of {num_tried} setups"
     return [title, *columns_of_text(rows, left=1, max_cell=120)]
 
 
@@ -260,8 +303,6 @@ def _confirm(
     steps = f"{done} of {num_steps}" if done < num_steps else num_steps
     sample = "in one run" if copies else f"on {len(best)} fresh seeds"
     print(f"{rates.mean():,.0f} trained tokens/s over {steps} steps {sample}")
-    if trained_on := describe_data([each.metrics for each in best]):
-        print(f"training data: {trained_on}")
     if done < num_steps:
         print(f"warning: the prompts ran out at step {done}; give the workload more", file=sys.stderr)
     content: dict[str, Any] = {
@@ -269,30 +310,40 @@ def _confirm(
         "winner_tokens_per_s": rates.tolist(),
         "given_tokens_per_s": None,
     }
+    if trained_on := describe_data([each.metrics for each in best]):
+        content["training_data"] = f"training data: {trained_on}"
     if copies:
         content["caveat"] = copies
         print(f"warning: {copies}", file=sys.stderr)
     if error := next((each.error for each in given if each.error), ""):
-        print(f"the experiment as given fails: {error}")
-        return content
+        return content | _said(f"the experiment as given fails: {error}")
     before = np.array([throughput([each]) for each in given])
     num_pairs = 1 if copies else len(rates)
     found = difference_of_pairs(before[:num_pairs], rates[:num_pairs], "higher")
     content["given_tokens_per_s"] = before.tolist()
     change, low, high = found["relative_percent"], found["low_percent"], found["high_percent"]
     if is_negligible(found["verdict"], change):
-        print(f"no gain: the experiment as given is as fast, within {NEGLIGIBLE_PERCENT} %")
-        return content | {"verdict": "equal"}
-    data = DataDifference.of([(a.metrics, b.metrics) for a, b in zip(given, best, strict=True)])
+        content["verdict"] = "equal"
+        return content | _said(f"no gain: the experiment as given is as fast, within {NEGLIGIBLE_PERCENT} %")
+    pairs = [(a.metrics, b.metrics) for a, b in zip(given, best, strict=True)]
+    data = DataDifference.of(pairs)
     if data:
         content["data_difference"] = str(data)
         print(f"warning: the winner trains on other data than the experiment: {data}", file=sys.stderr)
     verdict, _ = final_verdict(found["verdict"], change, margin, data)
     interval = f" (95 %: {low:+.1f} to {high:+.1f})" if np.isfinite(low) else ""
-    print(f"{change:+.1f} %{interval} against the experiment as given: {verdict}")
     if found["verdict"] == "worse" or (copies and change < 0):
         print("warning: keep the experiment as given, or search more with --candidates", file=sys.stderr)
-    return content | {"verdict": verdict}
+    is_chance = verdict == "undecided" and bool(interval)
+    reason = "" if is_chance else cause(pairs, "trained_tokens_per_s")
+    content["verdict"] = verdict
+    return content | _said(f"{change:+.1f} %{interval} against the experiment as given: {verdict}", reason)
+
+
+def _said(comparison: str, reason: str = "") -> dict[str, str]:
+    """Print the last lines of a search, and return them for the file."""
+    print(comparison, *wrapped([reason]), sep="\n")
+    return {"comparison": comparison, "cause": reason}
 
 
 def _warn_of_fit(arms: dict[str, Measurement]) -> None:
@@ -308,7 +359,8 @@ def _duration(best: Sequence[Measurement], total_steps: int, num_gpus: int) -> d
     step_s = float(np.mean([each.metrics["step_s"] for each in best]))
     hours = step_s * total_steps / 3600
     print(
-        f"{step_s:,.1f} s a step: {hours:,.2f} h and {hours * num_gpus:,.1f} GPU-hours for {total_steps:,} steps"
+        f"the winner takes {step_s:,.1f} s a step: {hours:,.2f} h and {hours * num_gpus:,.1f} GPU-hours for "
+        f"{total_steps:,} steps"
     )
     return {"step_s": step_s, "hours": hours, "gpu_hours": hours * num_gpus}
 
@@ -324,30 +376,29 @@ def _write_beside_earlier(path: Path, text: str) -> None:
     write_whole(path, text)
 
 
-def _write(
-    directory: Path, original: Document, space: Space, standings: Standings, confirmation: dict[str, Any]
-) -> None:
-    ranking = standings.ranking()
-    winner, original = ranking[0], original.copy()
+def _write_best(directory: Path, original: Document, space: Space, winner: Setup) -> None:
+    original = original.copy()
     for name, pickled in move_to_files(original, directory, by_hash=True).items():
         atomic.write_file(directory / name, pickled)
     body = planned_experiment(original, winner.plan, space.settings(winner)).partition("\n")[2]
     _write_beside_earlier(directory / BEST_FILE, f"{_HEADER}: {winner}.\n{body}")
+
+
+def _write_result(directory: Path, space: Space, standings: Standings, confirmation: dict[str, Any]) -> None:
     rows = [
         {
             "setup": str(setup),
             "settings": space.settings(setup),
-            "tokens_per_s": [throughput([each]) for each in standings.measured[setup]],
+            "tokens_per_s": _rates(standings, setup),
             "error": standings.measured[setup][-1].error,
         }
-        for setup in dict.fromkeys([*ranking, *standings.measured])
+        for setup in dict.fromkeys([*standings.ranking(), *standings.measured])
     ]
     content = {VERSION_KEY: OUTPUT_VERSION, "confirmation": confirmation, "ranking": rows}
     write_whole(directory / RESULT_FILE, json.dumps(content, indent=2, allow_nan=False) + "\n")
+
+
+def _costs(space: Space, winner: Setup) -> str:
     experiment = space.resolved(winner).experiment
     methods = [(tp, cost.method) for tp, cost in experiment.rollout_costs().items()]
-    print(
-        describe_costs(methods, training=True, error=error_of(experiment), experiments=[experiment]),
-        file=sys.stderr,
-    )
-    print(f"experiment: {directory / BEST_FILE}", file=sys.stderr)
+    return describe_costs(methods, training=True, error=error_of(experiment), experiments=[experiment])

@@ -170,7 +170,7 @@ def test_trajectories_of_one_length_are_not_blamed_for_a_tail(tmp_path, changes)
 def test_a_sweep_explains_its_winner(tmp_path):
     sweep = {"seeds": 4, "axes": {"max_concurrent_rollouts": [4, 6, 32]}}
     text = " ".join(
-        sim.sweep(write_experiment(tmp_path, MATH | {"sweep": sweep}), record="summary").table().split()
+        sim.sweep(write_experiment(tmp_path, MATH | {"sweep": sweep}), record="summary").details().split()
     )
     assert "moved most: rollout wait per step from" in text
     assert "4 % 32 % difference" in text

@@ -63,7 +63,11 @@ def gpu_time_frame(arms: Mapping[str, Sequence[Run]]) -> Frame:
 
 def gpu_time_unit(frame: Frame) -> tuple[str, float]:
     """The unit in which to show a `gpu_time_frame`, and its length in seconds."""
-    largest_s = frame.sum(axis=1).max()
+    return unit_for(frame.sum(axis=1).max())
+
+
+def unit_for(largest_s: float) -> tuple[str, float]:
+    """The unit in which to show GPU times of up to this many seconds, and its length in seconds."""
     for unit, unit_s in (("GPU-h", 3600.0), ("GPU-min", 60.0)):
         if largest_s >= 20 * unit_s:
             return unit, unit_s

@@ -56,6 +56,13 @@ def setup_line(runs: Sequence[Run]) -> str:
     return f"{gpus}; {model}; workload {workload}; {length}"
 
 
+def basis_line(runs: Sequence[Run]) -> str:
+    """The setup of some simulated runs and the kind of their costs, which `costs_line` has at length."""
+    methods = sorted({method for run in runs for method in cost_methods(run).values()})
+    costs = f"simulated with {' and '.join(methods)} costs" if methods else "simulated"
+    return f"{setup}; {costs}" if (setup := setup_line(runs)) else ""
+
+
 def _either(values: Iterable[str]) -> str:
     return " or ".join(dict.fromkeys(values))
 

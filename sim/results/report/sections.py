@@ -10,6 +10,7 @@ from libra.record.frames import step_times
 from sim.results import RunResult, SweepResult
 from sim.results._explaining.conditions import setup_line
 from sim.results._explaining.explanation import featured, gpu_time_rows, movers
+from sim.results._sweep_text import cause_of
 from sim.results.labels import HEADLINE, label, number, sentence
 from sim.results.regret import regret_notes, regret_rows
 from sim.results.report import page
@@ -47,7 +48,8 @@ def _verdicts(sweep: SweepResult) -> Iterator[str]:
     first = featured(sweep)
     told = sorted(sweep.differences(), key=lambda row: (row is not first, row.verdict not in DECIDED))
     shown = told[:MAX_SENTENCES]
-    details = [moved and f"Moved most: {moved}." for moved in (movers(sweep, row) for row in shown)]
+    moved = [text and f"Moved most: {text}." for text in (movers(sweep, row) for row in shown)]
+    details = [f"{cause_of(sweep, row)} {text}".strip() for row, text in zip(shown, moved, strict=True)]
     yield page.items([(sentence(row), row.verdict) for row in shown], details)
     if len(told) > MAX_SENTENCES:
         yield page.notes([f"{len(told) - MAX_SENTENCES} more comparisons are in the table."])

@@ -1,0 +1,106 @@
+"""A sweep as text and HTML: its short answer, and its details."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from sim.results._explaining import explanation
+from sim.results._explaining.summary import wrapped
+from sim.results.labels import label, sentence
+from sim.results.regret import REGRET_TITLE, regret_notes, regret_rows
+from sim.results.stats import PairedDifference
+from sim.results.table import verdict_notes
+from sim.results.text import fit_columns, markup, paragraphs
+from sim.results.wins import duels, win_lines, win_notes, win_rows, win_title
+
+if TYPE_CHECKING:
+    from sim.results.sweep import SweepResult
+
+_MAIN_COLUMNS = 5
+"""After the axes: the metric, its difference, the interval, the verdict and the number of seeds."""
+
+
+def answer(sweep: SweepResult, basis: str) -> str:
+    """Return one table, what qualifies it, and last the verdict with its cause. basis: the setup and its costs."""
+    rows = _main_rows(sweep)
+    table = fit_columns(rows, left=len(sweep.axes), keep=len(rows[0])) if rows else ["no cell has finished"]
+    return _joined([_title(sweep), *table, *wrapped(_notes(sweep, basis))], wrapped(_conclusion(sweep)))
+
+
+def answer_html(sweep: SweepResult, basis: str) -> str:
+    """Return `answer` for a notebook."""
+    head, *rows = _main_rows(sweep) or [["status"], ["no cell has finished"]]
+    table = markup(head, rows, caption=_title(sweep), left=len(sweep.axes))
+    return table + paragraphs([*_notes(sweep, basis), " ".join(_conclusion(sweep))])
+
+
+def details(sweep: SweepResult) -> str:
+    """Return every table and note."""
+    rows = sweep.rows()
+    if not rows:
+        return "\n".join([_title(sweep), "no cell has finished", *sweep.footnotes()])
+    lines = fit_columns(rows, left=len(sweep.axes), keep=len(sweep.axes) + _MAIN_COLUMNS)
+    return _joined(
+        [_title(sweep), *lines, *wrapped([*sweep.footnotes(), sweep.setup, sweep.costs])],
+        _about_policies(sweep),
+        _why(sweep),
+        wrapped(sweep.description.splitlines()),
+        wrapped(f"warning: {line}" for line in sweep.warnings),
+    )
+
+
+def _joined(*blocks: list[str]) -> str:
+    return "\n\n".join("\n".join(block) for block in blocks if block)
+
+
+def _title(sweep: SweepResult) -> str:
+    count = len(sweep.file.seeds)
+    return f"{sweep.name}: {label(sweep.file.metric).text}, mean over {count} seed{'s' if count > 1 else ''}"
+
+
+def _main_rows(sweep: SweepResult) -> list[list[str]]:
+    return [row[: len(sweep.axes) + _MAIN_COLUMNS] for row in sweep.rows()]
+
+
+def _notes(sweep: SweepResult, basis: str) -> list[str]:
+    more = "more: details() in Python, --details in a command, or the report"
+    return [basis, more, *verdict_notes(sweep), *(f"warning: {line}" for line in sweep.warnings)]
+
+
+def _conclusion(sweep: SweepResult) -> list[str]:
+    """Return the verdict of the featured comparison, or else of the first, and its cause."""
+    row = explanation.featured(sweep) or next(iter(sweep.differences()), None)
+    return [sentence(row), cause_of(sweep, row)] if row else []
+
+
+def cause_of(sweep: SweepResult, row: PairedDifference) -> str:
+    """Return the cause of a difference. It is empty if there is none, or if the seeds do not tell it from chance."""
+    is_chance = row.verdict == "undecided" and row.method != "none"
+    return "" if is_chance or row.verdict in ("equal", "unequal work") else sweep.cause(*row.points)
+
+
+def _why(sweep: SweepResult) -> list[str]:
+    """Return the featured comparison, its GPU time and the bottlenecks of its two arms."""
+    row = explanation.featured(sweep)
+    points = row.points if row else (sweep.complete_point(),)
+    moved = explanation.movers(sweep, row) if row else ""
+    lines = wrapped([*(_conclusion(sweep) if row else []), moved and f"moved most: {moved}"])
+    if rows := explanation.gpu_time_rows(sweep.gpu_time(points)):
+        lines += fit_columns(rows, left=1, keep=len(rows[0]))
+    found = [(sweep.arm_name(point), sweep.bottleneck(point)) for point in points]
+    lines += wrapped(f"bottleneck of {name}: {limit}" for name, limit in found if limit)
+    data = [(sweep.arm_name(point), sweep.training_data(point)) for point in points]
+    return lines + wrapped(f"training data of {name}: {text}" for name, text in data if text)
+
+
+def _about_policies(sweep: SweepResult) -> list[str]:
+    """Return regret and wins."""
+    regret, found = regret_rows(sweep), duels(sweep)
+    lines: list[str] = []
+    if regret:
+        lines += [REGRET_TITLE, *fit_columns(regret, left=len(sweep.axes), keep=len(sweep.axes) + 4)]
+    lines += regret_notes(sweep)
+    wins = win_rows(sweep, found)
+    if wins:
+        lines += ["", win_title(sweep), *win_lines(wins), *win_notes(found)]
+    return lines
