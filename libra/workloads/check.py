@@ -14,6 +14,8 @@ import numpy.typing as npt
 from libra.core._averages import mean
 from libra.core.errors import UserError
 from libra.system.attempts import attempts_of
+from libra.system.tables._frames import is_frame, stored_frame
+from libra.workloads._shaping.overview import overview
 from libra.workloads.formats.detect import read_trace
 from libra.workloads.formats.logs import log_files
 from libra.workloads.formats.tokens import tokenizer_source
@@ -91,7 +93,10 @@ def _figures(values: npt.NDArray[Any]) -> dict[str, float]:
 
 @dataclass(frozen=True)
 class TraceSummary:
-    """kind: how a configuration names it. figures: see `describe`. problems: gaps filled, one line each."""
+    """kind: how a configuration names it. figures: see `describe`. problems: gaps filled, one line each.
+
+    overview: what was understood, in a line each for groups, turns and lengths.
+    """
 
     path: Path
     kind: Literal["turns", "requests", "run"]
@@ -100,6 +105,7 @@ class TraceSummary:
     figures: dict[str, Any]
     problems: tuple[str, ...]
     format: str = ""
+    overview: tuple[str, ...] = ()
 
 
 class OpenedTrace(NamedTuple):
@@ -111,7 +117,7 @@ class OpenedTrace(NamedTuple):
 
 
 def check_trace(
-    path: Path,
+    path: Path | Any,
     *,
     columns: Mapping[str, str] | None = None,
     limit: int | None = None,
@@ -119,7 +125,7 @@ def check_trace(
     time_unit: TimeUnit | None = None,
     block_tokens: int = BLOCK_TOKENS,
 ) -> TraceSummary:
-    """Read a trace in any known format, a folder of logs or the directory of a run, and summarise it.
+    """Read a trace in any known format, a DataFrame, a folder of logs or the directory of a run, and summarise it.
 
     The options are those of `workload` in an experiment. Raises `UserError` for a trace that cannot be played.
     """
@@ -129,10 +135,12 @@ def check_trace(
     options = ReadOptions(
         dict(columns or {}), limit, tokenizer_source(tokenizer, Path()), time_unit, block_tokens
     )
+    path = stored_frame(path) if is_frame(path) else path
     opened, form = _open(Path(path), options)
     source = opened.source
     is_table = isinstance(source, TurnTableSource | RequestTraceSource)
-    figures = describe([source.turn_data()] if is_table else drain(source))
+    parts = [source.turn_data()] if is_table else drain(source)
+    figures = describe(parts)
     return TraceSummary(
         path=Path(path),
         kind=opened.kind,
@@ -141,6 +149,7 @@ def check_trace(
         figures=figures,
         problems=tuple(opened.notes),
         format=form,
+        overview=tuple(overview(parts)),
     )
 
 

@@ -20,13 +20,22 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from libra.core.errors import UserError
-from libra.core.ids import Place, Supply
+from libra.core.ids import DropReason, Place, Supply
 from libra.system.attempts import ATTEMPTS, attempts_of
 from libra.workloads._shaping.shared_prefixes import read_prefixes
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk
 
 GROUPS_PER_CHUNK = 64
 _ENDED = [Place.FINISHED.value, Place.TRAINING.value, Place.TRAINED.value]
+_WHEN_SLOW = (
+    DropReason.SURPLUS,
+    DropReason.STALE,
+    DropReason.SHORT_GROUP,
+    DropReason.COLLECTION_TIMEOUT,
+    DropReason.REQUEUED,
+    DropReason.PROMPT_TOO_LONG,
+)
+"""The reasons for a drop that mostly meet long trajectories."""
 _NOTABLE_SHARE = 0.01
 """Of all prompt tokens, the share that lost prefixes must reach to be mentioned."""
 _TRAJECTORIES = [
@@ -115,8 +124,7 @@ class RecordedSource:
             ].fillna(0)
             self._has_forks = bool(trajectories["forked_tokens"].any())
         ended = trajectories["place"].isin(_ENDED)
-        unfinished = f"{(~ended).sum()} trajectories were unfinished when the run ended, and are left out"
-        self.notes = [] if ended.all() else [unfinished]
+        self.notes = self._left_out(trajectories, ended)
         if any(directory.glob(f"{ATTEMPTS}/.*.partial")):
             self.notes.append(f"a later attempt of {directory} is running or was killed: left out")
         self._trajectories = trajectories[ended].sort_values("trajectory_id", ignore_index=True)
@@ -181,6 +189,25 @@ class RecordedSource:
             tool_names=self._tool_names,
             forked_tokens=rows["forked_tokens"].to_numpy(np.int64) if self._has_forks else None,
         )
+
+    def _left_out(self, trajectories: Any, ended: Any) -> list[str]:
+        """Say which trajectories are not played, and whether the longest are among them."""
+        dropped = trajectories["place"].isin([Place.DROPPED.value, Place.SKIPPED.value])
+        notes: list[str] = []
+        if count := (~ended & ~dropped).sum():
+            notes.append(f"{count} trajectories were unfinished when the run ended, and are left out")
+        if not dropped.any():
+            return notes
+        reasons = self._read("trajectories", ["drop_reason"])["drop_reason"].astype(object)[dropped]
+        counts = reasons.fillna(DropReason.SKIPPED.value).value_counts()
+        listed = ", ".join(f"{count} {reason}" for reason, count in sorted(counts.items()))
+        note = f"{dropped.sum()} trajectories were dropped by the recorded run ({listed}), and are left out"
+        if any(reason.value in counts for reason in _WHEN_SLOW):
+            note += (
+                "; those are mostly the longest, so the tail is missing and this workload is shorter than the "
+                "real one; record a run that drops none"
+            )
+        return [*notes, note]
 
     def _read(self, name: str, columns: list[str]) -> Any:
         path = self._directory / f"{name}.parquet"

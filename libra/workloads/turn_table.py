@@ -26,7 +26,7 @@ from libra.core.ids import Supply
 from libra.core.streams import stream
 from libra.system.tables.reader import read_table
 from libra.system.tables.table import Table
-from libra.workloads._shaping.groups import filled_groups
+from libra.workloads._shaping.groups import filled_groups, recorded_groups, step_ranks
 from libra.workloads._shaping.limits import check_limits
 from libra.workloads.arrivals import rebased
 from libra.workloads.formats.detect import read_trace
@@ -428,6 +428,7 @@ class TurnTableSource:
     """The trajectories of a turn table, group by group. `notes` says what was filled in.
 
     Push supply where the table has `arrival_s`, else pull. trace: the file's content, if it has been read already.
+    format: the name of the file's format. labels: the file's own name of each column that was read.
     """
 
     def __init__(
@@ -466,8 +467,11 @@ class TurnTableSource:
         self.supply = Supply.PULL if self._facts.arrival_s is None else Supply.PUSH
         if self.supply is Supply.PUSH and config.order == "shuffle":
             raise UserError("a trace with arrival_s has its own order; use 'file'", key="workload.order")
+        self.format, self.labels = trace.format, table.labels
+        self._steps = step_ranks(table, self._turns.rows, self._turns.first_turn)
+        self._groups_by_step = trace.groups_by_step
         if self.supply is Supply.PULL and config.repeat is None:
-            self.notes += _copies_note(self._facts.prompt_id[: config.limit], n_samples)
+            self.notes += _copies_note(self._group_ids(self._groups_by_step)[: config.limit], n_samples)
         self._arrangement = config, seed, n_samples
         self._next = 0
         self._next_trajectory = 0
@@ -480,12 +484,16 @@ class TurnTableSource:
         """Return the size of each group."""
         return np.array([len(group) for group in self._groups], dtype=np.int64)
 
+    def trajectory_names(self) -> tuple[str, ...]:
+        """Return the id of each trajectory, in the order of the file."""
+        return self._turns.names
+
     def turn_data(self) -> TurnData:
         """Each trajectory once, in its recorded group, for statistics."""
         turns, facts = self._turns, self._facts
         num = len(turns.names)
         return TurnData(
-            group_id=facts.prompt_id if facts.arrival_s is None else np.arange(num),
+            group_id=self._group_ids(self._groups_by_step) if facts.arrival_s is None else np.arange(num),
             arrival_s=np.zeros(num) if facts.arrival_s is None else facts.arrival_s,
             reward=facts.reward,
             first_turn=turns.first_turn,
@@ -508,16 +516,20 @@ class TurnTableSource:
         self._next_trajectory += chunk.num_trajectories
         return chunk
 
+    def _group_ids(self, by_step: bool) -> Ints:
+        """Each trajectory's recorded group. Ids rise with the step, and then with the prompt's first row."""
+        prompt_id = self._facts.prompt_id
+        if not by_step or self._steps is None:
+            return prompt_id
+        return np.unique(self._steps * (prompt_id.max() + 1) + prompt_id, return_inverse=True)[1]
+
     def _arrange(self, config: TurnTableWorkload, seed: int, n_samples: int) -> list[list[int]]:
         """Trajectory rows of each group, in the order of the run."""
         limit = min(config.limit or len(self._turns.names), len(self._turns.names))
         if self._facts.arrival_s is not None:
             return [[row] * (config.repeat or 1) for row in range(limit)]
-        by_prompt: dict[int, list[int]] = {}
-        for row, prompt in enumerate(self._facts.prompt_id[:limit].tolist()):
-            by_prompt.setdefault(prompt, []).append(row)
         groups: list[list[int]] = []
-        for members in by_prompt.values():
+        for members in recorded_groups(self._group_ids(self._groups_by_step)[:limit]):
             if config.repeat is not None:
                 groups.append([row for row in members for _ in range(config.repeat)])
             else:

@@ -49,6 +49,8 @@ def check(args: argparse.Namespace) -> int:
         },
     )
     print(f"{summary.path}: a good trace of kind {summary.kind} (format: {summary.format})")
+    for line in summary.overview:
+        print(line)
     for name, figure in summary.figures.items():
         print(f"  {name:32s} {_figure_text(figure)}")
     for problem in summary.problems:

@@ -15,7 +15,7 @@ import numpy as np
 
 from libra.config.cells import MAX_CELLS
 from libra.config.document import Document, apply_overrides, load_document
-from libra.config.job._short_keys import expand_short_keys
+from libra.config.job._short_keys import expand_short_keys, expand_table
 from libra.config.job._smallest_job import complete_job
 from libra.config.job.priced_model import default_to_hub_model, require_trained_model
 from libra.config.policies._roles import check_built_in_role, check_role
@@ -25,6 +25,7 @@ from libra.policies.base import SHARED_SETTINGS
 from libra.policies.registry import BUILT_IN, Role, find_policy
 from libra.system._usercode.loading import located
 from libra.system.bounded_yaml import MAX_DEPTH
+from libra.system.tables._frames import is_frame, stored_frame
 
 Experiment: TypeAlias = str | Path | Mapping[str, Any]
 Policy: TypeAlias = type[Any] | str | Mapping[str, Any] | tuple[type[Any] | str, Any]
@@ -39,6 +40,7 @@ _AXES: Final[dict[Role, tuple[str, str]]] = {
     "recovery": ("recovery", "recoveries="),  # Only `check_policy` takes one.
 }
 """The axis and the argument of `sweep` for each role."""
+_TABLE_KEYS: Final = ("workload", "simulated", "path", "trajectories_path")
 _ENABLED: Final = "global_resource_planner.enabled"
 
 
@@ -61,6 +63,7 @@ def given_document(experiment: Experiment, overrides: Mapping[str, Any] | None, 
         raise UserError(f"experiment: give a name, a path or a mapping, not {experiment!r:.80}")
     if overrides is not None and not isinstance(overrides, Mapping):
         raise UserError(f"set=: give a mapping of key paths to values, not {overrides!r}")
+    expand_table(document)
     apply_overrides(document, plain(overrides or {}, "set="), "set=")
     if seed is not None:
         document.replace("seed", plain(seed, "seed="), "seed=")
@@ -76,6 +79,8 @@ def with_python_names(message: str) -> str:
 def plain(value: Any, argument: str, keys: tuple[str, ...] = ()) -> Any:
     """The value as an experiment file would have it. A `Path` becomes absolute, and a class its name.
 
+    A DataFrame that is a workload or its `path` is stored, and becomes the path of that file.
+
     Raises UserError, which names the argument and the keys that lead to the value.
     """
     if len(keys) > MAX_DEPTH:
@@ -86,6 +91,8 @@ def plain(value: Any, argument: str, keys: tuple[str, ...] = ()) -> Any:
         return value
     if isinstance(value, os.PathLike):
         return str(Path(value).absolute())
+    if keys and keys[-1].rpartition(".")[2] in _TABLE_KEYS and is_frame(value):
+        return str(stored_frame(value))
     if isinstance(value, type):
         return _name_of(value)
     if dataclasses.is_dataclass(value):

@@ -1,6 +1,7 @@
 """Expands the three keys of the smallest job, `model`, `data` and `reward`, into the keys that they stand for.
 
-It works on a document's tree and origins, because loading a document needs it.
+A workload may likewise be the path of a table. The module works on a document's tree and origins, because loading
+a document needs it.
 """
 
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -17,7 +18,20 @@ _KEYS: Final = {
     "reward": (f"{_TASKS}.reward_function", "reward.py:score"),
 }
 """What each stands for, and an example."""
+A_TABLE: Final = "the table of rollouts"
+"""The origin of the `kind` of a workload that names only its table."""
 _SEVERAL: Final = f"{_TASKS}.rewards"
+
+
+def expand_table(document: "Document") -> None:
+    """Give a workload that is only a file, or has a `path` and no `kind`, the kind `turns`, in place."""
+    for key in ("workload", "workload.simulated"):
+        section, _, name = key.rpartition(".")
+        value = (_section(document, section) if section else document.tree).get(name)
+        if isinstance(value, str) and ("." in value or "/" in value):
+            document.replace(key, {"path": value}, document.origin(tuple(key.split("."))))
+        if "path" in _section(document, key) and "kind" not in _section(document, key):
+            document.replace(f"{key}.kind", "turns", A_TABLE)
 
 
 def expand_short_keys(document: "Document") -> None:
@@ -25,6 +39,7 @@ def expand_short_keys(document: "Document") -> None:
 
     Without data or a reward, `model` is left for validation to explain: it may mean the model to price.
     """
+    expand_table(document)
     tree = document.tree
     if not ("data" in tree or "reward" in tree or _section(document, _TASKS).get("kind") == "dataset"):
         return

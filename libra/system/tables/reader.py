@@ -6,8 +6,6 @@
 Both ways stream the file, so memory holds only what the caller keeps.
 """
 
-import json
-import re
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import cache, cached_property
@@ -20,6 +18,7 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from libra.core.errors import UserError
+from libra.system.tables._cells import csv_value as _cell
 from libra.system.tables.delimited import Irregular, find_layout
 from libra.system.tables.json_values import document_values, line_values
 from libra.system.tables.names import find_name, top_name, value_at
@@ -34,7 +33,6 @@ _Batch = tuple[dict[str, Any], Ints]
 
 _T = TypeVar("_T")
 _BATCH_ROWS: Final = 4096
-_NESTED_JSON: Final = re.compile(r'(\[\s*)?\{\s*"|\[\s*"')
 
 
 def read_table(path: Path, known: Collection[str] = ()) -> Table:
@@ -263,13 +261,6 @@ def _joined(arrays: list[Any]) -> Any:
 
 
 def _raw_cell(text: str) -> Any:
-    return text or None
-
-
-def _cell(text: str) -> Any:
-    if _NESTED_JSON.match(text):
-        with suppress(ValueError, RecursionError):
-            return json.loads(text)
     return text or None
 
 

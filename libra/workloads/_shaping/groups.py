@@ -1,11 +1,36 @@
 """Bring a trace's own groups to the size that a trainer asks for, since a step takes a fixed number of groups."""
 
+from contextlib import suppress
 from dataclasses import replace
 
 import numpy as np
 
+from libra.core.errors import UserError
+from libra.system.tables.table import Table
 from libra.workloads._shaping.limits import chunks_of
 from libra.workloads.table import Chunk, Ints, WorkloadSource
+
+
+def step_ranks(table: Table, rows: Ints, first_turn: Ints) -> Ints | None:
+    """Return each trajectory's train step, counted from 0, or None if the table has none.
+
+    rows: the table's row of each turn. A `step` that changes within a trajectory counts an agent's steps instead.
+    """
+    if not table.has("step"):
+        return None
+    steps = table.codes("step")[1]
+    with suppress(UserError):  # Steps that are not numbers are in the order of the file.
+        steps = np.unique(table.floats("step", required=True), return_inverse=True)[1]
+    own = steps[rows[first_turn[:-1]]]
+    return own if (np.repeat(own, np.diff(first_turn)) == steps[rows]).all() else None
+
+
+def recorded_groups(group_ids: Ints) -> list[list[int]]:
+    """Return the rows of each group, in the order of the ids."""
+    members: dict[int, list[int]] = {}
+    for row, group_id in enumerate(group_ids.tolist()):
+        members.setdefault(group_id, []).append(row)
+    return [members[group_id] for group_id in sorted(members)]
 
 
 def filled_groups(members: list[int], size: int) -> list[list[int]]:

@@ -8,18 +8,23 @@ those that tell the future. A recorded run has the ones that its policies asked 
 """
 
 import json
+import math
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias, cast
 
 import pyarrow.parquet as pq
 
 from libra.core.errors import UserError
+from libra.system.tables._cells import csv_value
 from libra.system.tables.names import find_name, listed
 from libra.system.tables.reader import read_table
+from libra.system.tables.streams import open_stream
+from libra.system.tables.table import Cells, Table
 from libra.workloads._shaping.limits import chunks_of
 from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.formats._rollout_table import ROLLOUT_TABLE
 from libra.workloads.formats.trace import COLUMNS, REWARD_COLUMNS, TASK_COLUMNS
 from libra.workloads.opening import WorkloadConfig
 from libra.workloads.parquet import RunWorkload
@@ -30,7 +35,12 @@ from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload, facts
 Columns: TypeAlias = Mapping[str, Sequence[Any]]
 
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][-+]?[0-9]+)?")
-_OUTCOMES: Final = tuple(name for name in (*COLUMNS["turns"], *REWARD_COLUMNS) if name not in TASK_COLUMNS)
+_BOOLEANS: Final = ("true", "false")
+_MISSING: Final = ("nan", "na", "n/a", "#n/a", "<na>", "null", "none")
+"""How programs write a missing value into a column of numbers or booleans."""
+_OUTCOMES: Final = tuple(
+    name for name in (*COLUMNS["turns"], *REWARD_COLUMNS) if name not in (*TASK_COLUMNS, "step")
+)
 
 
 def missing_column(name: str, place: object, known: Iterable[str], fix: str) -> UserError:
@@ -42,7 +52,10 @@ def missing_column(name: str, place: object, known: Iterable[str], fix: str) -> 
 
 
 def by_prompt(prompt_ids: Iterable[int], columns: Columns) -> Callable[[int], str]:
-    """Return a function from a prompt's id to its columns as JSON. A column of numerals becomes numbers."""
+    """Return a function from a prompt's id to its columns as JSON.
+
+    A column of numerals becomes numbers, and one of `true` and `false` booleans.
+    """
     positions = {prompt_id: position for position, prompt_id in enumerate(prompt_ids)}
     typed = {name: _typed(cells) for name, cells in columns.items()}
 
@@ -55,10 +68,16 @@ def by_prompt(prompt_ids: Iterable[int], columns: Columns) -> Callable[[int], st
 
 
 def _typed(cells: Sequence[Any]) -> list[Any]:
-    values = [None if isinstance(cell, str) and not cell else cell for cell in cells]
-    if all(cell is None or (isinstance(cell, str) and _NUMBER.fullmatch(cell)) for cell in values):
-        return [None if cell is None else json.loads(cell) for cell in values]
+    values = [None if _is_empty(cell) else cell for cell in cells]
+    texts = [None if cell is None else str(cell).strip().lower() for cell in values]
+    known = {text for text in texts if text is not None and text not in _MISSING}
+    if known and (known.issubset(_BOOLEANS) or all(map(_NUMBER.fullmatch, known))):
+        return [json.loads(text) if text in known else None for text in texts]
     return values
+
+
+def _is_empty(cell: Any) -> bool:
+    return (isinstance(cell, str) and not cell) or (isinstance(cell, float) and math.isnan(cell))
 
 
 def workload_columns(
@@ -88,40 +107,49 @@ def _of_turn_table(
     config: TurnTableWorkload, names: Sequence[str], base_dir: Path
 ) -> tuple[list[int], Columns]:
     """A prompt has the cells in the first row of one of its trajectories."""
-    own_names = [config.columns.get(name, name) for name in _OUTCOMES]
+    source = TurnTableSource(config, seed=0, n_samples=1, base_dir=base_dir)
+    own_names = [config.columns.get(name) or source.labels.get(name, name) for name in _OUTCOMES]
     for name in names:
         if find_name(name, (*_OUTCOMES, *own_names)):
             raise UserError(
                 f"prompt_columns: {name!r} is not known before a rollout; take it from the events"
             )
     trajectories: dict[int, str] = {}
-    for chunk in chunks_of(TurnTableSource(config, seed=0, n_samples=1, base_dir=base_dir)):
+    for chunk in chunks_of(source):
         for prompt_id, name in zip(chunk.prompt_id.tolist(), chunk.source_id, strict=True):
             trajectories[prompt_id] = min(name, trajectories.get(prompt_id, name))
     path = base_dir / config.path
     facts = facts_beside(path) if config.trajectories_path is None else base_dir / config.trajectories_path
-    columns: dict[str, list[str]] = {}
+    columns: dict[str, list[Any]] = {}
     for file, key in ((facts, "trajectory_id"), (path, config.columns.get("trajectory_id", "trajectory_id"))):
-        if (
-            file is None
-            or not file.is_file()
-            or key not in (table := read_table(file, (key, *names))).columns
-        ):
+        if file is None or not file.is_file():
+            continue
+        table = read_table(file, (key, *names, *source.labels.values()))
+        is_by_row = file == path and source.format == ROLLOUT_TABLE
+        if not is_by_row and key not in table.columns:
             continue
         rows: dict[str, int] = {}
-        for row, name in enumerate(table.columns[key]):
+        for row, name in enumerate(source.trajectory_names() if is_by_row else table.columns[key]):
             rows.setdefault(name, row)
         for column in table.columns:
             if not find_name(column, own_names):
-                cells = table.columns[column]
-                picked = [cells[rows[name]] if name in rows else "" for name in trajectories.values()]
-                columns[column] = _with_decimal_points(picked) if table.decimal_comma else picked
+                columns[column] = _values(table, column, [rows.get(name) for name in trajectories.values()])
     return list(trajectories), columns
+
+
+def _values(table: Table, column: str, rows: Sequence[int | None]) -> list[Any]:
+    """Return these cells with the types that the executor reads from such a file."""
+    stored = cast(Cells, table.columns).array(column).to_pylist()
+    picked = [None if row is None else stored[row] for row in rows]
+    if open_stream(table.path).container != "delimited":
+        return picked
+    texts = [(cell or "").strip() for cell in picked]
+    return list(map(csv_value, _with_decimal_points(texts) if table.decimal_comma else texts))
 
 
 def _with_decimal_points(cells: list[str]) -> list[str]:
     changed = [cell.replace(",", ".") for cell in cells]
-    return changed if all(not cell or _NUMBER.fullmatch(cell) for cell in changed) else cells
+    return changed if all(_NUMBER.fullmatch(c) for c in changed if c and c.lower() not in _MISSING) else cells
 
 
 def _of_record(directory: Path) -> tuple[list[int], Columns]:

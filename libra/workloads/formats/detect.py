@@ -2,7 +2,7 @@
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
 """Detects a trace's format from its columns, and reads it. File names play no part."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -12,12 +12,12 @@ import numpy as np
 
 from libra.core._parts import Key
 from libra.core.errors import UserError
-from libra.system.tables.names import find_name, listed
+from libra.system.tables.names import find_name, folded, listed
 from libra.system.tables.reader import RowFilter, TableFile
 from libra.system.tables.streams import CONTAINERS
 from libra.system.tables.table import Cells, Table
 from libra.workloads.arrivals import read_arrivals, with_durations_in_seconds
-from libra.workloads.formats import serving
+from libra.workloads.formats import _rollout_table, serving
 from libra.workloads.formats.logs import log_files, log_format, read_logs
 from libra.workloads.formats.trace import (
     ALTERNATIVES,
@@ -39,6 +39,7 @@ FORMAT_NAMES: Final = (
     serving.VLLM_BENCH.name,
     "OpenAI-style messages (tau-bench, SWE-agent)",
     "verl dumps",
+    "prompts with completions (verifiers, slime)",
     "Claude Code logs",
     "ATIF",
     "Responses API rollouts",
@@ -48,6 +49,7 @@ _TURN_KEYS: Final = ("trajectory_id", "turn")
 _KNOWN: Final = (
     *COLUMNS["turns"],
     *COLUMNS["requests"],
+    *(name for names in _rollout_table.SYNONYMS.values() for name in names),
     *(name for form in serving.SERVING_FORMATS for name in form.columns.values()),
 )
 
@@ -94,15 +96,30 @@ def _read(path: Path, kind: Kind | None, options: ReadOptions) -> Trace:
         return serving.read_vllm_bench(file, options)
     is_turns = any(find_name(name, names) for name in _TURN_KEYS)
     is_requests = any(find_name(name, names) for name in TIME_COLUMNS)
+    if kind != "requests" and _has_row_for_each_rollout(names, kind):
+        return _read_rollouts(file, options)
     if is_turns and (kind != "requests" or not is_requests):
         return _read_turns(file, options)
     if is_requests:
         return _read_requests(file, options)
     raise UserError(
         f"{path}, {file.unit} {file.header_line}: neither a turn table (trajectory_id, turn, prompt_tokens, "
-        f"output_tokens), a request trace (t, prompt_tokens, output_tokens) nor one of {', '.join(FORMAT_NAMES)}",
+        "output_tokens), a table of rollouts (prompt_id, prompt_tokens, output_tokens), a request trace (t, "
+        f"prompt_tokens, output_tokens) nor one of {', '.join(FORMAT_NAMES)}",
         fix=(f"map Libra's columns to the file's ({listed(file.names)}) with ", MAPPING_HINT),
     )
+
+
+def _has_row_for_each_rollout(names: Collection[str], kind: Kind | None) -> bool:
+    """Whether the table has prompt ids or lengths, and neither turns nor the times of a request trace."""
+    has_ids = find_name("trajectory_id", names) is not None
+    if find_name("turn", names) or (not has_ids and any(find_name(name, names) for name in TIME_COLUMNS)):
+        return False
+    if _rollout_table.has_column("prompt_id", names):
+        return True
+    others = ("turn",) if has_ids else () if kind else ("time", "created", "arriv", "date")
+    may_be_other = any(word in folded(name) for word in others for name in names)
+    return not may_be_other and any(_rollout_table.has_column(name, names) for name in TOKEN_COLUMNS)
 
 
 def _read_columns(
@@ -166,11 +183,32 @@ def _read_turns(file: TableFile, options: ReadOptions) -> Trace:
     row_filter = _first_trajectories(options.limit) if options.limit else None
     table = _read_columns(file, {name: name for name in own}, options.columns, row_filter=row_filter)
     table.require(*_TURN_KEYS, *TOKEN_COLUMNS, otherwise=("set ", MAPPING_HINT))
+    return _turn_trace(table, options)
+
+
+def _read_rollouts(file: TableFile, options: ReadOptions) -> Trace:
+    own, mapping = COLUMNS["turns"], options.columns
+    check_mapping(mapping, own, f"a {_rollout_table.ROLLOUT_TABLE}")
+    synonyms = _rollout_table.synonyms_in(file, mapping)
+    table = _read_columns(file, {name: name for name in own} | synonyms, mapping, limit=options.limit)
+    _rollout_table.require_meaning(file, table, mapping)
+    table, notes = _rollout_table.as_turns(file, table, mapping)
+    if renamed := [
+        f"{theirs} as {ours}" for ours, theirs in synonyms.items() if folded(theirs) != folded(ours)
+    ]:
+        notes.insert(0, f"columns read: {', '.join(renamed)}")
+    trace = _turn_trace(table, options)
+    return replace(
+        trace, format=_rollout_table.ROLLOUT_TABLE, notes=(*notes, *trace.notes), groups_by_step=True
+    )
+
+
+def _turn_trace(table: Table, options: ReadOptions) -> Trace:
     table, notes = with_durations_in_seconds(table)
     if "arrival_s" in table.columns:
         arrival_s, assumed = read_arrivals(table, "arrival_s", options.time_unit)
         table, notes = table.with_columns(arrival_s=arrival_s), [*notes, *assumed]
-    return Trace(OWN_FORMAT, "turns", table, (*ignored_columns(table, own), *notes))
+    return Trace(OWN_FORMAT, "turns", table, (*ignored_columns(table, COLUMNS["turns"]), *notes))
 
 
 def _first_trajectories(limit: int) -> Callable[[], RowFilter]:

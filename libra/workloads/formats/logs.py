@@ -4,7 +4,7 @@ import hashlib
 import json
 import re
 from collections import Counter
-from collections.abc import Generator, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -16,7 +16,9 @@ from libra.system.tables.names import find_name, items_of, listed, top_name, val
 from libra.system.tables.reader import TableFile
 from libra.system.tables.streams import SUFFIXES, data_suffix
 from libra.system.tables.table import Table
-from libra.workloads.formats import _agent_logs
+from libra.workloads.formats import _agent_logs, _completions
+from libra.workloads.formats._completions import COMPLETIONS, stored_messages
+from libra.workloads.formats._rollout_table import has_column
 from libra.workloads.formats.messages import (
     USER_REPLY,
     BadMessage,
@@ -25,13 +27,19 @@ from libra.workloads.formats.messages import (
     has_usage,
     is_message,
     parse_messages,
-    parse_rollout,
     text_of,
     turns_of,
     unknown_roles,
 )
 from libra.workloads.formats.tokens import TokenCounter
-from libra.workloads.formats.trace import MAPPING_HINT, ReadOptions, Trace, check_mapping, counted
+from libra.workloads.formats.trace import (
+    MAPPING_HINT,
+    TOKEN_COLUMNS,
+    ReadOptions,
+    Trace,
+    check_mapping,
+    counted,
+)
 
 MESSAGES: Final = "message log"
 VERL: Final = "verl dump"
@@ -92,20 +100,36 @@ def log_format(file: TableFile, options: ReadOptions) -> str | None:
     ):
         return form
     if "input" in options.columns or "output" in options.columns:
-        return VERL
+        return COMPLETIONS if _has_replies(file.first, options) else VERL
     if _message_list(file.first, options) or is_message(file.first):
         return MESSAGES
     found = {name for name in ("input", "output", "score", "step") if find_name(name, file.names)}
-    return VERL if {"input", "output"} < found else None
+    if _has_replies(file.first, options):
+        return COMPLETIONS
+    if {"input", "output"} < found:
+        return VERL
+    has_lengths = all(has_column(name, file.names) for name in TOKEN_COLUMNS)
+    prompt, *replies = (value_at(file.first, name) for name in ("prompt", "completion", "response"))
+    has_texts = bool(items_of(prompt)) or (isinstance(prompt, str) and not prompt.strip().isdecimal())
+    is_answered = any(isinstance(each, str | list) for each in replies)
+    return COMPLETIONS if has_texts and is_answered and not has_lengths else None
+
+
+def _has_replies(record: Any, options: ReadOptions) -> bool:
+    """Whether the record's completion is a list of messages."""
+    names = [options.columns["output"]] if "output" in options.columns else _completions.FIELDS["output"]
+    with suppress(BadMessage):
+        return any(stored_messages(value_at(record, name)) for name in names)
+    return True  # Reading it names the line.
 
 
 def read_logs(path: Path, form: str, options: ReadOptions) -> Trace:
     """Read the first `limit` trajectories as a turn table. Raises UserError."""
-    unread = ("messages",) if form == VERL else ("input", "output")
+    unread = ("messages",) if form in (VERL, COMPLETIONS) else ("input", "output")
     if form == _agent_logs.RESPONSES:  # Its input and output are found without a mapping.
         options = replace(options, columns={k: v for k, v in options.columns.items() if k not in unread})
     check_mapping(options.columns, [name for name in _FIELDS if name not in unread], f"a {form}")
-    rows = _Rows(options)
+    rows = _Rows(options, _FIELDS | _completions.FIELDS if form == COMPLETIONS else _FIELDS)
     with closing(_records(log_files(path), form, options)) as records:
         for record in records:
             try:
@@ -122,7 +146,8 @@ def read_logs(path: Path, form: str, options: ReadOptions) -> Trace:
         raise UserError(
             f"no record of {path} has {options.columns[ours]}; correct it", key=f"workload.columns.{ours}"
         )
-    return Trace(form, "turns", rows.table(path), tuple(rows.notes()))
+    table = rows.table(path)
+    return Trace(form, "turns", table, tuple(rows.notes()), groups_by_step=form == COMPLETIONS)
 
 
 def _records(files: Sequence[Path], form: str, options: ReadOptions) -> Generator[_Record]:
@@ -174,18 +199,18 @@ def _message_list(record: Any, options: ReadOptions) -> list[Any] | None:
     names = [options.columns["messages"]] if "messages" in options.columns else _FIELDS["messages"]
     values = [record, *(value_at(record, name) for name in names)]
     for value in values:
-        if isinstance(value, str):
-            with suppress(ValueError, RecursionError):
-                value = json.loads(value)
-        if (items := items_of(value)) and is_message(items[0]):
-            return _agent_logs.with_items_joined(items)
+        with suppress(BadMessage):  # The caller says that the record has no messages.
+            if messages := stored_messages(value):
+                return messages
     return [] if [] in values else None
 
 
 class _Rows:
-    """Collects the turns of records."""
+    """Collects the turns of records. fields: for each key of the column mapping, the names to try."""
 
-    def __init__(self, options: ReadOptions) -> None:
+    def __init__(self, options: ReadOptions, fields: Mapping[str, Sequence[str]] = _FIELDS) -> None:
+        self._fields = fields
+        self._steps: list[str] = []  # of each turn of a completion
         self.names: dict[str, None] = {}
         self.found = {"messages"}
         self._options = options
@@ -203,10 +228,13 @@ class _Rows:
             if _agent_logs.agent_format(value) != form:
                 raise BadMessage(f"is not a record of the {form} (it has {_keys(value)})")
             value = _REWRITERS[form](value)
-        messages = self._rollout(value) if form == VERL else self._conversation(value, record.messages)
+        is_pair = form in (VERL, COMPLETIONS)
+        messages = self._rollout(value, form) if is_pair else self._conversation(value, record.messages)
         self._num_joined += any(message.output_tokens is not None for message in messages)
         is_recorded = self._options.tokenizer is None and has_usage(messages)
         turns = _with_execution_times(turns_of(messages, None if is_recorded else self._counter), value)
+        if form == COMPLETIONS and (exact := _completions.turns_of_tokens(value, turns)) is not None:
+            turns, is_recorded = exact, True
         if not turns:
             self._num_empty += 1
             return
@@ -218,8 +246,10 @@ class _Rows:
         name = text_of(self._field(value, "trajectory_id")) or "_".join(filter(None, (task, task and trial)))
         name = name or (_agent_logs.session_of(value) if record.messages and not task else "")
         name = self._unique(name.strip() or record.label)
-        if form == VERL and not task:  # the samples of a prompt in one step are a group
+        if is_pair and not task:  # the samples of a prompt in one step are a group
             task = hashlib.sha256(ascii((value_at(value, "step"), messages[0].text)).encode()).hexdigest()
+        if form == COMPLETIONS:
+            self._steps += [text_of(value_at(value, "step"))] * len(turns)
         reward = self._reward(value)
         self._rows += [(name, number, task or None, reward, *turn) for number, turn in enumerate(turns)]
 
@@ -228,6 +258,7 @@ class _Rows:
         names = ("trajectory_id", "turn", "prompt_id", "reward", *Turn._fields)
         columns = zip(names, map(list, zip(*self._rows, strict=True)), strict=True)
         known = {name: values for name, values in columns if any(value is not None for value in values)}
+        known |= {"step": self._steps} if self._steps else {}
         return Table(path, known, range(1, len(self._rows) + 1), "turn")
 
     def notes(self) -> list[str]:
@@ -241,7 +272,8 @@ class _Rows:
             "requests is the wait for the reply",
         )
         notes += self._call_notes()
-        paths = [*chain.from_iterable(_FIELDS.values()), *_ALSO_READ, *self._options.columns.values()]
+        paths = [*chain.from_iterable(self._fields.values()), *_ALSO_READ, *self._options.columns.values()]
+        paths += _completions.READ_KEYS if self._steps else ()
         paths += ["output_length", "timestamp", "delay"] if self._num_joined else []
         read = {top_name(path, self._keys) for path in paths}
         if ignored := [key for key in self._keys if key not in read]:
@@ -270,7 +302,7 @@ class _Rows:
         return notes
 
     def _field(self, record: Any, ours: str) -> Any:
-        names = [self._options.columns[ours]] if ours in self._options.columns else _FIELDS[ours]
+        names = [self._options.columns[ours]] if ours in self._options.columns else self._fields[ours]
         for name in names:
             value = value_at(record, name)
             if value is not None and not (name == "target" and not isinstance(value, bool)):
@@ -298,15 +330,19 @@ class _Rows:
         )
         return [Message("user", text), *parse_messages(values)]
 
-    def _rollout(self, record: Any) -> list[Message]:
+    def _rollout(self, record: Any, form: str) -> list[Message]:
         prompt, response = self._field(record, "input"), self._field(record, "output")
-        names = [self._options.columns.get(name, name) for name in ("input", "output")]
-        is_empty_cell = isinstance(record, dict) and find_name(names[1], _names(record)) is not None
+        names = [self._options.columns.get(name, self._fields[name][0]) for name in ("input", "output")]
+        outputs = names[1:] if "output" in self._options.columns else self._fields["output"]
+        is_empty_cell = isinstance(record, dict) and any(find_name(name, _names(record)) for name in outputs)
         if prompt is None or (response is None and not is_empty_cell):
             raise BadMessage(f"has no {names[prompt is not None]} (it has {_keys(record)})")
         if isinstance(prompt, int | float):
             raise BadMessage(f"{names[0]} is a number, not text")
-        return parse_rollout(text_of(prompt), text_of(response))
+        if form == VERL:
+            return _completions.conversation(prompt, response)
+        self._unknown_roles |= unknown_roles(stored_messages(response) or [])
+        return _completions.conversation(prompt, response or [], _completions.tools_text(record))
 
     def _unique(self, name: str) -> str:
         unique = name

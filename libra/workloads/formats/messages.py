@@ -146,8 +146,7 @@ def _message(value: dict[str, Any]) -> Message:
         if role in _USER and not results:
             return Message("user", text, failed=failed, time_s=time_s)
         return Message("tool", text, text_of(value.get("name")), failed, time_s)
-    calls = [value_at(call, "function") or call for call in items_of(decoded(value.get("tool_calls")))]
-    calls += [value["function_call"]] if value.get("function_call") else []
+    calls = _calls_of(value)
     names = [value_at(each, "name") for each in (*calls, *parts)]
     names += text_of(value.get("action")).split()[:1]
     tool = next((str(name) for name in names if name), "") or called_in(text)
@@ -158,6 +157,15 @@ def _message(value: dict[str, Any]) -> Message:
     length = value.get("output_length")
     output_tokens = length if isinstance(length, int) else None
     return Message(role, text, tool, time_s=time_s, usage=_usage(value), output_tokens=output_tokens)
+
+
+def _calls_of(message: dict[str, Any]) -> list[Any]:
+    """Return a message's tool calls. Each may be stored as text, all of which counts if it is not JSON."""
+    stored = decoded(message.get("tool_calls"))
+    listed = items_of(stored) if isinstance(stored, list) else [stored]
+    calls = [decoded(call) for call in (*listed, message.get("function_call")) if call]
+    calls = [decoded(value_at(call, "function")) or call for call in calls]
+    return [{"arguments": call} if isinstance(call, str) else call for call in calls]
 
 
 def _time_s(stamp: Any) -> float | None:

@@ -31,7 +31,7 @@ COLUMNS: Final[dict[Kind, tuple[str, ...]]] = {
     "turns": (
         *("trajectory_id", "turn", *TOKEN_COLUMNS, *TOOL_COLUMNS, "tool_ok", "tool_latency_s", "timeout"),
         *("tool_timeout_s", *PAYLOAD_COLUMNS, *TASK_COLUMNS, *REWARD_COLUMNS, "arrival_s"),
-        *("shared_tokens", "forked_tokens", "start_latency_s"),
+        *("shared_tokens", "forked_tokens", "start_latency_s", "step"),
     ),
 }
 """Libra's own columns."""
@@ -56,6 +56,7 @@ class Trace:
 
     shared_tokens: for each row, the leading tokens known to equal the previous turn's prompt, or -1.
     openings: for each trajectory, what its first prompt shares with earlier trajectories.
+    groups_by_step: a prompt's trajectories of each `step` are a group of their own.
     """
 
     format: str
@@ -65,6 +66,7 @@ class Trace:
     block_tokens: int = BLOCK_TOKENS
     shared_tokens: Ints | None = None
     openings: tuple[Prefix, ...] | None = None
+    groups_by_step: bool = False
 
 
 def check_mapping(columns: Mapping[str, str], allowed: Collection[str], what: str) -> None:
@@ -87,7 +89,7 @@ def ignored_columns(table: Table, known: Collection[str]) -> list[str]:
     """Return a note that names the columns which were not read, and the near misses among them."""
     if not table.unused:
         return []
-    missing = {folded(name): name for name in known if name not in table.columns}
+    missing = {folded(name): name for name in known if name not in table.columns and name != "step"}
     near = [
         f"{missing[match]}: {name}"
         for name in table.unused

@@ -17,8 +17,11 @@ from libra.core.events import TrajectoryArrived
 from libra.core.ids import Place, Supply
 from libra.core.step import Step
 from libra.core.views import ClusterView
-from libra.workloads.opening import known_turns, workload_notes
+from libra.workloads._shaping.overview import overview
+from libra.workloads.formats.detect import OWN_FORMAT
+from libra.workloads.opening import known_turns, trace_of, workload_notes
 from libra.workloads.table import WorkloadSource
+from libra.workloads.turn_table import TurnTableSource
 
 _TURN_LIMIT: Final = "executor.sampling.max_new_tokens"
 _REAL_TIMEOUT: Final = "executor.tool_timeout_s"
@@ -59,8 +62,12 @@ def sync_warnings(resolved: Resolved) -> list[str]:
 
 
 def input_notes(resolved: Resolved, source: WorkloadSource) -> list[str]:
-    """Return the workload's own notes, and count what the simulator or a real run would cut from it."""
-    return [*workload_notes(source), *_cut_notes(resolved, source)]
+    """Return how the workload was read, and count what the simulator or a real run would cut from it."""
+    trace = trace_of(source)
+    understood: list[str] = []
+    if isinstance(trace, TurnTableSource) and trace.format != OWN_FORMAT:
+        understood = overview([trace.turn_data()])
+    return [*understood, *workload_notes(source), *_cut_notes(resolved, source)]
 
 
 def opened_workload(resolved: Resolved) -> tuple[WorkloadSource, list[str]]:

@@ -1,0 +1,61 @@
+# pyright: standard
+"""Stores a DataFrame as a file, because experiments, sweeps and job files name their data by path."""
+
+import hashlib
+import os
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from libra.core.errors import UserError
+from libra.system import atomic
+
+FOLDER: Final = Path("runs", "tables")
+
+
+def is_frame(value: Any) -> bool:
+    """Whether this is a pandas DataFrame, or a table that converts itself into one."""
+    is_pandas = hasattr(value, "reset_index") and hasattr(value, "columns")
+    return not isinstance(value, type) and (is_pandas or hasattr(value, "to_pandas"))
+
+
+def stored_frame(frame: Any) -> Path:
+    """Write the frame to a file that is named after its content, and return its path. Raises UserError."""
+    frame = frame if hasattr(frame, "reset_index") else frame.to_pandas()
+    index = [name for name in frame.index.names if name is not None and name not in frame.columns]
+    frame = (frame.reset_index(level=index) if index else frame).rename(columns=str)
+    if frame.empty:
+        raise UserError("the DataFrame is empty", fix="give it a row for each rollout")
+    if frame.columns.has_duplicates:
+        name = frame.columns[frame.columns.duplicated()][0]
+        raise UserError(f"the DataFrame has two columns named {name}", fix="rename one")
+    content, suffix = _encoded(frame)
+    path = (FOLDER / f"{hashlib.sha256(content).hexdigest()[:16]}{suffix}").absolute()
+    try:
+        if not (path.is_file() and path.read_bytes() == content):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            atomic.write_file(path, content, partial=path.with_name(f".{os.getpid()}.part"))
+    except OSError as error:
+        raise UserError(
+            f"the DataFrame cannot be stored here ({error.strerror})",
+            place=path.parent,
+            fix="save it yourself, and give that path",
+        ) from error
+    return path
+
+
+def _encoded(frame: Any) -> tuple[bytes, str]:
+    """Flat columns become Parquet, which is read fast. Messages differ in their keys, which JSON keeps."""
+    import pyarrow as pa
+    import pyarrow.parquet as pq
+
+    with suppress(pa.ArrowException, OverflowError, UnicodeError):
+        table = pa.Table.from_pandas(frame, preserve_index=False).replace_schema_metadata()
+        if not any(pa.types.is_nested(each) for each in table.schema.types):
+            sink = pa.BufferOutputStream()
+            pq.write_table(table, sink)
+            return sink.getvalue().to_pybytes(), ".parquet"
+    text = frame.to_json(
+        orient="records", lines=True, double_precision=15, date_format="iso", default_handler=str
+    )
+    return text.encode(), ".jsonl"

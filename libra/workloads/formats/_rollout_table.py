@@ -1,0 +1,188 @@
+"""Reads a table with one row for each rollout as a turn table, under the names that people give such columns.
+
+Where the names leave the meaning open, the error names the column and a mapping that settles it.
+"""
+
+from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
+from typing import Final
+
+import numpy as np
+
+from libra.core.errors import UserError
+from libra.system.tables.names import find_name, folded, listed
+from libra.system.tables.reader import TableFile
+from libra.system.tables.table import Ints, Table
+from libra.workloads.formats.trace import MAPPING_HINT, REWARD_COLUMNS, TASK_COLUMNS, TOKEN_COLUMNS
+
+ROLLOUT_TABLE: Final = "table of rollouts"
+
+
+def _length_names(*subjects: str) -> tuple[str, ...]:
+    forms = ("{}_tokens", "{}_len", "{}_length", "num_{}_tokens", "n_{}_tokens", "{}_token_count")
+    return tuple(form.format(subject) for subject in subjects for form in forms)
+
+
+SYNONYMS: Final = {
+    "prompt_tokens": _length_names("prompt", "input", "query"),
+    "output_tokens": _length_names("output", "response", "completion", "generated", "generation", "gen"),
+    "prompt_id": (
+        *TASK_COLUMNS,
+        *("example_id", "question_id", "problem_id", "instance_id", "qid", "uid"),
+        *("prompt_index", "prompt_idx", "group_index", "group_idx"),
+    ),
+    "step": ("step", "global_step", "train_step", "training_step", "rollout_step", "iteration", "epoch"),
+    "reward": (*REWARD_COLUMNS, "score"),
+}
+"""Other names of Libra's columns. Libra's own comes first, and wins."""
+_MEANINGS: Final = {
+    "prompt_tokens": "the prompt's tokens",
+    "output_tokens": "the generated tokens",
+    "prompt_id": "the prompt's id",
+}
+
+
+def _spellings(ours: str, names: Collection[str]) -> list[str]:
+    return [found for name in SYNONYMS[ours] if (found := find_name(name, names))]
+
+
+def has_column(ours: str, names: Collection[str]) -> bool:
+    """Whether one of these names means this column of Libra's."""
+    return bool(_spellings(ours, names))
+
+
+def synonyms_in(file: TableFile, mapping: Mapping[str, str]) -> dict[str, str]:
+    """Return the file's name for each column that it has and the mapping leaves open. Raises UserError."""
+    taken = {folded(name) for name in mapping.values()}
+    names = [name for name in file.names if folded(name) not in taken]
+    found = {
+        ours: spellings
+        for ours, others in SYNONYMS.items()
+        if not mapping.keys() & set(others) and (spellings := _spellings(ours, names))
+    }
+    chosen = {ours: spellings[0] for ours, spellings in found.items()}
+    unclear = [
+        ours for ours in _MEANINGS if len(found.get(ours, ())) > 1 and not find_name(ours, found[ours])
+    ]
+    if unclear:
+        what = ", and ".join(f"{' or '.join(found[ours])} may be {_MEANINGS[ours]}" for ours in unclear)
+        raise _unclear(file, f"column {what}", {**mapping, **{ours: chosen[ours] for ours in unclear}})
+    return chosen
+
+
+def require_meaning(file: TableFile, table: Table, mapping: Mapping[str, str]) -> None:
+    """Raise UserError if a length is missing, or if a column that was not read seems to name the prompts."""
+    has_prompts = table.first_of(*TASK_COLUMNS) is not None
+    if has_prompts and table.has(*TOKEN_COLUMNS):
+        return
+    spare = file.read({name: name for name in table.unused}, limit=table.num_rows) if table.unused else None
+    guesses = {} if spare is None else _guesses(table, spare)
+    missing = [name for name in TOKEN_COLUMNS if not table.has(name)]
+    if guesses and guesses.keys() >= set(missing):
+        what = ", and ".join(f"{theirs} may be {_MEANINGS[ours]}" for ours, theirs in guesses.items())
+        raise _unclear(file, f"no column {' or '.join(guesses)}, but {what}", {**mapping, **guesses})
+    table.require(*TOKEN_COLUMNS, otherwise=("set ", MAPPING_HINT))
+
+
+def _guesses(table: Table, spare: Table) -> dict[str, str]:
+    """Guess the missing columns by their values. The samples of a prompt share its length, and differ in output."""
+    names = {name: spare.codes(name)[1] for name in spare.columns}
+    counts = [name for name in names if _is_count(spare, name) and "total" not in folded(name)]
+    task = table.first_of(*TASK_COLUMNS)
+    guesses: dict[str, str] = {}
+
+    def guess(ours: str, among: Collection[str], fits: Callable[[Ints], bool]) -> None:
+        free = (name for name in among if name not in guesses.values() and fits(names[name]))
+        if not table.has(ours) and (name := next(free, None)):
+            guesses[ours] = name
+
+    if task is None and table.has("prompt_tokens"):
+        lengths = table.codes("prompt_tokens")[1]
+        guess("prompt_id", names, lambda ids: 1 < ids.max() + 1 < len(ids) and is_same_within(ids, lengths))
+    prompts = table.codes(task)[1] if task else np.arange(table.num_rows)
+    largest_first = sorted(counts, key=lambda name: -int(spare.ints(name).max()))
+    guess("prompt_tokens", largest_first, lambda values: task is not None and is_same_within(prompts, values))
+    guess("output_tokens", largest_first, lambda values: True)
+    guess("prompt_tokens", largest_first, lambda values: True)
+    return guesses
+
+
+def _is_count(table: Table, name: str) -> bool:
+    with suppress(UserError):
+        return bool(table.ints(name).min() > 0)
+    return False
+
+
+def is_same_within(keys: Ints, values: Ints) -> bool:
+    """Whether rows with the same key have the same value. keys: numbered from 0."""
+    last = np.zeros(keys.max() + 1, dtype=values.dtype)
+    last[keys] = values
+    return bool((last[keys] == values).all())
+
+
+def _unclear(file: TableFile, what: str, mapping: Mapping[str, str]) -> UserError:
+    pairs = ", ".join(f"{ours}: {listed([theirs])}" for ours, theirs in mapping.items())
+    return UserError(
+        f"{file.path}, {file.unit} {file.header_line}: {what}",
+        fix=("say which is meant by setting ", MAPPING_HINT, f" to {{{pairs}}}"),
+    )
+
+
+def as_turns(file: TableFile, table: Table, mapping: Mapping[str, str]) -> tuple[Table, list[str]]:
+    """Return the table with each row as a trajectory of one turn, and notes. Raises UserError."""
+    if task := table.first_of(*TASK_COLUMNS):
+        table.codes(task, required=True)  # A spreadsheet's merged cells would split the groups.
+    rows = np.arange(table.num_rows)
+    added = {"turn": np.zeros_like(rows), "trajectory_id": rows}
+    if table.has("trajectory_id"):
+        names, ids = table.codes("trajectory_id", required=True)
+        if len(names) == table.num_rows:
+            del added["trajectory_id"]
+        else:
+            _refuse_turns(file, table, ids, mapping)
+    if not table.first_of("payload_tokens", "payload_chars"):
+        added["payload_tokens"] = np.zeros_like(rows)
+    notes: list[str] = []
+    if (own_ids := _ids_by_step(table)) is not None:
+        added["prompt_id"] = own_ids
+        notes.append("a prompt's id has another length in another step, so ids do not link steps")
+    table = table.with_columns(**added)
+    if not table.first_of("tool_name", "tool_class", "tool"):
+        table = table.with_columns(tool_name=[""] * table.num_rows)
+    return table, notes
+
+
+def _pairs(first: Ints, second: Ints) -> Ints:
+    """Number the distinct pairs of two columns of codes."""
+    return np.unique(first * (second.max() + 1) + second, return_inverse=True)[1]
+
+
+def _refuse_turns(file: TableFile, table: Table, ids: Ints, mapping: Mapping[str, str]) -> None:
+    """An id may number a prompt's samples. If its rows differ in their prompts, they may be turns instead."""
+    if task := table.first_of(*TASK_COLUMNS):
+        ids = _pairs(ids, table.codes(task)[1])
+    if task and is_same_within(ids, table.ints("prompt_tokens")):
+        return
+    what = f"column {table.labels['trajectory_id']} repeats an id, so the rows may be turns"
+    spare = file.read(limit=table.num_rows)
+    for name in spare.columns:
+        with suppress(UserError):
+            turn = spare.ints(name)
+            is_counter = turn.min() <= 1 and (turn - turn.min() < np.bincount(ids)[ids]).all()
+            if is_counter and _pairs(ids, turn).max() + 1 == len(ids):
+                break
+    else:
+        raise UserError(
+            f"{table.header_place}: {what}", fix="add the column turn, or give each rollout an id of its own"
+        )
+    raise _unclear(file, f"{what}, numbered by {name}", {**mapping, "turn": name})
+
+
+def _ids_by_step(table: Table) -> Ints | None:
+    """Return new prompt ids if the table numbers its prompts anew in each step."""
+    task = table.first_of(*TASK_COLUMNS)
+    if task is None or not table.has("step"):
+        return None
+    prompts, lengths = table.codes(task)[1], table.ints("prompt_tokens")
+    groups = _pairs(prompts, table.codes("step")[1])
+    return groups if is_same_within(groups, lengths) and not is_same_within(prompts, lengths) else None
