@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from executor.runtime._dead_job import not_started
-from executor.runtime.batch_job import _check_script, job_log
+from executor.runtime.batch_job import check_script, job_log
 from executor.startup._checks.preflight import existing_parent
 from executor.startup._checks.submitting import check_reach, cluster_hosts, has_other_hosts
 from executor.startup._hub_copy import with_shared_model
@@ -26,7 +26,7 @@ def check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path, say: Calla
         prefix=".libra-check-", dir=existing_parent(root.resolve().parent)
     ) as name:
         folder = Path(name)
-        text = _check_script(plan, args.experiment, folder, args.sets, getattr(args, "cell", None))
+        text = check_script(plan, args.experiment, folder, args.sets, getattr(args, "cell", None))
         script.check(plan.slurm, text)
         if has_other_hosts(hosts):
             with_shared_model(plan, folder, say)

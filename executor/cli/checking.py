@@ -21,7 +21,6 @@ from executor.startup._checks.ask_vllm import ask_vllm
 from executor.startup._checks.fp8 import fp8_keys
 from executor.startup._checks.memory import Verdict, host_fit, trainer_fit
 from executor.startup._checks.preflight import (
-    _check_links,
     check_collective,
     check_disk,
     check_inputs,
@@ -36,6 +35,7 @@ from executor.startup.plan import RunPlan, make_plan
 from executor.startup.planning import planning_note
 from executor.system.launchers._containers import uses_container
 from executor.system.launchers.allocation import Allocation
+from executor.system.launchers.base import Launcher
 from executor.trainer.spec import running_layout
 from libra.config._launchers import abilities_of
 from libra.config._shipped import install_executor
@@ -232,3 +232,8 @@ def versions(plan: RunPlan) -> Verdict:
         untested = f"vLLM {plan.installed.version} is outside the tested range, {supported_versions()}"
         return Verdict("versions", "warning", f"{listed}; {untested}, so turns take its slower stock route")
     return Verdict("versions", "ok", listed)
+
+
+async def _check_links(launcher: Launcher) -> list[Verdict]:
+    check = getattr(launcher, "check_links", None)
+    return [Verdict("network", "ok", await check())] if check and len(launcher.nodes) > 1 else []

@@ -16,13 +16,7 @@ from executor.cli.checking import PACKAGES, notes_of, run_root, say
 from executor.cli.loading import load, show_config
 from executor.runtime._requeues import requeues_without_progress
 from executor.runtime.attempt import Host, execute
-from executor.runtime.batch_job import (
-    _when_slurm_answers,
-    refusals_kept,
-    refuse_if_taken,
-    requeue,
-    time_left_s,
-)
+from executor.runtime.batch_job import refusals_kept, refuse_if_taken, requeue, time_left_s
 from executor.runtime.store.run_folder import SOURCES, STATE_FILE, RunFolder
 from executor.runtime.store.run_state import Exit, RunState
 from executor.runtime.supervisor import GOES_ON, Ending, Supervisor
@@ -40,8 +34,10 @@ from libra.record._summary.data_text import describe_data
 from libra.record.host import HostClock, code_hash, git_state
 from libra.record.manifest import RECORDED_PACKAGES, RunInfo, package_versions
 from libra.system import compiled
-from libra.system.slurm.jobs import Job
+from libra.system.slurm.jobs import Job, find_job
 
+_SLURM_PATIENCE_S = 1800.0
+_ASK_AGAIN_S = 5.0
 _FIGURES = ("makespan_s", "num_train_steps", "train_tokens_per_s", "output_tokens_per_s", "staleness_mean")
 _OPEN_FILES = 65_536
 _SUBMIT = Option("`python -m executor submit`", "backend='slurm'")
@@ -167,7 +163,7 @@ def go_on(job: Job | None, max_requeues: int, state: RunState, root: Path) -> No
     """In another allocation, if this one is a batch job that has requeues left, and that nobody has cancelled."""
     num_requeues = job.num_requeues if job else 0
     try:
-        job = _when_slurm_answers(job, say) if job and job.is_batch else None
+        job = _when_slurm_answers(job) if job and job.is_batch else None
     except UserError as error:
         say(f"not requeued: {error}; submit it again with --out {root} to resume")
         return
@@ -232,3 +228,22 @@ def _tell(ending: Ending, first_error: str, root: Path, error_file: Path | None 
         report(ending.error or UserError(ending.why), error_file)
     elif ending.why:
         say(ending.why)
+
+
+def _when_slurm_answers(job: Job) -> Job | None:
+    """Return the job as it is now. The driver's link may be down, and a job that ends is not requeued.
+
+    Raises UserError if Slurm stays silent.
+    """
+    deadline = 0.0
+    while True:
+        liveness.still_working()
+        try:
+            return find_job(job.job_id)
+        except UserError as error:
+            if not deadline:
+                deadline = time.monotonic() + _SLURM_PATIENCE_S
+                say(f"{job.batch_host} cannot reach Slurm, and tries for {_SLURM_PATIENCE_S:g} s to requeue")
+            if time.monotonic() > deadline:
+                raise UserError((f"{job.batch_host} cannot reach Slurm: ", error)) from None
+        time.sleep(_ASK_AGAIN_S)

@@ -95,7 +95,7 @@ class Installed:
         match = re.match(r"(?!0\.1\.dev)(\d+)\.(\d+)", self.version)
         return tuple(map(int, match.groups())) if match else None
 
-    def _is_before(self, major: int, minor: int) -> bool:
+    def is_before(self, major: int, minor: int) -> bool:
         """Whether it is known to be older than this release."""
         return self.release is not None and self.release < (major, minor)
 

@@ -15,7 +15,7 @@ from typing import Protocol
 from executor.engines.command import EngineCommand, EngineSpec, Installed, Transfer, engine_command
 from executor.engines.config import EnginesConfig
 from executor.system.launchers.base import Launcher, Node, Process, Program
-from executor.system.launchers.guard import _OWN_TMPDIR
+from executor.system.launchers.guard import OWN_TMPDIR
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
@@ -169,11 +169,11 @@ class VllmLauncher:
         self._lendable = lendable
         self._launcher = launcher
 
-    def _set_memory_share(self, share: float) -> None:
+    def set_memory_share(self, share: float) -> None:
         """Give this share of each GPU to the engines that are launched from now on, except the dedicated ones."""
         self._gpu_memory_utilization = share
 
-    def _command(self, plan: ReplicaPlan, model_path: str, host: str, port: int) -> EngineCommand:
+    def command(self, plan: ReplicaPlan, model_path: str, host: str, port: int) -> EngineCommand:
         """Return what starts this replica's engine."""
         spec = EngineSpec(
             model_path=model_path,
@@ -196,9 +196,9 @@ class VllmLauncher:
         """See `EngineLauncher`."""
         node = self._launcher.node(plan.node_id)
         port = await node.take_port()
-        command = self._command(plan, model_path, node.address, port)
+        command = self.command(plan, model_path, node.address, port)
         log_path = self._log_folder / f"replica_{plan.replica_id}.log"
-        env = {**command.env, _OWN_TMPDIR: "1"}  # vLLM leaves its rendezvous files and sockets behind.
+        env = {**command.env, OWN_TMPDIR: "1"}  # vLLM leaves its rendezvous files and sockets behind.
         try:
             process = await node.start(
                 Program(f"replica {plan.replica_id}", command.argv, log_path, env, plan.gpus)

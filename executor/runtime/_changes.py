@@ -77,10 +77,14 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
     now = now._replace(training=_without_outputs(now.training, before.training))
     if folder.checkpoint is not None:
         _check_model(before.model, now.model, plan, folder.root)
-    of_data, of_rewards = _check_tasks_and_rewards(plan, folder)
+    tasks, same = _fingerprints(plan)
+    of_data = folder.check_tasks(tasks, allow_change=plan.config.checkpoint.allow_changed_data, same=same)
+    rewards = rewards_of(plan.environment)
     warnings: list[str] = []
     if folder.checkpoint is not None:
         step = folder.progress.version
+        if labels := _changed_rewards(plan, known):
+            warnings.append(f"the reward {labels} changed after step {step}")
         for name in _changed(before.training, now.training):
             if not (of_data and name == _DETAILS):  # A row holds its prompt and answer too.
                 warnings.append(
@@ -91,8 +95,9 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
     curves = _curves_before(known, entry, folder.root)
     if plan.splits.held_out is not None:
         warnings += _choose_curve(_evaluation(plan, entry, now.model), curves, folder)
-    folder._store({"inputs": now._asdict(), "curves": curves}, warnings)
-    lines = [f"warning: {each}" for each in (*of_data, *of_rewards, *warnings)]
+    digests = dict(rewards.digests) if rewards else known.get("rewards")
+    folder.store({"rewards": digests, "inputs": now._asdict(), "curves": curves}, warnings)
+    lines = [f"warning: {each}" for each in (*of_data, *warnings)]
     if folder.checkpoint and (labels := [each for each, was in earlier.items() if is_older(was)]):
         lines.append(
             f"note: an earlier release identified the reward {' and '.join(labels)} in another way, so only its "
@@ -109,7 +114,7 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
 
 def with_tasks_of(plan: RunPlan, is_version_1: bool) -> RunPlan:
     """Return the plan with the held-out tasks that a run's folder has had from its start."""
-    return replace(plan, splits=plan.splits._in_version_1 or plan.splits) if is_version_1 else plan
+    return replace(plan, splits=plan.splits.in_version_1 or plan.splits) if is_version_1 else plan
 
 
 def check_resume(plan: RunPlan, root: Path) -> None:
@@ -119,14 +124,17 @@ def check_resume(plan: RunPlan, root: Path) -> None:
     if stored := _read(root).get("inputs"):
         with _start_model(plan) as model:
             _check_model(stored["model"], _model(model), plan, root)
-    RunFolder._changed_tasks(
+    RunFolder.changed_tasks(
         root, *_fingerprints(plan), allow_change=plan.config.checkpoint.allow_changed_data
     )
 
 
 def changed_since_finished(plan: RunPlan, root: Path) -> str:
     """Name an input in which this job differs from the finished run in `root`, or return ""."""
-    known, entry = _read(root), _entry(plan)
+    known = _read(root)
+    if other := _other_job(plan, known):
+        return other
+    entry = _entry(plan)
     plan = with_tasks_of(plan, known.get(VERSION_KEY, 1) == 1)
     before = _inputs_before(known, entry, None)
     with _start_model(plan) as model:
@@ -189,9 +197,9 @@ def _evaluation(plan: RunPlan, entry: EnvironmentEntry | None, model: _Values) -
     )
     found |= {f"the start model's {name}": each for name, each in model.items() if each}
     found |= {f"the reward {label}": each for label, each in (rewards.digests if rewards else {}).items()}
-    if entry is not None and held_out._config is not None:
-        found |= environment_code(entry.kind, held_out._config) | environment_files(
-            environment, held_out._config
+    if entry is not None and held_out.config is not None:
+        found |= environment_code(entry.kind, held_out.config) | environment_files(
+            environment, held_out.config
         )
     return found
 
@@ -294,25 +302,37 @@ def _fingerprints(plan: RunPlan) -> tuple[_Values, _Values | None]:
     return fingerprint(plan.environment.tasks), fingerprint(unsorted) if unsorted else None
 
 
-def _check_tasks_and_rewards(plan: RunPlan, folder: RunFolder) -> tuple[list[str], list[str]]:
-    tasks, same = _fingerprints(plan)
-    of_data = folder.check_tasks(tasks, allow_change=plan.config.checkpoint.allow_changed_data, same=same)
+def _changed_rewards(plan: RunPlan, known: _Values) -> str:
     rewards = rewards_of(plan.environment)
-    return of_data, folder._check_rewards(rewards.digests) if rewards else []
+    return " and ".join(_changed(known.get("rewards") or {}, rewards.digests if rewards else {}))
+
+
+def _other_job(plan: RunPlan, known: _Values) -> str:
+    """Name the first of a finished run's rewards, data, length and policies that this job does not share."""
+    resolved, recorded = plan.resolved, known.get("policies", {})
+    if changed := _changed_rewards(plan, known):
+        return f"another reward {changed}"
+    if known.get("tasks") not in (None, fingerprint(plan.environment.tasks)):
+        return "other data"
+    if (was := known["config"].get("total_steps")) != resolved.experiment.total_steps:
+        return f"total_steps {was}"
+    own = [role for role, chosen in resolved.policies.items() if chosen.entry.is_own]
+    edited = resolved.changed_policies({role: recorded[role] for role in own if role in recorded})
+    return f"another version of the {edited[0]} policy" if edited else ""
 
 
 def _schedule_changes(plan: RunPlan, before: _Values, step: int) -> list[str]:
     """Describe what follows `total_steps`: the learning rate, and the `trainer_state` of reward functions."""
     trainer, total_steps, found = plan.trainer, plan.resolved.experiment.total_steps, list[str]()
     was, now = (
-        trainer._decay_steps(before[_DECAY] or 0, before["total_steps"]),
+        trainer.decay_steps(before[_DECAY] or 0, before["total_steps"]),
         trainer.optimizer.lr_decay_steps,
     )
     if was != now:
         earlier = replace(trainer, optimizer=replace(trainer.optimizer, lr_decay_steps=was))
         found.append(
             f"the learning rate's schedule changed after step {step}, from {was} to {now} steps, so the rate goes "
-            f"from {earlier._lr_at(step, trainer.grpo.mini_batches - 1):.2g} to {trainer._lr_at(step + 1, 0):.2g}; "
+            f"from {earlier.lr_at(step, trainer.grpo.mini_batches - 1):.2g} to {trainer.lr_at(step + 1, 0):.2g}; "
             f"{_DECAY}: {was} keeps the earlier one"
         )
     rewards = rewards_of(plan.environment)
@@ -340,15 +360,15 @@ def _choose_curve(now: _Values, curves: list[dict[str, Any]], folder: RunFolder)
         curves.clear()
     fitting = [number for number, curve in enumerate(curves) if not _evaluation_changes(curve, now)]
     if fitting:
-        folder._curve = curve_of(rows[-1]) if last and not changed else fitting[-1]
-        curves[folder._curve] = _without_outputs(now, curves[folder._curve])
+        folder.curve = curve_of(rows[-1]) if last and not changed else fitting[-1]
+        curves[folder.curve] = _without_outputs(now, curves[folder.curve])
     else:
-        folder._curve = len(curves)
+        folder.curve = len(curves)
         curves.append(_without_outputs(now, last))
     if not changed:
         return []
     what = ", ".join(changed)
     action = "goes back to" if fitting else "starts"
     return [
-        f"the evaluation changed after step {step} ({what}), so it {action} curve {folder._curve} of {EVAL_FILE}"
+        f"the evaluation changed after step {step} ({what}), so it {action} curve {folder.curve} of {EVAL_FILE}"
     ]

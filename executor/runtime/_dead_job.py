@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from executor.runtime.store.run_state import RunState
-from executor.system.launchers.local import _last_lines
+from executor.system.launchers.local import last_lines
 from libra.core._parts import OUT
 from libra.core.errors import Text, UserError
 from libra.system.slurm.jobs import Job
@@ -53,5 +53,5 @@ def not_started(job_id: str, job: Job | None, log: Path, root: Path, *, names_lo
             f"job {job_id} ended{where} without writing its log, so that node probably cannot see {root}; ",
             ("give an ", OUT, " that all nodes share"),
         )
-    said = next(filter(str.strip, reversed(_last_lines(log))), "it said nothing")
+    said = next(filter(str.strip, reversed(last_lines(log))), "it said nothing")
     return f"job {job_id} ended{where} before the run began: {said}" + f" (log: {log})" * names_log

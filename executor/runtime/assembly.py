@@ -162,9 +162,10 @@ class RealWorld:
         self._open_episodes = OpenEpisodes()
         self.port = self._environment_port(tokens)
         lends = experiment.global_resource_planner.elastic_hybrid_planning_enabled
+        self._engine_launcher = engine_launcher(plan, launcher, folder)
         self.engines = (WarmEngines if lends else self.engines_type)(
             plan.replicas,
-            engine_launcher(plan, launcher, folder),
+            self._engine_launcher,
             weights,
             self.port,
             config=config.engines,
@@ -182,7 +183,7 @@ class RealWorld:
         self.restarts = self._restarts_on(launcher)
         self._loans = self._loans_on(launcher)
         self._history: PlanHistory | None = None
-        self._log = RunLog(folder.root, config, self.version, tokens, dashboards, folder._curve)
+        self._log = RunLog(folder.root, config, self.version, tokens, dashboards, folder.curve)
         self._evaluator = self._evaluator_of(held_out, tokens) if held_out else None
         self._finishing = False
         self._asked_to_stop: EndReason | None = None
@@ -227,7 +228,7 @@ class RealWorld:
 
     def _size_engines(self) -> None:
         """Lower the colocated engines' share if the warmed-up trainer keeps more than planned. Raises UserError."""
-        plan, measured, launcher = self._plan, self._trainer._gpu_gib, self.engines._launcher
+        plan, measured, launcher = self._plan, self._trainer.gpu_gib, self._engine_launcher
         if not (measured and plan.layout.colocated and isinstance(launcher, VllmLauncher)):
             return
         free_gib, total_gib = measured
@@ -238,9 +239,9 @@ class RealWorld:
                 f"the idle trainer leaves {free_gib:.1f} of a GPU's {total_gib:.1f} GiB, so engines take "
                 f"{share:.0%} of it instead of {plan.engine_memory_share:.0%}"
             )
-            for line in plan._check_caches(share):
+            for line in plan.check_caches(share):
                 self.status.say(f"warning: {line}")
-            launcher._set_memory_share(share)
+            launcher.set_memory_share(share)
 
     async def _trainer_ready(self) -> Probe | None:
         """Wait for the trainer. With FSDP or FP8 it then scores a probe, which the engines must score alike."""
@@ -408,8 +409,8 @@ class RealWorld:
             step_timeout_s=self._plan.config.step_timeout_s,
             limit_reward=self._plan.config.limit_reward,
         )
-        port.on_limit, port._shares_problems = self._tally.on_limit, not self._folder._is_version_1
-        port._groups = GroupRewards(
+        port.on_limit, port.shares_problems = self._tally.on_limit, not self._folder.is_version_1
+        port.groups = GroupRewards(
             self.store, self._folder.progress, self.driver.emit, self.driver.spawn, self._schedule
         )
         return port
@@ -436,7 +437,7 @@ class RealWorld:
         experiment, config = self._plan.resolved.experiment, self._plan.config
         rollout = experiment.heterogeneous_rollout
         player = EpisodePlayer(held_out, tokens, config, rollout.max_model_len, self._open_episodes)
-        player._schedule, player._has_own_streams = self._schedule, not self._folder._is_version_1
+        player.schedule, player.has_own_streams = self._schedule, not self._folder.is_version_1
         player.check_prompts()
         if experiment.start_ahead.enabled:
             player.limit(experiment.start_ahead.evaluation_environments or experiment.max_concurrent_rollouts)
@@ -632,10 +633,10 @@ class RealWorld:
         if log.num_mixed_groups and not (self._has_warned_of_prompts or self._plan.config.playback):
             self._has_warned_of_prompts = True
             self.status.say(
-                mixed_groups_warning(log.num_mixed_groups, log.version, self._folder._is_version_1)
+                mixed_groups_warning(log.num_mixed_groups, log.version, self._folder.is_version_1)
             )
         lora = self._plan.trainer.lora
-        is_apart = (lora and lora.dropout) or self._plan.config.sampling._is_truncated  # by design
+        is_apart = (lora and lora.dropout) or self._plan.config.sampling.is_truncated  # by design
         if not is_apart and (warning := self._gap.warning(log.version, log.staleness_mean, log.figures)):
             self.status.say(warning)
         release_free_pages()

@@ -24,7 +24,7 @@ from executor.runtime.shared_load import load_files_of
 from executor.runtime.store.checkpoints import Checkpoints
 from executor.runtime.store.evidence import evidence_of
 from executor.runtime.store.plan_file import PlanFile
-from executor.runtime.store.run_folder import _START_MODEL, CHECKPOINTS, RunFolder
+from executor.runtime.store.run_folder import CHECKPOINTS, START_MODEL, RunFolder
 from executor.runtime.world.weights import MAX_PROBE_ERROR, PublishedWeights
 from executor.sharing.swap.trainer import LaunchedTrainer, Ranks
 from executor.startup._checks.fp8 import MAX_FP8_PROBE_ERROR, fp8_keys
@@ -110,7 +110,7 @@ async def execute(
     """
     plan = plan.as_in_force(folder.root)
     plan = replace(
-        plan, model_path=start_folder(plan.model_path, plan.trainer.lora, folder.root / _START_MODEL)
+        plan, model_path=start_folder(plan.model_path, plan.trainer.lora, folder.root / START_MODEL)
     )
     config = plan.config
     parts = parts or Parts()
@@ -190,7 +190,7 @@ def _resume(
     plan: RunPlan, folder: RunFolder, checkpoints: Checkpoints, say: Callable[[str], None]
 ) -> RunPlan:
     """Find where to go on, and return the plan with the tasks that this folder evaluates. Raises UserError."""
-    plan = with_tasks_of(plan, folder._is_version_1)
+    plan = with_tasks_of(plan, folder.is_version_1)
     folder.resume(checkpoints)
     for line in check_changes(plan, folder):
         say(line)

@@ -6,7 +6,7 @@ import shlex
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -15,7 +15,6 @@ from executor.runtime._resources import cores_and_memory, gpus
 from executor.runtime.store.run_state import Exit, RunState
 from executor.startup._freezing import submitted_folder
 from executor.startup.plan import RunPlan
-from executor.system import liveness
 from libra.config.schema import ClusterConfig
 from libra.core._parts import ANOTHER_OUT, OUT, Option
 from libra.core.errors import UserError
@@ -26,8 +25,6 @@ from libra.system.slurm.config import SlurmConfig
 from libra.system.slurm.jobs import Job, find_job
 
 _CHECK_S = 900
-_SLURM_PATIENCE_S = 1800.0
-_ASK_AGAIN_S = 5.0
 
 
 def job_log(root: Path, job_id: str = "%j") -> Path:
@@ -65,7 +62,7 @@ def job_script(
     return script.render(site, name or plan.resolved.experiment.name, job_log(root), options, argv)
 
 
-def _check_script(plan: RunPlan, experiment: Path, root: Path, sets: Sequence[str], cell: str | None) -> str:
+def check_script(plan: RunPlan, experiment: Path, root: Path, sets: Sequence[str], cell: str | None) -> str:
     """Return the script of a short job that runs `check` on the nodes that the run would ask for."""
     site = (
         plan.slurm
@@ -165,25 +162,6 @@ def time_left_s(job: Job | None) -> float:
         if (job := job and find_job(job.job_id)) and job.ends_at:
             return job.ends_at - time.time()
     return math.inf
-
-
-def _when_slurm_answers(job: Job, say: Callable[[str], None]) -> Job | None:
-    """Return the job as it is now. The driver's link may be down, and a job that ends is not requeued.
-
-    Raises UserError if Slurm stays silent.
-    """
-    deadline = 0.0
-    while True:
-        liveness.still_working()
-        try:
-            return find_job(job.job_id)
-        except UserError as error:
-            if not deadline:
-                deadline = time.monotonic() + _SLURM_PATIENCE_S
-                say(f"{job.batch_host} cannot reach Slurm, and tries for {_SLURM_PATIENCE_S:g} s to requeue")
-            if time.monotonic() > deadline:
-                raise UserError((f"{job.batch_host} cannot reach Slurm: ", error)) from None
-        time.sleep(_ASK_AGAIN_S)
 
 
 def requeue(job: Job) -> None:

@@ -8,7 +8,7 @@ from executor.engines.config import EnginesConfig
 from executor.engines.vllm_plugins._adapter import adapter_flags
 from executor.runtime.store.run_folder import CHECKPOINTS
 from executor.trainer._models.shape import ModelShape, shape_from
-from executor.trainer.checkpoint_facts import _check_resumable
+from executor.trainer._resuming import check_resumable
 from executor.trainer.spec import TrainerConfig
 from libra.config.job._smallest_job import CHOSEN
 from libra.config.resolve import Resolved
@@ -95,7 +95,7 @@ def check_backend(
         )
     saved = sorted((resumes / CHECKPOINTS).glob("step-*[0-9]/trainer/trainer.json")) if resumes else []
     if saved and any(model.glob("*.safetensors")):  # Otherwise the trainer checks it, after the download.
-        _check_resumable(saved[-1].parent, trainer, model)
+        check_resumable(saved[-1].parent, trainer, model)
 
 
 def _is_gpt_oss(model: Path) -> bool:

@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
-from executor.runtime.store.run_folder import _HUB_CACHE as HUB_CACHE
+from executor.runtime.store.run_folder import HUB_CACHE
 from executor.startup._checks.mounts import mount_of
 from executor.startup.plan import RunPlan
 from executor.trainer._models.shape import SMALL_FILE_SUFFIXES, shard_names

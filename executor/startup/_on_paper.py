@@ -11,7 +11,7 @@ from executor.runtime.results.held_out import Splits
 from executor.startup.model_source import ModelSource
 from executor.startup.tasks import Tasks, find_tasks
 from executor.tasks.environments.base import Environment, TurnRules
-from executor.trainer._models.shape import ModelShape, _layered_shape, _shape_with, shape_from
+from executor.trainer._models.shape import ModelShape, layered_shape, shape_from, shape_with
 from libra.config.resolve import Resolved
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
@@ -70,10 +70,10 @@ def _shape_of(model: Model, max_length_tokens: int, fsdp: bool) -> ModelShape:
             f"the executor cannot train {model.name} in this precision; use its bfloat16 release", key=_KEY
         )
     if fsdp:
-        return _layered_shape(model, max_length_tokens)
+        return layered_shape(model, max_length_tokens)
     if model.layers:
         raise UserError(f"Megatron's backend cannot train {model.name}; set trainer.fsdp: true", key=_KEY)
-    return _shape_with(
+    return shape_with(
         model,
         normalize_expert_weights=True,
         rope_theta=1e6,

@@ -10,8 +10,8 @@ from executor.trainer._models.any_family import weights_digest
 from executor.trainer._models.shape import (
     TOKENIZER_PREFIXES,
     ModelShape,
-    _check_vocabulary,
-    _checked_headers,
+    check_vocabulary,
+    checked_headers,
     refuse_adapter,
 )
 from libra.config._models.hub_config import cached_snapshot
@@ -49,7 +49,7 @@ def check_adapter(lora: LoraConfig | None, source: ModelSource, shape: ModelShap
             f"{folder}: is an adapter for {stored.base}, not for {model}; name that model, or correct "
             f"base_model_name_or_path in {ADAPTER_CONFIG} if the two are the same"
         )
-    _check_vocabulary(folder, shape)
+    check_vocabulary(folder, shape)
     if _has_weights(source.folder):
         _check_shapes(stored.shapes, folder, source.folder, shape.num_layers)
 
@@ -71,7 +71,7 @@ def _is_another(base: str, source: ModelSource) -> bool:
 
 
 def _check_shapes(shapes: dict[str, tuple[int, ...]], folder: Path, model: Path, num_layers: int) -> None:
-    headers = _checked_headers(model).values()
+    headers = checked_headers(model).values()
     weights = {matrix_key(name): shape for header in headers for name, (_, shape) in header.items()}
     for name, (_, inputs) in shapes.items():
         if name.endswith(".lora_A.weight"):

@@ -8,7 +8,7 @@ import dataclasses
 import os
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -33,13 +33,14 @@ from executor.startup._start_adapter import check_adapter
 from executor.startup.model_source import TOKENIZER_FILES, ModelSource, commit_of_run, find_source
 from executor.startup.planning import CPU, forced_plan, real_solver, with_initial_split
 from executor.startup.tasks import find_tasks
-from executor.startup.trainer import _own_trainer, resolve_trainer
+from executor.startup.trainer import resolve_trainer
 from executor.system.access import new_secret
 from executor.tasks.environments.base import Environment
 from executor.tasks.episodes import SamplingConfig
 from executor.trainer._models.shape import ModelShape
 from executor.trainer.spec import GrpoConfig, MemoryEstimate, TrainerConfig, estimate_memory, running_layout
 from libra.config._launchers import LauncherAbilities, abilities_of
+from libra.config.job._algorithm import SECTION
 from libra.config.resolve import Resolved
 from libra.config.schema import ClusterConfig, ExperimentConfig
 from libra.core._bookkeeping.ranks import dedicated_replicas
@@ -54,6 +55,7 @@ from libra.cost.training.layout import TrainLayout
 from libra.planner.placement import adopt, first_fit, train_gpus_at_start
 from libra.planner.plan import Plan
 from libra.planner.transition import plan_transition
+from libra.system._usercode.loading import located
 from libra.system.slurm.config import SlurmConfig
 from libra.workloads.environment import EnvironmentWorkload
 
@@ -292,7 +294,7 @@ class RunPlan:
         resident_gib = self.memory.weights_gib + self.memory.workspace_gib
         return share_beside_trainer(share, find_gpu(experiment.hardware_config).memory_gib, resident_gib)
 
-    def _check_caches(self, share: float | None = None) -> list[str]:
+    def check_caches(self, share: float | None = None) -> list[str]:
         """Return warnings about vLLM's limits on the cache, at this or the planned memory share. Raises UserError."""
         if self.installed is None or not self.layout.on_gpus:
             return []
@@ -376,7 +378,7 @@ def make_plan(resolved: Resolved, resumes: Path | None = None, *, on_paper: bool
     )
     plan = plan if resumes is None else plan.as_in_force(resumes)
     for each in filter(None, (plan, plan.as_forced())):
-        each._check_caches()
+        each.check_caches()
     return plan
 
 
@@ -426,7 +428,7 @@ def _find_engines(
             "externally started engines cannot copy KV caches; set none, or executor.launcher: local",
             key="heterogeneous_rollout.engine.kv_transfer",
         )
-    if installed and installed._is_before(0, 31) and config.trainer.routing_replay and experiment.kv_transfer:
+    if installed and installed.is_before(0, 31) and config.trainer.routing_replay and experiment.kv_transfer:
         raise UserError(
             f"{installed.package} {installed.version} returns no experts from an engine that copies KV caches; "
             "set heterogeneous_rollout.engine.kv_transfer: none, or use vLLM 0.31 or later",
@@ -557,3 +559,13 @@ def _layout(
         )
     except UserError as error:
         raise UserError((error, "; add a node, or use smaller TP sizes"), key="cluster") from None
+
+
+def _own_trainer(resolved: Resolved) -> TrainerConfig:
+    """Return the block `executor.trainer`, with the files of a user's estimator and loss as absolute paths."""
+    own: TrainerConfig = resolved.private["executor"].trainer
+    names = {
+        key: located(getattr(own.grpo, key), resolved.document.folder_of((*SECTION.split("."), key)))
+        for key in ("advantage", "loss")
+    }
+    return replace(own, grpo=replace(own.grpo, **names))

@@ -6,26 +6,13 @@ from math import prod
 from executor.config import with_shared_settings
 from executor.trainer._models.shape import ModelShape
 from executor.trainer.spec import TrainerConfig, check_trainer
-from libra.config.job._algorithm import SECTION
-from libra.config.resolve import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
 from libra.core.events import LAYOUT
 from libra.cost.training.layout_search import nearest_layout
 from libra.cost.training.memory import fit_recompute
-from libra.system._usercode.loading import located
 
 _KEYS = {"etp": "expert_tensor_parallel_size", "micro_batch_tokens": "micro_batch_tokens"}
-
-
-def _own_trainer(resolved: Resolved) -> TrainerConfig:
-    """Return the block `executor.trainer`, with the files of a user's estimator and loss as absolute paths."""
-    own: TrainerConfig = resolved.private["executor"].trainer
-    names = {
-        key: located(getattr(own.grpo, key), resolved.document.folder_of((*SECTION.split("."), key)))
-        for key in ("advantage", "loss")
-    }
-    return replace(own, grpo=replace(own.grpo, **names))
 
 
 def resolve_trainer(
@@ -63,7 +50,7 @@ def resolve_trainer(
         recompute_layers=layout.recompute_layers,
         seed=experiment.seed,
     )
-    steps = trainer._decay_steps(trainer.optimizer.lr_decay_steps, experiment.total_steps)
+    steps = trainer.decay_steps(trainer.optimizer.lr_decay_steps, experiment.total_steps)
     trainer = replace(trainer, optimizer=replace(trainer.optimizer, lr_decay_steps=steps))
     check_trainer(
         trainer,

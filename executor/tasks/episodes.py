@@ -17,7 +17,6 @@ from libra.core.ids import GroupId, TrajectoryId
 
 PROMPT_VERSION: Final = -1
 """Stands in `versions` for a token that no policy generated."""
-_SIDE_CALL_TOKENS: Final = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +51,8 @@ class SamplingConfig:
             raise ValueError("stop contains an empty string; remove it")
 
     @property
-    def _is_truncated(self) -> bool:
+    def is_truncated(self) -> bool:
+        """Whether `top_p` or `top_k` leaves tokens out."""
         return self.top_p < 1 or self.top_k > 0
 
     def bounded(self, max_tokens: int, stop: Sequence[str] = ()) -> "SamplingConfig":
@@ -99,7 +99,7 @@ class TurnTokens:
 
 
 @dataclass(slots=True, eq=False)
-class _TokenSequence:
+class TokenSequence:
     """One sequence for the trainer. Its lists are those of `Episode`, which shares the current sequence's."""
 
     tokens: list[int] = field(default_factory=list)
@@ -152,7 +152,7 @@ class Episode:
     error: str = ""
     forced_tokens: int = 0
     routed_experts: list[NDArray[Any]] = field(default_factory=list, compare=False)
-    turn_sequences: list[_TokenSequence] = field(default_factory=list, compare=False)
+    turn_sequences: list[TokenSequence] = field(default_factory=list, compare=False)
     max_turn_tokens: int = 0
     stop: tuple[str, ...] = ()
     num_retries: int = 0
@@ -166,7 +166,7 @@ class Episode:
     logged_columns: Mapping[str, Any] = field(default_factory=dict)
 
     @property
-    def sequences(self) -> "Sequence[_TokenSequence | Episode]":
+    def sequences(self) -> "Sequence[TokenSequence | Episode]":
         """The sequences to train on, in the order in which they began."""
         return list(dict.fromkeys(self.turn_sequences)) or [self]
 
@@ -175,9 +175,9 @@ class Episode:
         """The number of tokens to train on, in all sequences."""
         return sum(sum(each.generated) for each in self.sequences)
 
-    def begin_turn_in(self, sequence: _TokenSequence | None) -> None:
+    def begin_turn_in(self, sequence: TokenSequence | None) -> None:
         """Make one of its sequences the current one for the next turn. None starts an empty sequence."""
-        current = sequence or _TokenSequence()
+        current = sequence or TokenSequence()
         self.turn_sequences.append(current)
         self.tokens, self.generated, self.logprobs = current.tokens, current.generated, current.logprobs
         self.versions, self.routed_experts = current.versions, current.routed_experts
@@ -206,15 +206,7 @@ class Episode:
         return self.tokens[self.turn_start :]
 
 
-def _is_side_call(limit: int, limits: Sequence[int]) -> bool:
-    """Whether a call is meant to be short, as for a title: it allows few tokens, and fewer than another call.
-
-    limits: the `max_tokens` of a trajectory's calls, with 0 for none.
-    """
-    return 0 < limit <= _SIDE_CALL_TOKENS and (0 in limits or limit < max(limits, default=0))
-
-
-def _mean_parts(episodes: Sequence[Episode], attribute: str = "reward_parts") -> dict[str, float]:
+def mean_parts(episodes: Sequence[Episode], attribute: str = "reward_parts") -> dict[str, float]:
     """Return the mean of each part of the reward, or each `logged` metric, over the episodes that have it."""
     rows: list[Mapping[str, float]] = [getattr(episode, attribute) for episode in episodes]
     names = dict.fromkeys(name for row in rows for name in row)

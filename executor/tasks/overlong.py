@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from itertools import repeat
 from typing import NamedTuple
 
-from executor.tasks.episodes import Episode, _is_side_call
+from executor.tasks.environments._limits import is_side_call
+from executor.tasks.episodes import Episode
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,9 +33,9 @@ class OverlongConfig:
 
     def masks(self, episode: Episode) -> bool:
         """Whether none of its tokens is trained on."""
-        return all(self._masked_sequences(episode))
+        return all(self.masked_sequences(episode))
 
-    def _masked_sequences(self, episode: Episode) -> list[bool]:
+    def masked_sequences(self, episode: Episode) -> list[bool]:
         """Return for each of its sequences whether it is left out of the loss."""
         last = {id(turn.sequence): turn.finish_reason for turn in _judged_turns(episode)} if self.mask else {}
         return [
@@ -75,5 +76,5 @@ def _judged_turns(episode: Episode) -> list[_Turn]:
         for ((start, end), reason), sequence, limit in zip(
             spans, episode.turn_sequences, limits, strict=False
         )
-        if any(sequence.generated[start : start + 1]) and not _is_side_call(limit, limits)
+        if any(sequence.generated[start : start + 1]) and not is_side_call(limit, limits)
     ]

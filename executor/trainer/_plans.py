@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from executor.trainer._algorithms.advantages import estimate
-from executor.trainer.batch import StepPlan, TrainBatch, _begins_trajectory, mini_batches, plan_step
+from executor.trainer.batch import StepPlan, TrainBatch, begins_trajectory, mini_batches, plan_step
 from executor.trainer.spec import GrpoConfig, TrainerConfig
 
 _TRL_STD_FLOOR: Final = 1e-4
@@ -50,7 +50,7 @@ def _rows(plan: StepPlan, rows: NDArray[np.intp]) -> StepPlan:
 
 def _as_in_trl(batch: TrainBatch, config: GrpoConfig, mean_reward: float) -> StepPlan:
     """Every trajectory counts in the mean. Those without a gradient are still not computed."""
-    firsts = _begins_trajectory(batch.samples)
+    firsts = begins_trajectory(batch.samples)
     owners = np.cumsum(firsts) - 1
     rewards = np.array([each.reward for each in batch.samples], np.float64)[firsts]
     groups = np.array([each.group_id for each in batch.samples], np.int64)[firsts]

@@ -188,10 +188,10 @@ class StepPlan:
     @property
     def num_trajectories(self) -> int:
         """The number of trajectories that the samples belong to."""
-        return int(_begins_trajectory(self.samples).sum())
+        return int(begins_trajectory(self.samples).sum())
 
 
-def _begins_trajectory(samples: Sequence[Sample]) -> NDArray[np.bool_]:
+def begins_trajectory(samples: Sequence[Sample]) -> NDArray[np.bool_]:
     """Mark the first sample of each trajectory. That can be a fork, if the sequences before it were left out."""
     return np.array(
         [
@@ -220,7 +220,7 @@ def plan_step(
                 f"trajectory {sample.trajectory_id} has {len(sample.tokens)} tokens, the trainer takes "
                 f"{max_length_tokens}; raise trainer.max_seq_length_tokens or limit the rollout"
             )
-    firsts = _begins_trajectory(batch.samples)
+    firsts = begins_trajectory(batch.samples)
     rewards = np.array([s.reward for s in batch.samples], np.float64)[firsts]
     groups = np.array([s.group_id for s in batch.samples], np.int64)[firsts]
     owners = np.cumsum(firsts) - 1

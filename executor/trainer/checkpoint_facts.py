@@ -8,16 +8,10 @@ adapter it also has `start`, a digest of that adapter. Megatron's checkpoints ha
 model, unless an earlier release wrote them.
 """
 
-import dataclasses
 import json
 from pathlib import Path
 from typing import Any, Final
 
-from executor.trainer._models.any_family import weights_digest
-from executor.trainer._models.base_model import base_digest, check_base
-from executor.trainer.spec import TrainerConfig
-from libra.config.job._adapter import ADAPTER_WEIGHTS
-from libra.core._parts import ANOTHER_OUT, Key
 from libra.core.errors import UserError
 
 FORMAT_VERSION: Final = 3
@@ -36,7 +30,7 @@ def write_facts(
     fsdp: dict[str, Any] | None = None,
     base: str = "",
 ) -> None:
-    """Write the file into a checkpoint's folder. fsdp: see `_fsdp_facts`. base: see `base_digest`."""
+    """Write the file into a checkpoint's folder. fsdp: see `fsdp_facts`. base: see `base_digest`."""
     facts = {
         "version": version,
         "with_optimizer": with_optimizer,
@@ -69,51 +63,3 @@ def read_facts(folder: str | Path) -> dict[str, Any]:
     except (OSError, ValueError, TypeError, AttributeError) as error:
         raise UserError(f"{path}: cannot be read ({error}); name a folder that the trainer saved") from error
     return facts
-
-
-def _fsdp_facts(config: TrainerConfig, model_path: str | Path) -> dict[str, Any]:
-    """Return what a checkpoint of the FSDP backend is tied to, as JSON stores it."""
-    lora = config.lora and dataclasses.asdict(config.lora) | {
-        "target_modules": list(config.lora.target_modules)
-    }
-    facts = {"lora": lora, "base": weights_digest(Path(model_path)), "dtype": config.dtype}
-    if lora:
-        del lora["dropout"]  # The stored state is the same with any.
-    start = lora and lora.pop("adapter_path")
-    return facts | ({"start": weights_digest(Path(str(start)), ADAPTER_WEIGHTS)} if start else {})
-
-
-def _check_resumable(
-    folder: Path, config: TrainerConfig, model_path: str | Path, trains: bool = True
-) -> None:
-    """Raise UserError if the checkpoint is of another backend, adapter or base model.
-
-    trains: training goes on from it, so the adapter that it started from is needed too, as the reference.
-    """
-    stored, fix = read_facts(folder).get("fsdp"), ("or ", ANOTHER_OUT)
-    if bool(stored) != config.fsdp:
-        backend, settings = ("FSDP", "true") if stored else ("Megatron", "false and trainer.lora: null")
-        raise UserError(
-            f"{folder}: was written by the {backend} backend",
-            fix=("set ", Key("trainer.fsdp"), f": {settings} to resume, ", fix),
-        )
-    if not stored:
-        check_base(folder, read_facts(folder).get("base"), base_digest(Path(model_path)), model_path)
-        return
-    wanted = _fsdp_facts(config, model_path)
-    if stored["lora"] != wanted["lora"]:
-        raise UserError(
-            (
-                f"{folder}: was trained with ",
-                Key("trainer.lora"),
-                f": {json.dumps(stored['lora'])}, which is now {json.dumps(wanted['lora'])}; restore that "
-                "value to resume, ",
-                fix,
-            )
-        )
-    check_base(folder, stored["base"], wanted["base"], model_path)
-    if trains and stored.get("start") != wanted.get("start"):
-        now = (config.lora and config.lora.adapter_path) or "a new one"
-        raise UserError(
-            f"{folder}: started from another adapter than {now}; restore that adapter to resume, {fix}"
-        )

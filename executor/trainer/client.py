@@ -63,7 +63,7 @@ class TrainerClient:
         self.command_limit_s = math.inf
         """Rank 0 answers heartbeats from a thread of its own, also while its GPU hangs. This limit finds that."""
         self._stuck = ""
-        self._gpu_gib: tuple[float, float] | None = None
+        self.gpu_gib: tuple[float, float] | None = None
         """Free and total memory of the fullest GPU after the trainer's warm-up step; None on CPUs."""
 
     async def __aenter__(self) -> Self:
@@ -109,7 +109,7 @@ class TrainerClient:
                 await asyncio.sleep(_POLL_S)
                 continue
             self.notes = tuple(health["notes"])
-            self._gpu_gib = health.get("gpu_gib")
+            self.gpu_gib = health.get("gpu_gib")
             return int(health["version"])
 
     async def step(self, batch: TrainBatch, version: int) -> StepResult:
@@ -218,7 +218,7 @@ class TrainerClient:
         body = TrainBatch(tuple(samples)).to_bytes()
         return unpack_arrays(await self._call("logprobs", {"trial_adapter": trial_adapter}, body))
 
-    async def _score_written(self, folder: Path, samples: Sequence[Sample]) -> dict[str, Any]:
+    async def score_written(self, folder: Path, samples: Sequence[Sample]) -> dict[str, Any]:
         """Return what `executor.trainer._common.reload.score_written` does, and the `trainer`'s own log-probs."""
         body = TrainBatch(tuple(samples)).to_bytes()
         return json.loads(await self._call("score_written", {"folder": str(folder)}, body))

@@ -200,13 +200,13 @@ class TrainerConfig(TrainerKeys, _RELEASED):
         """GPUs of one data-parallel replica."""
         return self.train_tp_size * self.train_pp_size * self.train_cp_size
 
-    def _decay_steps(self, given: int, total_steps: int) -> int:
+    def decay_steps(self, given: int, total_steps: int) -> int:
         """Return the length of the schedule in a run of `total_steps` whose `lr_decay_steps` is `given`."""
         if given or self.optimizer.lr_schedule == "constant":
             return given
         return total_steps * (self.grpo.mini_batches if self.grpo.convention == "trl" else 1)
 
-    def _lr_at(self, version: int, part: int) -> float:
+    def lr_at(self, version: int, part: int) -> float:
         """Return the learning rate of a mini-batch of the step to `version`."""
         if self.grpo.convention == "trl":
             return self.optimizer.lr_at((version - 1) * self.grpo.mini_batches + part + 1, from_zero=True)

@@ -35,7 +35,7 @@ _ONLY: Final[tuple[tuple[str, tuple[Any, ...]], ...]] = (
 )
 """Values of fields that change what a layer costs; absent means the first."""
 
-_QUANTIZATION_KEYS: Final = ("quantization_config", "compression_config", "quantization")
+QUANTIZATION_KEYS: Final = ("quantization_config", "compression_config", "quantization")
 _QUANTIZATION_FILES: Final = ("hf_quant_config.json", "quantize_config.json", "quant_config.json")
 QUANTIZED: Final = "a quantised checkpoint is not supported; use the model's bfloat16 release"
 _HUB_ID: Final = re.compile(r"\w[\w.-]*/\w[\w.-]*(@[\w./-]+)?", re.ASCII)
@@ -195,7 +195,7 @@ class ModelConfig:
         return _ARCHITECTURES[name]
 
     def _check_layers(self, family: str) -> None:
-        for key in _QUANTIZATION_KEYS:
+        for key in QUANTIZATION_KEYS:
             if self.fields.get(key) is not None:
                 self.refuse_kind(key, QUANTIZED)
         for key, accepted in _ONLY:

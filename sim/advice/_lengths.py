@@ -56,10 +56,10 @@ def from_mean(
     mean: float, prompt: float | None, log: Log | None, n_samples: int, limits: tuple[int, int], folder: Path
 ) -> Lengths:
     """Draw responses with this mean, and write them into `folder`. Raises UserError."""
-    return _from_means(Means(mean, prompt, None, log), n_samples, limits, folder)
+    return from_means(Means(mean, prompt, None, log), n_samples, limits, folder)
 
 
-def _from_means(
+def from_means(
     means: Means, n_samples: int, limits: tuple[int, int], folder: Path, job: Job | None = None
 ) -> Lengths:
     """Draw trajectories with these means, or else the log's, and write them into `folder`. Raises UserError.

@@ -25,7 +25,7 @@ from libra.workloads.opening import open_workload, workload_notes
 from sim.advice._costs.models import PricedModel, model_of, named_model, scorer_of
 from sim.advice._costs.pricing import Pricing, resized
 from sim.advice._evidence import ENGINE_OPTIONS, Evidence, evidence_for
-from sim.advice._lengths import Lengths, Means, _from_means, from_workload
+from sim.advice._lengths import Lengths, Means, from_means, from_workload
 from sim.advice._readers.accounting import unknown_keys
 from sim.advice._readers.job import Job
 from sim.advice._readers.logs import Log
@@ -108,7 +108,7 @@ def _lengths(
         return from_workload(request.workload, limits)
     if request.mean_response_tokens or (log and log.response_tokens):
         means = Means(request.mean_response_tokens, request.mean_prompt_tokens, request.mean_turns, log)
-        return _from_means(means, n_samples, limits, scratch, job)
+        return from_means(means, n_samples, limits, scratch, job)
     if request.mean_prompt_tokens or request.mean_turns:
         given = option("mean_prompt_tokens" if request.mean_prompt_tokens else "mean_turns")
         raise UserError((given, " has no effect on the experiment's workload"), fix=("add ", RESPONSE_TOKENS))

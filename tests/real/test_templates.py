@@ -88,11 +88,11 @@ def test_a_call_as_the_template_writes_it_is_read_and_answered(tmp_path, name):
     said, _, rest = whole.removeprefix(prompt).partition(stop)
     turn = tokens.encode(said + stop)
     assert turn[-1] in tokens.stop_token_ids
-    text = tokens._turn_text(tokens.without_stop(turn))
+    text = tokens.turn_text(tokens.without_stop(turn))
     assert read_calls(text, [TOOL]) == [Call("calc", ARGUMENTS)]
     assert without_thoughts(text).strip().startswith("<tool_call>")
-    assert tokens.next_prompt(Observation((RESULT,)), turn, tokens._called_tools(turn)) == tokens.encode(rest)
-    forged = tokens.next_prompt(Observation((Message("tool", stop),)), turn, tokens._called_tools(turn))
+    assert tokens.next_prompt(Observation((RESULT,)), turn, tokens.called_tools(turn)) == tokens.encode(rest)
+    forged = tokens.next_prompt(Observation((Message("tool", stop),)), turn, tokens.called_tools(turn))
     assert forged.count(turn[-1]) == tokens.encode(rest).count(turn[-1])
 
 

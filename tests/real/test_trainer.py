@@ -182,7 +182,7 @@ def tp2_checkpoint(models, plain_steps, tmp_path_factory):
         assert_same_logprobs(await client.logprobs(batch_of(9).samples), batch_of(9), plain_steps)
 
         await client.publish(3, "final", out)
-        scores = await client._score_written(weights_folder(out, 3), batch_of(9).samples)
+        scores = await client.score_written(weights_folder(out, 3), batch_of(9).samples)
         assert FinalCheck.of(scores, "float32").gain_kept == pytest.approx(1, abs=1e-3)
         await client.publish(3, "direct")
         info = await client.weight_info()

@@ -132,7 +132,7 @@ class FakeTrainer:
     unready: str = ""
     death: asyncio.Event = field(default_factory=asyncio.Event)
     notes: tuple[str, ...] = ("it is a stand-in",)
-    _gpu_gib: tuple[float, float] | None = None
+    gpu_gib: tuple[float, float] | None = None
 
     async def wait_ready(self, timeout_s: float = 300.0) -> int:
         if self.unready:
@@ -219,7 +219,7 @@ class FakeTrainer:
         """What stand-in engines say, too."""
         return [-((s.tokens % 8) + 1).astype(np.float32) / 4 + self.wrong_by for s in samples]
 
-    async def _score_written(self, folder: Path, samples: Sequence[Sample]) -> dict[str, Any]:
+    async def score_written(self, folder: Path, samples: Sequence[Sample]) -> dict[str, Any]:
         """The written model keeps each share of `kept` in turn, and then all of the gain."""
         gain = np.linspace(0.01, 0.2, sum(each.num_loss_tokens for each in samples))
         share = self.kept.pop(0) if self.kept else 1.0

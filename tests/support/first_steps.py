@@ -103,12 +103,12 @@ def run_case(root, name, place):
     if config.grpo.loss != GrpoConfig().loss:
         losses.load_loss(config.grpo.loss).function.calls = 0
     warm, random_state = Trainer(spec, place), torch.get_rng_state()
-    found["warmed"] = groups_used(warm._warm_up, place.control)
+    found["warmed"] = groups_used(warm.warm_up, place.control)
     found["same_random_state"] = torch.equal(random_state, torch.get_rng_state())
     found["used"] = groups_used(lambda: train(warm, 1, 2), place.control)
     found["copied_share"] = copied_share(warm, root / name)
     resumed = Trainer(dataclasses.replace(spec, start_version=2, checkpoint=str(root / name)), place)
-    resumed._warm_up()
+    resumed.warm_up()
     found["same_weights"] = all(map(torch.equal, cold, train(resumed, 3)))
     (root / f"{name}-{place.rank}.json").write_text(json.dumps(found))
 

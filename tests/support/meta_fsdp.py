@@ -75,7 +75,7 @@ def run(name, folder):
         scorer.on_device = torch.from_numpy
     spec = TrainerSpec(config, str(folder / family), 0, 0, colocated=name.endswith("colocated"), on_gpus=True)
     trainer = Trainer(spec, backend.init_ranks(config, 60.0))
-    assert trainer._warm_up() == (60, 80)
+    assert trainer.warm_up() == (60, 80)
     assert not trainer.notes, trainer.notes
     meta_steps.DEVICE.reads.clear()
     result = trainer.step(meta_steps.batch_of(meta_steps.DENSE), 1)

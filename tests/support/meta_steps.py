@@ -156,7 +156,7 @@ def run_core(name, rank, port):
     spec = TrainerSpec(config, "", port, 0, colocated="colocated" in flags, on_gpus=True)
     trainer = Trainer(spec, enter_world(name, config, rank), shape)
     if "colocated" in flags or "joiner" in flags:
-        assert trainer._warm_up() == (60, 80)
+        assert trainer.warm_up() == (60, 80)
     batch = batch_of(shape, 2000 if config.share_prompts else 1)
     if "joiner" in flags:
         trainer.store = rendezvous_store("127.0.0.1", port, 1, WAIT_S)

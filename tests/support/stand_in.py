@@ -65,7 +65,7 @@ async def _rank_zero(control: Path, spec: dict) -> None:
             given["folder"] = Path(given["folder"]).parent  # the client has added the version
         if name == "score_written":
             samples = TrainBatch.from_bytes(await request.read()).samples
-            scores = await trainer._score_written(Path(given["folder"]), samples)
+            scores = await trainer.score_written(Path(given["folder"]), samples)
             return web.json_response({key: each.tolist() for key, each in scores.items()})
         if name != "step":
             return web.json_response(await getattr(trainer, name)(**given))

@@ -56,3 +56,99 @@ def test_readme_and_ci_name_commands_that_exist():
         assert named, file
         assert named <= targets, file
     assert "make test" in (ROOT / ".ci/run").read_text()
+
+
+OF_LIBRARIES = {"_replace", "_fields", "_exit", "_clear"}
+"""Names of named tuples, `os` and `atexit`, which some module of Libra happens to define too."""
+ALLOWED_PRIVATE_NAMES = {
+    # The hot loop of the simulated engine reads SimPy's time and an event's value without a call.
+    "sim/model/": {"_now", "_value"},
+    # The timeout of torch's options for a process group has no other name.
+    "executor/sharing/hybrid/link.py": {"_timeout"},
+    # Users subclass the environments, so a plain name could collide with an attribute of theirs.
+    "executor/runtime/_digests.py": {"_programs", "_repairs"},
+    "executor/tasks/_rewards/weighted_rewards.py": {"_reward"},
+    # The check of the engine's own books reads the settings that its base class keeps.
+    "sim/model/engine/skip.py": {"_spec"},
+    # To mend: the owner has not given these a plain name yet.
+    "executor/_calls/": {"_absolute_yaml", "_dumped", "_standing_alone"},
+    "libra/config/planning.py": {"_corrected"},
+    "sim/advice/": {"_FP8_KEYS", "_computed_share", "_opened", "_parse", "_start_latencies"},
+    "sim/cli/": {"_shipped_experiments", "_with_mean_skipping"},
+    "sim/fleet/": {"_group_prompts", "_warnings", "_with_mean_skipping"},
+    "sim/model/bounds/": {"_Pieces", "_Pool", "_pools"},
+    "sim/results/report/": {"_plot_panel", "_plotted"},
+    "sim/runner/": {"_load", "_message_list", "_simulate"},
+    "sim/search/": {"_FP8_KEYS", "_GROUP_DRAFTS", "_START_AHEAD", "_USUALLY_ON"},
+    "sim/search/space.py": {"_computed_share", "_opened", "_start_latencies"},
+    "sim/sweeps/": {"_dumped", "_standing_alone"},
+}
+"""The private names of other modules that the files below a path may use."""
+
+
+def _defined_names(tree):
+    """The names that a module gives to functions, classes, variables and attributes of its own objects."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
+                yield name
+            case ast.Name(name, ast.Store()) | ast.Attribute(ast.Name("self" | "cls"), name, ast.Store()):
+                yield name
+
+
+def _used_names(tree):
+    """The names that a module imports, modules aside, or looks up on anything but `self`, `cls` and `super()`."""
+    for node in ast.walk(tree):
+        match node:
+            case ast.ImportFrom(str(module), names) if module.split(".")[0] in PACKAGES:
+                folder = ROOT.joinpath(*module.split("."))
+                modules = {path.stem for path in folder.glob("_*")}
+                yield from (alias.name for alias in names if alias.name not in modules)
+            case ast.Attribute(ast.Name("self" | "cls") | ast.Call(ast.Name("super"))):
+                pass
+            case ast.Attribute(_, name):
+                yield name
+            case ast.Call(ast.Name("getattr" | "hasattr" | "setattr"), [_, ast.Constant(str(name)), *_]):
+                yield name
+
+
+def _foreign_private_names(sources):
+    """Return each file with a private name that it uses, and that only other files of `sources` define."""
+    trees = {file: ast.parse(text) for file, text in sources.items()}
+    defined = {file: set(_defined_names(tree)) for file, tree in trees.items()}
+    private = {name for names in defined.values() for name in names if re.fullmatch(r"_\w+(?<!__)", name)}
+    return {
+        (file, name)
+        for file, tree in trees.items()
+        for name in private.intersection(_used_names(tree)) - defined[file] - OF_LIBRARIES
+    }
+
+
+@pytest.mark.parametrize(
+    ("use", "found"),
+    [
+        ("from libra.owner import _helper", ["_helper"]),
+        ("owner._helper()", ["_helper"]),
+        ("folder._lock = None", ["_lock"]),
+        ("getattr(folder, '_lock', None)", ["_lock"]),
+        ("self._lock", []),
+        ("model._of_another_library", []),
+        ("def _helper(): ...\nother._helper()", []),
+    ],
+)
+def test_each_kind_of_use_of_a_private_name_is_found(use, found):
+    owner = "def _helper(self):\n    self._lock = 1"
+    assert _foreign_private_names({"owner": owner, "user": use}) == {("user", name) for name in found}
+
+
+@pytest.mark.slow
+def test_no_module_uses_a_private_name_of_another():
+    files = [path for package in ("libra", "sim", "executor") for path in (ROOT / package).rglob("*.py")]
+    found = _foreign_private_names({str(path.relative_to(ROOT)): path.read_text("utf-8") for path in files})
+    excused = {
+        (place, name): {(file, used) for file, used in found if file.startswith(place) and used == name}
+        for place, names in ALLOWED_PRIVATE_NAMES.items()
+        for name in names
+    }
+    assert sorted(found.difference(*excused.values())) == [], "give the owner a plain name, or move the logic"
+    assert [exception for exception, uses in excused.items() if not uses] == [], "remove these exceptions"

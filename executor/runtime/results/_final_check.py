@@ -85,7 +85,7 @@ class FinalCheck:
 
     @classmethod
     def of(cls, scores: Mapping[str, Any], dtype: str) -> "FinalCheck":
-        """Judge the answer of `TrainerClient._score_written`. dtype: the trainer's."""
+        """Judge the answer of `TrainerClient.score_written`. dtype: the trainer's."""
         if "final" not in scores:
             return cls(skipped=scores.get("skipped", ""), error=scores.get("error", ""))
         trainer, start, final = (np.array(scores[name]) for name in ("trainer", "start", "final"))

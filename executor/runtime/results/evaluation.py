@@ -146,7 +146,7 @@ class Evaluator:
                 if not episode.error or evaluation.failures[index] >= _MAX_TRIES:
                     # If this task is cancelled meanwhile, another plays the last episode again.
                     if len(played) + 1 == self._player.num_episodes:
-                        await self._player._score_groups([*played.values(), episode], evaluation.version)
+                        await self._player.score_groups([*played.values(), episode], evaluation.version)
                     played[index] = episode
             except EngineError as error:
                 await replica.suspect()  # This task is cancelled here if the engine is dead.

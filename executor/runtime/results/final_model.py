@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from executor.runtime.results._final_check import LEAST_KEPT, FinalCheck, kept_samples
-from executor.runtime.store.run_folder import _REJECTED
+from executor.runtime.store.run_folder import REJECTED
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.environments._serving import write_stop_tokens, write_template_defaults
 from executor.trainer.client import TrainerClient, weights_folder
@@ -55,7 +55,7 @@ async def write_final_model(
         )
     # Under bfloat16, the share of a model without an adapter rests on noisy log-probs, and only warns.
     error = check.error or (check.described() if (lora or dtype == "float32") and check.loses_gain(3) else "")
-    target = root / _REJECTED if error else final
+    target = root / REJECTED if error else final
     try:
         if tokens is not None:
             write_stop_tokens(written, tokens.stop_token_ids)
@@ -63,7 +63,7 @@ async def write_final_model(
         record = asdict(check) | {"weights": weights, "error": error}
         (written / _CHECK_FILE).write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
         (written / STEP_FILE).write_text(f"{version}\n", encoding="utf-8")
-        for earlier in filter(Path.exists, dict.fromkeys((target, root / _REJECTED))):
+        for earlier in filter(Path.exists, dict.fromkeys((target, root / REJECTED))):
             earlier.rename(staging / earlier.name)
         written.rename(target)
     except OSError as failure:
@@ -92,4 +92,4 @@ async def _write_and_check(
     await trainer.publish(version, mode, staging)
     if not (samples := kept_samples(root)):
         return FinalCheck(skipped="the run has kept no trajectories")
-    return FinalCheck.of(await trainer._score_written(weights_folder(staging, version), samples), dtype)
+    return FinalCheck.of(await trainer.score_written(weights_folder(staging, version), samples), dtype)

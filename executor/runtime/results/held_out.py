@@ -27,7 +27,7 @@ class HeldOut:
     tasks: Sequence[Task]
     source: str
     num_overlapping: int
-    _config: Any = field(default=None, compare=False, repr=False)
+    config: Any = field(default=None, compare=False, repr=False)
 
     @property
     def baseline_reward(self) -> float | None:
@@ -42,7 +42,7 @@ class Splits:
 
     held_out: HeldOut | None = None
     notes: tuple[str, ...] = ()
-    _in_version_1: "Splits | None" = field(default=None, compare=False, repr=False)
+    in_version_1: "Splits | None" = field(default=None, compare=False, repr=False)
     """For a run folder of version 1, whose `max_tasks` takes the first tasks. None if that is the same."""
 
 
@@ -71,7 +71,7 @@ def load_splits(
     first = _splits(
         whole, whole.tasks[:count], trained, notes, f", the first of {total:,} as when this run began"
     )
-    return replace(sample, _in_version_1=first)
+    return replace(sample, in_version_1=first)
 
 
 def _splits(whole: HeldOut, tasks: Sequence[Task], trained: set[str], notes: list[str], cut: str) -> Splits:

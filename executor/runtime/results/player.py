@@ -29,8 +29,8 @@ from libra.core.streams import stream
 class EpisodePlayer:
     """Episode `i` has the same task and the same seeds in every evaluation, and none of the seeds of training."""
 
-    _schedule = Schedule()
-    _has_own_streams = True
+    schedule = Schedule()
+    has_own_streams = True
     """False in a run folder of version 1."""
 
     def __init__(
@@ -87,14 +87,14 @@ class EpisodePlayer:
             port.on_turn_end(trajectory_id, episode.turn, result)
             await port.respond(trajectory_id, episode.turn)
 
-    async def _score_groups(self, episodes: Sequence[Episode], version: int) -> None:
+    async def score_groups(self, episodes: Sequence[Episode], version: int) -> None:
         """Give those of an evaluation's episodes that await their group's reward that reward, or an error."""
         groups: dict[int, list[Episode]] = {}
         for episode in sorted(episodes, key=lambda each: each.trajectory_id):
             if episode.awaited:
                 groups.setdefault(episode.group_id, []).append(episode)
         if groups:
-            await score_groups(list(groups.values()), self._schedule.state_at(version))
+            await score_groups(list(groups.values()), self.schedule.state_at(version))
 
     def check_prompts(self) -> None:
         """Raise UserError if no prompt leaves room for an answer."""
@@ -116,7 +116,7 @@ class EpisodePlayer:
     def _new(self, index: int) -> tuple[Episode, RealEnvironment]:
         """Each episode has its own store and its events are discarded, so it cannot reach controller or trainer."""
         seed = self._config.evaluation.seed
-        if self._has_own_streams:
+        if self.has_own_streams:
             seed = int(stream(seed, "evaluation").integers(2**63))
         store = EpisodeStore(
             self._sampling,
@@ -139,7 +139,7 @@ class EpisodePlayer:
             step_timeout_s=self._config.step_timeout_s,
             limit_reward=self._config.limit_reward,
         )
-        port._groups, port._shares_problems = None, self._has_own_streams
+        port.groups, port.shares_problems = None, self.has_own_streams
         task, sample = divmod(index, self._config.evaluation.n_samples)
         episode = Episode(TrajectoryId(index), GroupId(task), sample, self._held_out.tasks[task])
         store.add(episode)

@@ -16,7 +16,7 @@ from executor.runtime.results.held_out import HeldOut
 from executor.runtime.results.samples import SampleWriter
 from executor.runtime.world._shown import count_trained, prompts_by_group
 from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks.episodes import Episode, _mean_parts, truncated_fraction
+from executor.tasks.episodes import Episode, mean_parts, truncated_fraction
 from libra.config.resolve import hash_tree
 from libra.record.derived._agent_calls import describe_agent_calls
 from libra.record.derived._evaluations import OTHER_CURVES, curve_of, last_curve
@@ -107,7 +107,7 @@ class RunLog:
             "source": held_out.source,
             "duration_s": duration_s,
         }
-        if parts := _mean_parts(finished):
+        if parts := mean_parts(finished):
             row["reward_parts"] = parts
         if (baseline := held_out.baseline_reward) is not None:
             row["baseline_reward"] = baseline

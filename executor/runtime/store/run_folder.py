@@ -44,7 +44,7 @@ from libra.record.manifest import config_sha256
 from libra.record.own_files import remove, report_files
 from libra.record.versions import VERSION_KEY, stored_version
 from libra.system import atomic
-from libra.system._usercode.snapshot import differs, is_saved
+from libra.system._usercode.snapshot import is_saved
 from libra.system.attempts import ATTEMPTS, RUN_FILE, STATE_FILE
 from libra.system.attempts import LOCK_FILE as LOCK_FILE  # released under this module
 from libra.system.locks import HeldLock, take_lock
@@ -197,11 +197,11 @@ SOURCES = WORLD_PACKAGES["executor"]
 PLANS_FILE = "plans.json"
 STOP_FILE = "stop"
 CHECKPOINTS = "checkpoints"
-_HUB_CACHE = "hub-cache"
-_START_MODEL = "start-model"
-_REJECTED = "final-rejected"
+HUB_CACHE = "hub-cache"
+START_MODEL = "start-model"
+REJECTED = "final-rejected"
 _DONE = (EndReason.STEPS_DONE, EndReason.COMPLETED)
-_FOLDERS = (ATTEMPTS, CHECKPOINTS, "weights", "logs", EVIDENCE_FOLDER, _HUB_CACHE, _START_MODEL, _REJECTED)
+_FOLDERS = (ATTEMPTS, CHECKPOINTS, "weights", "logs", EVIDENCE_FOLDER, HUB_CACHE, START_MODEL, REJECTED)
 _OUTPUTS = ("final", ".final.partial", "samples", "tensorboard", "wandb", "eval.jsonl", "eval.partial")
 _FILES = ("steps.jsonl", "steps.partial", STATE_FILE, STOP_FILE, PLANS_FILE)
 _FRESH = (FRESH, ", which deletes this run and its checkpoints")
@@ -217,7 +217,8 @@ def run_finished(root: Path, fix: Text, difference: str = "") -> RunFinished:
 class RunFolder:
     """Make it with `open`. `progress`: where the run goes on; `checkpoint`: the folder it goes on from, if any.
 
-    `warnings` lists every announced change since the run began, one line each.
+    `warnings` lists every announced change since the run began, one line each. `curve` numbers the curve that this
+    attempt's evaluations belong to.
     """
 
     def __init__(self, root: Path, lock: HeldLock) -> None:
@@ -229,8 +230,8 @@ class RunFolder:
         self.checkpoint: Path | None = None
         self.warnings: list[str] = []
         self._lock = lock
-        self._is_version_1 = False
-        self._curve = 0
+        self.is_version_1 = False
+        self.curve = 0
 
     @classmethod
     def open(
@@ -249,17 +250,17 @@ class RunFolder:
             elif known is not None:
                 folder._check_identity(known, config)
                 folder.warnings = [*known.get("warnings", ()), *folder._code_changes(known, policies, code)]
-                folder._is_version_1 = stored_version(known, root / RUN_FILE, newest=RUN_VERSION) == 1
+                folder.is_version_1 = stored_version(known, root / RUN_FILE, newest=RUN_VERSION) == 1
             write_json(
                 root / RUN_FILE,
                 {
-                    VERSION_KEY: 1 if folder._is_version_1 else RUN_VERSION,
+                    VERSION_KEY: 1 if folder.is_version_1 else RUN_VERSION,
                     "done": False,
                     "config_sha256": config_sha256(config),
                     "policies": dict(policies),
                     "code_hash": code,
                     "warnings": folder.warnings,
-                    **_remembered({} if known is None or fresh else known, folder._is_version_1),
+                    **_remembered({} if known is None or fresh else known, folder.is_version_1),
                     "config": dict(config),
                 },
             )
@@ -355,14 +356,14 @@ class RunFolder:
         Call it after `resume`. A checkpoint knows prompts by position only, so it needs the same ones.
         same: the fingerprint that an earlier release gave these tasks.
         """
-        changed = self.checkpoint and self._changed_tasks(self.root, tasks, same, allow_change=allow_change)
+        changed = self.checkpoint and self.changed_tasks(self.root, tasks, same, allow_change=allow_change)
         step = self.progress.version
         warnings = [f"the training data changed in its {changed} after step {step}"] if changed else []
-        self._store({"tasks": dict(tasks)}, warnings)
+        self.store({"tasks": dict(tasks)}, warnings)
         return warnings
 
     @staticmethod
-    def _changed_tasks(
+    def changed_tasks(
         root: Path, tasks: Mapping[str, Any], same: Mapping[str, Any] | None, *, allow_change: bool
     ) -> str:
         """Name what differs from the stored tasks, if anything does. Raises UserError for other prompts."""
@@ -385,33 +386,11 @@ class RunFolder:
             )
         return changed
 
-    def _check_rewards(self, digests: Mapping[str, str]) -> list[str]:
-        """Store what identifies the reward functions, and return a warning if a checkpoint had others."""
-        path = self.root / RUN_FILE
-        known = json.loads(path.read_bytes())
-        changed = _changed_rewards(known, digests) if self.checkpoint is not None else ""
-        warnings = [f"the reward {changed} changed after step {self.progress.version}"] if changed else []
-        self._store({"rewards": dict(digests)}, warnings)
-        return warnings
-
-    def _store(self, values: Mapping[str, Any], warnings: Sequence[str]) -> None:
+    def store(self, values: Mapping[str, Any], warnings: Sequence[str]) -> None:
         """Add values and warnings to `run.json`."""
         path = self.root / RUN_FILE
         self.warnings += warnings
         write_json(path, {**json.loads(path.read_bytes()), **values, "warnings": self.warnings})
-
-    @staticmethod
-    def _changed_since_finished(
-        root: Path, total_steps: int, tasks: Mapping[str, Any], digests: Mapping[str, str]
-    ) -> str:
-        """Name what differs between a finished run and a job of the same configuration, if anything does."""
-        known = json.loads((root / RUN_FILE).read_bytes())
-        if changed := _changed_rewards(known, digests):
-            return f"another reward {changed}"
-        if known.get("tasks") not in (None, tasks):
-            return "other data"
-        was = known["config"].get("total_steps")
-        return "" if was == total_steps else f"total_steps {was}"
 
     def next_attempt(self) -> Path:
         """Directory for the record of this attempt."""
@@ -445,13 +424,6 @@ def _remembered(known: Mapping[str, Any], is_version_1: bool) -> dict[str, Any]:
     if is_version_1 and kept["inputs"] is None:
         kept["earlier_config"] = known.get("earlier_config", known["config"])
     return kept
-
-
-def _changed_rewards(known: Mapping[str, Any], digests: Mapping[str, str]) -> str:
-    before = known.get("rewards") or {}
-    return " and ".join(
-        label for label, digest in digests.items() if differs(before.get(label, digest), digest)
-    )
 
 
 def _refuse_foreign(root: Path) -> dict[str, Any] | None:

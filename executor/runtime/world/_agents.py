@@ -88,10 +88,10 @@ class AgentPort(RealEnvironment):
         if (rewards := rewards_of(self._environment)) is None:
             return End(state.session.reward())
         own = None
-        if (value := state.session._agent.result()) is not None:
+        if (value := state.session.returned()) is not None:
             reward = Reward(value)
             reward.parts, own = {"agent": value}, End(reward)
-        last, prompt = state.session.last_delivered or state._call, state.first_messages
+        last, prompt = state.session.last_delivered or state.call, state.first_messages
         chat = [*last.request.body["messages"], last.prepared.response["choices"][-1]["message"]]
         added = chat[len(prompt) :] if chat[: len(prompt)] == prompt else chat
         return GroupEnd(score_group=rewards.score_group, task=episode.task, own=own, chat=(prompt, added))

@@ -33,7 +33,7 @@ async def await_group(episode: Episode, end: GroupEnd, tokens: ChatTokens, limit
         completion = Completion(*end.chat, token_ids)
     else:
         prompt = episode.tokens[: episode.turn_start] if end.task.messages else None
-        completion = Completion.of(end.task, tokens._as_in_trl(token_ids, prompt), token_ids)
+        completion = Completion.of(end.task, tokens.as_in_trl(token_ids, prompt), token_ids)
     episode.awaited = _Awaited(end, replace(completion, own=own))
 
 

@@ -73,7 +73,7 @@ class RealEnvironment:
 
     defers_resets = False
     """Whether an asynchronous `reset` waits for `bring_up`, so that it counts against the limit of `start_ahead`."""
-    _shares_problems = True
+    shares_problems = True
     """False in a run folder of version 1, where each trajectory has a stream of its own."""
 
     def __init__(
@@ -115,12 +115,12 @@ class RealEnvironment:
         self._outcomes: dict[TrajectoryId, Any] = {}
         self._tasks: dict[TrajectoryId, asyncio.Task[None]] = {}
         self._coming_up: set[TrajectoryId] = set()
-        self._groups: GroupRewards | None = GroupRewards(store, progress, emit, spawn, Schedule())
+        self.groups: GroupRewards | None = GroupRewards(store, progress, emit, spawn, Schedule())
         """None where the owner scores the groups."""
 
     def open(self, episode: Episode) -> "asyncio.Task[None] | None":
         """Reset a new trajectory's environment and write its first prompt. Return the task of an async `reset`."""
-        if self._shares_problems:  # A group keeps its id when it is requeued or resumed.
+        if self.shares_problems:  # A group keeps its id when it is requeued or resumed.
             rng = stream(self._seed, "environment.group", int(episode.group_id))
         else:
             rng = stream(self._seed, "environment.episode", int(episode.trajectory_id))
@@ -239,8 +239,8 @@ class RealEnvironment:
         # A group nobody of which is left has been given up: a resumed run does not play it again.
         if episode is not None and not self._store.group(episode.group_id):
             self._progress.finish([int(episode.group_id)])
-        elif episode is not None and self._groups is not None:
-            self._groups.look_at(episode.group_id)
+        elif episode is not None and self.groups is not None:
+            self.groups.look_at(episode.group_id)
 
     # -- turns of the engines -----------------------------------------------------------------------------
 
@@ -291,7 +291,7 @@ class RealEnvironment:
         """Note what `step` or the reward has raised, and the limit behind it, if any."""
         episode.error = fault_of(error)
         start, end = episode.turn_spans[-1] if episode.turn_spans else (0, 0)
-        answer = self._tokens._turn_text(self._tokens.without_stop(episode.tokens[start:end]))
+        answer = self._tokens.turn_text(self._tokens.without_stop(episode.tokens[start:end]))
         episode.limit = limit_behind(error, episode, answer, self._environment.turn_rules.max_tokens)
         return End()
 
@@ -301,12 +301,12 @@ class RealEnvironment:
         episode.finish_reasons.append("stop" if episode.forced_tokens else result.finish_reason)
         episode.turn_spans.append((episode.turn_start, len(episode.tokens)))
         said = episode.turn_tokens
-        text = self._tokens._turn_text(self._tokens.without_stop(said))
+        text = self._tokens.turn_text(self._tokens.without_stop(said))
         return f"<think>{text}" if self._in_prompted_thought(episode, said) else text
 
     def _in_prompted_thought(self, episode: Episode, turn: Sequence[int]) -> bool:
         """Whether the prompt ends by opening a thought, as some chat templates do, and the turn never closes it."""
-        start, decode = episode.turn_start, self._tokens._turn_text
+        start, decode = episode.turn_start, self._tokens.turn_text
         prompt_end = decode(episode.tokens[max(0, start - _PROMPT_END_TOKENS) : start])
         return prompt_end.rstrip().endswith("<think>") and "</think>" not in decode(turn)
 
@@ -366,7 +366,7 @@ class RealEnvironment:
         checked(seen, (Observation, End), "observe")
         if isinstance(seen, End):
             return seen
-        called = self._tokens._called_tools(episode.tokens[slice(*episode.turn_spans[-1])])
+        called = self._tokens.called_tools(episode.tokens[slice(*episode.turn_spans[-1])])
         payload = self._tokens.next_prompt(seen, episode.tokens, called)
         if len(episode.tokens) + len(payload) <= self._longest_prompt_tokens:
             return payload
@@ -406,8 +406,8 @@ class RealEnvironment:
             forked = sum(len(each.tokens) for each in episode.sequences) - len(episode.tokens)
             ended = trajectory_id, episode.turn + 1, episode.reward, episode.error, forked
             self._emit(ev.TrajectoryFinished(*ended, awaits_reward=episode.awaited is not None))
-            if self._groups is not None:
-                self._groups.look_at(episode.group_id)
+            if self.groups is not None:
+                self.groups.look_at(episode.group_id)
 
 
 def _checked_outcome(value: Any) -> StepOutcome:

@@ -20,7 +20,7 @@ import numpy as np
 from executor.runtime.store.checkpoints import Progress
 from executor.runtime.world._shown import prompts_by_group
 from executor.system.clock import WallClock
-from executor.tasks.episodes import Episode, EpisodeStore, _mean_parts, truncated_fraction
+from executor.tasks.episodes import Episode, EpisodeStore, mean_parts, truncated_fraction
 from executor.tasks.overlong import OverlongConfig
 from executor.trainer.batch import Sample, Softmax, TrainBatch
 from libra.core import events as ev
@@ -195,7 +195,7 @@ class RealTrainer:
         softmax = Softmax.of_engines(self._temperature, episodes[0].allowed_token_ids if episodes else None)
         limits = self._store.max_new_tokens, self._store.max_model_len
         penalties = [self._overlong.penalty_of(episode, *limits) for episode in episodes]
-        masked = [self._overlong._masked_sequences(episode) for episode in episodes]
+        masked = [self._overlong.masked_sequences(episode) for episode in episodes]
         samples = chain.from_iterable(map(_samples_of, episodes, penalties, masked))
         return TrainBatch(tuple(samples), softmax), episodes, penalties, [fmean(each) for each in masked]
 
@@ -383,8 +383,8 @@ def _log_of(
         output_tokens_mean=mean(generated),
         truncated_fraction=truncated_fraction(episodes),
         agent_calls=_agent_calls(episodes),
-        reward_parts=_mean_parts(episodes),
-        logged=_mean_parts(episodes, "logged"),
+        reward_parts=mean_parts(episodes),
+        logged=mean_parts(episodes, "logged"),
         group_reward_s=fmean([e.group_reward_s for e in episodes if e.group_reward_s] or [0.0]),
         prompt_digests=sorted({each for prompts in shown for each in prompts}),
         num_mixed_groups=sum(len(prompts) > 1 for prompts in shown),

@@ -89,7 +89,7 @@ def engine_commands(plan: RunPlan) -> list[EngineCommand]:
                 for replica in each.replicas
             }
             commands += [
-                engines._command(own, str(plan.model_path), unused.address, 1) for own in kinds.values()
+                engines.command(own, str(plan.model_path), unused.address, 1) for own in kinds.values()
             ]
     return commands
 

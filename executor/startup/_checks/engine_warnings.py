@@ -28,7 +28,7 @@ def _ignored_layers(plan: RunPlan) -> list[str]:
     file = Path(speculation.draft_model, "config.json")
     if not (speculation.enabled and speculation.draft_model and file.is_file()):
         return []
-    if installed is None or installed.device is Device.CPU or not installed._is_before(0, 32):
+    if installed is None or installed.device is Device.CPU or not installed.is_before(0, 32):
         return []
     draft = ModelConfig.read(file.parent).fields
     nested, depth = draft.get("eagle_config"), plan.shape.priced.num_layers

@@ -56,7 +56,7 @@ def expert_flags(
 
     Before vLLM 0.34, each reload frees and rebuilds tensors of the CUTLASS experts whose addresses the graphs hold.
     """
-    if installed is None or not (_rounds_on_gpu(experiment, installed) and installed._is_before(0, 34)):
+    if installed is None or not (_rounds_on_gpu(experiment, installed) and installed.is_before(0, 34)):
         return ()
     has_experts = any(layer.ffn.num_experts for layer, _ in model.kinds)
     is_chosen = any(map(_MOE_FLAG.match, config.engines.extra_args))
@@ -65,7 +65,7 @@ def expert_flags(
 
 def check_widths(experiment: ExperimentConfig, installed: Installed | None, model: Model) -> None:
     """Raise UserError if vLLM would have to pad a matrix in FP8, on which its loader fails before 0.33."""
-    if installed is None or not (_rounds_on_gpu(experiment, installed) and installed._is_before(0, 33)):
+    if installed is None or not (_rounds_on_gpu(experiment, installed) and installed.is_before(0, 33)):
         return
     sizes = {
         *experiment.heterogeneous_rollout.tp_list(),
@@ -115,7 +115,7 @@ def _uncorrected(config: ExecutorConfig) -> str:
         else "recompute_logprobs: true and an importance_cap"
     )
     fix = f"give executor.trainer.grpo {fix}"
-    if config.sampling._is_truncated:
+    if config.sampling.is_truncated:
         fix = f"leave FP8 out, or leave out top_p and top_k, which exclude such weights, and {fix}"
     return f"no importance weights correct for the engines' rounding; {fix}"
 

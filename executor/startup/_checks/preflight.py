@@ -127,7 +127,7 @@ def check_correction(plan: RunPlan) -> list[Verdict]:
         f"max_head_offpolicyness is {staleness}, and nothing corrects for stale samples; give "
         "executor.trainer.grpo.importance_cap a number, or set recompute_logprobs to false"
     )
-    if plan.config.sampling._is_truncated:
+    if plan.config.sampling.is_truncated:
         found = (
             f"max_head_offpolicyness is {staleness}, and with top_p or top_k nothing corrects for that; set 0"
         )
@@ -141,7 +141,7 @@ def _check_concurrency(plan: RunPlan) -> list[Verdict]:
 
 def check_settings(plan: RunPlan) -> list[Verdict]:
     """Return every warning that follows from the plan alone."""
-    caches = [Verdict("KV cache", "warning", line) for line in plan._check_caches()]
+    caches = [Verdict("KV cache", "warning", line) for line in plan.check_caches()]
     on_cpus = device_mismatch(plan.resolved, plan.installed) if plan.on_slurm else ""
     return [
         *([Verdict("hardware_config", "warning", on_cpus)] if on_cpus else []),
@@ -394,11 +394,6 @@ def check_gpus(plan: RunPlan, facts: Facts) -> list[Verdict]:
     kinds = ", ".join(sorted({gpu["name"] for gpu in gpus}))
     smallest_gib = min(gpu["total_gib"] for gpu in gpus)
     return [Verdict("GPUs", "ok", f"{len(gpus)} x {kinds}, all free"), trainer_fit(plan, smallest_gib)]
-
-
-async def _check_links(launcher: Launcher) -> list[Verdict]:
-    check = getattr(launcher, "_check_links", None)
-    return [Verdict("network", "ok", await check())] if check and len(launcher.nodes) > 1 else []
 
 
 async def check_kernels(plan: RunPlan, launcher: Launcher) -> list[Verdict]:

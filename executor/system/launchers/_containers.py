@@ -14,7 +14,7 @@ from typing import Final
 
 from executor.system.launchers import task
 from executor.system.launchers.base import Program
-from executor.system.launchers.guard import _OWN_TMPDIR
+from executor.system.launchers.guard import OWN_TMPDIR
 from libra.system.slurm._options import for_containers, option_values
 from libra.system.slurm.config import SlurmConfig
 
@@ -43,7 +43,7 @@ def step_command(site: SlurmConfig, program: Program, shared: Mapping[str, str],
     if not uses_container(site):
         return StepCommand([], [sys.executable, *as_task, *program.argv], program.env)
     env = {**shared, **program.env}
-    own = {_OWN_TMPDIR: ""}  # A container may not see a temporary folder that was made outside it.
+    own = {OWN_TMPDIR: ""}  # A container may not see a temporary folder that was made outside it.
     if pyxis := for_containers(site.options):
         names = [*option_values(site.options, "--container-env"), *env, *task.DEVICE_VARIABLES]
         options = [*pyxis, f"--container-env={','.join(names)}"]

@@ -23,7 +23,7 @@ WATCHED = {signal.SIGTERM, signal.SIGINT, signal.SIGCHLD, PARENT_DIED, KILL_NOW}
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 _SWEEP_GRACE_S = 2.0
-_OWN_TMPDIR = "_LIBRA_OWN_TMPDIR"
+OWN_TMPDIR = "_LIBRA_OWN_TMPDIR"
 _LONGEST_TMPDIR = 55
 """A socket's path has at most 107 bytes, of which our folder takes 15 and vLLM's file name 37."""
 _LIBC = ctypes.CDLL(None, use_errno=True)
@@ -71,8 +71,8 @@ def run(program: list[str] | tuple[str, ...], parent: int, grace_s: float, outpu
 
 
 def _temporary_folder() -> contextlib.AbstractContextManager[object]:
-    """Give the program a TMPDIR that ends with it, if `_OWN_TMPDIR` is set. Compiled kernels stay outside it."""
-    if not os.environ.pop(_OWN_TMPDIR, ""):
+    """Give the program a TMPDIR that ends with it, if `OWN_TMPDIR` is set. Compiled kernels stay outside it."""
+    if not os.environ.pop(OWN_TMPDIR, ""):
         return contextlib.nullcontext()
     import getpass  # Most guards need neither, and should start quickly.
     import tempfile

@@ -32,7 +32,7 @@ def guarded(argv: Sequence[str], orphan_grace_s: float) -> list[str]:
     return [*head, *argv]
 
 
-def _last_lines(path: Path) -> list[str]:
+def last_lines(path: Path) -> list[str]:
     """Return the lines at the end of a log, or none if it cannot be read."""
     with contextlib.suppress(OSError), path.open("rb") as log:
         log.seek(max(0, log.seek(0, os.SEEK_END) - _TAIL_BYTES))
@@ -147,7 +147,7 @@ class ManagedProcess:
 
     def log_tail(self, num_lines: int = 20) -> str:
         """The last lines of its output; empty where there is none."""
-        return "\n".join(_last_lines(self.log_path)[-num_lines:]) if num_lines > 0 else ""
+        return "\n".join(last_lines(self.log_path)[-num_lines:]) if num_lines > 0 else ""
 
     def _send(self, number: int) -> bool:
         """Signal the guard; whether it was there to be signalled."""

@@ -210,7 +210,7 @@ class SlurmLauncher:
                 agent = await own._ask("_pid")
                 own._lose("it runs the driver, and reaches neither Slurm nor another node")
                 for step in own._steps:
-                    step._kill_on_this_host()
+                    step.kill_on_this_host()
                 os.kill(agent, signal.SIGKILL)
 
     async def _watch_isolation(self) -> None:
@@ -220,7 +220,7 @@ class SlurmLauncher:
             await self._notice_isolation()
             await asyncio.sleep(_CANCEL_AGAIN_S)
 
-    async def _check_links(self) -> str:
+    async def check_links(self) -> str:
         """Connect from every node to one of the run's ports on every other; what was found. Raises UserError."""
         nodes = self.nodes
         targets = [(node.address, await node._ask("listen")) for node in nodes]

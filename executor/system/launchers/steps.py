@@ -171,7 +171,7 @@ class SlurmStep:
             self._why_abandoned = why
         self._srun.kill()
 
-    def _kill_on_this_host(self) -> None:
+    def kill_on_this_host(self) -> None:
         """End a step on the driver's own node without Slurm, which srun needs for that."""
         if "pid" in self._records and not self._ended.done():
             with contextlib.suppress(OSError):

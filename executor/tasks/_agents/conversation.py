@@ -20,9 +20,9 @@ from executor.tasks._agents.session import Call, Session
 from executor.tasks._prompts.chat import NO_CHAT, ChatTokens
 from executor.tasks._prompts.tool_calls import INVALID
 from executor.tasks.environments._faults import INFRASTRUCTURE, REFUSED
-from executor.tasks.environments._limits import blamed_limit, has_malformed_call, is_quoted
+from executor.tasks.environments._limits import blamed_limit, has_malformed_call, is_quoted, is_side_call
 from executor.tasks.environments.base import Observation, ParsedCall
-from executor.tasks.episodes import Episode, _is_side_call, _TokenSequence
+from executor.tasks.episodes import Episode, TokenSequence
 from libra.core.errors import UserError
 
 _PIECE_CHARACTERS: Final = 32_768
@@ -32,7 +32,7 @@ _MAX_NAME_CHARACTERS: Final = 64
 class _Answered(NamedTuple):
     """An earlier call with its answer is the first `end` tokens of `sequence`."""
 
-    sequence: _TokenSequence
+    sequence: TokenSequence
     end: int
 
 
@@ -64,7 +64,7 @@ class Conversation:
 
     session: Session
     first_messages: list[dict[str, Any]]
-    _call: Call
+    call: Call
 
     def __init__(self, agent: Agent, tokens: ChatTokens, max_model_len: int, temperature: float) -> None:
         self._agent, self._tokens = agent, tokens
@@ -102,7 +102,7 @@ class Conversation:
     ) -> list[int]:
         """Tokenise the messages after the first `known`, which `earlier` holds. Raises ApiError."""
         try:
-            tokens = self._tokens._for_call(json.dumps(variables), request.continues)
+            tokens = self._tokens.for_call(json.dumps(variables), request.continues)
             messages = request.for_template(known)
             if earlier is None:
                 return tokens.first_prompt(Observation(messages, tools=tuple(request.tools)))
@@ -119,15 +119,15 @@ class Conversation:
         variables: dict[str, Any] = {}
         if (effort := request.body.get("reasoning_effort")) is not None:
             meant = {"reasoning_effort": effort, "enable_thinking": effort != "none"}
-            variables = {name: value for name, value in meant.items() if self._tokens._reads(name)}
+            variables = {name: value for name, value in meant.items() if self._tokens.reads(name)}
             if not variables:
                 self._agent.note_unread("reasoning_effort", effort)
         for name, value in (request.body.get("chat_template_kwargs") or {}).items():
-            if self._tokens._is_reserved(name):
+            if self._tokens.is_reserved(name):
                 raise protocol.unsupported(
                     f"chat_template_kwargs.{name}", value, "it is no variable of a template"
                 )
-            if self._tokens._reads(name):
+            if self._tokens.reads(name):
                 variables[name] = value
             else:
                 self._agent.note_unread(name, value)
@@ -159,7 +159,7 @@ class Conversation:
         else:
             episode.begin_turn_in(None)
             episode.extend_prompt((earlier.sequence.tokens[: earlier.end] if earlier else []) + prompt.added)
-        self._call, request = call, call.request
+        self.call, request = call, call.request
         episode.max_turn_tokens, episode.stop = request.max_tokens, request.stop
         episode.turn_limits.append(request.max_tokens)
         episode.parsed_tools = request.callable_tools
@@ -169,8 +169,8 @@ class Conversation:
 
     def end_turn(self, episode: Episode, text: str, parsed: ParsedCall | None, cached_tokens: int) -> str:
         """Add the turn to the call's response, and return the name of the tool that it calls, if any."""
-        request, (start, end) = self._call.request, episode.turn_spans[-1]
-        prompt: _Prompt = self._call.prepared
+        request, (start, end) = self.call.request, episode.turn_spans[-1]
+        prompt: _Prompt = self.call.prepared
         reply = whole = reply_of(text, request, parsed)
         if request.continues:
             begun = request.messages[-1]
@@ -192,7 +192,7 @@ class Conversation:
 
     async def next_turn(self, episode: Episode) -> NextTurn | None:
         """Send the answer if it is whole, and begin the next turn. Return None if the agent has ended."""
-        call, session = self._call, self.session
+        call, session = self.call, self.session
         if len(call.prepared.turns) < call.request.n and not call.answer.done():
             return NextTurn("", True, 0.0, self.begin_turn(episode, call))
         answered_s = call.answer.get_loop().time()
@@ -230,7 +230,7 @@ class Conversation:
         is_cut_off = is_unparsable = False
         if (last := self.session.last_delivered) is not None:
             request = last.request
-            is_meant_short = _is_side_call(request.max_tokens, episode.turn_limits)
+            is_meant_short = is_side_call(request.max_tokens, episode.turn_limits)
             for turn, text, reply in last.prepared.turns:
                 is_cut_off |= episode.finish_reasons[turn] == "length" and not is_meant_short
                 is_unparsable |= is_quoted(unparsed, text) or has_malformed_call(text)

@@ -14,7 +14,7 @@ import numpy as np
 
 from executor.system.launchers.base import Launcher
 from executor.tasks._agents.config import AgentConfig
-from executor.tasks._agents.protocols.protocol import _SAMPLING, ApiError, ChatRequest
+from executor.tasks._agents.protocols.protocol import SAMPLING, ApiError, ChatRequest
 from executor.tasks._agents.protocols.system_messages import with_system_joined
 from executor.tasks._agents.runner import AgentRunner
 from executor.tasks._agents.session import Session, StartedAgent
@@ -126,7 +126,7 @@ class Agent:
 
     def note_overridden(self, name: str, value: Any) -> None:
         """Say once for each parameter that it has no effect."""
-        if name in _SAMPLING:
+        if name in SAMPLING:
             why = "is overridden: every call is sampled as executor.sampling says, because the loss assumes that"
         else:
             why = "has no effect: Libra does not know that key"

@@ -126,9 +126,13 @@ class Session:
             raise self._runner.failure("it was stopped")
         return self._queue.popleft() if self._queue else None
 
+    def returned(self) -> float | None:
+        """Return the reward that an ended agent returned or posted, if any. Raises EnvironmentFailed."""
+        return self._agent.result()
+
     def reward(self) -> float:
         """Return the reward of an agent that has ended. Raises EnvironmentFailed."""
-        if (reward := self._agent.result()) is None:
+        if (reward := self.returned()) is None:
             raise self._runner.failure("it neither returned nor posted a reward", UNKNOWN)
         return reward
 

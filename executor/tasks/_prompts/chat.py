@@ -118,14 +118,14 @@ class ChatTokens:
         """Return the token that ends a turn of tool calls, if the family has one for that."""
         return self.encode(self._leading_token(self._dialect.call_stop))[-1:] if self._dialect else []
 
-    def _turn_text(self, turn: Sequence[int]) -> str:
+    def turn_text(self, turn: Sequence[int]) -> str:
         """Return a turn's text, with its thoughts and tool calls in the formats that Libra reads."""
         if self._dialect is None:
             return self.decode(turn)
         text = self._dialect.rewrite(self.decode(turn, special=True))
         return self._special_texts.sub(lambda token: token[0] * (token[0] in _OWN_TAGS), text)
 
-    def _as_in_trl(self, turn: list[int], chat_prompt: list[int] | None) -> str | dict[str, Any]:
+    def as_in_trl(self, turn: list[int], chat_prompt: list[int] | None) -> str | dict[str, Any]:
         """Return a turn as TRL gives it to rewards: without special tokens, or parsed by the tokenizer."""
         tokenizer, known = self._tokenizer, [token for token in turn if token < self._known]
         has_template = getattr(tokenizer, "response_template", None) is not None
@@ -139,11 +139,11 @@ class ChatTokens:
                     }
         return tokenizer.decode(known, skip_special_tokens=True)
 
-    def _called_tools(self, turn: Sequence[int]) -> list[str]:
+    def called_tools(self, turn: Sequence[int]) -> list[str]:
         """Return the names of a turn's calls, if the template needs them to render their results."""
         if not (self._dialect and self._dialect.after_calls):
             return []
-        return _CALLED_NAME.findall(without_thoughts(self._turn_text(turn)))
+        return _CALLED_NAME.findall(without_thoughts(self.turn_text(turn)))
 
     @cached_property
     def _start_token_ids(self) -> list[int]:
@@ -172,7 +172,7 @@ class ChatTokens:
             key = f"executor.chat_template_kwargs.{name}"
             if name in _OWN_OPTIONS:
                 raise UserError("is set by the environment; remove it", key=key)
-            if not self._reads(name):
+            if not self.reads(name):
                 raise UserError(
                     "the model's chat template has no such variable; correct or remove it", key=key
                 )
@@ -184,16 +184,16 @@ class ChatTokens:
             else self
         )
 
-    def _reads(self, name: str) -> bool:
+    def reads(self, name: str) -> bool:
         """Whether the chat template has this variable."""
         return bool(re.search(rf"\b{re.escape(name)}\b", str(self._tokenizer.chat_template)))
 
-    def _names_role(self, role: str) -> bool:
+    def names_role(self, role: str) -> bool:
         """Whether the chat template has a case for this role."""
         return bool(re.search(rf"""["']{role}["']""", str(self._tokenizer.chat_template)))
 
     @cached_property
-    def _takes_late_system(self) -> bool:
+    def takes_late_system(self) -> bool:
         """Whether the chat template renders a system message that is not the first message."""
         try:
             self._check_roles(("system", "user", "assistant", "system", "user"))
@@ -201,13 +201,13 @@ class ChatTokens:
             return False
         return True
 
-    def _is_reserved(self, name: str) -> bool:
+    def is_reserved(self, name: str) -> bool:
         """Whether a template variable of this name would be taken for an argument of `apply_chat_template`."""
         arguments = inspect.signature(self._tokenizer.apply_chat_template).parameters
         return name in _OWN_OPTIONS or (name in arguments and name != "documents")
 
     @lru_cache(maxsize=16)  # noqa: B019 - as below
-    def _for_call(self, options_json: str, continues: bool) -> "ChatTokens":
+    def for_call(self, options_json: str, continues: bool) -> "ChatTokens":
         """Return these with the template variables of an agent's call, and perhaps continuing its last message."""
         if not ((options := json.loads(options_json)) or continues):
             return self
@@ -509,10 +509,10 @@ def _only_calls(message: Message) -> bool:
 def _stop_token_ids(path: Path, tokenizer: Any) -> tuple[int, ...]:
     """The tokenizer's end of turn and those of the model's generation settings."""
     found: list[int] = [] if tokenizer.eos_token_id is None else [int(tokenizer.eos_token_id)]
-    return tuple(dict.fromkeys([*found, *_declared_end_tokens(path)]))
+    return tuple(dict.fromkeys([*found, *declared_end_tokens(path)]))
 
 
-def _declared_end_tokens(path: Path) -> list[int]:
+def declared_end_tokens(path: Path) -> list[int]:
     """Return the end tokens of `generation_config.json`, or else of `config.json` and a wrapper's `text_config`."""
     file = path / "generation_config.json"
     file = file if file.is_file() else path / "config.json"

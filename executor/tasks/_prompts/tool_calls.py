@@ -35,9 +35,9 @@ INVALID: Final = "invalid"
 MAX_CALLS: Final = 8
 """Calls that one turn may make."""
 _THOUGHT = re.compile(r"<think>.*?(?:</think>|\Z)", re.DOTALL)
-_TAGGED = re.compile(r"<tool_call>(.*?)(?:</tool_call>|\Z)", re.DOTALL)
-_FUNCTION = re.compile(r"<function=([^>\n]*)>(.*?)(?:</function>|\Z)", re.DOTALL)
-_PARAMETER = re.compile(r"<parameter=([^>\n]*)>(.*?)</parameter>", re.DOTALL)
+TAGGED = re.compile(r"<tool_call>(.*?)(?:</tool_call>|\Z)", re.DOTALL)
+FUNCTION = re.compile(r"<function=([^>\n]*)>(.*?)(?:</function>|\Z)", re.DOTALL)
+PARAMETER = re.compile(r"<parameter=([^>\n]*)>(.*?)</parameter>", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,16 +116,16 @@ def _calls_in(turn_text: str, known: Mapping[str, Tool], parsed: ParsedCall | No
         return
     said, hidden = _said(turn_text, known)
     plain = re.compile(rf"<({'|'.join(map(re.escape, known)) or '(?!)'})>(.*?)(</\1>|\Z)", re.DOTALL)
-    firsts = [match for pattern in (_TAGGED, _FUNCTION, plain) if (match := pattern.search(hidden))]
+    firsts = [match for pattern in (TAGGED, FUNCTION, plain) if (match := pattern.search(hidden))]
     if not firsts:
         if bare := _read_bare(said, known):
             yield bare
         return
     pattern = min(firsts, key=lambda match: match.start()).re
     for number, match in enumerate(pattern.finditer(hidden)):
-        if pattern is _TAGGED:
+        if pattern is TAGGED:
             yield _read_tagged(match, said, known)
-        elif pattern is _FUNCTION:
+        elif pattern is FUNCTION:
             yield _read_function(match, said, known)
         elif match[3] or not number:
             yield _read_plain(known[match[1]], said[slice(*match.span(2))])
@@ -211,7 +211,7 @@ def closing_tags(tools: Sequence[Tool]) -> tuple[str, ...]:
 
 def _read_tagged(match: re.Match[str], said: str, known: Mapping[str, Tool]) -> ReadCall:
     """match: in the masked text, whose positions are those of `said`."""
-    if function := _FUNCTION.search(match.string, *match.span(1)):
+    if function := FUNCTION.search(match.string, *match.span(1)):
         return _read_function(function, said, known)
     try:
         call = json.loads(said[slice(*match.span(1))])
@@ -234,7 +234,7 @@ def _read_function(match: re.Match[str], said: str, known: Mapping[str, Tool]) -
     # A value stands on lines of its own; the line breaks around it are not part of it.
     arguments = {
         each[1]: said[slice(*each.span(2))].removeprefix("\n").removesuffix("\n")
-        for each in _PARAMETER.finditer(match.string, *match.span(2))
+        for each in PARAMETER.finditer(match.string, *match.span(2))
     }
     return _checked(match[1].strip(), arguments, known)
 

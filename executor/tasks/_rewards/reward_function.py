@@ -79,11 +79,11 @@ class RewardFunction:
         self._slots = Slots(max_concurrent)
         self._calls: set[asyncio.Task[dict[str, Any] | str]] = set()
         names = self._runner.signature.parameters.keys() - kwargs.keys()
-        self._is_trls, self.needs_answer = form_of(names) == "group", False
+        self.is_trls, self.needs_answer = form_of(names) == "group", False
         self.is_unsettled = self._hides_form = hides_form(self._runner.signature)
         self._refused: dict[bool, set[str]] = {False: set(), True: set()}
         """Arguments that a wrapped function does not take, by whether the call is for a group."""
-        if self._is_trls:  # Its other parameters are columns, which each row decides.
+        if self.is_trls:  # Its other parameters are columns, which each row decides.
             return
         try:
             signature = self._runner.signature
@@ -118,7 +118,7 @@ class RewardFunction:
 
     async def __call__(self, task: Task, text: str) -> float:
         """Return the reward of a response. Raises RewardFailed."""
-        if "score" not in (scores := await self._scores(task, text, ())):
+        if "score" not in (scores := await self.scores(task, text, ())):
             raise RewardFailed(_about(self._name, f", task {task.prompt_id}: returned None"))
         return scores["score"]
 
@@ -141,25 +141,25 @@ class RewardFunction:
             raise UserError((opening, f", and fails {failures}{_WRAPPER_FIX}"))
         self.take_form("group" if as_group > as_response or not as_response else "response")
         outcome = "both forms fit a trial" if as_group == as_response > 0 else "it had a trial"
-        form = "a group in TRL's form" if self._is_trls else "one response at a time"
+        form = "a group in TRL's form" if self.is_trls else "one response at a time"
         logging.getLogger(__name__).warning(
             "warning: %s; %s, and it gets %s%s", opening, outcome, form, _WRAPPER_FIX
         )
 
     def take_form(self, form: str) -> None:
         """Settle the form as `group` or `response`."""
-        self._is_trls, self.is_unsettled = form == "group", False
+        self.is_trls, self.is_unsettled = form == "group", False
 
-    async def _scores(self, task: Task, text: str, token_ids: Sequence[int]) -> dict[str, float]:
+    async def scores(self, task: Task, text: str, token_ids: Sequence[int]) -> dict[str, float]:
         """See `scores_in`. A function in TRL's form gets a group of one. Raises RewardFailed."""
         if self.is_unsettled:
             await self.settle_form(task)
-        if self._is_trls:
+        if self.is_trls:
             group = [Completion.of(task, text, token_ids)]
-            return (await self._group_scores(task, group, Schedule().state_at(0)))["scores"][0]
+            return (await self.group_scores(task, group, Schedule().state_at(0)))["scores"][0]
         return await self._answer(task, self._of_response(task, text), self._timeout_s)
 
-    async def _group_scores(
+    async def group_scores(
         self, task: Task, group: Sequence[Completion], state: Mapping[str, Any]
     ) -> dict[str, Any]:
         """See `GroupCall.answer`. Raises RewardFailed."""
@@ -215,7 +215,7 @@ class RewardFunction:
         try:
             return await self._runner.call(arguments, limit_s)
         except (OverdueError, TimeoutError):
-            each = " for each completion" * self._is_trls
+            each = " for each completion" * self.is_trls
             return f"took more than reward_timeout_s, {self._timeout_s:g} s{each}"
         except Exception as error:
             return describe_error(error)

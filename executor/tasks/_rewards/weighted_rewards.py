@@ -81,12 +81,12 @@ class WeightedRewards:
     @property
     def of_groups(self) -> list[str]:
         """The labels of the functions in TRL's form."""
-        return [label for label, (_, function) in self._functions.items() if function._is_trls]
+        return [label for label, (_, function) in self._functions.items() if function.is_trls]
 
     @property
     def of_responses(self) -> list[str]:
         """The labels of the functions that score one response."""
-        return [label for label, (_, function) in self._functions.items() if not function._is_trls]
+        return [label for label, (_, function) in self._functions.items() if not function.is_trls]
 
     @property
     def weighted(self) -> list[str]:
@@ -113,7 +113,7 @@ class WeightedRewards:
     async def _sum_of(self, labels: list[str], task: Task, text: str, token_ids: Sequence[int]) -> Reward:
         try:
             scores = {
-                label: await self._functions[label][1]._scores(task, text, token_ids) for label in labels
+                label: await self._functions[label][1].scores(task, text, token_ids) for label in labels
             }
             return self._summed(task, scores, None)
         except RewardFailed as error:
@@ -123,7 +123,7 @@ class WeightedRewards:
 
     async def score_group(self, task: Task, group: Sequence[Completion], state: Mapping[str, Any]) -> Scores:
         """Return each member's whole reward, or why it has none. If one call fails, no member is scored."""
-        calls = (self._functions[label][1]._group_scores(task, group, state) for label in self.of_groups)
+        calls = (self._functions[label][1].group_scores(task, group, state) for label in self.of_groups)
         answers: list[Any] = await asyncio.gather(*calls, return_exceptions=True)
         if failure := next((each for each in answers if isinstance(each, BaseException)), None):
             if not isinstance(failure, RewardFailed):
@@ -184,7 +184,7 @@ class WeightedRewards:
         group = trial_group(task, size, as_chat=as_chat)
         try:
             for label in self.of_groups:
-                await self._functions[label][1]._group_scores(task, group, self.schedule.state_at(0))
+                await self._functions[label][1].group_scores(task, group, self.schedule.state_at(0))
         except RewardFailed as error:
             if self._on_error is None:
                 raise UserError(f"scoring a trial group: {error}; fix it") from error

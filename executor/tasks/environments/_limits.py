@@ -5,11 +5,15 @@ It is if the episode ran into a limit and the fault is not the infrastructure's.
 """
 
 import json
+from collections.abc import Sequence
+from typing import Final
 
 from executor.tasks._prompts.tags import masked
-from executor.tasks._prompts.tool_calls import _FUNCTION, _TAGGED, without_thoughts
+from executor.tasks._prompts.tool_calls import FUNCTION, TAGGED, without_thoughts
 from executor.tasks.environments._faults import INFRASTRUCTURE, REFUSED, UNKNOWN, kind_of, unparsed_text
-from executor.tasks.episodes import Episode, _is_side_call
+from executor.tasks.episodes import Episode
+
+_SIDE_CALL_TOKENS: Final = 64
 
 
 def limit_behind(error: BaseException, episode: Episode, answer: str, max_tokens: int) -> str:
@@ -20,7 +24,7 @@ def limit_behind(error: BaseException, episode: Episode, answer: str, max_tokens
     return blamed_limit(
         getattr(error, "fault_kind", None) or kind_of(error),
         refused_for="context" if episode.out_of_context else "",
-        is_cut_off=episode.finish_reasons[-1:] == ["length"] and not _is_side_call(max_tokens, [0]),
+        is_cut_off=episode.finish_reasons[-1:] == ["length"] and not is_side_call(max_tokens, [0]),
         is_unparsable=has_malformed_call(answer) or is_quoted(unparsed_text(error), answer),
     )
 
@@ -51,9 +55,9 @@ def has_malformed_call(text: str) -> bool:
     """Whether a turn begins a tool call from which no name and arguments can be read."""
     said = without_thoughts(text)
     hidden = masked(said)
-    if any(not each[0].endswith("</function>") for each in _FUNCTION.finditer(hidden)):
+    if any(not each[0].endswith("</function>") for each in FUNCTION.finditer(hidden)):
         return True
-    blocks = [each.span(1) for each in _TAGGED.finditer(hidden) if not _FUNCTION.search(each[1])]
+    blocks = [each.span(1) for each in TAGGED.finditer(hidden) if not FUNCTION.search(each[1])]
     return not all(_is_call(said[start:end]) for start, end in blocks)
 
 
@@ -66,3 +70,11 @@ def _is_call(text: str) -> bool:
         )
     except (ValueError, RecursionError, LookupError, AttributeError):
         return False
+
+
+def is_side_call(limit: int, limits: Sequence[int]) -> bool:
+    """Whether a call is meant to be short, as for a title: it allows few tokens, and fewer than another call.
+
+    limits: the `max_tokens` of a trajectory's calls, with 0 for none.
+    """
+    return 0 < limit <= _SIDE_CALL_TOKENS and (0 in limits or limit < max(limits, default=0))

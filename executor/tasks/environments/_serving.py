@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from executor.tasks._prompts.chat import ChatTokens, _declared_end_tokens
+from executor.tasks._prompts.chat import ChatTokens, declared_end_tokens
 from libra.system import atomic
 
 _TOKENIZER_FILES = ("tokenizer.json", "tokenizer_config.json")
@@ -27,7 +27,7 @@ def write_stop_tokens(folder: Path, stop_token_ids: Sequence[int]) -> None:
         for name in ("bos_token_id", "pad_token_id")
         if part.get(name) is not None
     }
-    known = _declared_end_tokens(folder)
+    known = declared_end_tokens(folder)
     missing = [token for token in stop_token_ids if token not in known]
     if missing or (
         config.get("text_config") and not path.is_file()

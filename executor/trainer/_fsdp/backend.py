@@ -25,8 +25,9 @@ from executor.trainer._fsdp.optimizer import ShardAdam, read_state
 from executor.trainer._fsdp.weights import ShardStream
 from executor.trainer._models.any_family import probe_tokens
 from executor.trainer._models.shape import ModelShape
+from executor.trainer._resuming import check_resumable, fsdp_facts
 from executor.trainer.batch import Softmax
-from executor.trainer.checkpoint_facts import _check_resumable, _fsdp_facts, read_facts, write_facts
+from executor.trainer.checkpoint_facts import read_facts, write_facts
 from executor.trainer.packing import Packed, packer_of
 from executor.trainer.spec import OptimizerConfig, TrainerConfig, TrainerSpec
 from libra.cost._lora import target_names
@@ -44,7 +45,7 @@ class FsdpBackend(Backend):
     def __init__(self, spec: TrainerSpec, place: Place, shape: ModelShape, adam: OptimizerConfig) -> None:
         config, folder = spec.config, spec.model_path
         self.place, self.packer, self._settings = place, packer_of(config, shape), config.grpo
-        self._spec, self._adam, self._facts = spec, adam, _fsdp_facts(config, folder)
+        self._spec, self._adam, self._facts = spec, adam, fsdp_facts(config, folder)
         device = torch.empty(0, device="cuda" if torch.cuda.is_available() else "cpu").device
         targets = target_names(layer for layer, _ in shape.priced.kinds)
         self.policy = ShardedModel(folder, config, targets, device)
@@ -147,7 +148,7 @@ class FsdpBackend(Backend):
         )
 
     def load(self, folder: str | Path) -> int:
-        _check_resumable(Path(folder), self._spec.config, self._spec.model_path)
+        check_resumable(Path(folder), self._spec.config, self._spec.model_path)
         facts = read_facts(folder)
         self.optimizer.num_steps = steps = facts["adam_steps"]
         read_state(Path(folder), self.policy.trained, self.optimizer.moments if steps else {})

@@ -10,7 +10,8 @@ from executor.trainer._fsdp.loading import ShardedModel
 from executor.trainer._fsdp.optimizer import read_state
 from executor.trainer._fsdp.weights import ShardStream
 from executor.trainer._models.shape import read_shape, refuse_adapter
-from executor.trainer.checkpoint_facts import _check_resumable, read_facts
+from executor.trainer._resuming import check_resumable
+from executor.trainer.checkpoint_facts import read_facts
 from executor.trainer.spec import TrainerConfig
 from libra.cost._lora import LoraConfig, target_names
 
@@ -20,7 +21,7 @@ def write_final(checkpoint: Path, model: Path, folder: Path) -> None:
     stored = read_facts(checkpoint)["fsdp"]
     lora = stored["lora"] and LoraConfig(**stored["lora"])
     config = TrainerConfig(dtype=stored["dtype"], fsdp=True, lora=lora)
-    _check_resumable(checkpoint, config, model, trains=False)
+    check_resumable(checkpoint, config, model, trains=False)
     refuse_adapter(model)
     targets = target_names(layer for layer, _ in read_shape(model, fsdp=True).priced.kinds)
     store = dist.HashStore()  # pyright: ignore[reportPrivateImportUsage]

@@ -95,7 +95,7 @@ def _serve(spec: TrainerSpec) -> None:
 
     place = init_ranks(spec.config, spec.timeout_s)
     trainer = Trainer(spec, place)
-    gpu_gib = trainer._warm_up() if spec.on_gpus else None
+    gpu_gib = trainer.warm_up() if spec.on_gpus else None
     transfer = DirectTransfer()
     publisher = Publisher(trainer.weights, transfer, place.rank, place.control)
     server: Server | None = None

@@ -101,7 +101,7 @@ class Trainer:
                 torch.cuda.empty_cache()
             dist.barrier(group=self.place.control)
 
-    def _warm_up(self) -> tuple[float, float] | None:
+    def warm_up(self) -> tuple[float, float] | None:
         """Make a small step without its update, so that communicators and kernels take their memory now.
 
         No weight, optimizer state or random state changes. Returns the free and total GiB of the fullest GPU.
@@ -208,7 +208,7 @@ class Trainer:
         plan = self._plan(batch, version)
         if not self._streamed.is_part_of(batch):
             self.discard()
-        rates = [self._config._lr_at(version, part) for part in range(self._config.grpo.mini_batches)]
+        rates = [self._config.lr_at(version, part) for part in range(self._config.grpo.mini_batches)]
         figures, grad_norm = dict.fromkeys(_FIGURES, 0.0), 0.0
         if plan.samples:
             self._take_device()

@@ -13,7 +13,7 @@ from executor.trainer.batch import Sample
 from libra.core.errors import UserError
 from libra.cost import _families
 from libra.cost.hardware import Model
-from libra.cost.model_config import _QUANTIZATION_KEYS, QUANTIZED, ModelConfig, UnsupportedModel
+from libra.cost.model_config import QUANTIZATION_KEYS, QUANTIZED, ModelConfig, UnsupportedModel
 
 _SAMPLED_BYTES: Final = 4096
 MAX_PROBE_ERROR: Final = {"float32": 1e-3, "bfloat16": 0.25}
@@ -31,7 +31,7 @@ _LIMIT: Final = re.compile(r"window(_size)?$|chunk_size$|original_max_position|i
 def read_any_model(config: ModelConfig) -> tuple[Model, int]:
     """Return the priced text model, approximate for an unlisted family, and its longest context. Raises UserError."""
     text, name = _families.text_part(config), Path(config.source).parent.name
-    for key in _QUANTIZATION_KEYS:
+    for key in QUANTIZATION_KEYS:
         if text.fields.get(key) is not None:
             config.refuse(key, QUANTIZED)
     named = config.fields.get("architectures")

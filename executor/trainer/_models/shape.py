@@ -193,10 +193,10 @@ def read_shape(folder: str | Path, *, fsdp: bool = False) -> ModelShape:
         )
     shape = shape_from(ModelConfig.read(path).fields, path, fsdp=fsdp)
     if fsdp:
-        _checked_headers(path)
+        checked_headers(path)
     else:
         _check_weights(path, shape)
-    _check_vocabulary(path, shape)
+    check_vocabulary(path, shape)
     return shape
 
 
@@ -214,7 +214,7 @@ def refuse_adapter(folder: str | Path) -> None:
 
 def float32_weights(folder: str | Path) -> set[str]:
     """Return the names of the weights that a model keeps in float32 beside narrower ones."""
-    headers = _checked_headers(Path(folder)).values()
+    headers = checked_headers(Path(folder)).values()
     dtypes = {name: dtype for header in headers for name, (dtype, _) in header.items()}
     is_mixed = not {"F16", "BF16"}.isdisjoint(dtypes.values())
     return {name for name, dtype in dtypes.items() if is_mixed and dtype == "F32"}
@@ -224,11 +224,11 @@ def shape_from(config: dict[str, Any], path: Path, *, fsdp: bool = False) -> Mod
     """The shape that a config.json describes. Raises UserError, which names the folder `path`."""
     reader = ModelConfig(config, path / "config.json")
     if fsdp:
-        return _layered_shape(*read_any_model(reader))
+        return layered_shape(*read_any_model(reader))
     model = Model(**reader.model_fields())
     theta, scaling = read_rope(reader)
     longest = reader.size("max_position_embeddings")
-    return _shape_with(
+    return shape_with(
         model,
         normalize_expert_weights=reader.flag("norm_topk_prob"),
         rope_theta=theta,
@@ -238,13 +238,13 @@ def shape_from(config: dict[str, Any], path: Path, *, fsdp: bool = False) -> Mod
     )
 
 
-def _layered_shape(model: Model, max_length_tokens: int) -> ModelShape:
+def layered_shape(model: Model, max_length_tokens: int) -> ModelShape:
     """Return the shape of a model that transformers builds, so that only its priced sizes matter."""
     void = {"normalize_expert_weights": False, "rope_theta": 0.0, "norm_epsilon": 0.0}
-    return _shape_with(model, max_length_tokens=max_length_tokens, layered=model, **void)
+    return shape_with(model, max_length_tokens=max_length_tokens, layered=model, **void)
 
 
-def _shape_with(model: Model, **unpriced: Any) -> ModelShape:
+def shape_with(model: Model, **unpriced: Any) -> ModelShape:
     """Return a priced model as the trainer's shape. unpriced: the fields that no cost depends on."""
     return ModelShape(
         num_layers=model.num_layers,
@@ -285,7 +285,7 @@ def _weight_map(index: Path) -> dict[str, str]:
     return files
 
 
-def _checked_headers(path: Path) -> dict[Path, dict[str, tuple[str, tuple[int, ...]]]]:
+def checked_headers(path: Path) -> dict[Path, dict[str, tuple[str, tuple[int, ...]]]]:
     """Return the header of each weight file. Raises UserError unless all are whole and unquantised."""
     files = weight_files(path)
     headers = {file: read_header(file) for file in sorted(set(files.values()))}
@@ -302,7 +302,7 @@ def _check_weights(path: Path, shape: ModelShape) -> None:
     files = weight_files(path)
     if _EMBEDDING not in files:
         raise UserError(f"model {path}: its weights lack {_EMBEDDING}; use a complete model")
-    headers = _checked_headers(path)
+    headers = checked_headers(path)
     wanted = dict(shape.weight_shapes())
     wanted[_OUTPUT] = wanted[_EMBEDDING]  # some tied models store the copy
     fix = "use config and weights of one model"
@@ -323,7 +323,7 @@ def _check_weights(path: Path, shape: ModelShape) -> None:
             )
 
 
-def _check_vocabulary(path: Path, shape: ModelShape) -> None:
+def check_vocabulary(path: Path, shape: ModelShape) -> None:
     """The tokenizer's ids must fit the vocabulary of config.json."""
     tokenizer = path / "tokenizer.json"
     if not tokenizer.exists():

@@ -22,7 +22,7 @@ from libra.cost._families import (
     qwen3_next,
 )
 from libra.cost._layers import Layer
-from libra.cost.model_config import ModelConfig
+from libra.cost.model_config import QUANTIZATION_KEYS, ModelConfig
 
 _LAYERS: Final = {
     model_type: family.layers
@@ -35,7 +35,6 @@ _TRAINABLE: Final = {
 }
 """Model types whose text part has the layers of a family that the executor trains."""
 _BY_CLASS: Final = {name.replace("_", ""): name for name in (*_TRAINABLE, *_LAYERS)}
-_QUANTIZATION_KEYS: Final = ("quantization_config", "compression_config", "quantization")
 
 
 def model_fields(config: ModelConfig, name: str, *, is_approximate: bool = False) -> dict[str, Any]:
@@ -49,7 +48,7 @@ def model_fields(config: ModelConfig, name: str, *, is_approximate: bool = False
         return _fields(text, approximate.layers(text, "")) | own | {"caveat": note}
     model_type = _model_type(text)
     if model_type in _TRAINABLE:
-        dropped = ("architectures", *_QUANTIZATION_KEYS)
+        dropped = ("architectures", *QUANTIZATION_KEYS)
         plain = {key: value for key, value in text.fields.items() if key not in dropped}
         return text.with_fields(plain | {"model_type": _TRAINABLE[model_type]}).model_fields() | own
     text = text.with_fields(gemma.DEFAULTS.get(model_type, {}) | text.fields)
@@ -67,7 +66,7 @@ def text_part(config: ModelConfig) -> ModelConfig:
     for key in ("text_config", "llm_config", "language_config"):
         if config.fields.get(key):
             text = config.section(key)
-            inherited = ("model_type", "tie_word_embeddings", *_QUANTIZATION_KEYS)
+            inherited = ("model_type", "tie_word_embeddings", *QUANTIZATION_KEYS)
             return text.with_fields(
                 {k: config.fields[k] for k in inherited if k in config.fields} | text.fields
             )
@@ -76,7 +75,7 @@ def text_part(config: ModelConfig) -> ModelConfig:
 
 def check_overrides(given: dict[str, Any], base: dict[str, Any]) -> None:
     """Refuse a key that neither the base nor Libra knows, because it is probably misspelt."""
-    known = sorted({*base, *approximate.UNDERSTOOD, *_QUANTIZATION_KEYS, "approximate", "layer_types"})
+    known = sorted({*base, *approximate.UNDERSTOOD, *QUANTIZATION_KEYS, "approximate", "layer_types"})
     for key in given:
         if key not in known:
             close = difflib.get_close_matches(key, known, n=1)
@@ -120,7 +119,7 @@ def _refuse_unknown(config: ModelConfig, key: str, value: str) -> NoReturn:
 
 def _weight_dtype(config: ModelConfig) -> str:
     """The format of the checkpoint's matrices, as transformers, ModelOpt or compressed-tensors state it."""
-    key = next((key for key in _QUANTIZATION_KEYS if config.fields.get(key) is not None), None)
+    key = next((key for key in QUANTIZATION_KEYS if config.fields.get(key) is not None), None)
     if key is None:
         return "bf16"
     section = config.section(key)

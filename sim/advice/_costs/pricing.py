@@ -118,7 +118,7 @@ class Pricing:
         other.stages = replace(self.stages, job=job, buffers=buffers)
         return other
 
-    def _with_mean(self, mean_tokens: float) -> "Pricing":
+    def with_mean(self, mean_tokens: float) -> "Pricing":
         other = copy(self)
         other.stages = replace(self.stages, mean_tokens=mean_tokens)
         return other
@@ -126,7 +126,7 @@ class Pricing:
     def layout(self, trainer: Trainer, num_gpus: int, mean_tokens: float = 0.0) -> TrainLayout:
         """Return the trainer on so many GPUs. mean_tokens: in place of this one's. Raises UserError."""
         if mean_tokens:
-            return self._with_mean(mean_tokens).layout(trainer, num_gpus)
+            return self.with_mean(mean_tokens).layout(trainer, num_gpus)
         job, per_copy = self.job, trainer.tp * trainer.pp * trainer.cp
         if num_gpus % per_copy:
             raise UserError(
@@ -189,7 +189,7 @@ class Pricing:
     def experiment(self, job: Job, sizes: TrajectorySizes | None = None) -> dict[str, Any]:
         """Return the experiment of `job`, which differs from this one's in its deployment only. Raises UserError."""
         if sizes is not None:
-            return self._with_mean(float(sizes.context_tokens.mean())).experiment(job)
+            return self.with_mean(float(sizes.context_tokens.mean())).experiment(job)
         if (own := self.job).turns.mini_batch or own.step_tokens:  # the file does not give the batch
             job = replace(
                 job, batch_size=own.batch_size, mini_batches=own.mini_batches, generated=own.generated

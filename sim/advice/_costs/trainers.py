@@ -47,7 +47,7 @@ class Trainers:
         self, pricing: Pricing, timer: StepTimer, source: Source | None = None, *, has_run: bool = False
     ) -> None:
         if not pricing.stages.mean_tokens:
-            pricing = pricing._with_mean(float(timer.sizes.context_tokens.mean()))
+            pricing = pricing.with_mean(float(timer.sizes.context_tokens.mean()))
         self._timer = timer
         self._source, self._pricing, self._job = source, pricing, pricing.job
         self.layout, self._gibs = cache(self.layout), cache(self._memory_gibs)

@@ -89,7 +89,7 @@ async def trained(plan, place):
     trainer.optimizer.step = noting_update
     for step in range(plan.resolved.experiment.total_steps):
         episodes = await played(plan, step)
-        masks = map(plan.config.overlong._masked_sequences, episodes)
+        masks = map(plan.config.overlong.masked_sequences, episodes)
         samples = tuple(_samples_of(e, 0.0, mask)[0] for e, mask in zip(episodes, masks, strict=True))
         batch = TrainBatch(samples, Softmax(plan.config.sampling.temperature))
         planned_step = plan_of(batch, plan.trainer)

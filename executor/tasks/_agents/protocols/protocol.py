@@ -28,7 +28,7 @@ _NEUTRAL: Final[dict[str, tuple[Any, ...]]] = {
     "response_format": ({"type": "text"},),
 }
 """Values that leave the policy's distribution as it is."""
-_SAMPLING: Final = frozenset((*_NEUTRAL, "temperature", "seed"))
+SAMPLING: Final = frozenset((*_NEUTRAL, "temperature", "seed"))
 _IN_AGENT: Final = "shorten the messages in the agent"
 WHOLE_HISTORY: Final = "the server holds no such history; send all of it with each request"
 _REFUSED: Final = {
@@ -220,7 +220,7 @@ def read_served(body: dict[str, Any], earlier: ChatRequest | None = None) -> Cha
     for name, why in _REFUSED.items():
         if value := body.get(name):
             raise unsupported(name, value, why)
-    for name in body.keys() - _HONOURED - _SAMPLING:
+    for name in body.keys() - _HONOURED - SAMPLING:
         if body[name] and _ANSWER_ID.search(json.dumps(body[name])):  # A newer SDK's field for held history.
             raise unsupported(name, body[name], f"it names an earlier answer, but {WHOLE_HISTORY}")
     if (n := body.get("n")) is not None and not (type(n) is int and n > 0):

@@ -10,7 +10,7 @@ from typing import Any
 
 from executor.tasks._agents.protocols.protocol import ChatMessage, ChatRequest, decoded
 from executor.tasks._prompts.tags import masked
-from executor.tasks._prompts.tool_calls import _FUNCTION, _PARAMETER, _TAGGED
+from executor.tasks._prompts.tool_calls import FUNCTION, PARAMETER, TAGGED
 from executor.tasks.environments.base import ParsedCall
 
 _Tools = Sequence[Mapping[str, Any]]
@@ -57,14 +57,14 @@ def fits_its_tool(name: str, arguments: str, tools: _Tools) -> bool:
 def _calls_in(said: str, hidden: str, tools: _Tools) -> Iterator[tuple[int, str, str]]:
     """Yield each call's position, name and arguments. hidden: `said` with the tags inside values masked."""
     schemas = {tool["function"]["name"]: tool["function"].get("parameters") for tool in tools}
-    blocks = [(match.start(), *match.span(1)) for match in _TAGGED.finditer(hidden)]
-    blocks = blocks or [(match.start(), *match.span()) for match in _FUNCTION.finditer(hidden)]
+    blocks = [(match.start(), *match.span(1)) for match in TAGGED.finditer(hidden)]
+    blocks = blocks or [(match.start(), *match.span()) for match in FUNCTION.finditer(hidden)]
     for position, start, end in blocks or [(0, 0, len(said))]:
-        if function := _FUNCTION.search(hidden, start, end):
+        if function := FUNCTION.search(hidden, start, end):
             name = function[1].strip()
             values = {
                 each[1]: _typed(said[slice(*each.span(2))], schemas.get(name), each[1])
-                for each in _PARAMETER.finditer(hidden, *function.span(2))
+                for each in PARAMETER.finditer(hidden, *function.span(2))
             }
             if function[0].endswith("</function>"):
                 yield position, name, json.dumps(values, ensure_ascii=False)

@@ -15,8 +15,8 @@ def with_system_joined(request: ChatRequest, tokens: ChatTokens) -> ChatRequest:
     if not any(message.role == "system" for message in request.messages[1:]):
         return request
     pairs = list(zip(request.messages, request.body["messages"], strict=True))
-    lacks_role = any(raw["role"] == "developer" for _, raw in pairs) and not tokens._names_role("developer")
-    if not lacks_role and tokens._takes_late_system:
+    lacks_role = any(raw["role"] == "developer" for _, raw in pairs) and not tokens.names_role("developer")
+    if not lacks_role and tokens.takes_late_system:
         return request
     text = ""
     for message, raw in pairs:

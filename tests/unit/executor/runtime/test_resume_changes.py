@@ -35,7 +35,8 @@ from executor.runtime.store.run_folder import RunFolder
 from executor.startup.plan import make_plan
 from executor.tasks.environments.registry import BUILT_IN as ENVIRONMENTS
 from executor.testing.fake_engine import FakeConfig
-from executor.trainer.checkpoint_facts import _fsdp_facts, write_facts
+from executor.trainer._resuming import fsdp_facts
+from executor.trainer.checkpoint_facts import write_facts
 from libra.config.job.trainer_spec import ALIASES
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
@@ -428,7 +429,7 @@ def test_a_key_is_refused_by_the_checkpoint(tmp_path, monkeypatch, lora, key, va
     first, saved = job.plan(before), job.root / "checkpoints" / "step-000001" / "trainer"
     saved.mkdir(parents=True)
     write_facts(
-        saved, 1, True, str(first.model_path), 1, lora and _fsdp_facts(first.trainer, first.model_path)
+        saved, 1, True, str(first.model_path), 1, lora and fsdp_facts(first.trainer, first.model_path)
     )
     make_plan(job.resolved(before), job.root)
     with pytest.raises(UserError, match=said):
@@ -471,7 +472,7 @@ def what_it_learns(run):
         [(each.group_id, each.tokens.tolist(), each.loss_mask.tolist(), each.reward) for each in samples],
         (
             dataclasses.replace(trainer.grpo, max_empty_batches=1),
-            trainer._lr_at(2, 0),
+            trainer.lr_at(2, 0),
             trainer.dtype,
             trainer.seed,
         ),
@@ -682,7 +683,7 @@ def test_more_steps_name_the_jump_of_the_rate_and_how_to_avoid_it(tmp_path, grpo
     assert f"{lengths} steps, so the rate goes from {rates}" in warning
     key, steps = re.search(r"; (\S+): (\d+) keeps", warning).groups()
     kept = job.train(given | {"total_steps": 8, key: int(steps)}, "kept")
-    assert (warnings_of(kept.said), kept.plan.trainer._lr_at(3, 0)) == ([], 0)
+    assert (warnings_of(kept.said), kept.plan.trainer.lr_at(3, 0)) == ([], 0)
 
 
 @pytest.mark.parametrize(

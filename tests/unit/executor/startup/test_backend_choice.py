@@ -13,7 +13,8 @@ from executor.engines.command import Installed
 from executor.runtime.store.run_folder import identity
 from executor.startup._checks.preflight import disk_needed_gib
 from executor.startup.plan import make_plan
-from executor.trainer.checkpoint_facts import _fsdp_facts, write_facts
+from executor.trainer._resuming import fsdp_facts
+from executor.trainer.checkpoint_facts import write_facts
 from executor.trainer.packing import Packer
 from executor.trainer.spec import TrainerSpec
 from libra.config.document import Document, apply_sets
@@ -154,7 +155,7 @@ def test_a_resume_needs_the_same_adapter_base_and_backend(
 ):
     first, folder = plan("qwen3", before), tmp_path / "run" / "checkpoints" / "step-000002" / "trainer"
     folder.mkdir(parents=True)
-    facts = _fsdp_facts(first.trainer, first.model_path) if first.trainer.fsdp else None
+    facts = fsdp_facts(first.trainer, first.model_path) if first.trainer.fsdp else None
     write_facts(folder, 2, True, str(first.model_path), 2, facts)
     assert plan("qwen3", before, "train_gpus=1").trainer.train_dp_size == 1
     with pytest.raises(UserError, match=message):

@@ -213,7 +213,7 @@ def test_colocated_engines_take_their_share_of_what_the_trainer_really_leaves(
     class Measuring(FakeTrainer):
         async def wait_ready(self, timeout_s):
             assert not started
-            self._gpu_gib = (free_gib, 80.0)
+            self.gpu_gib = (free_gib, 80.0)
 
     with pytest.raises(UserError, match="far enough"):
         run_fake(tmp_path, *ON_GPUS, "colocate=true", trainer=Measuring())

@@ -11,7 +11,8 @@ from executor.config import resolve_for_executor
 from executor.engines.command import Installed
 from executor.startup._start_adapter import start_folder
 from executor.startup.plan import make_plan
-from executor.trainer.checkpoint_facts import _fsdp_facts, write_facts
+from executor.trainer._resuming import fsdp_facts
+from executor.trainer.checkpoint_facts import write_facts
 from libra.config._sources.env import configure
 from libra.config.document import Document
 from libra.core.errors import UserError
@@ -198,7 +199,7 @@ def test_a_resume_needs_the_same_start_wherever_it_lies(plan, tmp_path):
     )
     first = plan("sft")
     saved.mkdir(parents=True)
-    write_facts(saved, 2, True, str(first.model_path), 2, _fsdp_facts(first.trainer, first.model_path))
+    write_facts(saved, 2, True, str(first.model_path), 2, fsdp_facts(first.trainer, first.model_path))
     shutil.move(adapter, tmp_path / "moved")
     assert plan("moved").trainer.lora.adapter_path == str(tmp_path / "moved")
     write_adapter(adapter, value=1.0)

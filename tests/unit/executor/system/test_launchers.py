@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from executor.system.launchers.guard import _OWN_TMPDIR
+from executor.system.launchers.guard import OWN_TMPDIR
 from executor.system.launchers.local import ManagedProcess
 from libra.core.errors import UserError
 from tests.support.launcher_contract import STUBBORN, is_running, until
@@ -95,7 +95,7 @@ def test_an_engines_temporary_files_go_with_it_even_if_it_is_killed(tmp_path):
         script = 'touch "$TMPDIR/vllm_dist_1"; echo "$TMPDIR $TORCHINDUCTOR_CACHE_DIR"; sleep 300'
         inherited = {"PATH": os.environ["PATH"], "TMPDIR": shared}
         process = await ManagedProcess.start(
-            "engine", ["bash", "-c", script], {_OWN_TMPDIR: "1"}, tmp_path / "log", inherited=inherited
+            "engine", ["bash", "-c", script], {OWN_TMPDIR: "1"}, tmp_path / "log", inherited=inherited
         )
         await until(process.log_tail)
         own, cache = map(Path, process.log_tail().split())

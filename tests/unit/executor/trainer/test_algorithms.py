@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from executor.config import resolve_for_executor
-from executor.startup.trainer import _own_trainer
+from executor.startup.plan import _own_trainer
 from executor.trainer.batch import TrainBatch, plan_step
 from libra.config.document import Document, load_document
 from libra.config.resolve import resolve

@@ -76,7 +76,7 @@ def finish(root, *answers):
         return left.pop(0)
 
     keep_samples(root, [episode(3, 3)])
-    trainer = SimpleNamespace(publish=publish, _score_written=score)
+    trainer = SimpleNamespace(publish=publish, score_written=score)
     return asyncio.run(write_final_model(trainer, 1, root, lora=True)), modes
 
 

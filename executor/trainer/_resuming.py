@@ -1,0 +1,60 @@
+"""What a trainer checkpoint is tied to, and whether a run may go on from it. Loads no torch."""
+
+import dataclasses
+import json
+from pathlib import Path
+from typing import Any
+
+from executor.trainer._models.any_family import weights_digest
+from executor.trainer._models.base_model import base_digest, check_base
+from executor.trainer.checkpoint_facts import read_facts
+from executor.trainer.spec import TrainerConfig
+from libra.config.job._adapter import ADAPTER_WEIGHTS
+from libra.core._parts import ANOTHER_OUT, Key
+from libra.core.errors import UserError
+
+
+def fsdp_facts(config: TrainerConfig, model_path: str | Path) -> dict[str, Any]:
+    """Return what a checkpoint of the FSDP backend is tied to, as JSON stores it."""
+    lora = config.lora and dataclasses.asdict(config.lora) | {
+        "target_modules": list(config.lora.target_modules)
+    }
+    facts = {"lora": lora, "base": weights_digest(Path(model_path)), "dtype": config.dtype}
+    if lora:
+        del lora["dropout"]  # The stored state is the same with any.
+    start = lora and lora.pop("adapter_path")
+    return facts | ({"start": weights_digest(Path(str(start)), ADAPTER_WEIGHTS)} if start else {})
+
+
+def check_resumable(folder: Path, config: TrainerConfig, model_path: str | Path, trains: bool = True) -> None:
+    """Raise UserError if the checkpoint is of another backend, adapter or base model.
+
+    trains: training goes on from it, so the adapter that it started from is needed too, as the reference.
+    """
+    stored, fix = read_facts(folder).get("fsdp"), ("or ", ANOTHER_OUT)
+    if bool(stored) != config.fsdp:
+        backend, settings = ("FSDP", "true") if stored else ("Megatron", "false and trainer.lora: null")
+        raise UserError(
+            f"{folder}: was written by the {backend} backend",
+            fix=("set ", Key("trainer.fsdp"), f": {settings} to resume, ", fix),
+        )
+    if not stored:
+        check_base(folder, read_facts(folder).get("base"), base_digest(Path(model_path)), model_path)
+        return
+    wanted = fsdp_facts(config, model_path)
+    if stored["lora"] != wanted["lora"]:
+        raise UserError(
+            (
+                f"{folder}: was trained with ",
+                Key("trainer.lora"),
+                f": {json.dumps(stored['lora'])}, which is now {json.dumps(wanted['lora'])}; restore that "
+                "value to resume, ",
+                fix,
+            )
+        )
+    check_base(folder, stored["base"], wanted["base"], model_path)
+    if trains and stored.get("start") != wanted.get("start"):
+        now = (config.lora and config.lora.adapter_path) or "a new one"
+        raise UserError(
+            f"{folder}: started from another adapter than {now}; restore that adapter to resume, {fix}"
+        )
