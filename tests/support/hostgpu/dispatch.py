@@ -54,7 +54,7 @@ class _Kernel:
         if getattr(_thread, "is_in_host_code", False):
             return self._original.call_boxed(keys, *boxed, **kwargs)
         values = self._values or (self._op.overloadpacket if numbers else self._op)
-        if not self._runs_host_code:
+        if not self._runs_host_code or self._needs_undefined(args):
             return self._without_host_code(bound(values, *args, **kwargs), given, args, kwargs)
         made = self._host_code(keys, boxed, kwargs)
         # Operators outside ATen write their results into their arguments.
@@ -62,6 +62,10 @@ class _Kernel:
         call()
         capture(call)
         return [torch.empty(0) if each is None else each for each in made] if isinstance(made, list) else made
+
+    def _needs_undefined(self, args):
+        """Undefined sequence ends tell this host code that a batch is not packed, and Python cannot pass them."""
+        return self._op is torch.ops.aten._flash_attention_backward.default and args[6] is None
 
     def _host_code(self, keys, args, kwargs):
         _thread.is_in_host_code = True
