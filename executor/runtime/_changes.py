@@ -114,7 +114,7 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
 
 def with_tasks_of(plan: RunPlan, is_version_1: bool) -> RunPlan:
     """Return the plan with the held-out tasks that a run's folder has had from its start."""
-    return replace(plan, splits=plan.splits.in_version_1 or plan.splits) if is_version_1 else plan
+    return replace(plan, splits=plan.splits.in_version_1()) if is_version_1 else plan
 
 
 def check_resume(plan: RunPlan, root: Path) -> None:

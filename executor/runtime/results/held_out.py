@@ -27,7 +27,12 @@ class HeldOut:
     tasks: Sequence[Task]
     source: str
     num_overlapping: int
-    config: Any = field(default=None, compare=False, repr=False)
+    _config: Any = field(default=None, compare=False, repr=False)
+
+    @property
+    def config(self) -> Any:
+        """The settings that the environment was made from, if they are known."""
+        return self._config
 
     @property
     def baseline_reward(self) -> float | None:
@@ -42,8 +47,11 @@ class Splits:
 
     held_out: HeldOut | None = None
     notes: tuple[str, ...] = ()
-    in_version_1: "Splits | None" = field(default=None, compare=False, repr=False)
-    """For a run folder of version 1, whose `max_tasks` takes the first tasks. None if that is the same."""
+    _in_version_1: "Splits | None" = field(default=None, compare=False, repr=False)
+
+    def in_version_1(self) -> "Splits":
+        """Return the splits of a run folder of version 1, whose `max_tasks` takes the first tasks."""
+        return self._in_version_1 or self
 
 
 def load_splits(
@@ -71,7 +79,7 @@ def load_splits(
     first = _splits(
         whole, whole.tasks[:count], trained, notes, f", the first of {total:,} as when this run began"
     )
-    return replace(sample, in_version_1=first)
+    return replace(sample, _in_version_1=first)
 
 
 def _splits(whole: HeldOut, tasks: Sequence[Task], trained: set[str], notes: list[str], cut: str) -> Splits:
