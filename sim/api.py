@@ -22,8 +22,6 @@ from numbers import Integral
 from pathlib import Path
 from typing import Any, get_args
 
-import pandas as pd
-
 from libra.config._sources.arguments import (
     Arms,
     Experiment,
@@ -40,9 +38,8 @@ from libra.config.job.priced_model import default_to_hub_model, require_trained_
 from libra.config.policies._snapshots import check_can_travel, is_from_main
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved, resolve
-from libra.core.errors import UserError, worded_for_python
+from libra.core.errors import ResultWarning, UserError, worded_for_python
 from libra.core.ids import EndReason
-from libra.record._summary.metrics import METRICS
 from libra.record.results.run import RecordedRun
 from libra.record.writer import Level
 from libra.system._usercode.edits import reload_edited
@@ -54,6 +51,8 @@ from sim._calls.sweeping import run_sweep
 from sim._calls.warnings import warn_if_resumed, warn_of_run, warn_of_sweep
 from sim.model.config import SimConfig
 from sim.results import RunResult
+from sim.results._comparing import Comparison as Comparison
+from sim.results._comparing import comparison_of
 from sim.results._progress import simulated_time
 from sim.runner.inputs._completing import complete
 from sim.runner.provenance import provenance
@@ -304,13 +303,16 @@ def _warn(text: str) -> None:
 
 def compare(
     first: Mapping[str, RecordedRun] | RecordedRun, *others: RecordedRun, baseline: str | None = None
-) -> pd.DataFrame:
+) -> Comparison:
     """Figures of several runs side by side: a row a metric, a column a run, and its difference in percent.
 
     Give `{name: run}`, or the runs one after another, which are then called a, b, c, ... The first run is the
     baseline unless another is named. Differences from a baseline of 0 are nan. Runs of one seed each say nothing
     about how sure a difference is; `sim.sweep` over several seeds does. Real runs count by their last attempt, with
     a warning if they were resumed.
+
+    The frame begins with step time and throughput, and prints only its leading rows, the difference and its cause.
+    Runs that differ in setup, length or data get a warning.
     """
     if isinstance(first, RecordedRun):
         results = {chr(ord("a") + i): result for i, result in enumerate((first, *others))}
@@ -323,17 +325,12 @@ def compare(
     base = baseline if baseline is not None else next(iter(results))
     if base not in results:
         raise UserError(f"compare: there is no run {base!r}; there are {', '.join(results)}")
-    summaries = {name: result.summary for name, result in results.items()}
     for name, result in results.items():
         warn_if_resumed(name, result)
-    order = dict.fromkeys(metric for summary in summaries.values() for metric in summary.index)
-    frame = pd.DataFrame({name: summary.reindex(list(order)) for name, summary in summaries.items()})
-    reference = frame[base].where(frame[base] != 0)
-    for name in results:
-        if name != base:
-            frame[f"{name} against {base} [%]"] = 100 * (frame[name] - frame[base]) / reference.abs()
-    frame.insert(0, "unit", [METRICS[m].unit if m in METRICS else "" for m in frame.index])
-    return frame
+    found = comparison_of({name: result.record for name, result in results.items()}, base)
+    for line in found.warnings:
+        warnings.warn(line, ResultWarning, stacklevel=2)
+    return found
 
 
 def _folder(out: str | Path | None) -> tuple[Path, Path | None]:

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 PUBLIC: Final = {
     "Running simulations": {
-        "sim.api": "run sweep search compare reopen SweepJob SearchResult",
+        "sim.api": "run sweep search compare reopen SweepJob SearchResult Comparison",
         "sim": "benchmark BenchmarkResult",
         "sim.advice.api": "advise",
         "sim.advice.result": "Advice Option",

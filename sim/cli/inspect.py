@@ -76,12 +76,15 @@ def replay(args: argparse.Namespace) -> int:
 def compare(args: argparse.Namespace) -> int:
     """Figures of two runs side by side."""
     from sim.results import RunResult, compare_runs
+    from sim.results._comparing import comparison_of
 
     first, second = (RunResult(last_attempt(Path(run))) for run in args.runs)
-    print(compare_runs(first, second).to_string(index=False, float_format=_four_digits))
     for name, run in (("a", first), ("b", second)):
         for line in filter(None, (run.costs, *(f"warning: {warning}" for warning in run.warnings))):
             print(f"{name}: {line}", file=sys.stderr)
+    if getattr(args, "details", False):
+        print(compare_runs(first, second).to_string(index=False, float_format=_four_digits), end="\n\n")
+    print(comparison_of({"a": first.record, "b": second.record}, "a"))
     return 0
 
 

@@ -128,8 +128,9 @@ def _parser(chosen: str, prog: str) -> argparse.ArgumentParser:
 
     _add_replay(verbs)
 
-    compare = verbs.add_parser("compare", help="show the metrics of two runs side by side")
+    compare = verbs.add_parser("compare", help="compare the step time and throughput of two runs")
     compare.add_argument("runs", type=Path, nargs=2, metavar="RUN", help="run directory")
+    _add_details(compare, "every metric")
     compare.set_defaults(verb=_verb("inspect", "compare"))
 
     _add_calibrate(verbs)

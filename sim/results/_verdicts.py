@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, TypeAlias, cast
 
 from libra.config.job._margins import TOO_CLOSE
 from libra.record._summary.data_text import Metrics, longer_than, mean_of, percent
+from sim.results._explaining.conditions import played_workload
 from sim.results._explaining.unused import same_outcome
 from sim.results.stats import DECIDED, PairedDifference, Verdict
 
@@ -88,10 +89,12 @@ def as_one_seed(row: PairedDifference) -> PairedDifference:
 
 def copies_warning(workload: Mapping[str, Any]) -> str:
     """Return why copies give no verdict, and how to get real seeds. workload: that section of the configuration."""
+    played = played_workload(workload)
     fix = "use a workload with more, and more varied, prompts"
-    if workload.get("order") == "file":
-        fix = "to draw from the trace by seed, set order: shuffle in the workload"
-    elif workload.get("path"):
+    if played.get("order") == "file":
+        section = "workload" if played is workload else "workload.simulated"
+        fix = f"to draw from the trace by seed, set {section}.order: shuffle"
+    elif played.get("path"):
         fix = "compare the arms on several traces, or on a preset"
     return f"every seed gave the same run, so there is no interval and no verdict; {fix}"
 

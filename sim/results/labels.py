@@ -149,7 +149,8 @@ def sentence(row: PairedDifference) -> str:
         bounds = f"{sample}, so no interval and no verdict"
         if row.num_missing:
             bounds += f"; {row.num_missing} left out"
-    text = f"{point} {_change(row)} {against} ({bounds})"
+    change = change_in_words(row.metric, difference(row).lstrip("+-"), more=row.difference > 0)
+    text = f"{point} {change} {against} ({bounds})"
     if row.data_difference:
         return f"{_concluded(text, row).removesuffix('.')}; {row.data_difference}."
     return _concluded(text, row)
@@ -163,12 +164,11 @@ def _concluded(text: str, row: PairedDifference) -> str:
     return f"{text}." if direction(row.metric) == "neutral" else f"{text}: {row.verdict}."
 
 
-def _change(row: PairedDifference) -> str:
-    amount = difference(row).lstrip("+-")
-    more = row.difference > 0
-    if row.metric in _COUNTED:
-        return f"makes {amount} {'more' if more else 'fewer'} {_COUNTED[row.metric]} than"
-    return f"has {amount} {'higher' if more else 'lower'} {label(row.metric).name} than"
+def change_in_words(metric: str, amount: str, *, more: bool) -> str:
+    """What stands between the names of an arm and its baseline, such as `has 3 % lower makespan than`."""
+    if metric in _COUNTED:
+        return f"makes {amount} {'more' if more else 'fewer'} {_COUNTED[metric]} than"
+    return f"has {amount} {'higher' if more else 'lower'} {label(metric).name} than"
 
 
 def _unit(row: PairedDifference) -> str:

@@ -8,6 +8,7 @@ import pandas as pd
 from libra.record._summary.metrics import METRICS
 from libra.record.frames import Frame
 from libra.record.results.run import RecordedRun
+from sim.results._comparing import leading_first
 from sim.results._explaining.bottleneck import Bottleneck
 from sim.results._explaining.conditions import costs_line
 from sim.results._explaining.explanation import mean_bottleneck
@@ -91,7 +92,7 @@ def compare_runs(a: RunResult | Path | str, b: RunResult | Path | str) -> Frame:
         run if isinstance(run, RunResult) else RunResult(last_attempt(Path(run))) for run in (a, b)
     )
     rows = []
-    for metric in dict.fromkeys([*first.record.summary, *second.record.summary]):
+    for metric in leading_first([first.record, second.record]):
         left, right = (run.record.summary.get(metric, float("nan")) for run in (first, second))
         if left != left and right != right:
             continue

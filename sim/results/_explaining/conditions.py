@@ -44,7 +44,7 @@ def setting(run: Run, path: str, default: Any = None) -> Any:
 
 def setup_line(runs: Sequence[Run]) -> str:
     """GPUs, model and workload of some runs; alternatives are joined with `or`."""
-    described = [_setup(run) for run in runs if "hardware_config" in run.config]
+    described = [setup_parts(run) for run in runs if "hardware_config" in run.config]
     if not described:
         return ""
     gpus, model, workload = (_either(column) for column in zip(*described, strict=True))
@@ -67,7 +67,13 @@ def _either(values: Iterable[str]) -> str:
     return " or ".join(dict.fromkeys(values))
 
 
-def _setup(run: Run) -> tuple[str, ...]:
+def played_workload(workload: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The part of a `workload` section that the simulator plays, which a real job has under `simulated`."""
+    return workload.get("simulated") or workload
+
+
+def setup_parts(run: Run) -> tuple[str, ...]:
+    """The GPUs, the model and the workload of a run, by name."""
     gpu = run.config["hardware_config"]
     num_gpus = setting(run, "cluster.num_nodes", 1) * setting(run, "cluster.gpus_per_node", 1)
     given = setting(run, "model_arch_config.name") or run.config.get("model_arch_config", "")

@@ -1,0 +1,163 @@
+"""Sets single runs side by side, and says where they differ in setup, length or data."""
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from math import isfinite, nan
+from typing import Any, ClassVar, Final
+
+import pandas as pd
+
+from libra.config._sources.env_table import TASKS, VARIABLES
+from libra.record._summary.metrics import METRICS
+from libra.record.reader import Run
+from libra.record.results._gpu_time import run_metrics
+from sim.results._explaining.cause import cause
+from sim.results._explaining.conditions import played_workload, setting, setup_parts
+from sim.results._explaining.summary import wrapped
+from sim.results._verdicts import LENGTH_TOLERANCE
+from sim.results.labels import change_in_words, label, number
+from sim.results.text import fit_columns, markup, paragraphs
+from sim.results.work import Work, unequal_work
+
+LEADING: Final = ("step_s", "trained_tokens_per_s", "output_tokens_per_s", "makespan_s", "gpu_time_s")
+"""The metrics that a comparison begins with, and the only ones that it prints."""
+_SETUP_KEYS: Final = ("train_gpus", "colocate", "batch_size", "n_samples", "max_head_offpolicyness")
+_DATA_PATH: Final = f"{TASKS}.data_path"
+_MORE: Final = "more: details() or .loc[metric] in Python, --details in a command"
+
+
+class Comparison(pd.DataFrame):
+    """A frame of all metrics, which prints as the leading ones, its `warnings`, and the difference with its cause."""
+
+    _metadata: ClassVar[list[str]] = ["warnings", "_conclusions"]  # pyright: ignore[reportIncompatibleVariableOverride]
+    warnings: list[str]
+    _conclusions: list[str]
+
+    def details(self) -> str:
+        """Every metric as text."""
+        return self.to_string()
+
+    def _rows(self) -> list[list[str]]:
+        values = self.loc[self.index.isin(LEADING)].select_dtypes("number").dropna(how="all")
+        rows = [[label(str(metric)).text, *map(number, row)] for metric, row in values.iterrows()]
+        return [["metric", *map(str, values.columns)], *rows]
+
+    def _notes(self) -> list[str]:
+        return [_MORE, *(f"warning: {line}" for line in self.warnings)]
+
+    def __repr__(self) -> str:
+        rows = self._rows()
+        table = fit_columns(rows, left=1, keep=len(rows[0]))
+        return "\n".join([*table, *wrapped(self._notes()), "", *wrapped(self._conclusions)]).rstrip()
+
+    def _repr_html_(self) -> str:
+        head, *rows = self._rows()
+        return markup(head, rows) + paragraphs([*self._notes(), *self._conclusions])
+
+
+def comparison_of(runs: Mapping[str, Run], base: str) -> Comparison:
+    """Return a row for each metric, a column for each run, and the differences from the run `base` in percent."""
+    order = leading_first(runs.values())
+    columns = {name: pd.Series(run.summary, dtype="float64").reindex(order) for name, run in runs.items()}
+    others = [name for name in runs if name != base]
+    reference = columns[base].where(columns[base] != 0).abs()
+    for name in others:
+        columns[f"{name} against {base} [%]"] = 100 * (columns[name] - columns[base]) / reference
+    found = Comparison(columns)
+    found.insert(0, "unit", [METRICS[m].unit if m in METRICS else "" for m in order], allow_duplicates=True)
+    unlike = {name: dict(_differences(runs[base], runs[name])) for name in others}
+    found.warnings = [
+        f"{name} differs from {base} in {kind}: {text}"
+        for name in others
+        for kind, text in unlike[name].items()
+    ]
+    lines = (line for name in others for line in _conclusion(runs, base, name, unlike[name]))
+    found._conclusions = list(lines)  # pyright: ignore[reportPrivateUsage]
+    return found
+
+
+def leading_first(runs: Iterable[Run]) -> list[str]:
+    """Return the metrics of some runs, first those of `LEADING` that any of them knows."""
+    summaries = [run.summary for run in runs]
+    known = [name for name in LEADING if any(isfinite(each.get(name, nan)) for each in summaries)]
+    return list(dict.fromkeys([*known, *(name for each in summaries for name in each)]))
+
+
+def _conclusion(runs: Mapping[str, Run], base: str, name: str, unlike: Mapping[str, str]) -> list[str]:
+    """Return the difference in throughput and, if both runs did the same work, its cause."""
+    first, second = run_metrics(runs[base]), run_metrics(runs[name])
+    trains = all(each.get("trained_tokens_per_s", nan) > 0 for each in (first, second))
+    metric = "trained_tokens_per_s" if trains else "output_tokens_per_s"
+    if not first.get(metric, nan) > 0 or not isfinite(change := second.get(metric, nan) / first[metric] - 1):
+        return []
+    if not change:
+        return [f"{name} and {base} have the same {label(metric).name}."]
+    text = f"{name} {change_in_words(metric, f'{100 * abs(change):.1f} %', more=change > 0)} {base}"
+    if kinds := [kind for kind in unlike if kind != "setup"]:
+        return [f"{text}, but they differ in {' and '.join(kinds)}, so this is no comparison of speed."]
+    return [f"{text} (one run each, so no interval and no verdict).", cause([(first, second)], metric)]
+
+
+def _differences(base: Run, run: Run) -> Iterator[tuple[str, str]]:
+    """Yield each of setup, length and data in which a run differs from the baseline, with the figures."""
+    found = {
+        "setup": _unequal(_setup(base), _setup(run)),
+        "length": _unequal(_length(base), _length(run)),
+        "data": _other_data(base, run),
+    }
+    yield from ((kind, "; ".join(texts)) for kind, texts in found.items() if texts)
+
+
+def _unequal(base: Mapping[str, Any], own: Mapping[str, Any]) -> list[str]:
+    """Records of earlier releases lack some settings, so only those that both have count."""
+    return [f"{key} {own[key]} against {base[key]}" for key in own if key in base and own[key] != base[key]]
+
+
+def _setup(run: Run) -> dict[str, Any]:
+    if "hardware_config" not in run.config:
+        return {}
+    gpus, model, _ = setup_parts(run)
+    counts: Counter[int] = Counter()
+    for each in setting(run, "heterogeneous_rollout.instances", []):
+        counts[each.get("tp", 1)] += each.get("count", 1)
+    replicas = " + ".join(f"{counts[tp]} x TP {tp}" for tp in sorted(counts))
+    keys = {key: run.config[key] for key in _SETUP_KEYS if key in run.config}
+    return {"GPUs": gpus, "model": model, "replicas": replicas, **keys}
+
+
+def _length(run: Run) -> dict[str, str]:
+    if steps := run.summary["num_train_steps"]:
+        return {"work of": f"{number(steps)} train steps"}
+    return {"work of": f"{number(run.summary['num_trajectories'])} trajectories"}
+
+
+def _other_data(base: Run, run: Run) -> list[str]:
+    found: list[str] = []
+    if _has_toy_tasks(base) != _has_toy_tasks(run):
+        whose = "it" if _has_toy_tasks(run) else "the baseline"
+        found.append(f"{whose} ran on generated toy tasks, because {_DATA_PATH} is not set")
+    before, after = _response_tokens(base), _response_tokens(run)
+    if abs(after - before) > LENGTH_TOLERANCE * before:
+        found.append(f"samples of {after:,.0f} tokens on average against {before:,.0f}")
+    if base.manifest.get("world") == run.manifest.get("world"):
+        found += [f"the workload has {text}" for text in _unequal(_workload(base), _workload(run))[:1]]
+    return [*found, *filter(None, [unequal_work([(Work.of(base), Work.of(run))], "output_tokens_per_s")])]
+
+
+def _workload(run: Run) -> Mapping[str, Any]:
+    if run.manifest.get("world") == "executor":
+        return setting(run, TASKS, {})
+    return played_workload(setting(run, "workload", {}))
+
+
+def _has_toy_tasks(run: Run) -> bool:
+    """Whether a real run had an environment that generates its tasks for want of a data set."""
+    kinds = [row.workload for row in VARIABLES.values() if row.keys == _DATA_PATH]
+    is_real = run.manifest.get("world") == "executor"
+    return is_real and setting(run, f"{TASKS}.kind") in kinds and not setting(run, _DATA_PATH)
+
+
+def _response_tokens(run: Run) -> float:
+    """Return the mean length of the trained samples, or of all without a trainer."""
+    trained = Work.of(run).metrics.get("trained_length_mean", nan)
+    return trained if trained > 0 else run.summary["output_tokens"] / (run.summary["num_trajectories"] or nan)
