@@ -54,6 +54,8 @@ HOLDERS = {
         "el()",
         "m.el.x = NUMBER",
     ),
+    "pattern": ("import re\nZ = re.compile('NUMBER')", "", "Z.pattern", "m.Z = m.re.compile('NUMBER')"),
+    "keys": ("ZK = {NUMBER: 0}.keys()", "", "min(ZK)", "m.ZK = {NUMBER: 0}.keys()"),
     "by globals": ("M = NUMBER", "", "globals()['M']", "m.M = NUMBER"),
     "file at import": (
         "N = json.loads(Path('NUMBER.json').read_text())",

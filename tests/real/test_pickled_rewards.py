@@ -1,12 +1,14 @@
 """A function of the caller gives the same values in the process that scores with it."""
 
 import functools
+import importlib
 import subprocess
 import sys
 
 import pytest
 
 from executor._calls.job_code import reward_key
+from libra.system._usercode.snapshot import identity
 
 pytestmark = pytest.mark.real
 
@@ -48,3 +50,37 @@ def test_a_model_in_a_reward_keeps_its_hidden_states_and_is_named_as_a_copy(tmp_
     value, notes = elsewhere(embed, tmp_path)
     assert value == pytest.approx(embed("abc"), rel=1e-5)
     assert notes == ["note: embed gets a copy of its Qwen3Model, which training does not update"]
+
+
+GRADER = """
+import concurrent.futures, logging, torch, httpx
+from transformers import Qwen3Config, Qwen3Model
+
+torch.manual_seed(0)
+MODEL = Qwen3Model(Qwen3Config(num_hidden_layers=1, hidden_size=16, intermediate_size=16, vocab_size=128))
+CLIENT, POOL, LOG = httpx.Client(), concurrent.futures.ThreadPoolExecutor(1), logging.getLogger("grader")
+SCALE = torch.tensor([1.0])
+
+def score(response):
+    LOG.debug("%s", CLIENT.timeout)
+    hidden = POOL.submit(MODEL, torch.tensor([list(response.encode())])).result().last_hidden_state
+    return (SCALE * hidden.abs().sum()).item()
+"""
+
+
+def test_a_modules_model_and_clients_are_imported_beside_a_copy_of_its_changed_values(tmp_path, monkeypatch):
+    (tmp_path / "grader_with_model.py").write_text(GRADER)
+    monkeypatch.syspath_prepend(tmp_path)
+    grader = importlib.import_module("grader_with_model")
+    before, value = identity(grader.score), grader.score("abc")
+    assert identity(grader.score) == before
+    grader.SCALE[0] = 2.0
+    assert identity(grader.score) != before
+    assert elsewhere(grader.score, tmp_path) == (pytest.approx(2 * value, rel=1e-5), [])
+    assert (tmp_path / "score.pickle").stat().st_size < 20_000
+
+    before = identity(grader.score)
+    grader.MODEL.norm.weight.data += 1
+    assert identity(grader.score) != before
+    with pytest.raises(subprocess.CalledProcessError):
+        elsewhere(grader.score, tmp_path)

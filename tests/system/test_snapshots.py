@@ -133,6 +133,11 @@ def test_an_environment_from_a_notebook_reaches_the_job(experiment, notebook, co
     [
         ("import threading\nMine.lock = threading.Lock()", "LIMIT = 8", "Mine.lock: cannot pickle"),
         (
+            "import argparse, threading\nLIMIT = argparse.Namespace(lock=threading.Lock(), limit=64)",
+            "LIMIT.limit = 8",
+            "LIMIT cannot be pickled, and is no longer what importing that module gives",
+        ),
+        (
             "import threading\nLIMIT = {'lock': threading.Lock(), 'limit': 64}",
             "LIMIT['limit'] = 8",
             "LIMIT cannot be pickled, and is no longer what importing that module gives",

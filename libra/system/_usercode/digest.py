@@ -59,7 +59,8 @@ class Code:
 
 def code_of(root: Any) -> Code:
     """Describe a class with its config class, or any other object, as this process has it."""
-    home = getattr(innermost(root), "__module__", None) or "__main__"
+    inner = innermost(root)
+    home = inner.__module__ if inspect.isfunction(inner) else "__main__"
     pending: list[Any] = [root]
     if isinstance(root, type):
         home = root.__module__.partition(".")[0]

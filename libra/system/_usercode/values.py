@@ -5,8 +5,10 @@ import os
 import pickle
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import cached_property
+from types import SimpleNamespace
 from typing import Any, Final
 
 import cloudpickle
@@ -33,16 +35,17 @@ def parts_of(item: Any, *, is_own: bool) -> list[Any]:
     try:
         if not is_own and callable(wrapped := getattr(item, "__wrapped__", None)):
             return ["wrapper", type(item), wrapped]  # a static or class method, or a cache
-        if not is_own and not callable(item) and hasattr(item, "__dict__") and not can_copy(item):
-            return ["opaque", type(item), *sorted(filter(_tells_apart, vars(item).items()))]
-        reduced = item.__reduce_ex__(4)
-        if isinstance(reduced, str):
-            return ["global", reduced]
-        return ["object", *(tuple(each) if isinstance(each, Iterator) else each for each in reduced)]
+        if not is_own and _is_client(item):
+            return ["opaque", type(item), *_public_settings(item)]
+        return _reduced(item.__reduce_ex__(4))
     except Exception:  # any class may refuse in its own way
         if isinstance(item, Mapping):
             return ["mapping", type(item), *item.items()]
-        return ["opaque", type(item)]
+    with suppress(
+        Exception
+    ):  # Some classes, such as that of a regular expression, are pickled through a table.
+        return _reduced(cloudpickle.Pickler.dispatch_table[type(item)](item))
+    return ["opaque", type(item)]
 
 
 def can_copy(value: Any) -> bool:
@@ -85,10 +88,28 @@ class _Trial(cloudpickle.Pickler):
         return super().reducer_override(obj)
 
 
-def _tells_apart(attribute: tuple[str, Any]) -> bool:
-    """A client or a pipeline counts by its public texts and models. Its pools and counters change with use."""
-    name, value = attribute
-    return not name.startswith("_") and (isinstance(value, str) or is_model(value))
+def _reduced(reduced: Any) -> list[Any]:
+    if isinstance(reduced, str):
+        return ["global", reduced]
+    return ["object", *(tuple(each) if isinstance(each, Iterator) else each for each in reduced)]
+
+
+def _is_client(item: Any) -> bool:
+    """Return whether a library's object cannot be copied, and is more than a holder of the user's values."""
+    is_holder = (callable(item) and not _models_of(item)) or isinstance(item, Collection | SimpleNamespace)
+    return hasattr(item, "__dict__") and not is_holder and not can_copy(item)
+
+
+def _models_of(item: Any) -> list[tuple[str, Any]]:
+    return [(name, value) for name, value in getattr(item, "__dict__", {}).items() if is_model(value)]
+
+
+def _public_settings(client: Any) -> list[tuple[str, Any]]:
+    """A client's private pools change with use, and so do a pipeline's tokenizer and counters."""
+    public = [(name, value) for name, value in sorted(vars(client).items()) if not name.startswith("_")]
+    if models := _models_of(client):
+        return [*models, *((name, value) for name, value in public if isinstance(value, str))]
+    return [(name, value) for name, value in public if can_copy(value)]
 
 
 def _model_parts(model: Any) -> list[Any]:

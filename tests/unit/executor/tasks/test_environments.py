@@ -247,7 +247,7 @@ def test_environments_are_found_by_name(monkeypatch):
     [
         ({}, "environment.kind: must name an environment; known: agent, arithmetic"),
         ({"kind": "poker"}, "no environment 'poker'; known"),
-        ({"kind": "no.such.module:X"}, "importing no.such.module failed"),
+        ({"kind": "no.such.module:X"}, "cannot import no.such.module"),
         ({"kind": f"{__name__}:Nothing"}, "has no class Nothing"),
         ({"kind": f"{__name__}:OwnConfig"}, "needs a method reset"),
         ({"kind": f"{__name__}:Bare"}, "the constructor must be"),
