@@ -4,6 +4,7 @@ from pathlib import Path
 from typing import Any, cast
 from urllib.parse import quote, unquote
 
+from libra.config._sampling import sample_trace
 from libra.config._sizes import MAX_CELLS as MAX_CELLS
 from libra.config.document import Document, apply_overrides
 from libra.config.validate import nearest_hint
@@ -70,6 +71,7 @@ def select_cell(document: Document, cell: str) -> None:
         apply_overrides(
             document, points[name], f"{document.origin(('sweep', 'axes', axis, name))}: {axis}={name}"
         )
+    sample_trace(document)
     if (seed := chosen.get("seed")) is not None:
         if not seed.isdecimal():
             raise UserError(f"{place}: the seed must be a whole number of at least 0, not {seed!r}")

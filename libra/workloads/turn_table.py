@@ -26,7 +26,7 @@ from libra.core.ids import Supply
 from libra.core.streams import stream
 from libra.system.tables.reader import read_table
 from libra.system.tables.table import Table
-from libra.workloads._shaping.groups import filled_groups, recorded_groups, step_ranks
+from libra.workloads._shaping.groups import filled_groups, recorded_groups, sampled_groups, step_ranks
 from libra.workloads._shaping.limits import check_limits
 from libra.workloads.arrivals import rebased
 from libra.workloads.formats.detect import read_trace
@@ -381,8 +381,9 @@ class TurnTableWorkload:
     repeat: int | None = None
     """Copies of each trajectory in its recorded group. Null forms groups of `n_samples`, filled with repeats, or
     plays each trajectory once if the table has `arrival_s`."""
-    order: Literal["file", "shuffle"] = "file"
-    """Play groups in file order, or shuffled with the run's seed."""
+    order: Literal["file", "shuffle", "sample"] = "file"
+    """Play groups in file order, shuffled with the run's seed, or [sampled](workloads.md#seeds-and-epochs) with it,
+    which is the default of sweeps and searches. Arrival times keep their order under `sample`."""
     tool_timeout_s: float | None = None
     """Also count tool calls of at least this duration as timeouts."""
     columns: dict[str, str] = field(default_factory=dict[str, str], hash=False)
@@ -398,7 +399,7 @@ class TurnTableWorkload:
     max_context_tokens: int | None = None
     """Context length at which a trajectory is truncated; null means no limit."""
     num_epochs: int = 1
-    """Passes over the trace, each in the same order."""
+    """Passes over the trace, each with the same order and lengths."""
     regroup: bool = True
     """With a trainer, split recorded groups or fill them with copies to `n_samples`; false lets the batch vary."""
 
@@ -469,7 +470,7 @@ class TurnTableSource:
             raise UserError("a trace with arrival_s has its own order; use 'file'", key="workload.order")
         self.format, self.labels = trace.format, table.labels
         self._steps = step_ranks(table, self._turns.rows, self._turns.first_turn)
-        self._groups_by_step = trace.groups_by_step
+        self._groups_by_step = trace.groups_by_step or config.order == "sample"
         if self.supply is Supply.PULL and config.repeat is None:
             self.notes += _copies_note(self._group_ids(self._groups_by_step)[: config.limit], n_samples)
         self._arrangement = config, seed, n_samples
@@ -528,14 +529,19 @@ class TurnTableSource:
         limit = min(config.limit or len(self._turns.names), len(self._turns.names))
         if self._facts.arrival_s is not None:
             return [[row] * (config.repeat or 1) for row in range(limit)]
-        groups: list[list[int]] = []
-        for members in recorded_groups(self._group_ids(self._groups_by_step)[:limit]):
-            if config.repeat is not None:
-                groups.append([row for row in members for _ in range(config.repeat)])
-            else:
-                groups += filled_groups(members, n_samples)
+
+        def played(members: list[int]) -> list[list[int]]:
+            if config.repeat is None:
+                return filled_groups(members, n_samples)
+            return [[row for row in members for _ in range(config.repeat)]]
+
+        recorded = recorded_groups(self._group_ids(self._groups_by_step)[:limit])
+        rng = stream(seed, "workload.order")
+        if config.order == "sample":
+            return sampled_groups(recorded, self._facts.prompt_id, played, rng)
+        groups = [group for members in recorded for group in played(members)]
         if config.order == "shuffle":
-            order = stream(seed, "workload.order").permutation(len(groups))
+            order = rng.permutation(len(groups))
             return [groups[i] for i in order.tolist()]
         return groups
 

@@ -6,11 +6,13 @@ from typing import Final
 import numpy as np
 
 from libra.config.resolve import Resolved
+from libra.config.schema import DEFAULT_KINDS
 from libra.config.unchecked import origin_at
 from libra.core.ids import EndReason, Place, Supply
 from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.workloads._shaping.groups import size_range
+from libra.workloads._shaping.limits import LimitedSource
 from libra.workloads._shaping.shared_prefixes import SharedPrefixes
 from libra.workloads.opening import trace_of
 from libra.workloads.recorded import RecordedSource
@@ -20,6 +22,11 @@ from sim.runner.assembly import both
 
 _MOST: Final = 0.9
 """A run and its drift agree if each covers this share of the other."""
+_WITHOUT_HISTORY: Final = (
+    *(kind for role, kind in DEFAULT_KINDS.items() if role != "planning"),
+    *("kv_aware", "over_provision"),
+)
+"""The built-in policies that keep nothing of a finished prompt's lengths. Any other one may."""
 
 
 class RunCheck:
@@ -31,6 +38,7 @@ class RunCheck:
     def __init__(self, resolved: Resolved, source: WorkloadSource, *, keeps_prefixes: bool) -> None:
         self.prefixes = SharedPrefixes()
         self._resolved, self._trace = resolved, trace_of(source)
+        self._source = source
         self._keeps_prefixes = keeps_prefixes and not isinstance(self._trace, SyntheticSource)
         self._group_sizes: set[int] = set()
         self._num_groups = 0
@@ -58,7 +66,7 @@ class RunCheck:
 
     def differences(self, reason: EndReason, view: ClusterView, batches: Sequence[int]) -> list[str]:
         """Return a warning for each difference. batches: the trajectories of each train step."""
-        found = [*self._batches(view, batches), *self._groups(), *self._prefixes()]
+        found = [*self._batches(view, batches), *self._groups(), *self._prefixes(), *self._epochs(view)]
         found += self._sizes.warnings() if self._sizes else []
         if reason in (EndReason.COMPLETED, EndReason.STEPS_DONE):  # any other end is reported as unfinished
             found += [*self._drift(view, len(batches)), *self._time_span(view)]
@@ -90,6 +98,17 @@ class RunCheck:
     def _prefixes(self) -> Iterator[str]:
         if isinstance(self._trace, RecordedSource) and self._trace.lost_prefixes:
             yield self._trace.lost_prefixes
+
+    def _epochs(self, view: ClusterView) -> Iterator[str]:
+        size = self._source.epoch_size if isinstance(self._source, LimitedSource) else None
+        kinds = [chosen.entry.kind for chosen in self._resolved.policies.values()]
+        readers = [kind.rpartition(":")[2] for kind in kinds if kind not in _WITHOUT_HISTORY]
+        if readers and size is not None and sum(map(view.count, Place)) - view.count(Place.BACKLOG) > size:
+            yield (
+                "later epochs repeat the trace's lengths exactly, so a policy that learns from history "
+                f"({', '.join(readers)} may) knows them in advance and gains too much; set num_epochs to 1, and "
+                "give a trace that has its own epochs"
+            )
 
     def _drift(self, view: ClusterView, num_steps: int) -> Iterator[str]:
         experiment = self._resolved.experiment

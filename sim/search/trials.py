@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from math import ceil, nan
 from pathlib import Path
 
+from libra.config._sampling import sample_trace
 from libra.config.document import Document
 from libra.config.resolve import Resolved
 from libra.record.directory import read_json
@@ -16,6 +17,7 @@ from sim.runner.provenance import provenance
 from sim.search._measurements import Measurement, Trial
 from sim.search._measurements import throughput as throughput
 from sim.search.setups import with_settings
+from sim.sweeps._identity import began_in_file_order
 from sim.sweeps.config import SweepConfig
 from sim.sweeps.execute import CELLS, Backend, CellResult, Output, is_finished, run_cells
 from sim.sweeps.grid import Cell, Grid
@@ -107,4 +109,7 @@ def opened_trials(
         allow_code_change=allow_code_change,
         warn=warn,
     ) as output:
-        yield Trials(document, given, output, Inputs.of([given]), backend, on_trial)
+        sampled = document.copy()
+        if not began_in_file_order(directory):
+            sample_trace(sampled)
+        yield Trials(sampled, given, output, Inputs.of([given]), backend, on_trial)

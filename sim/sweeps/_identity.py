@@ -7,6 +7,7 @@ and the code. A cell's `host.json` has the files that turned up only while it ra
 import json
 import os
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -19,9 +20,11 @@ from libra.core.errors import Text, UserError
 from libra.record.directory import read_json
 from libra.record.versions import stored_version
 from libra.system._usercode.reads import Reads, digest_of, watching_reads
-from sim.sweeps.config import CELLS, SWEEP_VERSION
+from sim.sweeps.config import CELLS, SWEEP_FILE, SWEEP_VERSION
 from sim.sweeps.grid import Cell, Grid, declared_files, entries_of
 
+SAMPLES_TRACES: Final = "samples_traces"
+"""A key of `sweep.json`. A sweep without it began with traces in file order."""
 _BEGIN_ANEW: Final = (ANOTHER_OUT, ", or ", FRESH, ", which deletes its finished cells")
 
 
@@ -55,6 +58,13 @@ def identity_of(grid: Grid, document: Document) -> Identity:
     return Identity(
         hash_tree([arms, dict(grid.baseline)]), dict(_settings(without_site(document))), policies, files
     )
+
+
+def began_in_file_order(directory: Path) -> bool:
+    """Whether the folder holds a sweep whose seeds do not sample a trace unless the experiment says so."""
+    with suppress(OSError, TypeError, ValueError):  # `check_same` explains a file that cannot be read.
+        return not {**json.loads((directory / SWEEP_FILE).read_bytes())}.get(SAMPLES_TRACES)
+    return False
 
 
 def without_site(document: Document) -> dict[str, Any]:

@@ -12,6 +12,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from libra.config._sampling import sample_trace
 from libra.config.cells import points_of, value_name
 from libra.config.document import Document, apply_overrides
 from libra.config.job._cell_files import cell_name
@@ -97,6 +98,7 @@ def expand(document: Document) -> Grid:
                 )
             assign(own, base, assigned)
             _follow_trained_model(base, own)
+            sample_trace(own)
             own.replace("seed", seed, f"seed {seed} of the sweep")
             cells.append(Cell(_cell_name(point, seed, document), point, seed, own))
     names = {axis: list(named) for axis, named in points.items()}

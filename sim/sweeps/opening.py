@@ -4,13 +4,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
+from libra.config._sampling import keep_file_order
 from libra.config.document import Document
 from libra.config.resolve import Resolved, hash_tree, to_plain
 from libra.record.writer import Level
 from sim.model.cluster import build_world
 from sim.runner.inputs._defaults import input_notes
 from sim.runner.provenance import Provenance
-from sim.sweeps._identity import identity_of
+from sim.sweeps._identity import began_in_file_order, identity_of
 from sim.sweeps.execute import Output, prepare
 from sim.sweeps.grid import Grid, hash_files, hash_with_policies
 from sim.sweeps.replacing import replacing_sweep
@@ -48,7 +49,13 @@ def opened_sweep(
     allow_code_change: bool,
     warn: Callable[[str], None],
 ) -> Iterator[Output]:
-    """Begin, resume or replace the sweep in `directory`; run its cells inside the block. Raises UserError."""
+    """Begin, resume or replace the sweep in `directory`; run its cells inside the block. Raises UserError.
+
+    The grid's cells get the order of the trace that the sweep began with.
+    """
+    if not fresh and began_in_file_order(directory):
+        for cell in grid.cells:
+            keep_file_order(cell.document)
     code, files = hash_with_policies(known.code_hash, resolved), hash_files(resolved)
     identity = identity_of(grid, document)
     with replacing_sweep(directory, identity.files) if fresh else nullcontext():

@@ -1,11 +1,15 @@
 """From a user's own rollouts to a run, a sweep and a search."""
 
+import json
 import random
+import shutil
 
 import pandas as pd
 import pytest
 
 import sim
+from libra.workloads.check import drain
+from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -53,3 +57,83 @@ def test_a_record_without_its_stragglers_says_that_its_tail_is_missing(table):
         sim.run(JOB | {"workload": "rollouts.csv"}, admission=admission, out=name)
         again = sim.run(JOB | {"workload": {"kind": "run", "path": name}})
         assert ("surplus" in notes_of(again)) == ("the tail is missing" in notes_of(again)) == (name == "cut")
+
+
+ROUTERS = ["least_connections", "round_robin"]
+OF_TABLE = JOB | {"workload": {"kind": "turns", "path": "rollouts.csv"}}
+
+
+def draws(sweep, policy):
+    """The lengths that each seed played, in their order."""
+    runs = [sweep.run({"policy": policy}, seed=seed) for seed in range(2)]
+    return [run.trajectories.sort_values("trajectory_id").output_tokens[:32].tolist() for run in runs]
+
+
+def test_each_seed_draws_its_own_groups_and_all_arms_share_them(table):
+    sweep = sim.sweep(OF_TABLE, ROUTERS, seeds=2)
+    first, second = draws(sweep, ROUTERS[0])
+    assert set(first) != set(second)
+    assert draws(sweep, ROUTERS[1]) == [first, second]
+    prompts = table.set_index("output_tokens").prompt_id[first].to_numpy().reshape(8, 4)
+    assert len(set(first)) == 32
+    assert (prompts == prompts[:, :1]).all()
+
+
+def test_file_order_and_arrival_times_are_kept(table):
+    in_order = [table.output_tokens[:32].tolist()] * 2
+    asked = sim.sweep(OF_TABLE, ROUTERS[:1], seeds=2, set={"workload.order": "file"})
+    assert draws(asked, ROUTERS[0]) == in_order
+    timed = table.assign(trajectory_id=table.index, arrival_s=table.index / 10)
+    sweep = sim.sweep(JOB | {"workload": timed, "n_samples": 1, "train_gpus": 0}, ROUTERS[:1], seeds=2)
+    assert draws(sweep, ROUTERS[0]) == in_order
+
+
+def test_a_sample_keeps_the_epochs_of_its_trace(table, tmp_path):
+    pd.concat([table, table.assign(step=table.step + 4, output_tokens=1000)]).to_csv("twice.csv")
+    config = TurnTableWorkload(path="twice.csv", order="sample")
+    (chunk,) = drain(TurnTableSource(config, seed=0, n_samples=4, base_dir=tmp_path))
+    assert (chunk.output_tokens == 1000).tolist() == [False] * 64 + [True] * 64
+    assert set(chunk.prompt_id[:64]) == set(chunk.prompt_id[64:])
+
+
+def as_released(monkeypatch, call, file):
+    """Make the call as the versions did whose seeds did not sample a trace."""
+    with monkeypatch.context() as patch:
+        for module in ("sim.sweeps.grid", "sim.search.trials"):
+            patch.setattr(f"{module}.sample_trace", lambda document: None)
+        call()
+    described = json.loads(file.read_text())
+    del described["samples_traces"]
+    file.write_text(json.dumps(described))
+
+
+def test_a_released_sweep_resumes_in_file_order(table, tmp_path, monkeypatch):
+    def sweep(**options):
+        return sim.sweep(OF_TABLE, ROUTERS[:1], seeds=2, out="old", **options)
+
+    as_released(monkeypatch, sweep, tmp_path / "old/sweep.json")
+    shutil.rmtree(next(tmp_path.glob("old/cells/*seed=1")))
+    assert draws(sweep(), ROUTERS[0]) == [table.output_tokens[:32].tolist()] * 2
+    first, second = draws(sweep(fresh=True), ROUTERS[0])
+    assert first != second
+
+
+@pytest.mark.slow
+def test_a_released_search_resumes_in_file_order_and_a_new_one_samples(table, tmp_path, monkeypatch):
+    def rates(seeds=1, **options):
+        found = sim.search(OF_TABLE, candidates=1, seeds=seeds, static=True, out="old", jobs=1, **options)
+        return set(found.confirmation["winner_tokens_per_s"])
+
+    as_released(monkeypatch, rates, tmp_path / "old/trials/sweep.json")
+    assert len(rates(seeds=2)) == 1
+    assert len(rates(seeds=2, fresh=True)) == 2
+
+
+@pytest.mark.parametrize(
+    ("admission", "total_steps", "warns"),
+    [("tail_batching", 6, True), ("tail_batching", 1, False), (None, 6, False)],
+)
+def test_a_policy_that_may_read_history_is_flagged_when_lengths_repeat(table, admission, total_steps, warns):
+    settings = {"workload.num_epochs": 2, "total_steps": total_steps}
+    run = sim.run(OF_TABLE, admission=admission, set=settings)
+    assert any("later epochs repeat" in line and "tail_batching" in line for line in run.warnings) == warns

@@ -1,5 +1,7 @@
 """Bring a trace's own groups to the size that a trainer asks for, since a step takes a fixed number of groups."""
 
+from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
@@ -37,6 +39,26 @@ def filled_groups(members: list[int], size: int) -> list[list[int]]:
     """Split a prompt's samples into groups of `size`, and fill the last one with copies."""
     padded = members + [members[i % len(members)] for i in range(-len(members) % size)]
     return [padded[start : start + size] for start in range(0, len(padded), size)]
+
+
+def sampled_groups(
+    recorded: list[list[int]],
+    prompt_id: Ints,
+    played: Callable[[list[int]], list[list[int]]],
+    rng: np.random.Generator,
+) -> list[list[int]]:
+    """Draw groups without replacement. A prompt's second group comes after every prompt's first, and so on.
+
+    prompt_id: of each row. played: makes the groups of a run from the shuffled rows of a recorded group.
+    """
+    keys: list[float] = rng.random(len(prompt_id)).tolist()
+    groups = [group for members in recorded for group in played(sorted(members, key=keys.__getitem__))]
+    seen = Counter[int]()
+    epochs: list[int] = []
+    for prompt in prompt_id[[group[0] for group in groups]].tolist():
+        epochs.append(seen[prompt])
+        seen[prompt] += 1
+    return [groups[i] for i in np.lexsort((rng.random(len(groups)), epochs)).tolist()]
 
 
 def group_sizes(trace: WorkloadSource) -> Ints:

@@ -134,7 +134,8 @@ class LimitedSource:
     """Play a trace `num_epochs` times within its token limits.
 
     Each epoch has new trajectory and group ids and shares no prefix with another. Arrivals continue one mean gap
-    after the epoch before. trace: a source that has not been read from.
+    after the epoch before. trace: a source that has not been read from. epoch_size: the trajectories of one
+    epoch, or None until the second has begun.
     """
 
     def __init__(self, trace: WorkloadSource, limits: Limits, notes: list[str]) -> None:
@@ -142,6 +143,7 @@ class LimitedSource:
         self.trace = trace
         self.limits = limits
         self.notes = notes
+        self.epoch_size: int | None = None
         self._chunks = self._play()
 
     def next_chunk(self) -> Chunk | None:
@@ -160,6 +162,7 @@ class LimitedSource:
             yield truncated(chunk, self.limits)
         period_s = float(last_s - first_s) * count / max(1, count - 1)
         for epoch in range(1, self.limits.num_epochs if count else 0):
+            self.epoch_size = count
             for chunk in chunks_of(self.trace):
                 shifted = _shifted(chunk, epoch * num_ids, epoch * num_groups, epoch * period_s)
                 yield truncated(shifted, self.limits)
