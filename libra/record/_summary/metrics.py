@@ -156,16 +156,16 @@ class SummaryBuilder:
         ready_s: when each could first have been submitted. The wait for the router belongs to what its trajectory
         waits for, so queue, first token and latency count from there; `engine_*` figures count from submission.
         """
-        waits = self._attempts.waits(turns, ready_s)
+        waits, engine = self._attempts.times(turns, ready_s)
         self._queue.frombytes(waits.queue_s.tobytes())
         self._latency.frombytes((turns["finished_s"] - ready_s).tobytes())
         self._ttft.frombytes(waits.first_token_s.tobytes())
         self._replica_wait.frombytes(waits.replica_s.tobytes())
-        self._engine_queue.frombytes(waits.engine_queue_s.tobytes())
-        self._engine_latency.frombytes(waits.engine_latency_s.tobytes())
-        self._engine_ttft.frombytes(waits.engine_first_token_s.tobytes())
+        self._engine_queue.frombytes(engine.queue_s.tobytes())
+        self._engine_latency.frombytes(engine.latency_s.tobytes())
+        self._engine_ttft.frombytes(engine.first_token_s.tobytes())
         self._sums["turns"] += len(ready_s)
-        self._count_tokens(turns, ~waits.is_continued)
+        self._count_tokens(turns, ~engine.is_continued)
 
     def add_failed_turns(self, turns: Any) -> None:
         """Some failed or aborted attempts, with the columns of `turns`. Add them before their turns finish."""

@@ -10,17 +10,19 @@ from libra.workloads.table import Floats
 
 
 class Waits(NamedTuple):
-    """The seconds that each finished turn waited for a replica, for an engine step, and for its first token.
-
-    The `engine_` times leave out the router's part. is_continued: an earlier attempt generated some of its tokens.
-    """
+    """The seconds that each finished turn waited for a replica, for an engine step, and for its first token."""
 
     replica_s: Floats
     queue_s: Floats
     first_token_s: Floats
-    engine_queue_s: Floats
-    engine_first_token_s: Floats
-    engine_latency_s: Floats
+
+
+class EngineTimes(NamedTuple):
+    """Each finished turn's seconds without the router's part, and whether an earlier attempt gave it tokens."""
+
+    queue_s: Floats
+    first_token_s: Floats
+    latency_s: Floats
     is_continued: npt.NDArray[np.bool_]
 
 
@@ -67,32 +69,27 @@ class Attempts:
 
     def waits(self, turns: Any, ready_s: Floats) -> Waits:
         """Return the waits of finished turns, whose failed attempts must have been added."""
-        submitted_s, started_s, first_token_s = (
-            turns["submitted_s"],
-            turns["started_s"],
-            turns["first_token_s"],
+        return self.times(turns, ready_s)[0]
+
+    def times(self, turns: Any, ready_s: Floats) -> tuple[Waits, EngineTimes]:
+        """Return the waits of finished turns, and their times on the engines."""
+        found = Waits(*(turns[name] - ready_s for name in ("submitted_s", "started_s", "first_token_s")))
+        queue_s, first_token_s, latency_s = (
+            turns[name] - turns["submitted_s"] for name in ("started_s", "first_token_s", "finished_s")
         )
-        found = Waits(
-            replica_s=submitted_s - ready_s,
-            queue_s=started_s - ready_s,
-            first_token_s=first_token_s - ready_s,
-            engine_queue_s=started_s - submitted_s,
-            engine_first_token_s=first_token_s - submitted_s,
-            engine_latency_s=turns["finished_s"] - submitted_s,
-            is_continued=np.zeros(len(ready_s), dtype=np.bool_),
-        )
+        engine = EngineTimes(queue_s, first_token_s, latency_s, np.zeros(len(ready_s), dtype=np.bool_))
         if not self._earlier:
-            return found
+            return found, engine
         for row, key in enumerate(zip(turns["trajectory_id"].tolist(), ready_s.tolist(), strict=True)):
             if earlier := self._earlier.pop(key, None):
                 found.replica_s[row] = max(0.0, found.replica_s[row] - earlier.submitted_s)
                 found.queue_s[row] = max(0.0, found.queue_s[row] - earlier.running_s)
                 found.first_token_s[row] = earlier.first_token_s - key[1]
-                found.engine_queue_s[row] += earlier.submitted_s - earlier.running_s
-                found.engine_first_token_s[row] = earlier.first_token_s - earlier.first_submitted_s
-                found.engine_latency_s[row] += earlier.submitted_s
-                found.is_continued[row] = True
-        return found
+                engine.queue_s[row] += earlier.submitted_s - earlier.running_s
+                engine.first_token_s[row] = earlier.first_token_s - earlier.first_submitted_s
+                engine.latency_s[row] += earlier.submitted_s
+                engine.is_continued[row] = True
+        return found, engine
 
 
 def waits_of(table: Any) -> Waits:
