@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import Any, Final, Literal, Self
 
 import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.parquet as pq
 
@@ -120,6 +121,7 @@ class RunWriter:
         self._added: list[str] = []
         self._source_ids: dict[int, str] = {}
         self._offered: dict[int, int] = {}
+        self._consumed = [np.zeros((3, 0), np.int64)]
         self._open = True
         self._draft = RecordDraft(directory, overwrite=overwrite)
         if level == "full":
@@ -159,6 +161,14 @@ class RunWriter:
         steps.append(step)
         if len(steps) >= DIGEST_STEPS:
             self._digest()
+
+    def consumed(self) -> npt.NDArray[np.int64]:
+        """Return the trajectories that were trained on so far or, without a trainer, have finished.
+
+        The three rows are their ids, their `train_step`, and how often their turns failed, were aborted or preempted.
+        """
+        self._digest()
+        return np.concatenate(self._consumed, axis=1)
 
     def _digest(self) -> None:
         """Read what is needed of the steps at hand and let go of them."""
@@ -209,6 +219,7 @@ class RunWriter:
             ids = trajectories["trajectory_id"].tolist()
             trajectories["offered_tokens"] = np.array([self._offered.pop(each, -1) for each in ids], np.int64)
             self._summary.add_trajectories(trajectories)
+            self._consumed.append(col.consumed(trajectories))
             if full:
                 names = [self._source_ids.pop(each, None) for each in ids]
                 self._trajectories.append(trajectories | {"source_id": np.array(names, dtype=object)})

@@ -102,6 +102,7 @@ class SimDriver:
         self._config = config
         self._on_progress = on_progress
         self._end_reason: EndReason | None = None
+        self.first_version = WeightVersion(0)
         self.clock = clock = Clock()
         judge = GroupReward(clock, controller.view, config.group_reward_s, record)
         is_judged = config.group_reward_s > 0
@@ -180,6 +181,7 @@ class SimDriver:
 
     def resume_at(self, version: WeightVersion) -> None:
         """Start with the weights of this train step, as a resumed real run does. Call it before `run`."""
+        self.first_version = version
         self._trainer.resume_at(version)
 
     def done(self) -> Done:

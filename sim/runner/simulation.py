@@ -9,6 +9,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Protocol
 
+import numpy as np
+
 from libra.config.job._concurrency import concurrency_warnings
 from libra.config.job._engines.fast_rollouts import rollout_warnings
 from libra.config.job._margins import error_of
@@ -30,7 +32,7 @@ from libra.record.writer import Level, RunWriter
 from libra.system import compiled
 from libra.workloads._shaping.shared_prefixes import PREFIXES_FILE
 from libra.workloads.opening import NamingSource, workload_files
-from sim.model.bounds import makespan_bounds, most_at_once
+from sim.model.bounds import Samples, makespan_bounds, most_at_once
 from sim.model.clock import to_seconds
 from sim.model.cluster import build_world
 from sim.model.driver import SimDriver, World
@@ -142,7 +144,7 @@ def _close(
     resolved: Resolved, writer: RunWriter, driver: SimDriver, check: RunCheck, ended: RunInfo, host: HostInfo
 ) -> dict[str, float]:
     replicas = most_at_once((each.plan, each.present) for each in driver.engines.replicas.values())
-    done = driver.done()
+    done = replace(driver.done(), samples=_samples(resolved, writer, driver))
     bounds = makespan_bounds(driver.work.work(), replicas, done)
     differences = check.differences(ended.exit_reason, driver.view, [size for size, _ in done.steps])
     if prefixes := check.prefixes.content():
@@ -153,6 +155,13 @@ def _close(
         _usage(driver.engines),
         bounds,
     )
+
+
+def _samples(resolved: Resolved, writer: RunWriter, driver: SimDriver) -> Samples:
+    """Return the trajectories that the run consumed, with their train steps counted from 0."""
+    trajectory_id, train_step, num_stops = writer.consumed()
+    batch = np.maximum(train_step - driver.first_version - 1, 0)
+    return Samples(trajectory_id, batch, num_stops, resolved.experiment.max_head_offpolicyness)
 
 
 def _idle(resolved: Resolved, driver: SimDriver) -> list[str]:

@@ -30,6 +30,7 @@ def bounds_and_makespans(folder, changes, seed, keep=("start_ahead",)):
             simulate(trials.cell(trial).resolve(), folder / str(number), level="summary")
             summary = json.loads((folder / str(number) / "summary.json").read_text())
             assert summary["num_train_steps"] == trial.num_steps
+            assert summary["schedule_bound_s"] <= summary["makespan_s"]
             makespans_s.append(summary["makespan_s"])
         return bounds_of(space, trials, seed), makespans_s
 
@@ -41,7 +42,7 @@ def bounds_and_makespans(folder, changes, seed, keep=("start_ahead",)):
     length_scale=st.sampled_from([0.1, 0.5]),
     batch_size=st.sampled_from([4, 16, 64]),
     num_steps=st.integers(1, 3),
-    staleness=st.sampled_from([0, 0, 1, 2]),
+    staleness=st.sampled_from([0, 0, 0, 1, 2, 3, 4]),
     seed=st.integers(0, 1000),
 )
 def test_no_setup_ends_before_the_bounds(

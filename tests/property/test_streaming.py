@@ -40,4 +40,4 @@ def test_every_accumulated_group_is_trained_in_its_step_and_the_run_replays(tmp_
     folder = tmp_path_factory.mktemp("streamed")
     reason, figures = run_in(folder, small)
     checked_run(folder, small, reason)
-    assert not figures["makespan_bound_s"] > figures["makespan_s"]
+    assert not figures["schedule_bound_s"] > figures["makespan_s"]

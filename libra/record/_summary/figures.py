@@ -19,11 +19,20 @@ class Metric(NamedTuple):
 
 METRICS: Final[dict[str, Metric]] = {
     "makespan_s": Metric("s", "lower", "Start of the run to its end, whatever ended it."),
+    "schedule_bound_s": Metric(
+        "s",
+        "neutral",
+        "Lower bound on the makespan of any schedule that trains the run's own batches on these replicas within its "
+        "staleness bound; simulated runs only.",
+    ),
+    "schedule_bound_gap": Metric(
+        "1", "lower", "Makespan over schedule_bound_s, less 1: the most room that is left."
+    ),
     "makespan_bound_s": Metric(
         "s",
         "neutral",
-        "Makespan that no policy undercuts on these replicas with as much done: the largest of the bounds below. "
-        "Only a simulated world knows it.",
+        "Makespan that no policy undercuts on these replicas with as much done, even on the cheapest samples and at "
+        "any staleness: the largest of the bounds below. Only a simulated world knows it.",
     ),
     "bound_gap": Metric("1", "lower", "Makespan over makespan_bound_s, less 1."),
     "bound_longest_s": Metric("s", "neutral", "The bound of the longest trajectory, served alone."),
@@ -303,7 +312,7 @@ OF_STEPS: Final = (
 RANKS: Final = {50: "p50", 95: "p95", 99: "p99", 99.9: "p999", 100: "max"}
 """Percentiles as a figure's name has them."""
 
-BOUNDS: Final = ("makespan_bound_s", "bound_longest_s", "bound_work_s", "bound_train_s")
+BOUNDS: Final = ("schedule_bound_s", "makespan_bound_s", "bound_longest_s", "bound_work_s", "bound_train_s")
 """What a world that knows the whole workload says about the makespan; the others have nothing to say."""
 
 OF_MIGRATIONS: Final = (

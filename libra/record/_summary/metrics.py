@@ -247,7 +247,8 @@ class SummaryBuilder:
         figures = self._train() | self._rollout() | self._turns() | self._waits() | self._moves
         figures |= self._changes | gpu_time(self._pools, self._steps, self._replicas, end_s) | self._load()
         figures |= dict.fromkeys(BOUNDS, nan) | dict(bounds or {})
-        figures["bound_gap"] = _share(end_s - figures["makespan_bound_s"], figures["makespan_bound_s"])
+        for gap, bound in (("schedule_bound_gap", "schedule_bound_s"), ("bound_gap", "makespan_bound_s")):
+            figures[gap] = _share(end_s - figures[bound], figures[bound])
         for part, values in self._moved_s.items():
             figures[f"migration_{part}"] = float(np.sort(np.asarray(values, dtype=np.float64)).sum())
         return {name: float(figures[name]) for name in METRICS}

@@ -220,5 +220,12 @@ def take_trajectories(deriver: Deriver) -> Columns:
     return trajectory_columns(lives) if lives else {}
 
 
+def consumed(trajectories: Columns) -> Any:
+    """Return what `RunWriter.consumed` keeps of the rows of trajectories that have left the run."""
+    num_stops = sum(trajectories[f"num_{name}"] for name in ("failed_turns", "aborted_turns", "preemptions"))
+    rows = np.stack([trajectories["trajectory_id"], trajectories["train_step"], num_stops])
+    return rows[:, np.isin(trajectories["place"], list(FINISHED_PLACES))]
+
+
 FINISHED_PLACES = frozenset({Place.FINISHED.value, Place.TRAINING.value, Place.TRAINED.value})
 """Places of trajectories whose episode is over and was not given up."""

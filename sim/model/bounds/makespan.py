@@ -2,7 +2,8 @@
 
 All bounds are on a run that got as much done (`Done`): as many trajectories finished, the same train steps. Which
 trajectories it chose is left open, so the cheapest count; where all were finished, that is all of them. Trajectories
-that no replica can serve are left out, for they can only be dropped.
+that no replica can serve are left out, for they can only be dropped. Only `schedule_bound_s` takes the run's own
+samples, batches and staleness bound.
 
 A token of a turn is decoded, except that a turn taken up again after a preemption or failure makes its next token by
 a prefill. `num_resumed` of them are taken off at the dearest price, so faults do not break a bound. A step gives a
@@ -10,6 +11,7 @@ sequence one token here, so a run with speculative decoding has no bounds.
 """
 
 from collections.abc import Iterable, Sequence
+from copy import copy
 from dataclasses import dataclass
 from inspect import isdatadescriptor
 from math import nan
@@ -19,6 +21,7 @@ import numpy as np
 import numpy.typing as npt
 
 from libra.workloads.table import Floats
+from sim.model.bounds._schedule import Needs, Samples, earliest_end_s
 from sim.model.bounds.prices import Amount, Prices, best_prices, prefill_bases
 from sim.model.bounds.work import Work
 from sim.model.clock import TICKS_PER_S
@@ -40,13 +43,15 @@ class Done:
 
     num_finished: trajectories whose episode finished. steps: (trajectories consumed, seconds) of each train step, in
     order; empty without a trainer, and then all that finished counts. num_resumed: turns taken up again with tokens.
-    streamed_s: seconds in which each step accumulated gradients before it began; empty for none.
+    streamed_s: seconds in which each step accumulated gradients before it began; empty for none. samples: which
+    trajectories it consumed, if that is known.
     """
 
     num_finished: int
     steps: Sequence[tuple[int, float]] = ()
     num_resumed: int = 0
     streamed_s: Sequence[float] = ()
+    samples: Samples | None = None
 
     @property
     def num_consumed(self) -> int:
@@ -86,8 +91,8 @@ def most_at_once(
 
 
 def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done) -> dict[str, float]:
-    """Figures `makespan_bound_s` and its parts (`libra.record._summary.figures`); nan where nothing can be said."""
-    names = ("makespan_bound_s", "bound_longest_s", "bound_work_s", "bound_train_s")
+    """Return the metrics `libra.record._summary.figures.BOUNDS`; nan where nothing can be said."""
+    names = ("schedule_bound_s", "makespan_bound_s", "bound_longest_s", "bound_work_s", "bound_train_s")
     count = done.num_consumed
     if work is None or count < 1 or any(plan.cost.speculates for plan in plans):
         return dict.fromkeys(names, nan)
@@ -99,7 +104,8 @@ def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done)
     alone_s = np.sort(alone(served, pieces, pools))
     lost_alone_s = done.num_resumed * _dearest_step_s(served, pools)
     longest_s = max(0.0, float(alone_s[count - 1]) - lost_alone_s)
-    values, lost_s = _capacity_values(pieces, pools, count)
+    weights, values, lost_s = _capacity_values(pieces, pools, count)
+    own_s = _own_samples_s(served, pieces, pools, weights, lost_s, done) * ROUNDING
     lost_s *= done.num_resumed
     # Of those that can only be dropped as well: they may compute their group's prompt.
     first_s = float(work.begin_s.min())
@@ -113,7 +119,35 @@ def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done)
         from_here_s = np.cumsum((seconds + streamed_s)[::-1])[::-1] - streamed_s
         train_s = max(0.0, float((by_count_s[np.cumsum(sizes) - 1] + from_here_s).max()))
     parts = [bound_s * ROUNDING for bound_s in (longest_s, work_s, train_s)]
-    return dict(zip(names, [float(np.fmax.reduce(parts)), *parts], strict=True))
+    cheapest_s = float(np.fmax.reduce(parts))
+    return dict(zip(names, [float(np.maximum(own_s, cheapest_s)), cheapest_s, *parts], strict=True))
+
+
+def _own_samples_s(
+    work: Work, pieces: "_Pieces", pools: Sequence[_Pool], weights: Floats, decode_s: float, done: Done
+) -> float:
+    """Return the bound on the run's own batches. decode_s: the dearest decode under `weights`."""
+    samples = done.samples
+    if samples is None:
+        return nan
+    rows = work.rows_of(samples.trajectory_id)
+    lost_alone_s = samples.num_resumed * _dearest_step_s(work, pools)
+
+    def needs(alone_s: Floats, work_s: Floats) -> Needs:
+        lost_work_s = samples.num_resumed * decode_s
+        return Needs(alone_s[rows] - lost_alone_s, np.maximum(work_s[rows] - lost_work_s, 0.0))
+
+    is_first = np.diff(work.owner, prepend=-1) > 0
+    alone_s = alone(work, pieces, pools)
+    whole = needs(alone_s, pieces.values(pools, weights).sum(axis=0))
+    # Older weights may have prefilled a first prompt, and other trajectories any prompt of a source.
+    later = copy(pieces)
+    later.prefills = np.where(is_first | work.is_source[work.owner], 0.0, pieces.prefills)
+    first_token_s = work.begin_s + _first_token_s(work, pieces, pools)[is_first]
+    after_first_token = needs(alone_s - first_token_s, later.values(pools, weights)[0])
+    streamed_s = done.streamed_s or [0.0] * len(done.steps)
+    steps = [(train_s, part_s) for (_, train_s), part_s in zip(done.steps, streamed_s, strict=True)]
+    return earliest_end_s(samples, whole, after_first_token, steps or [(0.0, 0.0)])
 
 
 class _Pieces:
@@ -205,8 +239,8 @@ def _pools(plans: Sequence[ReplicaPlan], amount: Amount) -> list[_Pool]:
     ]
 
 
-def _capacity_values(pieces: _Pieces, pools: Sequence[_Pool], count: int) -> tuple[Floats, float]:
-    """Each trajectory's share of the makespan under the best capacity prices found, and that of the dearest decode.
+def _capacity_values(pieces: _Pieces, pools: Sequence[_Pool], count: int) -> tuple[Floats, Floats, float]:
+    """The best capacity prices found, each trajectory's share of the makespan under them, and the dearest decode's.
 
     Weights with sum(weight * replicas) = 1 make the sum of the values a bound: an engine second on pool t is worth
     weight t, there are `replicas` of them a second, and no token is worth more than where it is cheapest.
@@ -232,7 +266,7 @@ def _capacity_values(pieces: _Pieces, pools: Sequence[_Pool], count: int) -> tup
         * (pool.prices.per_decode_s + (pool.prices.per_unshared_s + pool.prices.per_context_s) * longest)
         for pool, weight in zip(pools, weights, strict=True)
     )
-    return best, float(dearest_s)
+    return weights, best, float(dearest_s)
 
 
 def _cheapest(values: Floats, count: int) -> float:
@@ -259,13 +293,21 @@ def alone(work: Work, pieces: _Pieces, pools: Sequence[_Pool]) -> Floats:
     Each part of a step at its least over all replicas and batches: a turn waits for its admission, its prompt takes
     as many steps as its tokens need, and every later token a step of its own.
     """
+    context_s = min(pool.prices.per_context_s for pool in pools)
+    mean_context = (pieces.first_context + pieces.last_context) / 2
+    turns = _first_token_s(work, pieces, pools)
+    turns += pieces.decodes * (_least_step_s([pool.cost for pool in pools]) + context_s * mean_context)
+    return work.begin_s + work.tool_s + np.bincount(work.owner, turns, work.num_trajectories)
+
+
+def _first_token_s(work: Work, pieces: _Pieces, pools: Sequence[_Pool]) -> Floats:
+    """Return the least seconds from each turn's submission to its first token."""
     budget = max(pool.spec.max_num_batched_tokens for pool in pools)
     costs = [pool.cost for pool in pools]
     least_s = min(cost.least for cost in costs) / TICKS_PER_S
     base_s = min(float(prefill_bases(cost, np.ones(1, dtype=np.int64))[0]) for cost in costs)
     token_s = min(cost.prefill_token for cost in costs) / TICKS_PER_S
     attention_s = min(pool.prices.per_attention_s for pool in pools)
-    context_s = min(pool.prices.per_context_s for pool in pools)
     block = min(pool.spec.block_size for pool in pools)
     others = work.is_source[work.owner]
     cached = np.where(others, (work.prompt_tokens - 1) // block * block, pieces.cached)
@@ -273,10 +315,7 @@ def alone(work: Work, pieces: _Pieces, pools: Sequence[_Pool]) -> Floats:
     num_steps = np.ceil(prefills / budget)
     turns = np.maximum(num_steps * least_s, num_steps * base_s + token_s * prefills)
     turns += attention_s * prefills * (cached + work.prompt_tokens) / 2
-    turns += min(cost.admission for cost in costs) / TICKS_PER_S
-    mean_context = (pieces.first_context + pieces.last_context) / 2
-    turns += pieces.decodes * (_least_step_s(costs) + context_s * mean_context)
-    return work.begin_s + work.tool_s + np.bincount(work.owner, turns, work.num_trajectories)
+    return turns + min(cost.admission for cost in costs) / TICKS_PER_S
 
 
 def _least_step_s(costs: Sequence[CostTable]) -> float:

@@ -26,7 +26,7 @@ class Work:
     sequence; last_tool_s, the one that ends the episode; longest_tokens, prompt and output of its longest turn;
     shared_tokens, leading tokens that others have, too; group_tokens, those of them that its group of `group_size`
     shares, of which somebody computes every full block before the last token (0 where that is nobody's account);
-    is_source, whether others may compute its context for it.
+    is_source, whether others may compute its context for it; trajectory_id, if known.
     Turns: owner, row of its trajectory; prompt_tokens; output_tokens; kept_tokens, leading tokens of the prompt whose
     KV may exist already.
     """
@@ -43,11 +43,18 @@ class Work:
     prompt_tokens: Ints
     output_tokens: Ints
     kept_tokens: Ints
+    trajectory_id: Ints | None = None
 
     @property
     def num_trajectories(self) -> int:
         """n."""
         return len(self.begin_s)
+
+    def rows_of(self, trajectory_ids: Ints) -> Ints:
+        """Return the rows of some of its trajectories."""
+        assert self.trajectory_id is not None
+        order = np.argsort(self.trajectory_id)
+        return order[np.searchsorted(self.trajectory_id, trajectory_ids, sorter=order)]
 
     def servable(self, longest_request: int) -> "Work":
         """Without trajectories that have a turn longer than any replica takes: those can only be dropped."""
@@ -75,6 +82,7 @@ class Work:
             prompt_tokens=self.prompt_tokens[rows],
             output_tokens=self.output_tokens[rows],
             kept_tokens=self.kept_tokens[rows],
+            trajectory_id=None if self.trajectory_id is None else self.trajectory_id[kept],
         )
 
 
@@ -146,5 +154,17 @@ class WorkColumns:
         is_source = np.isin(ids, np.fromiter(self._sources, dtype=np.int64, count=len(self._sources)))
         begin_s, tool_s, last_tool_s, longest, shared, group, size, owner, prompt, output, kept = columns
         return Work(
-            begin_s, tool_s, last_tool_s, longest, shared, group, size, is_source, owner, prompt, output, kept
+            begin_s,
+            tool_s,
+            last_tool_s,
+            longest,
+            shared,
+            group,
+            size,
+            is_source,
+            owner,
+            prompt,
+            output,
+            kept,
+            ids,
         )

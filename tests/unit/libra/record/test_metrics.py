@@ -109,12 +109,20 @@ def hand_made():
     )
     return builder.result(
         50.0,
-        {"makespan_bound_s": 40.0, "bound_longest_s": 40.0, "bound_work_s": 30.0, "bound_train_s": math.nan},
+        {
+            "schedule_bound_s": 45.0,
+            "makespan_bound_s": 40.0,
+            "bound_longest_s": 40.0,
+            "bound_work_s": 30.0,
+            "bound_train_s": math.nan,
+        },
     )
 
 
 EXPECTED = {
     "makespan_s": 50.0,
+    "schedule_bound_s": 45.0,
+    "schedule_bound_gap": 5 / 45,
     "makespan_bound_s": 40.0,
     "bound_gap": 0.25,
     "bound_longest_s": 40.0,
