@@ -23,7 +23,9 @@ from sim.results.reading import SweepFile
 from sim.results.stats import Floats, Interval, interval_over_seeds
 
 MAKESPAN: Final = "makespan_s"
-BOUND: Final = "makespan_bound_s"
+BOUND: Final = "schedule_bound_s"
+LOOSE_BOUND: Final = "makespan_bound_s"
+"""The only bound in records of earlier releases."""
 ORACLE: Final = "oracle"
 """Name of the clairvoyant router."""
 ALL: Final = "(all)"
@@ -104,7 +106,7 @@ def regrets(sweep: Sweep) -> list[Regret]:
         return []
     others = [name for name in sweep.axes if name != axis]
     oracle = oracle_point(sweep, axis)
-    parts = grouped(sweep.frame, others)
+    parts = grouped(_with_bounds(sweep.frame), others)
     per_seed: dict[str, list[tuple[Floats, Floats, Floats]]] = {}
     rows: list[Regret] = []
     for place, part in parts:
@@ -168,6 +170,10 @@ def regret_notes(sweep: Sweep) -> list[str]:
     found = regrets(sweep)
     if not any(row.to_bound for row in found):
         notes.append("no distance to the bound: these records have no makespan_bound_s")
+    elif _with_bounds(sweep.frame)[BOUND].count() > sweep.frame.reindex(columns=[BOUND])[BOUND].count():
+        notes.append(
+            f"the bound is loose: records without {BOUND} assume the cheapest samples and any staleness"
+        )
     widths = [half_width(value[0]) for row in found for value in (row.to_oracle, row.to_bound) if value]
     known = [width for width in widths if isfinite(width)]
     if known:
@@ -182,10 +188,8 @@ def regret_notes(sweep: Sweep) -> list[str]:
 def makespan_frame(sweep: Sweep) -> Frame:
     """Rows of `frame` for a plot of makespans: the bound as a point of its own, then the oracle, then the others."""
     axis = policy_axis(sweep)
-    frame = sweep.frame[sweep.frame[MAKESPAN].notna()]
+    frame = _with_bounds(sweep.frame[sweep.frame[MAKESPAN].notna()])
     keys = [*(name for name in sweep.axes if name != axis), "seed"]
-    if BOUND not in frame:
-        frame = frame.assign(**{BOUND: np.nan})
     least = frame.groupby(keys, sort=False)[BOUND].min().reset_index()  # it holds for every policy
     least = least.rename(columns={BOUND: MAKESPAN}).assign(**{axis: LOWER_BOUND}).dropna(subset=[MAKESPAN])
     is_oracle = frame[axis] == oracle_point(sweep, axis)
@@ -229,7 +233,10 @@ def _percent(values: Floats, reference: Floats) -> Floats:
 def _by_seed(cells: Frame, seeds: list[int]) -> tuple[Floats, Floats]:
     """Makespans and bounds in the order of the seeds, nan where a cell has none."""
     ordered = cells.set_index("seed").reindex(seeds)
-    makespan_s = ordered[MAKESPAN].to_numpy(dtype=np.float64)
-    if BOUND not in ordered:
-        return makespan_s, np.full(len(seeds), np.nan)
-    return makespan_s, ordered[BOUND].to_numpy(dtype=np.float64)
+    return ordered[MAKESPAN].to_numpy(dtype=np.float64), ordered[BOUND].to_numpy(dtype=np.float64)
+
+
+def _with_bounds(frame: Frame) -> Frame:
+    """Return the cells with the column `BOUND`, which holds `LOOSE_BOUND` where a record lacks it."""
+    bounds = frame.reindex(columns=[BOUND, LOOSE_BOUND])
+    return frame.assign(**{BOUND: bounds[BOUND].fillna(bounds[LOOSE_BOUND])})

@@ -5,7 +5,14 @@ import pytest
 
 import sim
 from sim.model.bounds._schedule import Needs, Samples, earliest_end_s
+from sim.results.regret import regret_notes, regrets
+from tests.support.acting import Chunks, ChunksConfig
 from tests.unit.sim.model.test_bounds import figures_of
+
+
+class Rebalance(Chunks):
+    def __init__(self, config: ChunksConfig, rng):
+        super().__init__(ChunksConfig(max_tokens=4096), rng)
 
 
 def end_s(staleness, alone_s, work_s, steps, whole=None):
@@ -58,9 +65,7 @@ def test_a_staleness_bound_lets_one_more_batch_than_itself_overlap(tmp_path, sta
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "router", [{}, {"scheduler_type": "tests.support.acting:Chunks", "max_tokens": 4096}]
-)
-def test_the_bound_of_the_readmes_experiment_is_at_least_half_its_makespan(router):
-    summary = sim.run("reasoning", set={"heterogeneous_rollout.scheduling": router}, record="summary").summary
-    assert summary["makespan_s"] / 2 <= summary["schedule_bound_s"] <= summary["makespan_s"]
+def test_the_bound_of_the_readmes_sweep_is_at_least_half_its_makespan():
+    sweep = sim.sweep("reasoning", ["least_connections", Rebalance], seeds=2)
+    assert [0 < row.to_bound[0].mean <= 100 for row in regrets(sweep)] == [True, True]
+    assert "loose" not in " ".join(regret_notes(sweep))

@@ -169,3 +169,15 @@ def test_policies_of_one_seed_share_the_least_of_their_bounds(make_sweep, tmp_pa
     summary = tmp_path / "cells" / "policy=slow,layout=a,seed=0" / "summary.json"
     summary.write_text(json.dumps(json.loads(summary.read_text()) | {"makespan_bound_s": 115.0}))
     assert [row.to_bound[0].mean for row in regrets(SweepResult(tmp_path))] == pytest.approx([10.0, 20.0])
+
+
+def test_the_bound_on_own_batches_is_used_and_older_records_say_that_theirs_is_loose(make_sweep, tmp_path):
+    old = sweep_of(tmp_path, make_sweep, {"fast": 110.0, "slow": 121.0}, layouts=("a",), seeds=1, bound=11.0)
+    assert [row.to_bound[0].mean for row in regrets(old)] == pytest.approx([900.0, 1000.0])
+    assert "the bound is loose" in " ".join(regret_notes(old))
+    for summary in tmp_path.glob("cells/*/summary.json"):
+        summary.write_text(json.dumps(json.loads(summary.read_text()) | {"schedule_bound_s": 110.0}))
+    new = SweepResult(tmp_path)
+    assert [row.to_bound[0].mean for row in regrets(new)] == pytest.approx([0.0, 10.0])
+    assert "loose" not in " ".join(regret_notes(new))
+    assert makespan_frame(new)["makespan_s"].tolist() == [110.0, 110.0, 121.0]
