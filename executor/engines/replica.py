@@ -14,7 +14,7 @@ from typing import Final
 
 import aiohttp
 
-from executor.engines._http.client import EngineClient, ModelInfo, is_up
+from executor.engines._http.client import EngineClient, ModelInfo, first_line, is_up
 from executor.engines.command import has_own_worker_extension
 from executor.engines.config import EnginesConfig
 from executor.engines.errors import EngineError, EngineStartError, EngineTimeout, LoadFailed
@@ -172,12 +172,6 @@ async def _outside_of(
     instead = await load(client)
     limit.reschedule(clock() + left_s)
     return instead
-
-
-def first_line(error: BaseException) -> str:
-    """What an exception says, in one line."""
-    lines = str(error).strip().splitlines()
-    return lines[0] if lines else type(error).__name__
 
 
 _LOG_LINES: Final = 20

@@ -171,7 +171,7 @@ class EngineHttp:
             what = "the connection timed out" if timeout_s is None else f"no answer within {timeout_s:g} s"
             raise EngineTimeout(f"{self.base_url}{path}: {what}") from None
         except (aiohttp.ClientError, ConnectionError, OSError) as error:
-            raise EngineUnreachable(f"{self.base_url}{path}: {_reason(error)}") from None
+            raise EngineUnreachable(f"{self.base_url}{path}: {first_line(error)}") from None
 
     async def read(
         self,
@@ -211,7 +211,8 @@ def _refusal(where: str, status: int, raw: bytes) -> RequestRefused:
     return refusal(where, answer, status)
 
 
-def _reason(error: BaseException) -> str:
+def first_line(error: BaseException) -> str:
+    """What an exception says, in one line."""
     lines = str(error).strip().splitlines()
     return lines[0] if lines else type(error).__name__
 

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from executor.tasks._prompts.tool_calls import without_thoughts
+from executor.tasks._prompts.tool_calls import TAGGED, without_thoughts
 from executor.tasks.environments.base import End, Message, Observation, StepOutcome, Task, ToolCall, TurnRules
 from executor.tasks.tools.calculator import CalculatorError, evaluate
 from executor.tasks.tools.python_tool import calculate
@@ -28,7 +28,6 @@ from libra.core.ids import ToolStatus
 from libra.core.streams import stream
 
 TOOL_NAME: Final = "calculator"
-_CALL = re.compile(r"<tool_call>(.*?)(?:</tool_call>|\Z)", re.DOTALL)
 _ANSWER = re.compile(r"<answer>(.*?)(?:</answer>|\Z)", re.DOTALL)
 _MAX_SHOWN_CHARACTERS = 400
 _SYSTEM = "Compute what you are asked with the calculator. Then say the result in <answer></answer>, as digits only."
@@ -182,7 +181,7 @@ class ArithmeticEpisode:
 
 def read_expression(turn_text: str) -> str:
     """What a turn asks of the calculator: the argument of a well-formed call to it, else the text itself."""
-    tagged = _CALL.search(turn_text)
+    tagged = TAGGED.search(turn_text)
     if tagged is None:
         return turn_text
     try:
