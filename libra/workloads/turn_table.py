@@ -485,6 +485,16 @@ class TurnTableSource:
         """Return the size of each group."""
         return np.array([len(group) for group in self._groups], dtype=np.int64)
 
+    def recorded_sizes(self) -> Ints:
+        """Return the size of each recorded group within the limit. A prompt has a group in each of its steps."""
+        limit = self._arrangement[0].limit
+        ids = self._group_ids(by_step=True) if self.supply is Supply.PULL else np.arange(len(self._start_s))
+        return np.unique(ids[:limit], return_counts=True)[1]
+
+    def step_size(self) -> int:
+        """Return the trajectories of the largest recorded train step, or 0 if the table has no steps."""
+        return 0 if self._steps is None else int(np.bincount(self._steps).max())
+
     def trajectory_names(self) -> tuple[str, ...]:
         """Return the id of each trajectory, in the order of the file."""
         return self._turns.names

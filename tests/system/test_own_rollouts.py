@@ -2,14 +2,20 @@
 
 import json
 import random
+import re
 import shutil
+from dataclasses import dataclass
+from pathlib import Path
 
 import pandas as pd
 import pytest
 
 import sim
+from libra.api import Admission, AdmissionConfig
+from libra.config.document import load_document
 from libra.workloads.check import drain
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
+from sim.cli.main import main
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -49,6 +55,30 @@ def test_a_dataframe_is_played_like_its_file(table):
         played = run.trajectories.sort_values("trajectory_id").output_tokens
         assert played[:32].tolist() == table.output_tokens[:32].tolist()
         assert "groups: 16 of 4 rollouts, 64 in all" in notes_of(run)
+
+
+@dataclass(frozen=True)
+class Config(AdmissionConfig):
+    pass
+
+
+class HardOnes(Admission):
+    prompt_columns = ("is_hard",)
+
+    def __init__(self, config: Config, rng):
+        super().__init__(config, rng)
+
+    def on_event(self, now, event, view):
+        for group in view.groups.values():
+            print(group.group_id, group.columns["is_hard"] is True, group.columns["is_hard"] is False)
+        return super().on_event(now, event, view)
+
+
+def test_a_policy_gets_a_boolean_column_as_booleans(table, capsys):
+    run = sim.run(JOB | {"workload": table[:16].assign(is_hard=table.prompt_id == "q0")}, admission=HardOnes)
+    seen = set(capsys.readouterr().out.splitlines())
+    assert seen == {"0 True False", "1 False True", "2 False True", "3 False True"}
+    assert "columns read only as prompt_columns: is_hard" in notes_of(run)
 
 
 def test_a_record_without_its_stragglers_says_that_its_tail_is_missing(table):
@@ -137,3 +167,40 @@ def test_a_policy_that_may_read_history_is_flagged_when_lengths_repeat(table, ad
     settings = {"workload.num_epochs": 2, "total_steps": total_steps}
     run = sim.run(OF_TABLE, admission=admission, set=settings)
     assert any("later epochs repeat" in line and "tail_batching" in line for line in run.warnings) == warns
+
+
+@pytest.mark.slow
+def test_the_manuals_example_goes_from_a_table_to_a_job_file(table):
+    page = (Path(__file__).parents[2] / "docs/workloads.md").read_text(encoding="utf-8")
+    (example,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
+    assert len(example.splitlines()) <= 6
+    table[:32].to_csv("rollouts.csv", index=False)
+    names = {}
+    exec(example, names)
+    found = names["found"]
+    assert len(found.ranking) > 5
+    assert any("cmlfq_cost" in setup or "kv_aware" in setup for setup in found.ranking.index)
+    assert len(set(found.confirmation["winner_tokens_per_s"])) > 1
+    job = load_document(found.job).tree
+    assert (job["n_samples"], job["batch_size"], job["total_steps"]) == (4, 16, 2)
+    assert sorted(sim.run(found.job).trajectories.output_tokens) == sorted(table.output_tokens[:32])
+
+
+@pytest.mark.parametrize(
+    ("given", "chosen"),
+    [
+        ({}, (4, 16, 4)),
+        ({"batch_size": 32}, (4, 32, 2)),
+        ({"n_samples": 2, "total_steps": 3}, (2, 16, 3)),
+        ({"max_head_offpolicyness": 3}, (4, 8, 8)),
+        ({"workload": {"kind": "turns", "path": "rollouts.csv"}, "name": "mine"}, (4, 32, 100)),
+    ],
+)
+def test_a_table_completes_only_what_the_job_leaves_open(table, tmp_path, capsys, given, chosen):
+    job = {key: JOB[key] for key in ("hardware_config", "model_arch_config", "cluster", "trainer")}
+    (tmp_path / "job.yaml").write_text(json.dumps(job | {"workload": "rollouts.csv"} | given))
+    assert main(["search", "job.yaml", "--show-config"]) == 0
+    out, err = capsys.readouterr()
+    for key, value in zip(("n_samples", "batch_size", "total_steps"), chosen, strict=True):
+        assert f"\n{key} = {value}  #" in out
+    assert ("so set batch_size=16" in err) == (chosen[1] < 16)

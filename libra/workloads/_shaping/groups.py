@@ -58,7 +58,7 @@ def sampled_groups(
     for prompt in prompt_id[[group[0] for group in groups]].tolist():
         epochs.append(seen[prompt])
         seen[prompt] += 1
-    return [groups[i] for i in np.lexsort((rng.random(len(groups)), epochs)).tolist()]
+    return [groups[i] for i in np.lexsort((rng.random(len(groups)), np.array(epochs))).tolist()]
 
 
 def group_sizes(trace: WorkloadSource) -> Ints:

@@ -258,7 +258,7 @@ class _Rows:
         names = ("trajectory_id", "turn", "prompt_id", "reward", *Turn._fields)
         columns = zip(names, map(list, zip(*self._rows, strict=True)), strict=True)
         known = {name: values for name, values in columns if any(value is not None for value in values)}
-        known |= {"step": self._steps} if self._steps else {}
+        known |= {"step": self._steps} if any(self._steps) else {}
         return Table(path, known, range(1, len(self._rows) + 1), "turn")
 
     def notes(self) -> list[str]:

@@ -8,6 +8,7 @@ from libra.config.resolve import resolve
 from libra.config.unchecked import value_at
 from libra.workloads.preset import preset_names
 from sim.runner.inputs._starting_split import fill_starting_split
+from sim.runner.inputs._table_job import complete_from_table
 
 
 def complete(
@@ -18,7 +19,7 @@ def complete(
     finds_split: it need not give a GPU split. has_history: lengths come from a run. Raises UserError.
     """
     name_after_file(document)
-    notes: list[str] = []
+    notes = complete_from_table(document) if finds_split else []
     has_lengths = value_at(document, "workload.simulated") or has_history
     if not finds_split or (value_at(document, f"{TASKS}.kind") == "dataset" and not has_lengths):
         notes += complete_job(document)

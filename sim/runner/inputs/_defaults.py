@@ -67,7 +67,10 @@ def input_notes(resolved: Resolved, source: WorkloadSource) -> list[str]:
     understood: list[str] = []
     if isinstance(trace, TurnTableSource) and trace.format != OWN_FORMAT:
         understood = overview([trace.turn_data()])
-    return [*understood, *workload_notes(source), *_cut_notes(resolved, source)]
+    notes = workload_notes(source)
+    if any(getattr(chosen.entry.policy, "prompt_columns", ()) for chosen in resolved.policies.values()):
+        notes = [each.replace("columns ignored:", "columns read only as prompt_columns:") for each in notes]
+    return [*understood, *notes, *_cut_notes(resolved, source)]
 
 
 def opened_workload(resolved: Resolved) -> tuple[WorkloadSource, list[str]]:
