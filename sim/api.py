@@ -44,6 +44,7 @@ from libra.record.results.run import RecordedRun
 from libra.record.writer import Level
 from libra.system._usercode.edits import reload_edited
 from libra.system._usercode.snapshot import capture
+from sim._calls.naming import GivenRun, baseline_arm, baseline_run, named_runs
 from sim._calls.one_run import simulate_into
 from sim._calls.sweep_job import SweepJob as SweepJob
 from sim._calls.sweep_job import reopen as reopen
@@ -163,7 +164,7 @@ def sweep(
     policies: Arms | None = None,
     *,
     seeds: int | Iterable[int] | None = None,
-    baseline: str | None = None,
+    baseline: Policy | None = None,
     metric: str | None = None,
     set: Mapping[str, Any] | None = None,
     out: str | Path | None = None,
@@ -181,10 +182,10 @@ def sweep(
 
     policies, admissions, planners, trainings: policies of each role, as lists or mappings by name. They become the
     axes `policy`, `admission`, `planner` and `training`. None among planners means no planner. The others are
-    compared with the first entry of the first of these axes, unless `baseline` names another. The experiment's other
-    axes stay. seeds: a number or a list. An `out` that holds this sweep is completed, not repeated; one that was made
-    from other settings, files or code is refused, unless `fresh` replaces it. To keep cells that other code made
-    (that of the policies included), pass `allow_code_change`.
+    compared with the first entry of the first of these axes, unless `baseline` is or names another. The experiment's
+    other axes stay. seeds: a number or a list. An `out` that holds this sweep is completed, not repeated; one that
+    was made from other settings, files or code is refused, unless `fresh` replaces it. To keep cells that other code
+    made (that of the policies included), pass `allow_code_change`.
 
     backend: `local`, `slurm`, `ray`, or a mapping such as `{"kind": "slurm", "partition": "cpu"}` or `{"kind": "ray",
     "address": "head:6379"}`. On a cluster, `out` must be shared, and is `runs/NAME` by default. jobs: cells at a
@@ -200,7 +201,8 @@ def sweep(
     reload_edited(experiment, policies, set, admissions, planners, trainings)
     document = document_of(experiment, set, None)
     others = {"admissions": admissions, "planners": planners, "trainings": trainings}
-    put_sweep(document, policies, baseline, seeds, metric, **others)
+    named = baseline_arm(baseline, [policies, *others.values()])
+    put_sweep(document, policies, named, seeds, metric, **others)
     grid = expand(document)
     resolved = [cell.resolve() for cell in grid.cells]
     where = _sweep_backend(chosen, jobs, document, grid.cells, resolved)
@@ -302,29 +304,22 @@ def _warn(text: str) -> None:
 
 
 def compare(
-    first: Mapping[str, RecordedRun] | RecordedRun, *others: RecordedRun, baseline: str | None = None
+    first: Mapping[str, GivenRun] | Sequence[GivenRun] | GivenRun,
+    *others: GivenRun,
+    baseline: str | RecordedRun | None = None,
 ) -> Comparison:
     """Figures of several runs side by side: a row a metric, a column a run, and its difference in percent.
 
-    Give `{name: run}`, or the runs one after another, which are then called a, b, c, ... The first run is the
-    baseline unless another is named. Differences from a baseline of 0 are nan. Runs of one seed each say nothing
-    about how sure a difference is; `sim.sweep` over several seeds does. Real runs count by their last attempt, with
-    a warning if they were resumed.
+    Give `{name: run}`, or the runs in a list or one after another, which are then called a, b, c, ... A run is a
+    result or its folder. The first run is the baseline unless another is named. Differences from a baseline of 0
+    are nan. Runs of one seed each say nothing about how sure a difference is; `sim.sweep` over several seeds does.
+    Real runs count by their last attempt, with a warning if they were resumed.
 
     The frame begins with step time and throughput, and prints only its leading rows, the difference and its cause.
     Runs that differ in setup, length or data get a warning.
     """
-    if isinstance(first, RecordedRun):
-        results = {chr(ord("a") + i): result for i, result in enumerate((first, *others))}
-    elif others:
-        raise UserError("compare: give one mapping {name: result}, or runs one after another, not both")
-    else:
-        results = dict(first)
-    if not results:
-        raise UserError("compare: give at least one run, as {name: result}")
-    base = baseline if baseline is not None else next(iter(results))
-    if base not in results:
-        raise UserError(f"compare: there is no run {base!r}; there are {', '.join(results)}")
+    results = named_runs(first, others)
+    base = next(iter(results)) if baseline is None else baseline_run(baseline, results)
     for name, result in results.items():
         warn_if_resumed(name, result)
     found = comparison_of({name: result.record for name, result in results.items()}, base)

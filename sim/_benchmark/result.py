@@ -16,6 +16,7 @@ from libra.core.errors import UserError
 from libra.record.frames import Frame
 from libra.record.results._plots import style
 from sim._benchmark.suite import BASELINE, Scenario
+from sim.results._naming import name_of
 from sim.results._verdicts import benchmark_distortion
 from sim.results.text import columns_of_text, markup, paragraphs
 
@@ -53,20 +54,26 @@ class BenchmarkResult:
         baseline = {each.scenario.name: each.runs for each in self._outcomes if each.method == BASELINE}
         return pd.DataFrame([_row(each, baseline[each.scenario.name]) for each in self._outcomes])
 
-    def over_best(self, method: str, rivals: Iterable[str] | None = None) -> pd.Series:
+    def over_best(self, method: str | type, rivals: Iterable[str] | None = None) -> pd.Series:
         """Return a method's throughput over that of the best undistorted rival, in each scenario.
 
         rivals: by default all other methods but oracles. Raises UserError for a method that is not in the table.
         """
         frame = self.frame
-        others = frame.loc[~frame["is_oracle"], "method"] if rivals is None else list(rivals)
-        if unknown := {method, *others} - set(frame["method"]):
-            raise UserError(
-                f"{min(unknown)}: is not in this table; it has {', '.join(frame['method'].unique())}"
-            )
+        method = self._method(method)
+        others = list(frame.loc[~frame["is_oracle"], "method"])
+        if rivals is not None:
+            is_several = isinstance(rivals, Iterable) and not isinstance(rivals, str)
+            others = [self._method(each) for each in (rivals if is_several else [rivals])]
         fair = frame[frame["method"].isin(others) & (frame["method"] != method) & frame["is_undistorted"]]
         own = frame[frame["method"] == method].set_index("scenario")["speedup"]
         return (own / fair.groupby("scenario")["speedup"].max()).reindex(self._scenarios)
+
+    def _method(self, given: object) -> str:
+        name, known = name_of(given) or type(given).__name__, list(self.frame["method"].unique())
+        if name not in known:
+            raise UserError(f"{name}: is not in this table; it has {', '.join(known)}")
+        return name
 
     def _table(self) -> list[list[str]]:
         rows = [["Method", *self._scenarios, "Mean", "Distortion"]]

@@ -1,10 +1,10 @@
 """A sweep as Python sees it: its results, and a handle on its Slurm job while that is queued or running."""
 
 import os
-from pathlib import Path
 from typing import Self
 
 from libra.core.errors import worded_for_python
+from libra.record.results._arguments import folder_of
 from libra.system.slurm._waiting import wait_while
 from libra.system.slurm.commands import ask
 from sim._calls.sweeping import every_cell_failed
@@ -49,4 +49,4 @@ class SweepJob(SweepResult):
 
 def reopen(directory: str | os.PathLike[str]) -> SweepJob:
     """Return the sweep in a folder, as `sweep` did. Raises UserError."""
-    return SweepJob(Path(directory).expanduser())
+    return SweepJob(folder_of("directory", directory).expanduser())

@@ -7,6 +7,7 @@ from pathlib import Path
 from textwrap import wrap
 from typing import Any, Final
 
+from libra.record.results._arguments import folder_of
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from sim.advice._wording import change_text, diagnosis_table, gains_text, legend_of, number, summary_of
 from sim.results.text import columns_of_text
@@ -101,7 +102,7 @@ class Advice:
         """Write each option's file and `report.html`. Only an earlier advice is replaced. Raises UserError."""
         from sim.advice._report import write_advice  # here, because it imports this module
 
-        write_advice(self, Path(folder), self._files, self._inputs)
+        write_advice(self, folder_of("folder", folder), self._files, self._inputs)
 
     def table(self) -> list[list[str]]:
         """Return the options as rows of text, after a row of headings."""

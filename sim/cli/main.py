@@ -127,12 +127,7 @@ def _parser(chosen: str, prog: str) -> argparse.ArgumentParser:
     report.set_defaults(verb=_verb("inspect", "report"))
 
     _add_replay(verbs)
-
-    compare = verbs.add_parser("compare", help="compare the step time and throughput of two runs")
-    compare.add_argument("runs", type=Path, nargs=2, metavar="RUN", help="run directory")
-    _add_details(compare, "every metric")
-    compare.set_defaults(verb=_verb("inspect", "compare"))
-
+    _add_compare(verbs)
     _add_calibrate(verbs)
     _add_validate(verbs)
     add_from("accuracy", "route-accuracy", "measure the accuracy of remaining-length prediction")
@@ -143,6 +138,13 @@ def _parser(chosen: str, prog: str) -> argparse.ArgumentParser:
     _add_list(verbs)
     _add_copy(verbs)
     return parser
+
+
+def _add_compare(verbs: Any) -> None:
+    compare = verbs.add_parser("compare", help="compare the step time and throughput of two runs")
+    compare.add_argument("runs", type=Path, nargs=2, metavar="RUN", help="run directory")
+    _add_details(compare, "every metric")
+    compare.set_defaults(verb=_verb("inspect", "compare"))
 
 
 def _add_copy(verbs: Any) -> None:

@@ -29,12 +29,13 @@ def open_result(directory: Path | str) -> "RunResult | SweepResult":
 
     Raises UserError for a directory that holds neither.
     """
+    from libra.record.results._arguments import folder_of
     from sim.results.reading import is_sweep
     from sim.results.run import RunResult
     from sim.results.sweep import SweepResult
     from sim.runner.attempts import last_attempt
 
-    path = last_attempt(Path(directory))
+    path = last_attempt(folder_of("directory", directory))
     if is_sweep(path):
         return SweepResult(path)
     if path.is_dir() and not (path / "manifest.json").is_file():

@@ -1,12 +1,14 @@
 """One run: its tables as frames, its figures as a series, its plots."""
 
 from collections.abc import Mapping
+from os import PathLike
 from pathlib import Path
 
 import pandas as pd
 
 from libra.record._summary.metrics import METRICS
 from libra.record.frames import Frame
+from libra.record.results._arguments import folder_of, refuse
 from libra.record.results.run import RecordedRun
 from sim.results._comparing import leading_first
 from sim.results._explaining.bottleneck import Bottleneck
@@ -16,6 +18,7 @@ from sim.results._explaining.summary import closing_lines, run_warnings, wrapped
 from sim.results.labels import label, number
 from sim.results.text import MAX_WIDTH, columns_of_text, markup, paragraphs
 from sim.runner.attempts import last_attempt
+from sim.sweeps.config import SWEEP_FILE
 
 
 class RunResult(RecordedRun):
@@ -82,15 +85,27 @@ class RunResult(RecordedRun):
         return paragraphs(notes) + markup(["metric", "value", "meaning"], rows, caption=self.name)
 
 
+def run_of(name: str, given: object) -> RecordedRun:
+    """Return a result as it is, and open a run's folder. Raises UserError for anything else."""
+    if isinstance(given, RecordedRun):
+        return given
+    folder = given if isinstance(given, str | PathLike) else getattr(given, "directory", None)
+    if isinstance(folder, str | Path) and Path(folder, SWEEP_FILE).is_file():
+        refuse(
+            name, given, "a sweep has many runs; give one, such as sweep.run(ARM) or a folder in its cells/"
+        )
+    if not isinstance(given, str | PathLike):
+        refuse(name, given, "give the result of sim.run, sweep.run or executor.run, or its folder")
+    return RunResult(last_attempt(folder_of(name, given)))
+
+
 def compare_runs(a: RunResult | Path | str, b: RunResult | Path | str) -> Frame:
     """Figures of two runs side by side: columns metric (with unit), a, b, difference [%].
 
     A real run's folder stands for its last attempt. Figures that neither run knows are left out; the difference is
     nan where one is unknown or `a` is 0.
     """
-    first, second = (
-        run if isinstance(run, RunResult) else RunResult(last_attempt(Path(run))) for run in (a, b)
-    )
+    first, second = run_of("a", a), run_of("b", b)
     rows = []
     for metric in leading_first([first.record, second.record]):
         left, right = (run.record.summary.get(metric, float("nan")) for run in (first, second))

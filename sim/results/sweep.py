@@ -5,14 +5,16 @@ status, and every comparison says how many seeds it lacks. A cell that was cut o
 no plot over cells: it did less work than the cells that it would be compared with.
 """
 
+import reprlib
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property
 from itertools import product
 from math import isfinite
+from numbers import Integral
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 import pandas as pd
@@ -25,6 +27,7 @@ from libra.record._summary.data_text import Metrics, describe_data
 from libra.record._summary.metrics import METRICS
 from libra.record.frames import Frame
 from libra.record.reader import Run
+from libra.record.results._arguments import folder_of, refuse
 from libra.record.results._gpu_time import run_metrics
 from libra.record.results._plots.steps import plot_steps
 from sim.results import _sweep_text, plots
@@ -40,6 +43,7 @@ from sim.results._explaining.conditions import (
     setup_line,
 )
 from sim.results._explaining.unused import NEVER_ACTED, same_outcome, stored_warnings, unused_settings
+from sim.results._naming import Arm, points_of
 from sim.results._verdicts import DataDifference, as_one_seed, copies_warning, final_verdict, seeds_are_copies
 from sim.results.labels import label
 from sim.results.reading import CellKey, FailedCell, SweepFile, finished_cells, read_failed, read_sweep_file
@@ -52,10 +56,14 @@ from sim.runner.endings import FINISHED
 
 
 class SweepResult:
-    """A sweep directory, finished or not. Opening raises UserError for a directory that is no sweep."""
+    """A sweep directory, finished or not. Opening raises UserError for a directory that is no sweep.
+
+    A method takes an arm as its name, its policy's class, or a mapping of axes to points. Wrong arguments raise
+    UserError.
+    """
 
     def __init__(self, directory: Path | str) -> None:
-        self.directory = Path(directory)
+        self.directory = folder_of("directory", directory)
         self.file: SweepFile = read_sweep_file(self.directory)
         self._cells = finished_cells(self.directory, self.file)
         self.failed: list[FailedCell] = [
@@ -142,28 +150,26 @@ class SweepResult:
         verdict, caveat = final_verdict(row.verdict, row.relative_percent, margin, data, unequal)
         return replace(row, verdict=verdict, caveat=caveat, data_difference=str(data) if data else "")
 
-    def _data_difference(self, baseline: Mapping[str, str], arm: Mapping[str, str]) -> DataDifference:
+    def _data_difference(self, baseline: Arm, arm: Arm) -> DataDifference:
         return DataDifference.of(self._paired_metrics(baseline, arm))
 
-    def _paired_metrics(
-        self, first: Mapping[str, str], second: Mapping[str, str]
-    ) -> list[tuple[Metrics, Metrics]]:
+    def _paired_metrics(self, first: Arm, second: Arm) -> list[tuple[Metrics, Metrics]]:
         return [(mine.metrics, theirs.metrics) for mine, theirs in self._pairs(first, second)]
 
-    def _pairs(self, first: Mapping[str, str], second: Mapping[str, str]) -> list[tuple[Work, Work]]:
+    def _pairs(self, first: Arm, second: Arm) -> list[tuple[Work, Work]]:
         """The work of two arms on each seed that both have finished."""
         mine, theirs = (self._work.get(self._arm_key(point), {}) for point in (first, second))
         return [(work, theirs[seed]) for seed, work in mine.items() if seed in theirs]
 
-    def seeds_are_copies(self, first: Mapping[str, str], second: Mapping[str, str]) -> bool:
+    def seeds_are_copies(self, first: Arm, second: Arm) -> bool:
         """Whether every seed gave the same run in both arms, as on a trace that is played in file order."""
         return seeds_are_copies(self._paired_metrics(first, second))
 
-    def trains_on_other_data(self, first: Mapping[str, str], second: Mapping[str, str]) -> bool:
+    def trains_on_other_data(self, first: Arm, second: Arm) -> bool:
         """Whether two arms differ in the lengths of their trained samples, or in the prompts that they discard."""
         return bool(self._data_difference(first, second))
 
-    def cause(self, first: Mapping[str, str], second: Mapping[str, str]) -> str:
+    def cause(self, first: Arm, second: Arm) -> str:
         """Where the second arm saved or lost GPU time against the first, in one sentence."""
         mine, theirs = (self._arms.get(self._arm_key(point), {}) for point in (first, second))
         pairs = [
@@ -171,19 +177,20 @@ class SweepResult:
         ]
         return cause(pairs, self.file.metric)
 
-    def cost_margin_percent(self, first: Mapping[str, str], second: Mapping[str, str], metric: str) -> float:
+    def cost_margin_percent(self, first: Arm, second: Arm, metric: str) -> float:
         """The difference in `metric` between two arms that the error of their costs could account for."""
+        metric = self._metric(metric)
         runs = [*self._records(first)[:1], *self._records(second)[:1]]
         if len(runs) < 2 or not is_timed(metric) or (error := largest_error(runs)) is None:
             return 0.0
         return margin_percent((runs[0].config, runs[1].config), error)
 
-    def unequal_work(self, first: Mapping[str, str], second: Mapping[str, str], metric: str) -> str:
-        """Why two arms, each given by its point on every axis, cannot be ranked by `metric`; empty if they can."""
-        return unequal_work(self._pairs(first, second), metric)
+    def unequal_work(self, first: Arm, second: Arm, metric: str) -> str:
+        """Why two arms cannot be ranked by `metric`; empty if they can."""
+        return unequal_work(self._pairs(first, second), self._metric(metric))
 
-    def _arm_key(self, point: Mapping[str, str]) -> CellKey:
-        return tuple(point[axis] for axis in self.axes)
+    def _arm_key(self, point: Arm) -> CellKey:
+        return tuple(self.complete_point(point).values())
 
     @cached_property
     def _arms(self) -> dict[CellKey, dict[int, Run]]:
@@ -198,14 +205,15 @@ class SweepResult:
     def _work(self) -> dict[CellKey, dict[int, Work]]:
         return {arm: {seed: Work.of(run) for seed, run in runs.items()} for arm, runs in self._arms.items()}
 
-    def _records(self, point: Mapping[str, str] | None = None) -> list[Run]:
+    def _records(self, point: Arm | None = None) -> list[Run]:
         """The finished runs of one arm, or of all."""
         arms = self._arms.values() if point is None else [self._arms.get(self._arm_key(point), {})]
         return [run for runs in arms for run in runs.values()]
 
-    def arm_name(self, point: Mapping[str, str]) -> str:
+    def arm_name(self, point: Arm) -> str:
         """The points of an arm, that of the compared axis first."""
-        return ", ".join(point[axis] for axis in (self.axis, *self.other_axes) if axis) or self.name
+        full = self.complete_point(point)
+        return ", ".join(full[axis] for axis in (self.axis, *self.other_axes) if axis) or self.name
 
     @property
     def description(self) -> str:
@@ -259,17 +267,21 @@ class SweepResult:
             elif pairs and all(same_outcome(first.metrics, second.metrics) for first, second in pairs):
                 yield f"{arm} {NEVER_ACTED}: its times and tokens on every seed are those of {baseline}"
 
-    def training_data(self, point: Mapping[str, str] | None = None) -> str:
+    def training_data(self, point: Arm | None = None) -> str:
         """What an arm trained on, in one line; empty without a trainer. The arm is chosen as in `run`."""
         return describe_data([run.summary for run in self._records(self.complete_point(point))])
 
-    def bottleneck(self, point: Mapping[str, str] | None = None) -> Bottleneck | None:
+    def bottleneck(self, point: Arm | None = None) -> Bottleneck | None:
         """What limits an arm, by its means over seeds. Axes that `point` leaves out stand as in `run`."""
         return explanation.mean_bottleneck(self._records(self.complete_point(point)))
 
-    def gpu_time(self, points: Sequence[Mapping[str, str]] | None = None) -> Frame:
+    def gpu_time(self, points: Sequence[Arm] | Arm | None = None) -> Frame:
         """Mean GPU seconds, with a row for each arm (by default all) and a column for each use."""
-        arms = ordered_points(self) if points is None else map(self.complete_point, points)
+        arms: list[Any] = ordered_points(self) if points is None else [points]
+        if isinstance(points, Iterable) and not isinstance(points, str | Mapping):
+            arms = list(cast(Iterable[Any], points))
+        if not arms:
+            refuse("points", points, "give at least one arm, or none for all")
         return explanation.gpu_time_frame({self.arm_name(point): self._records(point) for point in arms})
 
     def comparison(self, metric: str | None = None) -> Frame:
@@ -311,41 +323,38 @@ class SweepResult:
             "discarded prompts [% points]": 100 * (found.discarded - found.baseline_discarded),
         }
 
-    def run(self, point: Mapping[str, str] | None = None, seed: int | None = None) -> RunResult:
+    def run(self, point: Arm | None = None, seed: int | None = None) -> RunResult:
         """One cell. Axes that `point` leaves out stand at the baseline, else at their first point; `seed` at the
         first. Raises UserError for an unknown point, and for a cell that is not finished."""
-        key = (*self.complete_point(point).values(), self.file.seeds[0] if seed is None else seed)
+        key = (*self.complete_point(point).values(), self._seed(seed))
         if key not in self._cells:
             raise UserError(
                 f"{self.directory}: cell {self.cell_name(key)} is not finished; run the sweep again to fill it"
             )
         return self._cells[key]
 
-    def job_file(self, point: Mapping[str, str] | None = None, seed: int | None = None) -> Path:
+    def job_file(self, point: Arm | None = None, seed: int | None = None) -> Path:
         """Return the experiment file of one cell, for the executor. The cell is chosen as in `run`.
 
         Raises UserError unless the sweep is of a real job.
         """
-        name = cell_name(self.complete_point(point), self.file.seeds[0] if seed is None else seed)
+        name = cell_name(self.complete_point(point), self._seed(seed))
         return existing_cell_file(self.directory, name)
 
-    def complete_point(self, point: Mapping[str, str] | None = None) -> dict[str, str]:
+    def complete_point(self, point: Arm | None = None) -> dict[str, str]:
         """`point` with the axes that it leaves out at the baseline, else at their first point. Raises UserError."""
         full = {axis: self.file.baseline.get(axis, points[0]) for axis, points in self.file.axes.items()}
-        for axis, name in (point or {}).items():
-            if name not in self.file.axes.get(axis, ()):
-                known = {axis: list(points) for axis, points in self.file.axes.items()}
-                raise UserError(f"{self.directory}: no point {axis}={name}; the sweep has {known}")
-            full[axis] = name
-        return full
+        return full | points_of(point, self.file.axes)
 
     def cell_name(self, key: Sequence[Any]) -> str:
         """`axis=point, ..., seed=n` for a person."""
+        if not isinstance(key, tuple | list) or len(key) != len(self.axes) + 1:
+            refuse("key", key, f"give a tuple of {', '.join([*self.axes, 'seed'])}")
         return ", ".join(f"{name}={value}" for name, value in zip([*self.axes, "seed"], key, strict=True))
 
-    def runs(self, point: Mapping[str, str]) -> list[RunResult]:
+    def runs(self, point: Arm | None = None) -> list[RunResult]:
         """Recorded cells at the points that `point` names, in grid order, those that were cut off included."""
-        at = {self.axes.index(axis): name for axis, name in point.items()}
+        at = {self.axes.index(axis): name for axis, name in points_of(point, self.file.axes).items()}
         return [run for key, run in self._cells.items() if all(key[i] == name for i, name in at.items())]
 
     def places(self) -> list[dict[str, str]]:
@@ -385,18 +394,27 @@ class SweepResult:
         """What a reader of `details` has to know, line by line."""
         return sweep_footnotes(self)
 
-    def at(self, point: Mapping[str, str]) -> Frame:
+    def at(self, point: Arm) -> Frame:
         """Rows of `frame` at the points that `point` names."""
         chosen = self.frame
-        for axis, name in point.items():
+        for axis, name in points_of(point, self.file.axes).items():
             chosen = chosen[chosen[axis] == name]
         return chosen
 
     def _metric(self, metric: str | None) -> str:
+        if not isinstance(metric, str | None):
+            refuse("metric", metric, f"give one name, such as {self.file.metric!r}")
         chosen = metric or self.file.metric
         if chosen not in self.frame.columns[len(self.axes) + 3 :]:
             raise UserError(f"{self.directory}: no metric {chosen}; the sweep has {', '.join(self.metrics)}")
         return chosen
+
+    def _seed(self, seed: int | None) -> int:
+        if seed is None:
+            return self.file.seeds[0]
+        if not isinstance(seed, Integral) or seed not in self.file.seeds:
+            refuse("seed", seed, f"give one of the sweep's seeds, {reprlib.repr(self.file.seeds)}")
+        return int(seed)
 
     def _colours(self, axis: str) -> dict[str, str]:
         return plots.colours_of(self.file.axes.get(axis, [self.name]))
@@ -416,7 +434,7 @@ class SweepResult:
             rows, seeds, colours, shown.name, unit=shown.unit, scale=shown.scale, remarks=remarks
         )
 
-    def plot_steps(self, point: Mapping[str, str] | None = None, seed: int | None = None) -> Figure:
+    def plot_steps(self, point: Arm | None = None, seed: int | None = None) -> Figure:
         """The train steps and stragglers of an arm under its baseline's. By default, the verdict's arm."""
         row = explanation.featured(self)
         arm = self.complete_point(row.points[1] if row and point is None else point)
@@ -424,7 +442,7 @@ class SweepResult:
         runs = (self.run(each, seed) for each in (baseline, arm))
         return plot_steps({run.cell: run.stragglers for run in runs})
 
-    def plot_gpu_time(self, points: Sequence[Mapping[str, str]] | None = None) -> Figure:
+    def plot_gpu_time(self, points: Sequence[Arm] | Arm | None = None) -> Figure:
         """`gpu_time` as stacked bars."""
         frame = self.gpu_time(points)
         return plots.plot_gpu_time(frame, *explanation.gpu_time_unit(frame))
@@ -468,7 +486,7 @@ class SweepResult:
         `others`: axis=point; axes left out stand at the baseline, else at their first point. Cells recorded as
         summaries have no turns, and cells that were cut off do not count; a point with none but those is left out.
         """
-        chosen = self.complete_point() | others
+        chosen = self.complete_point(others)
         at = {axis: chosen[axis] for axis in self.other_axes}
         parts: dict[str, Any] = {}
         for name in self.file.axes.get(self.axis, [self.name]):

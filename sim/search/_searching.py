@@ -25,6 +25,7 @@ from libra.core.errors import UserError
 from libra.cost.serving.sources import rollout_costs
 from libra.record._summary.data_text import describe_data
 from libra.record.directory import read_json
+from libra.record.results._arguments import folder_of
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.system import atomic
 from sim.results._explaining.cause import cause
@@ -89,7 +90,7 @@ class SearchResult:
     """
 
     def __init__(self, directory: Path | str) -> None:
-        self.directory = Path(directory)
+        self.directory = folder_of("directory", directory)
         content = read_json(self.directory / RESULT_FILE)
         self.job = self.directory / BEST_FILE
         self.winner: str = content["ranking"][0]["setup"]

@@ -2,13 +2,14 @@
 """The tables, metrics and plots of one record."""
 
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 import pandas as pd
 from matplotlib.figure import Figure
 
 from libra.record.frames import Frame
 from libra.record.reader import Run
+from libra.record.results._arguments import check_window, folder_of, refuse
 from libra.record.results._gpu_time import gpu_time_frame, gpu_time_unit
 from libra.record.results._plots.gantt import Colour, plot_gantt
 from libra.record.results._plots.gpu_time import plot_gpu_time
@@ -28,7 +29,7 @@ class RecordedRun:
     """
 
     def __init__(self, run_dir: Path | str) -> None:
-        self.record = Run.open(run_dir)
+        self.record = Run.open(folder_of("run_dir", run_dir))
 
     @property
     def directory(self) -> Path:
@@ -111,6 +112,9 @@ class RecordedRun:
 
     def plot_gantt(self, *, colour: Colour = "age", window_s: tuple[float, float] | None = None) -> Figure:
         """Turns by replica over time."""
+        if not isinstance(colour, str) or colour not in get_args(Colour):
+            refuse("colour", colour, f"give {' or '.join(map(repr, get_args(Colour)))}")
+        check_window(window_s)
         return plot_gantt(
             self.turns,
             self.trajectories,

@@ -3,6 +3,7 @@
 import math
 import time
 from collections.abc import Callable, Iterator
+from numbers import Real
 from typing import Final, TypeVar
 
 from libra.core.errors import UserError
@@ -54,6 +55,11 @@ def wait_while(is_active: Callable[[], bool], timeout_s: float | None, name: str
 
     Raises TimeoutError, and UserError if Slurm stays silent.
     """
+    if timeout_s is not None and not (isinstance(timeout_s, Real) and timeout_s >= 0):
+        shown = " ".join(repr(timeout_s).split())
+        raise UserError(
+            "give a number of seconds, or None to wait without limit", place=f"timeout_s={shown:.80}"
+        )
     goes_on = f"{name} continues; {reopen} returns it, to wait() or cancel()"
     try:
         for active in poll(is_active, goes_on, timeout_s):

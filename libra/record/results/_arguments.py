@@ -1,0 +1,37 @@
+"""Checks the arguments of the results' methods."""
+
+import os
+from collections.abc import Sequence
+from math import isfinite
+from numbers import Real
+from pathlib import Path
+from typing import Any, NoReturn, cast
+
+from libra.core.errors import UserError
+
+
+def refuse(name: str, value: object, fix: str) -> NoReturn:
+    """Raise the UserError for a wrong argument, in one line."""
+    shown = value.__name__ if isinstance(value, type) else repr(value)
+    if "\n" in shown:
+        shown = f"a {type(value).__name__}"
+    raise UserError(fix, place=f"{name}={shown:.80}")
+
+
+def folder_of(name: str, value: Any) -> Path:
+    """Return an argument that names a folder. Raises UserError."""
+    if not isinstance(value, str | os.PathLike):
+        refuse(name, value, "give a folder, as text or as a Path")
+    return Path(cast(str, value))
+
+
+def check_window(window_s: Any) -> None:
+    """Raise UserError unless this is None or a span of time."""
+    if window_s is None:
+        return
+    ends: list[Any] = list(cast(Sequence[Any], window_s)) if isinstance(window_s, tuple | list) else []
+    is_pair = len(ends) == 2 and all(isinstance(each, Real) and isfinite(each) for each in ends)
+    if not is_pair or ends[0] >= ends[1]:
+        refuse(
+            "window_s", cast(object, window_s), "give its start and a later end in seconds, such as (0, 60)"
+        )

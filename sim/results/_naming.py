@@ -1,0 +1,66 @@
+"""Finds the arm of a sweep that a caller names."""
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from numbers import Real
+from typing import Any, TypeAlias, cast
+
+from libra.core.errors import UserError
+from libra.record.results._arguments import refuse
+
+Arm: TypeAlias = Mapping[str, Any] | str | int | float | type | tuple[Any, Any]
+"""Points by axis, or the point of one axis: its name or value, a policy's class, or `(class, settings)`."""
+
+
+def name_of(point: Any) -> str | None:
+    """Return what a sweep calls a value or a policy, or None for what cannot be a point."""
+    if isinstance(point, type):
+        return point.__name__
+    if isinstance(point, tuple) and len(pair := cast(tuple[Any, ...], point)) == 2:
+        kind, settings = pair
+        if dataclasses.is_dataclass(settings) and not isinstance(settings, type):
+            settings = dataclasses.asdict(settings)
+        if isinstance(kind, type | str) and isinstance(settings, Mapping):
+            words = (f"{key}={value}" for key, value in cast(Mapping[str, Any], settings).items())
+            return " ".join([str(name_of(kind)).rpartition(":")[2], *words])
+    if isinstance(point, bool):
+        return str(point).lower()
+    return str(point) if isinstance(point, str | Real) else None
+
+
+def points_of(arm: Any, axes: Mapping[str, Sequence[str]]) -> dict[str, str]:
+    """Return the points that an `Arm` names, by axis. None names no point. Raises UserError."""
+    if arm is None:
+        return {}
+    if isinstance(arm, Mapping):
+        given = cast(Mapping[str, Any], arm)
+        return {axis: _point_on(axis, point, axes) for axis, point in given.items()}
+    found = [{axis: name} for axis, names in axes.items() for name in _matches(arm, names)]
+    if len(found) > 1:
+        refuse("point", arm, f"several points fit, so give {' or '.join(map(str, found))}")
+    if found:
+        return found[0]
+    if isinstance(arm, str) and "=" in arm:  # as in the names of cells and in warnings
+        parts = (part.strip().partition("=") for part in arm.split(","))
+        return points_of({axis: name for axis, _, name in parts}, axes)
+    refuse("point", arm, f"give a point's name, or a mapping of axes to points; {_listed(axes)}")
+
+
+def _point_on(axis: str, point: Any, axes: Mapping[str, Sequence[str]]) -> str:
+    found = _matches(point, axes.get(axis, ()))
+    if len(found) != 1:
+        raise UserError(f"no point {axis}={name_of(point) or type(point).__name__}", fix=_listed(axes))
+    return found[0]
+
+
+def _matches(point: Any, names: Sequence[str]) -> list[str]:
+    """Return the point of exactly this name, or else those of this policy with any settings."""
+    name = name_of(point)
+    if name is None:
+        return []
+    exact = [each for each in (name, str(point), name.rpartition(":")[2]) if each in names]
+    return exact[:1] or [each for each in names if each.startswith(f"{name} ") and "=" in each]
+
+
+def _listed(axes: Mapping[str, Sequence[str]]) -> str:
+    return f"the sweep has { {axis: list(points) for axis, points in axes.items()} }"
