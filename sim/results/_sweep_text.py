@@ -102,5 +102,5 @@ def _about_policies(sweep: SweepResult) -> list[str]:
     lines += regret_notes(sweep)
     wins = win_rows(sweep, found)
     if wins:
-        lines += ["", win_title(sweep), *win_lines(wins), *win_notes(found)]
+        lines += ["", win_title(sweep), *win_lines(wins), *wrapped(win_notes(found))]
     return lines

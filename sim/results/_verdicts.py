@@ -95,7 +95,7 @@ def copies_warning(workload: Mapping[str, Any]) -> str:
         section = "workload" if played is workload else "workload.simulated"
         fix = f"to draw from the trace by seed, set {section}.order: shuffle"
     elif played.get("path"):
-        fix = "compare the arms on several traces, or on a preset"
+        fix = "use a trace with more prompts and without arrival times, or a preset"
     return f"every seed gave the same run, so there is no interval and no verdict; {fix}"
 
 

@@ -58,7 +58,8 @@ def setup_line(runs: Sequence[Run]) -> str:
 
 def basis_line(runs: Sequence[Run]) -> str:
     """The setup of some simulated runs and the kind of their costs, which `costs_line` has at length."""
-    methods = sorted({method for run in runs for method in cost_methods(run).values()})
+    found = {method for run in runs for method in cost_methods(run).values()}
+    methods = sorted("tabulated" if method == "table" else method for method in found)
     costs = f"simulated with {' and '.join(methods)} costs" if methods else "simulated"
     return f"{setup}; {costs}" if (setup := setup_line(runs)) else ""
 
