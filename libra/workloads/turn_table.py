@@ -560,7 +560,7 @@ class TurnTableSource:
         rows = np.array([row for group in groups for row in group])
         sizes = np.array([len(group) for group in groups])
         group_id = np.repeat(first_group + np.arange(len(groups)), sizes)
-        counts = np.diff(turns.first_turn)[rows]
+        counts = turns.first_turn[rows + 1] - turns.first_turn[rows]
         first_turn = np.concatenate([[0], np.cumsum(counts)])
         shift = np.repeat(turns.first_turn[rows] - first_turn[:-1], counts)
         pick = shift + np.arange(len(shift))
