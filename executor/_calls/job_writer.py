@@ -18,7 +18,7 @@ from executor.tasks.datasets.loading import load
 from libra.config._trl.table import GRPO, LORA, SETTINGS
 from libra.config._trl.translation import DEFAULTS, Translation
 from libra.config.document import Document, apply_overrides
-from libra.config.job.planned_file import _absolute_yaml
+from libra.config.job.planned_file import absolute_yaml
 from libra.config.resolve import flatten
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import value_at
@@ -166,7 +166,7 @@ class JobWriter:
         self._folder.write(self._files)
         self.notes += self._model.notes
         self._describe(translation)
-        return _absolute_yaml(document, self._files_keys)
+        return absolute_yaml(document, self._files_keys)
 
     def _drop_overridden(self, document: Document) -> None:
         """Remove TRL's scaling of rewards where another estimator takes the place of its own."""

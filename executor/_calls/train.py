@@ -32,7 +32,7 @@ from libra.config._trl.table import GRPO
 from libra.config.document import Document, apply_overrides
 from libra.config.job._cell_files import find_cell_file
 from libra.config.job._smallest_job import name_after_file
-from libra.config.job.planned_file import _dumped, _standing_alone, may_replace
+from libra.config.job.planned_file import dumped, may_replace, standing_alone
 from libra.config.policies._snapshots import move_to_files
 from libra.config.policies.sections import section_key
 from libra.config.unchecked import value_at
@@ -97,7 +97,7 @@ def run(
     root = Path(out or default_root(str(document.tree.get("name") or "job"))).expanduser().absolute()
     file = _free_job_file(root, chosen.kind)
     files = move_to_files(document, file.parent, by_hash=False)
-    files[file.name] = f"{_HEADER}run.\n{_dumped(_standing_alone(document.copy()))}".encode()
+    files[file.name] = f"{_HEADER}run.\n{dumped(standing_alone(document.copy()))}".encode()
     with JobFolder(file.parent, root) as folder:
         folder.write(files)
         trained = _start(folder, _given(document), chosen.kind, fresh=fresh)

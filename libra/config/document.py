@@ -156,7 +156,7 @@ def _load(path: Path, seen: tuple[Path, ...]) -> Document:
         raise UserError(f"{path}: {BASE_KEY} is circular: {chain}")
     if len(seen) >= MAX_DEPTH:
         raise UserError(f"{path}: {BASE_KEY} chains more than {MAX_DEPTH} files; merge some of them")
-    document = _parse(path)
+    document = parse_file(path)
     base = document.tree.pop(BASE_KEY, None)
     base_origin = document.origins.pop((BASE_KEY,), str(path))
     if base is None:
@@ -172,7 +172,7 @@ def _load(path: Path, seen: tuple[Path, ...]) -> Document:
     return merged
 
 
-def _parse(path: Path) -> Document:
+def parse_file(path: Path) -> Document:
     try:
         with settings_file(path).open(encoding="utf-8") as file:
             text = file.read(bounded_yaml.MAX_CHARACTERS + 1)

@@ -7,32 +7,27 @@ from dataclasses import fields, replace
 from functools import partial
 from typing import Any, Final
 
-import numpy as np
-
-from libra.config._workload import workload_of
+from libra.config._workload_facts import opened_workload, trained_share
+from libra.config._workload_facts import (
+    preset_for_episodes as preset_for_episodes,  # released under this module
+)
 from libra.config.document import Tree, apply_overrides
 from libra.config.problem import planning_problem
 from libra.config.resolve import Resolved, resolve
 from libra.config.schema import ExperimentConfig
 from libra.core.ports import Solve
 from libra.cost.training.layout_search import TrainerLayoutConfig
-from libra.planner.answer import _corrected, answer  # pyright: ignore[reportPrivateUsage]
+from libra.planner._correction import with_correction
+from libra.planner.answer import answer
 from libra.planner.evaluation import NUM_STEPS, Evaluation, Evaluator, solve_and_simulate
 from libra.planner.history import MAX_HISTORY, TrajectorySizes, sizes_of
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem, TrainerAbilities
-from libra.workloads._shaping.equal_rewards import computed_share
-from libra.workloads.environment import EnvironmentWorkload
-from libra.workloads.preset import load_preset, preset_names
-from libra.workloads.synthetic import PresetWorkload
-from libra.workloads.table import Floats, WorkloadSource
 
 PLANNED: Final = "planned"
 """Origin of settings that a plan has made."""
 PLANNED_BEFORE: Final = "the split of the resumed run"
 """The same, where the plan was made when the run began."""
-_LEAST_COMPUTED: Final = 0.05
-"""A step whose groups are all skipped still has its fixed time."""
 
 
 def problem_of(resolved: Resolved, abilities: TrainerAbilities | None = None, num_gpus: int = 0) -> Problem:
@@ -67,9 +62,9 @@ def with_initial_plan(resolved: Resolved, evaluate: Evaluator | None = None) -> 
     if not (planner.enabled and planner.initial_allocation_strategy == "grp"):
         return resolved
     evaluation, problem = _evaluation(resolved.experiment, evaluate), problem_of(resolved)
-    if (share := _computed_share(resolved)) < 1:
+    if (share := trained_share(resolved)) < 1:
         whole, problem = problem, replace(problem, train_scale=share)
-        evaluation = evaluation and _corrected(evaluation, whole, problem)
+        evaluation = evaluation and with_correction(evaluation, whole, problem)
     found, simulated = solve_and_simulate(problem, workload_sizes(resolved), None, evaluation)
     plan = found.plan if simulated is None else simulated.choice(planner.evaluate_min_gain_ratio)
     section = "global_resource_planner"
@@ -135,55 +130,9 @@ def plan_settings(plan: Plan) -> dict[str, Any]:
     }
 
 
-def preset_for_episodes(experiment: ExperimentConfig) -> PresetWorkload | None:
-    """The preset that is named like the environment, if no `workload.simulated` is given and its prompts fit."""
-    workload, context_tokens = experiment.workload, experiment.heterogeneous_rollout.max_model_len
-    if not isinstance(workload, EnvironmentWorkload) or workload.simulated is not None:
-        return None
-    name = workload.environment.get("kind")
-    if name not in preset_names() or context_tokens <= load_preset(name).first_prompt_tokens.maximum:
-        return None
-    trained = experiment.total_steps * experiment.batch_size // experiment.n_samples
-    # Stale groups are dropped, and a real data set never runs out.
-    return PresetWorkload(preset=name, num_prompts=2 * trained, max_context_tokens=context_tokens)
-
-
 def workload_sizes(resolved: Resolved, most: int = MAX_HISTORY) -> TrajectorySizes:
     """What the first trajectories of the experiment's own workload are like, at most so many. Raises UserError."""
-    return sizes_of(_opened(resolved), most)
-
-
-def _opened(resolved: Resolved) -> WorkloadSource:
-    experiment = resolved.experiment
-    return workload_of(experiment, resolved.workload_folder, preset_for_episodes(experiment))
-
-
-def _start_latencies(source: WorkloadSource) -> Floats:  # pyright: ignore[reportUnusedFunction]
-    """Return the seconds that the environment of each entry of `sizes_of` takes to start."""
-    found: list[float] = []
-    while len(found) < MAX_HISTORY and (chunk := source.next_chunk()) is not None:
-        found += chunk.start_latency_s.tolist()
-    return np.array(found[:MAX_HISTORY])
-
-
-def _computed_share(resolved: Resolved, source: WorkloadSource | None = None) -> float:
-    """Return the share of a workload's tokens that the trainer computes. source: by default the experiment's own."""
-    if not resolved.experiment.cost.train.skip_equal_rewards:
-        return 1.0
-    return max(_LEAST_COMPUTED, computed_share(source or _opened(resolved), MAX_HISTORY))
-
-
-def _with_mean_skipping(  # pyright: ignore[reportUnusedFunction]
-    resolved: Resolved, source: WorkloadSource | None = None
-) -> Resolved:
-    """Return the experiment for models that know no rewards: skipped groups become a factor on a train step."""
-    if (share := _computed_share(resolved, source)) == 1:
-        return resolved
-    document, factor = resolved.document.copy(), share * resolved.experiment.cost.train.time_factor
-    settings = {"cost.train.time_factor": factor, "cost.train.skip_equal_rewards": False}
-    apply_overrides(document, settings, "groups of equal rewards")
-    blocks: dict[str, type[Any]] = {name: type(block) for name, block in resolved.private.items()}
-    return resolve(document, blocks)
+    return sizes_of(opened_workload(resolved), most)
 
 
 SCHEMA_VERSION: Final = 1

@@ -1,6 +1,5 @@
 """The search as both worlds ask for it: `functools.partial(answer, problem)` is a `libra.core.ports.Solve`."""
 
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -9,11 +8,12 @@ import numpy as np
 from libra.core.actions import SolvePlan
 from libra.core.ports import Solution
 from libra.cost.training.layout_search import Degrees
+from libra.planner._correction import with_correction
 from libra.planner.evaluation import Evaluation, solve_and_simulate
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
-from libra.planner.step_model import Prediction, StepModel, predict
+from libra.planner.step_model import Prediction, predict
 from libra.planner.train_options import layout_of, train_layouts
 
 _NOT_WORTH_A_RESTART: Final = 0.01
@@ -39,7 +39,7 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
     current = Plan(layout, tuple(sorted(asked.rollout_tp, reverse=True)))
     if (asked.train_scale, asked.rollout_scale) != (1.0, 1.0):
         corrected = replace(problem, train_scale=asked.train_scale, rollout_scale=asked.rollout_scale)
-        problem, evaluation = corrected, evaluation and _corrected(evaluation, problem, corrected)
+        problem, evaluation = corrected, evaluation and with_correction(evaluation, problem, corrected)
     if asked.wanted_rollout_tp:
         problem, evaluation = _with_wanted_split(problem, asked, current), None
     found, simulated = solve_and_simulate(problem, sizes, current, evaluation)
@@ -61,17 +61,6 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
         modelled_rollout_tp=modelled.rollout_tp,
         modelled_plan_s=simulated.step_under(found.plan),
     )
-
-
-def _corrected(evaluation: Evaluation, before: Problem, after: Problem) -> Evaluation:
-    """Scale each plan's simulated step as the correction scales its predicted one, since both use the same costs."""
-
-    def evaluate(plans: Sequence[Plan], sizes: TrajectorySizes, num_steps: int) -> Sequence[float]:
-        old, new = StepModel(before, sizes), StepModel(after, sizes)
-        simulated = zip(plans, evaluation.evaluate(plans, sizes, num_steps), strict=True)
-        return [step_s * new.predict(plan).step_s / old.predict(plan).step_s for plan, step_s in simulated]
-
-    return replace(evaluation, evaluate=evaluate)
 
 
 def _spares_a_restart(problem: Problem, kept: Plan, best: Plan) -> bool:

@@ -98,7 +98,8 @@ def _lost_prefixes(turns: Any, trajectories: Any) -> str:
     """What even a group's first sample found in the cache came from another group."""
     firsts = turns[(turns["turn"] == 0) & (turns["output_tokens"] > 0)]
     firsts = firsts.merge(trajectories[["trajectory_id", "group_id"]], on="trajectory_id")
-    lost, total = firsts.groupby("group_id")["cached_tokens"].min().sum(), turns["prompt_tokens"].sum()
+    lost = firsts.groupby("group_id")["cached_tokens"].min().sum()
+    total = turns.drop_duplicates(["trajectory_id", "turn"])["prompt_tokens"].sum()  # Chunks repeat a prompt.
     if lost <= _NOTABLE_SHARE * total:
         return ""
     return (

@@ -7,12 +7,13 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._workload_facts import opened_workload, start_latencies, trained_share
 from libra.config.document import Document, apply_overrides
 from libra.config.job._concurrency import concurrency_warnings, staleness_window
 from libra.config.job._smallest_job import complete_job
 from libra.config.job._unpriced import unpriced_warnings
 from libra.config.job.priced_model import default_to_hub_model, model_warnings, require_trained_model
-from libra.config.planning import _computed_share, _opened, _start_latencies, preset_for_episodes
+from libra.config.planning import preset_for_episodes
 from libra.config.unchecked import value_at
 from libra.core._parts import Option, option
 from libra.core.errors import UserError, without_place
@@ -121,7 +122,7 @@ def _timer(
     tree = {"name": "lengths", "workload": workload, "heterogeneous_rollout": {"instances": [{"tp": 1}]}}
     config = resolved_of(Document(tree, source="--workload")).experiment.workload
     source, again = (open_workload(config, seed=0, n_samples=n_samples, base_dir=Path()) for _ in range(2))
-    timer = StepTimer(sizes_of(source), on_work, starts_s=_start_latencies(again))
+    timer = StepTimer(sizes_of(source), on_work, starts_s=start_latencies(again))
     return timer, [] if is_drawn else workload_notes(source)
 
 
@@ -418,7 +419,7 @@ def _prepare_experiment(
     warnings += concurrency_warnings(resolved, staleness_window(experiment))
     not_modelled = [f"{name} (see `libra search`)" for name in left_out]
     study = LibraStudy(static(original)[0], started)
-    timer = StepTimer(sizes, on_work, _computed_share(resolved), _start_latencies(_opened(resolved)))
+    timer = StepTimer(sizes, on_work, trained_share(resolved), start_latencies(opened_workload(resolved)))
     return Prepared(study, timer, facts, lengths, assumptions, not_modelled, warnings)
 
 

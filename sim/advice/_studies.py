@@ -24,7 +24,7 @@ from sim.advice._shares import shares_of
 from sim.advice._space import FrameworkSpace
 from sim.advice._steps import StepTimer, resolved_of
 from sim.runner.inputs._starting_split import fill_starting_split
-from sim.search.setups import _FP8_KEYS, PLANNER, Setup, with_settings
+from sim.search.setups import FP8_KEYS, PLANNER, Setup, with_settings
 from sim.search.space import Space
 
 HEADER: Final = "# Written by `libra advise`"
@@ -289,7 +289,7 @@ def executor_job(
     if "$" in job.model + data[0]:
         needs.append("its paths still hold the script's variables")
     document = Document(tree, source="the job")
-    fp8 = {key: "fp8" for key in _FP8_KEYS if job.priced.get(key) == "fp8"}
+    fp8 = {key: "fp8" for key in FP8_KEYS if job.priced.get(key) == "fp8"}
     adapter = lora_settings(lora.rank, " ".join(lora.target_modules), lora.alpha) if lora else {}
     apply_overrides(document, {**adapter, **from_trl.keys, **fp8}, "the job")
     return with_start(document), needs

@@ -18,7 +18,7 @@ _IN_A_COMMAND = re.compile(r"(?<= )(?:examples|requirements)/\S+")
 
 def copy(args: argparse.Namespace) -> int:
     """Copy an example and the files that it refers to, in their relative places. No file is overwritten."""
-    known = examples._shipped_experiments()
+    known = examples.shipped_experiments()
     example = examples.select(args.example.removesuffix(".yaml"), known)
     if example.is_relative_to(examples.EXAMPLES):
         root, folder = examples.EXAMPLES, args.out or examples.LOCAL

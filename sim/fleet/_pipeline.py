@@ -178,7 +178,7 @@ class PooledPipeline:
             world.replicas[0].spec.block_size,
             ToolFaults(config.faults.slow_tool, world.seed),
         )
-        prompts = world._group_prompts(self.view)
+        prompts = world.group_prompts(self.view)
         on_open = prompts.add if prompts else None
         columns_of = self._plan.resolved.prompt_columns(self._controller)
         self._source = SimSource(

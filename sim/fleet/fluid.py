@@ -19,7 +19,8 @@ from typing import Final
 
 import numpy as np
 
-from libra.config.planning import _with_mean_skipping, problem_of, workload_sizes
+from libra.config._workload_facts import with_mean_skipping
+from libra.config.planning import problem_of, workload_sizes
 from libra.config.resolve import Resolved
 from libra.fleet.member import Ended, Work
 from libra.fleet.names import Priority, Role
@@ -304,7 +305,7 @@ def fluid_costs(resolved: Resolved, spec: PipelineSpec) -> FluidCosts:
     tp, count = spec.rollout.tp, experiment.batch_size
     sizes = workload_sizes(resolved)
     problem = replace(problem_of(resolved), max_head_offpolicyness=0, sync_interval=1, routing="by_length")
-    times = work_times(_with_mean_skipping(resolved).experiment, tp)
+    times = work_times(with_mean_skipping(resolved).experiment, tp)
     tokens = sizes.context_tokens
 
     def train_s(step: int) -> float:

@@ -40,7 +40,7 @@ class FleetRecord(FleetSteps):
             dirty=known.dirty,
             packages=package_versions(),
             code_hash=known.code_hash,
-            notes=(*filter(None, [run.problem]), *run._warnings),
+            notes=(*filter(None, [run.problem]), *run.warnings),
         )
         with only_writer(directory):
             self.store(directory, run, info, host_info, files, overwrite=overwrite)

@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
+from libra.config._workload_facts import with_mean_skipping
 from libra.config.fleet import ResolvedPipeline
-from libra.config.planning import _with_mean_skipping
 from libra.config.resolve import Resolved, resolve
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory, FetchPrompts, RequeueGroup
@@ -86,7 +86,7 @@ def turn_pipeline(pipeline: ResolvedPipeline, gpus_per_node: int) -> TurnPipelin
     rollout = resolve(document, {"sim": SimConfig})
     check_turn_level(rollout)
     world = pooled_world(rollout, spec, gpus_per_node)
-    times = work_times(_with_mean_skipping(resolved).experiment, spec.rollout.tp)
+    times = work_times(with_mean_skipping(resolved).experiment, spec.rollout.tp)
     return TurnPipeline(spec, rollout, world, times)
 
 

@@ -75,7 +75,7 @@ class World:
     train_shared_s: Callable[[Sequence[Group], int, bool, bool], float] | None = None
     skips_equal_rewards: bool = False
 
-    def _group_prompts(self, view: ClusterView) -> GroupPrompts | None:
+    def group_prompts(self, view: ClusterView) -> GroupPrompts | None:
         if self.train_shared_s is None:
             return None
         return GroupPrompts(view, skips_equal_rewards=self.skips_equal_rewards)
@@ -116,7 +116,7 @@ class SimDriver:
         self._colocated, self._dedicated = world.colocated, world.dedicated_replicas
         self._train_layout = world.train_layout
         trainer = TrainerPlan(world.train_step_s, world.publish_s, world.train_part_s, world.train_shared_s)
-        self._prompts = world._group_prompts(controller.view)
+        self._prompts = world.group_prompts(controller.view)
         self._trainer = SimTrainer(clock, trainer, emit, world.cluster, self._prompts)
         self.engines = SimEngines(
             clock,

@@ -26,6 +26,8 @@ HEADLINE: Final = {
 """Metrics that a table shows beside its own, where the runs have them, with a head short enough for a terminal."""
 
 _NAMES: Final[dict[str, str]] = {
+    "schedule_bound_s": "lower bound for the same batches",
+    "schedule_bound_gap": "makespan over that bound",
     "makespan_bound_s": "lower bound of the makespan",
     "bound_gap": "makespan over its lower bound",
     "trained_tokens_per_s": "trained output rate",

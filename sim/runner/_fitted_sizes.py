@@ -85,7 +85,7 @@ def plan_warnings(
     num_steps = min(
         experiment.total_steps, _STEPS_PER_VERSION * (experiment.max_head_offpolicyness + 1), NUM_STEPS
     )
-    StepSimulator(resolved, settings)._simulate(plan, sizes, num_steps, watch.on_step)
+    StepSimulator(resolved, settings).simulate_plan(plan, sizes, num_steps, watch.on_step)
     return watch.warnings()
 
 

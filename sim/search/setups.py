@@ -21,7 +21,7 @@ _ADMISSION: Final = section_key("admission")
 _REAL_SYNC_MODE: Final = "executor.weight_sync.mode"
 _ROUTING_REPLAY: Final = "executor.trainer.routing_replay"
 _ROUTER: Final = section_key("routing")
-_FP8_KEYS: Final = tuple(f"heterogeneous_rollout.engine.{key}" for key in ("quantization", "kv_cache_dtype"))
+FP8_KEYS: Final = tuple(f"heterogeneous_rollout.engine.{key}" for key in ("quantization", "kv_cache_dtype"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,13 +45,13 @@ LENDING: Final = Mechanism("lending", needs_split=True)
 """Replicas also serve on the trainer's GPUs, and sleep while it computes."""
 SPECULATION: Final = Mechanism("speculation", "heterogeneous_rollout.engine.speculation.enabled")
 SHARED_PROMPTS: Final = Mechanism("share_prompts", "trainer.share_prompts")
-_GROUP_DRAFTS: Final = Mechanism("group_drafts", "heterogeneous_rollout.engine.speculation.group_drafts")
-_START_AHEAD: Final = Mechanism("start_ahead", "start_ahead.enabled")
+GROUP_DRAFTS: Final = Mechanism("group_drafts", "heterogeneous_rollout.engine.speculation.group_drafts")
+START_AHEAD: Final = Mechanism("start_ahead", "start_ahead.enabled")
 FP8: Final = Mechanism("fp8")
 """Weights and KV cache of the engines. It changes sampling, so it is searched only on request."""
-_USUALLY_ON: Final = (SPECULATION, _GROUP_DRAFTS, SHARED_PROMPTS, _START_AHEAD, FP8)
+USUALLY_ON: Final = (SPECULATION, GROUP_DRAFTS, SHARED_PROMPTS, START_AHEAD, FP8)
 """These cost little where they do not pay, so every first candidate has them."""
-MECHANISMS: Final = (STREAMING, LENDING, KV_AWARE, COST_ROUTER, POOL, *_USUALLY_ON)
+MECHANISMS: Final = (STREAMING, LENDING, KV_AWARE, COST_ROUTER, POOL, *USUALLY_ON)
 """In the order in which the search tries them."""
 _SHOWN: Final = {LENDING: "partial colocation"}
 """Elsewhere, lending means that rollout GPUs join the trainer, which is the opposite."""
@@ -65,9 +65,9 @@ KEEPABLE: Final = {
     "pool": POOL,
     "sync": None,
     "speculation": SPECULATION,
-    "group_drafts": _GROUP_DRAFTS,
+    "group_drafts": GROUP_DRAFTS,
     "share_prompts": SHARED_PROMPTS,
-    "start_ahead": _START_AHEAD,
+    "start_ahead": START_AHEAD,
 }
 """What a search can leave as the experiment has it, and the mechanism that is then not switched."""
 
@@ -119,9 +119,9 @@ def kept_settings(resolved: Resolved, asked: Collection[str]) -> frozenset[str]:
     if not (speculation.acceptance.group_accepted_tokens and can_group) or (
         SPECULATION.name in asked and not speculation.enabled
     ):
-        asked = (*asked, _GROUP_DRAFTS.name)
+        asked = (*asked, GROUP_DRAFTS.name)
     if not _may_start_ahead(resolved, asked):
-        asked = (*asked, _START_AHEAD.name)
+        asked = (*asked, START_AHEAD.name)
     is_searchable = resolved.policies["admission"].entry.kind in (DEFAULT_KINDS["admission"], KV_AWARE.name)
     return frozenset(asked if is_searchable else (*asked, "admission"))
 
@@ -195,7 +195,7 @@ def settings_of(setup: Setup, given: Resolved, kept: Collection[str], *, static:
         if each.key and each.name not in kept and (is_on or value_at(document, each.key)):
             settings[each.key] = is_on
     if FP8 in setup.mechanisms:
-        settings |= dict.fromkeys(_FP8_KEYS, "fp8")
+        settings |= dict.fromkeys(FP8_KEYS, "fp8")
     return settings | _planner(given, is_off=static or settings["colocate"])
 
 

@@ -5,9 +5,10 @@ from dataclasses import replace
 from itertools import chain, islice, zip_longest
 from typing import Any, Final
 
+from libra.config._workload_facts import opened_workload, start_latencies, trained_share
 from libra.config.document import Document
 from libra.config.job._engines.fast_rollouts import fp8_problem
-from libra.config.planning import _computed_share, _opened, _start_latencies, problem_of, workload_sizes
+from libra.config.planning import problem_of, workload_sizes
 from libra.config.resolve import Resolved, resolve
 from libra.config.unchecked import value_at
 from libra.core._parts import option
@@ -19,19 +20,19 @@ from libra.planner.step_model import StepModel
 from sim.model.config import SimConfig
 from sim.search import placements
 from sim.search.setups import (
-    _FP8_KEYS,
-    _GROUP_DRAFTS,
-    _START_AHEAD,
-    _USUALLY_ON,
     COST_ROUTER,
     FP8,
+    FP8_KEYS,
+    GROUP_DRAFTS,
     KEEPABLE,
     KV_AWARE,
     LENDING,
     MECHANISMS,
     SHARED_PROMPTS,
     SPECULATION,
+    START_AHEAD,
     STREAMING,
+    USUALLY_ON,
     Mechanism,
     Setup,
     kept_settings,
@@ -87,7 +88,7 @@ class Space:
         if fp8 and (lacking := fp8_problem(given)):
             raise UserError(lacking, place=option("fp8", True))
         self.sync_modes = sync_modes(given, self._kept)
-        problem = replace(problem_of(given), train_scale=_computed_share(given))
+        problem = replace(problem_of(given), train_scale=trained_share(given))
         first_sync = replace(problem.sync.config, mode=self.sync_modes[0])
         problem = replace(problem, sync=replace(problem.sync, config=first_sync))
         if "router" not in self._kept:  # the given router's buckets no longer count
@@ -122,9 +123,9 @@ class Space:
             yield SHARED_PROMPTS.name
         if (
             not experiment.start_ahead.enabled
-            and _start_latencies(_opened(self.given)).mean() < _WORTH_STARTING_S
+            and start_latencies(opened_workload(self.given)).mean() < _WORTH_STARTING_S
         ):
-            yield _START_AHEAD.name
+            yield START_AHEAD.name
 
     def _keep_colocation(self) -> None:
         """Leave only the placements in which the trainer shares its GPUs as it does in the experiment."""
@@ -145,7 +146,7 @@ class Space:
         """Key paths and values that make the experiment this setup."""
         settings = settings_of(setup, self.given, self._kept, static=self._static)
         if FP8 in self.mechanisms and FP8 not in setup.mechanisms:
-            settings |= {key: "auto" for key in _FP8_KEYS if value_at(self.document, key) == "fp8"}
+            settings |= {key: "auto" for key in FP8_KEYS if value_at(self.document, key) == "fp8"}
         return settings | sync_setting(setup.sync, self.document, self.given)
 
     def setup(self, plan: Plan, *, colocated: bool, mechanisms: Collection[Mechanism] = ()) -> Setup:
@@ -170,7 +171,7 @@ class Space:
         Raises UserError if the experiment refuses every one.
         """
         searched = set(self.mechanisms)
-        always = self._always | (searched & set(_USUALLY_ON))
+        always = self._always | (searched & set(USUALLY_ON))
         families = [
             [self.setup(plan, colocated=True, mechanisms=mechanisms | always) for plan in self.colocations]
             if colocated
@@ -190,7 +191,7 @@ class Space:
     def neighbours(self, setup: Setup) -> Iterator[tuple[str, Setup]]:
         """Yield the setups that differ in one respect, each with the name of the change. Some may not be allowed."""
         plan, colocated = setup.plan, setup.colocated
-        yield from self._switches(setup, [each for each in self.mechanisms if each not in _USUALLY_ON])
+        yield from self._switches(setup, [each for each in self.mechanisms if each not in USUALLY_ON])
         usual = self.setup(plan, colocated=colocated, mechanisms=setup.mechanisms).concurrency
         for change, other in placements.adjacent(plan, self.colocations if colocated else self.splits):
             moved = self.setup(other, colocated=colocated, mechanisms=setup.mechanisms)
@@ -198,11 +199,11 @@ class Space:
             yield change, replace(moved, concurrency=limit, sync=setup.sync)
         for change, factor in _CONCURRENCY_MOVES.items():
             yield change, replace(setup, concurrency=self._concurrency(setup.concurrency * factor))
-        yield from self._switches(setup, [each for each in self.mechanisms if each in _USUALLY_ON])
+        yield from self._switches(setup, [each for each in self.mechanisms if each in USUALLY_ON])
 
     def _switches(self, setup: Setup, mechanisms: Collection[Mechanism]) -> Iterator[tuple[str, Setup]]:
         never_drafts = SPECULATION in self.mechanisms and SPECULATION not in setup.mechanisms
-        is_pointless = {COST_ROUTER: len(setup.rollout_tp) == 1, _GROUP_DRAFTS: never_drafts}
+        is_pointless = {COST_ROUTER: len(setup.rollout_tp) == 1, GROUP_DRAFTS: never_drafts}
         for each in mechanisms:
             if not (is_pointless.get(each) or (setup.colocated and each.needs_split)):
                 yield f"{'no ' if each in setup.mechanisms else ''}{each.name}", self.switched(setup, each)
@@ -211,7 +212,7 @@ class Space:
         """The setup with a mechanism switched on or off. Concurrency follows a change of the room in caches."""
         mechanisms = setup.mechanisms ^ {mechanism}
         if mechanism is SPECULATION:
-            mechanisms -= {_GROUP_DRAFTS}
+            mechanisms -= {GROUP_DRAFTS}
         changed = replace(
             self.setup(setup.plan, colocated=setup.colocated, mechanisms=mechanisms), sync=setup.sync
         )

@@ -6,7 +6,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from libra.config.job._cell_files import HEADER, JOBS, cell_file
-from libra.config.job.planned_file import _dumped, _standing_alone, may_replace
+from libra.config.job.planned_file import dumped, may_replace, standing_alone
 from libra.config.job.trainer_spec import is_real_job
 from libra.config.policies._snapshots import move_to_files
 from libra.core._parts import ANOTHER_OUT
@@ -24,11 +24,11 @@ def write_jobs(directory: Path, cells: Sequence[Cell]) -> None:
             if not is_real_job(cell.document) or (file.exists() and is_finished(directory, cell.name)):
                 continue
             file.parent.mkdir(exist_ok=True)
-            document = _standing_alone(cell.document.copy())
+            document = standing_alone(cell.document.copy())
             with suppress(UserError):  # The executor then says that the class must move to a module.
                 for name, content in move_to_files(document, file.parent, by_hash=True).items():
                     _write(file.parent / name, content)
-            _write(file, f"{HEADER}: {cell.name}\n{_dumped(document)}")
+            _write(file, f"{HEADER}: {cell.name}\n{dumped(document)}")
     except OSError as error:
         raise UserError(
             f"cannot be written ({error.strerror})", place=directory / JOBS, fix=ANOTHER_OUT

@@ -72,6 +72,6 @@ def figures_of(run: Run, *, whole: bool) -> dict[str, float]:
         figures[f"turn_latency_p50{suffix}_s"] = latency_s.quantile(0.5)
         figures[f"turn_latency_p95{suffix}_s"] = latency_s.quantile(0.95)
     figures["ttft_mean_s"] = waits_of(run.turns).first_token_s.mean() if len(turns) else math.nan
-    figures["output_tokens_per_s"] = turns["output_tokens"].sum() / makespan_s if makespan_s else math.nan
+    figures["output_tokens_per_s"] = run.turns["output_tokens"].sum() / makespan_s if makespan_s else math.nan
     figures["num_train_steps"], figures["num_turns"] = len(train_steps), len(turns)
     return {name: float(figure) for name, figure in figures.items()}

@@ -70,18 +70,6 @@ ALLOWED_PRIVATE_NAMES = {
     "executor/tasks/_rewards/weighted_rewards.py": {"_reward"},
     # The check of the engine's own books reads the settings that its base class keeps.
     "sim/model/engine/skip.py": {"_spec"},
-    # To mend: the owner has not given these a plain name yet.
-    "executor/_calls/": {"_absolute_yaml", "_dumped", "_standing_alone"},
-    "libra/config/planning.py": {"_corrected"},
-    "sim/advice/": {"_FP8_KEYS", "_computed_share", "_opened", "_parse", "_start_latencies"},
-    "sim/cli/": {"_shipped_experiments", "_with_mean_skipping"},
-    "sim/fleet/": {"_group_prompts", "_warnings", "_with_mean_skipping"},
-    "sim/model/bounds/": {"_Pieces", "_Pool", "_pools"},
-    "sim/results/report/": {"_plot_panel", "_plotted"},
-    "sim/runner/": {"_load", "_message_list", "_simulate"},
-    "sim/search/": {"_FP8_KEYS", "_GROUP_DRAFTS", "_START_AHEAD", "_USUALLY_ON"},
-    "sim/search/space.py": {"_computed_share", "_opened", "_start_latencies"},
-    "sim/sweeps/": {"_dumped", "_standing_alone"},
 }
 """The private names of other modules that the files below a path may use."""
 

@@ -28,7 +28,7 @@ def _examples_in(root: Path) -> dict[str, Path]:
     return dict(sorted((files | folders).items()))
 
 
-def _shipped_experiments() -> dict[str, Path]:
+def shipped_experiments() -> dict[str, Path]:
     """Return the experiments that come with Libra."""
     return experiments_in(EXAMPLES) | _examples_in(ROOT)
 
@@ -36,7 +36,7 @@ def _shipped_experiments() -> dict[str, Path]:
 def named_experiments() -> dict[str, Path]:
     """Return every experiment that has a name. A local one hides the example of the same name."""
     copies = {name: path for name, path in _examples_in(Path()).items() if name in _examples_in(ROOT)}
-    return _shipped_experiments() | copies | experiments_in(LOCAL)
+    return shipped_experiments() | copies | experiments_in(LOCAL)
 
 
 def find_experiment(given: Path) -> Path:

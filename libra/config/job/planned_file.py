@@ -22,7 +22,7 @@ _HEADER: Final = "# Written by `python -m sim plan`"
 
 def planned_experiment(document: Document, plan: Plan, settings: Mapping[str, Any]) -> str:
     """The YAML of `document` with the plan's split and then `settings`. Raises UserError."""
-    document = _standing_alone(ready_for_plan(document))
+    document = standing_alone(ready_for_plan(document))
     if not abilities_of(value_at(document, "executor.launcher")).starts_engines:
         # the plan's engines are not those that are running
         del document.tree["executor"]["launcher"]
@@ -32,10 +32,10 @@ def planned_experiment(document: Document, plan: Plan, settings: Mapping[str, An
         if value_at(document, f"{_PLANNER}.initial_allocation_strategy") != "configured":
             value_at(document, _PLANNER).pop("fixed_train_gpus", None)  # it would count from now on
         document.replace(f"{_PLANNER}.initial_allocation_strategy", "configured", "the plan")
-    return f"{_HEADER}: {plan}.\n{_dumped(document)}"
+    return f"{_HEADER}: {plan}.\n{dumped(document)}"
 
 
-def _standing_alone(document: Document) -> Document:
+def standing_alone(document: Document) -> Document:
     """Remove the document's sweep and make its file names absolute, in place."""
     document.tree.pop("sweep", None)
     locate_files(document.tree, document)
@@ -43,15 +43,15 @@ def _standing_alone(document: Document) -> Document:
     return document
 
 
-def _dumped(document: Document) -> str:
+def dumped(document: Document) -> str:
     return yaml.dump(document.tree, Dumper=_Dumper, sort_keys=False, allow_unicode=True, width=120)
 
 
-def _absolute_yaml(document: Document, settings: Mapping[str, Any]) -> str:  # pyright: ignore[reportUnusedFunction]
+def absolute_yaml(document: Document, settings: Mapping[str, Any]) -> str:
     """Return the document as YAML with absolute file names, and with `settings` as they are."""
     document = Document(_with_absolute_paths(document.tree, (), document))
     apply_overrides(document, settings, "the job")
-    return _dumped(document)
+    return dumped(document)
 
 
 def may_replace(path: Path, header: str = _HEADER) -> bool:

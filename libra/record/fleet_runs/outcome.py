@@ -63,3 +63,8 @@ class FleetRun:
     shares: tuple[Share, ...]
     problem: str = ""
     _warnings: tuple[str, ...] = ()
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """What the run warns of, one line each."""
+        return self._warnings

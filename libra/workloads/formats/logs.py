@@ -95,13 +95,13 @@ def log_format(file: TableFile, options: ReadOptions) -> str | None:
     if "messages" in options.columns:
         return MESSAGES
     is_mapped = any(options.columns.get(name, name) != name for name in ("input", "output"))
-    if not (is_mapped or _message_list(file.first, options)) and (
+    if not (is_mapped or message_list(file.first, options)) and (
         form := _agent_logs.agent_format(file.first)
     ):
         return form
     if "input" in options.columns or "output" in options.columns:
         return COMPLETIONS if _has_replies(file.first, options) else VERL
-    if _message_list(file.first, options) or is_message(file.first):
+    if message_list(file.first, options) or is_message(file.first):
         return MESSAGES
     found = {name for name in ("input", "output", "score", "step") if find_name(name, file.names)}
     if _has_replies(file.first, options):
@@ -167,7 +167,7 @@ def _records(files: Sequence[Path], form: str, options: ReadOptions) -> Generato
                 continue
             rows = ((number, value, None) for number, value in values)
             if form == MESSAGES and _repeats_history(file.first, options):
-                listed_rows = ((number, value, _message_list(value, options)) for number, value in values)
+                listed_rows = ((number, value, message_list(value, options)) for number, value in values)
                 rows = _agent_logs.joined_sessions(listed_rows)
             for number, value, messages in rows:
                 label = stem if ".traj" in path.suffixes else f"{stem}:{number}"
@@ -177,7 +177,7 @@ def _records(files: Sequence[Path], form: str, options: ReadOptions) -> Generato
 def _repeats_history(record: Any, options: ReadOptions) -> bool:
     """Whether the file may have a row for each request, and not for each conversation."""
     return bool(
-        _agent_logs.session_of(record) or _agent_logs.reply_of(record, _message_list(record, options) or [])
+        _agent_logs.session_of(record) or _agent_logs.reply_of(record, message_list(record, options) or [])
     )
 
 
@@ -194,7 +194,7 @@ def _joined(messages: Sequence[Any], place: str, label: str, options: ReadOption
         yield _Record(place, name, last | {"trajectory_id": name, "messages": members})
 
 
-def _message_list(record: Any, options: ReadOptions) -> list[Any] | None:
+def message_list(record: Any, options: ReadOptions) -> list[Any] | None:
     """Return the record's messages, which may be stored as JSON text."""
     names = [options.columns["messages"]] if "messages" in options.columns else _FIELDS["messages"]
     values = [record, *(value_at(record, name) for name in names)]
@@ -320,7 +320,7 @@ class _Rows:
             raise BadMessage(f"the reward {str(value)[:40]!r} is not a number") from None
 
     def _conversation(self, record: Any, joined: list[Any] | None) -> list[Message]:
-        values = joined or _message_list(record, self._options)
+        values = joined or message_list(record, self._options)
         if values is None:
             raise BadMessage(f"has no list of messages (it has {_keys(record)})")
         self._unknown_roles |= unknown_roles(values)

@@ -25,7 +25,7 @@ class TokenCounter:
     """Counts with the tokenizer at `source`, or estimates if that is None. Raises UserError."""
 
     def __init__(self, source: str | None) -> None:
-        self._tokenizer = None if source is None else _load(source)
+        self._tokenizer = None if source is None else load_tokenizer(source)
         self.note = (
             f"tokens are estimated as characters / {CHARS_PER_TOKEN}; set workload.tokenizer to count them"
             if source is None
@@ -40,7 +40,7 @@ class TokenCounter:
         return [len(self._tokenizer.encode(text, add_special_tokens=False)) for text in valid]
 
 
-def _load(source: str) -> Any:
+def load_tokenizer(source: str) -> Any:
     try:
         tokenizers: Any = import_module("tokenizers")
     except ImportError:

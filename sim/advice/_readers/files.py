@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from libra.config.document import Document, _parse
+from libra.config.document import Document, parse_file
 from libra.core.errors import UserError
 
 MAX_SCRIPT_BYTES: Final = 1_000_000
@@ -52,7 +52,7 @@ def read_text(path: Path) -> str:
 
 def parse_yaml(path: Path) -> Document:
     """Read a YAML file as it stands, without the keys that a Libra experiment expands. Raises UserError."""
-    document = _parse(path)
+    document = parse_file(path)
     document.source = str(path)
     return document
 

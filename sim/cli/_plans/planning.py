@@ -9,13 +9,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._workload_facts import with_mean_skipping
 from libra.config.document import Document
 from libra.config.job._concurrency import queue_warnings, staleness_window
 from libra.config.job._engines.fast_rollouts import rollout_warnings
 from libra.config.job._margins import error_of
 from libra.config.job.planned_file import may_replace, planned_experiment
 from libra.config.job.priced_model import model_warnings
-from libra.config.planning import _with_mean_skipping, configured_plan, problem_of
+from libra.config.planning import configured_plan, problem_of
 from libra.config.resolve import Resolved, resolve, to_plain
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
@@ -95,7 +96,7 @@ def plan(args: argparse.Namespace) -> int:
     _check_outputs(args, document)
     sizes, notes = _sizes(args.history, resolved)
     history = None if args.history is None else RecordedSource(last_attempt(args.history))
-    resolved = _with_mean_skipping(resolved, history)
+    resolved = with_mean_skipping(resolved, history)
     problem = problem_of(resolved, num_gpus=args.gpus or 0)
     if experiment.global_resource_planner.ignored:
         print(f"note: {experiment.global_resource_planner.ignored}", file=sys.stderr)

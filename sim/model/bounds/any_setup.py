@@ -77,8 +77,8 @@ def _bounds_s(
     """The tail, the work and the joint bound. trained_tokens: what the trainer computes of each trajectory."""
     shape = (experiment.total_steps, experiment.batch_size // experiment.n_samples, experiment.n_samples)
     staleness, num_gpus = experiment.max_head_offpolicyness, experiment.cluster.num_gpus
-    pieces = makespan._Pieces(work, replicas[0].spec)
-    pools = [pool for replica in replicas for pool in makespan._pools([replica], pieces.amount)]
+    pieces = makespan.Pieces(work, replicas[0].spec)
+    pools = [pool for replica in replicas for pool in makespan.pools_of([replica], pieces.amount)]
     gpu_shares = np.array([replica.tp / num_gpus for replica in replicas])
 
     def by_batch(values: Floats) -> Floats:
@@ -163,7 +163,7 @@ def _step_parts_s(trainer: TrainCost, sequence_tokens: float) -> tuple[float, fl
 
 
 def _joint_prices(
-    pieces: makespan._Pieces, pools: Sequence[makespan._Pool], gpu_shares: Floats
+    pieces: makespan.Pieces, pools: Sequence[makespan.Pool], gpu_shares: Floats
 ) -> Iterator[tuple[float, Floats, Floats]]:
     """For each point of the grid: the path's weight, each trajectory's price, and what it adds by being on the path.
 
@@ -171,8 +171,8 @@ def _joint_prices(
     tokens may join it at their marginal price, or run elsewhere at the full one.
     """
     for share in FIXED_SHARES:
-        joining: list[makespan._Pool] = []
-        on_path: list[makespan._Pool] = []
+        joining: list[makespan.Pool] = []
+        on_path: list[makespan.Pool] = []
         for pool in pools:
             fixed_s = share * min(pool.cost.least, *pool.cost.base[1:]) / TICKS_PER_S
             prices = best_prices(pool.cost, pool.spec, pieces.amount, fixed_s)

@@ -60,7 +60,7 @@ class Done:
 
 
 @dataclass(frozen=True, slots=True)
-class _Pool:
+class Pool:
     """Replicas alike. prices: of the whole work on them."""
 
     num_replicas: int
@@ -99,8 +99,8 @@ def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done)
     served = work.servable(max(plan.spec.longest_request for plan in plans))
     if count > served.num_trajectories:  # of a trainer that consumes twice, or worlds that differ
         return dict.fromkeys(names, nan)
-    pieces = _Pieces(served, plans[0].spec)
-    pools = _pools(plans, pieces.amount)
+    pieces = Pieces(served, plans[0].spec)
+    pools = pools_of(plans, pieces.amount)
     alone_s = np.sort(alone(served, pieces, pools))
     lost_alone_s = done.num_resumed * _dearest_step_s(served, pools)
     longest_s = max(0.0, float(alone_s[count - 1]) - lost_alone_s)
@@ -124,7 +124,7 @@ def makespan_bounds(work: Work | None, plans: Sequence[ReplicaPlan], done: Done)
 
 
 def _own_samples_s(
-    work: Work, pieces: "_Pieces", pools: Sequence[_Pool], weights: Floats, decode_s: float, done: Done
+    work: Work, pieces: "Pieces", pools: Sequence[Pool], weights: Floats, decode_s: float, done: Done
 ) -> float:
     """Return the bound on the run's own batches. decode_s: the dearest decode under `weights`."""
     samples = done.samples
@@ -150,7 +150,7 @@ def _own_samples_s(
     return earliest_end_s(samples, whole, after_first_token, steps or [(0.0, 0.0)])
 
 
-class _Pieces:
+class Pieces:
     """The work as pieces whose price is linear in the position of their tokens: decodes and prefills of turns.
 
     Decodes: of an output of L tokens L - 1, at contexts from prompt + 1 to prompt + L - 1. Prefills: what of a prompt
@@ -186,7 +186,7 @@ class _Pieces:
         )
         self._prompt = work.prompt_tokens
 
-    def values(self, pools: Sequence[_Pool], weights: Floats) -> Floats:
+    def values(self, pools: Sequence[Pool], weights: Floats) -> Floats:
         """Where a second on pool t costs weights[t] and every token goes where it is cheapest: the price of each
         trajectory's own work, and of its share of its group's prompt, [2, n].
 
@@ -228,18 +228,18 @@ _COST_FIELDS: Final = tuple(
 """What a cost table holds: slots, which a compiled class has under another name."""
 
 
-def _pools(plans: Sequence[ReplicaPlan], amount: Amount) -> list[_Pool]:
+def pools_of(plans: Sequence[ReplicaPlan], amount: Amount) -> list[Pool]:
     alike: dict[tuple[object, ...], list[ReplicaPlan]] = {}
     for plan in plans:
         table = tuple(repr(getattr(plan.cost, name)) for name in _COST_FIELDS)
         alike.setdefault((plan.spec, table), []).append(plan)
     return [
-        _Pool(len(same), same[0].cost, same[0].spec, best_prices(same[0].cost, same[0].spec, amount))
+        Pool(len(same), same[0].cost, same[0].spec, best_prices(same[0].cost, same[0].spec, amount))
         for same in alike.values()
     ]
 
 
-def _capacity_values(pieces: _Pieces, pools: Sequence[_Pool], count: int) -> tuple[Floats, Floats, float]:
+def _capacity_values(pieces: Pieces, pools: Sequence[Pool], count: int) -> tuple[Floats, Floats, float]:
     """The best capacity prices found, each trajectory's share of the makespan under them, and the dearest decode's.
 
     Weights with sum(weight * replicas) = 1 make the sum of the values a bound: an engine second on pool t is worth
@@ -287,7 +287,7 @@ def _work_bound_s(work: Work, values: Floats, count: int, first_s: float) -> flo
     return max(bounds)
 
 
-def alone(work: Work, pieces: _Pieces, pools: Sequence[_Pool]) -> Floats:
+def alone(work: Work, pieces: Pieces, pools: Sequence[Pool]) -> Floats:
     """Seconds from the start of the run in which each trajectory can end, with every replica for itself alone.
 
     Each part of a step at its least over all replicas and batches: a turn waits for its admission, its prompt takes
@@ -300,7 +300,7 @@ def alone(work: Work, pieces: _Pieces, pools: Sequence[_Pool]) -> Floats:
     return work.begin_s + work.tool_s + np.bincount(work.owner, turns, work.num_trajectories)
 
 
-def _first_token_s(work: Work, pieces: _Pieces, pools: Sequence[_Pool]) -> Floats:
+def _first_token_s(work: Work, pieces: Pieces, pools: Sequence[Pool]) -> Floats:
     """Return the least seconds from each turn's submission to its first token."""
     budget = max(pool.spec.max_num_batched_tokens for pool in pools)
     costs = [pool.cost for pool in pools]
@@ -327,7 +327,7 @@ def _least_step_s(costs: Sequence[CostTable]) -> float:
     return min(found)
 
 
-def _dearest_step_s(work: Work, pools: Sequence[_Pool]) -> float:
+def _dearest_step_s(work: Work, pools: Sequence[Pool]) -> float:
     """What `alone` counts for one decoded token at most."""
     context_s = min(pool.prices.per_context_s for pool in pools)
     return _least_step_s([pool.cost for pool in pools]) + context_s * float(work.longest_tokens.max())

@@ -25,7 +25,7 @@ _Rows = Sequence[Mapping[str, Any]]
 @styled
 def plot_learning(steps: Sequence[Mapping[str, Any]], evaluations: Sequence[Mapping[str, Any]]) -> Figure:
     """Plot the rows of `steps.jsonl` and `eval.jsonl`. A metric that no row has gets no panel."""
-    metrics = _plotted(steps, evaluations)
+    metrics = plotted_metrics(steps, evaluations)
     num_rows = -(-len(metrics) // 3)
     figure = new_chart(_WIDTH_IN, 0.6 + 2.4 * num_rows)
     for number, metric in enumerate(metrics, 1):
@@ -34,7 +34,7 @@ def plot_learning(steps: Sequence[Mapping[str, Any]], evaluations: Sequence[Mapp
     return figure
 
 
-def _plotted(steps: _Rows, evaluations: _Rows) -> list[Metric]:
+def plotted_metrics(steps: _Rows, evaluations: _Rows) -> list[Metric]:
     metrics = metrics_of([*steps, *evaluations])
     named = ([each for each in metrics if each.source == source] for source in ("reward_parts", "logged"))
     surplus = {metric for group in named for metric in group[_MOST_NAMED:]}
@@ -42,7 +42,7 @@ def _plotted(steps: _Rows, evaluations: _Rows) -> list[Metric]:
 
 
 @styled
-def _plot_panel(metric: Metric, steps: _Rows, evaluations: _Rows) -> Figure:
+def plot_panel(metric: Metric, steps: _Rows, evaluations: _Rows) -> Figure:
     """Plot one metric at the width of a phone. Fixed margins align the panels, and save the cost of a layout."""
     figure = new_chart(*_PANEL_IN)
     figure.set_layout_engine("none")

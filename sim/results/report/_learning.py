@@ -7,7 +7,7 @@ from libra.record.derived._learning import KL
 from libra.record.results._plots.style import svg_bytes
 from sim.results._explaining.conditions import setting
 from sim.results._explaining.learning import Learning
-from sim.results.plots.learning import _plot_panel, _plotted
+from sim.results.plots.learning import plot_panel, plotted_metrics
 from sim.results.report import page
 from sim.results.report._samples import sample_rollouts
 from sim.results.text import markup
@@ -19,9 +19,9 @@ _PANEL_PX: Final = 360
 def learning_section(learning: Learning, directory: Path) -> str:
     """Return the HTML. Each curve is an image of its own, so that a phone can stack them."""
     steps, evaluations = learning.steps, learning.evaluations
-    metrics = _plotted(steps, evaluations)
+    metrics = plotted_metrics(steps, evaluations)
     panels = "".join(
-        page.image(svg_bytes(_plot_panel(metric, steps, evaluations)), metric.title, _PANEL_PX)
+        page.image(svg_bytes(plot_panel(metric, steps, evaluations)), metric.title, _PANEL_PX)
         for metric in metrics
     )
     notes = ["The curves cover all attempts."]

@@ -12,7 +12,7 @@ from sim.results._explaining.conditions import setup_line
 from sim.results._explaining.explanation import featured, gpu_time_rows, movers
 from sim.results._sweep_text import cause_of
 from sim.results.labels import HEADLINE, label, number, sentence
-from sim.results.regret import regret_notes, regret_rows
+from sim.results.regret import BOUND, LOOSE_BOUND, regret_notes, regret_rows
 from sim.results.report import page
 from sim.results.report.plans import plan_sections
 from sim.results.stats import DECIDED
@@ -145,12 +145,13 @@ def run_sections(run: RunResult, figures: Mapping[str, str] = _NO_FIGURES) -> It
     if manifest["exit_reason"] not in FINISHED:
         notes.append("This run was ended before its work was done: its figures are of an unfinished run.")
     yield page.section("Notes", page.notes(notes)) if learning else page.notes(notes)
-    bound_s, makespan_s = run.record.summary.get("makespan_bound_s", nan), run.record.summary["makespan_s"]
+    summary = run.record.summary
+    bound_s, makespan_s = summary.get(BOUND, summary.get(LOOSE_BOUND, nan)), summary["makespan_s"]
     if bound_s == bound_s:
         yield page.notes(
             [
                 f"The makespan is {number(100 * (makespan_s / bound_s - 1))} % over {number(bound_s)} s, "
-                "which no policy undercuts."
+                "which no schedule of the same batches undercuts."
             ]
         )
     if data := describe_data([run.record.summary]):

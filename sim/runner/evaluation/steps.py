@@ -56,13 +56,13 @@ class StepSimulator:
             if type(step.event) is TrainStepFinished:
                 ends_s.append(step.now_s)
 
-        self._simulate(plan, sizes, num_steps, note)
+        self.simulate_plan(plan, sizes, num_steps, note)
         if len(ends_s) <= num_steps:
             return inf
         first = int(FILLING * num_steps)
         return (ends_s[-1] - ends_s[first]) / (num_steps - first)
 
-    def _simulate(
+    def simulate_plan(
         self, plan: Plan, sizes: TrajectorySizes, num_steps: int, record: Callable[[Step], None]
     ) -> None:
         resolved = self._under(plan, num_steps)

@@ -86,7 +86,7 @@ class RolloutReader:
         if turns := items_of(value_at(record, "turns")):
             parts = (("user", "input"), ("assistant", "output"))
             return [Message(role, text_of(value_at(turn, key))) for turn in turns for role, key in parts]
-        messages = logs._message_list(record, ReadOptions())
+        messages = logs.message_list(record, ReadOptions())
         if messages is not None:
             self.notes["messages are tokenised without a chat template"] = None
             return parse_messages(messages)
@@ -102,7 +102,7 @@ class RolloutReader:
                     "is needed for rollouts that are text; name the model's tokenizer", place=_TOKENIZER
                 )
             try:
-                self._tokenizer = tokens._load(source)
+                self._tokenizer = tokens.load_tokenizer(source)
             except UserError as error:
                 raise changed(error, lambda part: _TOKENIZER if isinstance(part, Key) else part) from None
         return self._tokenizer.encode(text.encode(errors="replace").decode(), add_special_tokens=False).ids

@@ -7,7 +7,7 @@ import pytest
 
 from libra.config.document import apply_sets, load_document
 from sim.search.halving import fresh_seeds, rounds_of, search
-from sim.search.setups import _START_AHEAD, KV_AWARE, LENDING, STREAMING
+from sim.search.setups import KV_AWARE, LENDING, START_AHEAD, STREAMING
 from sim.search.space import Space
 from sim.search.trials import Measurement, Trial, Trials
 
@@ -83,7 +83,7 @@ def test_lending_puts_the_trainers_replicas_first():
 def test_a_colocated_trainer_that_streams_has_a_rank_on_each_replica():
     space = space_of("cluster.num_nodes=6")
     setup = space.first(1)[0]
-    assert (setup.colocated, setup.mechanisms) == (True, {STREAMING, _START_AHEAD})
+    assert (setup.colocated, setup.mechanisms) == (True, {STREAMING, START_AHEAD})
     assert setup.plan.train.dp == len(setup.rollout_tp) == 6
     assert space.switched(setup, STREAMING).plan in space.colocations
 

@@ -154,7 +154,7 @@ def test_the_command_finds_groups_and_steps(tmp_path, capsys, prompts, fields, i
 
 
 def test_a_runs_later_steps_draft_from_its_earlier_ones_and_not_the_reverse(tmp_path, capsys, monkeypatch):
-    monkeypatch.setattr("libra.workloads.formats.tokens._load", lambda name: Letters())
+    monkeypatch.setattr("libra.workloads.formats.tokens.load_tokenizer", lambda name: Letters())
     (tmp_path / "samples").mkdir()
     (tmp_path / "run.json").write_text("{}")
 

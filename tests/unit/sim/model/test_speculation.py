@@ -319,7 +319,9 @@ FORMS = {
 @pytest.mark.parametrize("form", FORMS)
 def test_the_command_writes_settings_that_an_experiment_takes(tmp_path, capsys, monkeypatch, form):
     loaded = []
-    monkeypatch.setattr("libra.workloads.formats.tokens._load", lambda name: loaded.append(name) or Letters())
+    monkeypatch.setattr(
+        "libra.workloads.formats.tokens.load_tokenizer", lambda name: loaded.append(name) or Letters()
+    )
     source = file = tmp_path / "rollouts.jsonl"
     options = ["--tokenizer", "a/model"] * (form in ("messages", "verl"))
     if form == "samples":

@@ -1,0 +1,63 @@
+"""What planning reads from an experiment's workload: start latencies, and the share that is trained."""
+
+from typing import Any, Final
+
+import numpy as np
+
+from libra.config._workload import workload_of
+from libra.config.document import apply_overrides
+from libra.config.resolve import Resolved, resolve
+from libra.config.schema import ExperimentConfig
+from libra.planner.history import MAX_HISTORY
+from libra.workloads._shaping.equal_rewards import computed_share
+from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.preset import load_preset, preset_names
+from libra.workloads.synthetic import PresetWorkload
+from libra.workloads.table import Floats, WorkloadSource
+
+_LEAST_COMPUTED: Final = 0.05
+"""A step whose groups are all skipped still has its fixed time."""
+
+
+def preset_for_episodes(experiment: ExperimentConfig) -> PresetWorkload | None:
+    """The preset that is named like the environment, if no `workload.simulated` is given and its prompts fit."""
+    workload, context_tokens = experiment.workload, experiment.heterogeneous_rollout.max_model_len
+    if not isinstance(workload, EnvironmentWorkload) or workload.simulated is not None:
+        return None
+    name = workload.environment.get("kind")
+    if name not in preset_names() or context_tokens <= load_preset(name).first_prompt_tokens.maximum:
+        return None
+    trained = experiment.total_steps * experiment.batch_size // experiment.n_samples
+    # Stale groups are dropped, and a real data set never runs out.
+    return PresetWorkload(preset=name, num_prompts=2 * trained, max_context_tokens=context_tokens)
+
+
+def opened_workload(resolved: Resolved) -> WorkloadSource:
+    experiment = resolved.experiment
+    return workload_of(experiment, resolved.workload_folder, preset_for_episodes(experiment))
+
+
+def start_latencies(source: WorkloadSource) -> Floats:
+    """Return the seconds that the environment of each entry of `sizes_of` takes to start."""
+    found: list[float] = []
+    while len(found) < MAX_HISTORY and (chunk := source.next_chunk()) is not None:
+        found += chunk.start_latency_s.tolist()
+    return np.array(found[:MAX_HISTORY])
+
+
+def trained_share(resolved: Resolved, source: WorkloadSource | None = None) -> float:
+    """Return the share of a workload's tokens that the trainer computes. source: by default the experiment's own."""
+    if not resolved.experiment.cost.train.skip_equal_rewards:
+        return 1.0
+    return max(_LEAST_COMPUTED, computed_share(source or opened_workload(resolved), MAX_HISTORY))
+
+
+def with_mean_skipping(resolved: Resolved, source: WorkloadSource | None = None) -> Resolved:
+    """Return the experiment for models that know no rewards: skipped groups become a factor on a train step."""
+    if (share := trained_share(resolved, source)) == 1:
+        return resolved
+    document, factor = resolved.document.copy(), share * resolved.experiment.cost.train.time_factor
+    settings = {"cost.train.time_factor": factor, "cost.train.skip_equal_rewards": False}
+    apply_overrides(document, settings, "groups of equal rewards")
+    blocks: dict[str, type[Any]] = {name: type(block) for name, block in resolved.private.items()}
+    return resolve(document, blocks)
