@@ -6,13 +6,15 @@ import tempfile
 from collections.abc import Callable
 from pathlib import Path
 
+from executor.cli._handover import handed_over
 from executor.runtime._dead_job import not_started
-from executor.runtime.batch_job import check_script, job_log
+from executor.runtime.batch_job import ERROR_FILE, check_script, job_log
 from executor.startup._checks.preflight import existing_parent
 from executor.startup._checks.submitting import check_reach, cluster_hosts, has_other_hosts
 from executor.startup._hub_copy import with_shared_model
 from executor.startup.plan import RunPlan
-from libra.core.errors import UserError
+from libra.core._parts import Place
+from libra.core.errors import UserError, changed
 from libra.system.slurm import commands, script
 from libra.system.slurm._waiting import poll
 from libra.system.slurm.jobs import Job, find_job
@@ -36,9 +38,8 @@ def check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path, say: Calla
         say(f"job {job_id} checks the nodes; waiting for it, and Ctrl-C cancels it")
         job, log = _until_ended(job_id), job_log(folder, job_id)
         lines = log.read_text(errors="replace").splitlines() if log.exists() else []
-        errors = [line for line in lines if line.startswith("error: ")]
-        if errors:
-            raise UserError(errors[0].removeprefix("error: ").replace(str(folder), str(root)))
+        if error := handed_over(folder / ERROR_FILE):
+            raise changed(error, lambda part: Place(str(root)) if part == Place(str(folder)) else part)
         if job is None or job.state != "COMPLETED":
             raise UserError(not_started(job_id, job, log, root, names_log=False))
         print(*lines, sep="\n")

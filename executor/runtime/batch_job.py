@@ -24,6 +24,8 @@ from libra.system.slurm._options import for_sbatch
 from libra.system.slurm.config import SlurmConfig
 from libra.system.slurm.jobs import Job, find_job
 
+ERROR_FILE = "error.pickle"
+"""In the folder of the job that `check --submit` queues."""
 _CHECK_S = 900
 
 
@@ -72,6 +74,7 @@ def check_script(plan: RunPlan, experiment: Path, root: Path, sets: Sequence[str
     options, site = _node_options([plan], site, plan.resolved.experiment.cluster, root)
     options.append("--no-requeue")
     argv = _command("check", experiment, root, sets, cell)
+    argv.insert(argv.index("check", 1), f"--error-file={root.resolve() / ERROR_FILE}")
     return script.render(site, f"check {plan.resolved.experiment.name}", job_log(root), options, argv)
 
 
@@ -95,13 +98,8 @@ def _node_options(
 
 
 def _command(verb: str, experiment: Path, root: Path, sets: Sequence[str], cell: str | None) -> list[str]:
-    argv = [
-        *module_command(sys.executable, "executor"),
-        verb,
-        str(experiment.resolve()),
-        "--launcher",
-        "slurm",
-    ]
+    argv = module_command(sys.executable, "executor")
+    argv += [verb, str(experiment.resolve()), "--launcher", "slurm"]
     argv += ["--out", str(root.resolve()), *(word for value in sets for word in ("--set", value))]
     return argv if cell is None else [*argv, "--cell", cell]
 
