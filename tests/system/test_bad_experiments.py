@@ -111,7 +111,11 @@ MISTAKES = {
     "no workload": ({"workload": None}, "tiny.yaml: workload: ", "is required"),
     "no instances": ({"heterogeneous_rollout.instances": []}, "tiny.yaml:14: ", "at least one replica"),
     "workload kind": ({"workload.kind": "tunrs"}, "tiny.yaml:17: workload: ", "known: 'preset', 'turns'"),
-    "workload without kind": ({"workload": {"preset": "r2e_gym"}}, "tiny.yaml:17: workload: ", "needs a key `kind`"),
+    "workload without kind": (
+        {"workload": {"preset": "r2e_gym"}},
+        "tiny.yaml:17: workload: ",
+        "needs a key `kind`",
+    ),
     "preset": (
         {"workload": {"kind": "preset", "preset": "terminal_agnt"}},
         "tiny.yaml:19: workload.preset: ",
