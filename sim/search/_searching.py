@@ -13,6 +13,7 @@ from typing import Any, Final
 import numpy as np
 import pandas as pd
 
+from libra.config._sampling import sample_trace
 from libra.config.document import Document
 from libra.config.job._concurrency import concurrency_warnings, staleness_window
 from libra.config.job._margins import error_of, least_certain, margin_percent
@@ -20,6 +21,7 @@ from libra.config.job.planned_file import planned_experiment
 from libra.config.job.priced_model import model_warnings
 from libra.config.planning import configured_plan
 from libra.config.policies._snapshots import move_to_files
+from libra.config.resolve import Resolved
 from libra.core._parts import ANOTHER_OUT, option
 from libra.core.errors import UserError
 from libra.cost.serving.sources import rollout_costs
@@ -52,12 +54,14 @@ from sim.search.halving import DEFAULT_STEPS, Standings, fresh_seeds, rounds_of,
 from sim.search.setups import SPECULATION, Setup, same_trajectories, untried_drafts
 from sim.search.space import Space
 from sim.search.trials import Measurement, Trial, opened_trials, throughput
+from sim.sweeps._identity import began_in_file_order
 from sim.sweeps.execute import Backend
 from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import check_worlds
 
 BEST_FILE: Final = "best.yaml"
 RESULT_FILE: Final = "search.json"
+_TRIALS: Final = "trials"
 _HEADER: Final = "# Written by `python -m sim search`"
 _AS_GIVEN: Final = "as given"
 _SHOWN: Final = 5
@@ -147,7 +151,7 @@ def run_search(
     with (
         progress_bar("step", total=total) as bar,
         opened_trials(
-            directory / "trials",
+            directory / _TRIALS,
             document,
             space.given,
             backend,
@@ -188,11 +192,19 @@ def _report(
     leaders = [(setup, _rates(standings, setup)) for setup in ranking[:_SHOWN]]
     print(*_ranking_lines(leaders, len(standings.measured)), sep="\n")
     duration = _duration(best, experiment.total_steps, experiment.cluster.num_gpus)
-    print()
+    print(_policies(space.resolved(winner)), end="\n\n")
     is_one_run = seeds_are_copies([(a.metrics, b.metrics) for a, b in zip(given, best, strict=True)])
     copies = copies_warning(space.given.tree()["workload"]) if is_one_run else ""
     confirmation = _confirm(winner, given, best, num_steps, _margin_percent(space, winner), copies)
     return confirmation | duration | {"costs": costs}
+
+
+def _policies(winner: Resolved) -> str:
+    """Name the winner's router and admission policy, since a setup's description leaves out the defaults."""
+    router = winner.policies["routing"].entry.kind
+    if router == "load_balance":
+        router = winner.tree()["heterogeneous_rollout"]["scheduling"]["load_balance_strategy"]
+    return f"its router is {router}, and its admission policy is {winner.policies['admission'].entry.kind}"
 
 
 def _check_numbers(args: SearchOptions) -> None:
@@ -302,7 +314,8 @@ def _confirm(
     print(f"winner: {winner}")
     done = int(min(each.metrics["num_train_steps"] for each in best))
     steps = f"{done} of {num_steps}" if done < num_steps else num_steps
-    sample = "in one run" if copies else f"on {len(best)} fresh seeds"
+    spread = f" ({rates.min():,.0f} to {rates.max():,.0f})" if len(best) > 1 else ""
+    sample = "in one run" if copies else f"on {len(best)} fresh seeds{spread}"
     print(f"{rates.mean():,.0f} trained tokens/s over {steps} steps {sample}")
     if done < num_steps:
         print(f"warning: the prompts ran out at step {done}; give the workload more", file=sys.stderr)
@@ -379,6 +392,8 @@ def _write_beside_earlier(path: Path, text: str) -> None:
 
 def _write_best(directory: Path, original: Document, space: Space, winner: Setup) -> None:
     original = original.copy()
+    if not began_in_file_order(directory / _TRIALS):
+        sample_trace(original)
     for name, pickled in move_to_files(original, directory, by_hash=True).items():
         atomic.write_file(directory / name, pickled)
     body = planned_experiment(original, winner.plan, space.settings(winner)).partition("\n")[2]

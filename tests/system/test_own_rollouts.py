@@ -129,7 +129,7 @@ def test_a_sample_keeps_the_epochs_of_its_trace(table, tmp_path):
 def as_released(monkeypatch, call, file):
     """Make the call as the versions did whose seeds did not sample a trace."""
     with monkeypatch.context() as patch:
-        for module in ("sim.sweeps.grid", "sim.search.trials"):
+        for module in ("sim.sweeps.grid", "sim.search.trials", "sim.search._searching"):
             patch.setattr(f"{module}.sample_trace", lambda document: None)
         call()
     described = json.loads(file.read_text())
@@ -152,6 +152,8 @@ def test_a_released_sweep_resumes_in_file_order(table, tmp_path, monkeypatch):
 def test_a_released_search_resumes_in_file_order_and_a_new_one_samples(table, tmp_path, monkeypatch):
     def rates(seeds=1, **options):
         found = sim.search(OF_TABLE, candidates=1, seeds=seeds, static=True, out="old", jobs=1, **options)
+        again = sim.run(found.job, set={"seed": found.confirmation["seeds"][-1]}).summary
+        assert again["trained_tokens_per_s"] == pytest.approx(found.confirmation["winner_tokens_per_s"][-1])
         return set(found.confirmation["winner_tokens_per_s"])
 
     as_released(monkeypatch, rates, tmp_path / "old/trials/sweep.json")

@@ -118,6 +118,11 @@ def test_a_search_ends_with_its_verdict_and_cause(tmp_path, capsys):
     assert (squeezed(out).endswith(ending), squeezed(str(found)).endswith(ending)) == (True, True)
     assert found.confirmation["cause"] in found._repr_html_()
     assert (num_tables(out), "\r" in err, "training data:" in out) == (1, False, False)
+    assert re.search(
+        r"^its router is (least_connections|weighted|cmlfq_cost), and its admission policy is \w+$", out, re.M
+    )
+    rates = found.confirmation["winner_tokens_per_s"]
+    assert f"on 3 fresh seeds ({min(rates):,.0f} to {max(rates):,.0f})" in out
     assert "training data:" in found.details()
     assert all(setup in found.details() for setup in found.ranking.index)
 

@@ -36,7 +36,7 @@ COLUMNS: Final[dict[Kind, tuple[str, ...]]] = {
 }
 """Libra's own columns."""
 
-MAPPING_HINT: Final = (Key("workload.columns"), Option(" (--column on the command line)", ""))
+MAPPING_HINT: Final = (Key("workload.columns"), Option(" (or --column of `check`)", ""))
 
 
 @dataclass(frozen=True)

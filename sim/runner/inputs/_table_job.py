@@ -61,7 +61,7 @@ def complete_from_table(document: Document) -> list[str]:
     if "batch_size" in chosen and recorded > batch_size:
         notes.append(
             f"the table's steps have {recorded:,} rollouts, but a smaller batch is simulated to keep it short; "
-            f"the best setup may differ, so set batch_size={recorded} for that job"
+            f"the best setup may differ, so set batch_size={recorded} for that job, with another output folder"
         )
     return [f"note: {note}" for note in notes]
 
