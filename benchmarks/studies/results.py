@@ -38,14 +38,14 @@ from sim.runner.simulation import simulate
 from sim.search.halving import fresh_seeds, rounds_of, search
 from sim.search.placements import layouts_on
 from sim.search.setups import (
-    _GROUP_DRAFTS,
-    _START_AHEAD,
     COST_ROUTER,
+    GROUP_DRAFTS,
     KV_AWARE,
     LENDING,
     POOL,
     SHARED_PROMPTS,
     SPECULATION,
+    START_AHEAD,
     STREAMING,
     Setup,
     with_settings,
@@ -60,8 +60,8 @@ EXPERIMENTS: Final = (ROOT / "experiments/results.yaml", ROOT / "experiments/res
 ADDED: Final = {
     page.PLUS_STREAMING: (page.STOCK, STREAMING),
     page.PLUS_SHARED: (page.STOCK, SHARED_PROMPTS),
-    page.PLUS_GROUP: (page.STOCK, _GROUP_DRAFTS),
-    page.PLUS_AHEAD: (page.STOCK, _START_AHEAD),
+    page.PLUS_GROUP: (page.STOCK, GROUP_DRAFTS),
+    page.PLUS_AHEAD: (page.STOCK, START_AHEAD),
     page.PLUS_KV: (page.STOCK, KV_AWARE),
     page.PLUS_ROUTER: (page.STOCK, COST_ROUTER),
     page.SPLIT_POOL: (page.SPLIT, POOL),
