@@ -17,6 +17,7 @@ from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
 from libra.record.reader import Run
 from libra.record.results._attempts import attempts_of
 from libra.record.results.run import RecordedRun
+from libra.system.slurm._pending import PendingReasons
 from libra.system.slurm._waiting import wait_while
 
 _ACTIVE: Final = ("queued", "starting", "running", "saving")
@@ -47,7 +48,7 @@ class TrainedRun(RecordedRun):
     def status(self) -> str:
         """`queued`, `starting`, `running`, `saving`, `done`, `stopped`, `failed`, or `dead` if it was killed."""
         state = RunState.read(self.folder)
-        return phase_of(state, job_of(state), time.time())
+        return phase_of(state, job_of(state, self.folder), time.time())
 
     @property
     def job_id(self) -> str:
@@ -83,13 +84,14 @@ class TrainedRun(RecordedRun):
     def wait(self, timeout_s: float | None = None) -> Self:
         """Print the job's log until the run has ended, and return the run. An interrupt leaves the job running.
 
-        Raises TimeoutError, and UserError if the run failed or was killed.
+        Says why it is pending. Raises TimeoutError, and UserError if it failed, was killed or can never start.
         """
-        log = _LogFollower()
+        log, pending = _LogFollower(), PendingReasons()
 
         def is_active() -> bool:
             state = RunState.read(self.folder)
-            job = job_of(state)
+            job = job_of(state, self.folder)
+            pending.of_job(job)
             log.print_new_lines(state.log)
             if job is not None and job.is_batch:  # A run that has ended may still requeue its job.
                 return not job.has_ended
@@ -98,7 +100,7 @@ class TrainedRun(RecordedRun):
         wait_while(is_active, timeout_s, str(self.folder), f"executor.reopen({str(self.folder)!r})")
         state, status = RunState.read(self.folder), self.status
         if status == "dead":
-            raise UserError(cause_of_death(state, job_of(state), self.folder))
+            raise UserError(cause_of_death(state, job_of(state, self.folder), self.folder))
         if status == "failed":
             raise UserError(state.first_error + (f" (log: {state.log})" if state.log else ""))
         return self
@@ -108,7 +110,7 @@ class TrainedRun(RecordedRun):
 
         now: stop without a checkpoint. `wait` returns when it has ended, and the call that began it resumes it.
         """
-        print(stop_run(self.folder, job_of(RunState.read(self.folder)), now=now))  # noqa: T201
+        print(stop_run(self.folder, job_of(RunState.read(self.folder), self.folder), now=now))  # noqa: T201
 
 
 @worded_for_python()

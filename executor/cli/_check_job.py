@@ -16,13 +16,15 @@ from executor.startup.plan import RunPlan
 from libra.core._parts import Place
 from libra.core.errors import UserError, changed
 from libra.system.slurm import commands, script
+from libra.system.slurm._clusters import stored_cluster
+from libra.system.slurm._pending import PendingReasons
 from libra.system.slurm._waiting import poll
-from libra.system.slurm.jobs import Job, find_job
+from libra.system.slurm.jobs import Job, job_on
 
 
 def check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path, say: Callable[[str], None]) -> int:
     """Return the exit status. The job uses a temporary folder beside the run's. Raises UserError."""
-    hosts = cluster_hosts()
+    hosts = cluster_hosts(plan.slurm.options)
     check_reach([plan], args.experiment, root, hosts)
     with tempfile.TemporaryDirectory(
         prefix=".libra-check-", dir=existing_parent(root.resolve().parent)
@@ -36,7 +38,7 @@ def check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path, say: Calla
         (folder / "job.sbatch").write_text(text, encoding="utf-8")
         job_id = script.submit(folder / "job.sbatch")
         say(f"job {job_id} checks the nodes; waiting for it, and Ctrl-C cancels it")
-        job, log = _until_ended(job_id), job_log(folder, job_id)
+        job, log = _until_ended(job_id, stored_cluster(folder), say), job_log(folder, job_id)
         lines = log.read_text(errors="replace").splitlines() if log.exists() else []
         if error := handed_over(folder / ERROR_FILE):
             raise changed(error, lambda part: Place(str(root)) if part == Place(str(folder)) else part)
@@ -46,11 +48,17 @@ def check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path, say: Calla
     return 0
 
 
-def _until_ended(job_id: str) -> Job | None:
-    answers = poll(lambda: find_job(job_id), f"if job {job_id} is still queued, scancel {job_id} ends it")
+def _until_ended(job_id: str, cluster: str, say: Callable[[str], None]) -> Job | None:
+    pending, scancel = PendingReasons(say, cancels=True), ["scancel", *commands.on_cluster(cluster), job_id]
+
+    def look() -> Job | None:
+        pending.of_job(job := job_on(cluster, job_id))
+        return job
+
+    answers = poll(look, f"if job {job_id} is still queued, {' '.join(scancel)} ends it")
     try:
         return next(job for job in answers if job is None or job.has_ended)
     except (KeyboardInterrupt, UserError):
         with contextlib.suppress(UserError):
-            commands.ask(["scancel", job_id])
+            commands.ask(scancel)
         raise

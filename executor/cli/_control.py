@@ -26,7 +26,7 @@ def find_run(run: str) -> tuple[Path | None, Job | None]:
             if commands.is_here() and (job := find_job(run)) is not None:
                 return None, job
             raise
-    return root, job_of(RunState.read(root))
+    return root, job_of(RunState.read(root), root)
 
 
 def stop_run(root: Path, job: Job | None, *, now: bool) -> str:
@@ -37,7 +37,7 @@ def stop_run(root: Path, job: Job | None, *, now: bool) -> str:
         request_stop(root, save=not now)
         return f"{root}: asked to stop {'now' if now else 'after the current train step, with a checkpoint'}"
     if job is not None and job.is_batch and not job.has_ended and phase in ("queued", "starting", "dead"):
-        commands.ask(["scancel", job.job_id])
+        commands.ask(["scancel", *commands.on_cluster(job.cluster), job.job_id])
         state.phase = "stopped"
         state.write(root)
         return f"{root}: job {job.job_id} is cancelled"

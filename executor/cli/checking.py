@@ -86,7 +86,7 @@ def check(args: argparse.Namespace) -> int:
             ),
         ]
         if commands.is_here():
-            verdicts += check_reach([plan], args.experiment, root, cluster_hosts())
+            verdicts += check_reach([plan], args.experiment, root, cluster_hosts(plan.slurm.options))
     else:
         verdicts += asyncio.run(_on_nodes(plan, allocation, root))
     for line in (

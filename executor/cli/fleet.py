@@ -183,7 +183,7 @@ def submit(args: argparse.Namespace) -> int:
         print(text, end="")
         return 0
     script.check(plan.first.slurm, text)
-    hosts = cluster_hosts()
+    hosts = cluster_hosts(plan.first.slurm.options)
     verdicts += check_reach(list(plan.pipelines.values()), args.experiment, root, hosts)
     refuse_if_taken(root)
     for name in unfinished_pipelines(plan, root, fresh=args.fresh):

@@ -56,7 +56,7 @@ def submit(args: argparse.Namespace) -> int:
         print(text, end="")
         return 0
     script.check(plan.slurm, text)
-    hosts = cluster_hosts()
+    hosts = cluster_hosts(plan.slurm.options)
     fits += [*check_reach([plan], args.experiment, root, hosts), versions(plan)]
     refuse_if_taken(root)
     check_folder(plan, root, fresh=args.fresh)

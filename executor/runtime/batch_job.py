@@ -20,9 +20,10 @@ from libra.core._parts import ANOTHER_OUT, OUT, Option
 from libra.core.errors import UserError
 from libra.system._usercode.shadowing import module_command
 from libra.system.slurm import commands, script
+from libra.system.slurm._clusters import stored_cluster
 from libra.system.slurm._options import for_sbatch
 from libra.system.slurm.config import SlurmConfig
-from libra.system.slurm.jobs import Job, find_job
+from libra.system.slurm.jobs import Job, find_job, job_on
 
 ERROR_FILE = "error.pickle"
 """In the folder of the job that `check --submit` queues."""
@@ -104,9 +105,13 @@ def _command(verb: str, experiment: Path, root: Path, sets: Sequence[str], cell:
     return argv if cell is None else [*argv, "--cell", cell]
 
 
-def job_of(state: RunState) -> Job | None:
-    """What Slurm says of the run's job; None where it has none, or Slurm is elsewhere. Raises UserError."""
-    return find_job(state.job_id) if state.job_id and commands.is_here() else None
+def job_of(state: RunState, root: Path | None = None) -> Job | None:
+    """What Slurm says of the run's job; None where it has none, or Slurm is elsewhere. Raises UserError.
+
+    root: the run's folder, which tells whether the job was sent to another cluster.
+    """
+    cluster = stored_cluster(job_log(root).parent, state.job_id) if root else ""
+    return job_on(cluster, state.job_id) if state.job_id and commands.is_here() else None
 
 
 def phase_of(state: RunState, job: Job | None, now: float) -> str:
@@ -125,7 +130,7 @@ def refuse_if_taken(root: Path, own_job_id: str = "") -> None:
     state = RunState.read(root)
     if own_job_id and state.job_id == own_job_id:
         return
-    job = job_of(state)
+    job = job_of(state, root)
     if phase_of(state, job, time.time()) in ("queued", "starting", "running", "saving"):
         who = f"job {job.job_id} is {job.state}" if job else f"a driver on {state.host} is at work"
         stop = Option(

@@ -5,12 +5,12 @@ from typing import Self
 
 from libra.core.errors import worded_for_python
 from libra.record.results._arguments import folder_of
+from libra.system.slurm._pending import PendingReasons
 from libra.system.slurm._waiting import wait_while
-from libra.system.slurm.commands import ask
 from sim._calls.sweeping import every_cell_failed
 from sim._calls.warnings import warn_of_sweep
 from sim.results.sweep import SweepResult
-from sim.sweeps._workers.slurm_array import failures_of_arrays, live_elements
+from sim.sweeps._workers.slurm_array import cancel_arrays, failures_of_arrays, live_elements, report_pending
 
 
 class SweepJob(SweepResult):
@@ -28,11 +28,16 @@ class SweepJob(SweepResult):
     def wait(self, timeout_s: float | None = None) -> Self:
         """Wait until its job has ended, read the cells, and return the sweep. An interrupt leaves the job running.
 
-        Warns of cells that failed or were cancelled. Raises TimeoutError, and UserError if no cell has finished.
+        Says why elements are pending, and warns of cells that failed or were cancelled. Raises TimeoutError, and
+        UserError if no cell has finished or the job can never start.
         """
-        directory = self.directory
-        again = f"sim.reopen({str(directory)!r})"
-        wait_while(lambda: bool(live_elements(directory)), timeout_s, str(directory), again)
+        directory, pending = self.directory, PendingReasons()
+
+        def is_active() -> bool:
+            report_pending(live := live_elements(directory), pending)
+            return bool(live)
+
+        wait_while(is_active, timeout_s, str(directory), f"sim.reopen({str(directory)!r})")
         failed = failures_of_arrays(directory)
         vars(self).clear()  # what was computed from fewer cells
         SweepResult.__init__(self, directory)
@@ -43,8 +48,7 @@ class SweepJob(SweepResult):
 
     def cancel(self) -> None:
         """Cancel its Slurm job. Finished cells stay, and the call that began the sweep completes it."""
-        if job_ids := sorted({each.job_id for each in live_elements(self.directory)}):
-            ask(["scancel", "--quiet", *job_ids])
+        cancel_arrays(live_elements(self.directory))
 
 
 def reopen(directory: str | os.PathLike[str]) -> SweepJob:

@@ -10,6 +10,7 @@ from typing import Final
 from libra.core._parts import ANOTHER_OUT, FRESH
 from libra.core.errors import UserError
 from libra.record.own_files import record_files, remove, report_files
+from libra.system.slurm._clusters import CLUSTER_FILE
 from sim.sweeps._jobs import job_files
 from sim.sweeps._removable import check_removable as check_removable
 from sim.sweeps._removable import is_ours
@@ -67,7 +68,7 @@ def _sweep_files(directory: Path) -> list[Path]:
         elif is_ours(cell / "manifest.json"):
             files += record_files(cell)
     files += (directory / FAILED).glob("*seed=*.json")
-    for pattern in ("job.sbatch", "[0-9]*.pickle", "[0-9]*.cells", "[0-9]*.log"):
+    for pattern in ("job.sbatch", CLUSTER_FILE, "[0-9]*.pickle", "[0-9]*.cells", "[0-9]*.log"):
         files += (directory / ARRAYS).glob(f"*/{pattern}")
     return [path for path in (*files, directory / SWEEP_FILE) if path.is_file()]
 

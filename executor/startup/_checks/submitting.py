@@ -10,15 +10,15 @@ from executor.startup._checks.mounts import mount_of, own_scratch
 from executor.startup.plan import RunPlan
 from libra.core._parts import OUT, Part, Subject
 from libra.core.errors import UserError
-from libra.system.slurm.commands import ask
+from libra.system.slurm._clusters import clusters_asked
+from libra.system.slurm.commands import ask, on_cluster
 
 
-def cluster_hosts() -> dict[str, str]:
-    """Return the short host name of each of Slurm's nodes, by the node's name. Raises UserError."""
-    rows = (
-        line.split()
-        for line in ask(["sinfo", "--all", "--Node", "--noheader", "--format=%N %n"]).splitlines()
-    )
+def cluster_hosts(options: Sequence[str] = ()) -> dict[str, str]:
+    """Return the short host name of each node where a job with these options goes, by its name. Raises UserError."""
+    where = on_cluster(clusters_asked(options))
+    listed = ask(["sinfo", *where, "--all", "--Node", "--noheader", "--format=%N %n"])
+    rows = (line.split() for line in listed.splitlines())
     return {row[0]: row[-1].partition(".")[0] for row in rows if row}
 
 

@@ -3,20 +3,84 @@
 import re
 import shlex
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
+GPU_OPTIONS: Final = (
+    "--gpus", "--gpus-per-node", "--gpus-per-socket", "--gpus-per-task", "--gpu-bind", "--gpu-freq",
+    "--cpus-per-gpu", "--mem-per-gpu", "--ntasks-per-gpu", "--gres-flags", "--tres-bind",
+)  # fmt: skip
+"""These ask for GPUs, or have a meaning only beside such a request."""
+MEMORY_OPTIONS: Final = ("--mem", "--mem-per-cpu", "--mem-per-gpu")
+SHAPE_OPTIONS: Final = (
+    "--exclusive", "--nodes", "--nodelist", "--nodefile", "--ntasks", "--ntasks-per-node", "--tasks-per-node",
+    "--ntasks-per-socket", "--ntasks-per-core",
+)  # fmt: skip
+"""These ask for whole nodes, or for several nodes or tasks."""
+CORE_OPTIONS: Final = ("--cpus-per-task", "--mincpus")
+
+_LISTS: Final = ("--gres", "--tres-per-task")
+_GPU_ENTRY: Final = re.compile(r"(gres[:/])?(gpu|mps\b|shard\b)")
+_SHORT: Final = {
+    "A": "--account", "a": "--array", "C": "--constraint", "c": "--cpus-per-task", "e": "--error",
+    "F": "--nodefile", "G": "--gpus", "i": "--input", "J": "--job-name", "k": "--no-kill", "M": "--clusters",
+    "m": "--distribution", "N": "--nodes", "n": "--ntasks", "O": "--overcommit", "o": "--output",
+    "p": "--partition", "q": "--qos", "S": "--core-spec", "t": "--time", "W": "--wait", "w": "--nodelist",
+}  # fmt: skip
+_SHORT_FLAGS: Final = "HOQsvW"
+"""These take no value, so another option may follow in the same word."""
+_LONG: Final = frozenset((
+    *GPU_OPTIONS, *MEMORY_OPTIONS, *SHAPE_OPTIONS, *CORE_OPTIONS, *_LISTS, *_SHORT.values(), "--acctg-freq",
+    "--batch", "--cluster", "--cluster-constraint", "--container", "--cpu-freq", "--delay-boot", "--export",
+    "--get-user-env", "--hint", "--mem-bind", "--network", "--no-requeue", "--open-mode", "--power", "--profile",
+    "--requeue", "--reservation", "--signal", "--spread-job", "--switches", "--thread-spec", "--threads-per-core",
+    "--use-min-nodes", "--wait-all-nodes", "--wckey",
+))  # fmt: skip
+"""The options that Libra reads or that have a variable. sbatch takes any unambiguous start of a name."""
 _OF_CONTAINER: Final = re.compile(r"--(no-)?container\b")
 
 
-def option_values(options: Sequence[str], *names: str) -> list[str]:
-    """Return the values that these options are given, in order: `--mem=8G`, `--mem 8G`, `-c 4` or `-c4`."""
-    words = [word for option in options for word in shlex.split(option)]
-    found: list[str] = []
-    for word, following in zip(words, [*words[1:], ""], strict=False):
-        name, _, value = word.partition("=") if word.startswith("--") else (word[:2], "", word[2:])
-        if name in names:
-            found.append(value or following)
+class SbatchOption(NamedTuple):
+    """One option of sbatch. name: its full long name, if it is one of `_LONG`."""
+
+    name: str
+    value: str = ""
+
+    def __str__(self) -> str:
+        separator = "=" if self.name.startswith("--") else " "
+        return f"{self.name}{separator}{quoted(self.value)}" if self.value else self.name
+
+
+def quoted(text: str) -> str:
+    """Quote for sbatch, which unlike a shell also reads a backslash between single quotes as an escape."""
+    return shlex.quote(text.replace("\\", "\\\\"))
+
+
+def parse_options(options: Sequence[str]) -> list[SbatchOption]:
+    """Return the options in order, however they are spelled: `--gpus=8`, `--gpus 8`, `-G8`, `-HG 8` or `--exclus`."""
+    found: list[SbatchOption] = []
+    for word in (word for option in options for word in shlex.split(option, comments=True)):
+        if word.startswith("--"):
+            name, _, value = word.partition("=")
+            longer = [each for each in _LONG if each.startswith(name)]
+            found.append(SbatchOption(longer[0] if len(longer) == 1 else name, value))
+        elif word.startswith("-"):
+            rest = word[1:].lstrip(_SHORT_FLAGS)
+            letters, value = word[1:].removesuffix(rest) + rest[:1], rest[1:]
+            found += [SbatchOption(_SHORT.get(letter, f"-{letter}")) for letter in letters]
+            found[-1:] = [each._replace(value=value) for each in found[-1:]]
+        elif found:
+            found[-1] = found[-1]._replace(value=word)
     return found
+
+
+def option_values(options: Sequence[str], *names: str) -> list[str]:
+    """Return the values that the options with these long names are given, in order."""
+    return [each.value for each in parse_options(options) if each.name in names]
+
+
+def names_gpu(name: str, value: str) -> bool:
+    """Whether the option is a list of resources with a GPU, or a share of one, among them."""
+    return name in _LISTS and any(map(_GPU_ENTRY.match, value.split(",")))
 
 
 def for_sbatch(options: Sequence[str]) -> list[str]:

@@ -21,6 +21,10 @@ _OUTAGE_S: Final = 600.0
 """How long Slurm's controller may be away, as for a restart."""
 
 
+class NeverStarts(UserError):
+    """Slurm keeps a job pending for a reason that waiting does not remove."""
+
+
 def require_slurm() -> None:
     """Raise UserError unless jobs can be submitted from this machine."""
     if not commands.is_here():
@@ -32,7 +36,7 @@ def require_slurm() -> None:
 def poll(ask: Callable[[], _Answer], goes_on: str, timeout_s: float | None = None) -> Iterator[_Answer]:
     """Yield the answers of `ask` without end, with growing pauses. A UserError from it counts as an outage.
 
-    Raises TimeoutError, and UserError if Slurm stays silent. goes_on: what both say of the job.
+    Raises TimeoutError, NeverStarts, and UserError if Slurm stays silent. goes_on: what both say of the job.
     """
     answered_s = time.monotonic()
     deadline_s = math.inf if timeout_s is None else answered_s + timeout_s
@@ -41,6 +45,8 @@ def poll(ask: Callable[[], _Answer], goes_on: str, timeout_s: float | None = Non
         try:
             yield ask()
             answered_s = time.monotonic()
+        except NeverStarts:
+            raise
         except UserError as error:
             if time.monotonic() - answered_s > _OUTAGE_S:
                 raise UserError((error, f"; {goes_on}")) from None
@@ -53,7 +59,7 @@ def poll(ask: Callable[[], _Answer], goes_on: str, timeout_s: float | None = Non
 def wait_while(is_active: Callable[[], bool], timeout_s: float | None, name: str, reopen: str) -> None:
     """Poll until the job has ended. No exception ends the job. reopen: the call that returns its handle.
 
-    Raises TimeoutError, and UserError if Slurm stays silent.
+    Raises TimeoutError, NeverStarts, and UserError if Slurm stays silent.
     """
     if timeout_s is not None and not (isinstance(timeout_s, Real) and timeout_s >= 0):
         shown = " ".join(repr(timeout_s).split())

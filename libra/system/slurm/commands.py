@@ -5,9 +5,11 @@ long as an engine, are not run here (the executor's launchers do).
 """
 
 import os
+import re
 import shutil
 import subprocess
-from collections.abc import Sequence
+import sys
+from collections.abc import Collection, Sequence
 
 from libra.core._parts import Key
 from libra.core.errors import UserError
@@ -21,13 +23,24 @@ def is_here() -> bool:
     return shutil.which("sbatch") is not None
 
 
+def on_cluster(cluster: str) -> list[str]:
+    """Return the option that directs a client to a cluster, or none for ""."""
+    return [f"--clusters={cluster}"] if cluster else []
+
+
+def note(line: str) -> None:
+    """Tell the user something about a job."""
+    sys.stderr.write(f"{line}\n")
+
+
 def ask(
     argv: Sequence[str],
     *,
     stdin: str = "",
     timeout_s: float = TIMEOUT_S,
+    without: Collection[str] = (),
 ) -> str:
-    """What the program prints, without the last line end.
+    """What the program prints, without the last line end and the headings of clusters. without: variables.
 
     Raises UserError where it is not installed, ends with another status than 0, or takes longer than `timeout_s`.
     """
@@ -38,7 +51,7 @@ def ask(
             text=True,
             timeout=timeout_s,
             check=False,
-            env=_environment(argv[0]),
+            env=_environment(argv[0], without),
             input=stdin,
         )
     except FileNotFoundError:
@@ -53,14 +66,14 @@ def ask(
         said = words[0].removeprefix(f"{argv[0]}: ").removeprefix("error: ") if words else "it said nothing"
         fix = "; is Slurm's controller up? `scontrol ping` tells" if "Unable to contact" in said else ""
         raise UserError(f"{argv[0]} ended with status {done.returncode}: {said}{fix}")
-    return done.stdout.rstrip("\n")
+    return re.sub(r"(?m)^CLUSTER: \S+\n", "", done.stdout).rstrip("\n")
 
 
-def _environment(program: str) -> dict[str, str] | None:
+def _environment(program: str, without: Collection[str]) -> dict[str, str]:
     """Without a user's filters, which would hide jobs and steps, and with times in seconds since the epoch."""
+    own = {name: value for name, value in os.environ.items() if name not in without}  # noqa: TID251
     if program == "sbatch":  # hands its environment on to the job
-        return None
-    own = os.environ  # noqa: TID251
+        return own
     kept = {
         name: value for name, value in own.items() if not name.startswith(("SQUEUE_", "SCANCEL_", "SINFO_"))
     }

@@ -1,11 +1,11 @@
 """What Slurm knows of a job, from `scontrol show job`: its JSON changes between versions, and sacct may be absent."""
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from libra.core.errors import UserError
 from libra.system.slurm._waiting import ENDED_STATES
-from libra.system.slurm.commands import ask
+from libra.system.slurm.commands import ask, on_cluster
 
 _SHARE = re.compile(r"^\s*Nodes=(\S+) CPU_IDs=\S+ Mem=\d+ GRES(?:_IDX)?=(.*)$", re.MULTILINE)
 _GPU_INDICES = re.compile(r"gpu[^(,]*\(IDX:([\d,-]+)\)")
@@ -22,7 +22,7 @@ class NodeShare:
 @dataclass(frozen=True, slots=True)
 class Job:
     """state, reason: Slurm's words. started_at, ends_at: seconds since the epoch, 0 where unknown. is_batch: made
-    by sbatch, not by salloc. log: file of its output."""
+    by sbatch, not by salloc. log: file of its output. cluster: empty for this one."""
 
     job_id: str
     state: str
@@ -34,6 +34,8 @@ class Job:
     ends_at: float
     log: str
     shares: tuple[NodeShare, ...]
+    partition: str = ""
+    cluster: str = ""
 
     @property
     def has_ended(self) -> bool:
@@ -43,8 +45,14 @@ class Job:
 
 def find_job(job_id: str) -> Job | None:
     """None where Slurm has never known it, or has forgotten it. Raises UserError where Slurm does not answer."""
+    return job_on("", job_id)
+
+
+def job_on(cluster: str, job_id: str) -> Job | None:
+    """Find a job as `find_job` does, on the named cluster."""
     try:
-        return parse_job(ask(["scontrol", "--details", "show", "job", job_id]))
+        text = ask(["scontrol", *on_cluster(cluster), "--details", "show", "job", job_id])
+        return replace(parse_job(text), cluster=cluster)
     except UserError as error:
         if "Invalid job id" in str(error):
             return None
@@ -80,6 +88,7 @@ def _parse_job(text: str) -> Job:
             NodeShare(nodes, sum(map(_count, _GPU_INDICES.findall(gres))))
             for nodes, gres in _SHARE.findall(text)
         ),
+        partition=field("Partition"),
     )
 
 

@@ -10,8 +10,14 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from libra.core.errors import UserError
-from libra.system.slurm.commands import ask
+from libra.system.slurm._clusters import clusters_asked, store_cluster
+from libra.system.slurm._options import quoted
+from libra.system.slurm._pending import PendingReasons
+from libra.system.slurm._variables import overriding_variables
+from libra.system.slurm._waiting import NeverStarts
+from libra.system.slurm.commands import ask, note, on_cluster
 from libra.system.slurm.config import SlurmConfig
+from libra.system.slurm.jobs import job_on
 
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]+")
 
@@ -24,8 +30,8 @@ def render(site: SlurmConfig, name: str, log: Path, options: Sequence[str], argv
     named = {key: getattr(site, key) for key in ("account", "partition", "qos", "time", "exclude")}
     named["nodes" if isinstance(site.nodes, int) else "nodelist"] = site.nodes
     directives = [
-        f"--job-name={_quoted(_CONTROL.sub(' ', name).strip() or 'libra')}",
-        f"--output={_quoted(str(log))}",
+        f"--job-name={quoted(_CONTROL.sub(' ', name).strip() or 'libra')}",
+        f"--output={quoted(str(log))}",
         "--open-mode=append",
         "--export=ALL",
         *options,
@@ -40,22 +46,18 @@ def render(site: SlurmConfig, name: str, log: Path, options: Sequence[str], argv
     return "\n".join(["#!/bin/bash", *(f"#SBATCH {line}" for line in directives), *body, ""])
 
 
-def _quoted(text: str) -> str:
-    """Quote for sbatch, which unlike a shell also reads a backslash between single quotes as an escape."""
-    return shlex.quote(text.replace("\\", "\\\\"))
-
-
 def check(site: SlurmConfig, script: str) -> None:
     """Raise UserError where Slurm would not take the script. Submits nothing."""
     if site.partition:
-        known = sorted(set(ask(["sinfo", "--all", "--noheader", "--format=%R"]).split()))
+        where = on_cluster(clusters_asked(site.options))
+        known = sorted(set(ask(["sinfo", *where, "--all", "--noheader", "--format=%R"]).split()))
         for name in site.partition.split(","):
             if name not in known:
                 raise UserError(
                     f"there is no partition {name}; use one of {', '.join(known)}", key="slurm.partition"
                 )
     try:
-        ask(["sbatch", "--test-only"], stdin=script)
+        ask(["sbatch", "--test-only"], stdin=script, without=overriding_variables(script))
     except UserError as error:
         raise UserError(
             (error, "; compare the sections cluster and slurm with `sinfo`"), key="slurm"
@@ -63,5 +65,16 @@ def check(site: SlurmConfig, script: str) -> None:
 
 
 def submit(script: Path) -> str:
-    """Queue the script; the job's id. Raises UserError."""
-    return ask(["sbatch", "--parsable", str(script)]).splitlines()[-1].partition(";")[0]
+    """Queue the script; the job's id. Raises UserError, also after it has cancelled a job that can never start."""
+    if ignored := overriding_variables(script.read_text(encoding="utf-8")):
+        note(f"note: the job's own options apply, not {', '.join(ignored)}; slurm.options can change them")
+    answer = ask(["sbatch", "--parsable", str(script)], without=ignored)
+    job_id, _, cluster = answer.splitlines()[-1].partition(";")
+    store_cluster(script.parent, job_id, cluster)
+    try:
+        PendingReasons(lambda _: None, cancels=True).of_job(job_on(cluster, job_id))
+    except NeverStarts:
+        raise
+    except UserError:  # The job is queued, so its id must not be lost to an outage.
+        pass
+    return job_id

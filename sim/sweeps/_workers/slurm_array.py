@@ -9,7 +9,7 @@ import re
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -19,11 +19,15 @@ from libra.core._parts import SLURM, option
 from libra.core.errors import UserError
 from libra.system._usercode.shadowing import module_command
 from libra.system.slurm import script
+from libra.system.slurm._clusters import clusters_asked, stored_cluster
+from libra.system.slurm._options import MEMORY_OPTIONS, option_values
+from libra.system.slurm._pending import PendingReasons
 from libra.system.slurm._waiting import ENDED_STATES, poll
-from libra.system.slurm.commands import ask, is_here
+from libra.system.slurm.commands import ask, is_here, on_cluster
 from libra.system.slurm.config import SlurmConfig
 from sim.sweeps._carrying import with_policies
 from sim.sweeps._workers import element as program
+from sim.sweeps._workers.one_core import for_one_core
 from sim.sweeps.config import DEFAULT_ELEMENTS
 from sim.sweeps.execute import CellResult, Output, forget_failure, stored_results
 from sim.sweeps.grid import Cell
@@ -51,11 +55,12 @@ class Element:
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """What squeue says of an element. job_id: the array's. reason: why it is pending."""
+    """What squeue says of an element. job_id: the array's. reason: why it is pending. cluster: "" for this one."""
 
     job_id: str
     state: str
     reason: str
+    cluster: str = ""
 
 
 class SlurmArray:
@@ -80,14 +85,15 @@ class SlurmArray:
                 place=SLURM,
                 fix=("start on a login node, or leave ", SLURM, " out"),
             )
-        if any(option.startswith(("--array", "-a")) for option in site.options):
+        if option_values(site.options, "--array"):
             raise UserError(
                 "a sweep sets --array itself", key="slurm.options", fix=("give its size as ", option("jobs"))
             )
-        self._site = replace(site, nodes="")  # those of a real run; each element would take them all
+        options, self._left_out = for_one_core(site.options)
+        self._site = replace(site, nodes="", options=options)  # Each element would take a real run's nodes.
         self._inputs = inputs
         self._note, self._follows = note, follows
-        self._max_elements = min([jobs or DEFAULT_ELEMENTS, *_array_limits()])
+        self._max_elements = min([jobs or DEFAULT_ELEMENTS, *_array_limits(clusters_asked(options))])
         if not self._max_elements:
             raise UserError(
                 "this cluster allows no job arrays; submit one job for each --shard i/n", place=SLURM
@@ -108,16 +114,16 @@ class SlurmArray:
             raise
 
     def _adopt(self, directory: Path, cells: Sequence[Cell]) -> dict[str, Element]:
-        owners, job_ids = _queued_cells(directory, cells)
+        owners, statuses = _queued_cells(directory, cells)
         if owners:
-            self._note(f"job {', '.join(job_ids)} still has {len(owners)} of the cells; following it")
+            self._note(f"job {_ids(statuses)} still has {len(owners)} of the cells; following it")
         return owners
 
     def _cancel(self, directory: Path, cells: Sequence[Cell]) -> None:
-        _, job_ids = _queued_cells(directory, cells)
-        if job_ids:
-            ask(["scancel", "--quiet", *job_ids])
-            self._note(f"cancelled job {', '.join(job_ids)}")
+        _, statuses = _queued_cells(directory, cells)
+        if statuses:
+            cancel_arrays(statuses)
+            self._note(f"cancelled job {_ids(statuses)}")
 
     def _submit(self, output: Output, cells: Sequence[Cell]) -> dict[str, Element]:
         """Queue one array; which element has each cell."""
@@ -135,12 +141,16 @@ class SlurmArray:
             forget_failure(output.directory, cell)  # it would be taken for this array's result
         file = folder / "job.sbatch"
         file.write_text(self._script(folder, count), encoding="utf-8")
+        if self._left_out:
+            self._note(
+                f"note: a simulated cell needs one core and no GPU, so the job leaves out {' '.join(self._left_out)}"
+            )
         self._note(f"job {script.submit(file)}: {len(cells)} cells in {count} elements; logs in {folder}")
         return owners
 
     def _script(self, folder: Path, num_elements: int) -> str:
         options = [f"--array=0-{num_elements - 1}", "--ntasks=1", "--cpus-per-task=1", "--requeue"]
-        if not any(option.startswith("--mem") for option in self._site.options):
+        if not option_values(self._site.options, *MEMORY_OPTIONS):
             options.append("--mem=4G")  # Slurm's own default is all memory of a node
         log = Path(str(folder).replace("%", "%%")) / "%a.log"
         argv = [*module_command(sys.executable, program.__name__), str(folder)]
@@ -153,16 +163,13 @@ def _follow(
     """Until each cell has its result and each element has ended."""
     awaited, elements = dict(owners), set(owners.values())
     ended_s: dict[Element, float] = {}
-    told = {"None"}  # squeue's word for no reason
+    pending = PendingReasons(note)
     # The queue is read before the files, so an element that had ended has written its own.
     for known in poll(lambda: _queue(directory), "the job continues, and the same command follows it again"):
         statuses = {each: known.get(each, Status("", _GONE, "")) for each in elements}
         now_s = time.monotonic()
         ended_s = {each: ended_s.get(each, now_s) for each in elements if statuses[each].state in _ENDED}
-        for status in statuses.values():
-            if status.state == "PENDING" and status.reason not in told:
-                told.add(status.reason)
-                note(f"job {status.job_id} has pending elements: {status.reason}")
+        report_pending(statuses.values(), pending)
         for result in stored_results(directory, awaited):
             del awaited[result.name]
             yield result
@@ -175,11 +182,29 @@ def _follow(
             return
 
 
+def report_pending(statuses: Iterable[Status], pending: PendingReasons) -> None:
+    """Say why elements are pending. Raises UserError if they can never start."""
+    for each in statuses:
+        if each.state == "PENDING":
+            pending.report(each.job_id, each.reason, each.cluster, "has pending elements")
+
+
+def cancel_arrays(statuses: Iterable[Status]) -> None:
+    """Cancel the arrays of these elements. Raises UserError."""
+    for cluster, job_id in sorted({(each.cluster, each.job_id) for each in statuses}):
+        ask(["scancel", *on_cluster(cluster), "--quiet", job_id])
+
+
+def _ids(statuses: Iterable[Status]) -> str:
+    return ", ".join(sorted({each.job_id for each in statuses}))
+
+
 def check_no_array(directory: Path) -> None:
     """Raise UserError where a job may still write into the sweep's directory."""
     if live := live_elements(directory):
         job_id = live[0].job_id
-        raise UserError(f"{directory}: job {job_id} is using it; wait for it to finish, or scancel {job_id}")
+        scancel = " ".join(["scancel", *on_cluster(live[0].cluster), job_id])
+        raise UserError(f"{directory}: job {job_id} is using it; wait for it to finish, or {scancel}")
 
 
 def live_elements(directory: Path) -> list[Status]:
@@ -203,36 +228,44 @@ def failures_of_arrays(directory: Path) -> list[CellResult]:
     return [result for result in results if result.error]
 
 
-def _array_limits() -> list[int]:
-    """The cluster's bounds on the elements of one array whose indices begin at 0."""
-    config = ask(["scontrol", "show", "config"])
+def _array_limits(clusters: str) -> list[int]:
+    """The clusters' bounds on the elements of one array whose indices begin at 0."""
+    names = [""] if clusters == "all" else clusters.split(",")  # scontrol asks one cluster at a time.
+    config = "\n".join(ask(["scontrol", *on_cluster(name), "show", "config"]) for name in names)
     return [int(limit) for limit in re.findall(r"\b(?:MaxArraySize|max_array_tasks)\s*=\s*(\d+)", config)]
 
 
 def _queue(directory: Path) -> dict[Element, Status]:
     """This user's elements in the sweep's directory, also those that ended in the last minutes."""
+    found: dict[Element, Status] = {}
+    for cluster in sorted({stored_cluster(folder) for folder in (directory / ARRAYS).glob("*")}):
+        found |= _queue_of(cluster, directory)
+    return found
+
+
+def _queue_of(cluster: str, directory: Path) -> dict[Element, Status]:
     options = ["--me", "--all", "--array", "--states=all", "--noheader", "--format=%F|%K|%T|%r|%o"]
     found: dict[Element, Status] = {}
-    for line in ask(["squeue", *options]).splitlines():
+    for line in ask(["squeue", *on_cluster(cluster), *options]).splitlines():
         if row := re.fullmatch(r"(\d+)\|(\d+)\|(\w+)\|([^|]*)\|(.+)", line):
             job_id, index, state, reason, file = row.groups()
             folder = Path(file).parent
             if folder.parent == directory / ARRAYS:
-                found[Element(folder, int(index))] = Status(job_id, state, reason)
+                found[Element(folder, int(index))] = Status(job_id, state, reason, cluster)
     return found
 
 
-def _queued_cells(directory: Path, cells: Sequence[Cell]) -> tuple[dict[str, Element], list[str]]:
-    """Those of the cells that an element may still run, with that element; and the ids of these arrays."""
+def _queued_cells(directory: Path, cells: Sequence[Cell]) -> tuple[dict[str, Element], set[Status]]:
+    """Those of the cells that an element may still run, with that element; and the statuses of these elements."""
     names = {cell.name for cell in cells}
     owners: dict[str, Element] = {}
-    job_ids: set[str] = set()
+    statuses: set[Status] = set()
     for element, status in _queue(directory).items():
         if status.state not in _ENDED and status.state != "COMPLETING":
             for name in names.intersection(program.cell_names(element.folder, element.index)):
                 owners[name] = element
-                job_ids.add(status.job_id)
-    return owners, sorted(job_ids)
+                statuses.add(status)
+    return owners, statuses
 
 
 def _patience_s(element: Element, state: str) -> float:

@@ -1,0 +1,71 @@
+"""Says why a job is pending, and stops the wait for one that can never start."""
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+from libra.core._parts import Key
+from libra.core.errors import Text
+from libra.system.slurm._waiting import NeverStarts
+from libra.system.slurm.commands import ask, note, on_cluster
+from libra.system.slurm.jobs import Job, job_on
+
+_REQUEST: Final = (Key("slurm.time"), " and ", Key("slurm.options"))
+_NEVER: Final[dict[str, tuple[str, Text]]] = {
+    "PartitionTimeLimit": (
+        "its time limit exceeds that of its partition",
+        ("lower ", Key("slurm.time"), " or change ", Key("slurm.partition")),
+    ),
+    "PartitionConfig|MaxMemPerLimit": (
+        "it exceeds the time limit or another limit of its partition",
+        ("compare ", _REQUEST, " with `scontrol show partition`"),
+    ),
+    r"(QOS|Assoc)Max\w+Per(Job|Node)\w*|QOSMin\w+": (
+        "it is outside the limits that its QOS or account sets for one job",
+        ("compare ", _REQUEST, " with `sacctmgr show qos` and `sacctmgr show assoc`"),
+    ),
+    "(Account|QOS)NotAllowed|Job's.(account|QOS).not.*": (
+        "its partition does not admit its account or QOS",
+        ("change ", Key("slurm.account"), ", ", Key("slurm.qos"), " or ", Key("slurm.partition")),
+    ),
+    "BadConstraints": ("no nodes meet its constraints", ("change ", Key("slurm.options"))),
+    "DependencyNeverSatisfied": ("its dependency can no longer be met", ("change ", Key("slurm.options"))),
+}
+"""The cause and the fix for each reason that waiting does not remove (squeue's manual page, JOB REASON CODES).
+
+PartitionNodeLimit is not among them, since it may also mean that nodes are down.
+"""
+
+
+class PendingReasons:
+    """Reports each reason once. say: gets the lines. cancels: take a job that can never start out of the queue."""
+
+    def __init__(self, say: Callable[[str], None] = note, *, cancels: bool = False) -> None:
+        self._say, self._cancels = say, cancels
+        self._seen: set[tuple[str, str]] = set()
+
+    def of_job(self, job: Job | None) -> None:
+        """Report the job's reason if it is pending. Raises NeverStarts."""
+        if job is not None and job.state == "PENDING":
+            self.report(job.job_id, job.reason, job.cluster)
+
+    def report(self, job_id: str, reason: str, cluster: str, what: str = "is pending") -> None:
+        """Report the reason of a pending job. Raises NeverStarts, and UserError if Slurm does not answer."""
+        if reason in ("None", "") or (job_id, reason) in self._seen:
+            return
+        never = next((each for pattern, each in _NEVER.items() if re.fullmatch(pattern, reason)), None)
+        if never and not _has_several_partitions(job_id, cluster):
+            cause, fix = never
+            scancel = ["scancel", *on_cluster(cluster), job_id]
+            if self._cancels:
+                ask(scancel)
+            first = "it is cancelled, so " if self._cancels else f"run `{' '.join(scancel)}`, then "
+            raise NeverStarts(f"job {job_id} can never start: {cause} ({reason})", fix=(first, fix))
+        self._seen.add((job_id, reason))
+        self._say(f"job {job_id} {what}: {reason}")
+
+
+def _has_several_partitions(job_id: str, cluster: str) -> bool:
+    """Slurm gives the reason of only one of them, and the job may start in another."""
+    job = job_on(cluster, job_id)
+    return job is not None and "," in job.partition

@@ -1,0 +1,45 @@
+"""Keeps the shell's `SBATCH_*` variables from overriding a batch script, as sbatch would let them."""
+
+import os
+import re
+from contextlib import suppress
+from typing import Final
+
+from libra.system.slurm._options import GPU_OPTIONS, MEMORY_OPTIONS, names_gpu, parse_options
+
+_IRREGULAR: Final = {
+    "SBATCH_ARRAY_INX": "--array",
+    "SBATCH_BURST_BUFFER": "--bb",
+    "SBATCH_CPU_FREQ_REQ": "--cpu-freq",
+    "SBATCH_MEM_PER_NODE": "--mem",
+    "SBATCH_REQ_SWITCH": "--switches",
+    "SBATCH_TIMELIMIT": "--time",
+    "SBATCH_WAIT4SWITCH": "--switches",
+    "SLURM_CLUSTERS": "--clusters",
+    "SLURM_HINT": "--hint",
+}
+"""Every other `SBATCH_A_B` stands for `--a-b` (sbatch's manual page, INPUT ENVIRONMENT VARIABLES)."""
+_RIVALS: Final = (MEMORY_OPTIONS, ("--requeue", "--no-requeue"), ("--clusters", "--cluster"))
+"""The options of a group set the same thing."""
+_ONLY_BY_SCRIPT: Final = (*GPU_OPTIONS, "--array", "--error", "--exclusive", "--wait")
+"""A script that lacks these means to do without them."""
+
+
+def overriding_variables(script: str) -> list[str]:
+    """Return the names of the variables that would change what the script asks for."""
+    given: set[str] = set()
+    for line in re.findall(r"^#SBATCH (.*)", script, re.MULTILINE):
+        with suppress(ValueError):  # sbatch itself reports an open quote.
+            given |= {each.name for each in parse_options([line])}
+    decided = given.union(_ONLY_BY_SCRIPT, *(group for group in _RIVALS if given.intersection(group)))
+    return sorted(
+        name
+        for name, value in os.environ.items()  # noqa: TID251
+        if (option := _option_of(name)) and (option in decided or names_gpu(option, value))
+    )
+
+
+def _option_of(variable: str) -> str:
+    if variable in _IRREGULAR or not variable.startswith("SBATCH_"):
+        return _IRREGULAR.get(variable, "")
+    return "--" + variable.removeprefix("SBATCH_").lower().replace("_", "-")

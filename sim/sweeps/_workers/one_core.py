@@ -1,0 +1,46 @@
+"""Adapts `slurm.options`, which may describe the experiment's real run, to an array element of one process."""
+
+import re
+from collections.abc import Sequence
+
+from libra.system.slurm._options import (
+    CORE_OPTIONS,
+    GPU_OPTIONS,
+    SHAPE_OPTIONS,
+    SbatchOption,
+    names_gpu,
+    parse_options,
+)
+
+
+def for_one_core(options: Sequence[str]) -> tuple[tuple[str, ...], list[str]]:
+    """Return the options without requests for GPUs, whole nodes or several tasks, and the requests left out.
+
+    Cores that are asked for beside such a request are the real run's too. Other entries stay as they were written.
+    """
+    has_real_size = any(map(_is_for_real_run, parse_options(options)))
+    kept: list[str] = []
+    left_out: list[str] = []
+    for entry in options:
+        parsed = [part for each in parse_options([entry]) for part in _split_off_gpus(each)]
+        unwanted = [
+            each for each in parsed if _is_for_real_run(each) or (has_real_size and each.name in CORE_OPTIONS)
+        ]
+        left_out += map(str, unwanted)
+        kept += [str(each) for each in parsed if each not in unwanted] if unwanted else [entry]
+    return tuple(kept), left_out
+
+
+def _is_for_real_run(option: SbatchOption) -> bool:
+    is_all_memory = option.name == "--mem" and bool(re.fullmatch(r"0+[A-Za-z]*", option.value))
+    return option.name in (*GPU_OPTIONS, *SHAPE_OPTIONS) or names_gpu(*option) or is_all_memory
+
+
+def _split_off_gpus(option: SbatchOption) -> list[SbatchOption]:
+    """Return `--gres=gpu:8,scratch:10` as two options, so that the other resources can stay."""
+    entries = option.value.split(",")
+    gpus = [each for each in entries if names_gpu(option.name, each)]
+    others = [each for each in entries if each not in gpus]
+    if not (gpus and others):
+        return [option]
+    return [option._replace(value=",".join(part)) for part in (gpus, others)]
