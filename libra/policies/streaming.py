@@ -5,6 +5,7 @@ flight and that no later step could take within the staleness bound.
 """
 
 from collections.abc import Iterable
+from operator import itemgetter
 
 from libra.core.actions import AccumulateGradients
 from libra.core.views import ClusterView, GroupView
@@ -12,9 +13,10 @@ from libra.core.views import ClusterView, GroupView
 
 def waiting_groups(view: ClusterView, groups_per_step: int, max_staleness: int | None) -> list[GroupView]:
     """Complete groups that may be accumulated now, oldest first. max_staleness: None keeps no places."""
-    held, complete = view.trainer.accumulated, view.complete_groups
-    if len(complete) == len(held):
+    complete = view.complete_groups
+    if len(complete) == len(view.trainer.accumulated):
         return []
+    held = set(view.trainer.accumulated)
     serving = view.serving_version
     begun: list[tuple[int, bool, GroupView]] = []
     for group_id, group in view.groups.items():
@@ -27,7 +29,7 @@ def waiting_groups(view: ClusterView, groups_per_step: int, max_staleness: int |
             )
     chunk: list[GroupView] = []
     num_in_flight = num_kept = 0
-    for version, in_flight, group in sorted(begun, key=lambda each: each[:2]):
+    for version, in_flight, group in sorted(begun, key=itemgetter(0, 1)):
         if not in_flight:
             if len(held) + len(chunk) + num_kept >= groups_per_step:
                 break

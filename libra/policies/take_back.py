@@ -13,7 +13,7 @@ import numpy as np
 
 from libra.core import events as ev
 from libra.core._bookkeeping.ranks import sleeping_together
-from libra.core.actions import AccumulateGradients
+from libra.core.actions import AccumulateGradients, StartTrainStep
 from libra.core.ids import Place, ReplicaStatus
 from libra.core.views import ClusterView, GroupView, ReplicaView
 from libra.policies.colocation import dp_ranks_of, shared_replicas
@@ -59,6 +59,7 @@ class TakeBack:
         # By trajectories finished; nan until a batch has passed that number.
         self._remaining_s = np.full(self._batch_size + 1, np.nan)
         self._remaining_tokens = np.full(self._batch_size + 1, np.nan)
+        self._num_trained_groups = 0
         self._token_gpu_s = 0.0
         self._step_gpu_s = 0.0  # of the step that is being accumulated
         self._may_admit = False  # admission has yet to hear of the event at hand
@@ -77,6 +78,8 @@ class TakeBack:
                 weight = _NEWEST_WEIGHT if self._token_gpu_s else 1.0
                 self._token_gpu_s += weight * (gpu_s / max(1, event.num_tokens) - self._token_gpu_s)
                 self._learn_course(event.num_tokens)
+                if isinstance(view.closed, StartTrainStep):
+                    self._num_trained_groups += len(view.closed.group_ids)
                 self._progress, self._step_gpu_s = [self._point(now, view)], 0.0
             case _:
                 pass
@@ -86,9 +89,9 @@ class TakeBack:
         held, complete = view.trainer.accumulated, view.complete_groups
         if view.trainer.stepping or view.trainer.accumulating or len(complete) == len(held):
             return False
-        shared = shared_replicas(view)
+        shared, taken = shared_replicas(view), set(held)
         ready = [each for each in shared if each.status is ReplicaStatus.READY]
-        missing_gpus = self._wanted_gpus([each for key, each in complete.items() if key not in held], view)
+        missing_gpus = self._wanted_gpus([each for key, each in complete.items() if key not in taken], view)
         missing_gpus -= sum([each.tp for each in shared if each.status is not ReplicaStatus.READY])
         return any(missing_gpus >= each.tp or not each.num_resident for each in ready)
 
@@ -102,8 +105,11 @@ class TakeBack:
         unrouted = view.count(Place.READY) + view.count(Place.STARTING) + view.fetching
         to_come = self._may_admit or unrouted or any(each.loading for each in ready)
         taken: list[ReplicaView] = []
+        if not any(missing_gpus >= each.tp or not (to_come or each.num_resident) for each in shared):
+            return taken
+        left = ready
         for block in sorted(_blocks(shared, view), key=_load):
-            left = [each for each in ready if each not in taken and each not in block]
+            left = [each for each in left if each not in block]
             gpus = sum([each.tp for each in block])
             is_spare = not to_come and not _load(block)
             if not left or not (is_spare or (missing_gpus >= gpus and _has_room(left, ready, view))):
@@ -148,6 +154,10 @@ class TakeBack:
 
     def _num_finished(self, view: ClusterView) -> int:
         """Of the likely batch: the groups that no later step could take, then those nearest to completion."""
+        in_flight = view.num_groups_started - self._num_trained_groups
+        if in_flight <= self._groups_per_step and not view.count(Place.DROPPED) + view.count(Place.SKIPPED):
+            # All that have begun are the batch.
+            return view.count(Place.FINISHED) + view.count(Place.TRAINING)
         oldest = view.trainer.version - self._max_staleness
         due: list[int] = []
         others: list[int] = []

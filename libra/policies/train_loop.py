@@ -326,7 +326,7 @@ class TrainLoop:
             over = view.source_exhausted and not view.backlog and not view.num_active and not view.fetching
             over = over and not any(group.num_unscored for group in view.groups.values())
             return list(complete.values()) if over else []
-        held = view.trainer.accumulated
+        held = set(view.trainer.accumulated)
         waits = self._config.on_stale == "wait" and len(held) < self._groups_per_step
         if waits and self._awaits_old(view):
             return []
