@@ -10,12 +10,13 @@ _SECTIONS: Final = ("workload", "workload.simulated")
 
 
 def sample_trace(document: Document) -> None:
-    """Set `order: sample` for a turn table without an order, in place.
+    """Set `order: sample` for a turn table or a run without an order, in place.
 
     A trace that real engines play back keeps its order, so that the real run plays what was simulated.
     """
     for section in () if value_at(document, "executor.playback") else _SECTIONS:
-        if value_at(document, f"{section}.kind") == "turns" and "order" not in value_at(document, section):
+        is_trace = value_at(document, f"{section}.kind") in ("turns", "run")
+        if is_trace and "order" not in value_at(document, section):
             document.replace(f"{section}.order", "sample", _ORIGIN)
 
 

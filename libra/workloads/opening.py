@@ -10,7 +10,8 @@ import numpy as np
 from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import Supply
-from libra.workloads._shaping.groups import RegroupedSource, group_sizes
+from libra.core.streams import stream
+from libra.workloads._shaping.groups import RegroupedSource, SampledSource, group_sizes
 from libra.workloads._shaping.limits import (
     LimitedSource,
     Limits,
@@ -31,7 +32,9 @@ from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload, facts
 
 WorkloadConfig = PresetWorkload | TurnTableWorkload | RequestTraceWorkload | RunWorkload | EnvironmentWorkload
 """Every kind of workload; `kind` tells them apart."""
-_Noted = TurnTableSource | RequestTraceSource | RecordedSource | RegroupedSource | LimitedSource
+_Noted = (
+    TurnTableSource | RequestTraceSource | RecordedSource | RegroupedSource | SampledSource | LimitedSource
+)
 
 
 def open_workload(
@@ -88,9 +91,11 @@ def _open_trace(
 ) -> WorkloadSource:
     if isinstance(config, TurnTableWorkload):
         return TurnTableSource(config, seed=seed, n_samples=n_samples, base_dir=base_dir)
-    if is_recorded_run(base_dir / config.path):
-        return RecordedSource(base_dir / config.path)
-    return RunSource(config, base_dir=base_dir)
+    path = base_dir / config.path
+    run = RecordedSource(path) if is_recorded_run(path) else RunSource(config, base_dir=base_dir)
+    if config.order == "sample" and run.supply is Supply.PULL:
+        return SampledSource(run, stream(seed, "workload.order"), workload_notes(run))
+    return run
 
 
 def _regrouped(trace: WorkloadSource, n_samples: int) -> WorkloadSource:
@@ -102,7 +107,7 @@ def _regrouped(trace: WorkloadSource, n_samples: int) -> WorkloadSource:
 
 def trace_of(source: WorkloadSource) -> WorkloadSource:
     """Return the reader or generator beneath a source's limits, epochs and new groups."""
-    while isinstance(source, LimitedSource | RegroupedSource):
+    while isinstance(source, LimitedSource | RegroupedSource | SampledSource):
         source = source.trace
     return source
 

@@ -138,6 +138,8 @@ class RecordedSource:
         names = [name for name in self._turns["tool_name"].unique() if isinstance(name, str)]
         self._tool_names = tuple(sorted(names)) or ("",)
         self._groups = self._trajectories["group_id"].unique()
+        self._rows_of = self._trajectories.groupby("group_id").indices
+        self._turn_ids = self._turns["trajectory_id"].to_numpy()
         self._next = 0
         supply = pq.ParquetFile(self._directory / "events.parquet").read_row_group(0, columns=["supply"])
         self.supply = Supply(supply.column("supply").drop_null()[0].as_py())
@@ -148,9 +150,12 @@ class RecordedSource:
         if not len(groups):
             return None
         self._next += len(groups)
-        rows = self._trajectories[self._trajectories["group_id"].isin(groups)]
-        rows = rows.sort_values(["group_id", "trajectory_id"], kind="stable")
-        turns = rows[["trajectory_id"]].merge(self._turns, on="trajectory_id", how="left", sort=False)
+        rows = self._trajectories.iloc[np.concatenate([self._rows_of[group] for group in sorted(groups)])]
+        ids = rows["trajectory_id"]
+        start, stop = np.searchsorted(self._turn_ids, [ids.min(), ids.max() + 1])
+        turns = rows[["trajectory_id"]].merge(
+            self._turns[start:stop], on="trajectory_id", how="left", sort=False
+        )
         counts = rows["num_turns"].to_numpy(np.int64)
         if len(turns) != counts.sum():
             raise UserError(f"{self._directory}/turns.parquet: turns are missing; run it again")

@@ -93,7 +93,9 @@ def read_columns(
         tool_names, tool = _tools(table, tool_column, rows)
     latency = _optional(table, "tool_latency_s", rows)
     has_call = ~np.roll(is_first, -1) | (np.array(tool_names)[tool] != NO_TOOL)
-    _note(notes, int((np.isnan(latency) & has_call).sum()), "turns without tool_latency_s: 0 s")
+    has_tools = tool_column is not None or not is_first.all()
+    tool_notes = notes if has_tools else []
+    _note(tool_notes, int((np.isnan(latency) & has_call).sum()), "turns without tool_latency_s: 0 s")
     known = np.full(len(rows), -1) if shared_tokens is None else shared_tokens[rows]
     if "shared_tokens" in table.columns:
         given = np.minimum(_optional(table, "shared_tokens", rows), np.roll(prompt + output, 1))
@@ -108,8 +110,8 @@ def read_columns(
         prefix_tokens=np.where(known >= 0, np.minimum(known, prompt), prefix),
         tool=tool,
         tool_latency_s=np.nan_to_num(latency, nan=0.0),
-        tool_status=_statuses(table, rows, has_call, latency, tool_timeout_s, notes),
-        payload_tokens=_payloads(table, rows, prompt, output, is_first, notes),
+        tool_status=_statuses(table, rows, has_call, latency, tool_timeout_s, tool_notes),
+        payload_tokens=_payloads(table, rows, prompt, output, is_first, tool_notes),
         tool_names=tool_names,
         notes=tuple(notes),
     )

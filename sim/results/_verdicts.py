@@ -93,7 +93,7 @@ def copies_warning(workload: Mapping[str, Any]) -> str:
     fix = "use a workload with more, and more varied, prompts"
     if played.get("order") == "file":
         section = "workload" if played is workload else "workload.simulated"
-        fix = f"to draw from the trace by seed, set {section}.order: shuffle"
+        fix = f"to draw from the trace by seed, set {section}.order: sample"
     elif played.get("path"):
         fix = "use a trace with more prompts and without arrival times, or a preset"
     return f"every seed gave the same run, so there is no interval and no verdict; {fix}"

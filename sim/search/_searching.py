@@ -10,62 +10,38 @@ from numbers import Integral
 from pathlib import Path
 from typing import Any, Final
 
-import numpy as np
 import pandas as pd
 
 from libra.config._sampling import sample_trace
 from libra.config.document import Document
-from libra.config.job._concurrency import concurrency_warnings, staleness_window
-from libra.config.job._margins import error_of, least_certain, margin_percent
 from libra.config.job.planned_file import planned_experiment
-from libra.config.job.priced_model import model_warnings
-from libra.config.planning import configured_plan
 from libra.config.policies._snapshots import move_to_files
-from libra.config.resolve import Resolved
 from libra.core._parts import ANOTHER_OUT, option
 from libra.core.errors import UserError
-from libra.cost.serving.sources import rollout_costs
-from libra.record._summary.data_text import describe_data
 from libra.record.directory import read_json
 from libra.record.results._arguments import folder_of
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.system import atomic
-from sim.results._explaining.cause import cause
-from sim.results._explaining.conditions import describe_costs
 from sim.results._explaining.summary import wrapped
 from sim.results._progress import progress_bar
-from sim.results._verdicts import (
-    NEGLIGIBLE_PERCENT,
-    DataDifference,
-    copies_warning,
-    final_verdict,
-    is_negligible,
-    seeds_are_copies,
-)
 from sim.results._writing import write_whole
-from sim.results.stats import difference_of_pairs
-from sim.results.text import columns_of_text, paragraphs
-from sim.runner._fitted_sizes import OUTSIDE
-from sim.runner.inputs._defaults import sync_warnings
-from sim.runner.inputs._starting_split import STARTING_SPLIT
-from sim.search._rollout_notes import rollout_notes
+from sim.results.text import paragraphs
+from sim.search._notes import search_notes
+from sim.search._report import ranking_lines, rates_of, report
 from sim.search._same_data import SameData
 from sim.search.halving import DEFAULT_STEPS, Standings, fresh_seeds, rounds_of, search
-from sim.search.setups import SPECULATION, Setup, same_trajectories, untried_drafts
+from sim.search.setups import Setup, same_trajectories
 from sim.search.space import Space
-from sim.search.trials import Measurement, Trial, opened_trials, throughput
+from sim.search.trials import Trial, opened_trials
 from sim.sweeps._identity import began_in_file_order
 from sim.sweeps.execute import Backend
 from sim.sweeps.inputs import Inputs
-from sim.sweeps.opening import check_worlds
 
 BEST_FILE: Final = "best.yaml"
 RESULT_FILE: Final = "search.json"
 _TRIALS: Final = "trials"
 _HEADER: Final = "# Written by `python -m sim search`"
 _AS_GIVEN: Final = "as given"
-_SHOWN: Final = 5
-"""Setups in the printed ranking; `search.json` has all."""
 _MOST: Final = {"candidates": 10_000, "seeds": 1_000}
 
 
@@ -104,7 +80,7 @@ class SearchResult:
     def details(self) -> str:
         """Every setup with its throughput in each round, the winner's training data, and the source of the costs."""
         notes = [self.confirmation.get(key, "") for key in ("training_data", "costs")]
-        table = _ranking_lines(list(self.ranking["tokens_per_s"].items()), len(self.ranking))
+        table = ranking_lines(list(self.ranking["tokens_per_s"].items()), len(self.ranking))
         return "\n".join([*table, *wrapped(notes)])
 
     def _answer(self) -> list[str]:
@@ -112,7 +88,8 @@ class SearchResult:
         found = self.confirmation
         caveats = [f"warning: {found[key]}" for key in ("caveat", "data_difference") if key in found]
         comparison = found.get("comparison", found.get("verdict", ""))
-        return [*caveats, f"winner: {self.winner}", comparison, found.get("cause", "")]
+        winner = [f"winner: {self.winner}", found.get("policies", ""), found.get("tie", "")]
+        return [*caveats, *winner, comparison, found.get("cause", "")]
 
     def __str__(self) -> str:
         return "\n".join(wrapped(self._answer()))
@@ -141,7 +118,7 @@ def run_search(
     num_steps = args.steps or min(experiment.total_steps, DEFAULT_STEPS)
     rounds = rounds_of(args.candidates, num_steps, experiment.max_head_offpolicyness, experiment.seed)
     seeds = fresh_seeds(rounds, args.seeds)
-    notes = _notes(space)  # every mistake shows before anything is written
+    notes = search_notes(space)  # every mistake shows before anything is written
     space.first(1)
     backend(Inputs.of([space.given]))
     move_to_files(original.copy(), directory, by_hash=True)
@@ -171,40 +148,9 @@ def run_search(
     if error := next((each.cause or each.error for each in best if each.error), ""):
         raise UserError((f"the winner ({winner}) failed on a fresh seed: ", error))
     _write_best(directory, original, space, winner)
-    print(f"experiment: {directory / BEST_FILE}", file=sys.stderr)
-    confirmation = _report(space, standings, given, best, num_steps)
+    confirmation = report(space, standings, given, best, num_steps, directory / BEST_FILE)
     _write_result(directory, space, standings, {"seeds": seeds, "num_steps": num_steps, **confirmation})
     return SearchResult(directory)
-
-
-def _report(
-    space: Space,
-    standings: Standings,
-    given: Sequence[Measurement],
-    best: Sequence[Measurement],
-    num_steps: int,
-) -> dict[str, Any]:
-    """Print the leaders, and last the winner's verdict with its cause. Return the confirmation for the file."""
-    ranking, experiment = standings.ranking(), space.given.experiment
-    winner, costs = ranking[0], _costs(space, ranking[0])
-    print(costs, file=sys.stderr)
-    _warn_of_fit({"as given": given[0], "the winner": best[0]})
-    leaders = [(setup, _rates(standings, setup)) for setup in ranking[:_SHOWN]]
-    print(*_ranking_lines(leaders, len(standings.measured)), sep="\n")
-    duration = _duration(best, experiment.total_steps, experiment.cluster.num_gpus)
-    print(_policies(space.resolved(winner)), end="\n\n")
-    is_one_run = seeds_are_copies([(a.metrics, b.metrics) for a, b in zip(given, best, strict=True)])
-    copies = copies_warning(space.given.tree()["workload"]) if is_one_run else ""
-    confirmation = _confirm(winner, given, best, num_steps, _margin_percent(space, winner), copies)
-    return confirmation | duration | {"costs": costs}
-
-
-def _policies(winner: Resolved) -> str:
-    """Name the winner's router and admission policy, since a setup's description leaves out the defaults."""
-    router = winner.policies["routing"].entry.kind
-    if router == "load_balance":
-        router = winner.tree()["heterogeneous_rollout"]["scheduling"]["load_balance_strategy"]
-    return f"its router is {router}, and its admission policy is {winner.policies['admission'].entry.kind}"
 
 
 def _check_numbers(args: SearchOptions) -> None:
@@ -234,41 +180,6 @@ def _check_outputs(directory: Path, experiment: Path) -> None:
             )
 
 
-def _notes(space: Space) -> list[str]:
-    """What the search and its comparison rest on. Raises UserError for a workload that cannot be played."""
-    given, experiment = space.given, space.given.experiment
-    notes = [f"workload: {note}" for note in check_worlds([given])]
-    if given.document.origin(("train_gpus",)) == STARTING_SPLIT:
-        notes.append(f"no split is given, so the winner is compared with {configured_plan(experiment)}")
-    defaults = (*concurrency_warnings(given, staleness_window(experiment)), *sync_warnings(given))
-    notes += [f"as given, {line}" for line in defaults]
-    notes += filter(None, [untried_drafts(given)])
-    notes += rollout_notes(given, may_speculate=SPECULATION in space.mechanisms)
-    return [*notes, *_mixed_sources(space), *model_warnings(experiment)]
-
-
-def _mixed_sources(space: Space) -> list[str]:
-    """A note if some TP sizes are calibrated and others are not, because each setup is priced by itself."""
-    experiment = space.given.experiment
-    degrees = sorted({plan.rollout_tp[0] for plan in (*space.splits, *space.colocations)})
-    priced = partial(
-        rollout_costs,
-        experiment.hardware_config,
-        experiment.model,
-        gpu_memory_utilization=experiment.heterogeneous_rollout.gpu_memory_utilization,
-        config=experiment.cost.rollout,
-    )
-    fitted = experiment.cost.rollout.step_time_factors if experiment.cost.fitted_sizes else {}
-    methods = {tp: "fitted to a run" if tp in fitted else priced([tp])[tp].method for tp in degrees}
-    if len(set(methods.values())) < 2:
-        return []
-    sources = ", ".join(f"TP {tp} {method}" for tp, method in methods.items())
-    return [
-        f"step times come from different sources ({sources}), which may decide between TP sizes; "
-        "global_resource_planner.allowed_rollout_tp limits the search"
-    ]
-
-
 def _advance(bar: Any, trial: Trial, error: str) -> None:
     if error:
         bar.write(f"failed: {trial.label}: {error}", file=sys.stderr)
@@ -277,106 +188,6 @@ def _advance(bar: Any, trial: Trial, error: str) -> None:
 
 def _say_barred(bar: Any, trial: Trial, reason: str) -> None:
     bar.write(f"left out: {trial.label}: {reason}", file=sys.stderr)
-
-
-def _rates(standings: Standings, setup: Setup) -> list[float]:
-    return [throughput([each]) for each in standings.measured[setup]]
-
-
-def _ranking_lines(setups: Sequence[tuple[object, Sequence[float]]], num_tried: int) -> list[str]:
-    rows = [["setup", "round 1", "round 2", "round 3"]]
-    for setup, rates in setups:
-        rows.append([str(setup), *(f"{rate:,.0f}" for rate in rates), *[""] * (3 - len(rates))])
-    title = f"trained tokens/s of the best of {num_tried} setups"
-    return [title, *columns_of_text(rows, left=1, max_cell=120)]
-
-
-def _margin_percent(space: Space, winner: Setup) -> float:
-    """The gain over the experiment as given that the error of the costs could account for."""
-    given, best = space.given, space.resolved(winner)
-    error = least_certain(error_of(each.experiment) for each in (given, best))
-    return margin_percent((given.tree(), best.tree()), error)
-
-
-def _confirm(
-    winner: Setup,
-    given: Sequence[Measurement],
-    best: Sequence[Measurement],
-    num_steps: int,
-    margin: float = 0.0,
-    copies: str = "",
-) -> dict[str, Any]:
-    """Print how the winner compares with the experiment as given, and return that for the file.
-
-    copies: the warning, if every seed gave the same run. The seeds then count as one.
-    """
-    rates = np.array([throughput([each]) for each in best])
-    print(f"winner: {winner}")
-    done = int(min(each.metrics["num_train_steps"] for each in best))
-    steps = f"{done} of {num_steps}" if done < num_steps else num_steps
-    spread = f" ({rates.min():,.0f} to {rates.max():,.0f})" if len(best) > 1 else ""
-    sample = "in one run" if copies else f"on {len(best)} fresh seeds{spread}"
-    print(f"{rates.mean():,.0f} trained tokens/s over {steps} steps {sample}")
-    if done < num_steps:
-        print(f"warning: the prompts ran out at step {done}; give the workload more", file=sys.stderr)
-    content: dict[str, Any] = {
-        "num_steps_done": done,
-        "winner_tokens_per_s": rates.tolist(),
-        "given_tokens_per_s": None,
-    }
-    if trained_on := describe_data([each.metrics for each in best]):
-        content["training_data"] = f"training data: {trained_on}"
-    if copies:
-        content["caveat"] = copies
-        print(f"warning: {copies}", file=sys.stderr)
-    if error := next((each.error for each in given if each.error), ""):
-        return content | _said(f"the experiment as given fails: {error}")
-    before = np.array([throughput([each]) for each in given])
-    num_pairs = 1 if copies else len(rates)
-    found = difference_of_pairs(before[:num_pairs], rates[:num_pairs], "higher")
-    content["given_tokens_per_s"] = before.tolist()
-    change, low, high = found["relative_percent"], found["low_percent"], found["high_percent"]
-    if is_negligible(found["verdict"], change):
-        content["verdict"] = "equal"
-        return content | _said(f"no gain: the experiment as given is as fast, within {NEGLIGIBLE_PERCENT} %")
-    pairs = [(a.metrics, b.metrics) for a, b in zip(given, best, strict=True)]
-    data = DataDifference.of(pairs)
-    if data:
-        content["data_difference"] = str(data)
-        print(f"warning: the winner trains on other data than the experiment: {data}", file=sys.stderr)
-    verdict, _ = final_verdict(found["verdict"], change, margin, data)
-    interval = f" (95 %: {low:+.1f} to {high:+.1f})" if np.isfinite(low) else ""
-    if found["verdict"] == "worse" or (copies and change < 0):
-        print("warning: keep the experiment as given, or search more with --candidates", file=sys.stderr)
-    is_chance = verdict == "undecided" and bool(interval)
-    reason = "" if is_chance else cause(pairs, "trained_tokens_per_s")
-    content["verdict"] = verdict
-    return content | _said(f"{change:+.1f} %{interval} against the experiment as given: {verdict}", reason)
-
-
-def _said(comparison: str, reason: str = "") -> dict[str, str]:
-    """Print the last lines of a search, and return them for the file."""
-    print(comparison, *wrapped([reason]), sep="\n")
-    return {"comparison": comparison, "cause": reason}
-
-
-def _warn_of_fit(arms: dict[str, Measurement]) -> None:
-    """Say which of these setups lie outside the run that the costs were fitted to."""
-    for name, measurement in arms.items():
-        for line in measurement.warnings:
-            if line.startswith(OUTSIDE):
-                print(f"warning: {name}: {line}", file=sys.stderr)
-
-
-def _duration(best: Sequence[Measurement], total_steps: int, num_gpus: int) -> dict[str, float]:
-    """Print the winner's step time, and what the whole job takes at that pace; return that for the file."""
-    step_s = float(np.mean([each.metrics["step_s"] for each in best]))
-    hours = step_s * total_steps / 3600
-    print(
-        f"the winner takes {step_s:,.1f} s a step: {hours:,.2f} h and {hours * num_gpus:,.1f} GPU-hours for "
-        f"{total_steps:,} steps"
-    )
-    return {"step_s": step_s, "hours": hours, "gpu_hours": hours * num_gpus}
 
 
 def _write_beside_earlier(path: Path, text: str) -> None:
@@ -405,16 +216,10 @@ def _write_result(directory: Path, space: Space, standings: Standings, confirmat
         {
             "setup": str(setup),
             "settings": space.settings(setup),
-            "tokens_per_s": _rates(standings, setup),
+            "tokens_per_s": rates_of(standings, setup),
             "error": standings.measured[setup][-1].error,
         }
         for setup in dict.fromkeys([*standings.ranking(), *standings.measured])
     ]
     content = {VERSION_KEY: OUTPUT_VERSION, "confirmation": confirmation, "ranking": rows}
     write_whole(directory / RESULT_FILE, json.dumps(content, indent=2, allow_nan=False) + "\n")
-
-
-def _costs(space: Space, winner: Setup) -> str:
-    experiment = space.resolved(winner).experiment
-    methods = [(tp, cost.method) for tp, cost in experiment.rollout_costs().items()]
-    return describe_costs(methods, training=True, error=error_of(experiment), experiments=[experiment])

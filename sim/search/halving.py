@@ -20,6 +20,8 @@ _FEWEST_STEPS: Final = 6
 _NUM_WAVES: Final = 3
 _UNTRIED_GAIN: Final = 1.03
 """The factor on throughput that is expected of a change that has not been tried."""
+_WAVE_GAIN: Final = 1.01
+"""After a wave that raised the best throughput by less than this factor, only untried changes are left to try."""
 _SYNC_GAIN: Final = 1.01
 """Another sync mode of the winner advances while it has this factor on the winner's throughput."""
 _NEAR_LEADER: Final = 0.85
@@ -91,9 +93,20 @@ class Standings(Generic[_Setup]):
         working = [setup for setup in self.measured if self.score(setup)]
         return sorted(working, key=lambda setup: (-len(self.measured[setup]), -self.score(setup)))
 
+    def distinct(self) -> list[_Setup]:
+        """The ranking without setups that repeat a better one's runs, as a mechanism does that never acts."""
+        seen: set[tuple[float, ...]] = set()
+        found: list[_Setup] = []
+        for setup in self.ranking():
+            rates = tuple(throughput([each]) for each in self.measured[setup])
+            if rates not in seen:
+                found.append(setup)
+            seen.update(rates[: end + 1] for end in range(len(rates)))
+        return found
+
     def advancing(self, count: int) -> list[_Setup]:
         """The best of the last round. Raises UserError if every setup has failed."""
-        ranking = self.ranking()
+        ranking = self.distinct()
         if not ranking:
             setup, measurements = next(iter(self.measured.items()))
             raise UserError(
@@ -121,9 +134,11 @@ def search(space: _Space[_Setup], trials: _Trials, rounds: Sequence[Round]) -> S
     first = rounds[0]
     run(space.first(min(first.num_setups, max(len(FAMILIES), ceil(first.num_setups / 2)))), first)
     gains: dict[str, float] = {}
+    best = 0.0
     for waves_left in range(_NUM_WAVES, 0, -1):
         size = ceil((first.num_setups - len(standings.measured)) / waves_left)
-        wave = _next_wave(space, standings, gains, size)
+        before, best = best, max(map(standings.score, standings.measured))
+        wave = _next_wave(space, standings, gains, size, repeats=best > _WAVE_GAIN * before)
         run(list(wave), first)
         gains |= {
             change: standings.score(setup) / standings.score(parent)
@@ -159,14 +174,17 @@ def climb(space: _Space[_Setup], trials: _Trials, standings: Standings[_Setup], 
 
 
 def _next_wave(
-    space: _Space[_Setup], standings: Standings[_Setup], gains: dict[str, float], size: int
+    space: _Space[_Setup], standings: Standings[_Setup], gains: dict[str, float], size: int, *, repeats: bool
 ) -> dict[_Setup, tuple[str, _Setup]]:
-    """The most promising untried setups, each with the change that leads to it and the setup that it came from."""
+    """The most promising untried setups, each with the change that leads to it and the setup that it came from.
+
+    repeats: also try the changes that were tried on other setups.
+    """
     options = [
         (standings.score(parent) * gains.get(change, _UNTRIED_GAIN), change, parent, setup)
-        for parent in standings.ranking()
+        for parent in standings.distinct()
         for change, setup in space.neighbours(parent)
-        if setup not in standings.measured
+        if setup not in standings.measured and (repeats or change not in gains)
     ]
     wave: dict[_Setup, tuple[str, _Setup]] = {}
     for _, change, parent, setup in sorted(options, key=lambda option: -option[0]):

@@ -10,7 +10,7 @@ from libra.config.document import load_document
 from sim.advice._preparing import prepare
 from sim.advice._request import Request, read_inputs
 from sim.cli.main import main
-from sim.search._searching import _notes
+from sim.search._notes import search_notes
 from sim.search.setups import SPECULATION
 from sim.search.space import Space
 from tests.system.tiny import write_experiment
@@ -59,7 +59,7 @@ def test_a_setup_without_speculation_has_no_drafts_from_the_group(tmp_path):
 def test_drafts_whose_costs_nobody_has_measured_are_not_tried_and_that_is_said(tmp_path):
     space = Space(load_document(write_experiment(tmp_path, {f"{KEY}.acceptance": GROUP})))
     assert "speculation" not in str(space.first(1)[0])
-    assert any("no measurement supports the costs of ngram_gpu" in note for note in _notes(space))
+    assert any("no measurement supports the costs of ngram_gpu" in note for note in search_notes(space))
     request = Request(SCRIPT, mean_response_tokens=700, acceptance=acceptance_file(tmp_path, GROUP))
     assert any(
         "--acceptance: speculation is not tried" in each

@@ -4,7 +4,8 @@ import json
 import random
 import re
 import shutil
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from itertools import pairwise
 from pathlib import Path
 
 import pandas as pd
@@ -14,6 +15,9 @@ import sim
 from libra.api import Admission, AdmissionConfig
 from libra.config.document import load_document
 from libra.workloads.check import drain
+from libra.workloads.opening import open_workload
+from libra.workloads.parquet import RunWorkload, write_chunks
+from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 from sim.cli.main import main
 
@@ -109,6 +113,58 @@ def test_each_seed_draws_its_own_groups_and_all_arms_share_them(table):
     assert (prompts == prompts[:, :1]).all()
 
 
+@pytest.mark.parametrize("is_record", [True, False])
+def test_each_seed_samples_an_earlier_run(table, tmp_path, is_record):
+    if is_record:
+        sim.run(OF_TABLE, set={"total_steps": 4}, out="earlier")
+    else:
+        source = TurnTableSource(
+            TurnTableWorkload(path="rollouts.csv"), seed=0, n_samples=4, base_dir=tmp_path
+        )
+        write_chunks(drain(source), tmp_path / "earlier")
+    job = JOB | {"workload": {"kind": "run", "path": "earlier"}}
+    sweep = sim.sweep(job, ROUTERS, seeds=2)
+    first, second = draws(sweep, ROUTERS[0])
+    assert set(first) != set(second)
+    assert draws(sweep, ROUTERS[1]) == [first, second]
+    prompts = table.set_index("output_tokens").prompt_id[first].to_numpy().reshape(8, 4)
+    assert len(set(first)) == 32
+    assert (prompts == prompts[:, :1]).all()
+    in_order = sim.sweep(job, ROUTERS[:1], seeds=2, set={"workload.order": "file"})
+    assert draws(in_order, ROUTERS[0]) == [table.output_tokens[:32].tolist()] * 2
+
+
+def test_a_sampled_run_keeps_its_turns_and_what_they_share(tmp_path):
+    config = PresetWorkload(preset="tau_dialogue", num_prompts=150)
+    chunks = drain(open_workload(config, seed=0, n_samples=2, base_dir=tmp_path))
+    shared = [replace(each, prefix=tuple(((10**6, 1), *own) for own in each.prefix)) for each in chunks]
+    write_chunks(shared, tmp_path / "run")
+    config = RunWorkload(path="run", order="sample")
+    sampled = drain(open_workload(config, seed=0, n_samples=2, base_dir=tmp_path))
+
+    def episodes(chunks):
+        return [
+            (prompt, chunk.output_tokens[start:stop].tolist(), [tokens for _, tokens in prefix])
+            for chunk in chunks
+            for prompt, prefix, (start, stop) in zip(
+                chunk.prompt_id.tolist(), chunk.prefix, pairwise(chunk.first_turn), strict=True
+            )
+        ]
+
+    assert episodes(sampled) != episodes(shared)
+    assert sorted(episodes(sampled)) == sorted(episodes(shared))
+    links = [
+        (group, prefix) for each in sampled for group, prefix in zip(each.group_id, each.prefix, strict=True)
+    ]
+    assert len({prefix[0] for _, prefix in links}) == 1
+    assert all(prefix[1][0] == -1 - group for group, prefix in links)
+
+
+def test_a_table_of_single_turns_gets_no_notes_about_tools(table):
+    table.assign(trajectory_id=table.index, turn=0).to_csv("turns.csv", index=False)
+    assert not re.search("tool|payload", notes_of(sim.run(JOB | {"workload": "turns.csv"})))
+
+
 def test_file_order_and_arrival_times_are_kept(table):
     in_order = [table.output_tokens[:32].tolist()] * 2
     asked = sim.sweep(OF_TABLE, ROUTERS[:1], seeds=2, set={"workload.order": "file"})
@@ -183,9 +239,19 @@ def test_the_manuals_example_goes_from_a_table_to_a_job_file(table):
     assert len(found.ranking) > 5
     assert any("cmlfq_cost" in setup or "kv_aware" in setup for setup in found.ranking.index)
     assert len(set(found.confirmation["winner_tokens_per_s"])) > 1
+    assert "its trainer is" in str(found)
     job = load_document(found.job).tree
     assert (job["n_samples"], job["batch_size"], job["total_steps"]) == (4, 16, 2)
     assert sorted(sim.run(found.job).trajectories.output_tokens) == sorted(table.output_tokens[:32])
+
+
+def test_a_large_recorded_batch_is_searched_at_its_size(table, tmp_path, capsys):
+    rows = [(i // 2048, i // 8, 50, 100 + i % 7) for i in range(4096)]
+    pd.DataFrame(rows, columns=table.columns).to_csv("large.csv", index=False)
+    job = {key: JOB[key] for key in ("hardware_config", "model_arch_config", "cluster", "trainer")}
+    (tmp_path / "job.yaml").write_text(json.dumps(job | {"workload": "large.csv"}))
+    assert main(["search", "job.yaml", "--show-config"]) == 0
+    assert "\nbatch_size = 2048  #" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -205,4 +271,4 @@ def test_a_table_completes_only_what_the_job_leaves_open(table, tmp_path, capsys
     out, err = capsys.readouterr()
     for key, value in zip(("n_samples", "batch_size", "total_steps"), chosen, strict=True):
         assert f"\n{key} = {value}  #" in out
-    assert ("so set batch_size=16" in err) == (chosen[1] < 16)
+    assert ("or set batch_size=16" in err) == (chosen[1] < 16)

@@ -9,7 +9,7 @@ from executor.startup._checks.memory import trainer_fit
 from libra.config.document import load_document
 from sim.cli.main import main
 from sim.runner.provenance import Provenance
-from sim.search._searching import _confirm
+from sim.search._report import confirm
 from sim.search.space import Space
 from sim.search.trials import Measurement
 from tests.support.full_size import ROOT, for_simulator, slurm_plan, write_full_model
@@ -203,8 +203,8 @@ def test_the_confirmation_claims_only_the_gain_and_the_steps_that_there_were(cap
         [Measurement({"trained_output_tokens": each, "makespan_s": 1.0, "num_train_steps": 1.0})] * 5
         for each in (10_000, tokens)
     )
-    found = _confirm("a setup", given, best, 3)
+    found = confirm("the experiment as given", given, best, 3)
     assert (found["verdict"], found["num_steps_done"]) == (verdict, 1)
-    _, rate, comparison = capsys.readouterr().out.splitlines()
+    rate, comparison = capsys.readouterr().out.splitlines()
     assert "over 1 of 3 steps" in rate
     assert comparison.startswith(words)

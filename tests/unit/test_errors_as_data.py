@@ -25,7 +25,7 @@ COMMANDS_ONLY = (
 WITH_NOTES = (
     "sim/advice/",
     "executor/cli/",
-    "sim/search/_searching.py",
+    "sim/search/_report.py",
     "sim/results/sweep.py",
     "sim/sweeps/_assignments.py",
 )

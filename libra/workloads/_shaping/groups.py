@@ -1,9 +1,10 @@
-"""Bring a trace's own groups to the size that a trainer asks for, since a step takes a fixed number of groups."""
+"""Sample a trace's own groups, and bring them to the size that a trainer asks for."""
 
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import fields, replace
+from typing import Any
 
 import numpy as np
 
@@ -11,6 +12,10 @@ from libra.core.errors import UserError
 from libra.system.tables.table import Table
 from libra.workloads._shaping.limits import chunks_of
 from libra.workloads.table import Chunk, Ints, WorkloadSource
+
+_GROUPS_PER_CHUNK = 64
+_UNPLAYED = 1 << 40
+"""Shared prefixes of trajectories that are not played get ids from here on, beyond those of any epoch."""
 
 
 def step_ranks(table: Table, rows: Ints, first_turn: Ints) -> Ints | None:
@@ -125,6 +130,52 @@ def _regrouped(trace: WorkloadSource, size: int) -> list[Chunk]:
         )
         first_id += len(rows)
     return chunks
+
+
+class SampledSource:
+    """Plays the groups of a run in an order drawn by `sampled_groups`, with new trajectory and group ids."""
+
+    def __init__(self, trace: WorkloadSource, rng: np.random.Generator, notes: list[str]) -> None:
+        self.supply, self.trace, self.notes = trace.supply, trace, notes
+        self._groups: list[list[int]] = []
+        self._next = 0
+        if chunks := list(chunks_of(trace)):
+            whole = _joined(chunks)
+            recorded = recorded_groups(whole.group_id)
+            drawn = sampled_groups(recorded, whole.prompt_id, lambda members: [sorted(members)], rng)
+            self._whole = _renumbered(_taken(whole, np.concatenate(drawn)), [len(each) for each in drawn])
+            self._groups = recorded_groups(self._whole.group_id)
+
+    def next_chunk(self) -> Chunk | None:
+        """The next groups, or `None` at the end."""
+        groups = self._groups[self._next : self._next + _GROUPS_PER_CHUNK]
+        self._next += len(groups)
+        return _taken(self._whole, np.concatenate(groups)) if groups else None
+
+
+def _joined(chunks: list[Chunk]) -> Chunk:
+    """Return the chunks of one run as a single chunk."""
+    columns: dict[str, Any] = {}
+    for name in (field.name for field in fields(Chunk)):
+        if isinstance(getattr(chunks[0], name), np.ndarray):
+            columns[name] = np.concatenate([getattr(chunk, name) for chunk in chunks])
+    counts = np.concatenate([np.diff(chunk.first_turn) for chunk in chunks])
+    columns["first_turn"] = np.append(0, np.cumsum(counts))
+    columns["source_id"] = tuple(name for chunk in chunks for name in chunk.source_id)
+    columns["prefix"] = tuple(prefix for chunk in chunks for prefix in chunk.prefix)
+    return replace(chunks[0], **columns)
+
+
+def _renumbered(chunk: Chunk, sizes: list[int]) -> Chunk:
+    """Give rising ids to a whole run whose groups have these sizes. What shared a prefix still shares it."""
+    ids, group_ids = np.arange(chunk.num_trajectories), np.repeat(np.arange(len(sizes)), sizes)
+    chains = dict(zip(chunk.trajectory_id.tolist(), ids.tolist(), strict=True))
+    chains |= zip((-1 - chunk.group_id).tolist(), (-1 - group_ids).tolist(), strict=True)
+    prefix = [
+        tuple((chains.setdefault(chain, _UNPLAYED + len(chains)), n) for chain, n in each)
+        for each in chunk.prefix
+    ]
+    return replace(chunk, trajectory_id=ids, group_id=group_ids, prefix=tuple(prefix))
 
 
 def _taken(chunk: Chunk, rows: Ints) -> Chunk:

@@ -20,7 +20,7 @@ _ORIGIN: Final = "chosen from the table"
 _CONTEXT: Final = "heterogeneous_rollout.max_model_len"
 _CONTEXT_UNIT: Final = 1024
 _TRIAL_TURNS: Final = 2_000
-"""The turns of one simulation that let a default search end within a CPU minute."""
+"""The turns of one simulation up to which steps are added, or a batch grows that the table does not record."""
 _MOST_STEPS: Final = 6
 
 
@@ -38,7 +38,8 @@ def complete_from_table(document: Document) -> list[str]:
     fewest_steps = 2 * (staleness + 1)
     affordable = int(_TRIAL_TURNS / np.diff(turns.first_turn).mean())
     recorded = source.step_size()
-    groups = _groups_in_batch(recorded // n_samples, min(num_groups, affordable // n_samples), fewest_steps)
+    available = num_groups if recorded else min(num_groups, affordable // n_samples)
+    groups = _groups_in_batch(recorded // n_samples, available, fewest_steps)
     batch_size = _given(document, "batch_size") or groups * n_samples
     wanted_steps = max(fewest_steps, min(_MOST_STEPS, affordable // batch_size))
     longest = int((turns.prompt_tokens + turns.output_tokens).max())
@@ -60,8 +61,9 @@ def complete_from_table(document: Document) -> list[str]:
         notes.append(f"chose {listed}; set those that your job has otherwise")
     if "batch_size" in chosen and recorded > batch_size:
         notes.append(
-            f"the table's steps have {recorded:,} rollouts, but a smaller batch is simulated to keep it short; "
-            f"the best setup may differ, so set batch_size={recorded} for that job, with another output folder"
+            f"the table's steps have {recorded:,} rollouts, but it has fewer than {fewest_steps} such steps, so a "
+            "smaller batch is simulated; the best setup may differ, so give more steps, or set "
+            f"batch_size={recorded} with workload.num_epochs and another output folder"
         )
     return [f"note: {note}" for note in notes]
 

@@ -106,12 +106,30 @@ def test_the_search_combines_changes_that_pay_within_its_budget():
     trials, rounds = Scripted(rate), rounds_of(24, 30, 1, 7)
     winner = search(space_of(keep=["start_ahead"]), trials, rounds).ranking()[0]
     assert winner.mechanisms == {STREAMING, KV_AWARE}
-    searched, plain = trials.seen[:32], trials.seen[32:]
-    assert [(t.num_steps, t.seed) for t in searched] == [(6, 7)] * 24 + [(13, 8)] * 6 + [(30, 9)] * 2
+    searched, plain = trials.seen[:29], trials.seen[29:]
+    assert [(t.num_steps, t.seed) for t in searched] == [(6, 7)] * 21 + [(13, 8)] * 6 + [(30, 9)] * 2
     label = str(space_of().plain(winner))
     assert [(t.label, t.num_steps, t.seed) for t in plain] == [(label, 13, 8), (label, 30, 9)]
-    assert len({trial.name for trial in trials.seen}) == 34
+    assert len({trial.name for trial in trials.seen}) == 31
     assert fresh_seeds(rounds, 2) == [10, 11]
+
+
+def test_setups_that_are_the_same_run_advance_as_one():
+    def rate(trial):
+        return 100.0 + 10 * ("streaming" in trial.label) + 5 * ("colocated" in trial.label)
+
+    trials = Scripted(rate)
+    standings = search(space_of(), trials, rounds_of(12, 30, 1, 0))
+    assert [standings.score(each) for each in standings.distinct()[:3]] == [115.0, 110.0, 105.0]
+    assert [rate(trial) for trial in trials.seen if trial.seed == 1][:3] == [115.0, 110.0, 105.0]
+
+
+def test_the_first_round_spends_its_budget_only_while_the_leader_improves():
+    def num_tried(gain):
+        trials = Scripted(lambda trial: 100.0 * gain ** len(trials.seen))
+        return len(search(space_of(), trials, rounds_of(48, 30, 1, 0)).measured)
+
+    assert num_tried(1.0001) < num_tried(1.01)
 
 
 def test_a_split_that_only_long_runs_favour_still_wins():

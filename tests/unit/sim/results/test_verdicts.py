@@ -9,7 +9,8 @@ from libra.config.job._margins import least_certain
 from sim._benchmark.result import BenchmarkResult, Outcome
 from sim._benchmark.suite import Scenario
 from sim.results._verdicts import DataDifference, distorts_more, final_verdict, outcome_of
-from sim.search._searching import _confirm
+from sim.search._report import _tie, confirm
+from sim.search.halving import Standings
 from sim.search.trials import Measurement
 
 
@@ -94,8 +95,19 @@ def test_a_win_needs_a_plain_verdict_and_one_percent(verdict, change, half_width
 )
 def test_a_search_confirms_its_winner_by_the_rules_of_a_sweep(capsys, changes, verdict):
     given, best = [Measurement(metrics())] * 3, [Measurement(metrics(**changes))] * 3
-    assert _confirm("a setup", given, best, 1, margin=10.0)["verdict"] == verdict
+    assert confirm("the experiment as given", given, best, 1, margin=10.0)["verdict"] == verdict
     assert ("keep the experiment as given" in capsys.readouterr().err) == (changes["tokens"] < 10_000)
+
+
+@pytest.mark.parametrize(
+    ("tokens", "is_tied"), [((9_950, 9_950), True), ((9_800, 9_800), False), ((9_950,), False)]
+)
+def test_a_search_names_a_runner_up_of_the_last_round_that_is_as_fast(tokens, is_tied):
+    runs = {"winner": (10_000, 10_000), "copy": (10_000, 10_000), "second": tokens}
+    standings = Standings(
+        {name: [Measurement(metrics(tokens=n)) for n in each] for name, each in runs.items()}
+    )
+    assert _tie(standings) == "it ties with the runner-up, which is only 0.5 % slower: second" * is_tied
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,54 @@
+"""What a search says beforehand about its workload, its baseline and its costs."""
+
+from functools import partial
+
+from libra.config.job._concurrency import concurrency_warnings, staleness_window
+from libra.config.job.priced_model import model_warnings
+from libra.config.planning import configured_plan
+from libra.cost.serving.sources import rollout_costs
+from sim.runner.inputs._defaults import sync_warnings
+from sim.runner.inputs._starting_split import STARTING_SPLIT
+from sim.search._rollout_notes import rollout_notes
+from sim.search.setups import SPECULATION, untried_drafts
+from sim.search.space import Space
+from sim.sweeps.opening import check_worlds
+
+
+def has_no_split(space: Space) -> bool:
+    """Whether the experiment names no split, so that the winner is compared with one that Libra chose."""
+    return space.given.document.origin(("train_gpus",)) == STARTING_SPLIT
+
+
+def search_notes(space: Space) -> list[str]:
+    """What the search and its comparison rest on. Raises UserError for a workload that cannot be played."""
+    given, experiment = space.given, space.given.experiment
+    notes = [f"workload: {note}" for note in check_worlds([given])]
+    if has_no_split(space):
+        notes.append(f"no split is given, so the starting split is {configured_plan(experiment)}")
+    defaults = (*concurrency_warnings(given, staleness_window(experiment)), *sync_warnings(given))
+    notes += [f"as given, {line}" for line in defaults]
+    notes += filter(None, [untried_drafts(given)])
+    notes += rollout_notes(given, may_speculate=SPECULATION in space.mechanisms)
+    return [*notes, *_mixed_sources(space), *model_warnings(experiment)]
+
+
+def _mixed_sources(space: Space) -> list[str]:
+    """A note if some TP sizes are calibrated and others are not, because each setup is priced by itself."""
+    experiment = space.given.experiment
+    degrees = sorted({plan.rollout_tp[0] for plan in (*space.splits, *space.colocations)})
+    priced = partial(
+        rollout_costs,
+        experiment.hardware_config,
+        experiment.model,
+        gpu_memory_utilization=experiment.heterogeneous_rollout.gpu_memory_utilization,
+        config=experiment.cost.rollout,
+    )
+    fitted = experiment.cost.rollout.step_time_factors if experiment.cost.fitted_sizes else {}
+    methods = {tp: "fitted to a run" if tp in fitted else priced([tp])[tp].method for tp in degrees}
+    if len(set(methods.values())) < 2:
+        return []
+    sources = ", ".join(f"TP {tp} {method}" for tp, method in methods.items())
+    return [
+        f"step times come from different sources ({sources}), which may decide between TP sizes; "
+        "global_resource_planner.allowed_rollout_tp limits the search"
+    ]
