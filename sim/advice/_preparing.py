@@ -97,7 +97,7 @@ def _gpu_name(name: str) -> str:
     try:
         find_gpu(name)
     except UserError as error:
-        raise UserError(error, place="--gpu") from None
+        raise UserError(error, place=Option("--gpu", "gpu=")) from None
     return name
 
 
@@ -120,7 +120,10 @@ def _timer(
     workload: dict[str, Any], n_samples: int, on_work: Callable[[int], object], *, is_drawn: bool
 ) -> tuple[StepTimer, list[str]]:
     tree = {"name": "lengths", "workload": workload, "heterogeneous_rollout": {"instances": [{"tp": 1}]}}
-    config = resolved_of(Document(tree, source="--workload")).experiment.workload
+    try:
+        config = resolved_of(Document(tree, source="workload")).experiment.workload
+    except UserError as error:
+        raise UserError(without_place(error, "workload"), place=Option("--workload", "workload=")) from None
     source, again = (open_workload(config, seed=0, n_samples=n_samples, base_dir=Path()) for _ in range(2))
     timer = StepTimer(sizes_of(source), on_work, starts_s=start_latencies(again))
     return timer, [] if is_drawn else workload_notes(source)

@@ -19,7 +19,7 @@ import time
 import weakref
 from collections import deque
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Self, TypeAlias
 
 from executor.tasks._rewards import worker as _reward_worker
 from executor.tasks._rewards.worker import HEADER_BYTES, framed
@@ -36,6 +36,19 @@ _MOST_FILES: Final = 256
 """A function may open new files for every call."""
 _Loaded: TypeAlias = tuple[inspect.Signature, str, str]
 """A function's signature, digest and place."""
+
+
+class FailedCall(str):
+    """Why a call returned nothing. raised: the name of its exception's class, if any. has_place: it says where."""
+
+    raised: str
+    has_place: bool
+
+    def __new__(cls, text: str, raised: str = "", has_place: bool = False) -> Self:
+        """Make the text, with its data."""
+        self = super().__new__(cls, text)
+        self.raised, self.has_place = raised, has_place
+        return self
 
 
 class _Worker:
@@ -164,7 +177,7 @@ class RewardPool:
             if not (waiter := self._waiting.popleft()).done():
                 waiter.set_result(None)
                 break
-        return answer
+        return FailedCall(*answer) if isinstance(answer, tuple) else answer
 
     async def _idle_worker(self) -> _Worker | None:
         """Wait for a process to become idle. None if starting another is better."""

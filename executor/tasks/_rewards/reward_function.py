@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from executor.tasks._prompts.tool_calls import without_open_thought, without_thoughts
 from executor.tasks._rewards.groups import Completion, Schedule, trial_group
-from executor.tasks._rewards.pool import RewardPool
+from executor.tasks._rewards.pool import FailedCall, RewardPool
 from executor.tasks._rewards.worker import (
     GIVEN_AS_TRLS,
     GROUP,
@@ -185,19 +185,20 @@ class RewardFunction:
         # The call of a dropped trajectory runs to its end: a new process would have to import the file again.
         reward = await asyncio.shield(call)
         if isinstance(reward, str):
-            place = self._runner.place
-            is_named = not place or Path(place.rpartition(":")[0]).name in self._name or " (at " in reward
-            said = (
-                f", task {task.prompt_id} ({task.text[:40]!r}): {reward}"
-                + ("" if is_named else f" (defined at {place})")
-                + _WRAPPER_FIX
-                * (reward.startswith("TypeError") and not form_of(self._runner.signature.parameters))
-            )
-            failure = RewardFailed(_about(self._name, said))
-            if (raised := reward.partition(": ")[0]).isidentifier():
-                failure.fault_kind = kind_of_name(raised)
-            raise failure
+            raise self._failure(task, reward if isinstance(reward, FailedCall) else FailedCall(reward))
         return reward
+
+    def _failure(self, task: Task, call: FailedCall) -> RewardFailed:
+        place = self._runner.place
+        said = f", task {task.prompt_id} ({task.text[:40]!r}): {call}"
+        if place and not call.has_place and Path(place.rpartition(":")[0]).name not in self._name:
+            said += f" (defined at {place})"
+        if call.raised == "TypeError" and not form_of(self._runner.signature.parameters):
+            said += _WRAPPER_FIX
+        failure = RewardFailed(_about(self._name, said))
+        if call.raised:
+            failure.fault_kind = kind_of_name(call.raised)
+        return failure
 
     async def _call(self, arguments: dict[str, Any], limit_s: float) -> dict[str, Any] | str:
         """Call the function. If it hides its parameters, leave out the arguments that it rejects."""
@@ -216,9 +217,11 @@ class RewardFunction:
             return await self._runner.call(arguments, limit_s)
         except (OverdueError, TimeoutError):
             each = " for each completion" * self.is_trls
-            return f"took more than reward_timeout_s, {self._timeout_s:g} s{each}"
+            return FailedCall(f"took more than reward_timeout_s, {self._timeout_s:g} s{each}")
+        except UserError as error:
+            return FailedCall(describe_error(error))
         except Exception as error:
-            return describe_error(error)
+            return FailedCall(describe_error(error), type(error).__name__, has_place=True)
 
     def _finished(self, call: asyncio.Task[dict[str, Any] | str]) -> None:
         self._calls.discard(call)
@@ -242,7 +245,7 @@ def _fit(answer: dict[str, Any] | str) -> int:
     """Rate a trial call: 2 for a reward, 0 for a missing argument or a wrong result, 1 for any other failure."""
     if not isinstance(answer, str):
         return 2
-    return 0 if answer.startswith(("TypeError", "KeyError", "returned")) else 1
+    return int(isinstance(answer, FailedCall) and answer.raised not in ("TypeError", "KeyError"))
 
 
 class _InThread:

@@ -161,9 +161,12 @@ def _takes_all(parameters: Mapping[str, inspect.Parameter]) -> bool:
 
 def _described(error: BaseException) -> str:
     text = str(error).strip().partition("\n")[0][:500]
+    return f"{type(error).__name__}: {text}{_place(error)}".encode("utf-8", "replace").decode()
+
+
+def _place(error: BaseException) -> str:
     frames = [each for each in traceback.extract_tb(error.__traceback__)[1:] if each.filename[:1] != "<"]
-    place = f" (at {frames[-1].filename}:{frames[-1].lineno})" if frames else ""
-    return f"{type(error).__name__}: {text}{place}".encode("utf-8", "replace").decode()
+    return f" (at {frames[-1].filename}:{frames[-1].lineno})" if frames else ""
 
 
 def _end_with_driver(pipe: int) -> None:
@@ -202,7 +205,7 @@ def _serve(connection: socket.socket) -> None:
                     value = loop.run_until_complete(value)
                 answer = group.answer(value) if group else scores_in(value, arguments)
             except BaseException as error:
-                answer = _described(error)
+                answer = _described(error), type(error).__name__, bool(_place(error))
         connection.sendall(framed((answer, reads.files(), reads.written)))
 
 

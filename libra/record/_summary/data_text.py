@@ -2,7 +2,8 @@
 
 from collections.abc import Mapping, Sequence
 from math import isfinite, nan
-from statistics import fmean
+
+from libra.core._averages import mean
 
 Metrics = Mapping[str, float]
 
@@ -30,8 +31,7 @@ def describe_data(runs: Sequence[Metrics]) -> str:
 
 def mean_of(runs: Sequence[Metrics], name: str) -> float:
     """Return the mean of a metric over the runs that know it, or nan."""
-    known = [value for run in runs if isfinite(value := run.get(name, nan))]
-    return fmean(known) if known else nan
+    return mean([value for run in runs if isfinite(value := run.get(name, nan))])
 
 
 def longer_than(change: float) -> str:

@@ -7,6 +7,7 @@ from typing import Final
 
 import numpy as np
 
+from libra.core._averages import mean
 from libra.record.fleet_runs.outcome import FleetRun, PipelineRun, Standing, StepTimes
 from libra.record.fleet_runs.timeline import Share, Use
 
@@ -90,9 +91,9 @@ def _pipeline(run: FleetRun, seat: PipelineRun) -> PipelineFigures:
         num_steps=len(steps),
         num_trajectories=sum(step.num_trajectories for step in steps),
         step_s=(steps[-1].ended_s - steps[0].demand_s) / len(steps) if steps else nan,
-        rollout_s=_mean(step.rolled_out_s - step.demand_s for step in steps),
-        train_s=_mean(step.ended_s - step.granted_s for step in steps),
-        wait_s=_mean(step.granted_s - step.asked_s for step in steps),
+        rollout_s=mean([step.rolled_out_s - step.demand_s for step in steps]),
+        train_s=mean([step.ended_s - step.granted_s for step in steps]),
+        wait_s=mean([step.granted_s - step.asked_s for step in steps]),
         unserved_s=sum(share.unserved_s for share in shares) / max(1, len(steps)),
         gpu_h=gpu_s / 3600.0,
         share=sum(share.had_gpu_s for share in shares) / due if due else nan,
@@ -132,8 +133,3 @@ def _ends(seat: PipelineRun) -> list[float]:
 
 def _trained(seat: PipelineRun) -> list[StepTimes]:
     return [step for step in seat.steps.values() if not isnan(step.published_s)]
-
-
-def _mean(values: Iterable[float]) -> float:
-    known = list(values)
-    return sum(known) / len(known) if known else nan

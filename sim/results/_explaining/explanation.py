@@ -7,6 +7,7 @@ from dataclasses import replace
 from math import isfinite, nan
 from typing import TYPE_CHECKING, Final, Protocol
 
+from libra.core._averages import mean
 from libra.record._summary.figures import TP_DEGREES
 from libra.record.reader import Run
 from libra.record.results._gpu_time import GPU_PARTS as GPU_PARTS
@@ -77,7 +78,7 @@ def _means(summaries: Sequence[Mapping[str, float]]) -> dict[str, float]:
         for name, value in summary.items():
             if value == value:
                 known.setdefault(name, []).append(value)
-    return {name: sum(values) / len(values) for name, values in known.items()}
+    return {name: mean(values) for name, values in known.items()}
 
 
 def featured(sweep: Sweep) -> PairedDifference | None:
