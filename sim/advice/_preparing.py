@@ -30,7 +30,7 @@ from sim.advice._lengths import Lengths, Means, from_means, from_workload
 from sim.advice._readers.accounting import unknown_keys
 from sim.advice._readers.job import Job
 from sim.advice._readers.logs import Log
-from sim.advice._readers.options import RESPONSE_TOKENS, WORKLOAD
+from sim.advice._readers.options import GPU, RESPONSE_TOKENS, WORKLOAD
 from sim.advice._readers.settings import holding
 from sim.advice._readers.source import Source
 from sim.advice._request import JOB, Inputs, Request
@@ -97,7 +97,7 @@ def _gpu_name(name: str) -> str:
     try:
         find_gpu(name)
     except UserError as error:
-        raise UserError(error, place=Option("--gpu", "gpu=")) from None
+        raise UserError(error, place=GPU) from None
     return name
 
 
@@ -123,7 +123,7 @@ def _timer(
     try:
         config = resolved_of(Document(tree, source="workload")).experiment.workload
     except UserError as error:
-        raise UserError(without_place(error, "workload"), place=Option("--workload", "workload=")) from None
+        raise UserError(without_place(error, "workload"), place=WORKLOAD) from None
     source, again = (open_workload(config, seed=0, n_samples=n_samples, base_dir=Path()) for _ in range(2))
     timer = StepTimer(sizes_of(source), on_work, starts_s=start_latencies(again))
     return timer, [] if is_drawn else workload_notes(source)
