@@ -231,7 +231,8 @@ METRICS: Final[dict[str, Metric]] = {
         "1",
         "higher",
         "Prompt tokens found in the prefix cache over all prompt tokens. A turn counts once, in the attempt of "
-        "its first token; lost_prefix_tokens has what later chunks computed again.",
+        "its first token; lost_prefix_tokens has what later chunks computed again. Chunks that move can still "
+        "raise it, because they leave the context on several replicas for the next turn.",
     ),
     "num_kv_migrations": Metric("1", "neutral", "Trajectories whose KV was copied to another replica."),
     "num_failed_migrations": Metric("1", "lower", "Copies that were asked for and refused, or cut off."),
