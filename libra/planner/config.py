@@ -220,6 +220,9 @@ class PlannerConfig(ElasticHybridConfig):
             if given:
                 verb = "does" if len(given) == 1 else "do"
                 notes.append(f"{', '.join(given)} {verb} not count without elastic_hybrid_planning_enabled")
+        elif not self.runtime_dynamic_reconfiguration_enabled:
+            fix = "for a dry run, set elastic_hybrid_planning_enabled to false too"
+            notes.append(f"runtime_dynamic_reconfiguration_enabled (false) does not stop loans: {fix}")
         return "; ".join(f"global_resource_planner.{note}" for note in notes)
 
     @property

@@ -2,8 +2,8 @@
 
 What each number would do to a step is predicted by the planner's model (`libra.planner.step_model`) from trajectories
 that have finished lately, with the replicas that would still serve. The published rule compares times of training and
-rollout; these are predicted as well, as they are in the public artifact: how long rollout takes by itself cannot be
-measured while it waits for the trainer.
+rollout. The authors' code measures them, and here they are predicted as well: how long rollout takes by itself cannot
+be measured while it waits for the trainer.
 
 The cost of a change, there and back: GPUs that move do nothing for a train step, until the trainer can take them in,
 and while their engines start again; all others of the trainer stand still while replicas join and leave it.
