@@ -64,7 +64,9 @@ def _load(args: argparse.Namespace) -> ResolvedFleet:
     unread = [*VARIABLES, *(() if value_at(document, "fleet.dual") else chain(*topology.VARIABLES))]
     if exported := [name for name in unread if os.environ.get(name, "").strip()]:
         say(f"note: exported, but not read for this fleet; use --set instead: {', '.join(exported)}")
-    return resolve_real_fleet(document)
+    if getattr(args, "fresh", False):
+        return resolve_real_fleet(document)
+    return resolve_real_fleet(document, resumes=lambda name: args.out or default_root(name))
 
 
 def _planned(args: argparse.Namespace) -> tuple[FleetPlan, Path] | None:

@@ -4,7 +4,7 @@ import argparse
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from executor.config import resolve_for_executor
 from executor.runtime._roots import default_root
@@ -20,6 +20,7 @@ from libra.config.document import Document, load_document
 from libra.config.job._cell_files import find_cell_file
 from libra.config.job._smallest_job import complete_job, name_after_file
 from libra.config.job.priced_model import require_trained_model
+from libra.config.policies._earlier_rules import KEPT_RULES, keep_earlier_rules
 from libra.config.resolve import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at, value_at
@@ -31,6 +32,7 @@ _ENDPOINTS: Final = "executor.engines.endpoints"
 _DATA: Final = f"{TASKS}.data_path"
 _PRICED: Final = "model_arch_config"
 _TRAINED: Final = "executor.model_path"
+_ROUTER: Final = "heterogeneous_rollout.scheduling.scheduler_type"
 _SIZED: Final = ("trainer", "heterogeneous_rollout", "cost.rollout")
 """Where a job is refused for the shape of its model."""
 _DEFAULT_MODEL: Final = str(ExperimentConfig.__dataclass_fields__[_PRICED].default)
@@ -66,6 +68,8 @@ def load(args: argparse.Namespace) -> Resolved:
     document.tree.pop("sweep", None)
     name_after_file(document)
     notes += _complete(document, args)
+    if value_at(document, _ROUTER) == "cmlfq" and (stored := _resumed(document, args)):
+        notes += [f"note: {KEPT_RULES}"] * keep_earlier_rules(document, stored)
     try:
         resolved = resolve_for_executor(document)
     except UserError as error:
@@ -77,13 +81,18 @@ def load(args: argparse.Namespace) -> Resolved:
     return resolved
 
 
+def _resumed(document: Document, args: argparse.Namespace) -> dict[str, Any] | None:
+    """Return the stored configuration of the run that the command resumes, if any."""
+    root = getattr(args, "out", None) or default_root(str(document.tree.get("name")))
+    return None if getattr(args, "fresh", False) else stored_config(root)
+
+
 def _complete(document: Document, args: argparse.Namespace) -> list[str]:
     """Fill in the priced model and the replicas where the job leaves them open. Returns notes."""
     is_unpriced = value_at(document, _PRICED) is None
     if not (is_unpriced or value_at(document, "heterogeneous_rollout.instances") is None):
         return []
-    root = getattr(args, "out", None) or default_root(str(document.tree.get("name")))
-    stored = None if getattr(args, "fresh", False) else stored_config(root)
+    stored = _resumed(document, args)
     if is_unpriced and stored and stored.get(_PRICED) == _DEFAULT_MODEL:  # Earlier versions priced that one.
         document.replace(_PRICED, _DEFAULT_MODEL, "default")
     elif is_unpriced:

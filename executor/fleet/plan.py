@@ -3,6 +3,7 @@
 Errors name the pipeline and the config key, and come before any process starts.
 """
 
+import logging
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
@@ -17,12 +18,14 @@ from executor.engines.command import check_engines
 from executor.engines.launch import ReplicaPlan
 from executor.fleet.memory import GpuBudget
 from executor.runtime.shared_load import settings_of
+from executor.runtime.store.run_folder import stored_config
 from executor.startup.plan import RunLayout, RunPlan, make_plan
 from executor.system.launchers.port_pool import parse_ports
 from executor.trainer.spec import estimate_memory
 from libra.config._launchers import abilities_of
 from libra.config.document import Document
 from libra.config.fleet import ResolvedFleet, ResolvedPipeline, resolve_fleet
+from libra.config.policies._earlier_rules import KEPT_RULES, keep_earlier_rules
 from libra.config.resolve import Resolved
 from libra.config.schema import ClusterConfig
 from libra.config.unchecked import origin_at, value_at
@@ -90,8 +93,15 @@ def of_pipeline(name: str) -> Iterator[None]:
         raise UserError(f"pipeline {name}: {error}") from None
 
 
-def resolve_real_fleet(document: Document, variables: Mapping[str, str] | None = None) -> ResolvedFleet:
-    """Validate a fleet file for the executor, and give each pipeline its ports. Raises UserError."""
+def resolve_real_fleet(
+    document: Document,
+    variables: Mapping[str, str] | None = None,
+    resumes: Callable[[str], Path] | None = None,
+) -> ResolvedFleet:
+    """Validate a fleet file for the executor, and give each pipeline its ports. Raises UserError.
+
+    resumes: gives the folder of the fleet of a name, whose pipelines keep the routing rules that they began with.
+    """
     fleet = resolve_fleet(document, {"executor": ExecutorConfig, "slurm": SlurmConfig}, variables=variables)
     windows, pipelines = _port_windows(fleet), dict[str, ResolvedPipeline]()
     for name, pipeline in fleet.pipelines.items():
@@ -99,6 +109,9 @@ def resolve_real_fleet(document: Document, variables: Mapping[str, str] | None =
         if name in windows:
             own.replace(_PORTS, windows[name], "the pipeline's port window")
         with of_pipeline(name):
+            stored = resumes and stored_config(resumes(fleet.config.name) / PIPELINES / name)
+            if stored and keep_earlier_rules(own, stored):
+                logging.getLogger(__name__).warning("note: pipeline %s: %s", name, KEPT_RULES)
             pipelines[name] = replace(pipeline, resolved=resolve_for_executor(own))
             _check_pipeline(name, pipelines[name].resolved)
     for one, other in combinations(pipelines, 2):

@@ -25,13 +25,20 @@ sweep:
         heterogeneous_rollout.scheduling: {scheduler_type: srpt, max_queue_length: 100}
       srpt_longest:
         heterogeneous_rollout.scheduling: {scheduler_type: srpt, order: longest, max_queue_length: 64}
-      cmlfq:
+      cmlfq_published: # the defaults, which are its authors' rules
         heterogeneous_rollout.scheduling: &cmlfq
           scheduler_type: cmlfq
           cmlfq_buckets: [{name: short, tp: [1, 2], max_tokens: 1000}, {name: long, tp: [4, 8], max_tokens: 50000}]
           max_queue_length: 64
-      cmlfq_published: # spills only from a full bucket
-        heterogeneous_rollout.scheduling: {<<: *cmlfq, cmlfq_spill_ratio: null}
+      cmlfq: # with Libra's options
+        heterogeneous_rollout.scheduling:
+          <<: *cmlfq
+          cmlfq_predict_start: true
+          cmlfq_min_support: 3
+          cmlfq_rebuild_interval: 50
+          cmlfq_level_tokens: [1000, 4000]
+          cmlfq_spill_ratio: 1.25
+          cmlfq_count_tool_tokens: false
       cmlfq_cost:
         heterogeneous_rollout.scheduling: {scheduler_type: cmlfq_cost}
       oracle:

@@ -49,10 +49,16 @@ sweep:
 
       # C-MLFQ with its planner (arXiv 2606.03077), which may mix TP sizes. Needs a split placement, which the planner
       # replaces. The limits are the authors' code's; the buckets overlap so that every plan fills both.
-      # Unlike the paper's, the router also spills from crowded buckets, and a move recomputes the KV cache.
+      # Unlike the paper's, the router has Libra's options (docs/routing.md), and a move recomputes the KV cache.
       cmlfq:
         global_resource_planner: {enabled: true}
         heterogeneous_rollout.scheduling.scheduler_type: cmlfq
+        heterogeneous_rollout.scheduling.cmlfq_predict_start: true
+        heterogeneous_rollout.scheduling.cmlfq_min_support: 3
+        heterogeneous_rollout.scheduling.cmlfq_rebuild_interval: 50
+        heterogeneous_rollout.scheduling.cmlfq_level_tokens: [1000, 4000]
+        heterogeneous_rollout.scheduling.cmlfq_spill_ratio: 1.25
+        heterogeneous_rollout.scheduling.cmlfq_count_tool_tokens: false
         heterogeneous_rollout.scheduling.cmlfq_buckets:
           - {name: short, tp: [1, 2, 4, 8], max_tokens: 5000}
           - {name: long, tp: [2, 4, 8], max_tokens: 50000}

@@ -6,7 +6,7 @@ there at the start.
 
 import dataclasses
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from libra.config._workload import workload_of
 from libra.config.planning import solver_of
@@ -44,7 +44,7 @@ def build_world(
     experiment = resolved.experiment
     config: SimConfig = resolved.private["sim"]
     _check_stragglers(resolved, config)
-    replicas = _Replicas(experiment, config.faults.straggler.slowdown)
+    replicas = _Replicas(experiment, config.faults.straggler.slowdown, config.max_num_seqs_by_tp)
     degrees = experiment.heterogeneous_rollout.tp_list()
     nodes = first_fit(degrees, experiment.cluster.gpus_per_node)
     plans = [replicas.plan(ReplicaId(i), tp, nodes[i]) for i, tp in enumerate(degrees)]
@@ -102,8 +102,14 @@ def _cluster(
 class _Replicas:
     """Makes replicas; scheduler settings and step times once a TP degree. slowdown: of a straggler."""
 
-    def __init__(self, experiment: ExperimentConfig, slowdown: float) -> None:
+    def __init__(self, experiment: ExperimentConfig, slowdown: float, most_seqs: Mapping[int, int]) -> None:
         self._experiment = experiment
+        self._most_seqs = most_seqs
+        if any(count > experiment.heterogeneous_rollout.engine.max_num_seqs for count in most_seqs.values()):
+            raise UserError(
+                f"{dict(most_seqs)} exceeds heterogeneous_rollout.engine.max_num_seqs; raise that",
+                key="sim.max_num_seqs_by_tp",
+            )
         self._slowdown = slowdown
         self._costs = experiment.rollout_costs()
         self._dedicated = frozenset(experiment.dedicated_replicas)
@@ -157,7 +163,7 @@ class _Replicas:
         engine = rollout.engine
         num_blocks = cost.kv_capacity_tokens // engine.block_size
         spec = EngineSpec(
-            max_num_seqs=engine.max_num_seqs,
+            max_num_seqs=self._most_seqs.get(cost.tp, engine.max_num_seqs),
             max_num_batched_tokens=engine.max_num_batched_tokens,
             max_model_len=rollout.max_model_len,
             block_size=engine.block_size,

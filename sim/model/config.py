@@ -92,8 +92,12 @@ class SimConfig:
     group_reward_s: float = 0.0
     """Duration of a reward that scores a whole group, from the end of its last trajectory. A real run measures it
     under this name in `steps.jsonl`."""
+    max_num_seqs_by_tp: dict[int, int] = field(default_factory=dict[int, int], hash=False)
+    """A lower `max_num_seqs` for the engines of some TP sizes, to model another system. Planners do not know it."""
 
     def __post_init__(self) -> None:
+        if any(count < 1 for count in self.max_num_seqs_by_tp.values()):
+            raise ValueError(f"max_num_seqs_by_tp must be at least 1, got {self.max_num_seqs_by_tp}")
         _not_negative(self, "metrics_period_s", "solve_s", "group_reward_s")
         if self.tool_timeout_s <= 0:
             raise ValueError(f"tool_timeout_s must be positive, got {self.tool_timeout_s}")

@@ -15,6 +15,7 @@ import pandas as pd
 from libra.config._sampling import sample_trace
 from libra.config.document import Document
 from libra.config.job.planned_file import planned_experiment
+from libra.config.policies._earlier_rules import keep_earlier_rules
 from libra.config.policies._snapshots import move_to_files
 from libra.core._parts import ANOTHER_OUT, option
 from libra.core.errors import UserError
@@ -33,7 +34,7 @@ from sim.search.halving import DEFAULT_STEPS, Standings, fresh_seeds, rounds_of,
 from sim.search.setups import Setup, same_trajectories
 from sim.search.space import Space
 from sim.search.trials import Trial, opened_trials
-from sim.sweeps._identity import began_in_file_order
+from sim.sweeps._identity import began_in_file_order, began_under_earlier_rules
 from sim.sweeps.execute import Backend
 from sim.sweeps.inputs import Inputs
 
@@ -205,6 +206,8 @@ def _write_best(directory: Path, original: Document, space: Space, winner: Setup
     original = original.copy()
     if not began_in_file_order(directory / _TRIALS):
         sample_trace(original)
+    if began_under_earlier_rules(directory / _TRIALS):
+        keep_earlier_rules(original)
     for name, pickled in move_to_files(original, directory, by_hash=True).items():
         atomic.write_file(directory / name, pickled)
     body = planned_experiment(original, winner.plan, space.settings(winner)).partition("\n")[2]

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from libra.config._sampling import sample_trace
 from libra.config.document import Document
+from libra.config.policies._earlier_rules import keep_earlier_rules
 from libra.config.resolve import Resolved
 from libra.record.directory import read_json
 from libra.workloads.synthetic import PresetWorkload
@@ -17,7 +18,7 @@ from sim.runner.provenance import provenance
 from sim.search._measurements import Measurement, Trial
 from sim.search._measurements import throughput as throughput
 from sim.search.setups import with_settings
-from sim.sweeps._identity import began_in_file_order
+from sim.sweeps._identity import began_in_file_order, began_under_earlier_rules
 from sim.sweeps.config import SweepConfig
 from sim.sweeps.execute import CELLS, Backend, CellResult, Output, is_finished, run_cells
 from sim.sweeps.grid import Cell, Grid
@@ -70,7 +71,10 @@ class Trials:
             )
             if span := workload.drift.over_groups:
                 settings[f"{key}.drift.over_groups"] = ceil(span * trial.num_steps / experiment.total_steps)
-        return Cell(trial.name, {"setup": trial.label}, trial.seed, with_settings(self.document, settings))
+        document = with_settings(self.document, settings)
+        if began_under_earlier_rules(self.output.directory):
+            keep_earlier_rules(document)
+        return Cell(trial.name, {"setup": trial.label}, trial.seed, document)
 
     def _measurement(self, name: str, error: str) -> Measurement:
         folder = self.output.directory / CELLS / name
@@ -97,7 +101,7 @@ def opened_trials(
 ) -> Iterator[Trials]:
     """Begin, resume or replace the trials in `directory`. Raises UserError."""
     # The cells are not known in advance. One that never finishes keeps other code from resuming unasked.
-    grid = Grid(SweepConfig(), {}, [], {}, [Cell("next", {}, given.experiment.seed, document)])
+    grid = Grid(SweepConfig(), {}, [], {}, [Cell("next", {}, given.experiment.seed, document.copy())])
     with opened_sweep(
         directory,
         grid,

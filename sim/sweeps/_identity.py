@@ -25,6 +25,8 @@ from sim.sweeps.grid import Cell, Grid, declared_files, entries_of
 
 SAMPLES_TRACES: Final = "samples_traces"
 """A key of `sweep.json`. A sweep without it began with traces in file order."""
+AUTHORS_RULES: Final = "cmlfq_has_its_authors_rules"
+"""Another. A sweep without it began under the earlier defaults of `cmlfq`."""
 _BEGIN_ANEW: Final = (ANOTHER_OUT, ", or ", FRESH, ", which deletes its finished cells")
 
 
@@ -62,8 +64,17 @@ def identity_of(grid: Grid, document: Document) -> Identity:
 
 def began_in_file_order(directory: Path) -> bool:
     """Whether the folder holds a sweep whose seeds do not sample a trace unless the experiment says so."""
+    return _began_without(directory, SAMPLES_TRACES)
+
+
+def began_under_earlier_rules(directory: Path) -> bool:
+    """Whether the folder holds a sweep in which `cmlfq` has its earlier defaults."""
+    return _began_without(directory, AUTHORS_RULES)
+
+
+def _began_without(directory: Path, key: str) -> bool:
     with suppress(OSError, TypeError, ValueError):  # `check_same` explains a file that cannot be read.
-        return not {**json.loads((directory / SWEEP_FILE).read_bytes())}.get(SAMPLES_TRACES)
+        return not {**json.loads((directory / SWEEP_FILE).read_bytes())}.get(key)
     return False
 
 

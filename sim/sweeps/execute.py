@@ -35,7 +35,14 @@ from sim.runner.locks import BusyError, wait_for_writer
 from sim.runner.provenance import Provenance
 from sim.runner.simulation import simulate
 from sim.sweeps._carrying import snapshots_of, with_snapshots
-from sim.sweeps._identity import SAMPLES_TRACES, Identity, check_same, further_files, without_site
+from sim.sweeps._identity import (
+    AUTHORS_RULES,
+    SAMPLES_TRACES,
+    Identity,
+    check_same,
+    further_files,
+    without_site,
+)
 from sim.sweeps._isolation import isolated
 from sim.sweeps._workers.processes import worker_pool
 from sim.sweeps.config import CELLS as CELLS
@@ -148,6 +155,7 @@ def prepare(
         "trace_hash": trace_hash,
         "level": level,
         SAMPLES_TRACES: True,
+        AUTHORS_RULES: True,
         "inputs": asdict(identity or Identity()),
     }
     file = directory / SWEEP_FILE

@@ -6,12 +6,13 @@ from pathlib import Path
 
 from libra.config._sampling import keep_file_order
 from libra.config.document import Document
+from libra.config.policies._earlier_rules import KEPT_RULES, keep_earlier_rules
 from libra.config.resolve import Resolved, hash_tree, to_plain
 from libra.record.writer import Level
 from sim.model.cluster import build_world
 from sim.runner.inputs._defaults import input_notes
 from sim.runner.provenance import Provenance
-from sim.sweeps._identity import began_in_file_order, identity_of
+from sim.sweeps._identity import began_in_file_order, began_under_earlier_rules, identity_of
 from sim.sweeps.execute import Output, prepare
 from sim.sweeps.grid import Grid, hash_files, hash_with_policies
 from sim.sweeps.replacing import replacing_sweep
@@ -51,7 +52,7 @@ def opened_sweep(
 ) -> Iterator[Output]:
     """Begin, resume or replace the sweep in `directory`; run its cells inside the block. Raises UserError.
 
-    The grid's cells get the order of the trace that the sweep began with.
+    The grid's cells get the order of the trace and the routing rules that the sweep began with.
     """
     if not fresh and began_in_file_order(directory):
         for cell in grid.cells:
@@ -71,6 +72,10 @@ def opened_sweep(
             identity=identity,
         ):
             warn(warning)
+        if began_under_earlier_rules(directory) and sum(
+            keep_earlier_rules(cell.document) for cell in grid.cells
+        ):
+            warn(f"{directory}: {KEPT_RULES}")
         for warning in grid.warnings:
             warn(warning)
         yield Output(directory, level, known, identity.files)

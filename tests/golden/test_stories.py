@@ -198,6 +198,10 @@ class Story:
             cmlfq_level_tokens=(s["level"],),
             cmlfq_ageing_s=s["ageing"],
             cmlfq_min_support=2,
+            cmlfq_rebuild_interval=50,
+            cmlfq_spill_ratio=1.25,
+            cmlfq_count_tool_tokens=False,
+            cmlfq_predict_start=True,
             max_queue_length=s["cap"],
         )
         return Cmlfq(config, rng(), self.evidence)

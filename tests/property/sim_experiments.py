@@ -58,6 +58,8 @@ ROUTERS: list[dict[str, Any]] = [
         ],
         "cmlfq_level_tokens": [5, 40],
         "cmlfq_ageing_s": 2.0,
+        "cmlfq_spill_ratio": 1.25,
+        "cmlfq_predict_start": True,
         "cmlfq_rebuild_interval": 1,
         "cmlfq_min_support": 1,
         "cmlfq_tree_path": "tree",

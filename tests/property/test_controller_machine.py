@@ -43,7 +43,7 @@ def cmlfq(**settings) -> Cmlfq:
             cmlfq_rebuild_interval=2,
             cmlfq_min_support=1,
             max_queue_length=2,
-            **settings,
+            **{"cmlfq_spill_ratio": 1.25, "cmlfq_predict_start": True} | settings,
         ),
         rng(),
     )

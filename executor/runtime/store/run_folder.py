@@ -33,6 +33,7 @@ from executor.runtime.store.checkpoints import Checkpoints, Progress, read_progr
 from executor.runtime.store.journal import recover
 from libra.config.document import Document
 from libra.config.job.trainer_spec import ALIASES
+from libra.config.policies._earlier_rules import with_stored_rules
 from libra.config.policies.sections import SECTIONS, kind_key
 from libra.config.router_files import EVIDENCE_FOLDER
 from libra.core._parts import ANOTHER_OUT, FRESH, OUT, Key
@@ -151,7 +152,7 @@ def with_new_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:
     One that no longer resolves, for example because a file that it names is gone, is returned as it was stored.
     """
     try:
-        return resolve_for_executor(Document(copy.deepcopy(dict(stored)))).tree()
+        return resolve_for_executor(Document(copy.deepcopy(with_stored_rules(stored)))).tree()
     except UserError:
         return dict(stored)
 

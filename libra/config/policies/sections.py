@@ -5,6 +5,7 @@ from typing import Any, Final, cast
 
 from libra.config.document import Document, KeyPath, Tree
 from libra.config.job._profiles import with_recorded_costs
+from libra.config.policies._earlier_rules import with_stored_rules
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
 from libra.policies.registry import ROUTER_ALIASES, Role
@@ -109,18 +110,11 @@ def check_unused_planner(document: Document) -> None:
 
 
 def as_recorded(config: Tree, roles: Container[str]) -> Tree:
-    """Return a stored configuration as its run read it. The first release could ignore a planner, and its `cmlfq`
-    spilled only from a full bucket. Both releases had other cost models, which measured steps did not correct."""
-    config = with_recorded_costs(config)
+    """Return a stored configuration as its run read it. The first release could ignore a planner, and `cmlfq`
+    had other defaults. Both releases had other cost models, which measured steps did not correct."""
+    config = with_stored_rules(with_recorded_costs(config))
     if isinstance(config.get(_PLANNER), dict):
         config = {**config, _PLANNER: {"correct_by_measured_steps": False, **config[_PLANNER]}}
-    router = value_at(Document(config), section_key("routing"))
-    if isinstance(router, dict) and cast(Tree, router).get("scheduler_type") == "cmlfq":
-        scheduling = {"cmlfq_spill_ratio": None, **cast(Tree, router)}
-        config = {
-            **config,
-            "heterogeneous_rollout": {**config["heterogeneous_rollout"], "scheduling": scheduling},
-        }
     if "planning" in roles or not isinstance(config.get("policies"), dict):
         return dict(config)
     return {**config, "policies": {**cast(Tree, config["policies"]), "planning": {}}}

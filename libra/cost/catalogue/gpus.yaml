@@ -78,6 +78,20 @@ H20:
   source: >-
     H20 96 GB; bandwidths and peaks: systems/h20_sxm.yaml of ai-dynamo/aiconfigurator at 18aac735 (Apache-2.0); memory
     and SMs: PyTorch's device properties as quoted in public code (97,285 MiB); workspace: assumption, as on H200
+H20-3e:
+  architecture: hopper
+  memory_gib: 139.81
+  memory_bytes_per_s: 4.8e+12
+  peak_bf16_flops: 148.0e+12
+  peak_fp8_flops: 296.0e+12
+  nvlink_bytes_per_s: 450.0e+9
+  network_bytes_per_s: 12.5e+9
+  pcie_bytes_per_s: 64.0e+9
+  num_sms: 78
+  engine_workspace_gib: 4.05
+  source: >-
+    H20 141 GB; memory, SMs, bandwidths and the BF16 peak: configs/hardware_config/h20_3e_141g.yaml of NetX-lab/Libra at
+    669571bd (MIT), whose nodes share 100 GB/s of network; FP8 peak and PCIe: as on H20; workspace: assumption, as on H200
 H800:
   architecture: hopper
   memory_gib: 79.18

@@ -14,7 +14,7 @@ class ElasticHybridConfig:
     elastic_hybrid_planning_enabled: bool = False
     """Lend rollout replicas to the trainer, with or without `enabled`."""
     elastic_hybrid_rule: Literal["paying", "published"] = "paying"
-    """Size loans by predicted step time (`paying`) or by the paper's thresholds (`published`)."""
+    """Size loans by predicted step time (`paying`) or by the authors' thresholds (`published`)."""
     elastic_hybrid_max_workers: int = 0
     """Maximum trainer replicas on loan; 0 allows as many as rollout capacity permits."""
     elastic_hybrid_replica_size_gpus: int = 0

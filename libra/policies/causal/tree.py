@@ -45,6 +45,7 @@ class TreeConfig:
     min_support: visits below which a node says nothing. window, global_window: recent visits kept per node.
     max_depth: states of a path. max_nodes, global_max_nodes: of a prompt's tree, of that of all prompts. by_prompt:
     whether prompts have trees of their own. ordered: whether the path is all states in order, else the last alone.
+    count_payloads: whether a length includes the tools' outputs, from the one that has just returned.
     """
 
     min_support: int = 3
@@ -56,6 +57,7 @@ class TreeConfig:
     max_prompts: int = 2000
     by_prompt: bool = True
     ordered: bool = True
+    count_payloads: bool = False
 
     def __post_init__(self) -> None:
         counts = (self.min_support, self.window, self.global_window, self.max_depth)
@@ -201,12 +203,14 @@ class PrefixTrees:
 
     def insert(self, trajectory: CompletedTrajectory) -> None:
         """Learn from a trajectory that has ended."""
-        total = min(trajectory.output_tokens, MAX_TOKENS)
-        state_of = self._signals.state
-        path = [
-            (state_of(tool, status, payload), max(0, total - generated))
-            for tool, status, payload, generated in trajectory.returns
-        ]
+        counts = self._config.count_payloads
+        to_come = sum(each.payload_tokens for each in trajectory.returns) if counts else 0
+        total = min(trajectory.output_tokens + to_come, MAX_TOKENS)
+        path: list[tuple[CausalState, int]] = []
+        for tool, status, payload, generated in trajectory.returns:
+            remaining = min(trajectory.output_tokens + to_come, MAX_TOKENS) - generated
+            path.append((self._signals.state(tool, status, payload), max(0, remaining)))
+            to_come -= payload if counts else 0
         self._walk(self._everybody, total, path, self._global_bounds)
         if self._config.by_prompt:
             self._walk(self._taught(trajectory.prompt_id), total, path, self._own_bounds)

@@ -75,6 +75,12 @@ def least_resident_of(view: ClusterView, degrees: Iterable[int], cap: int) -> Re
     return None if best is None else best[0]
 
 
+def first_with_room(view: ClusterView, degrees: Iterable[int], cap: int) -> ReplicaId | None:
+    """Ready replica with the fewest turns in flight, of the first of these TP degrees that has one below `cap`."""
+    least = filter(None, map(view.least_turns, degrees))
+    return next((replica_id for replica_id, turns in least if turns < cap), None)
+
+
 def least_for_weight(
     view: ClusterView, least_of: LeastOf, cap: int, weight_of: Callable[[int], float] = float
 ) -> ReplicaId | None:

@@ -1,14 +1,14 @@
 """`cmlfq`: the causality-aware multi-level feedback queue of the Libra paper.
 
-A bucket is a set of TP sizes for a range of remaining lengths. A trajectory starts in the bucket of its prompt's
-total length, or in the default one. After a tool return it moves if the mean and 90th percentile of its remaining
-length (`libra.policies.causal.tree`) fall into one bucket. A move loses the prefix cache, so it is skipped when only
-the old bucket has room. Within a bucket a turn goes to the replica with its prefix, or else to the one with the
-fewest turns in flight.
+A bucket is a set of TP sizes for a range of remaining lengths. A trajectory starts in the default bucket, or with
+`cmlfq_predict_start` in that of its total length. After a tool return it moves if the mean and 90th percentile of its
+remaining length (`libra.policies.causal.tree`) fall into one bucket. A move loses the prefix cache, so it is skipped
+when only the old bucket has room. Within a bucket a turn goes to the replica with its prefix, or else to the one with
+the fewest turns in flight.
 
 If its bucket is full, a trajectory spills to a bucket with spare capacity and no queue, and stays there until it
-moves again. Beyond the paper's rule, a trajectory that needs a new replica also spills from a bucket that is crowded
-compared with another (`cmlfq_spill_ratio`), and none moves into such a bucket. If its bucket has no ready replica, it
+moves again. With `cmlfq_spill_ratio`, a trajectory that needs a new replica also spills from a bucket that is crowded
+compared with another, and none moves into such a bucket. If its bucket has no ready replica, it
 competes for all others. Waiting turns are served by level, then by time in the level. The level grows with the tokens
 generated in the bucket and is also the turn's engine priority.
 
@@ -154,6 +154,7 @@ class Cmlfq:
         self._limits = [bucket.max_tokens for bucket in buckets]
         self._level_tokens = config.cmlfq_level_tokens
         self._start = config.start_bucket()
+        self._predicts_start = config.cmlfq_predict_start
         self._cap = config.max_queue_length
         self._falls_back = config.enable_fallback
         self._spill_ratio = config.cmlfq_spill_ratio if config.enable_fallback else None
@@ -223,6 +224,8 @@ class Cmlfq:
 
     def _begin(self, job: _Job, trajectory: TrajectoryView) -> str:
         """The first bucket, of the whole length."""
+        if not self._predicts_start:
+            return "start"
         target, why = self._agreed(job, trajectory)
         if target is not None:
             job.enter(target, trajectory.output_tokens)

@@ -17,20 +17,20 @@ _LARGE_TOKENS: Final = 5000
 
 @dataclass(frozen=True, slots=True)
 class CmlfqConfig:
-    """Config of `cmlfq`. Buckets, interval, payload limits and queue limit default to those of the paper's code."""
+    """Config of `cmlfq`. The defaults are the rules of its authors' code."""
 
     scheduler_type: Literal["cmlfq"] = "cmlfq"
     cmlfq_buckets: tuple[Bucket, ...] = DEFAULT_BUCKETS
     """Buckets by remaining length, with increasing limits; a TP size may be in several."""
     cmlfq_default_bucket: str = ""
     """Starting bucket of a trajectory without a prediction; empty means the first."""
-    cmlfq_rebuild_interval: int = 50
+    cmlfq_rebuild_interval: int = 1
     """Completed trajectories between updates of the prefix tree."""
     cmlfq_tree_path: str = ""
     """File stem for saving the trajectory history; a relative path lies under the run's `evidence/`."""
     cmlfq_warm_start_tree: str = ""
     """History to start from: `<stem>.json`, its stem or one log, relative to the experiment file."""
-    cmlfq_min_support: int = 3
+    cmlfq_min_support: int = 1
     """Visits that a tree node needs before it is used."""
     cmlfq_payload_small_tokens: int | None = None
     """Maximum tokens of a small tool output; 500 if unset."""
@@ -56,7 +56,7 @@ class CmlfqConfig:
     """Time until a silent router's load expires; at least two heartbeats."""
     cmlfq_shared_load_heartbeat_s: float = 10.0
     """Interval between reads of the other routers' load; at least 1."""
-    cmlfq_level_tokens: tuple[int, ...] = (1_000, 4_000)
+    cmlfq_level_tokens: tuple[int, ...] = ()
     """Tokens generated in a bucket at which each next queue level begins; empty means one level."""
     cmlfq_ageing_s: float = 60.0
     """Waiting time that promotes a trajectory by one level; the default is about one long turn."""
@@ -64,9 +64,13 @@ class CmlfqConfig:
     """Maximum turns in flight per replica."""
     enable_fallback: bool = True
     """Let trajectories spill to other buckets when their own is full or crowded."""
-    cmlfq_spill_ratio: float | None = 1.25
-    """A bucket is crowded at this many times another's trajectories per GPU; null is the paper's rule, which spills
-    only from a full bucket."""
+    cmlfq_spill_ratio: float | None = None
+    """A bucket is crowded at this many times another's trajectories per GPU, such as 1.25; null is the paper's rule,
+    which spills only from a full bucket."""
+    cmlfq_count_tool_tokens: bool = True
+    """Count the tools' outputs in the remaining length, beside the generated tokens."""
+    cmlfq_predict_start: bool = False
+    """Start a trajectory in the bucket of the total length that the trees predict, if they agree on one."""
 
     def __post_init__(self) -> None:
         check_buckets(self.cmlfq_buckets, "cmlfq_buckets")
@@ -145,7 +149,10 @@ class CmlfqConfig:
     def trees(self) -> TreeConfig:
         """Of the prefix trees."""
         return TreeConfig(
-            self.cmlfq_min_support, by_prompt=self.cmlfq_use_prompt_id, ordered=self.cmlfq_use_turn
+            self.cmlfq_min_support,
+            by_prompt=self.cmlfq_use_prompt_id,
+            ordered=self.cmlfq_use_turn,
+            count_payloads=self.cmlfq_count_tool_tokens,
         )
 
 

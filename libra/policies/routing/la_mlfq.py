@@ -13,6 +13,10 @@ turn, so it is estimated from recent turns on the same TP size:
 A turn estimated to be past both the limit and `la_mlfq_migration_threshold` is aborted and continues with its tokens
 in the next bucket, if that has room. After a wrong estimate it returns and is not interrupted there again. One timer
 serves all watched turns, and none is set without them, so a stalled run is still detected.
+
+The authors' public code has these rules too, but its engine never starts a scout or asks for a demotion. What runs
+there is `la_mlfq_rule: first_prompt`: a trajectory keeps the bucket of its first prompt's length, and each turn goes
+to the replica with the fewest turns in flight.
 """
 
 from collections import OrderedDict
@@ -36,6 +40,7 @@ from libra.policies.routing.buckets import (
     bucket_of,
     check_buckets,
     choose_by_bucket,
+    first_with_room,
     least_resident_of,
 )
 from libra.policies.routing.placement import Placement, wants_replica
@@ -193,6 +198,14 @@ class TurnWatch:
         return self._speeds[tp]
 
 
+_FEEDBACK_KEYS: Final = (
+    "la_mlfq_scout_timeout_s",
+    "la_mlfq_history_ttl",
+    "la_mlfq_migration_threshold",
+    "cmlfq_warm_start_tree",
+)
+
+
 @dataclass(frozen=True, slots=True)
 class LaMlfqConfig:
     """Config of `la_mlfq`."""
@@ -212,6 +225,8 @@ class LaMlfqConfig:
     """File stem for saving the trajectory history; a relative path lies under the run's `evidence/`."""
     cmlfq_warm_start_tree: str = ""
     """History to start from: `<stem>.json`, its stem or one log, relative to the experiment file."""
+    la_mlfq_rule: Literal["feedback", "first_prompt"] = "feedback"
+    """Use scouts, history and demotion, or none of them and only the length of the first prompt."""
 
     def __post_init__(self) -> None:
         check_buckets(self.la_mlfq_buckets, "la_mlfq_buckets")
@@ -222,6 +237,9 @@ class LaMlfqConfig:
         for name in ("la_mlfq_history_ttl", "la_mlfq_migration_threshold", "max_queue_length"):
             if getattr(self, name) < 1:
                 raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
+        for name in _FEEDBACK_KEYS if self.la_mlfq_rule == "first_prompt" else ():
+            if getattr(self, name) != getattr(LaMlfqConfig(), name):
+                raise ValueError(f"{name} has no effect with la_mlfq_rule: first_prompt; remove it")
 
 
 class _Level:
@@ -248,10 +266,16 @@ class LaMlfq:
         self._scouts = Scouts(config.la_mlfq_scout_timeout_s)
         self._watch = TurnWatch("la_mlfq:demotion")
         self._levels: dict[TrajectoryId, _Level] = {}
-        self._placement = Placement(self._choose)
+        self._has_feedback = config.la_mlfq_rule == "feedback"
+        self._placement = Placement(self._choose if self._has_feedback else self._choose_by_first_prompt)
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterator[Action]:
         """Learn, demote, let siblings go, and place turns that have become ready."""
+        if not self._has_feedback:
+            if isinstance(event, ev.TrajectoryFinished | ev.TrajectoriesDropped):
+                self._forget(event, view)
+            yield from self._placement.on_event(event, view)
+            return
         done = self._lengths.on_event(event, view)
         if done is not None:
             self._history.learn(done, view.trainer.version)
@@ -411,6 +435,21 @@ class LaMlfq:
         return choose_by_bucket(
             config.la_mlfq_buckets, level.bucket, trajectory, view, config.max_queue_length
         )
+
+    def _choose_by_first_prompt(
+        self, trajectory: TrajectoryView, view: ClusterView
+    ) -> tuple[ReplicaId, str] | None:
+        buckets = self._config.la_mlfq_buckets
+        first = _Level(bucket_of(buckets, trajectory.prompt_tokens))
+        bucket = buckets[self._levels.setdefault(trajectory.trajectory_id, first).bucket]
+        chosen = first_with_room(view, (*bucket.tp, *view.tp_degrees()), self._config.max_queue_length)
+        return None if chosen is None else (chosen, bucket.name)
+
+    def _forget(self, event: ev.TrajectoryFinished | ev.TrajectoriesDropped, view: ClusterView) -> None:
+        if isinstance(event, ev.TrajectoryFinished):
+            self._levels.pop(event.trajectory_id, None)
+        else:
+            self._levels = {key: level for key, level in self._levels.items() if key in view.trajectories}
 
 
 class BucketHistory:

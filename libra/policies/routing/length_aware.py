@@ -13,7 +13,8 @@ Each category has TP degrees that it prefers, others to fall back on, and takes 
 replicas of a set the least loaded wins. Thresholds and sets are those of the artifact's `length_aware` scheduler.
 
 `reroute` says when a trajectory that has been served before may move: `on_category_change` (its prefix cache is
-given up once per change) or `never`.
+given up once per change), `never`, or `every_turn`, which is the artifact's rule: each turn goes to the replica with
+the fewest turns in flight, of the first TP degree that has room.
 """
 
 from collections.abc import Iterable, Sequence
@@ -28,7 +29,7 @@ from libra.core.ids import ReplicaId, ReplicaStatus
 from libra.core.views import ClusterView, TrajectoryView
 from libra.policies.causal.history import CompletedTrajectory
 from libra.policies.causal.length import OnlineLengths
-from libra.policies.routing.buckets import least_for_weight, least_resident_of
+from libra.policies.routing.buckets import first_with_room, least_for_weight, least_resident_of
 from libra.policies.routing.placement import Placement
 
 
@@ -80,8 +81,8 @@ class LengthAwareConfig:
     """Categorise by the predicted total output length or by the next prompt's length."""
     length_thresholds: LengthThresholds = field(default_factory=LengthThresholds)
     routing_rules: RoutingRules = field(default_factory=RoutingRules)
-    reroute: Literal["on_category_change", "never"] = "on_category_change"
-    """Whether a trajectory migrates when its category changes."""
+    reroute: Literal["on_category_change", "never", "every_turn"] = "on_category_change"
+    """When a trajectory may migrate; with `every_turn` its prefix cache does not count."""
     enable_fallback: bool = True
     """Use other TP sizes when the preferred ones are full."""
     max_queue_length: int = 100
@@ -127,13 +128,15 @@ class LengthAware:
             chosen = least_for_weight(view, view.least_resident, cap)
             return None if chosen is None else (chosen, "nothing known")
         category, rule = self._category(tokens)
-        if home is not None and at_home:
+        is_sticky = self._config.reroute != "every_turn"
+        if home is not None and at_home and is_sticky:
             if self._config.reroute == "never" or home.tp in rule.preferred_tp:
                 return home.replica_id, category
             moved = least_resident_of(view, rule.preferred_tp, cap)
             return (moved, category) if moved is not None else (home.replica_id, f"{category}, no room")
+        least_of = least_resident_of if is_sticky else first_with_room
         for degrees in (rule.preferred_tp, rule.fallback_tp, view.tp_degrees()):
-            chosen = least_resident_of(view, degrees, cap)
+            chosen = least_of(view, degrees, cap)
             if chosen is not None:
                 return chosen, category
             if not self._config.enable_fallback and any(tp in view.tp_degrees() for tp in degrees):

@@ -33,12 +33,16 @@ class LoadBalanceConfig:
     """Maximum trajectories per replica, or turns if `sticky` is false."""
     weights: dict[int, float] = field(default_factory=dict[int, float])
     """Relative capacity by TP size for `weighted`; the default is the TP size itself."""
+    rotate_ties: bool = False
+    """Let `least_connections` take equally loaded replicas in turn, and not the first of them."""
 
     def __post_init__(self) -> None:
         if self.max_queue_length < 1:
             raise ValueError(f"max_queue_length must be at least 1, got {self.max_queue_length}")
         if any(weight <= 0 for weight in self.weights.values()):
             raise ValueError(f"weights must be positive, got {self.weights}")
+        if self.rotate_ties and self.load_balance_strategy != "least_connections":
+            raise ValueError(f"rotate_ties has no effect on {self.load_balance_strategy}; remove it")
 
 
 class LoadBalance:
@@ -74,6 +78,8 @@ class LoadBalance:
 
     def _least(self, view: ClusterView) -> tuple[ReplicaId, str] | None:
         least = self._least_of(view, None)
+        if least is not None and self._config.rotate_ties:
+            return self._next_below(view, least[1] + 1)
         return None if least is None else (least[0], "least loaded")
 
     def _least_for_weight(self, view: ClusterView) -> tuple[ReplicaId, str] | None:
@@ -87,6 +93,9 @@ class LoadBalance:
         return None if chosen is None else (chosen, "least load for its weight")
 
     def _next_in_turn(self, view: ClusterView) -> tuple[ReplicaId, str] | None:
+        return self._next_below(view, self._config.max_queue_length)
+
+    def _next_below(self, view: ClusterView, limit: int) -> tuple[ReplicaId, str] | None:
         if len(self._ids) != len(view.replicas):  # replicas are added, never taken off the list
             self._ids = sorted(view.replicas)
         ids = self._ids
@@ -99,7 +108,7 @@ class LoadBalance:
                 if self._config.sticky
                 else replica.num_turns + replica.peer_turns
             )
-            if replica.status is ReplicaStatus.READY and load < self._config.max_queue_length:
+            if replica.status is ReplicaStatus.READY and load < limit:
                 self._last = replica_id
                 return replica_id, "next in turn"
         return None

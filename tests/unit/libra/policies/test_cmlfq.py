@@ -9,6 +9,7 @@ from libra.policies.causal.history import CompletedTrajectory, ToolReturn
 from libra.policies.routing.buckets import Bucket
 from libra.policies.routing.cmlfq import Cmlfq
 from libra.policies.routing.cmlfq_config import CmlfqConfig
+from tests.support.cmlfq_options import LIBRAS_OPTIONS
 from tests.support.fake_world import ready, rng
 from tests.unit.libra.policies.board import Board
 
@@ -17,7 +18,7 @@ SHORT, LONG = Bucket("short", (1, 2), 100), Bucket("long", (4,), 1000)
 
 def router(evidence=(), **settings) -> Cmlfq:
     given = {"cmlfq_buckets": (SHORT, LONG), "cmlfq_min_support": 1, "cmlfq_rebuild_interval": 1} | settings
-    return Cmlfq(CmlfqConfig(**given), rng(), evidence)
+    return Cmlfq(CmlfqConfig(**LIBRAS_OPTIONS | given), rng(), evidence)
 
 
 def ended(prompt: int, total: int, *generated: int) -> CompletedTrajectory:
@@ -53,6 +54,19 @@ def told(action: act.SubmitTurn) -> tuple[int, int, str]:
 
 
 # -- where one starts ------------------------------------------------------------------------------------------
+
+
+def test_by_its_authors_rules_one_starts_short_and_moves_on_one_visit_with_tool_outputs_counted():
+    returns = (
+        ToolReturn("shell", ToolStatus.SUCCESS, 5, 400),
+        ToolReturn("shell", ToolStatus.SUCCESS, 90, 405),
+    )
+    board = Board((1, 4))
+    policy = Cmlfq(
+        CmlfqConfig(cmlfq_buckets=(SHORT, LONG)), rng(), [CompletedTrajectory(3, 100, 410, returns)]
+    )
+    assert told(begin(board, policy, 3)) == (0, 0, "short: start")
+    assert told(turn(board, policy, 0)[0]) == (1, 0, "long: agree 105/105")
 
 
 def test_a_turn_is_submitted_as_it_is():

@@ -20,7 +20,7 @@ def test_defaults_are_those_of_the_public_artifact():
         ("short", (1, 2), 5_000),
         ("long", (4, 8), 50_000),
     ]
-    assert (config.cmlfq_rebuild_interval, config.max_queue_length, config.start_bucket()) == (50, 100, 0)
+    assert (config.cmlfq_rebuild_interval, config.max_queue_length, config.start_bucket()) == (1, 100, 0)
     assert config.signals() == SignalConfig(500, 5000)
 
 

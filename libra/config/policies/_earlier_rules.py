@@ -1,0 +1,54 @@
+"""Keeps a run or sweep that began under the earlier defaults of `cmlfq` on those rules."""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from libra.config.document import Document
+from libra.config.unchecked import value_at
+
+_ROUTER: Final = "heterogeneous_rollout.scheduling"
+_MARK: Final = "cmlfq_count_tool_tokens"
+"""No release up to 0.4 stored this key, and all of them ran as with false."""
+_EARLIER: Final[dict[str, Any]] = {
+    _MARK: False,
+    "cmlfq_predict_start": True,
+    "cmlfq_min_support": 3,
+    "cmlfq_rebuild_interval": 50,
+    "cmlfq_level_tokens": [1_000, 4_000],
+    "cmlfq_spill_ratio": 1.25,
+}
+KEPT_RULES: Final = (
+    "it began under the earlier defaults of cmlfq, and keeps them; "
+    "for its authors' rules, begin in another folder"
+)
+
+
+def with_stored_rules(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a stored configuration with the rules under which its `cmlfq` ran.
+
+    The first release spilled only from a full bucket, and had no key for that.
+    """
+    if (router := _cmlfq_of(Document(dict(stored)))) is None:
+        return dict(stored)
+    scheduling = {_MARK: False, "cmlfq_predict_start": True, "cmlfq_spill_ratio": None, **router}
+    return {**stored, "heterogeneous_rollout": {**stored["heterogeneous_rollout"], "scheduling": scheduling}}
+
+
+def keep_earlier_rules(document: Document, stored: Mapping[str, Any] | None = None) -> bool:
+    """Give `cmlfq` its earlier defaults, in place, and return whether the experiment has that router.
+
+    stored: the configuration of the run that it resumes. Nothing changes if that run has today's rules.
+    """
+    router = _cmlfq_of(document)
+    began = _EARLIER if stored is None else _cmlfq_of(Document(with_stored_rules(stored)))
+    if router is None or began is None or began[_MARK] or _MARK in router:
+        return False
+    for key in _EARLIER:
+        if key not in router:
+            document.replace(f"{_ROUTER}.{key}", began.get(key, _EARLIER[key]), "an earlier default")
+    return True
+
+
+def _cmlfq_of(document: Document) -> dict[str, Any] | None:
+    is_cmlfq = value_at(document, f"{_ROUTER}.scheduler_type") == "cmlfq"
+    return value_at(document, _ROUTER) if is_cmlfq else None

@@ -1,0 +1,137 @@
+"""The cost-based router of C-MLFQ's authors, which their code calls `cmlfq_cost` (NetX-lab/Libra, 2026), a router.
+
+A trajectory starts on the smallest TP size. After each tool return, a prefix tree of tool results gives the tokens
+that earlier trajectories still generated from there, as a histogram over length buckets. The next turn goes to the
+replica with the least expected decoding time plus the time to prefill the context there. A tie keeps it in place.
+
+Departures: times come from Libra's costs, at the replica's present number of trajectories. A move always prefills
+again, and never copies the KV cache. The trees of the least recent prompts are forgotten.
+"""
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias
+
+from libra import api
+
+_WINDOW = 200
+"""Remaining lengths that a node keeps."""
+_MAX_TREES = 2000
+_MAX_DEPTH = 64
+_MAX_NODES = 4096
+_PAYLOAD_TOKENS = (500, 5000)
+"""The most tokens of a small and of a medium tool result."""
+_CHUNK_TOKENS = 2048
+
+_State: TypeAlias = tuple[str, str, int]
+_Tree: TypeAlias = dict[tuple[_State, ...], deque[int]]
+
+
+@dataclass(frozen=True)
+class ResidualCostConfig:
+    bucket_tokens: tuple[int, ...] = (5000,)
+    """The limit of each length bucket but the last."""
+    decode_s: dict[int, tuple[float, ...]] = field(default_factory=dict[int, tuple[float, ...]])
+    """By TP size, the remaining decoding time of each bucket, in place of Libra's costs."""
+    max_queue_length: int = 100
+    cmlfq_warm_start_tree: str = ""
+
+    def __post_init__(self) -> None:
+        if list(self.bucket_tokens) != sorted(set(self.bucket_tokens)):
+            raise ValueError(f"bucket_tokens must increase, got {list(self.bucket_tokens)}")
+        if any(len(times) != len(self.bucket_tokens) + 1 for times in self.decode_s.values()):
+            raise ValueError(
+                f"decode_s needs {len(self.bucket_tokens) + 1} times for each TP size, one a bucket"
+            )
+        if self.max_queue_length < 1:
+            raise ValueError(f"max_queue_length must be at least 1, got {self.max_queue_length}")
+
+
+class ResidualCost:
+    def __init__(
+        self, config: ResidualCostConfig, rng: Any, costs: Mapping[int, Any], evidence: Sequence[Any]
+    ) -> None:
+        self.config, self.costs = config, costs
+        self.placement = api.Placement(self.choose)
+        self.everybody: _Tree = {}
+        self.of_prompt: dict[int, _Tree] = {}  # the least recently taught first
+        self.paths: dict[
+            int, list[tuple[_State, int]]
+        ] = {}  # each tool result, and the tokens generated before it
+        for done in evidence:
+            path = [(_state(r.tool, r.status, r.payload_tokens), r.output_tokens) for r in done.returns]
+            self.learn(done.prompt_id, path, done.output_tokens)
+
+    def on_event(self, now: float, event: api.Event, view: api.ClusterView) -> Iterable[api.Action]:
+        if isinstance(event, api.ToolReturned) and (t := view.trajectories.get(event.trajectory_id)):
+            state = _state(event.tool_name, event.status, event.payload_tokens)
+            self.paths.setdefault(t.trajectory_id, []).append((state, t.output_tokens))
+        elif isinstance(event, api.TurnFinished) and event.next_step is not api.NextStep.TOOL:
+            if t := view.trajectories.get(event.trajectory_id):
+                self.learn(t.prompt_id, self.paths.pop(t.trajectory_id, []), t.output_tokens)
+        elif isinstance(event, api.TrajectoriesDropped):
+            self.paths = {key: path for key, path in self.paths.items() if key in view.trajectories}
+        return self.placement.on_event(event, view)
+
+    def learn(self, prompt_id: int, path: list[tuple[_State, int]], total_tokens: int) -> None:
+        """Add a finished trajectory that called a tool to the tree of its prompt and to that of all prompts."""
+        if not path:
+            return
+        own = self.of_prompt[prompt_id] = self.of_prompt.pop(prompt_id, {})
+        if len(self.of_prompt) > _MAX_TREES:
+            del self.of_prompt[next(iter(self.of_prompt))]
+        states = tuple(state for state, _ in path)
+        for tree in (own, self.everybody):
+            for depth, generated in enumerate([0, *(tokens for _, tokens in path[:_MAX_DEPTH])]):
+                if states[:depth] in tree or len(tree) < _MAX_NODES:
+                    tree.setdefault(states[:depth], deque(maxlen=_WINDOW)).append(total_tokens - generated)
+
+    def histogram(self, t: api.TrajectoryView) -> list[tuple[int, float, float]]:
+        """Return each bucket with its share and its mean remaining length, at the deepest node that matches."""
+        tree = self.of_prompt.get(t.prompt_id, self.everybody)
+        states = tuple(state for state, _ in self.paths.get(t.trajectory_id, ())[:_MAX_DEPTH])
+        while states and states not in tree:
+            states = states[:-1]
+        lengths = tree.get(states, ())
+        buckets: dict[int, list[int]] = {}
+        for tokens in lengths:
+            buckets.setdefault(bisect_left(self.config.bucket_tokens, tokens), []).append(tokens)
+        return [(key, len(each) / len(lengths), sum(each) / len(each)) for key, each in buckets.items()]
+
+    def choose(self, t: api.TrajectoryView, view: api.ClusterView) -> tuple[api.ReplicaId, str] | None:
+        options = [
+            r
+            for r in view.replicas.values()
+            if r.status is api.ReplicaStatus.READY
+            and (r.replica_id == t.replica_id or r.num_resident < self.config.max_queue_length)
+        ]
+        if not options:
+            return None
+        histogram = self.histogram(t) if t.trajectory_id in self.paths else []
+        if not histogram:
+            first = min(options, key=lambda r: (r.replica_id != t.replica_id, r.tp, r.num_resident))
+            return first.replica_id, "nothing known"
+        seconds = {r.replica_id: self.expected_s(t, r, histogram) for r in options}
+        best = min(
+            options, key=lambda r: (seconds[r.replica_id], r.replica_id != t.replica_id, r.num_resident)
+        )
+        return best.replica_id, f"{seconds[best.replica_id]:.1f} s expected"
+
+    def expected_s(
+        self, t: api.TrajectoryView, replica: api.ReplicaView, histogram: list[tuple[int, float, float]]
+    ) -> float:
+        """Return the time in which the trajectory would finish on this replica."""
+        cost, moves = self.costs[replica.tp], replica.replica_id != t.replica_id
+        table = self.config.decode_s.get(replica.tp)
+        batch = replica.num_resident + moves
+        total_s = cost.prompt_s(t.prompt_tokens, _CHUNK_TOKENS) if moves else 0.0
+        for bucket, share, tokens in histogram:
+            modelled_s = tokens * cost.decode_s(batch, batch * round(t.prompt_tokens + tokens / 2))
+            total_s += share * (table[bucket] if table else modelled_s)
+        return total_s
+
+
+def _state(tool: str, status: api.ToolStatus, payload_tokens: int) -> _State:
+    return tool, str(status), bisect_left(_PAYLOAD_TOKENS, payload_tokens)
