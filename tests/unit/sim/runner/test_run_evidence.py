@@ -22,6 +22,8 @@ from tests.system.tiny import EXPERIMENT, TURNS
 CMLFQ = {
     "scheduler_type": "cmlfq",
     "cmlfq_predict_start": True,
+    "cmlfq_count_tool_tokens": False,
+    "cmlfq_spill_ratio": 1.25,
     "cmlfq_buckets": [
         {"name": "short", "tp": [1], "max_tokens": 70},
         {"name": "long", "tp": [2], "max_tokens": 999},
