@@ -1,15 +1,17 @@
 """Simulate the reference methods on their papers' setups, and compare their gains with the published ones.
 
-    python -m benchmarks.papers [EXPERIMENT ...] [--out runs/papers]
+    python -m benchmarks.papers [EXPERIMENT ...] [--out runs/papers] [--fresh]
 
-experiments/papers/published.csv lists the ratios. Each is a method's speed over that of its sweep's first point.
-Later attempts were set up after a result was known, so the last line does not count them.
+experiments/papers/published.csv lists the ratios. Each is a method's speed over its baseline's, and `baseline_speed`
+is that baseline's speed in the paper. `chosen_after` names the inputs that were chosen after a result was known.
+The accuracy in the last line leaves such rows out.
 """
 
 import argparse
 import csv
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from fractions import Fraction
 from pathlib import Path
 from statistics import median
 from typing import Final
@@ -32,13 +34,41 @@ SPEEDS: Final = {
 """What the papers measure, from the metrics of a cell."""
 
 
-def gain(cells: pd.DataFrame, method: str, speed: str) -> float:
-    """Return the mean speed of a method over that of the first one. Raises UserError if a cell did not finish."""
+def mean_speeds(cells: pd.DataFrame, speed: str) -> dict[str, float]:
+    """Return each method's mean speed over its seeds. Raises UserError if a cell did not finish."""
     if not (lacking := cells[cells["status"] != "finished"]).empty:
         cell = lacking.iloc[0]
         raise UserError(f"method={cell['method']},seed={cell['seed']}: {cell['status']} {cell['error']}")
-    means = cells.eval(f"speed = {SPEEDS[speed]}").groupby("method", sort=False)["speed"].mean()
-    return float(means[method] / means.iloc[0])
+    return cells.eval(f"speed = {SPEEDS[speed]}").groupby("method")["speed"].mean().to_dict()
+
+
+def describe(row: Mapping[str, str], baseline_speed: float, gain: float) -> str:
+    """Return a row's report: first its baseline against the paper's, then its gain."""
+    baseline = "no published speed"
+    if row["baseline_speed"]:
+        baseline = f"{baseline_speed / Fraction(row['baseline_speed']):.2f} times the paper's speed"
+    published = float(row["published"])
+    verdict = f"{gain / published - 1:+.0%}"
+    if row["chosen_after"]:
+        verdict = f"not scored; chosen after a result was known: {row['chosen_after']}"
+    return (
+        f"{row['experiment']}: {row['method']} over {row['baseline']} ({row['speed']})\n"
+        f"  baseline: {baseline}; gain: published {published:.2f}, simulated {gain:.2f}, {verdict}"
+    )
+
+
+def accuracy(gains: Sequence[tuple[Mapping[str, str], float]]) -> str:
+    """Return the accuracy of the simulated gains, without the rows that have an input chosen after a result."""
+    scored = [(float(row["published"]), gain) for row, gain in gains if not row["chosen_after"]]
+    if not scored:
+        return "No row is scored."
+    num_right = sum((gain > 1) == (published > 1) for published, gain in scored)
+    error = median(abs(gain / published - 1) for published, gain in scored)
+    no_gain_error = median(abs(1 / published - 1) for published, _ in scored)
+    return (
+        f"Right direction: {num_right} of {len(scored)} scored rows; "
+        f"median error: {error:.0%}, or {no_gain_error:.0%} if no gain were predicted"
+    )
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -48,32 +78,27 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("experiments", nargs="*", metavar="EXPERIMENT", help=", ".join(known))
     parser.add_argument("--out", type=Path, default=Path("runs/papers"))
+    parser.add_argument("--fresh", action="store_true", help="replace the sweeps in --out")
     args = parser.parse_args(argv)
     if unknown := sorted(set(args.experiments) - set(known)):
         parser.error(f"{unknown[0]}: no such experiment; choose from {', '.join(known)}")
-    errors: list[float] = []
-    num_right = 0
-    for name in args.experiments or known:
+    gains: list[tuple[Mapping[str, str], float]] = []
+    for name in dict.fromkeys(args.experiments or known):
         try:
-            cells = sim.sweep(FOLDER / f"{name}.yaml", out=args.out / name, record="summary").frame
-            gains = [
-                (row, gain(cells, row["method"], row["speed"])) for row in rows if row["experiment"] == name
+            sweep = sim.sweep(
+                FOLDER / f"{name}.yaml", out=args.out / name, record="summary", fresh=args.fresh
+            )
+            speeds = [
+                (row, mean_speeds(sweep.frame, row["speed"])) for row in rows if row["experiment"] == name
             ]
         except UserError as error:
             print(f"{name}: {error}", file=sys.stderr)
             return 2
-        for row, simulated in gains:
-            published = float(row["published"])
-            error = simulated / published - 1
-            label = f"{name} {row['method']} ({row['speed']}), attempt {row['attempt']}"
-            print(
-                f"{label:60} published {published:.2f}  simulated {simulated:.2f}  {error:+.0%}", flush=True
-            )
-            if row["attempt"] == "1":
-                errors.append(error)
-                num_right += (simulated > 1) == (published > 1)
-    if errors:
-        print(f"Right direction: {num_right} of {len(errors)}; median error: {median(map(abs, errors)):.0%}")
+        for row, means in speeds:
+            gain = means[row["method"]] / means[row["baseline"]]
+            print(describe(row, means[row["baseline"]], gain), flush=True)
+            gains.append((row, gain))
+    print(accuracy(gains))
     return 0
 
 

@@ -16,9 +16,3 @@ sweep:
         heterogeneous_rollout.scheduling.cmlfq_buckets:
           - {name: short, tp: [2], max_tokens: 5000}
           - {name: long, tp: [4, 2], max_tokens: 32768}
-      any_tp:  # added after the result above, and not scored: the planner may use TP 1 to 8, as in the paper
-        global_resource_planner: {enabled: true, require_heterogeneous_rollout_tp: true}
-        heterogeneous_rollout.scheduling.scheduler_type: cmlfq
-        heterogeneous_rollout.scheduling.cmlfq_buckets:
-          - {name: short, tp: [1, 2, 4], max_tokens: 5000}
-          - {name: long, tp: [2, 4, 8], max_tokens: 50000}
