@@ -22,7 +22,6 @@ sweep:
       cmlfq:
         global_resource_planner: {enabled: true, require_heterogeneous_rollout_tp: true}
         heterogeneous_rollout.scheduling.scheduler_type: cmlfq
-        heterogeneous_rollout.scheduling.cmlfq_spill_ratio: null
         heterogeneous_rollout.scheduling.cmlfq_buckets:
           - {name: short, tp: [1, 2, 4], max_tokens: 5000}
           - {name: long, tp: [2, 4, 8], max_tokens: 50000}
