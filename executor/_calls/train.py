@@ -1,9 +1,11 @@
 """`executor.run` and `executor.train`: write a job from Python objects, and give it to `python -m executor`."""
 
 import os
+import signal
 import subprocess
 import sys
 import tempfile
+import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -36,7 +38,7 @@ from libra.config.job.planned_file import dumped, may_replace, standing_alone
 from libra.config.policies._snapshots import move_to_files
 from libra.config.policies.sections import section_key
 from libra.config.unchecked import value_at
-from libra.core.errors import UserError, worded_for_python
+from libra.core.errors import ResultWarning, UserError, worded_for_python
 from libra.system._usercode.edits import reload_edited
 from libra.system._usercode.shadowing import module_command
 from libra.system.attempts import RUN_FILE
@@ -76,8 +78,9 @@ def run(
     backend: `local`, `slurm`, or `{"kind": "slurm", "partition": ...}` with keys of the experiment's `slurm:` block.
     wait: with False, return as soon as Slurm has queued the job.
 
-    An interrupt stops a local run after its current step, with a checkpoint, and a second one stops it at once. A
-    Slurm job continues. Raises UserError, also if the run fails.
+    An interrupt stops a local run after its current step, with a checkpoint, and a second one stops it at once;
+    then KeyboardInterrupt is raised. A Slurm job continues. Raises UserError, also if the run fails or is killed.
+    A run that was stopped from elsewhere, or at its time limit, is returned with a ResultWarning.
     """
     _check_types(out, set, fresh, wait)
     chosen = chosen_backend(backend, _BACKENDS, wait=wait)
@@ -101,7 +104,10 @@ def run(
     with JobFolder(file.parent, root) as folder:
         folder.write(files)
         trained = _start(folder, _given(document), chosen.kind, fresh=fresh)
-    return trained.wait() if chosen.kind == "slurm" and wait else trained
+    if chosen.kind == "slurm" and wait:
+        trained.wait()
+    _warn_if_stopped(root)
+    return trained
 
 
 # For programs that use `executor.run` as the module that it was.
@@ -174,7 +180,14 @@ def train(
     if chosen.kind == "slurm" and wait:
         trained.wait()
     _hand_over(trained, start, given, asked.name)
+    _warn_if_stopped(root)
     return trained
+
+
+def _warn_if_stopped(root: Path) -> None:
+    if (state := RunState.read(root)).phase == "stopped":
+        line = f"{root}: the run was stopped at step {state.step} of {state.total_steps}; the same call resumes it"
+        warnings.warn(line, ResultWarning, stacklevel=4)
 
 
 def _policies_of(roles: Mapping[Any, Policy | None], config: Any, keys: Mapping[str, Any]) -> Document:
@@ -293,7 +306,7 @@ def _without_variables_of(keys: Iterable[str]) -> list[str]:
 def _run(argv: list[str], root: Path) -> None:
     """Run the command in a session of its own, and print its lines here, where a notebook shows them.
 
-    Raises UserError with its status and last line if it fails.
+    Raises KeyboardInterrupt after an interrupt, and UserError if the command fails or is killed.
     """
     # A pickled function may import the caller's own modules.
     paths = os.pathsep.join([import_path(), *map(os.path.abspath, sys.path)])
@@ -321,10 +334,27 @@ def _run(argv: list[str], root: Path) -> None:
                     request_stop(root, save=True)
                 else:
                     process.terminate()
-    if process.returncode not in (Exit.DONE, Exit.STOPPED, Exit.CUT_OFF) and not num_interrupts:
-        raise UserError(
-            f"the run ended with status {process.returncode}" + (f" after: {last}" if last else "")
+    if num_interrupts:
+        raise KeyboardInterrupt(f"{root}: the run was interrupted; the same call resumes it")
+    if process.returncode not in (Exit.DONE, Exit.STOPPED, Exit.CUT_OFF):
+        raise _failure(process.returncode, last, root)
+
+
+def _failure(status: int, last_line: str, root: Path) -> UserError:
+    """Explain an exit status. The guard gives 128 + N for signal N, and Python -N if that hit the guard itself."""
+    number = -status if status < 0 else status - 128
+    if not 0 < number < signal.NSIG:
+        return UserError(
+            f"the run ended with status {status}" + (f" after: {last_line}" if last_line else "")
         )
+    if (state := RunState.read(root)).exit_status == status and state.first_error in last_line:
+        return UserError(state.first_error)  # The watchdog has killed it, and says why.
+    cause = ", as when the host runs out of memory" * (number == signal.SIGKILL)
+    return UserError(
+        f"the driver was killed by signal {number} ({signal.strsignal(number)}){cause}",
+        place=root,
+        fix="the same call resumes from the newest checkpoint",
+    )
 
 
 def _say(text: str) -> None:

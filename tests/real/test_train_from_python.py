@@ -45,9 +45,10 @@ def test_a_script_trains_survives_an_interrupt_and_resumes(tmp_path):
             print(line, end="")
             if "| step 2/1000 | reward" in line:
                 first.send_signal(signal.SIGINT)
-    is_finished, model, steps, _ = json.loads(line)
-    assert (first.returncode, is_finished, model) == (0, False, None)
-    total = steps[-1] + 2
+    assert first.returncode == -signal.SIGINT
+    stopped = executor.reopen(tmp_path / "runs/train")
+    assert (stopped.is_finished, stopped.model) == (False, None)
+    total = int(stopped.steps.index[-1]) + 2
     said = subprocess.run([*command, str(total)], check=True, **pipes).stdout
     print(said)
     assert json.loads(said.splitlines()[-1]) == [True, "final", list(range(1, total + 1)), 2]
