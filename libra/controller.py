@@ -153,8 +153,13 @@ class Controller:
         Ask when every event at hand has been handled. A driver that polls asks after a poll, since a policy may
         act on one.
         """
+        return not self._state.num_timers and self.is_idle()
+
+    def is_idle(self, *, or_fetching: bool = False) -> bool:
+        """Work is left, and only a timer or a poll could move it on. or_fetching: or the arrival of prompts."""
         state = self._state
-        if state.num_started_work or state.num_timers:
+        num_fetches = state.num_requeuing + int(state.is_fetch_pending)
+        if state.num_started_work > (num_fetches if or_fetching else 0):
             return False
         if state.supply is Supply.PUSH and not state.source_exhausted:
             return False  # the next arrival may be what is waited for

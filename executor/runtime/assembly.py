@@ -18,6 +18,7 @@ from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
 from executor.runtime._policy_state import restore_policies
 from executor.runtime._retries import Retries
+from executor.runtime._warnings import keep_warning
 from executor.runtime.driver import ExecutorDriver
 from executor.runtime.giving_up import GivingUp, nothing_trained
 from executor.runtime.heap import release_free_pages
@@ -71,9 +72,11 @@ from executor.tasks.episodes import Episode, EpisodeStore
 from executor.trainer._models.any_family import probe_tokens
 from libra.config.policies._start_ahead import ahead_limits
 from libra.core import events as ev
+from libra.core._progress import ProgressWatch
 from libra.core.actions import AbortTurn, LoadWeights, PublishWeights, SolvePlan, WakeReplica
-from libra.core.errors import UserError
+from libra.core.errors import PolicyError, UserError
 from libra.core.ids import NO_ACTION, EndReason, FailureKind, Place, WeightVersion
+from libra.core.invariants import InvariantViolation
 from libra.core.ports import EnvironmentPort, Ports
 from libra.core.state import GONE
 from libra.core.step import Step
@@ -115,7 +118,7 @@ class RealWorld:
 
     engines_type: type[VllmEngines] = VllmEngines
     status_out: TextIO | None = None
-    _has_warned_of_prompts = False
+    _has_warned_of_prompts = _is_hopeless = _saves_at_end = False
 
     def __init__(
         self,
@@ -146,6 +149,7 @@ class RealWorld:
         self.driver = ExecutorDriver(self.controller, self.clock, self._record, self._on_step)
         self._giving_up = GivingUp(max(64, 4 * experiment.batch_size))
         self.status = self._new_status()
+        self.status.on_line = lambda line: keep_warning(folder.root, line)
         self._prepare_policies()
         self._tally = RolloutTally(self.status.say, config.limit_reward)
         self._retries = Retries(
@@ -309,10 +313,11 @@ class RealWorld:
                 self.driver.spawn(self._share(self._loads), "load shared with other routers")
             try:
                 begins = self._plan.run_started(TaskSource.supply, version)
-                reason = await self.driver.run(self._ports(), begins)
+                reason = await self.driver.run(self._ports(), begins, wind_down=self._wind_down)
             except Exception as raised:
                 error, reason = raised, EndReason.FAILED
             finally:
+                self._checkpoints.heard.set()
                 if self._history is not None:
                     self._history.close(str(error or ""))
                 self.status.close()
@@ -326,25 +331,35 @@ class RealWorld:
             figures = writer.close(
                 host.info(reason, (*self._trainer.notes, *self._evidence.notes)), host.shape()
             )
-        if (
-            reason is EndReason.COMPLETED and error is None
-        ):  # before the step whose checkpoint is always written
-            await self._checkpoint(self._folder.progress.version, self._folder.progress, due=True)
         notes: list[str] = []
-        is_complete = reason in (EndReason.STEPS_DONE, EndReason.COMPLETED) and error is None
-        if is_complete and self._evaluator and self._asked_to_stop:
-            reason = self._asked_to_stop  # There may be no time to evaluate, so the next attempt does it.
-        elif is_complete:
-            self._finishing = True
-            try:
-                reason = await self.driver.run_aside(self._finish(notes)) or reason
-            except Exception as raised:
-                error, reason = raised, EndReason.FAILED
+        try:
+            if reason in (EndReason.STEPS_DONE, EndReason.COMPLETED) and error is None:
+                reason = await self._complete(notes) or reason
+            elif self._saves_at_end:
+                await self._checkpoint(self.version, self._folder.progress, due=True)
+        except Exception as raised:
+            error, reason = error or raised, EndReason.FAILED
         self._folder.finish(reason, failed=error is not None)
         notes += self._acceptance.summary()
         return Outcome(
             reason, figures, self._attempt, error, (*notes, *self._tally.summary(), *self._log.summary())
         )
+
+    async def _wind_down(self, reason: EndReason, error: BaseException | None) -> None:
+        """Where the policies have ended the run, let the trainer finish its update, so that its weights are saved."""
+        is_defect = isinstance(error, PolicyError | InvariantViolation)
+        if is_defect or self._is_hopeless or reason is EndReason.STALLED:
+            self._saves_at_end = await self._training.finish_update() and self.version > 0
+
+    async def _complete(self, notes: list[str]) -> EndReason | None:
+        """Write the last checkpoint and the final model. Return the reason if the run is stopped before that."""
+        stopped = await self.driver.run_aside(self._checkpoint(self.version, self._folder.progress, due=True))
+        if stopped or (self._evaluator and self._asked_to_stop):
+            return (
+                stopped or self._asked_to_stop
+            )  # There may be no time to evaluate, so the next attempt does it.
+        self._finishing = True
+        return await self.driver.run_aside(self._finish(notes))
 
     async def _finish(self, notes: list[str]) -> None:
         """Write and evaluate the final model. The run counts as done only afterwards, so a resume repeats this."""
@@ -378,11 +393,16 @@ class RealWorld:
         """Restore their state, have checkpoints save it, and look up the columns that they ask for."""
         resolved, controller = self._plan.resolved, self.controller
         self._restored = restore_policies(resolved, controller, self._folder.checkpoint, self.status.say)
-        self._checkpoints.policy_state = lambda: save_states(resolved.policies_of(controller))
+        self._checkpoints.policy_state = lambda: save_states(
+            resolved.policies_of(controller), self._not_saved
+        )
         if controller.prompt_columns and not self._plan.config.playback:
             self._columns_of = task_columns(self._plan.environment.tasks, controller.prompt_columns)
         else:
             self._columns_of = resolved.prompt_columns(controller)
+
+    def _not_saved(self, error: PolicyError) -> None:
+        self.status.say(f"warning: the checkpoint of step {self.version} lacks a policy's state: {error}")
 
     def files_read(self) -> list[str]:
         """Return the user's files that the policies read when they were built, and the rewards so far."""
@@ -483,6 +503,7 @@ class RealWorld:
         if self._evaluator:
             with _progress.stage("evaluation", "holding up the next train step"):
                 await self._evaluator.wait()
+        self._checkpoints.heard.clear()
         await self._checkpoint(version, progress)
 
     def _ports(self) -> Ports:
@@ -605,7 +626,7 @@ class RealWorld:
         if not self._checkpoints.has(version):
             self._sync_record()
             await self._checkpoints.begin(progress, self._trainer)
-        if due or version == self._plan.resolved.experiment.total_steps:
+        if due:
             await self._checkpoints.finish()
         else:
             self.driver.spawn(self._checkpoints.finish(), f"checkpoint of step {version}")
@@ -661,13 +682,36 @@ class RealWorld:
                 self._sync_failed(event.message)
             elif isinstance(closed, SolvePlan):
                 self.status.say(f"no plan was found: {event.message}")
-        if hopeless := self.controller.view.failure or self._giving_up.on_step(step):
-            self.driver.fail(UserError(hopeless))
+        self._judge(step)
         if self._history is not None:
             self._history.on_step(step)
         if self._learn is not None:
             self._learn(step)
         self.status.on_step(step)
+
+    def _judge(self, step: Step) -> None:
+        """End a run whose policies have given up, make no progress, or have a state that cannot be saved."""
+        if hopeless := self.controller.view.failure or self._giving_up.on_step(step):
+            self._is_hopeless = True
+            self.driver.fail(UserError(hopeless))
+        elif fault := self._progress_watch.on_step(step):
+            if (
+                self.controller.end_reason() is EndReason.STEPS_DONE
+            ):  # The busy inbox hides it from the driver.
+                self.driver.stop(EndReason.STEPS_DONE)
+            else:
+                self.driver.fail(PolicyError(f"{fault}, then the same command resumes"))
+        if isinstance(step.event, ev.TrainStepFinished):
+            self._checkpoints.heard.set()
+            if step.event.version == 1 < self._plan.resolved.experiment.total_steps:
+                save_states(self._plan.resolved.policies_of(self.controller), self.driver.fail)
+
+    @cached_property
+    def _progress_watch(self) -> ProgressWatch:
+        resolved = self._plan.resolved
+        given = getattr(resolved.policies["training"].config, "max_filtered_groups", None)
+        max_filtered = given or 10 * resolved.experiment.batch_size // resolved.experiment.n_samples
+        return ProgressWatch(self.controller, is_endless=True, max_filtered=max_filtered)
 
     def _sync_failed(self, message: str) -> None:
         if self._plan.config.weight_sync.required:

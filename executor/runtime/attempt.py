@@ -17,6 +17,7 @@ from executor.engines.command import has_own_worker_extension
 from executor.engines.weights import Packing
 from executor.runtime._changes import check_changes, with_tasks_of
 from executor.runtime._files_read import remember_files
+from executor.runtime._warnings import keeping_warnings
 from executor.runtime.assembly import Host, Outcome, RealWorld
 from executor.runtime.results.dashboards import open_dashboards
 from executor.runtime.results.final_model import FINAL
@@ -108,7 +109,7 @@ async def execute(
 
     Raises UserError where the run could not begin; what breaks it later is `Outcome.error`, and its record is kept.
     """
-    plan = plan.as_in_force(folder.root)
+    plan, say = plan.as_in_force(folder.root), keeping_warnings(folder.root, say)
     plan = replace(
         plan, model_path=start_folder(plan.model_path, plan.trainer.lora, folder.root / START_MODEL)
     )

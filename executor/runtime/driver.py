@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import logging
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
 from executor.system.clock import WallClock
@@ -104,8 +104,18 @@ class ExecutorDriver:
         while any(event is last for event in self._inbox):
             await asyncio.sleep(0)
 
-    async def run(self, ports: Ports, begins: ev.RunStarted, *, max_run_s: float = float("inf")) -> EndReason:
-        """Run to the end and return why it ended. Raises what made it fail. begins: the first event."""
+    async def run(
+        self,
+        ports: Ports,
+        begins: ev.RunStarted,
+        *,
+        max_run_s: float = float("inf"),
+        wind_down: Callable[[EndReason, BaseException | None], Awaitable[None]] | None = None,
+    ) -> EndReason:
+        """Run to the end and return why it ended. Raises what made it fail. begins: the first event.
+
+        wind_down: gets the reason and the error after the last event, before the ports' tasks are cancelled.
+        """
         self._inbox.appendleft(begins)
         asked_again = (
             False  # a poll, or a while without events, has led to nothing: policies may wait for either
@@ -122,7 +132,12 @@ class ExecutorDriver:
                 else:
                     asked_again = False
                     await asyncio.sleep(0)  # ports and signals get their turn, also where events beget events
-            self._finish(self._end_reason)
+            try:
+                self._finish(self._end_reason)
+            except Exception as error:  # A policy may fail on the last event too.
+                self.fail(error)
+            if wind_down is not None:
+                await wind_down(self._end_reason, self._error)
         finally:
             self._over = True
             await self._cancel_tasks()

@@ -28,7 +28,8 @@ _PACED_STEPS: Final = 20
 class Status:
     """Prints to `out` (stderr by default). `total_steps`: of the run.
 
-    on_trouble: hears what is given to `say`. first_turn_s: when the first turn was submitted.
+    on_trouble: hears what is given to `say`, and on_line every line that stays.
+    first_turn_s: when the first turn was submitted.
     has_reference: KL is measured. has_fixed_lengths: answers end at their limit on purpose.
     """
 
@@ -45,6 +46,7 @@ class Status:
         self._step_ends_s: deque[float] = deque(maxlen=_PACED_STEPS + 1)
         self._num_cut_off = 0
         self.on_trouble: Callable[[str], None] = lambda text: None
+        self.on_line: Callable[[str], None] = lambda text: None
         self.first_turn_s: float | None = None
         self.is_closed = False
         self._view = view
@@ -108,6 +110,7 @@ class Status:
 
     def show(self, text: str) -> None:
         """Print a line that stays."""
+        self.on_line(text)
         self._clear()
         print(text, file=self._out, flush=True)
         _progress.printed()

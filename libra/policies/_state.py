@@ -6,7 +6,7 @@ The format is JSON, so that a resume or a replay executes no stored code. Contai
 
 import json
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import numpy as np
@@ -26,9 +26,20 @@ def has_state_dict(policy: object) -> bool:
     return hasattr(policy, "state_dict")
 
 
-def save_states(policies: Mapping[str, Any]) -> bytes:
-    """Return the content of `STATE_FILE` for these policies by role; empty if none has state. Raises PolicyError."""
-    states = {role: _saved(policy) for role, policy in policies.items() if has_state_dict(policy)}
+def save_states(policies: Mapping[str, Any], on_error: Callable[[PolicyError], None] | None = None) -> bytes:
+    """Return the content of `STATE_FILE` for these policies by role; empty if none has state.
+
+    Raises PolicyError for a state that cannot be saved, or gives that to `on_error` and leaves the state out.
+    """
+    states: dict[str, Any] = {}
+    for role, policy in policies.items():
+        try:
+            if has_state_dict(policy):
+                states[role] = _saved(policy)
+        except PolicyError as error:
+            if on_error is None:
+                raise
+            on_error(error)
     return json.dumps(states).encode() + b"\n" if states else b""
 
 
@@ -38,16 +49,18 @@ def _saved(policy: Any) -> Any:
         raise PolicyError(f"policy {name} has state_dict but no load_state_dict(self, state); add it")
     try:
         state = policy.state_dict()
-    except Exception as error:
+    except (Exception, SystemExit) as error:
         raise PolicyError(
-            f"policy {name} failed in state_dict: {described(error, policy.__module__)}"
+            f"policy {name} failed in state_dict: {described(error, policy.__module__)}; fix that"
         ) from error
     try:
         if not isinstance(state, dict):
             raise TypeError(f"state_dict() is a {type(state).__name__}; return a dict")
-        return _encoded(state, "state_dict()")
-    except (TypeError, RecursionError) as error:
+        encoded = _encoded(state, "state_dict()")
+        json.dumps(encoded)  # It refuses huge integers and arrays of long doubles.
+    except Exception as error:
         raise PolicyError(f"policy {name} cannot be saved: {error}") from error
+    return encoded
 
 
 def load_states(policies: Mapping[str, Any], content: bytes, place: object) -> list[str]:

@@ -52,6 +52,11 @@ _EXPERIMENT: Final = {
     "sim": {"metrics_period_s": 1},
 }
 _NO_SPARE_PROMPTS: Final = _EXPERIMENT | {"workload": _WORKLOAD | {"num_epochs": 2}}
+_MANY_EPOCHS: Final = _EXPERIMENT | {
+    "total_steps": 24,
+    "workload": _WORKLOAD | {"num_epochs": 1000, "reward_probability": 0.9, "group_correlation": 0},
+}
+"""Every prompt is soon seen and solved, and a policy that skips them all goes on for many epochs."""
 _RESUME_AFTER_STEP: Final = 2
 _LOSSES_PER_REPLICA: Final = 2
 _MAX_SIM_S: Final = 20_000
@@ -95,6 +100,7 @@ def check_policy(
         _Check(experiment or _EXPERIMENT, set or {}, roles, folder).run()
         if experiment is None:
             _Check(_NO_SPARE_PROMPTS, set or {}, roles, folder).run_once("a run without spare prompts")
+            _Check(_MANY_EPOCHS, set or {}, roles, folder).run_once("a run of many epochs")
     except PolicyError:
         raise  # Its record stays.
     except BaseException:

@@ -99,11 +99,11 @@ class Watch:
         if isinstance(step.event, ev.TrajectoryArrived):
             self._arrived.add(step.event.group_id)
         view, checkpoint = self._driver.view, self._checkpoint
-        if view.trainer.stepping and view.trainer.version + 1 == checkpoint.version and not view.fetching:
-            training = {t.group_id for t in view.trajectories.values() if t.place is Place.TRAINING}
-            checkpoint.done_groups = (self._arrived - view.groups.keys()) | training
-            checkpoint.state = save_states(self._resolved.policies_of(self._driver.controller))
-            checkpoint.is_taken = True
+        if isinstance(step.event, ev.TrainStepFinished):
+            state = save_states(self._resolved.policies_of(self._driver.controller))
+            if step.event.version == checkpoint.version:
+                checkpoint.done_groups = self._arrived - view.groups.keys()
+                checkpoint.state, checkpoint.is_taken = state, True
 
     def _check_timers(self, step: Step) -> None:
         """Count the timers that fire in a row while nothing else is in flight, or while no time passes."""

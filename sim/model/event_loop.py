@@ -12,6 +12,7 @@ from typing import Final, cast
 
 from libra.controller import Controller
 from libra.core import events as ev
+from libra.core._progress import ProgressWatch
 from libra.core.actions import Action, SetTimer
 from libra.core.errors import PolicyError
 from libra.core.ids import ActionId, EndReason, FailureKind
@@ -24,7 +25,6 @@ _numbered = cast(Callable[[Sequence[Action], ActionId], Iterable[tuple[ActionId,
 MAX_EVENTS_AT_ONCE: Final = 1_000_000
 """Events handled without time passing, beyond which policies go in circles (arrivals at once are far fewer)."""
 _MAX_TIMERS_AT_ONCE: Final = 100_000
-_MAX_EMPTY_FETCHES_AT_ONCE: Final = 10_000
 
 
 class SimClockPort:
@@ -66,7 +66,8 @@ class EventLoop:
         self._handling = False
         self._is_over = False
         self._now_s = -1.0
-        self._num_at_once = self._num_timers_at_once = self._num_empty_fetches = 0  # handled at that time
+        self._num_at_once = self._num_timers_at_once = 0  # handled at that time
+        self._watch = ProgressWatch(controller)
         self._last_acting: Step | None = None
 
     def begin(self, first: ev.Event, then: Callable[[], None]) -> None:
@@ -89,12 +90,14 @@ class EventLoop:
         now = self._clock.env._now / TICKS_PER_S
         if now != self._now_s:
             self._now_s = now
-            self._num_at_once = self._num_timers_at_once = self._num_empty_fetches = 0
+            self._num_at_once = self._num_timers_at_once = 0
         else:
             self._count_at_once(now, event)
         while True:
             taken = controller.handle(now, event)
             record(taken)
+            if fault := self._watch.on_step(taken):
+                raise PolicyError(fault)
             if taken.actions:
                 self._last_acting = taken
                 for action_id, action in _numbered(taken.actions, taken.first_action_id):
@@ -112,10 +115,7 @@ class EventLoop:
     def _count_at_once(self, now: float, event: ev.Event) -> None:
         self._num_at_once += 1
         self._num_timers_at_once += type(event) is ev.TimerFired
-        self._num_empty_fetches += type(event) is ev.PromptsFetched and not event.num_trajectories
-        if self._num_empty_fetches > _MAX_EMPTY_FETCHES_AT_ONCE:
-            fault = "keeps fetching prompts after the last; fetch none once view.source_exhausted"
-        elif self._num_at_once > MAX_EVENTS_AT_ONCE or self._num_timers_at_once > _MAX_TIMERS_AT_ONCE:
+        if self._num_at_once > MAX_EVENTS_AT_ONCE or self._num_timers_at_once > _MAX_TIMERS_AT_ONCE:
             fault = (
                 "keeps retrying an action that fails immediately, or sets timers without a delay; "
                 "drop it or set a later timer"

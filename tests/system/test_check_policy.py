@@ -13,6 +13,7 @@ import sim
 from libra import api
 from libra.core.errors import PolicyError
 from libra.policies.registry import BUILT_IN
+from tests.support.spinning import SkipsMost, SkipsSolved
 
 pytestmark = pytest.mark.slow
 
@@ -69,11 +70,21 @@ class RestoresNothing(Saves):
         pass
 
 
-class CountsFromZero(Saves):
+class CountsSteps(Saves):
     def on_event(self, now, event, view):
         if isinstance(event, api.WeightsPublished):
             assert event.version == self.num_steps
         return super().on_event(now, event, view)
+
+
+class CountsFromZero(CountsSteps):
+    def state_dict(self):
+        return {"num_steps": 0}
+
+
+class SpoilsItsState(Saves):
+    def state_dict(self):
+        return {"num_steps": self.num_steps if self.num_steps < 4 else object()}
 
 
 class Tally(Saves):
@@ -148,6 +159,8 @@ class FetchesForEver(api.Admission):
         (Writes, "I10: .*start_latency_s"),
         (CountsFromZero, "in a resumed run: .*AssertionError"),
         (FetchesForEver, r"in a run without spare prompts: .* fetch none once view\.source_exhausted"),
+        (SkipsSolved, "in a run of many epochs: .* without a start: policy SkipsSolved"),
+        (SpoilsItsState, "SpoilsItsState cannot be saved: .* holds a object"),
     ],
 )
 def test_a_fault_is_named_and_its_record_kept(policy, expected, records):
@@ -155,6 +168,11 @@ def test_a_fault_is_named_and_its_record_kept(policy, expected, records):
         sim.check_policy(policy)
     directory = str(raised.value).partition("what happened is in ")[2].split()[0]
     assert (Path(directory) / "events.parquet").is_file()
+
+
+@pytest.mark.parametrize("policy", [CountsSteps, SkipsMost])
+def test_a_policy_may_count_steps_over_a_resume_or_skip_most_prompts(policy):
+    sim.check_policy(policy)
 
 
 def test_a_state_that_does_not_come_back_is_named():

@@ -15,6 +15,7 @@ from libra.policies.base import Policy
 from sim.model.cluster import build_world
 from sim.model.config import SimConfig
 from sim.model.driver import SimDriver
+from tests.support import spinning
 from tests.support.defects import Forgetful
 from tests.system.tiny import write_experiment
 
@@ -154,3 +155,54 @@ def test_room_that_a_policy_makes_on_the_side_is_filled_at_the_next_poll(ending)
     """The admission gate is not asked when a turn finishes; whoever drops then is not left waiting for ever."""
     reason, _ = ending(lambda policies: [*policies, Impatient()], sim__metrics_period_s=0.5, train_gpus=0)
     assert reason is EndReason.COMPLETED
+
+
+@pytest.fixture
+def with_admission(tmp_path):
+    """Simulates many epochs of the tiny experiment under a policy of `tests.support.spinning`."""
+
+    def call(policy: str, **changes) -> EndReason:
+        admission = {"kind": f"{spinning.__name__}:{policy}", "prefetch_trajectories": 8}
+        changes = {
+            "policies.admission": admission,
+            "total_steps": 12,
+            "workload.num_epochs": 10**6,
+            **changes,
+        }
+        resolved = resolve(load_document(write_experiment(tmp_path, changes)), {"sim": SimConfig})
+        controller, world = resolved.build_controller(), build_world(resolved)
+        return SimDriver(controller, world, resolved.private["sim"], lambda step: None).run()
+
+    return call
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("policy", "cause"),
+    [
+        ("SkipsAll", "without a start"),
+        ("RequeuesArrivals", "without a start"),
+        ("Hoards", "without a start"),
+        ("RequeuesStarted", "none was kept"),
+        ("Ticks", "no token and no train step"),
+        ("Aborts", "no token and no train step"),
+    ],
+)
+def test_a_policy_that_makes_no_progress_is_named(with_admission, policy, cause):
+    with pytest.raises(PolicyError, match=f"{cause}: policy {policy} "):
+        with_admission(policy)
+
+
+@pytest.mark.slow
+def test_a_policy_may_skip_99_of_100_prompts(with_admission, monkeypatch):
+    monkeypatch.setattr(spinning.SkipsMost, "share", 0.99)
+    assert with_admission("SkipsMost", total_steps=20) is EndReason.STEPS_DONE
+
+
+@pytest.mark.slow
+def test_a_policy_may_skip_all_but_one_of_many_prompts(with_admission, monkeypatch):
+    monkeypatch.setattr(spinning.SkipsAll, "skips", lambda self, event: event.prompt_id != 7)
+    monkeypatch.setattr("libra.core._progress._MIN_UNSTARTED_GROUPS", 10)
+    workload = {"kind": "preset", "preset": "search_r1", "num_prompts": 100, "num_epochs": 100}
+    longer = {"heterogeneous_rollout.max_model_len": 32768}
+    assert with_admission("SkipsAll", workload=workload, **longer) is EndReason.STEPS_DONE

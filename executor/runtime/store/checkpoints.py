@@ -9,7 +9,6 @@ A checkpoint gets its name when it is complete. The next save removes what an in
 
 import asyncio
 import contextlib
-import copy
 import json
 import shutil
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -78,6 +77,7 @@ class Checkpoints:
     """The checkpoints below `folder`. interval_steps: 0 for only the last step.
 
     policy_state: returns the content of `STATE_FILE`, or nothing. It is called when the progress is read.
+    heard: both are read only once this is set, which says that the policies have heard of the step.
     """
 
     def __init__(self, folder: Path, *, interval_steps: int, keep: int, last_step: int) -> None:
@@ -87,6 +87,8 @@ class Checkpoints:
         self._last_step = last_step
         self._writing: asyncio.Future[Path] | None = None
         self.policy_state: Callable[[], bytes] = bytes
+        self.heard = asyncio.Event()
+        self.heard.set()
 
     def latest(self) -> Path | None:
         """The newest complete one."""
@@ -102,16 +104,15 @@ class Checkpoints:
         return version == self._last_step or (self._interval > 0 and version % self._interval == 0)
 
     async def save(self, progress: Progress, save_trainer: Callable[[Path], Awaitable[None]]) -> Path:
-        """Write one for `progress` as it is now; older ones beyond `keep` go."""
-        policy_state = self.policy_state()
+        """Write one for `progress`; older ones beyond `keep` go."""
+        reading = asyncio.ensure_future(self._read_when_heard(progress))
         final = self._path(progress.version)
-        plain = {VERSION_KEY: CHECKPOINT_VERSION, **progress.to_plain()}
         for leftover in list(self._folder.glob(".*.partial")):  # waited for, since its space may be needed
             await asyncio.to_thread(shutil.rmtree, leftover)
         partial = atomic.begin_folder(final)
         try:
             await save_trainer(partial / "trainer")
-            text = json.dumps(plain) + "\n"
+            text, policy_state = await reading
             await asyncio.to_thread(atomic.write_file, partial / "progress.json", text, sync=True)
             if policy_state:
                 await asyncio.to_thread(atomic.write_file, partial / STATE_FILE, policy_state, sync=True)
@@ -128,6 +129,12 @@ class Checkpoints:
             await _remove(old)
         return final
 
+    async def _read_when_heard(self, progress: Progress) -> tuple[str, bytes]:
+        await self.heard.wait()
+        return json.dumps(
+            {VERSION_KEY: CHECKPOINT_VERSION, **progress.to_plain()}
+        ) + "\n", self.policy_state()
+
     async def begin(self, progress: Progress, trainer: SavingTrainer) -> None:
         """As `save`, but returns once the trainer has taken its state. `finish` must come before and after."""
         taken = asyncio.get_running_loop().create_future()
@@ -137,10 +144,7 @@ class Checkpoints:
             taken.set_result(None)
             await trainer.finish_save()
 
-        async def write() -> Path:  # The progress is copied at the moment when the policies' state is taken.
-            return await self.save(copy.deepcopy(progress), save_trainer)
-
-        self._writing = asyncio.ensure_future(write())
+        self._writing = asyncio.ensure_future(self.save(progress, save_trainer))
         await asyncio.wait([taken, self._writing], return_when=asyncio.FIRST_COMPLETED)
 
     async def finish(self) -> None:

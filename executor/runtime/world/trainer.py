@@ -165,7 +165,8 @@ class RealTrainer:
         self._num_empty = 0
         self._stepping = asyncio.Lock()
         self._publishing = asyncio.Lock()
-        self._version = progress.version
+        self._updating = asyncio.Lock()
+        self._version = self._asked_version = progress.version
 
     def start_step(self, action_id: ActionId, action: StartTrainStep) -> None:
         """See `TrainerPort`."""
@@ -203,6 +204,11 @@ class RealTrainer:
         """Wait for the end of the step under way; no other will begin."""
         await self._stepping.acquire()
 
+    async def finish_update(self) -> bool:
+        """As `hold`, but only for a step that the ranks have begun. Return whether `progress` fits their weights."""
+        await self._updating.acquire()
+        return self._asked_version == self._version
+
     async def _step(self, action_id: ActionId, group_ids: tuple[GroupId, ...]) -> None:
         if self._hooks.may_begin is not None:
             await self._hooks.may_begin(self._version + 1)
@@ -215,8 +221,9 @@ class RealTrainer:
         asked_s = self._clock.now_s()
         batch, episodes, penalties, masked = self._batch(group_ids)
         version, batching_s = self._version + 1, self._clock.now_s() - asked_s
-        async with self._turn():
+        async with self._turn(), self._updating:
             started_s = self._clock.now_s() - batching_s  # The wait for a weight sync is no part of the step.
+            self._asked_version = version
             result = await self._trainer.step(batch, version)
         self._count_empty(result, len(group_ids), truncated_fraction(episodes), min(masked, default=1) == 1)
         self._version = version

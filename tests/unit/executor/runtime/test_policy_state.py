@@ -1,12 +1,16 @@
 """A policy's state goes into checkpoints, comes back at a resume, and lets the resumed attempt replay."""
 
+import sys
 from collections import defaultdict, deque
+from typing import NamedTuple
 
 import numpy as np
 import pytest
 
+from executor.runtime._warnings import kept_warnings
 from libra.api import Admission, AdmissionConfig, SetTimer, TrainStepFinished
 from libra.core.errors import PolicyError, UserError
+from libra.core.ids import EndReason
 from libra.policies._state import STATE_FILE, load_states, save_states
 from libra.record.reader import Run
 from sim.validation.replay import replay
@@ -56,7 +60,7 @@ def last_seen(run):
 
 def test_the_state_survives_a_resume_which_replays(tmp_path, capsys):
     resumed = run_fake(tmp_path, killed_in_step_three(tmp_path, Remembers))
-    assert last_seen(resumed) == "[1, 3]"  # The checkpoint of step 2 precedes its TrainStepFinished.
+    assert last_seen(resumed) == "[1, 2, 3]"
     assert "without its state" not in capsys.readouterr().err
     assert replay(resumed.outcome.attempt).difference == ""
 
@@ -75,6 +79,73 @@ def test_a_resume_warns_where_the_checkpoint_has_no_state(tmp_path, capsys):
     (tmp_path / "run/checkpoints/step-000002" / STATE_FILE).unlink()
     assert last_seen(run_fake(tmp_path, named)) == "[3]"
     assert "step-000002 has none for it" in capsys.readouterr().err
+
+
+def test_the_last_checkpoint_has_its_step_too(tmp_path):
+    named = f"policies.admission.kind={__name__}:Remembers"
+    run_fake(tmp_path, named, "executor.checkpoint.interval_steps=0")
+    assert last_seen(run_fake(tmp_path, named, "total_steps=4")) == "[1, 2, 3, 4]"
+
+
+class Seen(NamedTuple):
+    reward: float
+
+
+SPOILERS = {
+    "named tuple": lambda: Seen(1.0),
+    "exception": lambda: 1 / 0,
+    "exit": sys.exit,
+    "huge integer": lambda: 10**5000,
+    "long doubles": lambda: np.ones(2, np.longdouble),
+    "key": lambda: {object(): 1},
+}
+
+
+class Spoils(Remembers):
+    from_step, spoiler = 1, "named tuple"
+
+    def state_dict(self):
+        return {"seen": SPOILERS[self.spoiler]() if self.from_step in self.seen else self.seen}
+
+
+SPOILS = (
+    f"policies.admission.kind={__name__}:Spoils",
+    "total_steps=5",
+    "executor.checkpoint.interval_steps=50",
+)
+
+
+def test_a_state_that_cannot_be_saved_ends_the_run_after_its_first_step_and_it_resumes(tmp_path, monkeypatch):
+    run = run_fake(tmp_path, *SPOILS)
+    assert isinstance(run.outcome.error, PolicyError)
+    assert "Spoils cannot be saved: state_dict()['seen'] holds a Seen; convert" in str(run.outcome.error)
+    (checkpoint,) = (run.root / "checkpoints").iterdir()
+    assert checkpoint.name == f"step-{run.trainer.version:06d}" <= "step-000002"
+    monkeypatch.setattr(Spoils, "from_step", None)
+    resumed = run_fake(tmp_path, *SPOILS)
+    assert resumed.outcome.reason is EndReason.STEPS_DONE
+    assert min(resumed.trainer.batches) == run.trainer.version + 1
+
+
+@pytest.mark.parametrize("spoiler", SPOILERS)
+def test_a_state_that_spoils_later_blocks_no_checkpoint(tmp_path, monkeypatch, spoiler):
+    monkeypatch.setattr(Spoils, "from_step", 3)
+    monkeypatch.setattr(Spoils, "spoiler", spoiler)
+    run = run_fake(tmp_path, *SPOILS)
+    assert (run.outcome.reason, run.outcome.error) == (EndReason.STEPS_DONE, None)
+    assert (run.root / "checkpoints/step-000005/trainer").is_dir()
+    assert (run.root / "final").is_dir()
+    (line,) = [line for line in kept_warnings(run.root) if "Spoils" in line]
+    assert line.startswith("the checkpoint of step 5 lacks a policy's state")
+
+
+def test_one_state_that_cannot_be_saved_costs_no_other():
+    errors, loaded = [], {"routing": Holds(), "training": Holds()}
+    content = save_states(
+        {"routing": Holds({"x": object()}), "training": Holds({"x": np.nan})}, errors.append
+    )
+    assert (len(errors), load_states(loaded, content, "file")) == (1, ["training"])
+    assert np.isnan(loaded["training"].state["x"])
 
 
 def test_values_come_back_with_their_types():
