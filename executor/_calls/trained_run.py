@@ -10,6 +10,7 @@ import pandas as pd
 
 from executor.cli._control import find_run, stop_run
 from executor.runtime._dead_job import cause_of_death
+from executor.runtime._warnings import kept_warnings
 from executor.runtime.batch_job import job_of, phase_of
 from executor.runtime.store.run_state import Exit, RunState
 from libra.core.errors import UserError, worded_for_python
@@ -49,6 +50,13 @@ class TrainedRun(RecordedRun):
         """`queued`, `starting`, `running`, `saving`, `done`, `stopped`, `failed`, or `dead` if it was killed."""
         state = RunState.read(self.folder)
         return phase_of(state, job_of(state, self.folder), time.time())
+
+    @property
+    def warnings(self) -> list[str]:
+        """What its attempts warned of once their checks had passed, and whether steps are missing."""
+        state = RunState.read(self.folder)
+        missing = f"the run has made only {state.step} of its {state.total_steps} steps"
+        return [missing] * (state.step < state.total_steps) + kept_warnings(self.folder)
 
     @property
     def job_id(self) -> str:

@@ -67,5 +67,6 @@ def test_an_interrupt_is_raised_once_the_run_has_stopped(run_driver, tmp_path, m
 
 def test_a_run_that_was_stopped_from_elsewhere_is_returned_with_a_warning(run_driver):
     with pytest.warns(ResultWarning, match="stopped at step 2 of 9") as caught:
-        assert not run_driver(STOPS).is_finished
+        stopped = run_driver(STOPS)
+    assert stopped.warnings == ["the run has made only 2 of its 9 steps"]
     assert caught[0].filename == __file__

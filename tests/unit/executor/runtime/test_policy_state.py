@@ -7,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
-from executor.runtime._warnings import kept_warnings
+import executor
 from libra.api import Admission, AdmissionConfig, SetTimer, TrainStepFinished
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
@@ -72,6 +72,7 @@ def test_a_resume_warns_of_a_policy_without_state_dict(tmp_path, capsys):
     (line,) = [line for line in capsys.readouterr().err.splitlines() if "without its state" in line]
     assert "admission policy Forgetful" in line
     assert "state_dict" in line
+    assert line.removeprefix("warning: ") in executor.reopen(tmp_path / "run").warnings
 
 
 def test_a_resume_warns_where_the_checkpoint_has_no_state(tmp_path, capsys):
@@ -135,7 +136,7 @@ def test_a_state_that_spoils_later_blocks_no_checkpoint(tmp_path, monkeypatch, s
     assert (run.outcome.reason, run.outcome.error) == (EndReason.STEPS_DONE, None)
     assert (run.root / "checkpoints/step-000005/trainer").is_dir()
     assert (run.root / "final").is_dir()
-    (line,) = [line for line in kept_warnings(run.root) if "Spoils" in line]
+    (line,) = [line for line in executor.reopen(run.root).warnings if "Spoils" in line]
     assert line.startswith("the checkpoint of step 5 lacks a policy's state")
 
 
