@@ -149,7 +149,6 @@ class RealWorld:
         self.driver = ExecutorDriver(self.controller, self.clock, self._record, self._on_step)
         self._giving_up = GivingUp(max(64, 4 * experiment.batch_size))
         self.status = self._new_status()
-        self.status.on_line = lambda line: keep_warning(folder.root, line)
         self._prepare_policies()
         self._tally = RolloutTally(self.status.say, config.limit_reward)
         self._retries = Retries(
@@ -354,10 +353,10 @@ class RealWorld:
     async def _complete(self, notes: list[str]) -> EndReason | None:
         """Write the last checkpoint and the final model. Return the reason if the run is stopped before that."""
         stopped = await self.driver.run_aside(self._checkpoint(self.version, self._folder.progress, due=True))
-        if stopped or (self._evaluator and self._asked_to_stop):
-            return (
-                stopped or self._asked_to_stop
-            )  # There may be no time to evaluate, so the next attempt does it.
+        if stopped:
+            return stopped
+        if self._evaluator and self._asked_to_stop:
+            return self._asked_to_stop  # There may be no time to evaluate, so the next attempt does it.
         self._finishing = True
         return await self.driver.run_aside(self._finish(notes))
 
@@ -393,9 +392,8 @@ class RealWorld:
         """Restore their state, have checkpoints save it, and look up the columns that they ask for."""
         resolved, controller = self._plan.resolved, self.controller
         self._restored = restore_policies(resolved, controller, self._folder.checkpoint, self.status.say)
-        self._checkpoints.policy_state = lambda: save_states(
-            resolved.policies_of(controller), self._not_saved
-        )
+        policies = resolved.policies_of(controller)
+        self._checkpoints.policy_state = lambda: save_states(policies, self._not_saved)
         if controller.prompt_columns and not self._plan.config.playback:
             self._columns_of = task_columns(self._plan.environment.tasks, controller.prompt_columns)
         else:
@@ -437,13 +435,15 @@ class RealWorld:
 
     def _new_status(self) -> Status:
         plan = self._plan
-        return Status(
+        status = Status(
             self.controller.view,
             plan.resolved.experiment.total_steps,
             self.status_out,
             has_reference=plan.trainer.grpo.kl_coef > 0,
             has_fixed_lengths=has_fixed_lengths(plan.resolved.tree()),
         )
+        status.on_line = lambda line: keep_warning(self._folder.root, line)
+        return status
 
     @cached_property
     def _schedule(self) -> Schedule:
@@ -695,10 +695,8 @@ class RealWorld:
             self._is_hopeless = True
             self.driver.fail(UserError(hopeless))
         elif fault := self._progress_watch.on_step(step):
-            if (
-                self.controller.end_reason() is EndReason.STEPS_DONE
-            ):  # The busy inbox hides it from the driver.
-                self.driver.stop(EndReason.STEPS_DONE)
+            if self.controller.end_reason() is EndReason.STEPS_DONE:
+                self.driver.stop(EndReason.STEPS_DONE)  # The busy inbox hides it from the driver.
             else:
                 self.driver.fail(PolicyError(f"{fault}, then the same command resumes"))
         if isinstance(step.event, ev.TrainStepFinished):

@@ -48,7 +48,9 @@ class ProgressWatch:
     def __init__(self, controller: Watched, *, is_endless: bool = False, max_filtered: int = 0) -> None:
         self._controller, self._view, self._is_endless = controller, controller.view, is_endless
         self._max_discarded = max(_MIN_DISCARDED_GROUPS, 2 * max_filtered)
-        self._num_futile = self._num_unstarted = self._started_before = self._discarded_before = 0
+        self._num_futile = self._num_unstarted = 0
+        self._started_before: int = 0
+        self._discarded_before: int = 0
         self._prompts: set[PromptId] = set()
         self._kept = (0, 0)
         self._fetched_s = self._busy_s = 0.0
