@@ -255,6 +255,7 @@ def test_a_cluster_that_does_not_answer_is_named_with_the_command_that_tells_why
         sim.sweep(experiment, backend="slurm", out="out")
     assert not Path("out").exists()
     ray = mock.Mock(**{"init.side_effect": ConnectionError("Could not find any running Ray instance.")})
+    ray.is_initialized.return_value = False
     monkeypatch.setitem(sys.modules, "ray", ray)
     with pytest.raises(UserError, match=r"^backend='ray' auto: Could not find .* `ray status`$"):
         sim.sweep(experiment, backend="ray", out="out")

@@ -6,13 +6,16 @@ Ray is an extra, imported only when it is asked for. It runs a task again whose 
 import importlib
 import itertools
 import os
+import sys
 from collections.abc import Generator, Sequence
+from contextlib import ExitStack, chdir
 from pathlib import Path
 from typing import Any
 
 from libra.core._parts import RAY
 from libra.core.errors import UserError
 from sim.sweeps._carrying import with_policies
+from sim.sweeps._workers.ray_instance import start_instance
 from sim.sweeps.execute import SWEEP_FILE, CellResult, Output, run_cell
 from sim.sweeps.grid import Cell
 from sim.sweeps.inputs import Inputs
@@ -21,7 +24,7 @@ from sim.sweeps.inputs import Inputs
 class RayTasks:
     """The `Backend`. address: as `ray.init` takes it. jobs: tasks at a time; 0 for one per core of the cluster.
 
-    Raises UserError where Ray is not installed.
+    A connection that is already open is used, and stays open. Raises UserError where Ray is not installed.
     """
 
     def __init__(self, address: str, jobs: int, inputs: Inputs) -> None:
@@ -36,22 +39,38 @@ class RayTasks:
     def map(self, output: Output, cells: Sequence[Cell]) -> Generator[CellResult, None, None]:
         """See `Backend`."""
         ray, cells = self._ray, with_policies(cells)
-        try:
-            self._connect()
+        with ExitStack() as stack:
+            self._connect(stack)
             task = ray.remote(num_cpus=1)(run_task)
             unsent = ((task.remote(Path.cwd(), output, self._inputs, cell), cell) for cell in cells)
-            running = dict(itertools.islice(unsent, self._jobs or None))
-            while running:
-                (ended,), _ = ray.wait(list(running))
-                yield self._result(ended, running.pop(ended))
-                running.update(itertools.islice(unsent, 1))
-        finally:
-            ray.shutdown()  # ends this driver's tasks, and an instance only if it was started here
+            running: dict[Any, Cell] = {}
+            try:
+                running.update(itertools.islice(unsent, self._jobs or None))
+                while running:
+                    (ended,), _ = ray.wait(list(running))
+                    yield self._result(ended, running.pop(ended))
+                    running.update(itertools.islice(unsent, 1))
+            finally:
+                for each in running:
+                    ray.cancel(each)
 
-    def _connect(self) -> None:
-        own = {"include_dashboard": False} if self._address == "local" else {}
+    def _connect(self, stack: ExitStack) -> None:
+        """Connect unless the user has. The stack closes what is opened here."""
+        ray = self._ray
+        if ray.is_initialized():
+            if self._address != "auto":
+                sys.stderr.write(
+                    f"note: cells run on the open Ray connection, not on a new one to {self._address}\n"
+                )
+            return
+        from_shell = os.environ.get("RAY_ADDRESS")  # noqa: TID251 - It may be `local`.
+        address = from_shell if from_shell and self._address == "auto" else self._address
         try:
-            self._ray.init(self._address, logging_level="error", **own)
+            if address == "local":
+                start_instance(ray, stack)
+            else:
+                stack.callback(ray.shutdown)
+                ray.init(address, logging_level="error")
         except (OSError, ValueError, RuntimeError) as error:
             raise UserError(
                 (
@@ -75,9 +94,9 @@ def run_task(working_directory: Path, output: Output, inputs: Inputs, cell: Cell
             cell.name,
             f"a Ray worker does not see {output.directory} from {working_directory}; use a shared file system",
         )
-    os.chdir(working_directory)
-    try:
-        inputs.check_unchanged([cell])
-    except UserError as error:
-        return CellResult(cell.name, str(error))
-    return run_cell(output, cell)
+    with chdir(working_directory):  # The worker may go on to run the user's own tasks.
+        try:
+            inputs.check_unchanged([cell])
+        except UserError as error:
+            return CellResult(cell.name, str(error))
+        return run_cell(output, cell)
