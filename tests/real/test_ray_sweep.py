@@ -1,6 +1,8 @@
 """`sim sweep --ray` on a Ray instance of its own."""
 
+import json
 import os
+import shutil
 import subprocess
 import sys
 
@@ -15,7 +17,7 @@ pytestmark = pytest.mark.real
 
 @pytest.fixture
 def env(tmp_path):
-    # Without this file, Ray asks the clouds' metadata services where it runs, even with usage statistics off.
+    # Libra arranges the same. These keep Ray from the network and the clouds' metadata services if that breaks.
     (tmp_path / "ray_bootstrap_config.yaml").write_text("{}\n")
     return {
         "HOME": str(tmp_path),
@@ -43,9 +45,38 @@ def test_ray_runs_a_class_that_has_no_file(tmp_path, env):
 import sim
 on_ray = sim.sweep("tiny.yaml", [Mine], seeds=2, backend={{"kind": "ray", "address": "local"}})
 assert on_ray.frame.equals(sim.sweep("tiny.yaml", [Mine], seeds=2).frame)
-print(on_ray.status)
+again = sim.sweep("tiny.yaml", [Mine], seeds=1, out="again", backend={{"kind": "ray", "address": "local"}})
+print(on_ray.status, again.status)
 """
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=tmp_path, env=os.environ | env, capture_output=True, text=True
     )
-    assert done.stdout.endswith("done\n"), done.stderr
+    assert done.stdout.endswith("done done\n"), done.stderr
+
+
+_ON_AN_OPEN_CONNECTION = """
+import contextlib, json, os, psutil, ray, sim
+from sim.sweeps._workers.ray_instance import start_instance
+
+with contextlib.ExitStack() as stack:
+    start_instance(ray, stack)
+    seen = {"status": sim.sweep("tiny.yaml", ["round_robin"], seeds=2, backend="ray").status}
+    seen["is_open"] = ray.is_initialized()
+    seen["home"] = ray.get(ray.remote(lambda: os.environ["HOME"]).remote())
+    seen["listeners"] = [each.laddr.ip for each in psutil.net_connections() if each.status == "LISTEN"]
+print(json.dumps(seen))
+"""
+
+
+def test_libras_instance_stays_on_loopback_and_a_sweep_leaves_an_open_connection_open(tmp_path, env):
+    alone = ["unshare", "--net", "sh", "-ec", 'ip link set lo up; exec "$@"', "sh"]
+    if not shutil.which("unshare") or subprocess.run([*alone, "true"], capture_output=True).returncode:
+        pytest.skip("a network namespace needs root and iproute2")
+    write_experiment(tmp_path)
+    del env["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"]
+    argv = [*alone, sys.executable, "-c", _ON_AN_OPEN_CONNECTION]
+    done = subprocess.run(argv, cwd=tmp_path, env=os.environ | env, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    seen = json.loads(done.stdout.splitlines()[-1])
+    assert {each.removeprefix("::ffff:") for each in seen.pop("listeners")} == {"127.0.0.1"}
+    assert seen == {"status": "done", "is_open": True, "home": str(tmp_path)}

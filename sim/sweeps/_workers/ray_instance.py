@@ -17,6 +17,10 @@ def start_instance(ray: Any, stack: ExitStack) -> None:
     # Even with usage statistics off, Ray asks the clouds where it runs, unless its home has this file.
     home = stack.enter_context(tempfile.TemporaryDirectory(prefix="libra-ray-"))
     Path(home, "ray_bootstrap_config.yaml").write_text("{}\n", encoding="utf-8")
+    # The daemons must have the same authentication token as the workers, which keep the real home.
+    if tokens := sys.modules.get("ray._private.authentication.authentication_token_setup"):
+        tokens.ensure_token_if_auth_enabled()
+    Path(home, ".ray").symlink_to(Path.home() / ".ray")
     # Ray read RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER into this constant when this process imported it.
     if constants := sys.modules.get("ray._private.ray_constants"):
         stack.callback(setattr, constants, "ENABLE_RAY_CLUSTER", constants.ENABLE_RAY_CLUSTER)
