@@ -331,6 +331,11 @@ def has_own_worker_extension(config: EnginesConfig) -> bool:
     return any(_flag_name(arg).startswith("--worker-ext") for arg in config.extra_args)
 
 
+def has_logits_processors(config: EnginesConfig) -> bool:
+    """Whether `extra_args` name logits processors, which may treat a request's output unlike its prompt."""
+    return any(_flag_name(arg).startswith("--logits-p") for arg in config.extra_args)
+
+
 def _gpu_extension_args(config: EnginesConfig, engine: EngineConfig, spec: EngineSpec) -> list[str]:
     sleeps = spec.colocated or spec.lendable
     drafts = engine.speculation.enabled and engine.speculation.group_drafts

@@ -8,10 +8,12 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Collection, Coroutine
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final
 
 from executor.engines._group_drafts.exchange import DraftExchange, request_suffix
-from executor.engines._http.wire import GenerateRequest, GenerateResult
+from executor.engines._http.wire import GenerateRequest, GenerateResult, inexact_settings_of
+from executor.engines.command import has_logits_processors
 from executor.engines.config import EnginesConfig
 from executor.engines.errors import (
     EngineError,
@@ -25,6 +27,7 @@ from executor.engines.replica import RealReplica
 from executor.engines.turns import Turn, TurnStore
 from executor.tasks.episodes import TurnPrompt
 from libra.core import actions as act
+from libra.core._continuation import ENDED, PAUSED, Continuation
 from libra.core.ids import ActionId, FailureKind
 from libra.core.ports import Emit, turn_unserved
 
@@ -121,6 +124,8 @@ class TurnServer:
         self._by_priority = by_priority
         self._parses_calls = bool(config.tool_call_parser)
         self._failed_parsers: set[str] = set()
+        self._inexact_flags = ["--logits-processors"] if has_logits_processors(config) else []
+        self._has_noted_whole = False
         self._after_end = after_end
         self._by_action: dict[ActionId, tuple[Life, Turn]] = {}
 
@@ -134,22 +139,50 @@ class TurnServer:
         if len(prompt.token_ids) + prompt.max_tokens > life.max_model_len:
             self._emit(turn_unserved(action_id, action, FailureKind.PROMPT_TOO_LONG, now_s, now_s))
             return
-        is_limited = 0 < action.max_tokens < prompt.max_tokens
-        if is_limited:
-            prompt = replace(prompt, max_tokens=action.max_tokens)
         request_id = f"{action.trajectory_id}.{action.turn}.{action_id}"
         if self._drafts is not None:
             request_id += request_suffix(prompt)
         request = request_for(prompt, request_id, action.priority if self._by_priority else 0)
+        stays_whole = self._stays_whole(request)
+        is_limited = 0 < action.max_tokens < prompt.max_tokens and not stays_whole
+        if is_limited:
+            request = replace(request, max_tokens=action.max_tokens)
         generation = replica.client.open(request)
         turn = Turn(action_id, action, len(prompt.token_ids), generation, replica.version, now_s)
-        turn.is_limited = is_limited
+        turn.is_limited, turn.stays_whole = is_limited, stays_whole
+        turn.continuation = Continuation(
+            prompt.token_ids,
+            prompt.num_generated,
+            prompt.stop_token_ids,
+            prompt.stop,
+            self._turns.engine_text,
+        )
+        if turn.continuation.reach_tokens and prompt.routed_experts_from is None:  # An abort may lose those.
+            generation.on_data = partial(self._watch_for_split_stop, replica, turn)
         life.turns[action_id] = turn
         life.slots.enter(action_id, request.priority, now_s)
         self._by_action[action_id] = life, turn
         if self._drafts is not None:
             self._drafts.begin(life, replica, turn, prompt)
         turn.task = self._tasks.spawn(self._run(life, replica, turn))
+
+    def _stays_whole(self, request: GenerateRequest) -> bool:
+        names = self._inexact_flags + inexact_settings_of(request)
+        if names and not self._has_noted_whole:
+            self._has_noted_whole = True
+            self._note(
+                f"warning: a turn cannot be continued exactly with {', '.join(names)}, so turns are not split "
+                "into chunks, and one that is aborted or lost starts again"
+            )
+        return bool(names)
+
+    def _watch_for_split_stop(self, replica: RealReplica, turn: Turn) -> None:
+        """Free the engine of a request that runs on after a stop string of which it has seen only the end."""
+        count = turn.continuation.split_stop(turn.generation.token_ids_from(0))
+        if count is not None:
+            turn.generation.on_data = None
+        if count:
+            self._tasks.spawn(_ask_to_abort(replica, turn))
 
     def abort(self, action: act.AbortTurn) -> None:
         """See `RolloutEngines`. A turn that has ended already is left alone."""
@@ -175,17 +208,10 @@ class TurnServer:
             await replica.suspect()  # if it is lost, the turn ends with it
             self._end_badly(life, turn, FailureKind.ENGINE_ERROR)
         else:
-            if result.finish_reason in ("abort", "error", "broken"):
-                # vLLM 0.26 sends no last message for a turn that is aborted without a new token.
-                aborted = result.finish_reason == "abort" or (
-                    turn.aborting and result.finish_reason == "broken"
-                )
-                self._end_badly(life, turn, FailureKind.ABORTED if aborted else FailureKind.ENGINE_ERROR)
+            result = turn.settled(result)
+            if kind := _failure_of(turn, result):
+                self._end_badly(life, turn, kind)
                 return
-            if turn.is_paused(result):
-                self._end_badly(life, turn, FailureKind.ABORTED)
-                return
-            result = turn.stamped(result)
             if self._parses_calls:
                 result = await self._with_call(replica, turn, result)
             started_s = self._forget(life, turn)
@@ -216,8 +242,7 @@ class TurnServer:
     async def _abort(self, life: Life, replica: RealReplica, turn: Turn) -> None:
         assert turn.task is not None
         for patience_s in _ABORT_PATIENCE_S:
-            with contextlib.suppress(EngineError):  # closing the connection ends it too
-                await replica.client.abort(turn.generation.request.request_id)
+            await _ask_to_abort(replica, turn)
             await asyncio.wait({turn.task}, timeout=patience_s)
             if turn.action_id not in life.turns:
                 return
@@ -240,11 +265,12 @@ class TurnServer:
 
     def _report_failure(self, turn: Turn, kind: FailureKind) -> None:
         """Hand over what there is of it, then tell."""
-        result = turn.stamped(turn.generation.so_far())
+        result = turn.settled(turn.generation.so_far())
         if self._drafts is not None:
             self._drafts.end(turn, result.token_ids)
-        # The next attempt must not go on after the token that ended the turn.
-        if result.finish_reason in ("stop", "length") and not turn.is_paused(result):
+        if turn.stays_whole:
+            result = replace(result.first_tokens(0, "broken"), routed_experts=None)
+        elif result.finish_reason in ENDED:  # The next attempt must not go on after the turn's last token.
             result = result.without_last_token()
         self._turns.on_turn_failed(turn.action.trajectory_id, turn.action.turn, result)
         self._emit(turn.failed_event(result, kind, self._now()))
@@ -254,3 +280,19 @@ class TurnServer:
         del life.turns[turn.action_id]
         del self._by_action[turn.action_id]
         return life.slots.leave(turn.action_id, self._now())
+
+
+async def _ask_to_abort(replica: RealReplica, turn: Turn) -> None:
+    with contextlib.suppress(EngineError):  # Its limit ends it too, as does closing the connection.
+        await replica.client.abort(turn.generation.request.request_id)
+
+
+def _failure_of(turn: Turn, result: GenerateResult) -> FailureKind | None:
+    """Return why a turn whose request has ended is not complete, or None if it is. result: a settled one."""
+    reason = result.finish_reason
+    lacks_experts = turn.generation.request.routed_experts_from is not None and result.routed_experts is None
+    if reason not in (PAUSED, "abort", "error", "broken") and not lacks_experts:
+        return None
+    # vLLM 0.26 sends no last message for a turn that is aborted without a new token.
+    is_error = reason == "error" or (reason == "broken" and not turn.aborting)
+    return FailureKind.ENGINE_ERROR if is_error else FailureKind.ABORTED

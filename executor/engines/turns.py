@@ -8,6 +8,7 @@ import asyncio
 import heapq
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from math import inf
 from typing import Protocol
 
 from executor.engines._http.client import Generation
@@ -15,6 +16,7 @@ from executor.engines._http.features import ParseRequest
 from executor.engines._http.wire import GenerateResult, VersionSpan
 from executor.tasks.episodes import TurnPrompt
 from libra.core import events as ev
+from libra.core._continuation import PAUSED, Continuation
 from libra.core.actions import SubmitTurn
 from libra.core.ids import ActionId, FailureKind, NextStep, TrajectoryId, WeightVersion
 
@@ -81,6 +83,10 @@ class TurnStore(Protocol):
         """Its tokens so far; the next turn's prompt begins with them."""
         ...
 
+    def engine_text(self, token_ids: Sequence[int]) -> str:
+        """The text of tokens in which an engine looks for stop strings."""
+        ...
+
     def parse_request(self, trajectory_id: TrajectoryId, result: GenerateResult) -> ParseRequest | None:
         """What the engine's parser is to read of a turn that `result` completes; None for nothing. Keeps nothing."""
         ...
@@ -112,7 +118,7 @@ class Turn:
     """A turn under way. version: that of the weights that served when it was sent.
 
     parsing: all its tokens are here, and the engine's parser reads them. is_limited: the action's `max_tokens`
-    is less than the turn may have.
+    is less than the turn may have. stays_whole: its sampling cannot be continued, so a cut keeps no token.
     """
 
     action_id: ActionId
@@ -126,12 +132,20 @@ class Turn:
     aborting: bool = False
     parsing: bool = False
     is_limited: bool = False
+    stays_whole: bool = False
+    continuation: Continuation = field(default_factory=Continuation)
+
+    def settled(self, result: GenerateResult) -> GenerateResult:
+        """The tokens of the result that belong to the turn, with their versions and the turn's finish reason."""
+        if self.stays_whole:
+            return self.stamped(result)
+        max_tokens = inf if self.is_limited else self.generation.request.max_tokens
+        count, reason = self.continuation.ending(result.token_ids, result.finish_reason, max_tokens)
+        return self.stamped(result).first_tokens(count, reason)
 
     def is_paused(self, result: GenerateResult) -> bool:
-        """Whether it has only reached the action's `max_tokens`, and has to be continued."""
-        if not self.is_limited or result.finish_reason != "length":
-            return False
-        return result.token_ids[-1] not in self.generation.request.stop_token_ids
+        """Whether only its request has ended, as at the action's `max_tokens`, and it has to be continued."""
+        return self.settled(result).finish_reason == PAUSED
 
     def note_load(self, version: WeightVersion, recomputed: bool) -> None:
         """New weights come under it now; recomputed: its KV is computed again."""
@@ -222,7 +236,7 @@ class Turn:
 
 def _tokens_at(result: GenerateResult, num_messages: int) -> int:
     ends = result.message_ends[:num_messages]
-    return ends[-1] if ends else 0
+    return min(ends[-1], len(result.token_ids)) if ends else 0
 
 
 def _versions(result: GenerateResult) -> tuple[WeightVersion, WeightVersion, int]:

@@ -66,7 +66,8 @@ class TurnPrompt:
     """What an engine is asked for. seed: of this request's sampling. allowed_token_ids: None for all.
 
     routed_experts_from: the first position whose routed experts are still unknown; None if they are not kept.
-    group_id, prompt_id: say whose outputs it may draft from.
+    group_id, prompt_id: say whose outputs it may draft from. num_generated: the last of `token_ids` that are the turn
+    so far.
     """
 
     token_ids: Sequence[int]
@@ -82,6 +83,7 @@ class TurnPrompt:
     group_id: int = 0
     prompt_id: int = 0
     top_k: int = 0
+    num_generated: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -292,4 +294,5 @@ class EpisodeStore:
             group_id=episode.group_id,
             prompt_id=getattr(episode.task, "prompt_id", 0),
             top_k=self._sampling.top_k,
+            num_generated=len(episode.tokens) - episode.turn_start,
         )

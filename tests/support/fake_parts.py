@@ -141,6 +141,9 @@ class FakeStore:
     def context_of(self, trajectory_id: TrajectoryId) -> list[int]:
         return self.contexts.setdefault(trajectory_id, [trajectory_id + 1] * self.prompt)
 
+    def engine_text(self, token_ids: list[int]) -> str:
+        return "".join(map(chr, token_ids))
+
     def parse_request(self, trajectory_id: TrajectoryId, result: GenerateResult) -> ParseRequest:
         return ParseRequest(result.token_ids, ())
 

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 import time
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from urllib.parse import urlsplit
@@ -80,6 +81,20 @@ def use_tools(client, row):
         time.sleep(0.05)
         messages.append({"role": "tool", "tool_call_id": call["id"], "content": result})
     return len(client.say(*messages, tools=TOOLS)["tool_calls"])
+
+
+def with_stops_and_limits(client, row):
+    """Three calls, the second with two choices. The reward depends on all that the agent is told."""
+    messages, told = [user(f"task {row['number']}")], []
+    for options in ({}, {"max_tokens": 30, "n": 2}, {"stop": ["</tool_call>", "END"]}):
+        options = {"stop": ["END", "\n\n"]} | options
+        response = client.complete(*messages, tools=TOOLS, logprobs=True, frequency_penalty=1, **options)
+        for choice in response["choices"]:
+            calls = [each["function"] for each in choice["message"].get("tool_calls") or ()]
+            told += [choice | {"message": choice["message"]["content"]}, calls]
+        told.append(response["usage"]["completion_tokens"])
+        messages += [choice["message"], user("more")]
+    return zlib.crc32(json.dumps(told).encode()) % 2**20
 
 
 def rewrite(client, row):

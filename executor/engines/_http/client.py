@@ -225,7 +225,10 @@ _NAN = float("nan")
 
 
 class Generation:
-    """Made by `EngineClient.open`. Cancelling `run` closes the connection, upon which the engine gives it up."""
+    """Made by `EngineClient.open`. Cancelling `run` closes the connection, upon which the engine gives it up.
+
+    on_data: called whenever more of the stream has arrived.
+    """
 
     def __init__(
         self,
@@ -244,6 +247,7 @@ class Generation:
         self._rest = bytearray()
         self.submitted_at = _NAN
         self.first_token_at = _NAN
+        self.on_data: Callable[[], None] | None = None
 
     @property
     def num_messages(self) -> int:
@@ -262,6 +266,8 @@ class Generation:
             if response.content_type == "text/event-stream":
                 async for data in response.content.iter_any():
                     complete = self._take(data) or complete
+                    if self.on_data is not None:
+                        self.on_data()
             else:  # an engine that does not stream here
                 self._messages.append(await response.read())
                 complete = True

@@ -19,6 +19,7 @@ from numpy.typing import NDArray
 
 from executor.engines.errors import PromptTooLong, RequestRefused
 from executor.tasks.environments.base import ParsedCall
+from libra.core._continuation import inexact_settings
 
 UNKNOWN_VERSION: Final = -1
 _TOO_LONG = ("maximum model length", "maximum context length", "is longer than the maximum", "max_model_len")
@@ -88,15 +89,21 @@ class GenerateResult:
 
     def without_last_token(self) -> "GenerateResult":
         """As if it had broken off just before its end."""
-        end = max(0, len(self.token_ids) - 1)
+        return self.first_tokens(max(0, len(self.token_ids) - 1), "broken")
+
+    def first_tokens(self, end: int, finish_reason: str) -> "GenerateResult":
+        """As if it had ended after `end` tokens, for this reason."""
+        surplus, experts = len(self.token_ids) - end, self.routed_experts
+        if not surplus and finish_reason == self.finish_reason:
+            return self
         spans = (replace(span, end=min(span.end, end)) for span in self.version_spans if span.start < end)
         return replace(
             self,
             token_ids=self.token_ids[:end],
             logprobs=self.logprobs[:end],
             version_spans=tuple(spans),
-            finish_reason="broken",
-            routed_experts=None if self.routed_experts is None else self.routed_experts[:-1],
+            finish_reason=finish_reason,
+            routed_experts=None if experts is None else experts[: len(experts) - surplus],
         )
 
     def versions(self, otherwise: int = UNKNOWN_VERSION) -> list[int]:
@@ -117,6 +124,8 @@ def _sampling(request: GenerateRequest) -> dict[str, Any]:
         # Neutral values: /v1/completions would fill these in from the model's generation_config.json.
         "min_p": 0.0,
         "repetition_penalty": 1.0,
+        "presence_penalty": 0.0,
+        "frequency_penalty": 0.0,
         "logprobs": 0,  # of the sampled token alone
         "skip_special_tokens": False,
     }
@@ -132,6 +141,11 @@ def _sampling(request: GenerateRequest) -> dict[str, Any]:
     if request.ignore_eos:
         body["ignore_eos"] = True
     return body
+
+
+def inexact_settings_of(request: GenerateRequest) -> list[str]:
+    """Return the settings that keep its turn whole. The seed is none: each request of a turn draws its own."""
+    return inexact_settings(_sampling(request) | {"seed": None})
 
 
 def generate_body(request: GenerateRequest) -> dict[str, Any]:

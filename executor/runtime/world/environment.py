@@ -255,6 +255,10 @@ class RealEnvironment:
         """See `TurnStore`."""
         return tuple(self._store[trajectory_id].tokens)
 
+    def engine_text(self, token_ids: Sequence[int]) -> str:
+        """See `TurnStore`."""
+        return self._tokens.engine_text(token_ids)
+
     def parse_request(self, trajectory_id: TrajectoryId, result: GenerateResult) -> ParseRequest | None:
         """See `TurnStore`. Thoughts are left out: a parser would take a call in them for one that is meant."""
         if trajectory_id not in self._store or not (episode := self._store[trajectory_id]).parsed_tools:

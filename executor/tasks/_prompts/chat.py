@@ -244,6 +244,11 @@ class ChatTokens:
             )
         return "".join(pieces)
 
+    def engine_text(self, token_ids: Sequence[int]) -> str:
+        """Return the text in which an engine looks for stop strings. Ids beyond the vocabulary have none."""
+        known = [token for token in token_ids if token < self._known]
+        return self._tokenizer.decode(known, skip_special_tokens=False, clean_up_tokenization_spaces=False)
+
     @cached_property
     def _thought_tags(self) -> frozenset[int]:
         """`<think>` and `</think>`, where the tokenizer has them as special tokens."""
