@@ -20,6 +20,7 @@ from executor.system.launchers.base import import_path, thread_variables
 from libra.config._shipped import install_vllm
 from libra.config.job._engines.kv_cache import CPU_KV_BYTES
 from libra.config.schema import EngineConfig
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.system._usercode.shadowing import module_command
 
@@ -31,6 +32,13 @@ _GPU_EXTENSION = "executor.engines.vllm_plugins._weight_sync.WeightSyncExtension
 FP8_WEIGHTS = "fp8_per_channel"
 """vLLM rounds each matrix as it loads it, with a scale for each row. Scales by block need widths that 128 divides."""
 SPECULATIVE_FLAG = re.compile(r"-sc\b|--spec(-|_|u)")
+_LASTING_CACHE = re.compile(
+    r'kv.connector["\s:=]+(?!(?:Offloading|SimpleCPUOffload|Multi)Connector\b)(\w+)'
+    r"|kv.offloading.b\w*[\s=]+(?!native\b)(\w+)"
+    r"|(secondary.tiers)"
+)
+"""Finds any external KV cache but vLLM's own in host memory. The others ignore a reset and report success, or are
+shared with engines that have other weights."""
 VLLM_RANGE = ((0, 26), (0, 35))
 """The oldest and the newest vLLM against whose argument parser the command is tested."""
 _PROBE = """
@@ -175,7 +183,7 @@ def supported_versions() -> str:
 def check_engines(
     config: EnginesConfig, engine: EngineConfig, device: Device, *, colocated: bool = False
 ) -> None:
-    """Refuse, in one line, what the engine would refuse after a minute."""
+    """Refuse, in one line, what the engine would refuse after a minute, and caches that outlive their weights."""
     if device is Device.CPU and engine.block_size % _CPU_BLOCK:
         raise UserError(
             f"{engine.block_size} does not work on CPU; use a multiple of {_CPU_BLOCK}",
@@ -190,6 +198,15 @@ def check_engines(
         # argparse takes the beginning of a flag for the whole of it
         if given.startswith("-tp") or (len(name) > 2 and any(flag.startswith(name) for flag in taken)):
             raise UserError(f"{given} is set by the driver; leave it out", key="executor.engines.extra_args")
+    if not engine.keep_prefix_cache_on_load and (cache := _LASTING_CACHE.search(" ".join(config.extra_args))):
+        raise UserError(
+            f"a weight load may not clear the KV cache of {cache[cache.lastindex or 0]}",
+            key="executor.engines.extra_args",
+            fix=(
+                "use --kv-offloading-size alone, or accept KV of old weights with ",
+                Key("heterogeneous_rollout.engine.keep_prefix_cache_on_load"),
+            ),
+        )
 
 
 def _driver_flags(config: EnginesConfig, engine: EngineConfig, device: Device, colocated: bool) -> set[str]:

@@ -563,9 +563,9 @@ class EngineClient:
         return read_version((await self._json("GET", "/weight_info"))["weight_version"])
 
     async def reset_prefix_cache(self, running_too: bool = True) -> None:
-        """Forget cached KV. running_too: also that of turns under way, which are computed again."""
+        """Forget cached KV, offloaded too. running_too: also that of turns under way, which are computed again."""
         await self._need("reset_cache")
-        params = {"reset_running_requests": "true" if running_too else "false"}
+        params = {"reset_running_requests": "true" if running_too else "false", "reset_external": "true"}
         answer = await self._json("POST", "/reset_prefix_cache", params=params)
         if isinstance(answer, dict) and answer.get("success") is False:
             raise RequestRefused(f"{self.base_url}: its prefix cache is in use and was not reset", 200)

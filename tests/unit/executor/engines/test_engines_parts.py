@@ -150,6 +150,32 @@ def test_engines_that_could_not_start_are_refused_in_one_line():
             check_engines(config, EngineConfig(block_size=16), Device.CPU)
 
 
+@pytest.mark.parametrize(
+    ("words", "name"),
+    [
+        ("--kv-offloading-size 8", ""),
+        ("--kv-offloading-size 8 --kv-offloading-backend native", ""),
+        ('--kv-transfer-config {"kv_connector":"OffloadingConnector","kv_connector_extra_config":{}}', ""),
+        ("--kv-offloading-size 8 --kv_offloading_backend=lmcache", "lmcache"),
+        ('--kv-transfer-config {"kv_connector": "LMCacheConnectorV1"}', "LMCacheConnectorV1"),
+        ("--kv-transfer-config.kv_connector FlexKVConnectorV1", "FlexKVConnectorV1"),
+        ('--kv-transfer-config {"kv_connector":"MultiConnector","x":[{"kv_connector":"Mine"}]}', "Mine"),
+        (
+            '--kv-transfer-config {"kv_connector":"OffloadingConnector","x":{"secondary_tiers":1}}',
+            "secondary_tiers",
+        ),
+    ],
+)
+def test_a_kv_cache_that_may_outlive_its_weights_is_refused_unless_that_is_wanted(words, name):
+    config = EnginesConfig(extra_args=tuple(words.split()))
+    check_engines(config, EngineConfig(keep_prefix_cache_on_load=bool(name)), Device.CUDA)
+    if name:
+        with pytest.raises(
+            UserError, match=f"extra_args: a weight load may not clear the KV cache of {name}; use"
+        ):
+            check_engines(config, EngineConfig(), Device.CUDA)
+
+
 @pytest.mark.parametrize("device", Device)
 def test_no_flag_of_the_driver_can_be_given_again(device):
     def check(*extra_args):
