@@ -65,6 +65,19 @@ def test_an_engine_does_not_run_on_after_a_split_stop_string(tmp_path, is_lost):
     with_rollout(tmp_path, test, fake=FakeConfig(max_model_len=1000, stream_interval_tokens=10))
 
 
+def test_a_turn_does_not_end_without_the_routed_experts_that_an_abort_has_lost(tmp_path):
+    async def test(world):
+        store, said = world.store, expected([1] * 100, 3)
+        prompt = replace(store.prompt_of(0), num_generated=1, routed_experts_from=0)
+        store.prompt_of = lambda key: replace(prompt, stop=(store.engine_text([1, *said]),))
+        (submit_id,) = await generating(world, 0)
+        world.rollout.abort(0, submit_id)
+        failed = await world.rollout.end_of(submit_id)
+        assert (type(failed), failed.kind, failed.output_tokens) == (ev.TurnFailed, FailureKind.ABORTED, 2)
+
+    with_rollout(tmp_path, test)
+
+
 def test_tokens_after_the_end_go_with_all_that_belongs_to_them():
     spans, experts = (VersionSpan(1, 0, 1), VersionSpan(2, 1, 3), VersionSpan(3, 3, 4)), np.arange(9)
     result = GenerateResult((5, 6, 7, 8), (-1, -2, -3, -4), "length", spans, routed_experts=experts)
