@@ -77,6 +77,8 @@ def draw_cost(rng: np.random.Generator, max_num_seqs: int, tiny: bool) -> CostTa
             decode_host=draw_decode_host(rng, max_num_seqs, 150),
             admission_token=int(rng.random() < 0.2),
             blocking=bool(rng.random() < 0.6),
+            resubmission=3 * b,
+            resubmission_token=a % 2,
         )
     return CostTable(
         [int(9e9 + 13e7 * batch + 5e8 * (batch // 8)) for batch in batches],
@@ -96,6 +98,8 @@ def draw_cost(rng: np.random.Generator, max_num_seqs: int, tiny: bool) -> CostTa
         decode_host=draw_decode_host(rng, max_num_seqs, 2 * 10**10),
         admission_token=10**8 * int(rng.random() < 0.3),
         blocking=bool(rng.random() < 0.6),
+        resubmission=3 * 10**9,
+        resubmission_token=10**8,
     )
 
 
@@ -281,6 +285,8 @@ def scaled(cost: CostTable, factor: int) -> CostTable:
         accepted=cost.accepted if cost.speculates else None,
         drafted=cost.drafted,
         drafting=[factor * ticks for ticks in cost.drafting],
+        resubmission=factor * cost.resubmission,
+        resubmission_token=factor * cost.resubmission_token,
     )
 
 
@@ -310,6 +316,7 @@ class Run:
     def submit(self, number: int, turn: int, tries: int, shift: int) -> None:
         plan = self.script.trajectories[number][1][turn]
         request = Request(len(self.out.requests), plan.prompt, plan.output, plan.path, plan.priority)
+        request.is_resubmission = request.request_id % 3 == 2
         self.out.requests.append(request)
         self.owner[request.request_id] = (number, turn, tries)
         engine = (plan.engine + shift) % len(self.out.engines)

@@ -6,7 +6,8 @@ Pure functions over columns (name to array, as the tables of a run have them). W
   prefilled in the step. A record shows turns, not steps. A turn of n tokens takes part in n steps (its first token
   comes from the step that ends its prefill), so its time from admission to its last token, weight loads taken out, is
   n A + b (turns decoding on the replica, summed over those steps) + p (tokens prefilled there meanwhile, its own
-  included). Turns that run together share their steps, so the fit counts each stretch of time once;
+  included). Turns that run together share their steps, so the fit counts each stretch of time once. Each
+  resubmission on the replica meanwhile, as after a chunk, adds r seconds;
 - the train step: seconds fixed and per token. Publication: the mean. Loads: the mean of the TP degree.
 
 Turns are fitted as a whole because of what real records hold: a driver hears of the first tokens of short answers
@@ -41,6 +42,7 @@ from libra.cost.training.step_time import TrainCost
 Floats: TypeAlias = npt.NDArray[np.float64]
 Columns: TypeAlias = Mapping[str, Any]
 """Arrays of equal length by name; times in seconds."""
+_Part: TypeAlias = tuple[Floats, Floats, Floats, npt.NDArray[np.bool_]]
 
 MIN_TURNS: Final = 8
 """Fewer turns of a TP degree fix no three coefficients worth the name."""
@@ -48,6 +50,8 @@ MIN_TURNS: Final = 8
 SAME_SIZE: Final = 0.05
 """Train steps whose tokens differ by less than this share of their mean say nothing about a cost per token."""
 
+_MIN_RESUBMISSIONS: Final = 0.01
+"""Per generated token. Rarer ones take too little of a run's time to be told from the errors of the other terms."""
 _JITTER_STEPS: Final = 16
 """A turn's timestamps are taken to be as uncertain as the time of so many steps."""
 _PASSES: Final = 3
@@ -56,10 +60,10 @@ _PASSES: Final = 3
 
 @dataclass(frozen=True, slots=True)
 class StepFit:
-    """Step time of replicas of one TP degree, in seconds: A, b and p of the module.
+    """Step time of replicas of one TP degree, in seconds: A, b, p and r of the module.
 
     num_turns: fitted. mean_error: mean absolute residual of a turn's time over the mean time of a turn (fraction).
-    mean_sequences, mean_prefill_tokens: B and P of the mean step.
+    mean_sequences, mean_prefill_tokens, mean_resubmissions: of the mean step.
     """
 
     tp: int
@@ -70,6 +74,8 @@ class StepFit:
     mean_error: float
     mean_sequences: float = 0.0
     mean_prefill_tokens: float = 0.0
+    mean_resubmissions: float = 0.0
+    resubmission_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +151,7 @@ def fit_steps(turns: Columns, loads: Columns, tp: int, modelled: ReplicaCost | N
     fit = StepFit(tp, 1.0, 0.0, 0.0, 0, 0.0)
     for _ in range(_PASSES):
         parts = [_turns_of_replica(turns, loads, int(replica_id), fit) for replica_id in replicas]
-        if (count := sum(len(rows) for rows, _, _ in parts)) < MIN_TURNS:
+        if (count := sum(len(part[0]) for part in parts)) < MIN_TURNS:
             raise UserError(
                 f"{count} finished turns at tp {tp} are too few to fit costs to ({MIN_TURNS} at least); "
                 "give a longer run"
@@ -154,29 +160,45 @@ def fit_steps(turns: Columns, loads: Columns, tp: int, modelled: ReplicaCost | N
     return fit
 
 
-def _fit_turns(
-    tp: int, parts: list[tuple[Floats, Floats, Floats]], modelled: ReplicaCost | None, context_tokens: float
-) -> StepFit:
-    rows = np.concatenate([own for own, _, _ in parts])
-    features, seconds = rows[:, :3], rows[:, 3]
+def _fit_turns(tp: int, parts: list[_Part], modelled: ReplicaCost | None, context_tokens: float) -> StepFit:
+    rows = np.concatenate([part[0] for part in parts])
+    features, seconds = rows[:, :-1], rows[:, -1]
     jitter_s = _JITTER_STEPS * float(np.median(seconds / features[:, 0]))
-    apart = np.concatenate([decorrelated(*part, jitter_s) for part in parts])
     batches = np.maximum(1.0, features[:, 1] / features[:, 0])
     totals = (rows / batches[:, None]).sum(axis=0)  # over the engines' steps, each of which counts once
-    mean_step = totals[:3] / totals[0]
+    mean_step = totals[:-1] / totals[0]
     if modelled is None:
         prior = 1.0 / np.maximum(mean_step, 1e-3)
+        prior[-1] *= mean_step[-1] > 0
     else:
         prior = _terms_of(modelled, float(batches.max()), context_tokens)
-    terms = near_prior(apart[:, :3], apart[:, 3], prior, decorrelated_noise(seconds))
-    terms *= totals[3] / (totals[:3] @ terms)  # Outliers do not shape a step, but their time has passed.
+    terms, noise_s = prior, decorrelated_noise(seconds)
+    spans = [(own[whole], began[whole], ended[whole]) for own, began, ended, whole in parts if whole.any()]
+    if spans:
+        apart = np.concatenate([decorrelated(*each, jitter_s) for each in spans])
+        terms = near_prior(apart[:, :-1], apart[:, -1], prior, noise_s)
+    if mean_step[-1]:
+        terms = _with_resubmissions(terms, rows / np.sqrt(batches * (features @ terms))[:, None], noise_s)
+    terms *= totals[-1] / (totals[:-1] @ terms)  # Outliers do not shape a step, but their time has passed.
     error = _mean_error(features @ terms, seconds)
-    base_s, per_seq_s, prefill_s = terms.tolist()
-    return StepFit(tp, base_s, per_seq_s, prefill_s, len(seconds), error, *mean_step[1:].tolist())
+    base_s, per_seq_s, prefill_s, resubmission_s = terms.tolist()
+    _, batch, tokens, again = mean_step.tolist()
+    return StepFit(
+        tp, base_s, per_seq_s, prefill_s, len(seconds), error, batch, tokens, again, resubmission_s
+    )
+
+
+def _with_resubmissions(terms: Floats, rows: Floats, noise_s: float) -> Floats:
+    """Return the terms with r fitted to all rows, against A, b and p together.
+
+    A resubmission waits for steps that its row does not count, so chunks would distort their proportions.
+    """
+    basis = np.column_stack([terms * [1, 1, 1, 0], terms * [0, 0, 0, 1]])
+    return basis @ near_prior(rows[:, :-1] @ basis, rows[:, -1], np.ones(2), noise_s)
 
 
 def _terms_of(cost: ReplicaCost, batch: float, context_tokens: float) -> Floats:
-    """Return A, b and p of a modelled cost, between one sequence and `batch` of them."""
+    """Return A, b, p and r of a modelled cost, between one sequence and `batch` of them."""
 
     def token_s(size: int) -> float:
         tokens = round(size * context_tokens * cost.dispersed_kv_factor)
@@ -187,7 +209,7 @@ def _terms_of(cost: ReplicaCost, batch: float, context_tokens: float) -> Floats:
     most = max(2, round(batch))
     per_seq_s = (token_s(most) - token_s(1)) / (most - 1)
     prefill_s = cost.prefill_per_token_s + cost.prefill_per_attention_s * context_tokens / 2
-    return np.maximum(0.0, [token_s(1) - per_seq_s, per_seq_s, prefill_s])
+    return np.maximum(0.0, [token_s(1) - per_seq_s, per_seq_s, prefill_s, cost.resubmission_s])
 
 
 def fit_train(num_tokens: Floats, seconds: Floats, modelled: TrainCost | None = None) -> TrainFit:
@@ -208,24 +230,28 @@ def fit_train(num_tokens: Floats, seconds: Floats, modelled: TrainCost | None = 
     return TrainFit(float(terms[0]), float(terms[1]), len(seconds), _mean_error(features @ terms, seconds))
 
 
-def _turns_of_replica(
-    turns: Columns, loads: Columns, replica_id: int, known: StepFit
-) -> tuple[Floats, Floats, Floats]:
-    """Return a row of three features and the seconds for each finished turn of a replica, its start and its end.
+def _turns_of_replica(turns: Columns, loads: Columns, replica_id: int, known: StepFit) -> _Part:
+    """Return a row of four features and the seconds for each whole turn or later chunk on a replica, its start, its
+    end, and whether it is a whole turn.
 
-    The clock stands still during weight loads. Turns that did not finish have no row, but count among those that
-    decode and prefill beside the others. known: the step times so far.
+    The clock stands still during weight loads. Other attempts have no row, but count among those that decode and
+    prefill beside the others. known: the step times so far.
     """
     mine = (np.asarray(turns["replica_id"]) == replica_id) & (_numbers(turns["first_token_s"]) >= 0)
     if not mine.any():
-        return np.zeros((0, 4)), np.zeros(0), np.zeros(0)
+        return np.zeros((0, 5)), np.zeros(0), np.zeros(0), np.zeros(0, np.bool_)
     loaded = np.asarray(loads["replica_id"]).astype(np.int64) == replica_id
     paused_s = _integral(_numbers(loads["started_s"])[loaded], _numbers(loads["finished_s"])[loaded])
     times: Floats = np.array(
         [_numbers(turns[f"{x}_s"])[mine] for x in ("started", "first_token", "finished")]
     )
+    status, num_tokens = np.asarray(turns["status"])[mine], _numbers(turns["output_tokens"])[mine]
+    is_again = _numbers(turns.get("attempt", np.zeros(len(mine))))[mine] > 0
+    is_again &= is_again.sum() > _MIN_RESUBMISSIONS * num_tokens.sum()
+    is_chunk = is_again & (status == "aborted")
+    if is_chunk.any():  # A real engine does not say when an aborted request left its queue.
+        times[0, is_chunk] = _numbers(turns["submitted_s"])[mine][is_chunk]
     started, first, ended = (_numbers(each) for each in times - paused_s(times))
-    num_tokens = _numbers(turns["output_tokens"])[mine]
     prefilled = _numbers(turns["prompt_tokens"])[mine] - _numbers(turns["cached_tokens"])[mine]
     # A turn computes its context again after the first load that it meets, or else about when it begins.
     load_s = np.sort(_numbers(loads["finished_s"])[loaded])
@@ -237,9 +263,11 @@ def _turns_of_replica(
     until, before = (np.searchsorted(prefill_s[order], each, "right") for each in (ended, started))
     steps = _step_features(first, ended, known)
     decoding = steps(started, first) + (num_tokens - 1)[:, None] * steps(first, ended)
-    rows = np.column_stack([decoding, tokens_until[until] - tokens_until[before], ended - started])
-    kept = (np.asarray(turns["status"])[mine] == "finished") & (ended > started) & (num_tokens > 0)
-    return rows[kept], started[kept], ended[kept]
+    again_s = np.sort(first[is_again])
+    again = _numbers(np.searchsorted(again_s, ended, "right") - np.searchsorted(again_s, started, "right"))
+    rows = np.column_stack([decoding, tokens_until[until] - tokens_until[before], again, ended - started])
+    kept = ((status == "finished") | is_chunk) & (ended > started) & (num_tokens > 0)
+    return rows[kept], started[kept], ended[kept], ~is_again[kept]
 
 
 def _step_features(first: Floats, ended: Floats, known: StepFit) -> Callable[[Floats, Floats], Floats]:

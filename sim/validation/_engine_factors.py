@@ -1,6 +1,6 @@
 """Fits `cost.rollout.step_time_factors`, by simulating a recorded run until its turns take as long as they did.
 
-The regression of `validate` measures the three terms of a step in the record and in its simulation, so what it omits,
+The regression of `validate` measures the terms of a step in the record and in its simulation, so what it omits,
 such as contexts, drafts and experts, is omitted in both. It sets the proportions of the factors. The time per output
 token sets their level, because it includes the queueing that a real record cannot separate.
 """
@@ -20,6 +20,7 @@ from libra.core.errors import UserError
 from libra.cost._regression import Floats
 from libra.cost.run_costs import StepFit, fit_steps
 from libra.cost.serving._speculation import KEY, schedule_of
+from libra.cost.serving.sources import RolloutCostConfig
 from libra.record.reader import Run
 from sim.runner.simulation import simulate
 from sim.validation._tables import (
@@ -37,7 +38,7 @@ _SETTLED: Final = 0.005
 _LIMITS: Final = (0.01, 100.0)
 _ALIKE: Final = 1.25
 """Terms whose errors are within this ratio keep their proportions. Two simulations of one job differ as much."""
-_TERMS: Final = ("engine step", "sequence", "prefilled token")
+_TERMS: Final = ("engine step", "sequence", "prefilled token", "resubmission")
 
 _Factors: TypeAlias = float | tuple[float, ...]
 _Row: TypeAlias = tuple[str, float, int, float, float, float]
@@ -59,7 +60,7 @@ def fit_engines(
     given = resolved({}).experiment
     measured, drafts = _speeds(run, given), _as_drafted(given)
     own = given.cost.rollout
-    setting = {tp: _written(np.array(own.factors_at(tp))) for tp in own.step_time_factors}
+    setting = {tp: _written(_factors(own, tp)) for tp in own.step_time_factors}
     first = last = _simulated(resolved(drafts))
     for number in range(_ROUNDS):
         config = replace(own, step_time_factors=setting)
@@ -69,7 +70,7 @@ def fit_engines(
         }
         if number and all(np.allclose(each, 1.0, atol=_SETTLED) for each in changes.values()):
             break
-        setting = setting | {tp: _written(each * config.factors_at(tp)) for tp, each in changes.items()}
+        setting = setting | {tp: _written(each * _factors(config, tp)) for tp, each in changes.items()}
         last = _simulated(resolved(drafts | {FACTORS_KEY: setting}))
     shown = sorted(measured.keys() & first.keys() & last.keys())
     return setting, [
@@ -110,7 +111,9 @@ def _speeds(run: Run, experiment: ExperimentConfig) -> dict[int, _Speed]:
 
 
 def _terms(step: StepFit) -> Floats:
-    return np.array([step.decode_base_s, step.decode_per_seq_s, step.prefill_per_token_s])
+    return np.array(
+        [step.decode_base_s, step.decode_per_seq_s, step.prefill_per_token_s, step.resubmission_s]
+    )
 
 
 def _correction(real: _Speed, simulated: _Speed, *, of_terms: bool) -> Floats:
@@ -119,25 +122,36 @@ def _correction(real: _Speed, simulated: _Speed, *, of_terms: bool) -> Floats:
         return level
     # The simulation lacks what the run dropped or left unfinished, so the level is corrected for their loads.
     load, simulated_load = (
-        [1.0, each.mean_sequences, each.mean_prefill_tokens] for each in (real.step, simulated.step)
+        [1.0, each.mean_sequences, each.mean_prefill_tokens, each.mean_resubmissions]
+        for each in (real.step, simulated.step)
     )
     terms, simulated_terms = _terms(real.step), _terms(simulated.step)
     level *= (simulated_terms @ simulated_load) / (simulated_terms @ load)
     errors = terms / simulated_terms
+    if not real.step.mean_resubmissions:
+        errors[3] = errors[1]
     if not of_terms or errors.max() <= _ALIKE * errors.min():
         return level
     return level * errors * (simulated_terms @ load) / (terms @ load)
 
 
+def _factors(config: RolloutCostConfig, tp: int) -> Floats:
+    """Return a factor for each term. Resubmissions follow the sequences unless they have their own."""
+    given = config.factors_at(tp)
+    return np.array([*given, given[1]][: len(_TERMS)])
+
+
 def _written(factors: Floats) -> _Factors:
     rounded = tuple(float(f"{factor:.4g}") for factor in np.clip(factors, *_LIMITS))
-    return rounded if len(set(rounded)) > 1 else rounded[0]
+    if len(set(rounded)) == 1:
+        return rounded[0]
+    return rounded[:3] if rounded[3] == rounded[1] else rounded
 
 
 def _rows(tp: int, setting: _Factors, speeds: list[_Speed]) -> Iterator[_Row]:
     terms, count = [_terms(each.step).tolist() for each in speeds if each.step], speeds[0].num_turns
     if isinstance(setting, tuple) and len(terms) == len(speeds):
-        for name, factor, measured_s, before_s, after_s in zip(_TERMS, setting, *terms, strict=True):
+        for name, factor, measured_s, before_s, after_s in zip(_TERMS, setting, *terms, strict=False):
             yield f"{name} at TP {tp}", factor, count, measured_s, before_s, after_s
     else:
         measured_s, before_s, after_s = (each.token_s for each in speeds)

@@ -268,6 +268,7 @@ def _cost(step: StepFit, resolved: Resolved, kv_capacity_tokens: int, source: Pa
         kv_capacity_tokens=kv_capacity_tokens,
         async_scheduling=False,  # what a turn waits for is in the fitted step
         source=f"fitted to {source}",
+        resubmission_s=step.resubmission_s,
     )
 
 

@@ -59,7 +59,8 @@ class RolloutCostConfig:
     """Allow calibrations of different engines, versions or GPUs, and estimates for uncalibrated TP sizes."""
     step_time_factors: dict[int, _StepFactors] = field(default_factory=dict[int, _StepFactors])
     """Factors on engine step times by TP size, such as `{4: 1.3}`. A list of three scales a step's fixed time, its
-    time per sequence and its time per prefilled token."""
+    time per sequence and its time per prefilled token. A fourth scales a resubmission, which otherwise follows the
+    second."""
     kv_cache_bytes: int | None = None
     """KV cache per GPU, priced in bfloat16; null uses the free memory. A real job takes it from its engines."""
     api_server_per_token_s: float | None = None
@@ -104,9 +105,9 @@ class RolloutCostConfig:
                 f"api_server_per_token_s must be from 0 to 0.01 seconds, got {self.api_server_per_token_s:g}"
             )
         for tp in self.step_time_factors:
-            if len(factors := self.factors_at(tp)) != 3:
+            if len(factors := self.factors_at(tp)) not in (3, 4):
                 raise ValueError(
-                    f"step_time_factors has {len(factors)} factors at TP {tp}; give a number, or a list of 3"
+                    f"step_time_factors has {len(factors)} factors at TP {tp}; give a number, or a list of 3 or 4"
                 )
             for factor in factors:
                 if tp < 1 or not 0.01 <= factor <= 100:
@@ -115,7 +116,7 @@ class RolloutCostConfig:
                     )
 
     def factors_at(self, tp: int) -> tuple[float, ...]:
-        """Return the factors on a step's fixed time, its time per sequence and its time per prefilled token."""
+        """Return the three or four factors of `step_time_factors` for a TP size."""
         given = self.step_time_factors.get(tp, 1.0)
         return (given, given, given) if isinstance(given, int | float) else given
 

@@ -27,10 +27,13 @@ closed form); steps with prefill are simulated one by one.
 import math
 from dataclasses import dataclass, field, fields, replace
 from statistics import NormalDist
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 CostMethod: TypeAlias = Literal["measured", "transferred", "table", "analytic"]
 """Fitted to a real engine, scaled from such a fit on another GPU, from operator tables, or from datasheets."""
+
+_HASH_PER_TOKEN_S: Final = 0.5e-6
+"""`admission_per_token_s` as measured beside an H200."""
 
 
 def captured_tokens(max_num_seqs: int) -> int:
@@ -39,7 +42,9 @@ def captured_tokens(max_num_seqs: int) -> int:
 
 
 def _term_of(coefficient: str) -> int:
-    """Return 0 for a coefficient of a step's fixed time, 1 for one of its sequences, and 2 for one of its prefill."""
+    """Return 0 for a coefficient of a step's fixed time, 1 for its sequences, 2 for prefill, 3 for resubmissions."""
+    if coefficient == "resubmission_s":
+        return 3
     if "_per_" not in coefficient:
         return 0
     return 2 if coefficient.startswith("prefill") else 1
@@ -103,6 +108,8 @@ class ReplicaCost:
     host_per_token_s: the part of `decode_host_per_seq_s` that a framework spends on each generated token.
     experts_per_seq_s: a decoding sequence's products in the experts, which count once they take longer than reading
         them. least_per_seq_s: all its products at the GPUs' peak, which bounds every step from below.
+    resubmission_s: the host's time for a request that continues a turn, as after a chunk, beyond its admission and
+        prefill. The default is an estimate from the H200 traces (docs/costs.md).
     """
 
     gpu: str
@@ -139,6 +146,7 @@ class ReplicaCost:
     host_per_token_s: float = 0.0
     experts_per_seq_s: float = 0.0
     least_per_seq_s: float = 0.0
+    resubmission_s: float = 0.2e-3
 
     def captured(
         self, max_num_seqs: int, enforce_eager: bool, max_tokens: int | None = None
@@ -154,18 +162,25 @@ class ReplicaCost:
         )
 
     def slowed(
-        self, factor: float, per_seq: float | None = None, per_prefill: float | None = None
+        self,
+        factor: float,
+        per_seq: float | None = None,
+        per_prefill: float | None = None,
+        per_resubmission: float | None = None,
     ) -> "ReplicaCost":
         """The cost with every engine step, on the GPU and on the host, taking `factor` times as long.
 
         per_seq, per_prefill: other factors for what grows with its sequences, and with its prefilled tokens.
+        per_resubmission: for `resubmission_s`, which otherwise follows the sequences.
         """
         factors = [factor, per_seq or factor, per_prefill or factor]
+        by_term = [*factors, per_resubmission or factors[1]]
         times: dict[str, Any] = {
-            each.name: factors[_term_of(each.name)] * getattr(self, each.name)
+            each.name: by_term[_term_of(each.name)] * getattr(self, each.name)
             for each in fields(self)
             if each.name.endswith("_s") and not each.name.startswith(("admission", "api_server"))
         }
+        factors = by_term if per_resubmission else factors
         shown = "/".join(f"{each:g}" for each in (factors if len(set(factors)) > 1 else [factor]))
         return replace(self, source=f"{self.source}, times {shown}", **times)
 
@@ -211,6 +226,11 @@ class ReplicaCost:
     def mixed_per_seq_s(self) -> float:
         """A decoding sequence in a step with prefill: one more token, and no less than it costs in a decode step."""
         return max(self.decode_per_seq_s, self.prefill_per_token_s, self.least_per_seq_s)
+
+    @property
+    def resubmission_per_token_s(self) -> float:
+        """`admission_per_token_s` of a request that continues a turn, which is hashed even where that is unknown."""
+        return self.admission_per_token_s or _HASH_PER_TOKEN_S
 
     def prefill_gpu_s(self, batch: int, context_tokens: int, prefill_tokens: int, attention: float) -> float:
         """The GPU's time for a step with prefill beside `batch` decodes.

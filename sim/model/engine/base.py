@@ -55,6 +55,9 @@ E8. Speculative decoding. A step of B decoding sequences adds `accepted[B]` to t
     time: blocks are taken as in E4, and whoever has all its tokens leaves. If the blocks of a round lack, it and the
     later ones are lost, so a draft preempts nobody. In the duration of a decode step that accepts drafts, each
     context includes the carry. All sequences thus advance at the mean rate. Drafts take none of the token budget.
+E9. A resubmission is a request that continues a turn. In E5 and E6, its prompt takes `resubmission_token` ticks a
+    token in place of `admission_token`. It also adds `resubmission` ticks to `host` of the next step with prefill,
+    and without `lag` to the whole of that step.
 
 A running request also holds `state_blocks` private blocks, from its admission until it ends or is preempted.
 
@@ -108,6 +111,7 @@ class Request:
     """One turn on an engine: what is asked, and after its end what was measured (ticks).
 
     `output_tokens` is how many tokens it will generate: known to the world, never shown to a policy.
+    `is_resubmission`: see rule E9.
     Results (valid from its end on; -1 where it never got so far):
     `started_t` first admission; `first_token_t`; `end_t`; `num_emitted` tokens generated;
     `cached_tokens` prompt tokens found in the prefix cache at the first admission;
@@ -120,6 +124,7 @@ class Request:
         "cached_tokens",
         "end_t",
         "first_token_t",
+        "is_resubmission",
         "num_emitted",
         "num_preemptions",
         "output_tokens",
@@ -149,6 +154,7 @@ class Request:
         self.output_tokens = output_tokens
         self.path = path
         self.priority = priority
+        self.is_resubmission = False
         self.arrival_index = -1
         self.submitted_t = -1
         self.started_t = -1

@@ -20,7 +20,7 @@ class CostTable:
 
     `admission`, `admission_seq`, `admission_token` and `lag` say when the scheduler sees an arrival (rule E5 of
     `sim.model.engine.base`); with `lag` the host also launches ahead, and with `blocking` it does nothing else then
-    (rule E6).
+    (rule E6). `resubmission` and `resubmission_token` price a request that continues a turn (rule E9).
 
     With speculative decoding (rule E8), a step gives each of B sequences `accepted[B]` parts of a token more. A step
     with prefill then holds `drafted[B]` tokens more, and takes `drafting[B]` ticks longer.
@@ -47,6 +47,8 @@ class CostTable:
         "per_context",
         "prefill_base",
         "prefill_token",
+        "resubmission",
+        "resubmission_token",
         "seq",
         "speculates",
     )
@@ -74,6 +76,8 @@ class CostTable:
         accepted: list[int] | None = None,
         drafted: list[int] | None = None,
         drafting: list[int] | None = None,
+        resubmission: int = 0,
+        resubmission_token: int | None = None,
     ) -> None:
         self.base = base
         self.per_context = per_context
@@ -92,6 +96,8 @@ class CostTable:
         self.decode_host = [0] * len(base) if decode_host is None else decode_host
         self.admission = admission
         self.admission_token = admission_token
+        self.resubmission = resubmission
+        self.resubmission_token = admission_token if resubmission_token is None else resubmission_token
         self.lag = lag
         self.blocking = blocking and lag
         self.speculates = accepted is not None
@@ -111,7 +117,8 @@ class CostTable:
             )
         single = (seq, prefill_token, attention, admission, least, host_seq, admission_seq, admission_token)
         drafts = (*self.accepted, *self.drafted, *self.drafting) if self.speculates else ()
-        if min(*single, *drafts, *self.prefill_base, *self.decode_host, *per_context, *base) < 0:
+        again = (resubmission, self.resubmission_token)
+        if min(*single, *again, *drafts, *self.prefill_base, *self.decode_host, *per_context, *base) < 0:
             raise UserError("engine cost: a coefficient is negative; give integers of 0 or more")
 
     @classmethod
@@ -148,6 +155,8 @@ class CostTable:
             accepted=[round(step.accepted * PARTS) for step in steps] or None,
             drafted=[step.drafted_tokens for step in steps],
             drafting=[round(step.extra_s * scale) for step in steps],
+            resubmission=round(cost.resubmission_s * scale),
+            resubmission_token=round(cost.resubmission_per_token_s * scale),
         )
 
     def mixed(self, batch: int, context_tokens: int, prefill_tokens: int, attention_x2: int) -> int:

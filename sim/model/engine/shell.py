@@ -73,6 +73,7 @@ class EngineShell(ABC):
         "_on_drained",
         "_on_end",
         "_queue",
+        "_resubmitted",
         "_since",
         "_spec",
         "_state",
@@ -124,6 +125,7 @@ class EngineShell(ABC):
         self._launched: list[Any] = []
         self._launched_t = -1
         self._host_owed = 0  # ticks that prompts took from that launch
+        self._resubmitted = 0  # ticks of resubmissions that no step has taken yet (rule E9)
         # Rule E8, in parts of a token: what each step in flight adds, and what has not yet made a whole token.
         self._accepted = 0
         self._carry = 0
@@ -327,8 +329,12 @@ class EngineShell(ABC):
         seq = self._new_sequence(request)
         request.state = seq
         cost = self._cost
-        if cost.admission or cost.lag or cost.admission_seq or cost.admission_token or self._arriving:
-            self._submit_unseen(seq)
+        per_token = cost.admission_token
+        if request.is_resubmission:
+            per_token = cost.resubmission_token
+            self._resubmitted += cost.resubmission
+        if cost.admission or cost.lag or cost.admission_seq or per_token or self._arriving:
+            self._submit_unseen(seq, per_token)
             return
         self._queue.push(seq)
         if self._in_boundary:
@@ -339,12 +345,12 @@ class EngineShell(ABC):
         elif state == IDLE:
             self._kick()
 
-    def _submit_unseen(self, seq: Any) -> None:
+    def _submit_unseen(self, seq: Any, per_token: int) -> None:
         """Rule E5: the scheduler sees it later, and no earlier than what was submitted before it."""
         cost = self._cost
         visible_t = self._clock.now + cost.admission + cost.admission_seq * self.num_running
-        if cost.admission_token:
-            prompt_t: int = cost.admission_token * seq.request.prompt_tokens
+        if per_token:
+            prompt_t: int = per_token * seq.request.prompt_tokens
             visible_t += prompt_t
             if self._env._now < self._launched_t:
                 self._host_owed += prompt_t
@@ -463,6 +469,10 @@ class EngineShell(ABC):
         cost = self._cost
         # `cost.host`, without the call: this runs once a step with prefill.
         wait = (cost.floor if tokens <= cost.capture_tokens else cost.eager) + cost.host_seq * num_seqs
+        if self._resubmitted:
+            wait += self._resubmitted
+            gpu += 0 if cost.lag else self._resubmitted
+            self._resubmitted = 0
         if cost.lag:
             wait += self._host_owed - self._head_start
             self._host_owed = 0

@@ -88,6 +88,7 @@ class SimEngines:
             output_tokens = action.max_tokens
         request = TurnRequest(action_id, action.prompt_tokens, output_tokens, episode.path, action.priority)
         request.is_limited = is_limited
+        request.is_resubmission = generated > 0
         request.action_id = action_id
         request.episode = episode
         request.replica_id = action.replica_id

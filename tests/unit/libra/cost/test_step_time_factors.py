@@ -41,3 +41,12 @@ def test_a_list_of_another_length_is_refused():
 def test_a_factor_out_of_range_is_refused(factors):
     with pytest.raises(ValueError, match="step_time_factors needs TP sizes from 1"):
         RolloutCostConfig(step_time_factors=factors)
+
+
+@pytest.mark.parametrize(
+    ("factors", "expected"), [(2.0, 2.0), ((2.0, 0.5, 3.0), 0.5), ((2.0, 0.5, 3.0, 7.0), 7.0)]
+)
+def test_a_resubmission_follows_the_sequences_unless_it_has_a_factor(factors, expected):
+    config = RolloutCostConfig(step_time_factors={1: factors})
+    plain, scaled = (rollout_costs("CPU", "Qwen3-tiny", [1], config=each)[1] for each in (None, config))
+    assert scaled.resubmission_s == pytest.approx(expected * plain.resubmission_s)

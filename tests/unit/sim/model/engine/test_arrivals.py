@@ -162,3 +162,28 @@ def test_a_stop_during_a_launch_leaves_no_token_after_the_end(bench: Any) -> Non
     bench.at(400, lambda: engine.stop(FailureKind.ABORTED))
     bench.run()
     assert first.first_token_t == first.end_t == 400
+
+
+@pytest.mark.parametrize(
+    ("lag", "resubmission", "duration"),
+    [
+        (False, 20, 60 + 2 * 20),
+        (True, 20, 60),  # The GPU's 60 ticks hide the host's 1 + 40.
+        (True, 50, 1 + 2 * 50),
+    ],
+)
+def test_resubmissions_are_hashed_and_take_the_hosts_time_once(
+    bench: Any, lag: bool, resubmission: int, duration: int
+) -> None:
+    bench.engine(
+        CostTable(
+            [100] * 9, [1] * 9, 0, 40, 2, 0, 1, lag=lag, resubmission=resubmission, resubmission_token=3
+        )
+    )
+    again = [bench.submit(0, number, prompt=5, output=1) for number in (1, 2)]
+    for request in again:
+        request.is_resubmission = True
+    new = bench.submit(1000, 3, prompt=5, output=1)
+    bench.run()
+    assert [(request.started_t, request.end_t) for request in again] == [(15, 15 + duration)] * 2
+    assert (new.started_t, new.end_t) == (1000, 1050)
