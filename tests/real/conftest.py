@@ -14,7 +14,7 @@ BROKER = "LIBRA_TEST_BROKER"
 
 LONGEST = (
     "slurm/test_outages.py", "slurm/test_faults.py", "slurm/test_ordinary_cluster.py",
-    "test_vllm_range.py", "test_gpu_benchmark.py",
+    "test_vllm_range.py", "test_gpu_benchmark.py", "test_cut_turns.py",
     "test_layouts.py", "test_colocated.py", "test_agents.py", "test_fleet.py", "test_run.py", "test_loans.py",
     "slurm/test_manual.py", "test_cmlfq.py", "test_engines.py", "test_streaming.py", "test_fsdp_runs.py",
     "test_swap.py", "test_gpu_branches.py", "test_weight_sync.py", "test_speculation.py", "test_joiners.py",
