@@ -1,6 +1,6 @@
 """The benchmark's table and plot."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import cycle
@@ -15,18 +15,24 @@ from matplotlib.figure import Figure
 from libra.core.errors import UserError
 from libra.record.frames import Frame
 from libra.record.results._plots import style
-from sim._benchmark.suite import BASELINE, Scenario
+from sim._benchmark import text
+from sim._benchmark.ratios import THROUGHPUT, Ratio, are_same_runs, paired_ratio
+from sim._benchmark.suite import BASELINE, DEFAULTS, Scenario
+from sim.results._explaining.unused import NEVER_ACTED
 from sim.results._naming import name_of
 from sim.results._verdicts import benchmark_distortion
 from sim.results.text import columns_of_text, markup, paragraphs
 
-THROUGHPUT: Final = "trained_tokens_per_s"
+_MEANS: Final = ["num_trained", "length_bias", "staleness_mean", "step_length_spread"]
 _MARKERS: Final = "osD^vP<>Xph"
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """One method in one scenario. runs: the metrics of its best setup, by seed. causes: of cells that did not run."""
+    """One method in one scenario. runs: the metrics of its best setup, by seed. causes: of cells that did not run.
+
+    broken_rule: on the first reported seed that breaks one. warnings: of all its runs, each after its setup and seed.
+    """
 
     method: str
     scenario: Scenario
@@ -35,6 +41,9 @@ class Outcome:
     setup: str = ""
     runs: Frame = field(default_factory=pd.DataFrame)
     causes: Sequence[str] = ()
+    broken_rule: str = ""
+    never_acted: Sequence[str] = ()
+    warnings: Sequence[tuple[str, str]] = ()
 
 
 class BenchmarkResult:
@@ -43,23 +52,91 @@ class BenchmarkResult:
     def __init__(self, outcomes: Sequence[Outcome], entry: str, directory: Path) -> None:
         self._outcomes, self.entry, self.directory = outcomes, entry, directory
         self._scenarios = list(dict.fromkeys(each.scenario.name for each in outcomes))
+        self._runs = {
+            (each.method, each.scenario.name): each.runs for each in outcomes if each.status == "finished"
+        }
 
     @cached_property
     def frame(self) -> Frame:
         """One row per method and scenario, as means over the reported seeds.
 
-        speedup: trained output tokens per second, over `sync`'s. untrained: the share of the samples that no step
-        took. distortion: that plus the size of `length_bias`. status: finished, failed, or refused by the scenario.
+        speedup: trained output tokens per second, over `sync`'s, with its paired 95 % interval in `speedup_low` and
+        `speedup_high`. untrained: the share of the samples that no step took. distortion: that plus the size of
+        `length_bias`. status: finished, failed, or refused by the scenario. verdict: highest, or against that method
+        tied, undecided or lost. cause, broken_rule, never_acted, warnings: one line each, or empty.
+        is_ranked: the method broke no rule in any scenario.
         """
-        baseline = {each.scenario.name: each.runs for each in self._outcomes if each.method == BASELINE}
-        return pd.DataFrame([_row(each, baseline[each.scenario.name]) for each in self._outcomes])
+        frame = pd.DataFrame([self._row(each) for each in self._outcomes])
+        frame["is_ranked"] = ~frame["method"].isin(
+            [each.method for each in self._outcomes if each.broken_rule]
+        )
+        highest = _highest(frame)
+        frame["verdict"] = [
+            self._verdict(row, highest.get(row["scenario"])) for row in frame.to_dict("records")
+        ]
+        return frame
+
+    def _row(self, outcome: Outcome) -> dict[str, Any]:
+        means = outcome.runs.reindex(columns=_MEANS).mean()
+        untrained = 1 - means["num_trained"] / outcome.scenario.num_trajectories
+        distortion, is_undistorted = benchmark_distortion(means["length_bias"], untrained)
+        ratio = self._ratio(outcome.method, {outcome.scenario.name: BASELINE}) or Ratio(
+            nan, nan, nan, "undecided"
+        )
+        return {
+            "method": outcome.method,
+            "scenario": outcome.scenario.name,
+            "status": outcome.status,
+            "setup": outcome.setup,
+            "speedup": ratio.mean,
+            THROUGHPUT: _geometric_mean(outcome.runs[THROUGHPUT]) if len(outcome.runs) else nan,
+            "length_bias": means["length_bias"],
+            "untrained": untrained,
+            "distortion": distortion,
+            "is_undistorted": is_undistorted and not outcome.broken_rule,
+            "is_oracle": outcome.is_oracle,
+            "cause": "\n".join(outcome.causes),
+            "speedup_low": ratio.low,
+            "speedup_high": ratio.high,
+            "staleness_mean": means["staleness_mean"],
+            "step_length_spread": means["step_length_spread"],
+            "broken_rule": outcome.broken_rule,
+            "never_acted": "\n".join([*outcome.never_acted, *self._same_as_defaults(outcome)]),
+            "warnings": "\n".join(dict.fromkeys(line for _, line in outcome.warnings)),
+        }
+
+    def _ratio(self, method: str, rivals: Mapping[str, str]) -> Ratio | None:
+        """Return a method's ratio over the rival of each scenario, or None unless all of them finished."""
+        keys = [((method, scenario), (rival, scenario)) for scenario, rival in rivals.items()]
+        if not all(own in self._runs and rival in self._runs for own, rival in keys):
+            return None
+        return paired_ratio([(self._runs[own], self._runs[rival]) for own, rival in keys])
+
+    def _verdict(self, row: dict[Any, Any], highest: str | None) -> str:
+        if not row["is_ranked"]:
+            return "not ranked"
+        if highest is None or row["is_oracle"] or not row["is_undistorted"]:
+            return ""
+        ratio = self._ratio(row["method"], {row["scenario"]: highest})
+        return ratio.verdict if ratio and row["method"] != highest else "highest"
+
+    def _same_as_defaults(self, outcome: Outcome) -> Iterator[str]:
+        """Yield a line if the method's runs are those of a reference with the default policies."""
+        for rival in (BASELINE, DEFAULTS):
+            if outcome.method == rival or outcome.status != "finished":
+                return
+            runs = self._runs.get((rival, outcome.scenario.name))
+            if runs is not None and are_same_runs(outcome.runs, runs):
+                yield f"it {NEVER_ACTED}, because its times and tokens on every seed are those of {rival}"
+                return
 
     def over_best(self, method: str | type, rivals: Iterable[str] | None = None) -> pd.Series:
         """Return a method's throughput over that of the best undistorted rival, in each scenario.
 
-        rivals: by default all other methods but oracles. Raises UserError for a method that is not in the table.
+        rivals: by default all other methods but oracles. It is nan for a method that is not ranked.
+        Raises UserError for a method that is not in the table.
         """
-        frame = self.frame
+        frame = self.frame[self.frame["is_ranked"]]
         method = self._method(method)
         others = list(frame.loc[~frame["is_oracle"], "method"])
         if rivals is not None:
@@ -75,44 +152,46 @@ class BenchmarkResult:
             raise UserError(f"{name}: is not in this table; it has {', '.join(known)}")
         return name
 
-    def _table(self) -> list[list[str]]:
-        rows = [["Method", *self._scenarios, "Mean", "Distortion"]]
-        for method, own in self.frame.groupby("method", sort=False):
-            mean, worst = _geometric_mean(own["speedup"]), own["distortion"].max()
-            rows.append(
-                [
-                    f"{method}{' (oracle)' if own['is_oracle'].any() else ''}",
-                    *map(_cell, own.to_dict("records")),
-                    "" if np.isnan(mean) else f"{mean:.2f}",
-                    "" if np.isnan(worst) else f"{100 * worst:.0f} %",
-                ]
-            )
-        return rows
+    def _tables(self) -> Iterator[text.Table]:
+        baseline = dict.fromkeys(self._scenarios, BASELINE)
+        means = {method: self._ratio(method, baseline) for method in self.frame["method"].unique()}
+        return text.tables(self.frame, {method: mean for method, mean in means.items() if mean})
 
     def _notes(self) -> list[str]:
-        notes = [
-            f"Trained tokens per second over {BASELINE}'s, in each method's best setup.",
-            "*: trained on distorted data. -: cannot run in this scenario. Distortion: in the worst scenario.",
+        seeds = sorted({seed for each in self._outcomes for seed in each.scenario.seeds[1:]})
+        warnings = [
+            (each.method, f"{each.scenario.name} ({place})", line)
+            for each in sorted(self._outcomes, key=lambda each: each.method != self.entry)
+            for place, line in each.warnings
         ]
-        for each in self._outcomes:
-            if each.causes and (each.status == "failed" or each.method == self.entry):
-                what = "lost a setup" if each.status == "finished" else each.status
-                notes.append(f"{each.method} {what} in {each.scenario.name}: {each.causes[-1]}")
-        if self.entry and not (ratios := self.over_best(self.entry)).isna().any():
-            is_fair = self.frame.loc[self.frame["method"] == self.entry, "is_undistorted"].all()
-            notes.append(
-                f"{self.entry} has {_geometric_mean(ratios):.2f} times the throughput of the best undistorted "
-                f"reference in the geometric mean, and {ratios.min():.2f} in {ratios.idxmin()}"
-                f"{'.' if is_fair else ', but its own data are distorted.'}"
+        return [
+            *text.LEGEND,
+            f"Intervals are paired over these seeds: {', '.join(map(str, seeds))}.",
+            *text.remarks(self.frame),
+            *text.warning_lines(warnings),
+            *self._conclusion(),
+        ]
+
+    def _conclusion(self) -> Iterator[str]:
+        """Yield the entry's ratio over the best references, if it has one in every scenario."""
+        if not self.entry or (ratios := self.over_best(self.entry)).isna().any():
+            return
+        is_entry = self.frame["method"] == self.entry
+        if mean := self._ratio(self.entry, _highest(self.frame[~is_entry])):
+            is_fair = self.frame.loc[is_entry, "is_undistorted"].all()
+            end = f"; verdict: {mean.verdict}." if is_fair else ", but its own data are distorted."
+            yield (
+                f"{self.entry} has {mean.mean:.2f} times the throughput of the best undistorted reference in the "
+                f"geometric mean (95 % interval: {text.interval(mean.low, mean.high)}), and {ratios.min():.2f} in "
+                f"{ratios.idxmin()}{end}"
             )
-        return notes
 
     def __repr__(self) -> str:
-        return "\n".join([*columns_of_text(self._table(), 1, max_cell=60), "", *self._notes()])
+        tables = ["\n".join(columns_of_text(table, 1, max_cell=60)) for table in self._tables()]
+        return "\n\n".join([*tables, "\n".join(self._notes())])
 
     def _repr_html_(self) -> str:
-        head, *rows = self._table()
-        return markup(head, rows) + paragraphs(self._notes())
+        return "".join(markup(head, rows) for head, *rows in self._tables()) + paragraphs(self._notes())
 
     @style.styled
     def plot(self) -> Figure:
@@ -129,7 +208,8 @@ class BenchmarkResult:
             ax.axhline(1, color=style.IDLE, linewidth=1)
             for row in frame[frame["scenario"] == scenario].dropna(subset="speedup").to_dict("records"):
                 method = row["method"]
-                (handles[method + " (oracle)" * row["is_oracle"]],) = ax.plot(
+                label = method + " (oracle)" * row["is_oracle"] + " (not ranked)" * (not row["is_ranked"])
+                (handles[label],) = ax.plot(
                     100 * row["distortion"],
                     row["speedup"],
                     markers[method],
@@ -145,34 +225,11 @@ class BenchmarkResult:
         return figure
 
 
-def _row(outcome: Outcome, baseline: Frame) -> dict[str, Any]:
-    runs = outcome.runs
-    throughput = speedup = bias = untrained = nan
-    if outcome.status == "finished":
-        throughput, bias = _geometric_mean(runs[THROUGHPUT]), runs["length_bias"].mean()
-        speedup = throughput / _geometric_mean(baseline[THROUGHPUT]) if len(baseline) else nan
-        untrained = 1 - runs["num_trained"].mean() / outcome.scenario.num_trajectories
-    distortion, is_undistorted = benchmark_distortion(bias, untrained)
-    return {
-        "method": outcome.method,
-        "scenario": outcome.scenario.name,
-        "status": outcome.status,
-        "setup": outcome.setup,
-        "speedup": speedup,
-        THROUGHPUT: throughput,
-        "length_bias": bias,
-        "untrained": untrained,
-        "distortion": distortion,
-        "is_undistorted": is_undistorted,
-        "is_oracle": outcome.is_oracle,
-        "cause": outcome.causes[-1] if outcome.causes else "",
-    }
-
-
-def _cell(row: dict[Any, Any]) -> str:
-    if row["status"] != "finished":
-        return "failed" if row["status"] == "failed" else "-"
-    return f"{row['speedup']:.2f}{'' if row['is_undistorted'] else '*'}"
+def _highest(frame: Frame) -> dict[str, str]:
+    """Return the fastest ranked method of each scenario, among those with undistorted data and without foresight."""
+    fair = frame[frame["is_ranked"] & frame["is_undistorted"] & ~frame["is_oracle"]]
+    best = fair.loc[fair.groupby("scenario")[THROUGHPUT].idxmax()]
+    return dict(zip(best["scenario"], best["method"], strict=True))
 
 
 def _geometric_mean(values: pd.Series) -> float:

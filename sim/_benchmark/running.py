@@ -11,17 +11,21 @@ from urllib.parse import quote
 from libra.config._sources.arguments import Policy, plain, put_policies
 from libra.config.document import Document
 from libra.config.policies.sections import kind_key, section_key
+from libra.config.resolve import hash_tree
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError, worded_for_python
 from libra.policies.registry import Role
 from libra.record.frames import Frame
+from libra.record.reader import Run
 from libra.system._usercode.edits import reload_edited
-from sim._benchmark import suite
-from sim._benchmark.result import THROUGHPUT, BenchmarkResult, Outcome
+from sim._benchmark import records, suite
+from sim._benchmark.ratios import THROUGHPUT
+from sim._benchmark.result import BenchmarkResult, Outcome
 from sim._benchmark.suite import AXIS, BASELINE, MethodSweep, Scenario
 from sim.results._progress import progress_bar
 from sim.results.sweep import SweepResult
 from sim.runner.provenance import Provenance, provenance
+from sim.sweeps.config import CELLS
 from sim.sweeps.execute import Backend, LocalProcesses, Output, run_cells, stored_results
 from sim.sweeps.grid import Grid, entries_of, expand
 from sim.sweeps.opening import opened_sweep
@@ -39,6 +43,7 @@ def benchmark(
     name: str | None = None,
     scenarios: Iterable[str] | None = None,
     references: Iterable[str] | None = None,
+    seeds: int | Iterable[int] | None = None,
     out: str | Path = "runs/benchmark",
     jobs: int = 1,
     fresh: bool = False,
@@ -47,15 +52,18 @@ def benchmark(
 
     The policies and `config` are those of `run`. set: the method's other settings, such as `stream_training`. name:
     its row; by default the names of its policies. scenarios, references: only these; the baseline always runs.
+    seeds: the reported ones, as a count or a list; by default the scenario's.
     out: where results are kept. Those of other code or settings are replaced, and with `fresh` all are.
     jobs: cells at a time.
 
-    A method that fails in a scenario is shown as failed there. Raises UserError if no scenario accepts it.
+    A method that fails in a scenario is shown as failed there, and one that does not make the scenario's updates
+    is listed apart. Raises UserError if no scenario accepts it.
     """
     if not isinstance(jobs, int) or jobs < 1:
         raise UserError(f"jobs={jobs!r}: must be at least 1, as a whole number")
     reload_edited(policy, set, admission, planner, training)
-    known, methods = suite.read_scenarios(), suite.read_references()
+    fixed, methods = suite.read_scenarios(), suite.read_references()
+    known = fixed if seeds is None else suite.with_seeds(fixed, seeds)
     chosen = [known[each] for each in _some_of(list(known), scenarios, "scenario")]
     names = dict.fromkeys([BASELINE, *_some_of(list(methods), references, "reference")])
     roles: dict[Role, Policy | None] = {
@@ -70,6 +78,8 @@ def benchmark(
     # The user's comes first, so that a mistake in it shows before the references run.
     todo = ({entry: settings} if entry else {}) | {each: methods[each] for each in names}
     folder, code = Path(out) / suite.SUITE.name, provenance(partial(warnings.warn, stacklevel=2))
+    if known != fixed:  # A sweep has one list of seeds, and other seeds must not replace its results.
+        folder /= f"seeds-{hash_tree([each.seeds for each in known.values()])[:8]}"
     outcomes: dict[str, list[Outcome]] = {}
     for method, own in todo.items():
         sweep = suite.sweep_of(method, own, known.values())
@@ -131,7 +141,7 @@ def _opened(
             raise UserError(warning)
 
     arguments = (directory, grid, sweep.document, sweep.resolved, code)
-    begin = partial(opened_sweep, *arguments, level="summary", allow_code_change=False, warn=refuse_old_cells)
+    begin = partial(opened_sweep, *arguments, level="full", allow_code_change=False, warn=refuse_old_cells)
     with ExitStack() as stack:
         try:
             output = stack.enter_context(begin(fresh=fresh))
@@ -166,23 +176,43 @@ class _Runner:
             if each.name in best
         }
         cells = self._run([key for keys in reported.values() for key in keys], "measuring")
-        is_oracle = any("foresight" in each.asks for each in entries_of(self._sweep.resolved))
-        for scenario in scenarios:
-            name = scenario.name
-            outcome = partial(Outcome, self._method, scenario, is_oracle)
-            if name in self._sweep.refused:
-                yield outcome("refused", causes=[self._sweep.refused[name]])
-                continue
-            causes = [
-                f"{cases[case][1]}, seed {seed}: {row['error'] or 'cut off at sim.max_sim_s'}"
-                for (case, seed), row in cells.loc[tried[name] + reported.get(name, [])].iterrows()
-                if row["status"] != "finished"
-            ]
-            runs = cells.loc[reported.get(name, [])]
-            if name not in best or (runs["status"] != "finished").any():
-                yield outcome("failed", causes=causes)
+        for each in scenarios:
+            yield self._outcome(each, cells.loc[tried[each.name] + reported.get(each.name, [])])
+
+    def _outcome(self, scenario: Scenario, cells: Frame) -> Outcome:
+        """Judge the method by its cells in one scenario."""
+        sweep = self._sweep
+        is_oracle = any("foresight" in each.asks for each in entries_of(sweep.resolved))
+        outcome = partial(Outcome, self._method, scenario, is_oracle)
+        if scenario.name in sweep.refused:
+            return outcome("refused", causes=[sweep.refused[scenario.name]])
+        causes = list(sweep.lost[scenario.name])
+        warned: list[tuple[str, str]] = []
+        for (case, seed), row in cells.iterrows():
+            place = f"{sweep.cases[case][1]}, seed {seed}"
+            if row["status"] == "finished":
+                warned += [(place, line) for line in records.all_warnings(self._record(case, seed))]
             else:
-                yield outcome("finished", cases[best[name]][1], runs.droplevel(AXIS), causes)
+                causes.append(f"{place}: {row['error'] or 'cut off at sim.max_sim_s'}")
+        reported = cells.drop(index=scenario.seeds[0], level="seed")
+        if reported.empty or (reported["status"] != "finished").any():
+            return outcome("failed", causes=causes, warnings=warned)
+        case, runs = reported.index[0][0], reported.droplevel(AXIS)
+        setup, resolved = sweep.cases[case][1], sweep.resolved[list(sweep.cases).index(case)]
+        recorded = [self._record(case, seed) for seed in runs.index]
+        broken = ("; ".join(records.broken_rules(run, scenario.setups[setup])) for run in recorded)
+        return outcome(
+            "finished",
+            setup,
+            runs.assign(step_length_spread=[records.step_length_spread(run) for run in recorded]),
+            causes,
+            broken_rule=next(filter(None, broken), ""),
+            never_acted=list(records.idle_mechanisms(recorded, resolved)),
+            warnings=warned,
+        )
+
+    def _record(self, case: str, seed: int) -> Run:
+        return Run.open(self._output.directory / CELLS / self._cells[case, seed].name)
 
     def _run(self, keys: Sequence[tuple[str, int]], phase: str) -> Frame:
         """Run what is missing of these cells, and return all of the sweep's, by case and seed."""

@@ -1,7 +1,9 @@
 """Reads the suite's scenarios and reference methods, and builds the sweep of one method."""
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
+from itertools import islice
+from numbers import Integral
 from typing import Any, Final
 
 from libra.config._sources.examples import EXAMPLES
@@ -9,12 +11,16 @@ from libra.config.cells import points_of
 from libra.config.document import Document, apply_overrides, load_document
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved
+from libra.core._parts import option
 from libra.core.errors import UserError
 from sim.sweeps.grid import expand
 
 SUITE: Final = EXAMPLES / "benchmark" / "v1"
 METHODS: Final = EXAMPLES / "benchmark" / "methods.yaml"
 BASELINE: Final = "sync"
+DEFAULTS: Final = "pipelinerl"
+"""The reference that has the default policies and the scenario's staleness bound."""
+MAX_SEEDS: Final = 100
 AXIS: Final = "case"
 STALENESS: Final = "max_head_offpolicyness"
 METHOD_KEYS: Final = (
@@ -43,12 +49,16 @@ class Scenario:
 
 @dataclass(frozen=True, slots=True)
 class MethodSweep:
-    """cases: scenario and setup of each point of `AXIS`. refused: why a scenario has no point."""
+    """cases: scenario and setup of each point of `AXIS`. resolved: in their order.
+
+    refused: why a scenario has no point. lost: in the other scenarios, each setup that has none, with the reason.
+    """
 
     document: Document
     cases: Mapping[str, tuple[str, str]]
     resolved: list[Resolved]
     refused: Mapping[str, str]
+    lost: Mapping[str, list[str]] = field(default_factory=dict)
 
 
 def read_scenarios() -> dict[str, Scenario]:
@@ -63,6 +73,21 @@ def read_scenarios() -> dict[str, Scenario]:
         size = tree["total_steps"] * tree["batch_size"]
         found.append(Scenario(path.stem, tree[STALENESS], size, setups, tuple(sweep["seeds"])))
     return {each.name: each for each in sorted(found, key=lambda each: each.staleness)}
+
+
+def with_seeds(scenarios: Mapping[str, Scenario], seeds: int | Iterable[int]) -> dict[str, Scenario]:
+    """Return the scenarios with other reported seeds: a list, or a count from the suite's first. Raises UserError."""
+    tuning, first = next(iter(scenarios.values())).seeds[:2]
+    given = range(first, first + int(seeds)) if isinstance(seeds, Integral) else seeds
+    chosen = list(islice(given, MAX_SEEDS + 1)) if isinstance(given, Iterable) else []
+    are_seeds = all(isinstance(each, Integral) and each >= 0 and each != tuning for each in chosen)
+    if not (are_seeds and 0 < len(set(chosen)) == len(chosen) <= MAX_SEEDS):
+        raise UserError(
+            f"give 1 to {MAX_SEEDS} different seeds, or their count; {tuning} is kept for choosing the setup",
+            place=option("seeds", seeds),
+        )
+    own = (tuning, *sorted(map(int, chosen)))
+    return {name: replace(each, seeds=own) for name, each in scenarios.items()}
 
 
 def read_references() -> dict[str, dict[str, Any]]:
@@ -84,10 +109,11 @@ def sweep_of(name: str, settings: Mapping[str, Any], scenarios: Iterable[Scenari
     cases: dict[str, tuple[str, str]] = {}
     resolved: list[Resolved] = []
     refused: dict[str, str] = {}
+    lost: dict[str, list[str]] = {}
     seeds: set[int] = set()
     for scenario in scenarios:
         seeds.update(scenario.seeds)
-        reasons: list[str] = []
+        reasons: dict[str, str] = {}
         for setup, own in scenario.setups.items():
             document = Document({})
             apply_overrides(document, own, scenario.name)
@@ -95,16 +121,18 @@ def sweep_of(name: str, settings: Mapping[str, Any], scenarios: Iterable[Scenari
                 apply_overrides(document, settings, name)
                 resolved.append(_resolved(document, scenario))
             except UserError as error:
-                reasons.append(str(error))
+                reasons[setup] = str(error)
                 continue
             points[f"{scenario.name}-{setup}"] = document.tree
             cases[f"{scenario.name}-{setup}"] = scenario.name, setup
         if len(reasons) == len(scenario.setups):
-            refused[scenario.name] = reasons[-1]
+            refused[scenario.name] = "\n".join(dict.fromkeys(reasons.values()))
+        else:
+            lost[scenario.name] = [f"{setup}: {reason}" for setup, reason in reasons.items()]
     if not points:
-        raise UserError(list(refused.values())[-1])
+        raise UserError(list(refused.values())[-1].splitlines()[-1])
     block = {"axes": {AXIS: points}, "seeds": sorted(seeds)}
-    return MethodSweep(Document({"name": name, "sweep": block}), cases, resolved, refused)
+    return MethodSweep(Document({"name": name, "sweep": block}), cases, resolved, refused, lost)
 
 
 def _resolved(document: Document, scenario: Scenario) -> Resolved:

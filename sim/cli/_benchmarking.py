@@ -39,6 +39,7 @@ def add_arguments(verbs: Any) -> None:
         "--scenario", action="append", dest="scenarios", metavar="NAME", help="only this one; may be repeated"
     )
     add("--reference", action="append", dest="references", metavar="NAME", help="likewise")
+    add("--seeds", type=int, metavar="N", help="how many seeds are reported (default: the scenario's)")
     add(
         "--out",
         type=Path,
@@ -57,7 +58,7 @@ def _benchmark_verb(args: argparse.Namespace) -> int:
     document = Document({})
     apply_sets(document, args.sets)
     keys = [each.partition("=")[0].strip() for each in args.sets]
-    given = ("admission", "planner", "training", "name", "scenarios", "references", "out", "fresh")
+    given = ("admission", "planner", "training", "name", "scenarios", "references", "seeds", "out", "fresh")
     result = benchmark(
         args.policy,
         set={key: value_at(document, key) for key in keys},

@@ -141,7 +141,7 @@ def test_a_policy_that_stalls_in_one_scenario_is_shown_as_failed_there_without_a
     assert main(["benchmark", "--admission", "entrant.py:Stalls", "--reference", "sync", "--jobs", "1"]) == 1
     lines = capsys.readouterr().out.splitlines()
     assert next(line for line in lines if line.startswith("Stalls")).split() == [
-        *("Stalls", "1.00", "failed", "0", "%")
+        *("Stalls", "1.00~", "failed", "0", "%")
     ]
     assert any(
         line.startswith("Stalls failed in stale: fast, seed 5: ") and "stall" in line for line in lines
@@ -160,7 +160,7 @@ def test_oracles_and_distorted_data_are_marked(tiny):
     assert row.distortion == pytest.approx(1 / 12 + abs(row.length_bias))
     line = next(line for line in str(result).splitlines() if line.startswith("../both (oracle)"))
     assert "*" in line
-    assert "its own data are distorted" in str(result)
+    assert "../both broke a rule in fresh: its updates had 6 to 8 samples" in str(result)
     assert written("entries")
 
 
@@ -176,6 +176,7 @@ def test_oracles_and_distorted_data_are_marked(tiny):
         (["--admission", "entrant.py:Missing"], "has no class Missing"),
         (["--admission", "entrant.py:Mine", "--name", "seer"], "seer: a reference has this name"),
         (["--name", "lonely"], "has no policy and no setting"),
+        (["--seeds", "0"], "--seeds 0: give 1 to 100 different seeds"),
         (["--jobs", "-1"], "must be at least 1"),
     ],
 )

@@ -1,0 +1,53 @@
+"""Ratios of throughput between methods, paired by seed."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import exp
+from typing import Final
+
+import numpy as np
+import pandas as pd
+
+from libra.record._summary.data_text import Metrics
+from libra.record.frames import Frame
+from sim.results._explaining.unused import same_outcome
+from sim.results._verdicts import Outcome, outcome_of, seeds_are_copies
+from sim.results.stats import difference_of_pairs
+
+THROUGHPUT: Final = "trained_tokens_per_s"
+
+
+@dataclass(frozen=True, slots=True)
+class Ratio:
+    """A geometric mean over seeds, and its 95 % interval, which is nan for a single seed."""
+
+    mean: float
+    low: float
+    high: float
+    verdict: Outcome
+
+
+def paired_ratio(scenarios: Sequence[tuple[Frame, Frame]]) -> Ratio:
+    """Return a method's throughput over a rival's, as the geometric mean over scenarios.
+
+    scenarios: the runs of the method and of the rival in each, by seed.
+    """
+    own, rival = (_mean_logarithm(runs) for runs in zip(*scenarios, strict=True))
+    if all(seeds_are_copies(_pairs(*each)) for each in scenarios):
+        own, rival = own[:1], rival[:1]
+    found = difference_of_pairs(rival, own, "higher")
+    mean, low, high = (exp(found[name]) for name in ("difference", "low", "high"))
+    return Ratio(mean, low, high, outcome_of(found["verdict"], 100 * (mean - 1), 100 * (high - low) / 2))
+
+
+def are_same_runs(own: Frame, rival: Frame) -> bool:
+    """Whether two methods took exactly the same time for the same work on every seed."""
+    return all(same_outcome(*pair) for pair in _pairs(own, rival))
+
+
+def _pairs(own: Frame, rival: Frame) -> list[tuple[Metrics, Metrics]]:
+    return [(own.loc[seed].to_dict(), rival.loc[seed].to_dict()) for seed in own.index]
+
+
+def _mean_logarithm(scenarios: Sequence[Frame]) -> np.ndarray:
+    return np.log(pd.concat([runs[THROUGHPUT] for runs in scenarios], axis=1).to_numpy(float)).mean(axis=1)

@@ -1,0 +1,55 @@
+"""Reads from a run's record whether a method kept the scenario's rules, and whether its mechanisms acted."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from libra.config.resolve import Resolved
+from libra.policies.train_loop import TrainLoop
+from libra.record.evidence import GIVEN_FILE
+from libra.record.reader import Run
+from libra.workloads._shaping.groups import size_range
+from sim._benchmark.suite import STALENESS
+from sim.results._explaining.summary import run_warnings
+from sim.results._explaining.unused import NEVER_ACTED, stored_warnings, unused_settings
+
+
+def broken_rules(run: Run, setup: Mapping[str, Any]) -> Iterator[str]:
+    """Yield each way in which a run differs from its scenario. setup: the scenario's settings, not the method's."""
+    sizes = run.train_steps["num_trajectories"].to_numpy()
+    if len(sizes) != setup["total_steps"]:
+        yield f"it made {len(sizes)} of the {setup['total_steps']} updates"
+    if (sizes != setup["batch_size"]).any():
+        yield f"its updates had {size_range(sizes)} samples, not batch_size={setup['batch_size']}"
+    if (staleness := run.summary["staleness_max"]) > setup[STALENESS]:
+        yield f"its staleness reached {staleness:g}, above the bound of {setup[STALENESS]}"
+    if GIVEN_FILE in run.manifest["files"]:
+        yield "it was given the trajectories of earlier runs, which no other method knows"
+
+
+def idle_mechanisms(runs: Sequence[Run], resolved: Resolved) -> Iterator[str]:
+    """Yield a line for each mechanism of a method that acted in none of these runs of one setup."""
+    yield from unused_settings(runs)
+    yield from (line for line in stored_warnings(runs) if NEVER_ACTED in line)
+    experiment, training = resolved.experiment, resolved.policies["training"].entry.policy
+    if experiment.stream_training and not any(run.train_steps["streamed_s"].any() for run in runs):
+        yield f"stream_training {NEVER_ACTED}, because no gradients were computed ahead of a step"
+    if not any(run.replicas["num_loads"].any() for run in runs):
+        because = f"{NEVER_ACTED}, because no replica loaded weights while it served"
+        if getattr(training, "load_weights", TrainLoop.load_weights) is not TrainLoop.load_weights:
+            yield f"load_weights {because}"
+        if experiment.rollout_weight_reload_strategy != "parallel":
+            yield f"rollout_weight_reload_strategy {because}"
+
+
+def step_length_spread(run: Run) -> float:
+    """Return the largest mean output length of a step's samples, over the smallest."""
+    trained = run.trajectories.query("place == 'trained'")
+    means = np.asarray(trained.groupby("train_step")["output_tokens"].mean(), float)
+    return float(means.max() / means.min())
+
+
+def all_warnings(run: Run) -> list[str]:
+    """Return the simulator's warnings about a run, and those that its policies raised."""
+    return [*run_warnings(run), *run.host.get("warnings", [])]

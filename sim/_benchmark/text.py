@@ -1,0 +1,98 @@
+"""The benchmark's tables, and the notes under them."""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from math import isnan
+from typing import Any, Final
+
+from libra.record.frames import Frame
+from sim._benchmark.ratios import Ratio
+from sim._benchmark.suite import BASELINE
+
+Table = list[list[str]]
+
+LEGEND: Final = (
+    f"Trained tokens per second over {BASELINE}'s, in each method's best setup.",
+    "*: trained on distorted data, or broke a rule. ~: a mechanism never acted. -: cannot run in this scenario. "
+    "Distortion: in the worst scenario.",
+    "Verdict: against the scenario's highest ratio on undistorted data; tied is within 1 %, and undecided needs more "
+    "seeds.",
+    "Staleness: the mean, in versions. Spread: the largest mean length of a step over the smallest.",
+)
+_NUMBER: Final = re.compile(r"(?<![\w.])\d[\d,.]*( to \d[\d,.]*)?")
+
+
+def tables(frame: Frame, means: Mapping[str, Ratio]) -> Iterator[Table]:
+    """Yield the ranked methods, those that broke a rule, and the details of each scenario."""
+    for title, part in (("Method", frame[frame["is_ranked"]]), ("Not ranked", frame[~frame["is_ranked"]])):
+        if len(part):
+            yield _overview(title, part, means)
+    for scenario, part in frame[frame["status"] == "finished"].groupby("scenario", sort=False):
+        head = [f"In {scenario}", "Setup", "Ratio", "95 % interval", "Verdict", "Staleness", "Spread"]
+        yield [head, *map(_details, part.sort_values("speedup", ascending=False).to_dict("records"))]
+
+
+def _overview(title: str, frame: Frame, means: Mapping[str, Ratio]) -> Table:
+    rows = [[title, *frame["scenario"].unique(), "Mean", "95 % interval", "Distortion"]]
+    for method, own in frame.groupby("method", sort=False):
+        mean, worst = means.get(str(method)), own["distortion"].max()
+        rows.append(
+            [
+                f"{method}{' (oracle)' if own['is_oracle'].any() else ''}",
+                *map(_cell, own.to_dict("records")),
+                f"{mean.mean:.2f}" if mean else "",
+                interval(mean.low, mean.high) if mean else "",
+                "" if isnan(worst) else f"{100 * worst:.0f} %",
+            ]
+        )
+    return rows
+
+
+def _details(row: dict[Any, Any]) -> list[str]:
+    return [
+        row["method"],
+        row["setup"],
+        _cell(row),
+        interval(row["speedup_low"], row["speedup_high"]),
+        row["verdict"],
+        f"{row['staleness_mean']:.2f}",
+        f"{row['step_length_spread']:.1f}",
+    ]
+
+
+def _cell(row: dict[Any, Any]) -> str:
+    if row["status"] != "finished":
+        return "failed" if row["status"] == "failed" else "-"
+    return f"{row['speedup']:.2f}{'' if row['is_undistorted'] else '*'}{'~' if row['never_acted'] else ''}"
+
+
+def interval(low: float, high: float) -> str:
+    """Return an interval as text, or `none` if the seeds give none."""
+    return "none" if isnan(low) else f"{low:.2f} to {high:.2f}"
+
+
+def remarks(frame: Frame) -> Iterator[str]:
+    """Yield what each method broke, lost or never used. A remark that holds in several scenarios comes once."""
+    places: dict[tuple[str, str, str], list[str]] = {}
+    for row in frame.to_dict("records"):
+        lost = "lost a setup" if row["status"] == "finished" else row["status"]
+        for column, what in (
+            ("broken_rule", "broke a rule"),
+            ("cause", lost),
+            ("never_acted", "is marked ~"),
+        ):
+            for line in row[column].splitlines():
+                places.setdefault((row["method"], what, line), []).append(row["scenario"])
+    for (method, what, line), scenarios in places.items():
+        yield f"{method} {what} in {', '.join(scenarios)}: {line}"
+
+
+def warning_lines(warnings: Sequence[tuple[str, str, str]]) -> Iterator[str]:
+    """Yield each warning once, with the numbers of the first run that has it. warnings: method, run and text."""
+    alike: dict[str, list[tuple[str, str, str]]] = {}
+    for each in warnings:
+        alike.setdefault(_NUMBER.sub("", each[2]), []).append(each)
+    for (method, run, text), *others in alike.values():
+        methods = ", ".join(dict.fromkeys(each[0] for each in others))
+        more = f" and {len(others)} more of {methods}" if others else ""
+        yield f"Warning in {method}'s run of {run}{more}: {text}"
