@@ -118,6 +118,9 @@ class ClusterState:
         self.failure = ""
         self._resident: dict[int, LoadIndex[ReplicaId]] = {}
         self._turns: dict[int, LoadIndex[ReplicaId]] | None = None
+        # Both hold until a replica changes its status or its weights.
+        self._by_status: dict[ReplicaStatus, tuple[Replica, ...]] = {}
+        self._oldest_ready: WeightVersion | None = None
 
     # -- what policies ask --------------------------------------------------------------------------------
 
@@ -140,11 +143,12 @@ class ClusterState:
     @property
     def serving_version(self) -> WeightVersion:
         """Oldest version among serving replicas; the published one where none serves."""
-        oldest = self.trainer.published_version
-        for replica in self.replicas.values():
-            if replica.status is ReplicaStatus.READY and replica.weight_version < oldest:
-                oldest = replica.weight_version
-        return oldest
+        if self._oldest_ready is None:
+            ready = self.replicas_in(ReplicaStatus.READY)
+            if not ready:
+                return self.trainer.published_version
+            self._oldest_ready = min([each.weight_version for each in ready])
+        return min(self._oldest_ready, self.trainer.published_version)
 
     @property
     def gpus_per_node(self) -> int:
@@ -159,6 +163,14 @@ class ClusterState:
     def count(self, place: Place) -> int:
         """Trajectories in a place (for TRAINED and DROPPED: over the whole run)."""
         return self.counts[place]
+
+    def replicas_in(self, status: ReplicaStatus) -> Sequence[Replica]:
+        """Replicas with a status, in the order of `replicas`."""
+        found = self._by_status.get(status)
+        if found is None:
+            found = tuple([each for each in self.replicas.values() if each.status is status])
+            self._by_status[status] = found
+        return found
 
     def tp_degrees(self) -> tuple[int, ...]:
         """TP degrees of ready replicas, ascending."""
@@ -235,6 +247,7 @@ class ClusterState:
         """One that has not been heard of, but perhaps by other routers. It has no GPUs before its status changes."""
         replica = self.replicas[replica_id] = Replica(replica_id, tp, node_id, ReplicaStatus.STOPPED)
         replica.peer_resident, replica.peer_turns = self.peer_loads.get(replica_id, (0, 0))
+        self._by_status.clear()
         return replica
 
     def set_peer_loads(
@@ -251,6 +264,11 @@ class ClusterState:
                 replica.peer_resident, replica.peer_turns = loads_here
                 self.set_status(replica, replica.status)
 
+    def set_version(self, replica: Replica, version: WeightVersion) -> None:
+        """Change the version of a replica's weights."""
+        replica.weight_version = version
+        self._oldest_ready = None
+
     def set_status(self, replica: Replica, status: ReplicaStatus) -> None:
         """Change a replica's status, who has its GPUs, and whether the load indexes offer it."""
         gone = status in GONE
@@ -258,6 +276,8 @@ class ClusterState:
             for node_id, count in node_shares(replica.node_id, replica.tp, self.gpus.per_node):
                 self.gpus.take(node_id, -count if gone else count, f"replica {replica.replica_id}")
         replica.status = status
+        self._by_status.clear()
+        self._oldest_ready = None
         if status is ReplicaStatus.READY:
             index_of(self._resident, replica.tp).set(replica.replica_id, _resident_on(replica))
             if self._turns is not None:
@@ -340,6 +360,12 @@ class ClusterState:
                     index = indexes.get(replica.tp)
                     indexed = None if index is None else index.load_of(replica.replica_id)
                     _demand(indexed == (load if is_ready else None), 7, "a load index is off")
+        for status, listed in self._by_status.items():
+            found = tuple([each for each in self.replicas.values() if each.status is status])
+            _demand(listed == found, 7, f"the list of {status} replicas is off")
+        versions = [each.weight_version for each in self.replicas_in(ReplicaStatus.READY)]
+        oldest = min([*versions, self.trainer.published_version])
+        _demand(self.serving_version == oldest, 5, "the serving version is off")
         self.gpus.recount(self.replicas.values(), self._trainer_gpus())
         for group in self.groups.values():
             version = group.version_min

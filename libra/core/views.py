@@ -343,6 +343,13 @@ class ClusterView(Protocol):
         """Trajectories in a place."""
         ...
 
+    def replicas_in(self, status: ReplicaStatus) -> Sequence[ReplicaView]:
+        """Replicas that have this status now, in the order of `replicas`.
+
+        Constant time, except for the first call after a replica's status has changed.
+        """
+        ...
+
     def tp_degrees(self) -> tuple[int, ...]:
         """TP degrees of the replicas that are ready, ascending."""
         ...

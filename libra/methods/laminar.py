@@ -9,7 +9,7 @@ The sync modes `host` and `disk` stand for the relay workers; with `direct`, a r
 Trajectories whose replica is lost or asleep join a new batch, whose weights may be newer.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from itertools import islice
 from math import ceil
@@ -47,11 +47,14 @@ class Laminar:
         self.homes: dict[api.TrajectoryId, api.ReplicaId] = {}  # of unfinished trajectories in a batch
         self.batches: dict[api.ReplicaId, set[api.TrajectoryId]] = {}  # of the replicas that have one
         self.kv_used: dict[api.ReplicaId, float] = {}  # by replica, at the last poll
+        self.ready: Sequence[api.ReplicaView] = ()  # at the last event
 
     def on_event(self, now: float, event: api.Event, view: api.ClusterView) -> Iterator[api.Action]:
-        ready = [r for r in view.replicas.values() if r.status is api.ReplicaStatus.READY]
-        for gone in self.batches.keys() - {r.replica_id for r in ready}:
-            self.release(*self.batches[gone])
+        ready = view.replicas_in(api.ReplicaStatus.READY)
+        if ready is not self.ready:
+            self.ready = ready
+            for gone in self.batches.keys() - {r.replica_id for r in ready}:
+                self.release(*self.batches[gone])
         if isinstance(event, api.TrajectoryFinished):
             self.release(event.trajectory_id)
         elif isinstance(event, api.TrajectoriesDropped):
@@ -60,6 +63,8 @@ class Laminar:
             yield from self.submit(event.trajectory_id, view)
         elif isinstance(event, api.MetricsSampled):
             yield from self.repack(dict(zip(event.replica_ids, event.kv_used_fraction, strict=True)), view)
+        if view.num_active <= len(self.homes) and view.serving_version == view.trainer.published_version:
+            return  # No trajectory waits, and no replica is behind.
         idle = [r for r in ready if r.replica_id not in self.batches]
         for i, r in enumerate(idle):
             if r.loading or r.num_turns:

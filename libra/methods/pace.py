@@ -36,7 +36,7 @@ class _Progress:
     def poll(self, now: float, view: api.ClusterView) -> None:
         gains = {r.replica_id: (now - self.polled_s) / step_s for r, step_s in self.steps_s.items()}
         before, self.tokens, self.polled_s = self.tokens, {}, now
-        self.turns = {r: [] for r in view.replicas.values() if r.status is api.ReplicaStatus.READY}
+        self.turns = {r: [] for r in view.replicas_in(api.ReplicaStatus.READY)}
         turns_on = {r.replica_id: turns for r, turns in self.turns.items()}
         generating = api.Place.GENERATING
         for t in view.trajectories.values():

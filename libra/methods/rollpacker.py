@@ -39,6 +39,7 @@ class RollPacker:
         self.needed = config.batch_size // config.n_samples
         self.config, self.keep = config, config.keep or config.n_samples
         self.long: set[int] = set()
+        self.dropped_before = -1  # trajectories, if the last event left a whole round to wait for
 
     def state_dict(self) -> dict[str, Any]:
         return {"long": self.long}
@@ -47,6 +48,9 @@ class RollPacker:
         self.long = state["long"]
 
     def on_event(self, now: float, event: api.Event, view: api.ClusterView) -> Iterator[api.Action]:
+        if isinstance(event, api.TrajectoryFinished) and self.changes_nothing(event, view):
+            return
+        self.dropped_before = -1
         started = [group for group in view.groups.values() if group.num_started]
         running = [group for group in started if group.num_finished + group.num_dropped < group.size]
         is_synced = view.serving_version == view.trainer.published_version and not view.trainer.publishing
@@ -57,8 +61,18 @@ class RollPacker:
             for group in running:
                 self.long.add(group.group_id)
                 yield api.RequeueGroup(group.group_id, "to the long queue")
-        elif len(started) < self.needed and is_synced and not view.fetching:
+        elif len(started) >= self.needed:
+            self.dropped_before = view.count(api.Place.DROPPED)
+        elif is_synced and not view.fetching:
             yield from self.start(len(started), view)
+
+    def changes_nothing(self, event: api.TrajectoryFinished, view: api.ClusterView) -> bool:
+        """Whether the round goes on and this group still lacks samples, which spares a look at all groups."""
+        done = view.trajectories.get(event.trajectory_id)
+        if done is None or self.dropped_before != view.count(api.Place.DROPPED):
+            return False
+        group = view.groups[done.group_id]
+        return group.num_finished < min(self.keep, group.size - group.num_dropped)
 
     def start(self, num_started: int, view: api.ClusterView) -> Iterator[api.Action]:
         """Start a round, or replace the groups that others have dropped from it."""

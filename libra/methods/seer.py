@@ -9,7 +9,7 @@ engines, not of this router. The paper gives no chunk size.
 """
 
 import math
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from heapq import heappop, heappush
@@ -38,7 +38,7 @@ class Seer:
         self.longest: dict[int, int] = {}  # by group; a resume restarts the groups in flight
         self.queue: list[tuple[tuple[float, ...], api.TrajectoryId]] = []  # a heap of ranks and trajectories
         self.chunks: dict[int, int] = {}  # the KV tokens that each trajectory in flight has reserved
-        self.reserved: Counter[int] = Counter()  # their sum by replica
+        self.reserved: defaultdict[int, int] = defaultdict(int)  # their sum by replica
 
     def on_event(self, now: float, event: api.Event, view: api.ClusterView) -> Iterator[api.Action]:
         if isinstance(event, api.TurnFinished | api.TurnFailed):
@@ -52,7 +52,7 @@ class Seer:
         elif isinstance(event, api.TrainStepFinished):
             self.longest = {key: tokens for key, tokens in self.longest.items() if key in view.groups}
         elif isinstance(event, api.ReplicaReady) and view.trainer.colocated:
-            waking = [r for r in view.replicas.values() if r.status is api.ReplicaStatus.STARTING]
+            waking = view.replicas_in(api.ReplicaStatus.STARTING)
             if waking:
                 return  # The first replica to wake would take every chunk.
         yield from self.submit(view)
@@ -89,12 +89,11 @@ class Seer:
 
     def select(self, t: api.TrajectoryView, need: int, view: api.ClusterView) -> api.ReplicaId | None:
         """Return the replica for a chunk. An empty one takes any chunk."""
-        room = {
-            r.replica_id: r.kv_capacity_tokens - self.reserved[r.replica_id]
-            for r in view.replicas.values()
-            if r.status is api.ReplicaStatus.READY and r.num_turns < r.max_num_seqs
-        }
-        fits = {key: free for key, free in room.items() if free >= need or not self.reserved[key]}
-        if t.replica_id in fits:
-            fits[t.replica_id] += _MOVE_FOR * need
-        return max(fits, key=lambda key: fits[key], default=None)
+        best, most, home = None, -math.inf, view.replicas.get(t.replica_id)
+        for r in view.replicas_in(api.ReplicaStatus.READY):
+            reserved = self.reserved[r.replica_id]
+            free = r.kv_capacity_tokens - reserved
+            score = free + _MOVE_FOR * need if r is home else free
+            if score > most and r.num_turns < r.max_num_seqs and (free >= need or not reserved):
+                best, most = r.replica_id, score
+        return best

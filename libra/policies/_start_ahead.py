@@ -87,7 +87,7 @@ class StartAhead:
         needed = self._groups_needed(view) - len(groups)
         if needed < 0:  # Admission has gone beyond the last step.
             return
-        for trajectory in list(islice(view.backlog.values(), view.num_prepared, view.num_prepared + room)):
+        for trajectory in islice(view.backlog.values(), view.num_prepared, view.num_prepared + room):
             group_id = trajectory.group_id
             if not (view.groups[group_id].num_started or (groups and groups[-1] == group_id)):
                 if needed <= 0:

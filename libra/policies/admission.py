@@ -81,7 +81,7 @@ class Intake:
         return not self.config.partial_rollout and view.serving_version < view.trainer.published_version
 
     def groups_fresh(self, view: ClusterView) -> int:
-        """New groups that staleness lets begin; without a trainer, all. Linear in the replicas."""
+        """New groups that staleness lets begin; without a trainer, all."""
         if not self.config.training:
             return view.count(Place.BACKLOG)
         horizon = view.serving_version - view.first_version + 1 + self.config.max_head_offpolicyness

@@ -5,7 +5,7 @@ weights. Turns in flight when a replica goes to sleep keep their tokens. They re
 GPUs of its own and never sleeps, or after the wake-up.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from math import ceil
 
 from libra.core._bookkeeping.ranks import dp_ranks_by_replica
@@ -15,6 +15,12 @@ from libra.core.state import VACANT
 from libra.core.views import ClusterView, ReplicaView
 
 _SPREAD = "the trainer's GPUs serve again"
+
+
+def shared_in(view: ClusterView, status: ReplicaStatus) -> Sequence[ReplicaView]:
+    """The replicas on the GPUs of a colocated trainer that have this status."""
+    found, dedicated = view.replicas_in(status), view.trainer.dedicated_replicas
+    return [each for each in found if each.replica_id not in dedicated] if dedicated else found
 
 
 def shared_replicas(view: ClusterView) -> list[ReplicaView]:
@@ -30,19 +36,16 @@ def trainer_may_step(view: ClusterView) -> bool:
 
 def sleep_replicas(view: ClusterView) -> Iterator[Action]:
     """Vacate the GPUs for a train step. A starting replica cannot sleep, so the others serve until it is up."""
-    replicas = shared_replicas(view)
-    if any(replica.status is ReplicaStatus.STARTING for replica in replicas):
+    if shared_in(view, ReplicaStatus.STARTING):
         return
-    for replica in replicas:
-        if replica.status is ReplicaStatus.READY:
-            yield SleepReplica(replica.replica_id, f"step {view.trainer.version + 1}")
+    for replica in shared_in(view, ReplicaStatus.READY):
+        yield SleepReplica(replica.replica_id, f"step {view.trainer.version + 1}")
 
 
 def wake_replicas(view: ClusterView) -> Iterator[Action]:
     """Return the GPUs to rollout. Call it only while the trainer does not occupy them."""
-    for replica in view.replicas.values():
-        if replica.status is ReplicaStatus.ASLEEP:
-            yield WakeReplica(replica.replica_id, f"version {view.trainer.published_version}")
+    for replica in view.replicas_in(ReplicaStatus.ASLEEP):
+        yield WakeReplica(replica.replica_id, f"version {view.trainer.published_version}")
 
 
 def dp_ranks_of(view: ClusterView) -> dict[ReplicaId, frozenset[int]]:

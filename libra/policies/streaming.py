@@ -17,13 +17,14 @@ def waiting_groups(view: ClusterView, groups_per_step: int, max_staleness: int |
     if len(complete) == len(view.trainer.accumulated):
         return []
     held = set(view.trainer.accumulated)
-    serving = view.serving_version
-    begun: list[tuple[int, bool, GroupView]] = []
-    for group_id, group in view.groups.items():
-        if group_id in complete:
-            if group_id not in held:
-                begun.append((group.version_min, False, group))
-        elif group.num_started:  # it may yet get tokens from the replica that lags most
+    groups, free, serving = view.groups, complete.keys() - held, view.serving_version
+    begun: list[tuple[int, bool, GroupView]] = [
+        (groups[key].version_min, False, groups[key]) for key in groups if key in free
+    ]
+    newest = max([version for version, _, _ in begun])
+    # Only older groups in flight keep places. They may yet get tokens from the replica that lags most.
+    for group in [each for each in groups.values() if serving < newest or 0 <= each.version_min < newest]:
+        if group.num_started and group.group_id not in complete:
             begun.append(
                 (min(group.version_min, serving) if group.version_min >= 0 else serving, True, group)
             )

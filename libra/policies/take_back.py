@@ -6,6 +6,7 @@ while much remains to generate, and all but the last replica's as the tail drain
 take. The trainer's speed and the course of a batch are estimated from earlier steps.
 """
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
@@ -13,11 +14,13 @@ import numpy as np
 
 from libra.core import events as ev
 from libra.core._bookkeeping.ranks import sleeping_together
-from libra.core.actions import AccumulateGradients, StartTrainStep
+from libra.core.actions import AccumulateGradients
 from libra.core.ids import Place, ReplicaStatus
 from libra.core.views import ClusterView, GroupView, ReplicaView
-from libra.policies.colocation import dp_ranks_of, shared_replicas
+from libra.policies.colocation import dp_ranks_of, shared_in, shared_replicas
 
+_READY: Final = ReplicaStatus.READY
+_ACTIVE: Final = frozenset({Place.READY, Place.GENERATING, Place.IN_TOOL})
 _NEWEST_WEIGHT: Final = 0.3
 """Of the last step in the estimates."""
 _KV_SHARE: Final = 0.8
@@ -59,7 +62,9 @@ class TakeBack:
         # By trajectories finished; nan until a batch has passed that number.
         self._remaining_s = np.full(self._batch_size + 1, np.nan)
         self._remaining_tokens = np.full(self._batch_size + 1, np.nan)
-        self._num_trained_groups = 0
+        # Since the last step: by n, the groups due at the next one that have finished n trajectories or more.
+        self._num_reached: Counter[int] = Counter()
+        self._dropped_before = 0  # at that step; -1 if a group that it left had lost members
         self._token_gpu_s = 0.0
         self._step_gpu_s = 0.0  # of the step that is being accumulated
         self._may_admit = False  # admission has yet to hear of the event at hand
@@ -69,6 +74,9 @@ class TakeBack:
         self._may_admit = isinstance(event, ev.ReplicaReady | ev.WeightsLoaded | ev.PromptsFetched)
         match event:
             case ev.TrajectoryFinished() if not view.trainer.stepping and self._wait_s(view) is None:
+                done = view.trajectories.get(event.trajectory_id)
+                if done is not None and 0 <= done.version_min <= view.trainer.version - self._max_staleness:
+                    self._num_reached[view.groups[done.group_id].num_finished] += 1
                 self._progress.append(self._point(now, view))
             case ev.GradientsAccumulated() if isinstance(view.closed, AccumulateGradients):
                 share = len(view.closed.dp_ranks) / float(_dp_size(view)) or 1.0
@@ -78,8 +86,9 @@ class TakeBack:
                 weight = _NEWEST_WEIGHT if self._token_gpu_s else 1.0
                 self._token_gpu_s += weight * (gpu_s / max(1, event.num_tokens) - self._token_gpu_s)
                 self._learn_course(event.num_tokens)
-                if isinstance(view.closed, StartTrainStep):
-                    self._num_trained_groups += len(view.closed.group_ids)
+                self._num_reached.clear()
+                are_whole = not any(group.num_dropped for group in view.groups.values())
+                self._dropped_before = _num_dropped(view) if are_whole else -1
                 self._progress, self._step_gpu_s = [self._point(now, view)], 0.0
             case _:
                 pass
@@ -89,16 +98,17 @@ class TakeBack:
         held, complete = view.trainer.accumulated, view.complete_groups
         if view.trainer.stepping or view.trainer.accumulating or len(complete) == len(held):
             return False
-        shared, taken = shared_replicas(view), set(held)
-        ready = [each for each in shared if each.status is ReplicaStatus.READY]
+        ready, taken = shared_in(view, _READY), set(held)
         missing_gpus = self._wanted_gpus([each for key, each in complete.items() if key not in taken], view)
-        missing_gpus -= sum([each.tp for each in shared if each.status is not ReplicaStatus.READY])
+        away = [each for each in view.replicas.values() if each.status is not _READY]
+        missing_gpus -= sum(
+            [each.tp for each in away if each.replica_id not in view.trainer.dedicated_replicas]
+        )
         return any(missing_gpus >= each.tp or not each.num_resident for each in ready)
 
     def replicas_to_take(self, waiting: Sequence[GroupView], view: ClusterView) -> list[ReplicaView]:
         """The replicas that should sleep now, so that the trainer can accumulate the `waiting` groups."""
-        ready = [each for each in view.replicas.values() if each.status is ReplicaStatus.READY]
-        shared = [each for each in ready if each.replica_id not in view.trainer.dedicated_replicas]
+        ready, shared = view.replicas_in(_READY), shared_in(view, _READY)
         missing_gpus = (
             self._wanted_gpus(waiting, view) - _train_gpus(view) + sum([each.tp for each in shared])
         )
@@ -154,10 +164,10 @@ class TakeBack:
 
     def _num_finished(self, view: ClusterView) -> int:
         """Of the likely batch: the groups that no later step could take, then those nearest to completion."""
-        in_flight = view.num_groups_started - self._num_trained_groups
-        if in_flight <= self._groups_per_step and not view.count(Place.DROPPED) + view.count(Place.SKIPPED):
-            # All that have begun are the batch.
-            return view.count(Place.FINISHED) + view.count(Place.TRAINING)
+        num_finished = view.count(Place.FINISHED) + view.count(Place.TRAINING)
+        if self._num_reached.total() == num_finished and self._dropped_before == _num_dropped(view):
+            # Every trajectory that has ended was counted, which spares a look at all groups.
+            return sum([min(count, self._groups_per_step) for count in self._num_reached.values()])
         oldest = view.trainer.version - self._max_staleness
         due: list[int] = []
         others: list[int] = []
@@ -183,6 +193,10 @@ class TakeBack:
             means[passed] = np.where(np.isnan(known), seen, known + _NEWEST_WEIGHT * (seen - known))
 
 
+def _num_dropped(view: ClusterView) -> int:
+    return view.count(Place.DROPPED) + view.count(Place.SKIPPED)
+
+
 def _train_gpus(view: ClusterView) -> int:
     return sum([replica.tp for replica in shared_replicas(view)])
 
@@ -204,8 +218,8 @@ def _load(block: Sequence[ReplicaView]) -> float:
 
 def _has_room(left: Sequence[ReplicaView], ready: Sequence[ReplicaView], view: ClusterView) -> bool:
     """Whether the replicas `left` can hold all trajectories. Only a poll shows the tokens of turns in flight."""
-    active = (Place.READY, Place.GENERATING, Place.IN_TOOL)
-    known = sum([each.prompt_tokens for each in view.trajectories.values() if each.place in active])
+    room = _KV_SHARE * sum([each.kv_capacity_tokens for each in left])
     polled = sum([each.sampled.kv_used_fraction * each.kv_capacity_tokens for each in ready if each.sampled])
-    fits = max(known, polled) <= _KV_SHARE * sum([each.kv_capacity_tokens for each in left])
-    return fits and view.count(Place.GENERATING) <= sum([each.max_num_seqs for each in left])
+    if polled > room or view.count(Place.GENERATING) > sum([each.max_num_seqs for each in left]):
+        return False
+    return sum([each.prompt_tokens for each in view.trajectories.values() if each.place in _ACTIVE]) <= room

@@ -53,7 +53,7 @@ from libra.core.views import ClusterView, GroupView
 from libra.policies.colocation import (
     Spreading,
     free_dp_ranks,
-    shared_replicas,
+    shared_in,
     sleep_replicas,
     trainer_may_step,
     wake_replicas,
@@ -261,19 +261,19 @@ class TrainLoop:
 
     def _stream(self, view: ClusterView) -> Iterator[Action]:
         """Accumulate what is complete, except before a resize, which would discard the gradients."""
+        if view.trainer.colocated and (
+            shared_in(view, ReplicaStatus.STARTING) or shared_in(view, ReplicaStatus.STOPPING)
+        ):
+            return
         bound = self._config.max_head_offpolicyness if self._config.on_stale == "wait" else None
         waiting = [] if view.trainer.resizing else waiting_groups(view, self._groups_per_step, bound)
         if self._take_back is None or not view.trainer.colocated:
             if waiting:
                 yield accumulate(waiting, view)
             return
-        shared = shared_replicas(view)
-        moving = (ReplicaStatus.STARTING, ReplicaStatus.STOPPING)
-        if any(each.status in moving for each in shared):
-            return
         if not view.trainer.accumulated and not (self._has_taken and waiting and _is_serving(view)):
             self._has_taken = False
-            if any(each.status is ReplicaStatus.ASLEEP for each in shared):
+            if shared_in(view, ReplicaStatus.ASLEEP):
                 yield from self._lend(view)
                 return
         taken = self._take_back.replicas_to_take(waiting, view) if waiting else []
@@ -301,9 +301,7 @@ class TrainLoop:
     def _awaits_wake(self, view: ClusterView) -> bool:
         """Loads admit the next batch, which must not crowd the dedicated replicas just before the others are up."""
         waking = (ReplicaStatus.ASLEEP, ReplicaStatus.STARTING)
-        return not view.trainer.blocks_replicas and any(
-            each.status in waking for each in shared_replicas(view)
-        )
+        return not view.trainer.blocks_replicas and any(shared_in(view, status) for status in waking)
 
     def _has_partial_trajectories(self, view: ClusterView) -> bool:
         """Whether an unfinished trajectory has tokens, or is generating its first."""
@@ -381,16 +379,15 @@ class TrainLoop:
     def load_weights(self, view: ClusterView) -> Iterable[Action]:
         """The `LoadWeights` that are due now: by default, for every replica that is behind."""
         target = view.trainer.published_version
-        if not self._config.partial_rollout and view.num_active:
+        if view.serving_version >= target or (not self._config.partial_rollout and view.num_active):
             return
         serial = self._config.rollout_weight_reload_strategy == "serial"
         if serial and any(replica.loading for replica in view.replicas.values()):
             return
-        for replica in view.replicas.values():
-            ready = replica.status is ReplicaStatus.READY
+        for replica in view.replicas_in(ReplicaStatus.READY):
             if replica.replica_id in self._failed_loads:
                 continue
-            if ready and not replica.loading and replica.weight_version < target:
+            if not replica.loading and replica.weight_version < target:
                 yield LoadWeights(replica.replica_id, target, f"version {target}")
                 if serial:
                     return

@@ -4,6 +4,7 @@ Trainer ranks follow the replicas by node and then by id, in Megatron-Core's ord
 """
 
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from itertools import accumulate
 from math import lcm
 
@@ -33,6 +34,13 @@ def dp_ranks_by_replica(
     layout: as in `libra.core.events.LAYOUT`; empty counts as one DP rank. replicas: id, TP size and node of those on
     the trainer's GPUs.
     """
+    return dict(_dp_ranks(layout, tuple(replicas)))
+
+
+@lru_cache(maxsize=16)
+def _dp_ranks(
+    layout: tuple[int, ...], replicas: tuple[tuple[ReplicaId, int, NodeId], ...]
+) -> dict[ReplicaId, frozenset[int]]:
     tp, _, cp, dp, ep, etp, *_ = layout or (1,) * 6
     together = lcm(tp * cp, ep * etp) // (tp * cp)
     found: dict[ReplicaId, frozenset[int]] = {}
@@ -46,11 +54,13 @@ def dp_ranks_by_replica(
 
 def sleeping_together(dp_ranks: Mapping[ReplicaId, frozenset[int]]) -> list[list[ReplicaId]]:
     """The smallest sets of replicas that share no DP rank with the others."""
-    blocks: list[tuple[frozenset[int], list[ReplicaId]]] = []
-    for replica_id, own in dp_ranks.items():
+    blocks: dict[int, tuple[frozenset[int], list[ReplicaId]]] = {}
+    block_of: dict[int, int] = {}  # by rank
+    for number, (replica_id, own) in enumerate(dp_ranks.items()):
         ranks, members = own, [replica_id]
-        for block in [block for block in blocks if block[0] & own]:
-            blocks.remove(block)
+        for other in sorted({block_of[rank] for rank in own if rank in block_of}):
+            block = blocks.pop(other)
             ranks, members = ranks | block[0], block[1] + members
-        blocks.append((ranks, members))
-    return [members for _, members in blocks]
+        blocks[number] = ranks, members
+        block_of.update(dict.fromkeys(ranks, number))
+    return [members for _, members in blocks.values()]

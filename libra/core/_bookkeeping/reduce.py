@@ -172,7 +172,7 @@ def weights_loaded(state: ClusterState, event: WeightsLoaded) -> None:
         raise InvariantViolation(
             4, f"replica {event.replica_id} went from {replica.weight_version} to {event.version}"
         )
-    replica.weight_version = event.version
+    state.set_version(replica, event.version)
 
 
 def _without_trainer(state: ClusterState, event: WeightsPublished | WeightsLoaded) -> None:

@@ -116,7 +116,7 @@ def replica_ready(state: ClusterState, event: ReplicaReady) -> None:
         raise InvariantViolation(6, f"{event}: it had tp {replica.tp} on node {replica.node_id}")
     if event.weight_version > state.trainer.published_version:
         raise InvariantViolation(4, f"replica {event.replica_id} starts with unpublished weights")
-    replica.weight_version = event.weight_version
+    state.set_version(replica, event.weight_version)
     replica.kv_capacity_tokens = event.kv_capacity_tokens
     replica.max_num_seqs = event.max_num_seqs
     replica.max_model_len = event.max_model_len

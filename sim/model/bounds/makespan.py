@@ -230,9 +230,10 @@ _COST_FIELDS: Final = tuple(
 
 def pools_of(plans: Sequence[ReplicaPlan], amount: Amount) -> list[Pool]:
     alike: dict[tuple[object, ...], list[ReplicaPlan]] = {}
+    costs = {id(plan.cost): plan.cost for plan in plans}  # Most replicas share theirs.
+    tables = {key: tuple(repr(getattr(cost, name)) for name in _COST_FIELDS) for key, cost in costs.items()}
     for plan in plans:
-        table = tuple(repr(getattr(plan.cost, name)) for name in _COST_FIELDS)
-        alike.setdefault((plan.spec, table), []).append(plan)
+        alike.setdefault((plan.spec, tables[id(plan.cost)]), []).append(plan)
     return [
         Pool(len(same), same[0].cost, same[0].spec, best_prices(same[0].cost, same[0].spec, amount))
         for same in alike.values()

@@ -144,3 +144,25 @@ def test_a_controller_with_a_trainer_of_its_own_is_asked_about_its_weights():
         board.happens(published(1))
     with breaks(6):
         board.happens(loaded(0))
+
+
+def test_the_view_lists_replicas_by_status_and_follows_their_weights():
+    board = Board((1, 1, 1), training=False)
+    state = board.state
+
+    def shown():
+        state.recount()
+        return [each.replica_id for each in state.replicas_in(ReplicaStatus.READY)], state.serving_version
+
+    board.happens(published(1))
+    assert shown() == ([0, 1, 2], 0)
+    board.happens(asleep(2))
+    board.happens(asleep(1))
+    assert shown() == ([0], 0)
+    assert [each.replica_id for each in state.replicas_in(ReplicaStatus.ASLEEP)] == [1, 2]
+    board.happens(loaded(1))
+    assert shown() == ([0], 1)
+    board.happens(published(2))
+    assert shown() == ([0], 1)
+    board.happens(asleep(0))
+    assert shown() == ([], 2)

@@ -222,7 +222,7 @@ def test_no_copy_between_different_weights_nor_while_weights_are_loaded():
     routed = Routed()
     routed.faster_comes()
     state = routed.board.state
-    state.replicas[ReplicaId(0)].weight_version = WeightVersion(3)
+    state.set_version(state.replicas[ReplicaId(0)], WeightVersion(3))
     routed.policy.on_event(
         0.0, ev.WeightsLoaded(ActionId(0), ReplicaId(0), WeightVersion(3), 0.0, 0.0), state
     )

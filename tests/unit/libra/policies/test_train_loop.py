@@ -27,7 +27,7 @@ def under_way(board: Board, group: int, version: int = 0) -> int:
     """A trajectory of a new group that generates under `version`."""
     (trajectory,) = board.arrive(group)
     board.begin(trajectory)
-    board.state.replicas[0].weight_version = version
+    board.state.set_version(board.state.replicas[0], version)
     board.submit(trajectory)
     return trajectory
 
