@@ -2,25 +2,40 @@
 
     python -m benchmarks.scale --case step48 --reps 3 [--engine skip,reference] [--record full] [--gate|--counts]
     python -m benchmarks.scale --case steps100,gpus1008 --reps 1
+    python -m benchmarks.scale --growth [seer,pace] [--gate]
 
 CPU seconds, interleaved. `--gate` demands two things of step48: that the stack with the skipping engine is at least
 5 times as fast as with the reference engine, and that a turn costs no more function calls than it did when the
 bound was set. The ratio is of each engine's best time: other work on the machine only ever adds to a time, so the
 best is the least disturbed, and repetitions are added until the ratio holds or there were four times as many. The
 count is the same on every machine, and shows a slow change long before a time does.
+
+`--growth` simulates two steps of the benchmark's `moe_math` with each reference method, on 104 and on 1,040 GPUs with
+four trajectories for each. With `--gate`, the larger run may cost at most 13 times the CPU time.
 """
 
 import argparse
 import statistics
 import sys
+import tempfile
+import time
+from pathlib import Path
 
 from benchmarks.calls import count_calls
 from benchmarks.stack import STACK_CASES, Measured, Recording, run_once
+from libra.config.document import Document, apply_overrides
+from libra.config.resolve import Resolved
 from libra.system import compiled
+from sim._benchmark.suite import STALENESS, read_references, read_scenarios
+from sim.runner.simulation import simulate
+from sim.sweeps.grid import expand
 
 MIN_RATIO = 5.0
 MAX_CALLS_PER_TURN = 240.0
 """Python and C functions called per turn, recording on: 5 % above the count of 228.6 (CPython 3.11)."""
+MAX_GROWTH = 13.0
+SPLIT_METHODS = ("one_step", "pipelinerl", "april", "laminar", "cmlfq")
+"""These need GPUs of their own or a staleness bound to act, and get both. The others are colocated and on-policy."""
 
 
 def main() -> int:
@@ -38,7 +53,12 @@ def main() -> int:
     parser.add_argument(
         "--counts", action="store_true", help="gate on the counts alone, which no load changes"
     )
+    parser.add_argument("--growth", nargs="?", const="all", help="comma list of reference methods, or all")
     args = parser.parse_args()
+    if args.growth:
+        methods = read_references() if args.growth == "all" else args.growth.split(",")
+        worst = max(growth(method, args.reps) for method in methods)
+        return int(args.gate and worst > MAX_GROWTH)
     if (args.gate or args.counts) and compiled.in_use:
         parser.error("--gate is for the sources (`make uncompiled`); compiled ones have benchmarks.compiled")
     if args.counts:
@@ -69,6 +89,48 @@ def gate(reps: int, record: Recording) -> int:
         if ratio >= MIN_RATIO:
             break
     return 0 if _calls_hold(name, record) and ratio >= MIN_RATIO else 1
+
+
+def growth(method: str, reps: int) -> float:
+    """Print and return the CPU time of a method on 1,040 GPUs over that on 104, each the best of `reps`."""
+    small, large = _on_gpus(method, 104), _on_gpus(method, 1040)
+    # Ten small runs last about as long as a large one, so that both meet the same disturbances.
+    pairs = [(statistics.mean(_cpu_s(small) for _ in range(10)), _cpu_s(large)) for _ in range(reps)]
+    small_s, large_s = map(min, zip(*pairs, strict=True))
+    print(
+        f"{method}: {small_s:.2f} and {large_s:.2f} CPU s; {large_s / small_s:.1f} times (gate {MAX_GROWTH})"
+    )
+    return large_s / small_s
+
+
+def _on_gpus(method: str, gpus: int) -> Resolved:
+    is_split = method in SPLIT_METHODS
+    train_gpus = gpus * 4 // 13 if is_split else gpus
+    rollout_gpus = gpus - train_gpus if is_split else gpus
+    size = {
+        "cluster.num_nodes": gpus // 8,
+        "colocate": not is_split,
+        STALENESS: int(is_split),
+        "train_gpus": train_gpus,
+        "heterogeneous_rollout.instances": [{"tp": 4, "count": rollout_gpus // 4}],
+        "total_steps": 2,
+        "batch_size": 4 * gpus,
+        "max_concurrent_rollouts": 8 * gpus,
+        "start_ahead.max_environments": 12 * gpus,
+        "workload.num_prompts": gpus,
+        "workload.length_scale": 1.0,
+    }
+    document = Document({})
+    for settings in (read_scenarios()["moe_math"].setups["colocated_tp4"], read_references()[method], size):
+        apply_overrides(document, settings, "growth")
+    return expand(document).cells[0].resolve()
+
+
+def _cpu_s(resolved: Resolved) -> float:
+    with tempfile.TemporaryDirectory() as folder:
+        before = time.process_time()
+        simulate(resolved, Path(folder) / "run")
+        return time.process_time() - before
 
 
 def _calls_hold(name: str, record: Recording) -> bool:
