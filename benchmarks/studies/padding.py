@@ -52,13 +52,13 @@ def measure(lengths: Sequence[int], packer: Packer) -> Found:
 
 def main() -> None:
     """Print a row for each preset and layout, beside padding every trajectory to the batch's longest."""
-    print(f"{'preset':16}{'layout':20}{'padding':>9}{'imbalance':>11}{'unpacked':>10}")
+    print(f"{'preset':18}{'layout':20}{'padding':>9}{'imbalance':>11}{'unpacked':>10}")
     for preset in preset_names():
         lengths = preset_lengths(preset)
         unpacked = 1 - sum(lengths) / (len(lengths) * max(lengths))
         for name, packer in LAYOUTS.items():
             found = measure(lengths, packer)
-            print(f"{preset:16}{name:20}{found.padding:9.2%}{found.imbalance:11.2%}{unpacked:10.0%}")
+            print(f"{preset:18}{name:20}{found.padding:9.2%}{found.imbalance:11.2%}{unpacked:10.0%}")
 
 
 if __name__ == "__main__":

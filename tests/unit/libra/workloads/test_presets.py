@@ -6,6 +6,7 @@ from importlib import resources
 import numpy as np
 import pytest
 import yaml
+from scipy.stats import norm, rankdata
 
 from libra.core.errors import UserError
 from libra.workloads.check import describe, drain
@@ -44,6 +45,30 @@ def test_generated_percentiles_match_the_published_ones(preset, published):
     for quantity, percentiles in published.items():
         for p, want in percentiles.items():
             assert got[quantity][p] == pytest.approx(want, rel=tolerance.get(quantity, 0.20)), (quantity, p)
+
+
+@pytest.mark.parametrize(
+    ("preset", "percentiles", "correlation"),
+    [
+        ("polytrace_math", (169, 466, 1039, 2711), 0.08),
+        ("polytrace_code", (2154, 9900, 16000, 16000), 0.84),
+        ("polytrace_search", (84, 152, 366, 954), 0.30),
+    ],
+)
+def test_fitted_presets_have_the_lengths_and_the_likeness_of_their_traces(preset, percentiles, correlation):
+    _, chunks = figures(preset)
+    output = np.concatenate([np.add.reduceat(c.output_tokens, c.first_turn[:-1]) for c in chunks])
+    assert np.percentile(output, [10, 50, 90, 99]) == pytest.approx(percentiles, rel=0.08)
+    scores = norm.ppf((rankdata(output) - 0.5) / len(output)).reshape(-1, 8)
+    assert 1 - scores.var(axis=1, ddof=1).mean() / scores.var() == pytest.approx(correlation, abs=0.03)
+
+
+def test_the_slowest_of_64_code_rewards_takes_as_long_as_a_recorded_batch():
+    recorded_s = [77.3, 87.1, 78.5, 46.1, 113.0, 43.3, 74.5, 37.4, 124.7, 110.7]
+    _, chunks = figures("polytrace_code", num_prompts=1600)
+    slowest_s = np.concatenate([c.tool_latency_s for c in chunks]).reshape(-1, 64).max(axis=1)
+    assert np.log(slowest_s).mean() == pytest.approx(np.log(recorded_s).mean(), abs=0.1)
+    assert np.log(slowest_s).std() == pytest.approx(np.log(recorded_s).std(), abs=0.1)
 
 
 def test_terminal_tool_outcomes_match_the_published_rates():
