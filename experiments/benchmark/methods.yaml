@@ -10,7 +10,7 @@ sweep:
       # Generate the next batch during a step, and load weights between batches. Needs a split placement.
       one_step: {max_head_offpolicyness: 1, partial_rollout: false}
 
-      # PipelineRL (arXiv 2509.19128): replicas stay full, and load weights in mid-turn. Needs a split placement and a
+      # PipelineRL (arXiv 2509.19128): replicas stay full, and load weights in mid-turn. That takes a split placement and a
       # bound above 0. The paper sets no bound; here a step waits for the groups that it would make too stale. The paper
       # also keeps the old KV cache; here every method's engines compute it again.
       pipelinerl: {partial_rollout: true}
@@ -34,7 +34,7 @@ sweep:
         heterogeneous_rollout.scheduling: {scheduler_type: "libra.methods.seer:Seer"}
 
       # Laminar (arXiv 2510.12633): each replica loads weights between its own batches, and tails are repacked.
-      # Needs a split placement, and the sync mode `disk` or `host`, since `direct` waits for the trainer.
+      # Its loads need a split placement, and the sync mode `disk` or `host`, since `direct` waits for the trainer.
       # The paper sets no bound.
       laminar:
         heterogeneous_rollout.scheduling: {scheduler_type: "libra.methods.laminar:Laminar"}
