@@ -1,6 +1,6 @@
 """Compare the presets that are fitted to PolyTrace with the traces themselves, by each reference method's speed-up.
 
-    python -m benchmarks.fitted_presets FOLDER [--seeds 10] [--preset NAME] [--figures]
+    python -m benchmarks.fitted_presets FOLDER [--seeds 20] [--first-seed 8400] [--preset NAME] [--figures]
 
 FOLDER has the extracts, as tables of turns with the names in `JOBS`. Each reference of the benchmark runs on both
 workloads, colocated if it can and split otherwise. A speed-up is the geometric mean over the seeds of its throughput
@@ -29,10 +29,9 @@ from libra.workloads.synthetic import PresetWorkload
 from sim._benchmark.suite import BASELINE, read_references
 
 TOLERANCE: Final = 0.07
-FIRST_SEED: Final = 8400
 _NEEDS_REWARDS: Final = ("greso",)
 _NEEDS_SPLIT: Final = ("one_step", "laminar", "cmlfq")
-_RANKS: Final = (0.01, 0.05, 0.1, 0.25, 0.5, 0.75, 0.9, 0.95, 0.99, 0.999)
+_RANKS: Final = (0.01, 0.05, 0.1, 0.25, 0.5, 0.75, 0.9, 0.95, 0.99, 0.995, 0.998, 0.999, 0.9995)
 
 
 class Job(NamedTuple):
@@ -155,7 +154,8 @@ def main() -> int:
     """Print a table for each preset."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("folder", type=Path, help="the folder of the extracts")
-    parser.add_argument("--seeds", type=int, default=10, help="seeds of each method and workload")
+    parser.add_argument("--seeds", type=int, default=20, help="seeds of each method and workload")
+    parser.add_argument("--first-seed", type=int, default=8400, help="the first of them")
     parser.add_argument("--preset", action="append", choices=list(JOBS), help="only this preset")
     parser.add_argument("--figures", action="store_true", help="print the fitted statistics")
     args = parser.parse_args()
@@ -174,7 +174,7 @@ def main() -> int:
             )
             print(f"{name}\n{figures(PresetWorkload(preset=name, num_prompts=1500))}\n")
             continue
-        found = compare(name, args.folder, range(FIRST_SEED, FIRST_SEED + args.seeds))
+        found = compare(name, args.folder, range(args.first_seed, args.first_seed + args.seeds))
         print(f"{name}\n{found.round(3).to_string()}\n", flush=True)
         worst = max(worst, float(found["difference"].abs().max()))
     return int(worst > TOLERANCE)

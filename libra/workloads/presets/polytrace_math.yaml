@@ -8,10 +8,13 @@ first_prompt_tokens:
   max: 617
   source: fit
 trajectory_output_tokens:
-  quantiles: {0.01: 8, 0.05: 99, 0.1: 169, 0.25: 296, 0.5: 466, 0.75: 695, 0.9: 1039, 0.95: 1418, 0.99: 2711, 0.999: 5855}
+  quantiles: {
+    0.01: 8, 0.05: 99, 0.1: 169, 0.25: 296, 0.5: 466, 0.75: 695, 0.9: 1039, 0.95: 1418, 0.99: 2711,
+    0.995: 3282, 0.998: 5242, 0.999: 5854, 0.9995: 8255
+  }
   min: 2
-  max: 20480
-  source: "fit (percentiles); published (maximum): the response limit of DAPO, arXiv 2503.14476"
+  max: 10112
+  source: "fit; the maximum is the log's, and a longer run would exceed it"
 group_correlation: {value: 0.08, source: fit}
 turns_output_correlation: {value: 0.0, source: "there is one turn"}
 payload_correlation: {value: 0.0, source: "there are no tool calls"}
