@@ -21,7 +21,7 @@ def waiting_groups(view: ClusterView, groups_per_step: int, max_staleness: int |
     begun: list[tuple[int, bool, GroupView]] = [
         (groups[key].version_min, False, groups[key]) for key in groups if key in free
     ]
-    newest = max([version for version, _, _ in begun])
+    newest = max([version for version, _, _ in begun], default=-1)
     # Only older groups in flight keep places. They may yet get tokens from the replica that lags most.
     for group in [each for each in groups.values() if serving < newest or 0 <= each.version_min < newest]:
         if group.num_started and group.group_id not in complete:
