@@ -191,7 +191,7 @@ def simulated(file: str, arm: str, settings: dict[str, Any] | None = None) -> Me
     moves = (turns.groupby("trajectory_id").replica_id.diff().fillna(0) != 0).sum()
     calls = turns.replica_id.map(run.replicas.groupby("replica_id").tp.first()).value_counts()
     sizes = sorted(run.replicas.tp.unique())
-    seconds = float(run.summary["makespan_s"]) - _syncing_s(run)
+    seconds = float(run.record.summary["makespan_s"]) - _syncing_s(run)
     return Measured(seconds, tuple(int(calls.get(tp, 0)) for tp in sizes), int(moves))
 
 

@@ -79,7 +79,7 @@ def with_reward_times(trace: Path, preset: str) -> pd.DataFrame:
     return table
 
 
-def throughputs(experiment: dict[str, Any], name: str, method: dict[str, Any], seeds: range) -> list[float]:
+def throughputs(experiment: dict[str, Any], name: str, method: dict[str, Any], seeds: range) -> list[Any]:
     """Return a method's throughput on each seed."""
     settings = (_SPLIT if name in _NEEDS_SPLIT else _COLOCATED) | method
     runs = (sim.run(experiment, set=settings, seed=seed, record="summary") for seed in seeds)
@@ -101,7 +101,7 @@ def compare(preset: str, folder: Path, seeds: range) -> pd.DataFrame:
         rates = pd.DataFrame(
             {name: throughputs(experiment, name, own, seeds) for name, own in methods.items()}
         )
-        logs[kind] = np.log(rates.div(rates[BASELINE], axis=0)).drop(columns=BASELINE)
+        logs[kind] = np.log(rates.drop(columns=BASELINE).div(rates[BASELINE], axis=0))
     found = pd.DataFrame({kind: np.exp(each.mean()) for kind, each in logs.items()})
     found["difference"] = found["preset"] / found["trace"] - 1
     found["standard error"] = np.hypot(logs["trace"].sem(), logs["preset"].sem())
@@ -176,7 +176,7 @@ def main() -> int:
             continue
         found = compare(name, args.folder, range(args.first_seed, args.first_seed + args.seeds))
         print(f"{name}\n{found.round(3).to_string()}\n", flush=True)
-        worst = max(worst, float(found["difference"].abs().max()))
+        worst = max(worst, float(np.abs(found["difference"].to_numpy()).max()))
     return int(worst > TOLERANCE)
 
 
