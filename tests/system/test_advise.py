@@ -145,7 +145,7 @@ def test_no_file_of_the_user_is_replaced(capsys):
         ({"mean_response_tokens": 500, "gpus": 12}, "do not fill whole nodes of 8"),
         ({"mean_response_tokens": 500, "gpus": 10**9}, "--gpus 1000000000: must be a whole number from 1"),
         ({"mean_response_tokens": float("nan")}, "must be a number"),
-        ({"mean_response_tokens": 500, "gpu": "H1000"}, "--gpu: gpu 'H1000' is not in the cost catalogue"),
+        ({"mean_response_tokens": 500, "gpu": "H1000"}, "gpu=: gpu 'H1000' is not in the cost catalogue"),
         ({"workload": "dapo"}, "neither a file nor a preset"),
     ],
 )

@@ -118,9 +118,8 @@ def test_a_search_ends_with_its_verdict_and_cause(tmp_path, capsys):
     assert (squeezed(out).endswith(ending), squeezed(str(found)).endswith(ending)) == (True, True)
     assert found.confirmation["cause"] in found._repr_html_()
     assert (num_tables(out), "\r" in err, "training data:" in out) == (1, False, False)
-    assert re.search(
-        r"^its router is (least_connections|weighted|cmlfq_cost), and its admission policy is \w+$", out, re.M
-    )
+    policies = r"its router (least_connections|weighted|cmlfq_cost), and its admission policy \w+ "
+    assert re.search(rf"its trainer is [^,]*DP \d+, {policies}", squeezed(out))
     rates = found.confirmation["winner_tokens_per_s"]
     assert f"on 3 fresh seeds ({min(rates):,.0f} to {max(rates):,.0f})" in out
     assert "training data:" in found.details()

@@ -10,6 +10,7 @@ from sim.search.halving import fresh_seeds, rounds_of, search
 from sim.search.setups import KV_AWARE, LENDING, START_AHEAD, STREAMING
 from sim.search.space import Space
 from sim.search.trials import Measurement, Trial, Trials
+from sim.sweeps.execute import Output
 
 RESULTS = Path(__file__).resolve().parents[3] / "experiments/results.yaml"
 
@@ -139,9 +140,9 @@ def test_a_split_that_only_long_runs_favour_still_wins():
     assert not search(space_of(static=True), Scripted(rate), rounds_of(8, 30, 1, 0)).ranking()[0].colocated
 
 
-def test_a_short_trial_sees_the_whole_drift():
+def test_a_short_trial_sees_the_whole_drift(tmp_path):
     space = space_of("workload.drift={payload_factor: 2}")
-    trials = Trials(space.document, space.given, None, None, None, None)
+    trials = Trials(space.document, space.given, Output(tmp_path, "summary", None), None, None, None)
     experiment = trials.cell(Trial("", {}, 6, 3)).resolve().experiment
     assert (experiment.total_steps, experiment.seed, experiment.workload.num_prompts) == (6, 3, 12)
 

@@ -35,7 +35,7 @@ def run_driver(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize(
     ("code", "number"),
-    [("os.kill(os.getpid(), 9)", 9), ("os.kill(os.getpid(), 1)", 1), ("os.kill(os.getppid(), 9)", 9)],
+    [("os.kill(os.getpid(), 9)", 9), ("os.kill(os.getpid(), 14)", 14), ("os.kill(os.getppid(), 9)", 9)],
     ids=["the driver", "another signal", "its guard"],
 )
 def test_a_killed_driver_is_reported_as_killed(run_driver, tmp_path, code, number):

@@ -21,6 +21,7 @@ BUCKETS = "[{name: short, tp: [1], max_tokens: 10}, {name: long, tp: [1], max_to
 CMLFQ = (
     TALK,
     f"heterogeneous_rollout.scheduling={{scheduler_type: cmlfq, cmlfq_buckets: {BUCKETS}, cmlfq_min_support: 1}}",
+    "heterogeneous_rollout.scheduling.cmlfq_predict_start=true",
 )
 
 
