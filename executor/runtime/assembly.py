@@ -118,7 +118,7 @@ class RealWorld:
 
     engines_type: type[VllmEngines] = VllmEngines
     status_out: TextIO | None = None
-    _has_warned_of_prompts = _is_hopeless = _saves_at_end = False
+    _has_warned_of_prompts = _is_hopeless = _saves_at_end = _has_lost_an_engine = False
 
     def __init__(
         self,
@@ -345,7 +345,12 @@ class RealWorld:
         )
 
     async def _wind_down(self, reason: EndReason, error: BaseException | None) -> None:
-        """Where the policies have ended the run, let the trainer finish its update, so that its weights are saved."""
+        """Where the policies have ended the run, let the trainer finish its update, so that its weights are saved.
+
+        A run that has lost its engines ends at once, because its nodes may be failing and its job is to be requeued.
+        """
+        if self._has_lost_an_engine and self._has_no_engines():
+            return
         is_defect = isinstance(error, PolicyError | InvariantViolation)
         if is_defect or self._is_hopeless or reason is EndReason.STALLED:
             self._saves_at_end = await self._training.finish_update() and self.version > 0
@@ -606,11 +611,14 @@ class RealWorld:
         while True:
             await self.engines.sample(self._acceptance.on_metrics)
             await asyncio.sleep(self._plan.config.metrics_period_s)
-            replicas = self.controller.view.replicas.values()
             if self.controller.view.trainer.resizing:  # replicas may follow on the GPUs that it leaves
                 continue
-            if replicas and all(each.status in GONE and not each.wanted for each in replicas):
+            if self._has_no_engines():
                 self.driver.stop(EndReason.STALLED)  # timers alone would keep the GPUs for ever
+
+    def _has_no_engines(self) -> bool:
+        replicas = self.controller.view.replicas.values()
+        return bool(replicas) and all(each.status in GONE and not each.wanted for each in replicas)
 
     async def _share(self, files: LoadFiles) -> None:
         settings = settings_of(self._plan.resolved)
@@ -691,6 +699,7 @@ class RealWorld:
 
     def _judge(self, step: Step) -> None:
         """End a run whose policies have given up, make no progress, or have a state that cannot be saved."""
+        self._has_lost_an_engine |= isinstance(step.event, ev.ReplicaLost)
         if hopeless := self.controller.view.failure or self._giving_up.on_step(step):
             self._is_hopeless = True
             self.driver.fail(UserError(hopeless))
