@@ -38,7 +38,7 @@ def test_it_learns_moves_and_replays(first):
     turns = turns_of(attempt)
     words = Counter(" ".join(turn.reason.split()[:3]).rstrip("0123456789/") for turn in turns)
     print(f"\nreasons of {len(turns)} turns: {dict(words)}")
-    assert "no match" in turns[0].reason
+    assert turns[0].reason == "short: start"
     assert {turn.replica_id for turn in turns} == {0, 1}
     assert {turn.priority for turn in turns} == {0, 1}
     moved = {(turn.trajectory_id, turn.replica_id) for turn in turns if "agree" in turn.reason}
@@ -61,7 +61,8 @@ def test_it_learns_moves_and_replays(first):
 def test_the_next_run_starts_warm(tmp_path, model, first):
     tree = first.out / "evidence" / "cmlfq_tree"
     evidence = read_evidence(tree)
-    second = Command(EXPERIMENT, model, tmp_path / "second", f"{WARM}={tree}.json", "total_steps=2")
+    predicts = "heterogeneous_rollout.scheduling.cmlfq_predict_start=true"
+    second = Command(EXPERIMENT, model, tmp_path / "second", f"{WARM}={tree}.json", predicts, "total_steps=2")
     assert second.end() == 0, second.text()
     second.assert_gone()
     (warm,) = attempts_of(second.out)
