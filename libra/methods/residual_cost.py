@@ -103,9 +103,8 @@ class ResidualCost:
     def choose(self, t: api.TrajectoryView, view: api.ClusterView) -> tuple[api.ReplicaId, str] | None:
         options = [
             r
-            for r in view.replicas.values()
-            if r.status is api.ReplicaStatus.READY
-            and (r.replica_id == t.replica_id or r.num_resident < self.config.max_queue_length)
+            for r in view.replicas_in(api.ReplicaStatus.READY)
+            if r.replica_id == t.replica_id or r.num_resident < self.config.max_queue_length
         ]
         if not options:
             return None
