@@ -16,7 +16,7 @@ GPU_PACKAGES := vllm==0.26.0 transformers==5.17.0
 DEVICE ?= $(if $(shell nvidia-smi -L 2>/dev/null | grep ^GPU),gpu,cpu)
 
 .PHONY: quickstart install install-real compiled uncompiled test test-real test-compiled check lint types unit notebooks
-.PHONY: train train-cpu train-gpu install-gpu install-system test-fast test-engines test-slurm test-emulated soak-tests soak-newest bench bench-timed soak docs clean
+.PHONY: train train-cpu train-gpu install-gpu install-system test-fast test-engines test-slurm test-emulated soak-tests soak-newest soak-verl bench bench-timed soak docs clean
 
 quickstart: $(STAMPS)/base  ## install and run the first sweep; ends with a table and report.html
 	$(PY) -m sim sweep quickstart
@@ -155,10 +155,25 @@ soak-newest: $(STAMPS)/dev $(STAMPS)/real  ## the FSDP backend's tests on the ne
 	LIBRA_SOAK=1 .venv-newest/bin/python -m pytest -p no:nbmake -rsfE $(ARGS) \
 	  $(addprefix tests/real/test_,fsdp.py fsdp_devices.py first_steps.py)
 
+# verl stands in front of the packages of .venv, whose CPU builds its own pins would replace. Its wheel has a package
+# `tests`, which would hide ours.
+.venv-verl/.installed: requirements/verl.txt | $(STAMPS)/dev $(STAMPS)/real
+	$(PY) -m venv --without-pip $(@D)
+	cd $(@D)/lib/python*/site-packages && echo $(CURDIR)/$(VENV)/lib/python*/site-packages > borrowed.pth
+	$(@D)/bin/python -m pip install --quiet --no-compile --no-deps --requirement $<
+	rm -rf $(@D)/lib/python*/site-packages/tests
+	@touch $@
+
+# Ray and verl listen on all interfaces, so they get a network namespace with only loopback.
+soak-verl: .venv-verl/.installed  ## verl's own trainer through Libra on CPU engines, in .venv-verl; needs unshare and ip
+	LIBRA_SOAK=1 PYTHONDONTWRITEBYTECODE= unshare --map-root-user --net sh -ec 'ip link set lo up; exec "$$@"' sh \
+	  .venv-verl/bin/python -m pytest -p no:nbmake -rsfEP $(ARGS) tests/in_verl
+	$(PY) -m benchmarks.verl_calls --gate
+
 soak-tests: .venv-agents/.installed .venv-frameworks/.installed .venv-trl/.installed  ## all tests with their repeats, and property tests with their full number of random examples
 	+@LIBRA_SOAK=1 tools/stages.sh uncompiled test-fast test-real notebooks test-compiled uncompiled
 
-soak: $(STAMPS)/dev soak-tests soak-newest test-emulated bench-timed  ## the long runs: seeds, scale, every experiment with its replay
+soak: $(STAMPS)/dev soak-tests soak-newest soak-verl test-emulated bench-timed  ## the long runs: seeds, scale, every experiment with its replay
 	$(PY) -m benchmarks.engine_script 0 20000
 	$(PY) -m benchmarks.scale --case steps100,gpus1008 --reps 1
 	$(PY) -m benchmarks.sweep --cells 40
@@ -178,4 +193,4 @@ soak: $(STAMPS)/dev soak-tests soak-newest test-emulated bench-timed  ## the lon
 	else echo "no $(DATA): the trace experiments are left out"; fi
 
 clean:
-	rm -rf $(VENV) $(GPU_VENV) .venv-agents .venv-frameworks .venv-trl .venv-newest runs build .compiled *.egg-info .pytest_cache .ruff_cache .hypothesis
+	rm -rf $(VENV) $(GPU_VENV) .venv-agents .venv-frameworks .venv-trl .venv-newest .venv-verl runs build .compiled *.egg-info .pytest_cache .ruff_cache .hypothesis

@@ -43,6 +43,7 @@ nav:
       - training.md
       - tasks.md
       - agents.md
+      - verl.md
       - gpu.md
   - Mechanisms:
       - colocation.md

@@ -17,6 +17,7 @@ from libra.policies.kv_aware import KvAware, KvAwareConfig
 from libra.policies.over_provision import OverProvision, OverProvisionConfig
 from libra.policies.planning.replan import Replan, ReplanConfig
 from libra.policies.recovery import Recovery, RecoveryConfig
+from libra.policies.routing._verl import VerlRouter, VerlRouterConfig
 from libra.policies.routing.cmlfq import Cmlfq
 from libra.policies.routing.cmlfq_config import CmlfqConfig
 from libra.policies.routing.cmlfq_cost import CmlfqCost, CmlfqCostConfig
@@ -98,6 +99,7 @@ BUILT_IN: dict[tuple[Role, str], PolicyEntry] = dict(
         _entry("la_mlfq", "routing", LaMlfq, LaMlfqConfig),
         _entry("id_turn", "routing", IdTurn, IdTurnConfig),
         _entry("srpt", "routing", Srpt, SrptConfig),
+        _entry("verl", "routing", VerlRouter, VerlRouterConfig),
         _entry("oracle", "routing", Oracle, OracleConfig),
         _entry("give_up_or_restart", "recovery", Recovery, RecoveryConfig),
     ]

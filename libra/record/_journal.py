@@ -198,10 +198,12 @@ _RECOVERED: Final = (
 )
 
 
-def rebuild(path: Path, attempt: Path, sign_of_life: Callable[[], None] = lambda: None) -> None:
+def rebuild(
+    path: Path, attempt: Path, sign_of_life: Callable[[], None] = lambda: None, ended: EndReason | None = None
+) -> None:
     """Write the record of the journal at `path` to `attempt`, unless not even its header is complete.
 
-    Raises UserError for a journal that this version cannot read.
+    ended: how the run ended, if it was not killed. Raises UserError for a journal that this version cannot read.
     """
     with path.open("rb") as file:
         if (journal := read_journal(file)) is None:
@@ -211,7 +213,8 @@ def rebuild(path: Path, attempt: Path, sign_of_life: Callable[[], None] = lambda
                 writer.append(step)
                 if step.seq % _STEPS_PER_SIGN_OF_LIFE == 0:
                     sign_of_life()
-            writer.close(dataclasses.replace(journal.info, notes=(*journal.info.notes, _RECOVERED)))
+            killed = dataclasses.replace(journal.info, notes=(*journal.info.notes, _RECOVERED))
+            writer.close(killed if ended is None else dataclasses.replace(journal.info, exit_reason=ended))
 
 
 def attempt_writer(attempt: Path, files: Mapping[str, bytes]) -> RunWriter:

@@ -11,6 +11,8 @@ ATTEMPTS = "attempts"
 RUN_FILE = "run.json"
 STATE_FILE = "status.json"
 LOCK_FILE = ".lock"
+HOST_JOB_FILE = "job.json"
+"""In the record of another framework's job: the settings, by key path, under which the simulator plays that job."""
 RECOVERED = ".recovered"
 """Below `attempts/`: the records that readers have rebuilt from journals. The next attempt removes them."""
 

@@ -52,7 +52,7 @@ def open_workload(
         case RequestTraceWorkload():
             return _limited(RequestTraceSource(config, base_dir=base_dir), config)
         case TurnTableWorkload() | RunWorkload():
-            trace = _open_trace(config, seed, n_samples, base_dir)
+            trace = _open_trace(config, seed, n_samples, base_dir, has_trainer=bool(trained_groups))
             # Copies would change the load of a trace with arrival times.
             if trained_groups and config.regroup and trace.supply is Supply.PULL:
                 trace = _regrouped(trace, n_samples)
@@ -87,12 +87,14 @@ def open_workload(
 
 
 def _open_trace(
-    config: TurnTableWorkload | RunWorkload, seed: int, n_samples: int, base_dir: Path
+    config: TurnTableWorkload | RunWorkload, seed: int, n_samples: int, base_dir: Path, *, has_trainer: bool
 ) -> WorkloadSource:
     if isinstance(config, TurnTableWorkload):
         return TurnTableSource(config, seed=seed, n_samples=n_samples, base_dir=base_dir)
     path = base_dir / config.path
     run = RecordedSource(path) if is_recorded_run(path) else RunSource(config, base_dir=base_dir)
+    if isinstance(run, RecordedSource):
+        run.pace(has_trainer=has_trainer)
     if config.order == "sample" and run.supply is Supply.PULL:
         return SampledSource(run, stream(seed, "workload.order"), workload_notes(run))
     return run

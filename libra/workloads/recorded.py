@@ -12,6 +12,7 @@ are put together: the prompt of the first, the tokens of all. What a record does
 - a group has as many samples as came to their end.
 """
 
+import json
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +22,7 @@ import pyarrow.parquet as pq
 
 from libra.core.errors import UserError
 from libra.core.ids import DropReason, Place, Supply
-from libra.system.attempts import ATTEMPTS, attempts_of
+from libra.system.attempts import ATTEMPTS, HOST_JOB_FILE, attempts_of
 from libra.workloads._shaping.shared_prefixes import read_prefixes
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk
 
@@ -94,6 +95,12 @@ def is_recorded_run(directory: Path) -> bool:
     return (record_folder(directory) / "events.parquet").is_file() and not (directory / "workload").is_dir()
 
 
+def num_finished(record: Path) -> int:
+    """Return how many trajectories of a record came to their end."""
+    places = pq.read_table(record / "trajectories.parquet", columns=["place"]).to_pandas()["place"]
+    return int(places.isin(_ENDED).sum())
+
+
 def _lost_prefixes(turns: Any, trajectories: Any) -> str:
     """What even a group's first sample found in the cache came from another group."""
     firsts = turns[(turns["turn"] == 0) & (turns["output_tokens"] > 0)]
@@ -143,6 +150,18 @@ class RecordedSource:
         self._next = 0
         supply = pq.ParquetFile(self._directory / "events.parquet").read_row_group(0, columns=["supply"])
         self.supply = Supply(supply.column("supply").drop_null()[0].as_py())
+
+    def pace(self, *, has_trainer: bool) -> None:
+        """Let a simulated trainer pull the record of a verl job, whose arrivals only show when verl was ready."""
+        if not (self._directory / HOST_JOB_FILE).is_file():
+            return
+        self.notes += json.loads((self._directory / "manifest.json").read_bytes())["warnings"]
+        if has_trainer:
+            self.supply = Supply.PULL
+        else:
+            self.notes.append(
+                "without a trainer, the recorded job's arrival times pace the run, which hides gains; set train_gpus"
+            )
 
     def next_chunk(self) -> Chunk | None:
         """The next groups, in order of trajectory id."""

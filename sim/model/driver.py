@@ -130,6 +130,7 @@ class SimDriver:
             world.cluster,
             broadcast=self._trainer.broadcast if world.broadcasts else None,
         )
+        self.engines.serves_aborts = config.host != "verl"
         block_size = world.replicas[0].spec.block_size
         tool_faults = ToolFaults(config.faults.slow_tool, world.seed)
         self.work = WorkColumns(config.tool_timeout_s)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from libra.config.policies._verl_host import check_router
 from libra.config.resolve import Resolved
 from libra.core.step import Step
 from libra.policies.causal.history import CompletedTrajectory
@@ -65,6 +66,8 @@ def make_driver(
     learnt: evidence that they begin with, and the keeper of what comes to it.
     """
     config: SimConfig = resolved.private["sim"]
+    if config.host == "verl":
+        check_router(resolved.policies["routing"].entry)
     episodes: dict[int, Episode] = {}
     given: dict[str, object] = {"foresight": EpisodeForesight(episodes, config.tool_timeout_s)}
     if learnt is not None:

@@ -1,11 +1,12 @@
 """Expands the three keys of the smallest job, `model`, `data` and `reward`, into the keys that they stand for.
 
-A workload may likewise be the path of a table. The module works on a document's tree and origins, because loading
-a document needs it.
+A workload may likewise be the path of a table or a record. The module works on a document's tree and origins,
+because loading a document needs it.
 """
 
 from typing import TYPE_CHECKING, Any, Final, cast
 
+from libra.config.job._recorded_job import complete_from_record, is_record
 from libra.core.errors import UserError
 
 if TYPE_CHECKING:
@@ -24,14 +25,21 @@ _SEVERAL: Final = f"{_TASKS}.rewards"
 
 
 def expand_table(document: "Document") -> None:
-    """Give a workload that is only a file, or has a `path` and no `kind`, the kind `turns`, in place."""
+    """Give a workload that is only a path, or has a `path` and no `kind`, the kind `turns` or `run`, in place."""
     for key in ("workload", "workload.simulated"):
         section, _, name = key.rpartition(".")
         value = (_section(document, section) if section else document.tree).get(name)
-        if isinstance(value, str) and ("." in value or "/" in value):
+        folder = document.folder_of((*key.split("."), "path"))
+        if isinstance(value, str) and ("." in value or "/" in value or is_record(folder / value)):
             document.replace(key, {"path": value}, document.origin(tuple(key.split("."))))
-        if "path" in _section(document, key) and "kind" not in _section(document, key):
+        workload = _section(document, key)
+        if "path" not in workload or "kind" in workload:
+            continue
+        if not is_record(path := folder / str(workload["path"])):
             document.replace(f"{key}.kind", "turns", A_TABLE)
+            continue
+        document.replace(f"{key}.kind", "run", document.origin(tuple(key.split("."))))
+        complete_from_record(document, path, fills=not section)
 
 
 def expand_short_keys(document: "Document") -> None:

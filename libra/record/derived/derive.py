@@ -160,9 +160,7 @@ class Deriver:
     def _turn_failed(self, event: ev.TurnFailed) -> None:
         replica = self.replicas[event.replica_id]
         replica.output_tokens += event.output_tokens
-        # A lost replica has ended already, with all that ran on it.
-        if replica.num_running:
-            replica.turn_ended(self.now_s)
+        replica.turn_ended(self.now_s)
         life = self._lives[event.trajectory_id]
         tokens = event.output_tokens
         if tokens:

@@ -83,7 +83,9 @@ class ReplicaLife:
         self.num_running += 1
 
     def turn_ended(self, now_s: float) -> None:
-        """A turn on it ended."""
+        """A turn on it ended. One that is lost or removed has ended already, with all that ran on it."""
+        if not self.num_running:
+            return
         self.num_running -= 1
         if self.num_running == 0:
             self.busy_s += now_s - self.busy_since_s

@@ -56,6 +56,7 @@ class SimEngines:
         self._requests: dict[ActionId, TurnRequest] = {}
         self._pending: dict[ReplicaId, set[ActionId]] = {plan.replica_id: set() for plan in plans}
         self._migrations = Migrations(clock, emit, kv_price, self._pending)
+        self.serves_aborts = True
         self.num_ended = 0  # turns that ended, well or not
         self.num_cut_short = 0  # turns that failed with some of their tokens
         self.replicas = {plan.replica_id: Replica(plan) for plan in plans}
@@ -99,7 +100,7 @@ class SimEngines:
     def abort(self, action: act.AbortTurn) -> None:
         """See `RolloutEngines`. A turn that has ended already is left alone, and a dead replica answers nothing."""
         request = self._requests.get(action.submit_id)
-        if request is not None:
+        if request is not None and self.serves_aborts:
             engine = self.replicas[request.replica_id].engine
             if engine is not None:
                 engine.abort(request)

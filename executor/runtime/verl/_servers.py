@@ -1,0 +1,32 @@
+"""Polls which servers verl has, and their vLLM counters."""
+
+import urllib.request
+from collections.abc import Sequence
+from contextlib import suppress
+from http.client import HTTPException
+from typing import Final, NamedTuple
+
+from executor.engines._http.client import EngineMetrics, kv_capacity_tokens, read_metrics
+
+_TIMEOUT_S: Final = 2.0
+_WITHOUT_PROXY: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+class Poll(NamedTuple):
+    """The servers in verl's load balancer. The mappings have those that answered."""
+
+    servers: Sequence[str]
+    metrics: dict[str, EngineMetrics]
+    kv_capacity_tokens: dict[str, int]
+
+
+def poll(servers: Sequence[str], *, reads_counters: bool) -> Poll:
+    """Ask the servers, which verl names by their `host:port`. This blocks."""
+    found = Poll(servers, {}, {})
+    for server in servers if reads_counters else ():
+        with suppress(OSError, HTTPException):
+            with _WITHOUT_PROXY.open(f"http://{server}/metrics", timeout=_TIMEOUT_S) as response:
+                text = response.read().decode(errors="replace")
+            found.metrics[server] = read_metrics(text)
+            found.kv_capacity_tokens[server] = kv_capacity_tokens(text)
+    return found

@@ -1,0 +1,54 @@
+"""Which actions of a router a verl job serves. The job and its simulation check a router in the same way."""
+
+from collections.abc import Iterator
+from types import FunctionType
+from typing import Any, Final, get_args
+
+from libra.core.actions import Action
+from libra.core.errors import UserError
+from libra.policies.registry import PolicyEntry
+from libra.system._usercode.digest import code_of, nested_code
+
+_SERVED: Final = frozenset({"SubmitTurn", "SetTimer", "EvictTrajectory"})
+_OPTIONAL: Final = {
+    "AbortTurn": "its aborts have no effect, and a running turn moves only at the end of a chunk",
+    "MigrateTrajectory": "its kv_transfer is false, and a trajectory that moves is prefilled again",
+}
+"""Actions that every router has to manage without, and what that means for it."""
+_REFUSED: Final = frozenset(each.__name__ for each in get_args(Action)) - _SERVED - _OPTIONAL.keys()
+_LIBRAS_POLICIES: Final = ("libra.policies.", "libra.methods.")
+_SHARED_LOOP: Final = "libra.policies.routing.placement"
+"""It names `MigrateTrajectory` only to pass on a router's own."""
+
+
+def check_router(entry: PolicyEntry) -> list[str]:
+    """Return a line for each action that the router names and can do without. Raises UserError for any other."""
+    names = set(_names_in_libra(entry.policy)) | (code_of(entry.policy).names if entry.is_own else set[str]())
+    if needed := sorted(names & _REFUSED):
+        raise UserError(
+            f"uses {', '.join(needed)}, which a verl job cannot serve",
+            place=entry.kind,
+            fix=f"choose a router that needs only {', '.join(sorted(_SERVED))}",
+        )
+    return [
+        f"verl cannot serve {name} of {entry.kind}: {why}" for name, why in _OPTIONAL.items() if name in names
+    ]
+
+
+def _names_in_libra(policy: type[Any]) -> Iterator[str]:
+    """Yield the names that Libra's own part of a policy looks up, which `code_of` leaves out."""
+    pending: list[Any] = list(policy.__mro__)
+    seen: set[object] = set()
+    while pending:
+        item = pending.pop()
+        if not isinstance(item, type | FunctionType) or item in seen:
+            continue
+        seen.add(item)
+        if not item.__module__.startswith(_LIBRAS_POLICIES) or item.__module__ == _SHARED_LOOP:
+            continue
+        if isinstance(item, type):
+            pending += [*item.__bases__, *vars(item).values()]
+        else:
+            names = [name for code in nested_code(item.__code__) for name in code.co_names]
+            pending += [item.__globals__.get(name) for name in names]
+            yield from names

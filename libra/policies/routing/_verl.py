@@ -1,0 +1,43 @@
+"""`verl`: verl's own routing, which keeps a trajectory on the replica that had the fewest requests at its start.
+
+Unlike `load_balance`, it does not count trajectories that run a tool, and never holds a turn back. verl breaks ties
+at random, and this takes the first replica.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Literal
+
+import numpy as np
+
+from libra.core.actions import Action
+from libra.core.events import Event
+from libra.core.ids import ReplicaId, ReplicaStatus
+from libra.core.views import ClusterView, TrajectoryView
+from libra.policies.routing.placement import Placement
+
+
+@dataclass(frozen=True, slots=True)
+class VerlRouterConfig:
+    """Config of `verl`."""
+
+    scheduler_type: Literal["verl"] = "verl"
+
+
+class VerlRouter:
+    """See the module."""
+
+    def __init__(self, config: VerlRouterConfig, rng: np.random.Generator) -> None:
+        self._placement = Placement(_choose)
+
+    def on_event(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
+        """Place turns that have become ready."""
+        return self._placement.on_event(event, view)
+
+
+def _choose(trajectory: TrajectoryView, view: ClusterView) -> tuple[ReplicaId, str] | None:
+    home = view.replicas.get(trajectory.replica_id)
+    if home is not None and home.status is ReplicaStatus.READY:
+        return trajectory.replica_id, "sticky"
+    least = view.least_turns()
+    return None if least is None else (least[0], "fewest requests")

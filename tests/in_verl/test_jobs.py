@@ -1,0 +1,154 @@
+"""verl's own command and trainer, with Libra added, on two real vLLM CPU engines."""
+
+import dataclasses
+import os
+import subprocess
+import time
+
+import numpy as np
+import pytest
+
+import sim
+from libra.core.events import TrajectoryArrived
+from libra.core.ids import EndReason
+from libra.record._journal import attempt_writer
+from libra.record.manifest import RunInfo
+from libra.record.reader import Run
+from sim.validation.calibrate_run import calibrate_run
+from tests.support.verl_cpu import jobs
+
+pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.timeout(1500)]
+BATCH = jobs.NUM_PROMPTS * jobs.GROUP_SIZE
+REBALANCE = f"{jobs.HERE / 'rebalance.py'}:Rebalance"
+POLICIES = {"single_turns": ("verl", {}), "tool_loop": (REBALANCE, {"chunk": 64})}
+
+
+def with_libra(more=""):
+    return (
+        f"+hydra.callbacks.libra={{_target_: executor.runtime.verl.Libra, out: record, hardware: CPU{more}}}"
+    )
+
+
+@dataclasses.dataclass
+class Finished:
+    kind: str
+    folder: os.PathLike
+    log: str
+    run: Run
+
+
+@pytest.fixture(scope="module", params=POLICIES)
+def job(request, model, tmp_path_factory):
+    """Single turns are only recorded. The tool loop runs the README's router, polls counters and validates."""
+    folder, settings = tmp_path_factory.mktemp(request.param), [with_libra()]
+    if request.param == "tool_loop":
+        settings = [with_libra(f", policy: {REBALANCE}, config: {{chunk: 64}}"), *jobs.TOOL_LOOP]
+        settings += ["actor_rollout_ref.rollout.disable_log_stats=false"]
+        settings += ["trainer.val_before_train=true", "data.val_max_samples=2"]
+    with jobs.started(jobs.command(folder, model, *settings), folder, "log") as process:
+        assert process.wait() == 0, (folder / "log").read_text()[-5000:]
+    record = folder / "record"
+    return Finished(request.param, record, (folder / "log").read_text(), Run.open(record / "attempts/001"))
+
+
+def assert_trained_on_every_sample(log, num_steps):
+    """verl logs a failed sample, and pads the batch."""
+    steps = jobs.logged_steps(log).dropna(subset="response_length/mean")
+    assert len(steps) >= num_steps
+    assert "Error in _run_prompt" not in log
+    assert "Upsampled batch" not in log
+    gap = steps["training/rollout_probs_diff_max"].max()
+    print(f"largest gap between sampled and trained probabilities: {gap:.1e}")
+    assert gap < 1e-5
+    return steps
+
+
+def assert_equals_log(run, steps):
+    rows, turns = run.trajectories.set_index("trajectory_id"), run.turns
+    context = (turns["prompt_tokens"] + turns["output_tokens"]).groupby(turns["trajectory_id"]).max()
+    rows["response"] = (context - rows["prompt_tokens"]).clip(upper=jobs.RESPONSE_TOKENS)  # as verl does
+    by_step = rows[rows.index < len(steps) * BATCH].groupby(lambda number: number // BATCH)
+    assert by_step["finished_s"].count().tolist() == [BATCH] * len(steps)
+    assert by_step["version_last"].max().tolist() == list(range(len(steps)))
+    logged = {"response": "response_length", "prompt_tokens": "prompt_length", "reward": "critic/score"}
+    for column, name in logged.items():
+        for figure in ("mean", "min", "max"):
+            recorded = by_step[column].agg(figure).tolist()
+            assert recorded == pytest.approx(steps[f"{name}/{figure}"].tolist(), rel=1e-6), (name, figure)
+
+
+def test_five_steps_lose_no_sample_and_the_record_equals_the_log_and_replays(job):
+    assert_equals_log(job.run, assert_trained_on_every_sample(job.log, 5))
+    assert (len(job.run.trajectories), job.run.manifest["warnings"]) == (5 * BATCH, [])
+    replayed = sim.replay(job.folder)
+    assert (replayed.difference, replayed.num_events) == ("", len(job.run.events))
+    turns, has_tools = job.run.turns, job.kind == "tool_loop"
+    waits = turns.loc[turns["tool_status"] == "success", "tool_latency_s"]
+    num_moved = (turns.groupby("trajectory_id")["replica_id"].nunique() > 1).sum()
+    print(f"{len(turns)} requests, {len(waits)} tool calls, {num_moved} trajectories changed engines")
+    assert (len(waits) > 0, num_moved > 0, (job.run.events["type"] == "MetricsSampled").any()) == (
+        has_tools,
+    ) * 3
+    assert (waits > jobs.TOOL_S / 2).all()
+    assert not [path for path in job.run.directory.iterdir() if b"Say " in path.read_bytes()]
+
+
+def test_the_record_gives_a_sweep(job):
+    result = sim.sweep({"workload": job.folder}, ["verl", (REBALANCE, {"chunk": 64})], seeds=2)
+    assert (result.status, len(result.frame)) == ("done", 4)
+
+
+def first_steps(run, num_steps, folder):
+    """Write the record as it was before the next step."""
+    with attempt_writer(folder, {"job.json": (run.directory / "job.json").read_bytes()}) as writer:
+        for step in run.steps():
+            if isinstance(step.event, TrajectoryArrived) and step.event.trajectory_id == num_steps * BATCH:
+                break
+            writer.append(step)
+        writer.close(RunInfo("executor", run.config, 0, EndReason.COMPLETED, policies=run.policies))
+    return folder
+
+
+def rollout_times_s(run):
+    """From each step's first request to its last reward."""
+    began = run.turns.groupby(run.turns["trajectory_id"] // BATCH)["submitted_s"].min()
+    ended = run.trajectories.groupby(run.trajectories["trajectory_id"] // BATCH)["finished_s"].max()
+    return (ended - began).to_numpy()[:5]
+
+
+def test_calibrated_on_two_steps_the_simulator_predicts_the_other_three(job, tmp_path):
+    """This compares with wall times, so it needs an idle machine."""
+    settings = calibrate_run(first_steps(job.run, 2, tmp_path / "first")).settings
+    simulated = sim.run({"workload": job.folder}, POLICIES[job.kind], set=settings)
+    measured_s, predicted_s = rollout_times_s(job.run)[2:], rollout_times_s(simulated.record)[2:]
+    errors = predicted_s / measured_s - 1
+    print(f"measured {measured_s.round(2)} s, predicted {predicted_s.round(2)} s, errors {errors.round(3)}")
+    assert np.abs(errors).max() < 0.15
+
+
+def test_a_policy_that_hangs_loses_no_sample_and_a_killed_job_leaves_its_record(model, tmp_path):
+    faulty = f"policy: {jobs.HERE / 'faulty.py'}:Faulty, config: {{fault: hangs, after: 120, chunk: 64}}"
+    command = jobs.command(tmp_path, model, with_libra(f", {faulty}, timeout_s: 10"))
+    with jobs.started(command, tmp_path, "log") as process:
+        while len(jobs.logged_steps(log := (tmp_path / "log").read_text())) < 3:
+            assert process.poll() is None, log[-5000:]
+            time.sleep(0.5)
+    steps = assert_trained_on_every_sample(log, 3)
+    assert "libra: WARNING: routing fell back to verl's own" in log
+    simulated = sim.run({"workload": tmp_path / "record"}).record
+    assert len(simulated.train_steps) >= 1
+    assert any("routing fell back" in note for note in simulated.manifest["notes"])
+    run = Run.open(next(tmp_path.glob("record/attempts/.recovered/*/001")))
+    assert "did not return within 10 s" in run.manifest["warnings"][0]
+    assert_equals_log(run, steps[:1])
+    assert sim.replay(tmp_path / "record").difference == ""
+
+
+def test_a_wrong_setting_stops_verls_command_before_ray_starts(tmp_path):
+    command = jobs.command(tmp_path, "Qwen/Qwen3-8B", with_libra(", policy: libra.methods.laminar:Laminar"))
+    env = os.environ | jobs.environment(tmp_path)
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True)
+    *before, line = (done.stdout + done.stderr).splitlines()  # verl's imports warn of their own matters.
+    assert not [each for each in before if "libra:" in each or "Traceback" in each or "ray init" in each]
+    assert (done.returncode, (tmp_path / "record").exists()) == (2, False)
+    assert "uses LoadWeights, which a verl job cannot serve; choose" in line

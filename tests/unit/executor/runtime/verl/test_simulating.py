@@ -1,0 +1,108 @@
+"""The record of a verl job as a workload and an experiment."""
+
+import asyncio
+import json
+import shutil
+
+import pytest
+
+import sim
+from libra.config._sources.arguments import given_document
+from libra.core.errors import UserError
+from sim.validation.calibrate_run import calibrate_run
+from tests.support.verl_stand_in import FAULTY, Job
+
+pytestmark = pytest.mark.slow
+HOUR_S = 3600.0
+
+
+@pytest.fixture(scope="module")
+def killed(tmp_path_factory):
+    """The folder of a job that was killed in its fourth step. An hour passes between its steps."""
+    job = Job(tmp_path_factory.mktemp("verl") / "record")
+
+    async def main():
+        for _ in range(3):
+            await job.step()
+            job.driver._began_s -= HOUR_S
+        await job.call(job.submit(4, 3)[0], [1])
+
+    asyncio.run(main())
+    job.attempt._lock.let_go()
+    return job.out
+
+
+def test_the_record_of_a_killed_job_is_an_experiment_that_its_trainer_paces(killed):
+    result = sim.run({"workload": killed})
+    config = result.record.config
+    assert (config["batch_size"], config["total_steps"], config["colocate"]) == (32, 3, True)
+    assert config["heterogeneous_rollout"]["scheduling"] == {"scheduler_type": "verl"}
+    assert len(result.record.train_steps) == 3
+    assert result.record.end_s < HOUR_S / 10
+    assert sim.replay(killed).difference == ""
+
+
+def test_without_a_trainer_the_arrival_times_stay_and_a_note_says_so(killed):
+    result = sim.run({"workload": killed}, set={"train_gpus": 0, "colocate": False})
+    assert result.record.end_s > 2 * HOUR_S
+    assert any("arrival times pace the run" in note for note in result.record.manifest["notes"])
+
+
+def test_it_calibrates_and_sweeps(killed):
+    settings = calibrate_run(killed).settings
+    result = sim.sweep({"workload": killed}, ["verl", (FAULTY, {"chunk": 4})], seeds=2, set=settings)
+    assert (result.status, len(result.frame)) == ("done", 4)
+    assert "cost.rollout.step_time_factors" in settings
+
+
+def test_an_experiment_keeps_what_it_gives(killed):
+    placed = given_document("quickstart", {"workload": killed}, None).tree
+    assert placed == given_document("quickstart", {}, None).tree | {
+        "workload": {"kind": "run", "path": str(killed)}
+    }
+    other = given_document({"workload": killed, "cluster": {"num_nodes": 2}, "batch_size": 64}, {}, None).tree
+    assert (other["cluster"]["num_nodes"], other["max_concurrent_rollouts"], other["total_steps"]) == (
+        2,
+        64,
+        1,
+    )
+    assert "train_gpus" not in other
+
+
+def test_a_record_cannot_name_code_and_a_damaged_one_is_refused(killed, tmp_path):
+    given_document({"workload": killed}, {}, None)
+    copy = shutil.copytree(next(killed.glob("attempts/.recovered/*/001")), tmp_path / "copy")
+    stored = json.loads((copy / "job.json").read_text())
+    (copy / "job.json").write_text(json.dumps(stored | {"policies.admission.kind": "mine.py:Mine"}))
+    assert "policies" not in given_document({"workload": copy}, {}, None).tree
+    (copy / "job.json").write_text("[]")
+    with pytest.raises(UserError, match=r"job\.json: cannot be read"):
+        given_document({"workload": copy}, {}, None)
+
+
+def test_the_simulated_host_serves_what_verl_serves(killed, tmp_path):
+    (tmp_path / "aborting.py").write_text("""
+from dataclasses import dataclass
+from libra import api
+
+@dataclass(frozen=True)
+class Config:
+    pass
+
+class Aborting:
+    def __init__(self, config: Config, rng):
+        self.placement = api.Placement(lambda _, view: view.least_turns() and (view.least_turns()[0], ""))
+
+    def on_event(self, now, event, view):
+        yield from self.placement.on_event(event, view)
+        if isinstance(event, api.TurnFinished):
+            running = [each for each in view.trajectories.values() if each.place is api.Place.GENERATING]
+            yield from (api.AbortTurn(each.trajectory_id, each.submit_id, "") for each in running[:1])
+""")
+    policy = f"{tmp_path / 'aborting.py'}:Aborting"
+    hosted, free = (sim.run({"workload": killed}, policy, set=more) for more in ({}, {"sim.host": "libra"}))
+    assert (hosted.record.actions["type"] == "AbortTurn").any()
+    assert hosted.record.trajectories["num_aborted_turns"].sum() == 0
+    assert free.record.trajectories["num_aborted_turns"].sum() > 0
+    with pytest.raises(UserError, match="uses LoadWeights, which a verl job cannot serve"):
+        sim.run({"workload": killed}, "libra.methods.laminar:Laminar")
