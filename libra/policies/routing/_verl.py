@@ -1,7 +1,7 @@
 """`verl`: verl's own routing, which keeps a trajectory on the replica that had the fewest requests at its start.
 
 Unlike `load_balance`, it does not count trajectories that run a tool, and never holds a turn back. verl breaks ties
-at random, and this takes the first replica.
+at random, and this takes equally loaded replicas in turn.
 """
 
 from collections.abc import Iterable

@@ -242,11 +242,14 @@ def test_the_default_counts_requests_as_verl_does_and_not_samples_that_run_a_too
     job = Job(tmp_path / "out")
 
     async def main():
-        for sample in job.submit(1):
+        _, *others = job.submit(2)
+        busy = await job.links[0].ask(Called(("0", 0), 1))
+        for sample in others:
             await job.call(sample, [1])
+        return busy.server
 
-    asyncio.run(main())
-    assert job.requests == {"server0": 8}
+    assert asyncio.run(main()) not in job.requests
+    assert job.requests.total() == 15
 
 
 def test_a_server_that_comes_back_serves_again(tmp_path):
