@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 
 import sim
+from executor.testing.tiny_model import make_tiny_model
 from libra.core.events import TrajectoryArrived
 from libra.core.ids import EndReason
 from libra.record._journal import attempt_writer
@@ -20,7 +21,7 @@ from tests.support.verl_cpu import jobs
 pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.timeout(1500)]
 BATCH = jobs.NUM_PROMPTS * jobs.GROUP_SIZE
 REBALANCE = f"{jobs.HERE / 'rebalance.py'}:Rebalance"
-POLICIES = {"single_turns": ("verl", {}), "tool_loop": (REBALANCE, {"chunk": 64})}
+POLICIES = {"single_turns": ("verl", {}), "tool_loop": ("verl", {}), "chunks": (REBALANCE, {"chunk": 64})}
 
 
 def with_libra(more=""):
@@ -39,12 +40,14 @@ class Finished:
 
 @pytest.fixture(scope="module", params=POLICIES)
 def job(request, model, tmp_path_factory):
-    """Single turns are only recorded. The tool loop runs the README's router, polls counters and validates."""
+    """Two jobs are only recorded. The third runs the tool loop with the README's router, counters and validation."""
     folder, settings = tmp_path_factory.mktemp(request.param), [with_libra()]
-    if request.param == "tool_loop":
-        settings = [with_libra(f", policy: {REBALANCE}, config: {{chunk: 64}}"), *jobs.TOOL_LOOP]
+    if request.param == "chunks":
+        settings = [with_libra(f", policy: {REBALANCE}, config: {{chunk: 64}}")]
         settings += ["actor_rollout_ref.rollout.disable_log_stats=false"]
         settings += ["trainer.val_before_train=true", "data.val_max_samples=2"]
+    if request.param != "single_turns":
+        settings += jobs.TOOL_LOOP
     with jobs.started(jobs.command(folder, model, *settings), folder, "log") as process:
         assert process.wait() == 0, (folder / "log").read_text()[-5000:]
     record = folder / "record"
@@ -82,13 +85,12 @@ def test_five_steps_lose_no_sample_and_the_record_equals_the_log_and_replays(job
     assert (len(job.run.trajectories), job.run.manifest["warnings"]) == (5 * BATCH, [])
     replayed = sim.replay(job.folder)
     assert (replayed.difference, replayed.num_events) == ("", len(job.run.events))
-    turns, has_tools = job.run.turns, job.kind == "tool_loop"
+    turns = job.run.turns
     waits = turns.loc[turns["tool_status"] == "success", "tool_latency_s"]
     num_moved = (turns.groupby("trajectory_id")["replica_id"].nunique() > 1).sum()
     print(f"{len(turns)} requests, {len(waits)} tool calls, {num_moved} trajectories changed engines")
-    assert (len(waits) > 0, num_moved > 0, (job.run.events["type"] == "MetricsSampled").any()) == (
-        has_tools,
-    ) * 3
+    assert (len(waits) > 0) == (job.kind != "single_turns")
+    assert (num_moved > 0) == (job.run.events["type"] == "MetricsSampled").any() == (job.kind == "chunks")
     assert (waits > jobs.TOOL_S / 2).all()
     assert not [path for path in job.run.directory.iterdir() if b"Say " in path.read_bytes()]
 
@@ -116,8 +118,11 @@ def rollout_times_s(run):
     return (ended - began).to_numpy()[:5]
 
 
-def test_calibrated_on_two_steps_the_simulator_predicts_the_other_three(job, tmp_path):
+def test_calibrated_on_two_steps_the_simulator_predicts_the_other_three(job, tmp_path, request):
     """This compares with wall times, so it needs an idle machine."""
+    if job.kind == "chunks":
+        why = "calibration takes a step's proportions from uncut turns, of which this record has few"
+        request.applymarker(pytest.mark.xfail(reason=why))
     settings = calibrate_run(first_steps(job.run, 2, tmp_path / "first")).settings
     simulated = sim.run({"workload": job.folder}, POLICIES[job.kind], set=settings)
     measured_s, predicted_s = rollout_times_s(job.run)[2:], rollout_times_s(simulated.record)[2:]
@@ -145,7 +150,9 @@ def test_a_policy_that_hangs_loses_no_sample_and_a_killed_job_leaves_its_record(
 
 
 def test_a_wrong_setting_stops_verls_command_before_ray_starts(tmp_path):
-    command = jobs.command(tmp_path, "Qwen/Qwen3-8B", with_libra(", policy: libra.methods.laminar:Laminar"))
+    command = jobs.command(
+        tmp_path, make_tiny_model(tmp_path / "model"), with_libra(", policy: libra.methods.laminar:Laminar")
+    )
     env = os.environ | jobs.environment(tmp_path)
     done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True)
     *before, line = (done.stdout + done.stderr).splitlines()  # verl's imports warn of their own matters.

@@ -86,6 +86,13 @@ async def through_verl(client, prompts, sampling):
     return await asyncio.gather(*calls)
 
 
+def stop_strings(tokenizer, answers, offset):
+    """Four texts of two tokens that begin at this offset in a chunk of 3. The model also has tokens without text."""
+    pairs = [each[start : start + 2] for each in answers for start in range(offset, len(each) - 1, 3)]
+    texts = [[tokenizer.decode([token], skip_special_tokens=True) for token in pair] for pair in pairs]
+    return list(dict.fromkeys(a + b for a, b in texts if a and b and (a + b).isascii()))[:4]
+
+
 async def equality(config, model):
     """Compare chunks of 3 tokens with verl's own whole answers, on the real engines."""
     tokenizer, lengths = AutoTokenizer.from_pretrained(model), (512, 24)
@@ -102,9 +109,8 @@ async def equality(config, model):
         "seed": {"temperature": 1.0, "seed": 7},
         "frequency penalty": greedy | {"frequency_penalty": 1.5},
         "repetition penalty": greedy | {"repetition_penalty": 1.5},
-        "stop at a cut": greedy | {"stop": [tokenizer.decode(each[4:6]) for each in first[:4] if each[5:]]},
-        "stop across a cut": greedy
-        | {"stop": [tokenizer.decode(each[5:7]) for each in first[:4] if each[6:]]},
+        "stop at a cut": greedy | {"stop": stop_strings(tokenizer, first, 1)},
+        "stop across a cut": greedy | {"stop": stop_strings(tokenizer, first, 2)},
     }
     found = {}
     for name, sampling in cases.items():
