@@ -130,7 +130,8 @@ class Preset:
     turns_output_correlation: of the latents of turns and output tokens of a trajectory. failure_lengthens:
     typical remaining output after a failed call over that after a success, minus 1, among calls of one tool
     that do not end the episode. published_drift: mean output tokens of a trajectory at the start and end of
-    a run, where the source states it.
+    a run, where the source states it. call_latency_factors: on the latency of a trajectory's first, second and
+    later tool calls; the last factor holds from there on.
     """
 
     name: str
@@ -147,6 +148,7 @@ class Preset:
     max_context_tokens: int
     tools: tuple[ToolSpec, ...]
     published_drift: tuple[float, float] | None
+    call_latency_factors: tuple[float, ...] = (1.0,)
 
 
 def preset_names() -> tuple[str, ...]:
@@ -175,6 +177,8 @@ def parse_preset(name: str, data: Mapping[str, Any]) -> Preset:
     drift = data.get("drift")
     if drift is not None:
         _source("drift", drift)
+    factors = data.get("call_latency_factors", {"values": [1.0], "source": "all calls are alike"})
+    _source("call_latency_factors", factors)
     return Preset(
         name=name,
         description=str(data["description"]),
@@ -192,6 +196,7 @@ def parse_preset(name: str, data: Mapping[str, Any]) -> Preset:
         published_drift=None
         if drift is None
         else (float(drift["from_mean_tokens"]), float(drift["to_mean_tokens"])),
+        call_latency_factors=tuple(map(float, factors["values"])),
     )
 
 

@@ -76,6 +76,8 @@ def draw_turns(
         payload[rows] = np.rint(spec.payload_tokens.at(payload_z[rows]))
         timed_out = status[rows] == _TIMEOUT
         latency[rows] = np.where(timed_out, spec.timeout_s, spec.latency_s.at(latency_z[rows]))
+    by_call = np.take(preset.call_latency_factors, np.arange(len(owner)) - first[owner], mode="clip")
+    latency *= np.where(tool == end_tool, 1.0, by_call)
     if payload_factor is not None:
         payload = np.rint(payload * payload_factor[owner]).astype(np.int64)
     if latency_factor is not None:

@@ -10,11 +10,11 @@ first_prompt_tokens:
 trajectory_output_tokens:
   quantiles: {
     0.01: 8, 0.05: 99, 0.1: 169, 0.25: 296, 0.5: 466, 0.75: 695, 0.9: 1039, 0.95: 1418, 0.99: 2711,
-    0.995: 3282, 0.998: 5242, 0.999: 5854, 0.9995: 8255
+    0.995: 3283, 0.9966: 4425, 0.998: 5330, 0.9988: 5656, 0.9992: 6663, 0.9995: 8948, 0.9999: 10112
   }
   min: 2
   max: 10112
-  source: "fit; the maximum is the log's, and a longer run would exceed it"
+  source: "fit; above 0.99, the k-th longest of n has the rank 1 - (k - 0.5) / n; a longer run would exceed the maximum"
 group_correlation: {value: 0.08, source: fit}
 turns_output_correlation: {value: 0.0, source: "there is one turn"}
 payload_correlation: {value: 0.0, source: "there are no tool calls"}

@@ -12,16 +12,20 @@ first_prompt_tokens:
   max: 328
   source: fit
 trajectory_output_tokens:
-  quantiles: {0.01: 31, 0.05: 64, 0.1: 84, 0.25: 113, 0.5: 152, 0.75: 235, 0.9: 366, 0.95: 468, 0.99: 954, 0.999: 3000}
+  quantiles: {
+    0.01: 31, 0.05: 64, 0.1: 84, 0.25: 113, 0.5: 152, 0.75: 235, 0.9: 366, 0.95: 468, 0.99: 954,
+    0.995: 1156, 0.9979: 1815, 0.9984: 2718, 0.9987: 3000, 0.9996: 3062, 0.9999: 4272
+  }
   min: 2
   max: 4272
-  source: fit
+  source: "fit; above 0.99, the k-th longest of n has the rank 1 - (k - 0.5) / n"
 group_correlation: {value: 0.3, source: "fit: that of the output tokens; the turns have 0.21"}
 turns_output_correlation: {value: 0.65, source: fit}
 payload_correlation: {value: 0.56, source: fit}
 failure_lengthens: {value: 0.0, source: "assumption: only 13 calls failed"}
 reward_probability: {value: 0.5, source: "assumption: the log has no rewards"}
 start_latency_s: {median: 0.01, sigma: 0.1, min: 0.001, max: 1, source: "assumption: no environment to start"}
+call_latency_factors: {values: [1, 0.45, 0.08, 0.06], source: "fit: the mean latency of each turn's calls over the first's"}
 max_context_tokens: {value: 40960, source: "assumption: the lengths end below it"}
 tools:
   - name: search
@@ -31,10 +35,10 @@ tools:
     timeout: 0
     timeout_s: 30
     latency_s:
-      quantiles: {0.01: 0.025, 0.1: 0.032, 0.25: 0.059, 0.5: 0.183, 0.75: 0.565, 0.9: 1.375, 0.95: 1.878, 0.99: 2.576}
-      min: 0.001
+      quantiles: {0.01: 0.028, 0.1: 0.054, 0.25: 0.107, 0.5: 0.324, 0.75: 0.944, 0.9: 1.777, 0.99: 2.778}
+      min: 0.023
       max: 3.31
-      source: "fit: the slowest call of each turn"
+      source: "fit: the slowest call of each first turn"
     payload_tokens:
       quantiles: {0.01: 107, 0.05: 450, 0.25: 491, 0.5: 522, 0.75: 561, 0.9: 914, 0.95: 1038, 0.99: 1470}
       min: 1
