@@ -21,6 +21,7 @@ _ADMISSION: Final = section_key("admission")
 _REAL_SYNC_MODE: Final = "executor.weight_sync.mode"
 _ROUTING_REPLAY: Final = "executor.trainer.routing_replay"
 _ROUTER: Final = section_key("routing")
+_TRAINING: Final = section_key("training")
 FP8_KEYS: Final = tuple(f"heterogeneous_rollout.engine.{key}" for key in ("quantization", "kv_cache_dtype"))
 
 
@@ -39,6 +40,9 @@ class Mechanism:
 
 KV_AWARE: Final = Mechanism("kv_aware")
 COST_ROUTER: Final = Mechanism("cmlfq_cost")
+PACE: Final = Mechanism("pace")
+"""Pace's router, and its training policy unless the job has its own. Its admission would reorder the prompts."""
+ROUTERS: Final = frozenset([COST_ROUTER, PACE])
 POOL: Final = Mechanism("pool", f"{PLANNER}.elastic_hybrid_planning_enabled", needs_split=True)
 STREAMING: Final = Mechanism("streaming", "stream_training")
 LENDING: Final = Mechanism("lending", needs_split=True)
@@ -51,7 +55,7 @@ FP8: Final = Mechanism("fp8")
 """Weights and KV cache of the engines. It changes sampling, so it is searched only on request."""
 USUALLY_ON: Final = (SPECULATION, GROUP_DRAFTS, SHARED_PROMPTS, START_AHEAD, FP8)
 """These cost little where they do not pay, so every first candidate has them."""
-MECHANISMS: Final = (STREAMING, LENDING, KV_AWARE, COST_ROUTER, POOL, *USUALLY_ON)
+MECHANISMS: Final = (STREAMING, LENDING, KV_AWARE, COST_ROUTER, PACE, POOL, *USUALLY_ON)
 """In the order in which the search tries them."""
 _SHOWN: Final = {LENDING: "partial colocation"}
 """Elsewhere, lending means that rollout GPUs join the trainer, which is the opposite."""
@@ -190,6 +194,8 @@ def settings_of(setup: Setup, given: Resolved, kept: Collection[str], *, static:
         settings[_ADMISSION] = {**(own or {}), "kind": kind, "beyond_last_step": False}
     if "router" not in kept:
         settings[_ROUTER] = _router(setup, given)
+    if PACE in setup.mechanisms and given.policies["training"].entry.kind == DEFAULT_KINDS["training"]:
+        settings[f"{_TRAINING}.kind"] = "libra.methods.pace:PaceTraining"
     for each in MECHANISMS:
         is_on = each in setup.mechanisms
         if each.key and each.name not in kept and (is_on or value_at(document, each.key)):
@@ -207,6 +213,8 @@ def same_trajectories(given: Resolved) -> dict[str, Any]:
 
 def _router(setup: Setup, given: Resolved) -> dict[str, Any]:
     """The router's section. Load balancing gets no limit of its own, so that concurrency is the only one."""
+    if PACE in setup.mechanisms:
+        return {"scheduler_type": "libra.methods.pace:PaceRouter"}
     kind = COST_ROUTER.name if COST_ROUTER in setup.mechanisms else DEFAULT_KINDS["routing"]
     if kind == DEFAULT_KINDS["routing"]:
         strategy = "weighted" if len(set(setup.rollout_tp)) > 1 else "least_connections"

@@ -20,7 +20,6 @@ from libra.planner.step_model import StepModel
 from sim.model.config import SimConfig
 from sim.search import placements
 from sim.search.setups import (
-    COST_ROUTER,
     FP8,
     FP8_KEYS,
     GROUP_DRAFTS,
@@ -28,6 +27,7 @@ from sim.search.setups import (
     KV_AWARE,
     LENDING,
     MECHANISMS,
+    ROUTERS,
     SHARED_PROMPTS,
     SPECULATION,
     START_AHEAD,
@@ -79,7 +79,7 @@ class Space:
         self._kept = kept_settings(given, (*keep, *self._not_worth_trying()))
         self._static = static
         self._refusals: dict[Setup, UserError | None] = {}
-        unsearched = {KEEPABLE[name] for name in self._kept}
+        unsearched = {KEEPABLE[name] for name in self._kept} | (ROUTERS if "router" in self._kept else set())
         self.mechanisms = [
             each for each in MECHANISMS if (fp8 if each is FP8 else not (static or each in unsearched))
         ]
@@ -203,7 +203,7 @@ class Space:
 
     def _switches(self, setup: Setup, mechanisms: Collection[Mechanism]) -> Iterator[tuple[str, Setup]]:
         never_drafts = SPECULATION in self.mechanisms and SPECULATION not in setup.mechanisms
-        is_pointless = {COST_ROUTER: len(setup.rollout_tp) == 1, GROUP_DRAFTS: never_drafts}
+        is_pointless = dict.fromkeys(ROUTERS, len(setup.rollout_tp) == 1) | {GROUP_DRAFTS: never_drafts}
         for each in mechanisms:
             if not (is_pointless.get(each) or (setup.colocated and each.needs_split)):
                 yield f"{'no ' if each in setup.mechanisms else ''}{each.name}", self.switched(setup, each)
@@ -213,6 +213,8 @@ class Space:
         mechanisms = setup.mechanisms ^ {mechanism}
         if mechanism is SPECULATION:
             mechanisms -= {GROUP_DRAFTS}
+        if mechanism in ROUTERS:
+            mechanisms -= ROUTERS - {mechanism}
         changed = replace(
             self.setup(setup.plan, colocated=setup.colocated, mechanisms=mechanisms), sync=setup.sync
         )
