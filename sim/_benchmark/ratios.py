@@ -10,11 +10,14 @@ import pandas as pd
 
 from libra.record._summary.data_text import Metrics
 from libra.record.frames import Frame
-from sim.results._explaining.unused import same_outcome
+from sim.results._explaining.unused import OUTCOME
 from sim.results._verdicts import Outcome, outcome_of, seeds_are_copies
 from sim.results.stats import difference_of_pairs
 
 THROUGHPUT: Final = "trained_tokens_per_s"
+COMPARED: Final = [THROUGHPUT, *OUTCOME]
+_ROUNDING: Final = 1e-9
+"""The relative difference that another machine's mathematical functions may cause."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,8 +44,9 @@ def paired_ratio(scenarios: Sequence[tuple[Frame, Frame]]) -> Ratio:
 
 
 def are_same_runs(own: Frame, rival: Frame) -> bool:
-    """Whether two methods took exactly the same time for the same work on every seed."""
-    return all(same_outcome(*pair) for pair in _pairs(own, rival))
+    """Whether the rival took the same time for the same work on each of the method's seeds, within rounding."""
+    first, second = (runs.reindex(index=own.index, columns=COMPARED).to_numpy(float) for runs in (own, rival))
+    return np.allclose(first, second, rtol=_ROUNDING, atol=0, equal_nan=True)
 
 
 def _pairs(own: Frame, rival: Frame) -> list[tuple[Metrics, Metrics]]:

@@ -1,7 +1,8 @@
 """Reads from a run's record whether a method kept the scenario's rules, and whether its mechanisms acted."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from pathlib import Path
+from typing import Any, Final
 
 import numpy as np
 
@@ -13,6 +14,8 @@ from libra.workloads._shaping.groups import size_range
 from sim._benchmark.suite import STALENESS
 from sim.results._explaining.summary import run_warnings
 from sim.results._explaining.unused import NEVER_ACTED, stored_warnings, unused_settings
+
+_RESIZING: Final = ["StartReplica", "ResizeTrainer"]
 
 
 def broken_rules(run: Run, setup: Mapping[str, Any]) -> Iterator[str]:
@@ -41,6 +44,17 @@ def idle_mechanisms(runs: Sequence[Run], resolved: Resolved) -> Iterator[str]:
             yield f"load_weights {because}"
         if experiment.rollout_weight_reload_strategy != "parallel":
             yield f"rollout_weight_reload_strategy {because}"
+
+
+def changes_setup(run: Run) -> bool:
+    """Whether a planner or another policy chose the replicas or the trainer's GPUs."""
+    has_planner = run.config["global_resource_planner"]["enabled"]
+    return has_planner or bool(run.actions["type"].isin(_RESIZING).any())
+
+
+def files_read(runs: Sequence[Run]) -> list[str]:
+    """Return the names of the files that policies read during these runs."""
+    return sorted({Path(path).name for run in runs for path in run.host.get("files", {})})
 
 
 def step_length_spread(run: Run) -> float:

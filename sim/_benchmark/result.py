@@ -20,10 +20,23 @@ from sim._benchmark.ratios import THROUGHPUT, Ratio, are_same_runs, paired_ratio
 from sim._benchmark.suite import BASELINE, DEFAULTS, Scenario
 from sim.results._explaining.unused import NEVER_ACTED
 from sim.results._naming import name_of
-from sim.results._verdicts import benchmark_distortion
+from sim.results._verdicts import benchmark_distortion, discarded_share
 from sim.results.text import columns_of_text, markup, paragraphs
 
-_MEANS: Final = ["num_trained", "length_bias", "staleness_mean", "step_length_spread"]
+_GAP: Final = "schedule_bound_gap"
+AVERAGED: Final = [
+    "num_trained",
+    "num_dropped",
+    "num_trained_prompts",
+    "num_discarded_prompts",
+    "length_bias",
+    "staleness_mean",
+    "step_length_spread",
+    _GAP,
+    "train_busy_share",
+]
+_UNEVEN: Final = 1.2
+"""A method's steps count as uneven where their spread of lengths is this many times the baseline's."""
 _MARKERS: Final = "osD^vP<>Xph"
 
 
@@ -32,6 +45,7 @@ class Outcome:
     """One method in one scenario. runs: the metrics of its best setup, by seed. causes: of cells that did not run.
 
     broken_rule: on the first reported seed that breaks one. warnings: of all its runs, each after its setup and seed.
+    changes_setup: in a track, it did not keep the scenario's replicas and trainer. files: that its policies read.
     """
 
     method: str
@@ -44,13 +58,17 @@ class Outcome:
     broken_rule: str = ""
     never_acted: Sequence[str] = ()
     warnings: Sequence[tuple[str, str]] = ()
+    changes_setup: bool = False
+    files: Sequence[str] = ()
 
 
 class BenchmarkResult:
     """Every method's throughput and distortion in each scenario. `entry` names your method, if you gave one."""
 
-    def __init__(self, outcomes: Sequence[Outcome], entry: str, directory: Path) -> None:
-        self._outcomes, self.entry, self.directory = outcomes, entry, directory
+    def __init__(
+        self, outcomes: Sequence[Outcome], entry: str, directory: Path, notes: Sequence[str] = ()
+    ) -> None:
+        self._outcomes, self.entry, self.directory, self._about = outcomes, entry, directory, notes
         self._scenarios = list(dict.fromkeys(each.scenario.name for each in outcomes))
         self._runs = {
             (each.method, each.scenario.name): each.runs for each in outcomes if each.status == "finished"
@@ -65,11 +83,18 @@ class BenchmarkResult:
         `length_bias`. status: finished, failed, or refused by the scenario. verdict: highest, or against that method
         tied, undecided or lost. cause, broken_rule, never_acted, warnings: one line each, or empty.
         is_ranked: the method broke no rule in any scenario.
+        track: the placement and staleness bound, which are ranked apart from others; it is empty in version 1. In a
+        track, dropped samples count as untrained even if others replaced them.
+        changes_setup: the method chose its own replicas or trainer, so nobody is compared with it.
+        bound_share: its throughput over the most that any comparable method's lower bound allows on the same seed.
+        train_share: the share of the makespan in which the trainer computed.
+        caveats: what else may explain its ratio, one line each.
         """
         frame = pd.DataFrame([self._row(each) for each in self._outcomes])
         frame["is_ranked"] = ~frame["method"].isin(
             [each.method for each in self._outcomes if each.broken_rule]
         )
+        frame["bound_share"] = self._bound_shares(_comparable(frame))
         highest = _highest(frame)
         frame["verdict"] = [
             self._verdict(row, highest.get(row["scenario"])) for row in frame.to_dict("records")
@@ -77,8 +102,8 @@ class BenchmarkResult:
         return frame
 
     def _row(self, outcome: Outcome) -> dict[str, Any]:
-        means = outcome.runs.reindex(columns=_MEANS).mean()
-        untrained = 1 - means["num_trained"] / outcome.scenario.num_trajectories
+        means = outcome.runs.reindex(columns=AVERAGED).mean()
+        untrained = _untrained(means, outcome.scenario)
         distortion, is_undistorted = benchmark_distortion(means["length_bias"], untrained)
         ratio = self._ratio(outcome.method, {outcome.scenario.name: BASELINE}) or Ratio(
             nan, nan, nan, "undecided"
@@ -103,7 +128,37 @@ class BenchmarkResult:
             "broken_rule": outcome.broken_rule,
             "never_acted": "\n".join([*outcome.never_acted, *self._same_as_defaults(outcome)]),
             "warnings": "\n".join(dict.fromkeys(line for _, line in outcome.warnings)),
+            "track": outcome.scenario.track,
+            "changes_setup": outcome.changes_setup,
+            "train_share": means["train_busy_share"],
+            "caveats": "\n".join(self._caveats(outcome)),
         }
+
+    def _bound_shares(self, fair: Frame) -> pd.Series:
+        """Return each row's throughput over the most that the lower bound of any of these methods allows."""
+        shares: dict[Any, float] = {}
+        for scenario, part in fair.groupby("scenario"):
+            runs = [
+                self._runs[method, str(scenario)].reindex(columns=[THROUGHPUT, _GAP])
+                for method in part["method"]
+            ]
+            most = np.fmax.reduce(
+                [each[THROUGHPUT].to_numpy(float) * (1 + each[_GAP].to_numpy(float)) for each in runs]
+            )
+            shares |= {
+                index: _geometric_mean(each[THROUGHPUT] / most)
+                for index, each in zip(part.index, runs, strict=True)
+            }
+        return pd.Series(shares, dtype=float)
+
+    def _caveats(self, outcome: Outcome) -> Iterator[str]:
+        """Yield what a method did, within the rules, that can raise throughput and is not scheduling."""
+        if outcome.files:
+            yield f"its policies read {', '.join(outcome.files)}, which may tell them the lengths"
+        both = outcome.runs, self._runs.get((BASELINE, outcome.scenario.name), pd.DataFrame())
+        own, baseline = (runs.reindex(columns=AVERAGED)["step_length_spread"].mean() for runs in both)
+        if own > _UNEVEN * baseline:
+            yield f"its steps differ more in length than those of {BASELINE}, which may change what is learned"
 
     def _ratio(self, method: str, rivals: Mapping[str, str]) -> Ratio | None:
         """Return a method's ratio over the rival of each scenario, or None unless all of them finished."""
@@ -115,7 +170,7 @@ class BenchmarkResult:
     def _verdict(self, row: dict[Any, Any], highest: str | None) -> str:
         if not row["is_ranked"]:
             return "not ranked"
-        if highest is None or row["is_oracle"] or not row["is_undistorted"]:
+        if highest is None or row["is_oracle"] or row["changes_setup"] or not row["is_undistorted"]:
             return ""
         ratio = self._ratio(row["method"], {row["scenario"]: highest})
         return ratio.verdict if ratio and row["method"] != highest else "highest"
@@ -142,7 +197,8 @@ class BenchmarkResult:
         if rivals is not None:
             is_several = isinstance(rivals, Iterable) and not isinstance(rivals, str)
             others = [self._method(each) for each in (rivals if is_several else [rivals])]
-        fair = frame[frame["method"].isin(others) & (frame["method"] != method) & frame["is_undistorted"]]
+        is_rival = frame["method"].isin(others) & (frame["method"] != method) & ~frame["changes_setup"]
+        fair = frame[is_rival & frame["is_undistorted"]]
         own = frame[frame["method"] == method].set_index("scenario")["speedup"]
         return (own / fair.groupby("scenario")["speedup"].max()).reindex(self._scenarios)
 
@@ -153,9 +209,11 @@ class BenchmarkResult:
         return name
 
     def _tables(self) -> Iterator[text.Table]:
-        baseline = dict.fromkeys(self._scenarios, BASELINE)
-        means = {method: self._ratio(method, baseline) for method in self.frame["method"].unique()}
-        return text.tables(self.frame, {method: mean for method, mean in means.items() if mean})
+        for track, part in self.frame.groupby("track", sort=False):
+            baseline = dict.fromkeys(part["scenario"], BASELINE)
+            means = {method: self._ratio(method, baseline) for method in part["method"].unique()}
+            yield from text.overviews(str(track), part, {name: mean for name, mean in means.items() if mean})
+        yield from text.details(self.frame)
 
     def _notes(self) -> list[str]:
         seeds = sorted({seed for each in self._outcomes for seed in each.scenario.seeds[1:]})
@@ -169,21 +227,22 @@ class BenchmarkResult:
             f"Intervals are paired over these seeds: {', '.join(map(str, seeds))}.",
             *text.remarks(self.frame),
             *text.warning_lines(warnings),
-            *self._conclusion(),
+            *self._about,
+            *(line for _, part in self.frame.groupby("track", sort=False) for line in self._conclusion(part)),
         ]
 
-    def _conclusion(self) -> Iterator[str]:
-        """Yield the entry's ratio over the best references, if it has one in every scenario."""
-        if not self.entry or (ratios := self.over_best(self.entry)).isna().any():
+    def _conclusion(self, track: Frame) -> Iterator[str]:
+        """Yield the entry's ratio over the best references, if it has one in every scenario of a track."""
+        if not self.entry or (ratios := self.over_best(self.entry)[track["scenario"].unique()]).isna().any():
             return
-        is_entry = self.frame["method"] == self.entry
-        if mean := self._ratio(self.entry, _highest(self.frame[~is_entry])):
-            is_fair = self.frame.loc[is_entry, "is_undistorted"].all()
-            end = f"; verdict: {mean.verdict}." if is_fair else ", but its own data are distorted."
+        own = track[track["method"] == self.entry]
+        if mean := self._ratio(self.entry, _highest(track.drop(index=own.index))):
+            name = track["track"].iloc[0]
             yield (
-                f"{self.entry} has {mean.mean:.2f} times the throughput of the best undistorted reference in the "
-                f"geometric mean (95 % interval: {text.interval(mean.low, mean.high)}), and {ratios.min():.2f} in "
-                f"{ratios.idxmin()}{end}"
+                f"{f'{name.capitalize()}: ' if name else ''}{self.entry} has {mean.mean:.2f} times the throughput of "
+                "the best undistorted reference in the geometric mean (95 % interval: "
+                f"{text.interval(mean.low, mean.high)}), and {ratios.min():.2f} in {ratios.idxmin()}"
+                f"{text.ending(own, mean)}"
             )
 
     def __repr__(self) -> str:
@@ -201,7 +260,8 @@ class BenchmarkResult:
         figure = style.new_chart(9.0, 0.8 + 2.7 * num_rows)
         methods = list(frame["method"].unique())
         colours, markers = style.colours_of(methods), dict(zip(methods, cycle(_MARKERS), strict=False))
-        bounds = {each.scenario.name: each.scenario.staleness for each in self._outcomes}
+        scenarios = [each.scenario for each in self._outcomes]
+        kinds = {each.name: each.track or f"staleness {each.staleness}" for each in scenarios}
         handles: dict[str, Any] = {}
         for number, scenario in enumerate(self._scenarios):
             ax = figure.add_subplot(num_rows, num_columns, number + 1)
@@ -209,6 +269,8 @@ class BenchmarkResult:
             for row in frame[frame["scenario"] == scenario].dropna(subset="speedup").to_dict("records"):
                 method = row["method"]
                 label = method + " (oracle)" * row["is_oracle"] + " (not ranked)" * (not row["is_ranked"])
+                ends = row["speedup_low"], row["speedup_high"]
+                ax.vlines(100 * row["distortion"], *ends, color=colours[method], linewidth=1)
                 (handles[label],) = ax.plot(
                     100 * row["distortion"],
                     row["speedup"],
@@ -219,17 +281,31 @@ class BenchmarkResult:
                     markeredgewidth=1.4,
                 )
             widest = max(10.0, ax.get_xlim()[1])
-            ax.set(title=f"{scenario}, staleness {bounds[scenario]}", xlim=(-widest / 12, widest))
+            ax.set(title=f"{scenario}, {kinds[scenario]}", xlim=(-widest / 12, widest))
             ax.set(xlabel="Distortion of the data, %", ylabel=f"Throughput over {BASELINE}")
         style.legend_below(figure, list(handles.values()), list(handles), 9.0)
         return figure
 
 
+def _comparable(frame: Frame) -> Frame:
+    """Return the ranked rows with undistorted data, without foresight and on the scenario's setups."""
+    return frame[frame["is_ranked"] & frame["is_undistorted"] & ~frame["is_oracle"] & ~frame["changes_setup"]]
+
+
 def _highest(frame: Frame) -> dict[str, str]:
-    """Return the fastest ranked method of each scenario, among those with undistorted data and without foresight."""
-    fair = frame[frame["is_ranked"] & frame["is_undistorted"] & ~frame["is_oracle"]]
+    """Return the fastest comparable method of each scenario."""
+    fair = _comparable(frame)
     best = fair.loc[fair.groupby("scenario")[THROUGHPUT].idxmax()]
     return dict(zip(best["scenario"], best["method"], strict=True))
+
+
+def _untrained(means: pd.Series, scenario: Scenario) -> float:
+    """Return the share of samples that no step took. A track counts redrawn ones, since that cuts the tail."""
+    missing = 1 - means["num_trained"] / scenario.num_trajectories
+    if not scenario.track:
+        return missing
+    dropped = means["num_dropped"] / (means["num_dropped"] + means["num_trained"])
+    return max(missing, dropped, discarded_share([means.to_dict()]))
 
 
 def _geometric_mean(values: pd.Series) -> float:

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from numbers import Integral
+from pathlib import Path
 from typing import Any, Final
 
 from libra.config._sources.examples import EXAMPLES
@@ -16,6 +17,8 @@ from libra.core.errors import UserError
 from sim.sweeps.grid import expand
 
 SUITE: Final = EXAMPLES / "benchmark" / "v1"
+RECORDED_SUITE: Final = EXAMPLES / "benchmark" / "v2"
+"""Its workloads are fitted to recorded runs, and each of its scenarios is in one track."""
 METHODS: Final = EXAMPLES / "benchmark" / "methods.yaml"
 BASELINE: Final = "sync"
 DEFAULTS: Final = "pipelinerl"
@@ -38,13 +41,17 @@ METHOD_KEYS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Scenario:
-    """setups: every setting of each setup. seeds: the first chooses a method's setup, and the others are reported."""
+    """setups: every setting of each setup. seeds: the first chooses a method's setup, and the others are reported.
+
+    track: its placement and staleness bound, which are ranked apart from others. Version 1 has no tracks.
+    """
 
     name: str
     staleness: int
     num_trajectories: int
     setups: Mapping[str, Mapping[str, Any]]
     seeds: tuple[int, ...]
+    track: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,18 +68,31 @@ class MethodSweep:
     lost: Mapping[str, list[str]] = field(default_factory=dict)
 
 
-def read_scenarios() -> dict[str, Scenario]:
-    """Return the scenarios, on-policy ones first."""
+def folder_of(suite: object) -> Path:
+    """Return the folder of a suite's scenarios. Raises UserError."""
+    if suite not in ("v1", "v2"):
+        raise UserError("give v2, or v1 for the first version", place=option("suite", suite))
+    return SUITE if suite == "v1" else RECORDED_SUITE
+
+
+def read_scenarios(suite: str = "v1") -> dict[str, Scenario]:
+    """Return the scenarios of a suite, on-policy ones first."""
     found: list[Scenario] = []
-    for path in sorted(SUITE.glob("*.yaml")):
+    for path in sorted(folder_of(suite).glob("*.yaml")):
         document = load_document(path)
         tree = document.copy().tree
         sweep = tree.pop("sweep")
         points = points_of("setup", sweep["axes"]["setup"], document)
         setups = {name: tree | own for name, own in points.items()}
         size = tree["total_steps"] * tree["batch_size"]
-        found.append(Scenario(path.stem, tree[STALENESS], size, setups, tuple(sweep["seeds"])))
+        track = "" if suite == "v1" else track_of(tree.get("colocate", False), tree[STALENESS])
+        found.append(Scenario(path.stem, tree[STALENESS], size, setups, tuple(sweep["seeds"]), track))
     return {each.name: each for each in sorted(found, key=lambda each: each.staleness)}
+
+
+def track_of(is_colocated: bool, staleness: int) -> str:
+    """Return the name of the track with this placement and staleness bound."""
+    return f"{'colocated' if is_colocated else 'split'}, staleness {staleness}"
 
 
 def with_seeds(scenarios: Mapping[str, Scenario], seeds: int | Iterable[int]) -> dict[str, Scenario]:
@@ -105,6 +125,14 @@ def check_method_keys(keys: Iterable[str]) -> None:
 
 def sweep_of(name: str, settings: Mapping[str, Any], scenarios: Iterable[Scenario]) -> MethodSweep:
     """Return the sweep of a method over all setups that accept it. Raises UserError if none does."""
+    sweep = accepted_setups(name, settings, scenarios)
+    if not sweep.cases:
+        raise UserError(list(sweep.refused.values())[-1].splitlines()[-1])
+    return sweep
+
+
+def accepted_setups(name: str, settings: Mapping[str, Any], scenarios: Iterable[Scenario]) -> MethodSweep:
+    """Return the sweep of a method, which has no cases if every scenario refuses it."""
     points: dict[str, dict[str, Any]] = {}
     cases: dict[str, tuple[str, str]] = {}
     resolved: list[Resolved] = []
@@ -119,7 +147,7 @@ def sweep_of(name: str, settings: Mapping[str, Any], scenarios: Iterable[Scenari
             apply_overrides(document, own, scenario.name)
             try:
                 apply_overrides(document, settings, name)
-                resolved.append(_resolved(document, scenario))
+                resolved.append(_resolved(document, scenario, is_baseline=name == BASELINE))
             except UserError as error:
                 reasons[setup] = str(error)
                 continue
@@ -129,14 +157,14 @@ def sweep_of(name: str, settings: Mapping[str, Any], scenarios: Iterable[Scenari
             refused[scenario.name] = "\n".join(dict.fromkeys(reasons.values()))
         else:
             lost[scenario.name] = [f"{setup}: {reason}" for setup, reason in reasons.items()]
-    if not points:
-        raise UserError(list(refused.values())[-1].splitlines()[-1])
     block = {"axes": {AXIS: points}, "seeds": sorted(seeds)}
     return MethodSweep(Document({"name": name, "sweep": block}), cases, resolved, refused, lost)
 
 
-def _resolved(document: Document, scenario: Scenario) -> Resolved:
+def _resolved(document: Document, scenario: Scenario, *, is_baseline: bool) -> Resolved:
     resolved = expand(document).cells[0].resolve()
     if (staleness := resolved.experiment.max_head_offpolicyness) > scenario.staleness:
         raise UserError(f"{STALENESS}: {staleness} is above the scenario's bound; lower it, or leave it out")
+    if scenario.track and staleness < scenario.staleness and not is_baseline:
+        raise UserError(f"{STALENESS}: {staleness} is ranked only in scenarios with that bound")
     return resolved

@@ -18,17 +18,34 @@ LEGEND: Final = (
     "Verdict: against the scenario's highest ratio on undistorted data; tied is within 1 %, and undecided needs more "
     "seeds.",
     "Staleness: the mean, in versions. Spread: the largest mean length of a step over the smallest.",
+    "Bound: the share of the throughput that the lower bound on the time allows, which may be unreachable.",
 )
 _NUMBER: Final = re.compile(r"(?<![\w.])\d[\d,.]*( to \d[\d,.]*)?")
 
 
-def tables(frame: Frame, means: Mapping[str, Ratio]) -> Iterator[Table]:
-    """Yield the ranked methods, those that broke a rule, and the details of each scenario."""
-    for title, part in (("Method", frame[frame["is_ranked"]]), ("Not ranked", frame[~frame["is_ranked"]])):
-        if len(part):
+def overviews(track: str, frame: Frame, means: Mapping[str, Ratio]) -> Iterator[Table]:
+    """Yield a track's ranked methods, and those that broke a rule. The notes name those that it refuses."""
+    if track:
+        frame = frame[frame["method"].isin(frame.loc[frame["status"] != "refused", "method"])]
+    titles = {True: track.capitalize() or "Method", False: "Not ranked"}
+    for is_ranked, title in titles.items():
+        if len(part := frame[frame["is_ranked"] == is_ranked]):
             yield _overview(title, part, means)
+
+
+def details(frame: Frame) -> Iterator[Table]:
+    """Yield a table for each scenario."""
     for scenario, part in frame[frame["status"] == "finished"].groupby("scenario", sort=False):
-        head = [f"In {scenario}", "Setup", "Ratio", "95 % interval", "Verdict", "Staleness", "Spread"]
+        head = [
+            f"In {scenario}",
+            "Setup",
+            "Ratio",
+            "95 % interval",
+            "Verdict",
+            "Staleness",
+            "Spread",
+            "Bound",
+        ]
         yield [head, *map(_details, part.sort_values("speedup", ascending=False).to_dict("records"))]
 
 
@@ -38,7 +55,9 @@ def _overview(title: str, frame: Frame, means: Mapping[str, Ratio]) -> Table:
         mean, worst = means.get(str(method)), own["distortion"].max()
         rows.append(
             [
-                f"{method}{' (oracle)' if own['is_oracle'].any() else ''}",
+                str(method)
+                + " (oracle)" * bool(own["is_oracle"].any())
+                + " (own setup)" * bool(own["changes_setup"].any()),
                 *map(_cell, own.to_dict("records")),
                 f"{mean.mean:.2f}" if mean else "",
                 interval(mean.low, mean.high) if mean else "",
@@ -51,12 +70,13 @@ def _overview(title: str, frame: Frame, means: Mapping[str, Ratio]) -> Table:
 def _details(row: dict[Any, Any]) -> list[str]:
     return [
         row["method"],
-        row["setup"],
+        "its own" if row["changes_setup"] else row["setup"],
         _cell(row),
         interval(row["speedup_low"], row["speedup_high"]),
         row["verdict"],
         f"{row['staleness_mean']:.2f}",
         f"{row['step_length_spread']:.1f}",
+        "" if isnan(row["bound_share"]) else f"{100 * row['bound_share']:.0f} %",
     ]
 
 
@@ -71,6 +91,17 @@ def interval(low: float, high: float) -> str:
     return "none" if isnan(low) else f"{low:.2f} to {high:.2f}"
 
 
+def ending(own: Frame, mean: Ratio) -> str:
+    """Return the end of the sentence on an entry's ratio: its verdict, or why it has none. own: its rows."""
+    if not own["is_undistorted"].all():
+        return ", but its own data are distorted."
+    if own["is_oracle"].any():
+        return ", but it knows the future."
+    if own["changes_setup"].any():
+        return ", but on a setup of its own."
+    return f"; verdict: {mean.verdict}{', with the caveat above' if own['caveats'].any() else ''}."
+
+
 def remarks(frame: Frame) -> Iterator[str]:
     """Yield what each method broke, lost or never used. A remark that holds in several scenarios comes once."""
     places: dict[tuple[str, str, str], list[str]] = {}
@@ -80,6 +111,7 @@ def remarks(frame: Frame) -> Iterator[str]:
             ("broken_rule", "broke a rule"),
             ("cause", lost),
             ("never_acted", "is marked ~"),
+            ("caveats", "has a caveat"),
         ):
             for line in row[column].splitlines():
                 places.setdefault((row["method"], what, line), []).append(row["scenario"])

@@ -18,8 +18,8 @@ def add_arguments(verbs: Any) -> None:
     """Declare the verb."""
     parser = verbs.add_parser(
         "benchmark",
-        description="Compare your method with the reference methods on the fixed suite. Name a policy as "
-        "file.py:Class, package.module:Class, or by its built-in name.",
+        description="Compare your method with the reference methods on a fixed suite, or on your own job. "
+        "Name a policy as file.py:Class, package.module:Class, or by its built-in name.",
     )
     add = parser.add_argument
     add("--policy", help="your router")
@@ -36,6 +36,15 @@ def add_arguments(verbs: Any) -> None:
     )
     add("--name", help="your method's row (default: the names of its policies)")
     add(
+        "--suite",
+        help="v2, which rests on recorded runs and comes with the references' results (default: v1)",
+    )
+    add(
+        "--experiment",
+        metavar="FILE",
+        help="your own job or trace, as `search` takes it, in place of a suite",
+    )
+    add(
         "--scenario", action="append", dest="scenarios", metavar="NAME", help="only this one; may be repeated"
     )
     add("--reference", action="append", dest="references", metavar="NAME", help="likewise")
@@ -47,7 +56,9 @@ def add_arguments(verbs: Any) -> None:
         help="folder of the results (default: %(default)s)",
     )
     add("--jobs", type=int, default=0, help="cells at a time (default: one per core)")
-    add("--fresh", action="store_true", help="simulate everything again; other files stay")
+    add(
+        "--fresh", action="store_true", help="simulate everything again, the references too; other files stay"
+    )
     parser.set_defaults(verb=_benchmark_verb)
 
 
@@ -58,7 +69,8 @@ def _benchmark_verb(args: argparse.Namespace) -> int:
     document = Document({})
     apply_sets(document, args.sets)
     keys = [each.partition("=")[0].strip() for each in args.sets]
-    given = ("admission", "planner", "training", "name", "scenarios", "references", "seeds", "out", "fresh")
+    given = ("admission", "planner", "training", "name", "suite", "experiment")
+    given += ("scenarios", "references", "seeds", "out", "fresh")
     result = benchmark(
         args.policy,
         set={key: value_at(document, key) for key in keys},

@@ -8,7 +8,7 @@ from libra.record.reader import Run
 from sim.results._explaining.conditions import setting
 
 NEVER_ACTED: Final = "never acted"
-_OUTCOME: Final = ("makespan_s", "gpu_time_s", "output_tokens", "ttft_mean_s", "turn_latency_p95_s", "step_s")
+OUTCOME: Final = ("makespan_s", "gpu_time_s", "output_tokens", "ttft_mean_s", "turn_latency_p95_s", "step_s")
 _DROPS: Final = ("num_dropped",)
 _EFFECTS: Final = (
     ("policies.training.on_stale", "drop", _DROPS, "no group became too stale"),
@@ -36,7 +36,7 @@ def unused_settings(runs: Sequence[Run]) -> Iterator[str]:
 
 def same_outcome(first: Mapping[str, float], second: Mapping[str, float]) -> bool:
     """Return whether two runs took exactly the same time for the same work."""
-    return all(first.get(name) == second.get(name) for name in _OUTCOME if not isnan(first.get(name, nan)))
+    return all(first.get(name) == second.get(name) for name in OUTCOME if not isnan(first.get(name, nan)))
 
 
 def stored_warnings(runs: Sequence[Run]) -> list[str]:

@@ -1,0 +1,160 @@
+"""Runs the sweep of one method, and reuses its cells while their code and settings are the same."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from urllib.parse import quote
+
+from libra.core.errors import UserError
+from libra.record.frames import Frame
+from libra.record.reader import Run
+from sim._benchmark import records
+from sim._benchmark.ratios import THROUGHPUT
+from sim._benchmark.result import Outcome
+from sim._benchmark.suite import AXIS, MethodSweep, Scenario
+from sim.results._progress import progress_bar
+from sim.results.sweep import SweepResult
+from sim.runner.provenance import Provenance
+from sim.sweeps.config import CELLS
+from sim.sweeps.execute import Backend, Output, run_cells, stored_results
+from sim.sweeps.grid import Grid, entries_of, expand
+from sim.sweeps.opening import opened_sweep
+
+
+@dataclass(frozen=True, slots=True)
+class Simulations:
+    """Where and how the methods of one call are simulated. entry: the name of the user's method."""
+
+    folder: Path
+    code: Provenance
+    backend: Backend
+    fresh: bool
+    entry: str = ""
+
+    def outcomes(self, method: str, sweep: MethodSweep, scenarios: Sequence[Scenario]) -> list[Outcome]:
+        """Return a method's outcome in each of the scenarios."""
+        if not sweep.cases:
+            return [
+                Outcome(method, each, False, "refused", causes=[sweep.refused[each.name]])
+                for each in scenarios
+            ]
+        with self._runner(method, sweep) as runner:
+            return list(runner.outcomes(scenarios))
+
+    def cells(self, method: str, sweep: MethodSweep, keys: Sequence[tuple[str, int]]) -> Frame:
+        """Return the metrics of single cells, by case and seed."""
+        with self._runner(method, sweep) as runner:
+            return runner.run(keys, "checking")
+
+    @contextmanager
+    def _runner(self, method: str, sweep: MethodSweep) -> Iterator["_Runner"]:
+        is_entry, grid = method == self.entry, expand(sweep.document)
+        directory = self.folder / ("entries" if is_entry else "references") / _folder_name(method)
+        with _opened(directory, sweep, grid, self.code, self.fresh) as output:
+            yield _Runner(method, sweep, grid, output, self.backend, retries=is_entry)
+
+
+def _folder_name(method: str) -> str:
+    return quote(method, safe="+").replace(".", "%2E")
+
+
+@contextmanager
+def _opened(
+    directory: Path, sweep: MethodSweep, grid: Grid, code: Provenance, fresh: bool
+) -> Iterator[Output]:
+    """Resume the method's sweep, or replace it if anything that it was made from has changed."""
+
+    def refuse_old_cells(warning: str) -> None:
+        if warning not in grid.warnings:
+            raise UserError(warning)
+
+    arguments = (directory, grid, sweep.document, sweep.resolved, code)
+    begin = partial(opened_sweep, *arguments, level="full", allow_code_change=False, warn=refuse_old_cells)
+    with ExitStack() as stack:
+        try:
+            output = stack.enter_context(begin(fresh=fresh))
+        except UserError:
+            output = stack.enter_context(begin(fresh=True))
+        yield output
+
+
+class _Runner:
+    """Runs the cells of one method that the table needs. retries: also those that failed in an earlier call."""
+
+    def __init__(
+        self, method: str, sweep: MethodSweep, grid: Grid, output: Output, backend: Backend, *, retries: bool
+    ) -> None:
+        self._method, self._sweep, self._output = method, sweep, output
+        self._backend, self._retries = backend, retries
+        self._cells = {(cell.point[AXIS], cell.seed): cell for cell in grid.cells}
+
+    def outcomes(self, scenarios: Sequence[Scenario]) -> Iterator[Outcome]:
+        """Try every setup on a scenario's first seed, and run the fastest on the others."""
+        cases = self._sweep.cases
+        tried = {
+            each.name: [(case, each.seeds[0]) for case in cases if cases[case][0] == each.name]
+            for each in scenarios
+        }
+        cells = self.run([key for keys in tried.values() for key in keys], "tuning")
+        speeds = {name: cells.loc[keys, THROUGHPUT].dropna() for name, keys in tried.items()}
+        best = {name: each.idxmax()[0] for name, each in speeds.items() if len(each)}
+        reported = {
+            each.name: [(best[each.name], seed) for seed in each.seeds[1:]]
+            for each in scenarios
+            if each.name in best
+        }
+        cells = self.run([key for keys in reported.values() for key in keys], "measuring")
+        for each in scenarios:
+            yield self._outcome(each, cells.loc[tried[each.name] + reported.get(each.name, [])])
+
+    def _outcome(self, scenario: Scenario, cells: Frame) -> Outcome:
+        """Judge the method by its cells in one scenario."""
+        sweep = self._sweep
+        is_oracle = any("foresight" in each.asks for each in entries_of(sweep.resolved))
+        outcome = partial(Outcome, self._method, scenario, is_oracle)
+        if scenario.name in sweep.refused:
+            return outcome("refused", causes=[sweep.refused[scenario.name]])
+        causes = list(sweep.lost[scenario.name])
+        warned: list[tuple[str, str]] = []
+        for (case, seed), row in cells.iterrows():
+            place = f"{sweep.cases[case][1]}, seed {seed}"
+            if row["status"] == "finished":
+                warned += [(place, line) for line in records.all_warnings(self._record(case, seed))]
+            else:
+                causes.append(f"{place}: {row['error'] or 'cut off at sim.max_sim_s'}")
+        reported = cells.drop(index=scenario.seeds[0], level="seed")
+        if reported.empty or (reported["status"] != "finished").any():
+            return outcome("failed", causes=causes, warnings=warned)
+        case, runs = reported.index[0][0], reported.droplevel(AXIS)
+        setup, resolved = sweep.cases[case][1], sweep.resolved[list(sweep.cases).index(case)]
+        recorded = [self._record(case, seed) for seed in runs.index]
+        broken = ("; ".join(records.broken_rules(run, scenario.setups[setup])) for run in recorded)
+        return outcome(
+            "finished",
+            setup,
+            runs.assign(step_length_spread=[records.step_length_spread(run) for run in recorded]),
+            causes,
+            broken_rule=next(filter(None, broken), ""),
+            never_acted=list(records.idle_mechanisms(recorded, resolved)),
+            warnings=warned,
+            changes_setup=bool(scenario.track) and any(map(records.changes_setup, recorded)),
+            files=records.files_read(recorded),
+        )
+
+    def _record(self, case: str, seed: int) -> Run:
+        return Run.open(self._output.directory / CELLS / self._cells[case, seed].name)
+
+    def run(self, keys: Sequence[tuple[str, int]], phase: str) -> Frame:
+        """Run what is missing of these cells, and return all of the sweep's, by case and seed."""
+        directory, cells = self._output.directory, [self._cells[key] for key in keys]
+        stored = stored_results(directory, [cell.name for cell in cells])
+        kept = {each.name for each in stored if not (each.error and self._retries)}
+        if missing := [cell for cell in cells if cell.name not in kept]:
+            with progress_bar("cell", total=len(missing), desc=f"{self._method}: {phase}", delay=0) as bar:
+                run_cells(self._output, missing, self._backend, lambda _: bar.update())
+        frame = SweepResult(directory).frame.set_index([AXIS, "seed"])
+        is_untrained = (frame["status"] == "finished") & ~(frame[THROUGHPUT] > 0)
+        frame.loc[is_untrained, ["status", "error", THROUGHPUT]] = ["failed", "it trained on nothing", None]
+        return frame

@@ -1,0 +1,104 @@
+"""Stores the references' outcomes beside version 2 of the suite, and checks that this machine reproduces them."""
+
+import json
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import fields
+from pathlib import Path
+from typing import Any, Final
+
+import pandas as pd
+
+from libra.config.resolve import hash_tree
+from libra.system import atomic
+from sim._benchmark import suite
+from sim._benchmark.ratios import COMPARED, are_same_runs
+from sim._benchmark.result import AVERAGED, Outcome
+from sim._benchmark.runner import Simulations
+from sim._benchmark.suite import BASELINE, Scenario
+
+_IMPLIED: Final = ("method", "scenario", "runs")
+
+
+def file() -> Path:
+    """Return the place of the shipped outcomes."""
+    return suite.RECORDED_SUITE / "references.json"
+
+
+def read(scenarios: Sequence[Scenario]) -> dict[str, list[Outcome]]:
+    """Return the outcomes of each reference that has them for its present settings in all of these scenarios."""
+    stored = _stored()
+    found: dict[str, list[Outcome]] = {}
+    for method in suite.read_references():
+        rows = [stored.get(_key(method, each)) for each in scenarios]
+        if all(rows):
+            found[method] = [_outcome(method, *pair) for pair in zip(scenarios, rows, strict=True)]
+    return found
+
+
+def write(outcomes: Iterable[Outcome]) -> None:
+    """Store these outcomes, one on each line, and keep the others whose settings are still the suite's."""
+    stored = _stored() | {_key(each.method, each.scenario): _row(each) for each in outcomes}
+    scenarios = suite.read_scenarios("v2").values()
+    keys = [_key(method, each) for method in suite.read_references() for each in scenarios]
+    lines = [f"{json.dumps(key)}: {json.dumps(stored[key])}" for key in keys if key in stored]
+    atomic.write_file(file(), "{\n" + ",\n".join(lines) + "\n}\n")
+
+
+def reproduced(
+    simulations: Simulations, known: Mapping[str, Scenario], chosen: Sequence[Scenario]
+) -> tuple[dict[str, list[Outcome]], str]:
+    """Return the shipped outcomes if one run of the baseline in each chosen scenario repeats here, and a note."""
+    stored = read(chosen)
+    baseline = stored.get(BASELINE, [])
+    differing = differences(simulations, baseline, known) if baseline else [each.name for each in chosen]
+    if not differing:
+        return (
+            stored,
+            f"The references' results are the shipped ones; {BASELINE} was run again here, and gave the same.",
+        )
+    note = (
+        f"This machine does not reproduce the shipped results in {', '.join(differing)}, so all references are "
+        "simulated here. Libra's code or a library differs from the release's, or a policy has changed the simulator."
+    )
+    sys.stderr.write(f"note: {note}\n")
+    return {}, note
+
+
+def differences(
+    simulations: Simulations, outcomes: Sequence[Outcome], known: Mapping[str, Scenario]
+) -> list[str]:
+    """Run the first reported seed of one reference's outcomes, and return the scenarios in which it differs."""
+    method = outcomes[0].method
+    sweep = suite.sweep_of(method, suite.read_references()[method], known.values())
+    keys = [(f"{each.scenario.name}-{each.setup}", each.scenario.seeds[1]) for each in outcomes]
+    cells = simulations.cells(method, sweep, keys)
+    return [
+        each.scenario.name
+        for each, (case, seed) in zip(outcomes, keys, strict=True)
+        if not are_same_runs(cells.loc[[(case, seed)]].droplevel(0), each.runs)
+    ]
+
+
+def _stored() -> dict[str, Any]:
+    """A file that is missing or damaged has nothing, so the references are simulated with a note."""
+    try:
+        return dict(json.loads(file().read_bytes()))
+    except (OSError, TypeError, ValueError):
+        return {}
+
+
+def _key(method: str, scenario: Scenario) -> str:
+    digest = hash_tree([suite.read_references()[method], scenario.setups, scenario.seeds])
+    return f"{method} {scenario.name} {digest[:8]}"
+
+
+def _row(outcome: Outcome) -> dict[str, Any]:
+    row = {each.name: getattr(outcome, each.name) for each in fields(outcome) if each.name not in _IMPLIED}
+    runs = outcome.runs.filter([*COMPARED, *AVERAGED]).to_dict("list")
+    return row | {"runs": runs}
+
+
+def _outcome(method: str, scenario: Scenario, row: Any) -> Outcome:
+    runs = pd.DataFrame(row["runs"], index=scenario.seeds[1:] if row["runs"] else None)
+    return Outcome(method, scenario, **row | {"runs": runs})
