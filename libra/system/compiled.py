@@ -5,20 +5,21 @@ own search never finds them. The finder below does, and only while every file th
 that it had then: the modules themselves and all that they import, since types and constants of those are compiled in.
 With one edited file all of the sources run, as if there were no build. So compiled code is never older than its
 source, compiled and edited modules never mix, and which of the two runs is a matter of speed alone: results are equal
-to the bit.
+to the bit. `setup.py` can put such a build into a wheel.
 """
 
 import sys
 from collections.abc import Mapping, Sequence
 from importlib.abc import MetaPathFinder
 from importlib.machinery import EXTENSION_SUFFIXES, ExtensionFileLoader, ModuleSpec
-from importlib.util import spec_from_file_location
+from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, cast
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / ".compiled"
+_IN_WHEEL = ROOT / "libra" / "_build" / "compiled"
 RECORD = "build.json"
 """In `BUILD`, written last. suffix: of extension modules of the Python that it is for; library: name of the module
 that holds all code; modules: the compiled ones; sources: path to SHA-256 of every file that it was made of."""
@@ -76,18 +77,24 @@ def _sha256(path: Path) -> str:
 
 def _activate() -> tuple[bool, str]:
     """Install the finder if there is a build that may be used: whether it is, and why not where it is of no use."""
-    if not (BUILD / RECORD).exists():
+    build = _IN_WHEEL if _IN_WHEEL.exists() else BUILD
+    if not (build / RECORD).exists():
         return False, ""
     import json
 
-    record = json.loads((BUILD / RECORD).read_text(encoding="utf-8"))
+    record = json.loads((build / RECORD).read_text(encoding="utf-8"))
     if record["suffix"] != EXTENSION_SUFFIXES[0]:
         return False, "the compiled modules are for another Python"
     changed = [path for path, known in record["sources"].items() if _sha256(ROOT / path) != known]
     if changed:
         more = f" and {len(changed) - 1} more" if len(changed) > 1 else ""
         return False, f"{changed[0]}{more} changed since modules were compiled"
-    sys.meta_path.insert(0, _Finder(BUILD, record))
+    finder = _Finder(build, record)
+    try:
+        module_from_spec(cast(ModuleSpec, finder.find_spec(record["library"], None)))
+    except ImportError as error:
+        return False, f"the compiled modules do not load on this system ({error})"
+    sys.meta_path.insert(0, finder)
     return True, ""
 
 
@@ -97,4 +104,9 @@ in_use, _why_not = _activate()
 
 def notice() -> str:
     """One line for a person who may think that compiled modules are in use while they are not, else ""."""
-    return f"{_why_not}: the sources run; `make compiled` or `make uncompiled`" if _why_not else ""
+    fix = (
+        "install a wheel that was built here"
+        if _IN_WHEEL.exists()
+        else "`make compiled` or `make uncompiled`"
+    )
+    return f"{_why_not}: the sources run; {fix}" if _why_not else ""

@@ -12,6 +12,7 @@ from libra.config.cells import points_of
 from libra.config.document import Document, apply_overrides, load_document
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved
+from libra.config.unchecked import router_defaults, value_at
 from libra.core._parts import option
 from libra.core.errors import UserError
 from sim.sweeps.grid import expand
@@ -26,6 +27,7 @@ DEFAULTS: Final = "pipelinerl"
 MAX_SEEDS: Final = 100
 AXIS: Final = "case"
 STALENESS: Final = "max_head_offpolicyness"
+_QUEUE: Final = f"{section_key('routing')}.max_queue_length"
 METHOD_KEYS: Final = (
     "policies",
     section_key("routing"),
@@ -147,6 +149,7 @@ def accepted_setups(name: str, settings: Mapping[str, Any], scenarios: Iterable[
             apply_overrides(document, own, scenario.name)
             try:
                 apply_overrides(document, settings, name)
+                _keep_queue_limit(document, scenario, own)
                 resolved.append(_resolved(document, scenario, is_baseline=name == BASELINE))
             except UserError as error:
                 reasons[setup] = str(error)
@@ -159,6 +162,16 @@ def accepted_setups(name: str, settings: Mapping[str, Any], scenarios: Iterable[
             lost[scenario.name] = [f"{setup}: {reason}" for setup, reason in reasons.items()]
     block = {"axes": {AXIS: points}, "seeds": sorted(seeds)}
     return MethodSweep(Document({"name": name, "sweep": block}), cases, resolved, refused, lost)
+
+
+def _keep_queue_limit(document: Document, scenario: Scenario, setup: Mapping[str, Any]) -> None:
+    """In a track, a router that replaces the scenario's keeps its limit on a replica's requests, if it has one."""
+    if (
+        scenario.track
+        and "max_queue_length" in router_defaults(document)
+        and value_at(document, _QUEUE) is None
+    ):
+        document.replace(_QUEUE, value_at(Document(dict(setup)), _QUEUE), scenario.name)
 
 
 def _resolved(document: Document, scenario: Scenario, *, is_baseline: bool) -> Resolved:

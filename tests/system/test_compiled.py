@@ -45,12 +45,13 @@ def project(tmp_path, extension):
     source.write_text("OF_THE_SOURCE = True\n")
     used.write_text("A_CONSTANT = 1\n")
 
-    def compile_it(suffix=EXTENSION_SUFFIXES[0]):
-        folder = tmp_path / ".compiled"
+    def compile_it(suffix=EXTENSION_SUFFIXES[0], place=".compiled"):
+        folder = tmp_path / place
         (folder / "libra").mkdir(parents=True)
         shutil.copy(file, folder / "libra" / (name + EXTENSION_SUFFIXES[0]))
+        shutil.copy(file, folder / (name + EXTENSION_SUFFIXES[0]))
         sources = {f"libra/{p.name}": hashlib.sha256(p.read_bytes()).hexdigest() for p in (source, used)}
-        record = {"suffix": suffix, "library": "no_such", "modules": [f"libra.{name}"], "sources": sources}
+        record = {"suffix": suffix, "library": name, "modules": [f"libra.{name}"], "sources": sources}
         (folder / "build.json").write_text(json.dumps(record))
 
     compile_it.root, compile_it.source, compile_it.used = tmp_path, source, used
@@ -112,6 +113,18 @@ def test_a_build_for_another_python_is_left_alone(project, shown):
     of_the_source, notice = shown()
     assert of_the_source
     assert notice.startswith("the compiled modules are for another Python")
+
+
+def test_a_wheels_build_runs_unless_this_system_cannot_load_it(project, shown, extension):
+    project(place="libra/_build/compiled")
+    assert shown() == (False, "")
+    (project.root / "libra/_build/compiled" / (extension[0] + EXTENSION_SUFFIXES[0])).write_text(
+        "not a library"
+    )
+    of_the_source, notice = shown()
+    assert of_the_source
+    assert notice.startswith("the compiled modules do not load on this system")
+    assert notice.endswith("install a wheel that was built here")
 
 
 def test_reloading_an_edited_module_is_refused(project, extension):
