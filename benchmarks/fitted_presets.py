@@ -89,9 +89,10 @@ def throughputs(experiment: dict[str, Any], name: str, method: dict[str, Any], s
 def compare(preset: str, folder: Path, seeds: range) -> pd.DataFrame:
     """Return each reference's speed-up on both workloads, their relative difference and its standard error."""
     job = JOBS[preset]
-    num_prompts = job.batch_size * job.total_steps // 8
+    trace = with_reward_times(folder / job.trace, preset)
+    num_prompts = trace["prompt_id"].nunique()  # Spare prompts let a stale run end without its stragglers.
     workloads: dict[str, dict[str, Any]] = {
-        "trace": {"kind": "turns", "path": with_reward_times(folder / job.trace, preset), "order": "sample"},
+        "trace": {"kind": "turns", "path": trace, "order": "sample"},
         "preset": {"kind": "preset", "preset": preset, "num_prompts": num_prompts},
     }
     methods = {name: own for name, own in read_references().items() if name not in _NEEDS_REWARDS}
