@@ -179,7 +179,9 @@ def run_fake_fleet(
                 run.servers[name] = [await stack.enter_async_context(Watched(config)) for _ in rollout]
                 urls = [server.base_url for server in run.servers[name]]
                 document.replace(f"fleet.pipelines.{name}.set.executor.engines.endpoints", urls, "the test")
-            plan = make_fleet_plan(resolve_real_fleet(document))
+            plan = make_fleet_plan(
+                resolve_real_fleet(document, resumes=None if fresh else lambda _: run.root)
+            )
             launchers = await stack.enter_async_context(open_launchers(plan, None, "test", run.said.append))
             own, folders = open_folders(stack, plan, run.root, fresh=fresh)
             parts = {name: run.parts(name) for name in folders}

@@ -16,7 +16,8 @@ from libra.core.errors import UserError
 from libra.methods.residual_cost import ResidualCost
 from sim.sweeps._identity import AUTHORS_RULES
 from tests.support.cmlfq_options import LIBRAS_OPTIONS
-from tests.support.fake_run import document, run_fake
+from tests.support.fake_fleet import for_both, run_fake_fleet
+from tests.support.fake_run import FakeTrainer, document, run_fake
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::UserWarning")]
 ROUTER = "heterogeneous_rollout.scheduling"
@@ -130,3 +131,20 @@ def test_a_real_run_resumes_with_the_rules_that_it_began_with(tmp_path, capsys, 
     assert "began under the earlier defaults of cmlfq" in capsys.readouterr().err
     RunFolder.check(root, resolved.tree(), resolved.policy_hashes(), fresh=False)
     assert rules_of(loaded(fresh=True).tree())["cmlfq_count_tool_tokens"]
+
+
+def test_a_fleet_resumes_with_the_rules_that_it_began_with(tmp_path, caplog):
+    router = {"scheduler_type": "cmlfq", "cmlfq_buckets": [{"name": "all", "tp": [1], "max_tokens": 99}]}
+
+    def run(settings, **options):
+        sets = for_both("max_head_offpolicyness=0", f"{ROUTER}={json.dumps(settings)}")
+        return run_fake_fleet(tmp_path, "full", *sets, **options)
+
+    file = run(router | LIBRAS_OPTIONS, trainers={"b": FakeTrainer(fail_at=2)}).root / "pipelines/b/run.json"
+    known = json.loads(file.read_text())
+    for key in ADDED:
+        del known["config"]["heterogeneous_rollout"]["scheduling"][key]
+    file.write_text(json.dumps(known))
+    assert sorted(run(router).trainers["b"].batches) == [2, 3]
+    assert rules_of(json.loads(file.read_text())["config"]) == LIBRAS_OPTIONS
+    assert "pipeline b: it began under the earlier defaults of cmlfq" in caplog.text
