@@ -154,11 +154,11 @@ class BenchmarkResult:
     def _caveats(self, outcome: Outcome) -> Iterator[str]:
         """Yield what a method did, within the rules, that can raise throughput and is not scheduling."""
         if outcome.files:
-            yield f"its policies read {', '.join(outcome.files)}, which may tell them the lengths"
+            yield f"a policy read {', '.join(outcome.files)}, which may tell it the lengths"
         both = outcome.runs, self._runs.get((BASELINE, outcome.scenario.name), pd.DataFrame())
         own, baseline = (runs.reindex(columns=AVERAGED)["step_length_spread"].mean() for runs in both)
         if own > _UNEVEN * baseline:
-            yield f"its steps differ more in length than those of {BASELINE}, which may change what is learned"
+            yield f"the steps differ more in length than those of {BASELINE} (see Spread), which may change what is learned"
 
     def _ratio(self, method: str, rivals: Mapping[str, str]) -> Ratio | None:
         """Return a method's ratio over the rival of each scenario, or None unless all of them finished."""
@@ -226,6 +226,7 @@ class BenchmarkResult:
             *text.LEGEND,
             f"Intervals are paired over these seeds: {', '.join(map(str, seeds))}.",
             *text.remarks(self.frame),
+            *text.caveat_lines(self.frame),
             *text.warning_lines(warnings),
             *self._about,
             *(line for _, part in self.frame.groupby("track", sort=False) for line in self._conclusion(part)),

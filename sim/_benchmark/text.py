@@ -111,12 +111,22 @@ def remarks(frame: Frame) -> Iterator[str]:
             ("broken_rule", "broke a rule"),
             ("cause", lost),
             ("never_acted", "is marked ~"),
-            ("caveats", "has a caveat"),
         ):
             for line in row[column].splitlines():
-                places.setdefault((row["method"], what, line), []).append(row["scenario"])
+                said = line.removeprefix(f"{row['scenario']}: ")
+                places.setdefault((row["method"], what, said), []).append(row["scenario"])
     for (method, what, line), scenarios in places.items():
         yield f"{method} {what} in {', '.join(scenarios)}: {line}"
+
+
+def caveat_lines(frame: Frame) -> Iterator[str]:
+    """Yield each caveat once, with the methods that have it in any scenario."""
+    methods: dict[str, dict[str, None]] = {}
+    for row in frame.to_dict("records"):
+        for line in row["caveats"].splitlines():
+            methods.setdefault(line, {})[row["method"]] = None
+    for line, names in methods.items():
+        yield f"Caveat for {', '.join(names)}: {line}."
 
 
 def warning_lines(warnings: Sequence[tuple[str, str, str]]) -> Iterator[str]:
