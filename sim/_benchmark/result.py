@@ -158,7 +158,7 @@ class BenchmarkResult:
         both = outcome.runs, self._runs.get((BASELINE, outcome.scenario.name), pd.DataFrame())
         own, baseline = (runs.reindex(columns=AVERAGED)["step_length_spread"].mean() for runs in both)
         if own > _UNEVEN * baseline:
-            yield f"the steps differ more in length than those of {BASELINE} (see Spread), which may change what is learned"
+            yield f"the steps differ more in length than {BASELINE}'s (see Spread), which may change what is learned"
 
     def _ratio(self, method: str, rivals: Mapping[str, str]) -> Ratio | None:
         """Return a method's ratio over the rival of each scenario, or None unless all of them finished."""
@@ -270,6 +270,7 @@ class BenchmarkResult:
             for row in frame[frame["scenario"] == scenario].dropna(subset="speedup").to_dict("records"):
                 method = row["method"]
                 label = method + " (oracle)" * row["is_oracle"] + " (not ranked)" * (not row["is_ranked"])
+                label += " (own setup)" * row["changes_setup"]
                 ends = row["speedup_low"], row["speedup_high"]
                 ax.vlines(100 * row["distortion"], *ends, color=colours[method], linewidth=1)
                 (handles[label],) = ax.plot(
