@@ -198,7 +198,8 @@ class RecordedSource:
             prompt_id=rows["prompt_id"].to_numpy(np.int64),
             sample_index=rows["sample_index"].to_numpy(np.int64),
             group_size=rows.groupby("group_id")["group_id"].transform("size").to_numpy(np.int64),
-            arrival_s=rows["arrival_s"].to_numpy(np.float64),
+            # A pulled prompt is there from the start. Its recorded time only says when that run asked for it.
+            arrival_s=rows["arrival_s"].to_numpy(np.float64) * (self.supply is Supply.PUSH),
             start_latency_s=np.nan_to_num(rows["start_latency_s"].to_numpy(np.float64)),
             reward=rows["reward"].to_numpy(np.float64),
             source_id=tuple(rows["source_id"]),

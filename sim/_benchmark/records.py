@@ -53,7 +53,7 @@ def changes_setup(run: Run) -> bool:
 
 
 def files_read(runs: Sequence[Run]) -> list[str]:
-    """Return the names of the files that policies read during these runs."""
+    """Return the names of the files that were read during these runs."""
     return sorted({Path(path).name for run in runs for path in run.host.get("files", {})})
 
 

@@ -45,7 +45,7 @@ class Outcome:
     """One method in one scenario. runs: the metrics of its best setup, by seed. causes: of cells that did not run.
 
     broken_rule: on the first reported seed that breaks one. warnings: of all its runs, each after its setup and seed.
-    changes_setup: in a track, it did not keep the scenario's replicas and trainer. files: that its policies read.
+    changes_setup: in a track, it did not keep the scenario's replicas and trainer. files: that its runs read.
     """
 
     method: str
@@ -153,8 +153,10 @@ class BenchmarkResult:
 
     def _caveats(self, outcome: Outcome) -> Iterator[str]:
         """Yield what a method did, within the rules, that can raise throughput and is not scheduling."""
-        if outcome.files:
-            yield f"a policy read {', '.join(outcome.files)}, which may tell it the lengths"
+        baselines = (each for each in self._outcomes if each.method == BASELINE)
+        of_workload = {name for each in baselines for name in each.files}
+        if files := [name for name in outcome.files if name not in of_workload]:
+            yield f"a policy read {', '.join(files)}, which may tell it the lengths"
         both = outcome.runs, self._runs.get((BASELINE, outcome.scenario.name), pd.DataFrame())
         own, baseline = (runs.reindex(columns=AVERAGED)["step_length_spread"].mean() for runs in both)
         if own > _UNEVEN * baseline:

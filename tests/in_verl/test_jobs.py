@@ -9,13 +9,9 @@ import numpy as np
 import pytest
 
 import sim
+from benchmarks import verl_prediction
 from executor.testing.tiny_model import make_tiny_model
-from libra.core.events import TrajectoryArrived
-from libra.core.ids import EndReason
-from libra.record._journal import attempt_writer
-from libra.record.manifest import RunInfo
 from libra.record.reader import Run
-from sim.validation.calibrate_run import calibrate_run
 from tests.support.verl_cpu import jobs
 
 pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.timeout(1500)]
@@ -100,35 +96,10 @@ def test_the_record_gives_a_sweep(job):
     assert (result.status, len(result.frame)) == ("done", 4)
 
 
-def first_steps(run, num_steps, folder):
-    """Write the record as it was before the next step."""
-    with attempt_writer(folder, {"job.json": (run.directory / "job.json").read_bytes()}) as writer:
-        for step in run.steps():
-            if isinstance(step.event, TrajectoryArrived) and step.event.trajectory_id == num_steps * BATCH:
-                break
-            writer.append(step)
-        writer.close(RunInfo("executor", run.config, 0, EndReason.COMPLETED, policies=run.policies))
-    return folder
-
-
-def rollout_times_s(run):
-    """From each step's first request to its last reward."""
-    began = run.turns.groupby(run.turns["trajectory_id"] // BATCH)["submitted_s"].min()
-    ended = run.trajectories.groupby(run.trajectories["trajectory_id"] // BATCH)["finished_s"].max()
-    return (ended - began).to_numpy()[:5]
-
-
-def test_calibrated_on_two_steps_the_simulator_predicts_the_other_three(job, tmp_path, request):
-    """This compares with wall times, so it needs an idle machine."""
-    if job.kind == "chunks":
-        why = "calibration takes a step's proportions from uncut turns, of which this record has few"
-        request.applymarker(pytest.mark.xfail(reason=why))
-    settings = calibrate_run(first_steps(job.run, 2, tmp_path / "first")).settings
-    simulated = sim.run({"workload": job.folder}, POLICIES[job.kind], set=settings)
-    measured_s, predicted_s = rollout_times_s(job.run)[2:], rollout_times_s(simulated.record)[2:]
-    errors = predicted_s / measured_s - 1
-    print(f"measured {measured_s.round(2)} s, predicted {predicted_s.round(2)} s, errors {errors.round(3)}")
-    assert np.abs(errors).max() < 0.15
+def test_two_steps_calibrate_a_simulation_of_the_other_three(job):
+    """The errors are those of wall times, so `benchmarks.verl_prediction` judges them, on an idle machine."""
+    print("errors:", found := verl_prediction.errors(job.folder, 2, *POLICIES[job.kind]))
+    assert np.isfinite(found).tolist() == [True] * 3
 
 
 def test_a_policy_that_hangs_loses_no_sample_and_a_killed_job_leaves_its_record(model, tmp_path):

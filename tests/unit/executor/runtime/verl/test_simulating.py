@@ -38,7 +38,7 @@ def test_the_record_of_a_killed_job_is_an_experiment_that_its_trainer_paces(kill
     assert (config["batch_size"], config["total_steps"], config["colocate"]) == (32, 3, True)
     assert config["heterogeneous_rollout"]["scheduling"] == {"scheduler_type": "verl"}
     assert len(result.record.train_steps) == 3
-    assert result.record.end_s < HOUR_S / 10
+    assert result.summary["schedule_bound_s"] <= result.record.end_s < HOUR_S / 10
     assert sim.replay(killed).difference == ""
 
 
@@ -53,6 +53,14 @@ def test_it_calibrates_and_sweeps(killed):
     result = sim.sweep({"workload": killed}, ["verl", (FAULTY, {"chunk": 4})], seeds=2, set=settings)
     assert (result.status, len(result.frame)) == ("done", 4)
     assert "cost.rollout.step_time_factors" in settings
+
+
+def test_the_benchmark_ranks_a_router_on_it(killed, tmp_path):
+    options = {"references": ["laminar"], "seeds": 2, "out": tmp_path}
+    frame = sim.benchmark("verl", experiment={"workload": killed}, **options).frame.set_index("method")
+    assert frame.status[["sync", "verl"]].tolist() == ["finished"] * 2
+    assert "which a verl job cannot serve" in frame.cause["laminar"]
+    assert not frame.caveats.any()
 
 
 def test_an_experiment_keeps_what_it_gives(killed):
