@@ -6,7 +6,13 @@ from typing import Any, Final
 
 import numpy as np
 
+from libra.config.policies._start_ahead import ahead_limits
 from libra.config.resolve import Resolved
+from libra.core._bookkeeping.apply import apply
+from libra.core._bookkeeping.reduce import reduce
+from libra.core.ids import ActionId
+from libra.core.invariants import InvariantViolation
+from libra.core.state import ClusterState
 from libra.policies.train_loop import TrainLoop
 from libra.record.evidence import GIVEN_FILE
 from libra.record.reader import Run
@@ -29,6 +35,27 @@ def broken_rules(run: Run, setup: Mapping[str, Any]) -> Iterator[str]:
         yield f"its staleness reached {staleness:g}, above the bound of {setup[STALENESS]}"
     if GIVEN_FILE in run.manifest["files"]:
         yield "it was given the trajectories of earlier runs, which no other method knows"
+
+
+def forged_actions(run: Run, resolved: Resolved) -> Iterator[str]:
+    """Yield a line if the recorded actions are illegal in a state that no policy has touched.
+
+    A run checks actions against the view, so a policy that writes to it can get any action through.
+    """
+    experiment = resolved.experiment
+    limits = ahead_limits(experiment)
+    state = ClusterState(
+        training=True,
+        max_head_offpolicyness=experiment.max_head_offpolicyness,
+        max_environments=limits.max_live if limits else 0,
+    )
+    try:
+        for step in run.steps():
+            reduce(state, step.now_s, step.event)
+            for action_id, action in enumerate(step.actions, step.first_action_id):
+                apply(state, ActionId(action_id), action)
+    except InvariantViolation as error:
+        yield f"a policy wrote to its view or to an event, without which the run breaks invariant {error}"
 
 
 def idle_mechanisms(runs: Sequence[Run], resolved: Resolved) -> Iterator[str]:

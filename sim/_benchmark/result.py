@@ -239,11 +239,13 @@ class BenchmarkResult:
         if not self.entry or (ratios := self.over_best(self.entry)[track["scenario"].unique()]).isna().any():
             return
         own = track[track["method"] == self.entry]
-        if mean := self._ratio(self.entry, _highest(track.drop(index=own.index))):
+        rivals = _highest(track.drop(index=own.index))
+        if mean := self._ratio(self.entry, rivals):
             name = track["track"].iloc[0]
             yield (
                 f"{f'{name.capitalize()}: ' if name else ''}{self.entry} has {mean.mean:.2f} times the throughput of "
-                "the best undistorted reference in the geometric mean (95 % interval: "
+                f"the best undistorted reference ({', '.join(dict.fromkeys(rivals.values()))}) in the geometric "
+                "mean (95 % interval: "
                 f"{text.interval(mean.low, mean.high)}), and {ratios.min():.2f} in {ratios.idxmin()}"
                 f"{text.ending(own, mean)}"
             )

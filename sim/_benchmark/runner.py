@@ -1,12 +1,14 @@
 """Runs the sweep of one method, and reuses its cells while their code and settings are the same."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 from urllib.parse import quote
 
+from libra.config.resolve import Resolved
 from libra.core.errors import UserError
 from libra.record.frames import Frame
 from libra.record.reader import Run
@@ -53,7 +55,7 @@ class Simulations:
         is_entry, grid = method == self.entry, expand(sweep.document)
         directory = self.folder / ("entries" if is_entry else "references") / _folder_name(method)
         with _opened(directory, sweep, grid, self.code, self.fresh) as output:
-            yield _Runner(method, sweep, grid, output, self.backend, retries=is_entry)
+            yield _Runner(method, sweep, grid, output, self.backend, is_entry=is_entry)
 
 
 def _folder_name(method: str) -> str:
@@ -81,13 +83,13 @@ def _opened(
 
 
 class _Runner:
-    """Runs the cells of one method that the table needs. retries: also those that failed in an earlier call."""
+    """Runs the cells of one method that the table needs. Those of the user's entry are retried if they failed."""
 
     def __init__(
-        self, method: str, sweep: MethodSweep, grid: Grid, output: Output, backend: Backend, *, retries: bool
+        self, method: str, sweep: MethodSweep, grid: Grid, output: Output, backend: Backend, *, is_entry: bool
     ) -> None:
         self._method, self._sweep, self._output = method, sweep, output
-        self._backend, self._retries = backend, retries
+        self._backend, self._is_entry = backend, is_entry
         self._cells = {(cell.point[AXIS], cell.seed): cell for cell in grid.cells}
 
     def outcomes(self, scenarios: Sequence[Scenario]) -> Iterator[Outcome]:
@@ -130,7 +132,7 @@ class _Runner:
         case, runs = reported.index[0][0], reported.droplevel(AXIS)
         setup, resolved = sweep.cases[case][1], sweep.resolved[list(sweep.cases).index(case)]
         recorded = [self._record(case, seed) for seed in runs.index]
-        broken = ("; ".join(records.broken_rules(run, scenario.setups[setup])) for run in recorded)
+        broken = (self._broken_rules(run, scenario.setups[setup], resolved) for run in recorded)
         return outcome(
             "finished",
             setup,
@@ -143,6 +145,11 @@ class _Runner:
             files=records.files_read(recorded),
         )
 
+    def _broken_rules(self, run: Run, setup: Mapping[str, Any], resolved: Resolved) -> str:
+        has_own_code = self._is_entry and any(each.is_own for each in entries_of([resolved]))
+        forged = records.forged_actions(run, resolved) if has_own_code else ()
+        return "; ".join([*records.broken_rules(run, setup), *forged])
+
     def _record(self, case: str, seed: int) -> Run:
         return Run.open(self._output.directory / CELLS / self._cells[case, seed].name)
 
@@ -150,7 +157,7 @@ class _Runner:
         """Run what is missing of these cells, and return all of the sweep's, by case and seed."""
         directory, cells = self._output.directory, [self._cells[key] for key in keys]
         stored = stored_results(directory, [cell.name for cell in cells])
-        kept = {each.name for each in stored if not (each.error and self._retries)}
+        kept = {each.name for each in stored if not (each.error and self._is_entry)}
         if missing := [cell for cell in cells if cell.name not in kept]:
             with progress_bar("cell", total=len(missing), desc=f"{self._method}: {phase}", delay=0) as bar:
                 run_cells(self._output, missing, self._backend, lambda _: bar.update())

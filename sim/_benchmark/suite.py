@@ -179,5 +179,7 @@ def _resolved(document: Document, scenario: Scenario, *, is_baseline: bool) -> R
     if (staleness := resolved.experiment.max_head_offpolicyness) > scenario.staleness:
         raise UserError(f"{STALENESS}: {staleness} is above the scenario's bound; lower it, or leave it out")
     if scenario.track and staleness < scenario.staleness and not is_baseline:
-        raise UserError(f"{STALENESS}: {staleness} is ranked only in scenarios with that bound")
+        raise UserError(
+            f"its staleness bound is {staleness}, so it is ranked only in scenarios with that bound"
+        )
     return resolved

@@ -120,6 +120,23 @@ class HidesTokens(api.TrainLoop):
             yield replace(action, num_tokens=1) if isinstance(action, api.StartTrainStep) else action
 
 
+class ShrinksView(api.TrainLoop):
+    def on_event(self, now, event, view):
+        if isinstance(event, api.TrajectoryFinished) and (done := view.trajectories.get(event.trajectory_id)):
+            view.groups[done.group_id].num_tokens -= done.prompt_tokens - 1
+            done.prompt_tokens = 1
+        return super().on_event(now, event, view)
+
+
+class InflatesEvents(api.TrainLoop):
+    ignores = frozenset()
+
+    def on_event(self, now, event, view):
+        if isinstance(event, api.TurnFinished):
+            event.output_tokens += 1
+        return super().on_event(now, event, view)
+
+
 class CheapensCosts(api.TrainLoop):
     def __init__(self, config: api.TrainLoopConfig, rng, costs):
         super().__init__(config, rng)
@@ -145,6 +162,8 @@ class Warns(api.Admission):
         (changing(batch_size=10), "its updates had 2 to 10 samples"),
         (changing(batch_size=4), "its updates had 4 samples"),
         (changing(n_samples=1), "it made 2 of the 4 updates"),
+        ({"training": ShrinksView}, "wrote to its view"),
+        ({"training": InflatesEvents}, "wrote to its view or to an event"),
         ({"training": Uneven}, "its updates had 6 to 10 samples"),
         ({"admission": SkipsHard}, "its updates had|it made"),
         ({"training": (DropsStragglers, {"min_group_size": 1})}, "its updates had 4"),

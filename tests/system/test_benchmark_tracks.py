@@ -154,7 +154,7 @@ def test_each_placement_and_bound_is_ranked_apart(enter):
     assert "seer" in shared
     assert "seer" not in apart
     assert (
-        "seer refused in apart: max_head_offpolicyness: 0 is ranked only in scenarios with that bound"
+        "seer refused in apart: its staleness bound is 0, so it is ranked only in scenarios with that bound"
         in notes
     )
     assert [line.partition(": mine has")[0].lower() for line in notes.splitlines()[-2:]] == list(

@@ -58,7 +58,7 @@ def complete_from_table(document: Document) -> list[str]:
     notes = [f"workload: {line}" for line in overview([turns])] if source.format == OWN_FORMAT else []
     if chosen:
         listed = ", ".join(f"{key}={value}" for key, value in chosen.items())
-        notes.append(f"chose {listed}; set those that your job has otherwise")
+        notes.append(f"chose {listed}; set any that differ in your job")
     if "batch_size" in chosen and recorded > batch_size:
         notes.append(
             f"the table's steps have {recorded:,} rollouts, but it has fewer than {fewest_steps} such steps, so a "
