@@ -61,7 +61,7 @@ def write(methods: Iterable[str], jobs: int) -> int:
 def throughput(settings: Mapping[str, Any], seeds: Iterable[int]) -> float:
     """Return the geometric mean over the seeds."""
     runs = (sim.run({}, set=settings, seed=seed, record="summary") for seed in seeds)
-    return geometric_mean(run.summary[THROUGHPUT] for run in runs)
+    return geometric_mean(run.record.summary[THROUGHPUT] for run in runs)
 
 
 def halved(setup: Mapping[str, Any]) -> dict[str, Any]:

@@ -39,7 +39,7 @@ def write_first_steps(run: Run, num_trajectories: int, folder: Path) -> None:
 def rollout_times_s(run: Run, batch_size: int) -> Any:
     """Return the time from each step's first request to its last reward."""
     turns, trajectories = run.turns, run.trajectories
-    began = turns.groupby(turns["trajectory_id"] // batch_size)["submitted_s"].min()
+    began: Any = turns.groupby(turns["trajectory_id"] // batch_size)["submitted_s"].min()
     return trajectories.groupby(trajectories["trajectory_id"] // batch_size)["finished_s"].max() - began
 
 

@@ -103,7 +103,7 @@ class BenchmarkResult:
 
     def _row(self, outcome: Outcome) -> dict[str, Any]:
         means = outcome.runs.reindex(columns=AVERAGED).mean()
-        untrained = _untrained(means, outcome.scenario)
+        untrained = _untrained(means.to_dict(), outcome.scenario)
         distortion, is_undistorted = benchmark_distortion(means["length_bias"], untrained)
         ratio = self._ratio(outcome.method, {outcome.scenario.name: BASELINE}) or Ratio(
             nan, nan, nan, "undecided"
@@ -236,7 +236,8 @@ class BenchmarkResult:
 
     def _conclusion(self, track: Frame) -> Iterator[str]:
         """Yield the entry's ratio over the best references, if it has one in every scenario of a track."""
-        if not self.entry or (ratios := self.over_best(self.entry)[track["scenario"].unique()]).isna().any():
+        scenarios = track["scenario"].unique()
+        if not self.entry or (ratios := self.over_best(self.entry).reindex(scenarios)).isna().any():
             return
         own = track[track["method"] == self.entry]
         rivals = _highest(track.drop(index=own.index))
@@ -305,13 +306,13 @@ def _highest(frame: Frame) -> dict[str, str]:
     return dict(zip(best["scenario"], best["method"], strict=True))
 
 
-def _untrained(means: pd.Series, scenario: Scenario) -> float:
+def _untrained(means: Mapping[str, float], scenario: Scenario) -> float:
     """Return the share of samples that no step took. A track counts redrawn ones, since that cuts the tail."""
     missing = 1 - means["num_trained"] / scenario.num_trajectories
     if not scenario.track:
         return missing
     dropped = means["num_dropped"] / (means["num_dropped"] + means["num_trained"])
-    return max(missing, dropped, discarded_share([means.to_dict()]))
+    return max(missing, dropped, discarded_share([means]))
 
 
 def _geometric_mean(values: pd.Series) -> float:
