@@ -7,7 +7,7 @@ import pytest
 
 from libra.config.document import apply_sets, load_document
 from sim.search.halving import fresh_seeds, rounds_of, search
-from sim.search.setups import KV_AWARE, LENDING, START_AHEAD, STREAMING
+from sim.search.setups import COST_ROUTER, KV_AWARE, LENDING, PACE, START_AHEAD, STREAMING
 from sim.search.space import Space
 from sim.search.trials import Measurement, Trial, Trials
 from sim.sweeps.execute import Output
@@ -107,12 +107,25 @@ def test_the_search_combines_changes_that_pay_within_its_budget():
     trials, rounds = Scripted(rate), rounds_of(24, 30, 1, 7)
     winner = search(space_of(keep=["start_ahead"]), trials, rounds).ranking()[0]
     assert winner.mechanisms == {STREAMING, KV_AWARE}
-    searched, plain = trials.seen[:29], trials.seen[29:]
-    assert [(t.num_steps, t.seed) for t in searched] == [(6, 7)] * 21 + [(13, 8)] * 6 + [(30, 9)] * 2
+    searched, plain = trials.seen[:30], trials.seen[30:]
+    assert [(t.num_steps, t.seed) for t in searched] == [(6, 7)] * 22 + [(13, 8)] * 6 + [(30, 9)] * 2
     label = str(space_of().plain(winner))
     assert [(t.label, t.num_steps, t.seed) for t in plain] == [(label, 13, 8), (label, 30, 9)]
-    assert len({trial.name for trial in trials.seen}) == 31
+    assert len({trial.name for trial in trials.seen}) == 32
     assert fresh_seeds(rounds, 2) == [10, 11]
+
+
+def test_pace_is_offered_in_place_of_another_router_unless_the_router_is_kept():
+    space = space_of()
+    winner = search(
+        space, Scripted(lambda trial: 100.0 + 9 * ("pace" in trial.label)), rounds_of(32, 6, 1, 0)
+    ).ranking()[0]
+    kinds = {
+        role: each.entry.kind.rpartition(":")[2] for role, each in space.resolved(winner).policies.items()
+    }
+    assert (kinds["routing"], kinds["training"]) == ("PaceRouter", "PaceTraining")
+    assert PACE not in space.switched(winner, COST_ROUTER).mechanisms
+    assert PACE not in space_of(keep=["router"]).mechanisms
 
 
 def test_setups_that_are_the_same_run_advance_as_one():
