@@ -103,7 +103,7 @@ def test_two_steps_calibrate_a_simulation_of_the_other_three(job):
 
 
 def test_a_policy_that_hangs_loses_no_sample_and_a_killed_job_leaves_its_record(model, tmp_path):
-    faulty = f"policy: {jobs.HERE / 'faulty.py'}:Faulty, config: {{fault: hangs, after: 120, chunk: 64}}"
+    faulty = f"policy: {jobs.HERE / 'faulty.py'}:Faulty, config: {{fault: hangs, version: 1, chunk: 64}}"
     command = jobs.command(tmp_path, model, with_libra(f", {faulty}, timeout_s: 10"))
     with jobs.started(command, tmp_path, "log") as process:
         while len(jobs.logged_steps(log := (tmp_path / "log").read_text())) < 3:

@@ -11,10 +11,11 @@ class Config:
     fault: str = "none"
     after: int = 0
     chunk: int = 8
+    version: int = 0
 
 
 class Faulty:
-    """Routes in chunks, and shows its fault once it has submitted `after` requests."""
+    """Routes in chunks, and shows its fault once it has submitted `after` requests and `version` serves."""
 
     def __init__(self, config: Config, rng):
         self.config, self.num_submitted = config, 0
@@ -24,7 +25,8 @@ class Faulty:
         return self.placement.on_event(event, view)
 
     def choose(self, trajectory, view):
-        fault = self.config.fault if self.num_submitted >= self.config.after else "none"
+        is_due = self.num_submitted >= self.config.after and view.serving_version >= self.config.version
+        fault = self.config.fault if is_due else "none"
         if fault == "raises":
             raise ZeroDivisionError("on purpose")
         if fault == "hangs":
