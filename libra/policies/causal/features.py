@@ -14,7 +14,7 @@ from libra.policies.causal.regression import Floats
 
 BAND_STARTS: Final = (0, 1, 2, 3, 4, 6, 9, 14, 23)
 """First turn of each band: every turn while few have passed, then about half as much again."""
-BANDS: Final = [sum([turn >= start for start in BAND_STARTS]) - 1 for turn in range(MAX_TURNS)]
+BANDS: Final = [sum(turn >= start for start in BAND_STARTS) - 1 for turn in range(MAX_TURNS)]
 """Band of each turn."""
 LOG_TURNS: Final = [math.log1p(turn) for turn in range(MAX_TURNS)]
 SAMPLE_WEIGHT: Final = 1.0

@@ -23,13 +23,12 @@ relative to the mean of their time, so they follow a drift. `max_prompts`, `wind
 import math
 from collections import deque
 from collections.abc import Iterable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 import numpy as np
 
 from libra.core.ids import PromptId, ToolStatus
-from libra.policies.causal._predictor_config import PredictorConfig as PredictorConfig
 from libra.policies.causal.evidence import MAX_TURNS, TURNS_COLUMN, PromptEvidence
 from libra.policies.causal.features import (
     BANDS,
@@ -48,6 +47,37 @@ from libra.policies.causal.signals import ANY, CausalState, SignalConfig, Signal
 from libra.policies.causal.spread import known_class
 from libra.policies.causal.window import Estimates, Fit, Prior, Sample, no_estimates
 
+
+@dataclass(frozen=True, slots=True)
+class PredictorConfig:
+    """What is told apart, and how long it is remembered.
+
+    prompt_id, turn, progress, tool, outcome, payload: whether an estimate may depend on it (progress: tokens so far).
+    prior_median_tokens, prior_sigma: log-normal rest before any evidence (the middle of the presets' totals).
+    window: trajectories that means, weights and spread are taken from. horizon_samples: samples of a prompt after
+    which evidence from before the window has faded to 1/e. max_prompts: prompts remembered, at least `window`.
+    """
+
+    prompt_id: bool = True
+    turn: bool = True
+    progress: bool = True
+    tool: bool = True
+    outcome: bool = True
+    payload: bool = True
+    prior_median_tokens: float = 1500
+    prior_sigma: float = 1.2
+    window: int = 512
+    horizon_samples: float = 32
+    max_prompts: int = 8192
+
+    def __post_init__(self) -> None:
+        for name in ("prior_median_tokens", "prior_sigma", "window", "horizon_samples"):
+            if not 0 < getattr(self, name) < math.inf:
+                raise ValueError(f"{name} must be above 0, got {getattr(self, name)}")
+        if self.max_prompts < self.window:
+            raise ValueError(f"max_prompts must be at least window, got {self.max_prompts} < {self.window}")
+
+
 MAX_TOOLS: Final = 128
 """Tools told apart by name: above those of any harness known, and a bound where names are made up."""
 _SUCCESS: Final = ToolStatus.SUCCESS
@@ -65,8 +95,7 @@ class ReturnSums:
 
     def __init__(self) -> None:
         self.estimates: Estimates | None = None  # that the sums are by
-        self.num = self.before = 0
-        self.precision = self.weighted = self.excess = 0.0
+        self.num = 0
 
 
 class _OfPrompt(NamedTuple):

@@ -176,7 +176,7 @@ class Rest:
         if not self._weight:
             return math.exp(at)
         # That of a mixture lies between those of its parts.
-        parts = [at, *[math.log(tokens) + _SIBLING.quantile(q) for tokens, _ in self._siblings]]
+        parts = [at, *(math.log(tokens) + _SIBLING.quantile(q) for tokens, _ in self._siblings)]
         low, high = min(parts), max(parts)
         while high - low > _ALMOST:
             middle = (low + high) / 2

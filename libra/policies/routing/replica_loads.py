@@ -240,4 +240,4 @@ class ReplicaLoads:
 
     def _cost_of(self, tp: int) -> ReplicaCost:
         """Of a degree that the experiment did not name: the nearest that it did. The speed is learned anyway."""
-        return self._costs[min(self._costs, key=lambda known: (abs(log(float(known) / tp)), known))]
+        return self._costs[min(self._costs, key=lambda known: (abs(log(known / tp)), known))]
