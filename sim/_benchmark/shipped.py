@@ -27,10 +27,10 @@ def file() -> Path:
 
 def read(scenarios: Sequence[Scenario]) -> dict[str, list[Outcome]]:
     """Return the outcomes of each reference that has them for its present settings in all of these scenarios."""
-    stored = _stored()
+    stored, references = _stored(), suite.read_references()
     found: dict[str, list[Outcome]] = {}
-    for method in suite.read_references():
-        rows = [stored.get(_key(method, each)) for each in scenarios]
+    for method in references:
+        rows = [stored.get(_key(method, each, references)) for each in scenarios]
         if all(rows):
             found[method] = [_outcome(method, *pair) for pair in zip(scenarios, rows, strict=True)]
     return found
@@ -38,9 +38,9 @@ def read(scenarios: Sequence[Scenario]) -> dict[str, list[Outcome]]:
 
 def write(outcomes: Iterable[Outcome]) -> None:
     """Store these outcomes, one on each line, and keep the others whose settings are still the suite's."""
-    stored = _stored() | {_key(each.method, each.scenario): _row(each) for each in outcomes}
-    scenarios = suite.read_scenarios("v2").values()
-    keys = [_key(method, each) for method in suite.read_references() for each in scenarios]
+    references, scenarios = suite.read_references(), suite.read_scenarios("v2").values()
+    stored = _stored() | {_key(each.method, each.scenario, references): _row(each) for each in outcomes}
+    keys = [_key(method, each, references) for method in references for each in scenarios]
     lines = [f"{json.dumps(key)}: {json.dumps(stored[key])}" for key in keys if key in stored]
     atomic.write_file(file(), "{\n" + ",\n".join(lines) + "\n}\n")
 
@@ -88,8 +88,8 @@ def _stored() -> dict[str, Any]:
         return {}
 
 
-def _key(method: str, scenario: Scenario) -> str:
-    digest = hash_tree([suite.read_references()[method], scenario.setups, scenario.seeds])
+def _key(method: str, scenario: Scenario, references: Mapping[str, Any]) -> str:
+    digest = hash_tree([references[method], scenario.setups, scenario.seeds])
     return f"{method} {scenario.name} {digest[:8]}"
 
 
