@@ -67,6 +67,13 @@ def _changed_metrics(old: Path, new: Path) -> set[str]:
     return changed
 
 
+def extract_commit(commit: str, folder: Path) -> None:
+    """Write a commit's files into the folder."""
+    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, stdout=subprocess.PIPE, check=True)
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as file:
+        file.extractall(folder, filter="data")
+
+
 def main() -> int:
     """Print each case's median times and ratio, and the metrics that changed."""
     parser = argparse.ArgumentParser(description=__doc__)
@@ -74,11 +81,9 @@ def main() -> int:
     parser.add_argument("--pairs", type=int, default=5)
     parser.add_argument("--only", nargs="+", choices=CASES, default=CASES)
     args = parser.parse_args()
-    archive = subprocess.run(["git", "archive", args.against], cwd=ROOT, stdout=subprocess.PIPE, check=True)
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
-        with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as file:
-            file.extractall(folder / "tree", filter="data")
+        extract_commit(args.against, folder / "tree")
         trees = {"old": folder / "tree", "new": ROOT}
         for tree in trees.values():
             subprocess.run([sys.executable, "-m", "compileall", "-q", "libra", "sim"], cwd=tree, check=True)

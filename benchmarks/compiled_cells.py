@@ -7,17 +7,17 @@ turns. A time is the CPU time of the simulation, without the imports. A ratio is
 """
 
 import argparse
-import io
 import json
 import os
 import statistics
 import subprocess
 import sys
-import tarfile
 import tempfile
 from pathlib import Path
 from typing import Any, Final
 
+from benchmarks.cells import extract_commit
+from benchmarks.scale import settings_on_gpus
 from libra.system import compiled
 from sim._benchmark.suite import read_references, read_scenarios
 
@@ -33,17 +33,6 @@ for settings in cells:
 print(time.process_time() - before)
 """
 """It uses only calls that every release has."""
-_ON_1040_GPUS: Final = {
-    "cluster.num_nodes": 130,
-    "train_gpus": 1040,
-    "heterogeneous_rollout.instances": [{"tp": 4, "count": 260}],
-    "total_steps": 2,
-    "batch_size": 4160,
-    "max_concurrent_rollouts": 8320,
-    "start_ahead.max_environments": 12480,
-    "workload.num_prompts": 1040,
-    "workload.length_scale": 1.0,
-}
 
 
 def cases() -> dict[str, list[dict[str, Any]]]:
@@ -52,7 +41,8 @@ def cases() -> dict[str, list[dict[str, Any]]]:
     setups = {name: dict(each.setups["colocated_tp4"]) for name, each in read_scenarios().items()}
     methods = [references[name] for name in ("sync", "pipelinerl", "built_in")]
     found = {name: [setups[name] | each for each in methods] for name in ("long_math", "terminal")}
-    return found | {"pace on 1,040 GPUs": [setups["moe_math"] | references["pace"] | _ON_1040_GPUS]}
+    large = {key: value for settings in settings_on_gpus("pace", 1040) for key, value in settings.items()}
+    return found | {"pace on 1,040 GPUs": [large]}
 
 
 def cpu_s(tree: Path, cells: list[dict[str, Any]]) -> float:
@@ -77,12 +67,8 @@ def main() -> int:
     args = parser.parse_args()
     if not compiled.in_use:
         parser.error(compiled.notice() or "nothing is compiled; run `make compiled`")
-    archive = subprocess.run(
-        ["git", "archive", args.against], cwd=compiled.ROOT, stdout=subprocess.PIPE, check=True
-    )
     with tempfile.TemporaryDirectory() as folder:
-        with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as file:
-            file.extractall(folder, filter="data")
+        extract_commit(args.against, Path(folder))
         for name, cells in cases().items():
             ratios = [cpu_s(Path(folder), cells) / cpu_s(compiled.ROOT, cells) for _ in range(args.pairs)]
             spread = f"{min(ratios):.2f} to {max(ratios):.2f}"

@@ -19,7 +19,9 @@ import statistics
 import sys
 import tempfile
 import time
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from benchmarks.calls import count_calls
 from benchmarks.stack import STACK_CASES, Measured, Recording, run_once
@@ -103,7 +105,8 @@ def growth(method: str, reps: int) -> float:
     return large_s / small_s
 
 
-def _on_gpus(method: str, gpus: int) -> Resolved:
+def settings_on_gpus(method: str, gpus: int) -> list[Mapping[str, Any]]:
+    """Return the settings, to be applied in turn, of two steps of `moe_math` with four trajectories a GPU."""
     is_split = method in SPLIT_METHODS
     train_gpus = gpus * 4 // 13 if is_split else gpus
     rollout_gpus = gpus - train_gpus if is_split else gpus
@@ -120,8 +123,12 @@ def _on_gpus(method: str, gpus: int) -> Resolved:
         "workload.num_prompts": gpus,
         "workload.length_scale": 1.0,
     }
+    return [read_scenarios()["moe_math"].setups["colocated_tp4"], read_references()[method], size]
+
+
+def _on_gpus(method: str, gpus: int) -> Resolved:
     document = Document({})
-    for settings in (read_scenarios()["moe_math"].setups["colocated_tp4"], read_references()[method], size):
+    for settings in settings_on_gpus(method, gpus):
         apply_overrides(document, settings, "growth")
     return expand(document).cells[0].resolve()
 
