@@ -13,6 +13,7 @@ from libra.api import (
     ReplicaStatus,
     RequeueGroup,
     SkipGroup,
+    SubmitTurn,
     TrajectoryFinished,
 )
 
@@ -38,13 +39,35 @@ class Chunks:
 
 
 @dataclass(frozen=True)
+class TwoGroupsConfig:
+    """This router has no settings."""
+
+
+class TwoGroupsAtOnce:
+    """Holds the first turns until two groups are ready, so that the next event finds both generating."""
+
+    def __init__(self, config: TwoGroupsConfig, rng):
+        self.is_open = False
+
+    def on_event(self, now, event, view):
+        ready = [each for each in view.trajectories.values() if each.place is Place.READY]
+        self.is_open |= len({each.group_id for each in ready}) > 1 and not view.count(Place.STARTING)
+        for each in ready if self.is_open else ():
+            yield SubmitTurn(each.trajectory_id, each.turn, view.least_turns()[0], each.prompt_tokens, 0, "")
+
+
+@dataclass(frozen=True)
 class ActsConfig(AdmissionConfig):
     column: str = ""
     skip_above: float = 0.5
+    at_any_event: bool = False
+    """Do not wait for a trajectory to end. By then, instant engines may have finished every turn."""
 
 
 class Acts(Admission):
     """Skips prompts by a column. When the first trajectory ends, it requeues one group and drops a straggler."""
+
+    ignores = frozenset()
 
     def __init__(self, config: ActsConfig, rng):
         super().__init__(config, rng)
@@ -63,7 +86,7 @@ class Acts(Admission):
                 if not group.num_started and group.columns[self.config.column] > self.config.skip_above:
                     yield SkipGroup(group.group_id, "too hard")
         busy = [each for each in view.trajectories.values() if each.place is Place.GENERATING]
-        if isinstance(event, TrajectoryFinished) and not self.has_acted:
+        if (self.config.at_any_event or isinstance(event, TrajectoryFinished)) and not self.has_acted:
             others = [each for each in busy if each.group_id != busy[0].group_id]
             if others:
                 self.has_acted = True

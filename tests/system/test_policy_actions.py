@@ -87,7 +87,9 @@ def test_the_simulator_requeues_skips_and_drops(router):
 
 def test_the_executor_does_the_same_and_plays_the_simulators_new_samples(tmp_path):
     run, record = played(
-        tmp_path, f"policies.admission={{kind: '{ACTS}', column: difficulty, skip_above: 0.7}}"
+        tmp_path,
+        f"policies.admission={{kind: '{ACTS}', column: difficulty, skip_above: 0.7, at_any_event: true}}",
+        "heterogeneous_rollout.scheduling={scheduler_type: 'tests.support.acting:TwoGroupsAtOnce'}",
     )
     _, new = check_actions(record)
     assert (record.trajectories.place == "skipped").any()
