@@ -1,6 +1,6 @@
 # `make docs` builds the site into build/site. A broken link or anchor, or a page that `nav` lacks, fails the build.
 site_name: Libra
-site_description: Simulation-first resource management for agentic RL post-training
+site_description: Compare scheduling policies for RL post-training in a simulator, and run the same code on a cluster
 site_dir: build/site
 strict: true
 use_directory_urls: false
@@ -27,45 +27,77 @@ markdown_extensions:
       toc_depth: 3
       slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}} # the anchors that GitHub gives
 
+plugins:
+  - search
+  - redirects: # the addresses of earlier versions
+      redirect_maps:
+        advise.md: how-to/advice.md
+        agents.md: how-to/agents.md
+        api.md: reference/api.md
+        cluster_manual.md: reference/cluster_manual.md
+        colocation.md: mechanisms.md#colocation
+        configuration_reference.md: reference/configuration.md
+        costs.md: reference/costs.md
+        environment.md: reference/environment.md
+        executor_reference.md: reference/executor.md
+        fidelity.md: evidence.md
+        fleet.md: how-to/fleets.md
+        fleet_reference.md: reference/fleet.md
+        gpu.md: clusters.md
+        models.md: reference/models.md
+        operations.md: clusters.md
+        planner.md: reference/planner.md
+        results.md: mechanisms.md
+        routing.md: reference/routers.md
+        simulator.md: comparing.md
+        speculation.md: mechanisms.md#speculative-decoding
+        status.md: reference/status.md
+        sweeps.md: comparing.md
+        tasks.md: how-to/tasks.md
+        tutorial.md: start.md
+        upgrading.md: reference/upgrading.md
+        verl.md: how-to/verl.md
+
 nav:
-  - Start:
-      - Install and glossary: index.md
-      - tutorial.md
-      - advise.md
-      - status.md
-  - Simulate:
-      - simulator.md
+  - Home: index.md # README.md
+  - Guide:
+      - start.md
+      - concepts.md
       - policies.md
-      - workloads.md
-      - sweeps.md
-      - models.md
-  - Train:
-      - training.md
-      - tasks.md
-      - agents.md
-      - verl.md
-      - gpu.md
-  - Mechanisms:
-      - colocation.md
-      - speculation.md
-      - planner.md
-      - routing.md
-      - fleet.md
-  - Operate:
-      - cluster_manual.md
-      - operations.md
-      - upgrading.md
-  - Evidence:
+      - comparing.md
       - benchmark.md
-      - results.md
-      - fidelity.md
-      - costs.md
+      - workloads.md
+      - mechanisms.md
+      - training.md
+      - clusters.md
+      - evidence.md
+  - How to:
+      - how-to/verl.md
+      - how-to/agents.md
+      - how-to/tasks.md
+      - how-to/trl.md
+      - how-to/advice.md
+      - how-to/fleets.md
   - Reference:
-      - configuration_reference.md
-      - executor_reference.md
-      - fleet_reference.md
-      - environment.md
-      - api.md
+      - reference/status.md
+      - reference/upgrading.md
+      - reference/api.md
+      - reference/interface.md
+      - reference/configuration.md
+      - reference/executor.md
+      - reference/fleet.md
+      - reference/environment.md
+      - reference/formats.md
+      - reference/sweeps.md
+      - reference/routers.md
+      - reference/planner.md
+      - reference/costs.md
+      - reference/models.md
+      - reference/rewards.md
+      - reference/trainer.md
+      - reference/engines.md
+      - reference/operations.md
+      - reference/cluster_manual.md
   - Notebooks:
       - repository/notebooks/01_first_sweep.md
       - repository/notebooks/02_own_policy.md
@@ -77,3 +109,7 @@ nav:
       - repository/CONTRIBUTING.md
       - repository/ARCHITECTURE.md
       - repository/benchmarks/README.md
+      - repository/benchmarks/accuracy.md
+      - repository/benchmarks/studies/README.md
+      - repository/benchmarks/published/README.md
+      - repository/benchmarks/gpu/README.md

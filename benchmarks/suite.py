@@ -4,7 +4,7 @@
     python -m benchmarks.suite halves
     python -m benchmarks.suite seeds
 
-`write` simulates the references, and rewrites `experiments/benchmark/v2/references.json` and `docs/benchmark.png`.
+`write` simulates the references, and rewrites `experiments/benchmark/v2/references.json` and the manual's plot.
 `halves` runs the default policies of each scenario on half of its GPUs. `seeds` runs the ranked references on five
 other seeds, and lists the pairs that the shipped results call apart and that change places there.
 The exit status is 1 if a check fails.
@@ -31,7 +31,7 @@ from sim._benchmark.runner import Simulations
 from sim.runner.provenance import provenance
 from sim.sweeps.execute import LocalProcesses
 
-PLOT: Final = Path(__file__).resolve().parents[1] / "docs" / "benchmark.png"
+PLOT: Final = Path(__file__).resolve().parents[1] / "docs" / "assets" / "benchmark.png"
 OTHER_SEEDS: Final = range(9300, 9305)
 MOST_ON_HALF: Final = 0.9
 """Of a scenario's throughput, the most that half of its GPUs may give."""

@@ -1,4 +1,4 @@
-"""Two pipelines on one pool of GPUs, where the first failure stops both (docs/fleet.md).
+"""Two pipelines on one pool of GPUs, where the first failure stops both (docs/how-to/fleets.md).
 
 Each trains and rolls out on its own half of the pool, unless MILES_DUAL_P1_TRAIN, MILES_DUAL_P1_INFER,
 MILES_DUAL_P2_TRAIN and MILES_DUAL_P2_INFER name their GPUs. Other arguments are those of `python -m executor run`.

@@ -1,4 +1,4 @@
-"""Search-R1 on engines that are already running (docs/cluster_manual.md, section 8).
+"""Search-R1 on engines that are already running (docs/reference/cluster_manual.md, section 8).
 
 `--config FILE` names the experiment; all other arguments are those of `python -m executor run`.
 """

@@ -1,5 +1,5 @@
 # The steps of the Libra paper's ablation on R2E-Gym (arXiv 2606.03077: 423, 510, 551, 666, 763 tokens/s), one after the
-# other: lengths drift as they did there, from 2.5K to 11.5K tokens. docs/results.md has ours beside them.
+# other: lengths drift as they did there, from 2.5K to 11.5K tokens. docs/evidence.md has ours beside them.
 base_config: base/qwen3_14b_a800_48gpu.yaml
 name: ablation_ladder
 description: From a uniform split to planner, mixed TP, causal routing and elastic pool; 40 GRPO steps on 48 A800.

@@ -1,4 +1,4 @@
-# The experiment behind docs/results.md (`python -m benchmarks.studies.results`), and an example for `sim search`.
+# The experiment behind benchmarks/studies/README.md (`python -m benchmarks.studies.results`), and an example for `sim search`.
 # A preset's batch is the power of two that comes nearest to 1,000 turns a step, which sets the cost of simulating it.
 name: results
 description: Qwen3-14B on 16 GPUs, a third of the Libra paper's cluster; five presets, 30 GRPO steps.

@@ -1,4 +1,4 @@
-# The larger job of docs/results.md (`python -m benchmarks.studies.results`).
+# The larger job of benchmarks/studies/README.md (`python -m benchmarks.studies.results`).
 name: results_moe
 description: Qwen3-30B-A3B on 256 H100; dapo_math with outputs twice as long, 4 on-policy GRPO steps of 2,048 trajectories.
 hardware_config: H100

@@ -1,4 +1,4 @@
-# What do FP8 and drafts gain in whole steps? Simulated; docs/speculation.md compares their costs with published ones.
+# What do FP8 and drafts gain in whole steps? Simulated; benchmarks/published/README.md compares their costs with published ones.
 name: rollout_speedups
 description: Qwen3-8B colocated on 8 H100; 6 on-policy GRPO steps of dapo_math with FP8 rollouts, drafts, or both.
 hardware_config: H100

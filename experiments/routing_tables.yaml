@@ -1,5 +1,5 @@
 # The same routers on the two recorded agent tables, each trajectory four times inside its task's group, rollout only.
-# Needs a file in data/: see "Public traces" in docs/workloads.md.
+# Needs a file in data/: see "Public traces" in docs/reference/formats.md.
 base_config: base/routing_rivals.yaml
 name: routing_tables
 description: Twelve routers and three controls on 16 A800 (TP 4:2:2:4:2:2), two recorded agent tables in shuffled order, 20 paired seeds.

@@ -1,5 +1,5 @@
 # A recorded request trace, open loop: requests arrive at their own times. Rollout only.
-# Needs a file in data/: see "Public traces" in docs/workloads.md.
+# Needs a file in data/: see "Public traces" in docs/reference/formats.md.
 base_config: base/routing_axis.yaml
 name: trace_mooncake_conversation
 description: Recorded mooncake_conversation requests by arrival time on 8 H100, four routing rules.

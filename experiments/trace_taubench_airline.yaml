@@ -1,5 +1,5 @@
 # A recorded agent trace, closed loop: a trajectory starts as soon as a slot is free. Rollout only.
-# Needs a file in data/: see "Public traces" in docs/workloads.md.
+# Needs a file in data/: see "Public traces" in docs/reference/formats.md.
 base_config: base/routing_axis.yaml
 name: trace_taubench_airline
 description: Recorded taubench_airline trajectories on 8 H100, every turn of the trace once, four routing rules.

@@ -1,5 +1,5 @@
 #!/bin/bash
-# R2E-Gym with C-MLFQ on three nodes (docs/cluster_manual.md). Submit it from the repository's root.
+# R2E-Gym with C-MLFQ on three nodes (docs/reference/cluster_manual.md). Submit it from the repository's root.
 # Arguments go to `executor run`: `--out runs/r2e_gym-JOB` goes on with an earlier job's run.
 #SBATCH --job-name=r2e_gym
 #SBATCH --nodes=3 --ntasks-per-node=1 --gres=gpu:8 --exclusive --mem=0 --time=24:00:00

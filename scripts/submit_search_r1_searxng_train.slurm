@@ -1,5 +1,5 @@
 #!/bin/bash
-# Search-R1 with SearXNG and C-MLFQ on three nodes (docs/cluster_manual.md). Submit it from the repository's root.
+# Search-R1 with SearXNG and C-MLFQ on three nodes (docs/reference/cluster_manual.md). Submit it from the repository's root.
 # Arguments go to `executor run`: `--out runs/search_r1-JOB` goes on with an earlier job's run.
 #SBATCH --job-name=search_r1
 #SBATCH --nodes=3 --ntasks-per-node=1 --gres=gpu:8 --exclusive --mem=0 --time=24:00:00

@@ -128,6 +128,6 @@ def compatibility() -> Iterator[str]:
     for name, settings in _FEATURES.items():
         shown = [f"`{key}: {str(value).lower()}`" for key, value in settings.items()]
         others = [other for other in _FEATURES if (name, other) in refused or (other, name) in refused]
-        switch = shown[0] if shown else "a [fleet file](fleet.md)"
+        switch = shown[0] if shown else "a [fleet file](../how-to/fleets.md)"
         rows.append((name[0].upper() + name[1:], switch, ", ".join(others) or "nothing"))
     yield from table(("Feature", "Setting", "Refused together with"), rows)

@@ -1,11 +1,14 @@
-"""Writes the tables of events, actions and views in docs/policies.md, from the first paragraph of each docstring."""
+"""Writes the tables of events, actions and views in docs/reference/interface.md, from their docstrings."""
 
 import ast
+
+from libra.core.events import LAYOUT
 
 MARK = "<!-- The rest is written by `python -m tools.api` from docstrings. Do not edit. -->\n"
 _EVENTS = "`closes` is the number of the action that an event ends, and `view.closed` is that action."
 _ACTIONS = (
-    "`reason` is free text for the record. An action that starts work ends with an event, or `ActionFailed`."
+    "`reason` is free text for the record. An action that starts work ends with an event, or `ActionFailed`.\n"
+    f"A `train_layout` is the tuple `({', '.join(LAYOUT)})`."
 )
 
 

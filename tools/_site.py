@@ -1,7 +1,7 @@
 """Hooks for `make docs` that add to the site what lies outside docs/.
 
-Each page keeps the relative links that work in a checkout. A Markdown file or notebook that a link names
-becomes a page under `repository/`, and any other linked file is copied there.
+README.md becomes the home page. Each page keeps the relative links that work in a checkout. A Markdown file or
+notebook that a link names becomes a page under `repository/`, and any other linked file is copied there.
 """
 
 import json
@@ -16,15 +16,25 @@ from mkdocs.structure.pages import Page
 
 _ROOT: Final = Path(__file__).resolve().parents[1]
 _OUTSIDE: Final = "repository/"
+_HOME: Final = "index.md"
 _LINK: Final = re.compile(r"(?<=\]\()[^)#:\s]+(?=[)#])")
 """The path of a relative link, without its anchor."""
 
 
 def _site_path(path: str) -> str:
     """Return the place in the site of the file with this path in the repository."""
+    if path == "README.md":
+        return _HOME
     if path.startswith("docs/"):
         return path.removeprefix("docs/")
     return _OUTSIDE + re.sub(r"\.ipynb$", ".md", path)
+
+
+def _repository_path(place: str) -> str:
+    """Return the path in the repository of the page at this place in the site."""
+    if place == _HOME:
+        return "README.md"
+    return place.removeprefix(_OUTSIDE) if place.startswith(_OUTSIDE) else f"docs/{place}"
 
 
 def _linked(path: str, link: str) -> str:
@@ -54,8 +64,9 @@ def _output(output: dict[str, Any]) -> str:
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Add every file outside docs/ that a page links to, directly or through another."""
-    pending = [(f"docs/{page.src_uri}", page.content_string) for page in files.documentation_pages()]
+    """Add the home page, and every file outside docs/ that a page links to, directly or through another."""
+    files.append(File.generated(config, _HOME, abs_src_path=str(_ROOT / "README.md")))
+    pending = [(_repository_path(page.src_uri), page.content_string) for page in files.documentation_pages()]
     while pending:
         source, text = pending.pop()
         for path in {_linked(source, link) for link in _LINK.findall(text)}:
@@ -74,6 +85,6 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """Point each relative link at its target's place in the site."""
     place = page.file.src_uri
-    source = place.removeprefix(_OUTSIDE) if place.startswith(_OUTSIDE) else f"docs/{place}"
+    source = _repository_path(place)
     folder = posixpath.dirname(place) or "."
     return _LINK.sub(lambda link: posixpath.relpath(_site_path(_linked(source, link[0])), folder), markdown)

@@ -1,4 +1,4 @@
-"""Write docs/api.md and the stub from `libra.api.PUBLIC`, and the end of docs/policies.md: `python -m tools.api`.
+"""Write the API page and the stub from `libra.api.PUBLIC`, and the end of interface.md: `python -m tools.api`.
 
 Signatures are read from the source, so the page does not depend on the Python version or on a compiled build.
 """
@@ -15,11 +15,11 @@ from tools._api_stub import stub
 from tools._policy_reference import MARK, reference
 
 ROOT = Path(__file__).resolve().parents[1]
-PAGE = ROOT / "docs" / "api.md"
+PAGE = ROOT / "docs" / "reference" / "api.md"
 STUB = ROOT / "libra" / "api" / "__init__.pyi"
-POLICIES_PAGE = ROOT / "docs" / "policies.md"
+POLICIES_PAGE = ROOT / "docs" / "reference" / "interface.md"
 _IN_POLICIES = {"libra.core.events": "events", "libra.core.actions": "actions", "libra.core.views": "views"}
-"""Modules that docs/policies.md describes, with the anchor there."""
+"""Modules that docs/reference/interface.md describes, with the anchor there."""
 _INTRO = """\
 # Python API
 
@@ -105,7 +105,7 @@ def _stub(name: str, node: ast.stmt, indent: str = "") -> Iterator[str]:
 
 
 def page() -> str:
-    """Return the text of docs/api.md."""
+    """Return the text of docs/reference/api.md."""
     parts = [_INTRO]
     for topic, modules in PUBLIC.items():
         parts.append(f"## {topic}\n")
@@ -115,13 +115,13 @@ def page() -> str:
             )
             text = f"```python\n{stubs.strip()}\n```"
             if module in _IN_POLICIES:
-                text = f"See [{_IN_POLICIES[module]}](policies.md#{_IN_POLICIES[module]})."
-            parts.append(f"### [`{module}`](../{_file_of(module)})\n\n{text}\n")
+                text = f"See [{_IN_POLICIES[module]}](interface.md#{_IN_POLICIES[module]})."
+            parts.append(f"### [`{module}`](../../{_file_of(module)})\n\n{text}\n")
     return "\n".join(parts)
 
 
 def policies_page() -> str:
-    """Return the text of docs/policies.md, with its generated part up to date."""
+    """Return the text of docs/reference/interface.md, with its generated part up to date."""
     written, mark, _ = POLICIES_PAGE.read_text(encoding="utf-8").partition(MARK)
     classes = [
         [node for node in definitions(module).values() if isinstance(node, ast.ClassDef)]

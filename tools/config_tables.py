@@ -3,6 +3,7 @@
 import ast
 import dataclasses
 import inspect
+import re
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from functools import cache
@@ -14,7 +15,7 @@ import yaml
 
 from libra.config.resolve import to_plain
 
-_TYPES = {str: "text", int: "integer", float: "number", bool: "true or false", type(None): "null"}
+_TYPES = {str: "text", int: "integer", float: "number", bool: "boolean", type(None): "null"}
 
 
 def table(heads: Collection[str], rows: Iterable[Iterable[str]]) -> Iterator[str]:
@@ -43,14 +44,9 @@ def block(
         kind, value = hints[field.name], getattr(given, field.name, default_of(field))
         below = f"{path}.{field.name}".lstrip(".")
         is_block = dataclasses.is_dataclass(kind)
-        rows.append(
-            (
-                f"`{field.name}`",
-                _type(kind),
-                "see below" if is_block else shown(value),
-                meanings.get(field.name, ""),
-            )
-        )
+        meaning = meanings.get(field.name, "")
+        if meaning or not is_block:  # A block has its own section.
+            rows.append((f"`{field.name}`", _type(kind), "see below" if is_block else shown(value), meaning))
         members = [
             each
             for each in (kind, *get_args(kind))
@@ -69,6 +65,21 @@ def block(
     if rows:
         yield from table(("key", "type", "default", "meaning"), rows)
     yield from inner
+
+
+def without_repeats(text: str) -> str:
+    """Replace each section that equals an earlier one by a link to that one."""
+    start, *sections = re.split(r"^## ", text, flags=re.MULTILINE)
+    first_heading: dict[str, str] = {}
+    parts = [start]
+    for section in sections:
+        heading, _, body = section.partition("\n")
+        first = first_heading.setdefault(body.strip(), heading)
+        if first != heading:
+            anchor = re.sub(r"[^\w -]", "", first.lower()).replace(" ", "-")
+            body = f"\nSee [{first}](#{anchor}), which has the same keys and defaults.\n\n"
+        parts.append(f"## {heading}\n{body}")
+    return "".join(parts)
 
 
 def default_of(field: dataclasses.Field[Any]) -> Any:

@@ -21,13 +21,12 @@ from libra.policies.recovery import RecoveryConfig
 from libra.policies.registry import BUILT_IN as POLICIES
 from libra.policies.routing.cmlfq_config import CmlfqConfig
 from libra.system.slurm.config import SlurmConfig
-from libra.workloads.environment import EnvironmentWorkload
 from sim.fleet.config import FleetSimConfig
 from sim.model.config import SimConfig
 from sim.sweeps.config import SweepConfig
 from tools._compatibility import compatibility
 from tools._trl_names import names_of_others
-from tools.config_tables import block, default_of, shown, table
+from tools.config_tables import block, default_of, shown, table, without_repeats
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"
 KEYS_FILE = DOCS.parent / "libra/config/job/_executor_keys.py"
@@ -37,7 +36,9 @@ _TASKS = {kind: get_type_hints(each.__init__)["config"] for kind, each in ENVIRO
 
 def _executor() -> Iterator[str]:
     yield from block(ExecutorConfig, "executor")
-    yield from block(EnvironmentWorkload, "workload")
+    yield from ("## `workload`", "")
+    yield "A real run has [`kind: environment`](configuration.md#workload-kind-environment), with one of these tasks."
+    yield ""
     for kind, config in _TASKS.items():
         yield from block(config, TASKS, f" (`kind: {kind}`)")
 
@@ -118,14 +119,14 @@ def _default_at(key: str, workload: str) -> Any:
 
 
 PAGES = {
-    "executor_reference.md": _executor,
-    "fleet_reference.md": _fleet,
-    "configuration_reference.md": _configuration,
-    "environment.md": _environment,
+    "reference/executor.md": _executor,
+    "reference/fleet.md": _fleet,
+    "reference/configuration.md": _configuration,
+    "reference/environment.md": _environment,
 }
-STATUS = "status.md"
+STATUS = "reference/status.md"
 """Ends with the table of feature pairs instead of keys."""
-TABLES = {STATUS: compatibility, "training.md": names_of_others}
+TABLES = {STATUS: compatibility, "how-to/trl.md": names_of_others}
 """Written pages that end with a generated table."""
 
 
@@ -134,8 +135,8 @@ def page(name: str) -> str:
     above, marker, _ = (DOCS / name).read_text(encoding="utf-8").partition(MARKER)
     if not marker:
         raise SystemExit(f"{DOCS / name}: has no line {MARKER!r}; put it where the reference begins")
-    lines = (TABLES | PAGES)[name]()
-    return "\n".join([above.rstrip(), "", MARKER, "", *lines]).rstrip() + "\n"
+    below = without_repeats("\n".join((TABLES | PAGES)[name]()))
+    return "\n\n".join([above.rstrip(), MARKER, below]).rstrip() + "\n"
 
 
 def _keys(config: type[Any], path: str) -> Iterator[str]:

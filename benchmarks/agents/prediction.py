@@ -3,8 +3,8 @@
     python -m benchmarks.agents.prediction --out DIR [--gpu H200] [--model-shape qwen3-4b] [--concurrency 8]
 
 Both runs roll out one batch of agents with tool waits, half of which summarise their history once. vLLM's scheduler,
-the driver and the agents are real, and engine steps wait for the cost model's time (docs/gpu.md). The first run's
-record is the workload of a simulation without a trainer, which is written before the second run starts.
+the driver and the agents are real, and engine steps wait for the cost model's time (benchmarks/gpu/README.md). The
+first run's record is the workload of a simulation without a trainer, which is written before the second run starts.
 
 The simulator assumes that the engine has a core when it needs one. So the result also has the CPU time of the
 engine's thread, and how long the kernel kept it waiting for a core, which it does on a busy machine.

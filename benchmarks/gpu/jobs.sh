@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Run the measurements that docs/status.md lacks, unattended, on one H200. The limits are in seconds, and
+# Run the measurements that docs/reference/status.md lacks, unattended, on one H200. The limits are in seconds, and
 # LIMIT_FACTOR, a whole number, multiplies them for a slower host.
 #
 #   PY=.venv-gpu/bin/python bash benchmarks/gpu/jobs.sh OUT [JOB...]

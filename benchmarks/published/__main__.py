@@ -4,7 +4,7 @@
 
 The columns say what the table measures: whole RL steps (`step_s`), a serving engine (`load`), a trainer
 (`sequence_tokens`), a weight sync (`min_s`) or a speed-up of rollouts (`technique`).
-docs/fidelity.md lists their columns, and benchmarks/data/rollout_ratios.csv is a table of the last kind.
+README.md here lists their columns, and benchmarks/data/rollout_ratios.csv is a table of the last kind.
 """
 
 import argparse

@@ -1,6 +1,6 @@
-"""Compare the setup that `sim search` finds with the best static ones, and write that section of docs/results.md.
+"""Compare the setup that `sim search` finds with the best static ones, and write that section of README.md here.
 
-    python -m benchmarks.studies.results [--jobs N] [--out runs/results] [--page docs/results.md]
+    python -m benchmarks.studies.results [--jobs N] [--out runs/results] [--page benchmarks/studies/README.md]
 
 Every simulation is kept under `--out`, so the command resumes where it stopped.
 """
@@ -237,7 +237,12 @@ def main(argv: list[str] | None = None) -> int:
     add("--experiment", type=Path, nargs="+", default=EXPERIMENTS, help="the grid, then single larger jobs")
     add("--set", action="append", default=[], dest="sets", metavar="KEY.PATH=VALUE")
     add("--out", type=Path, default=Path("runs/results"), help="folder of the simulations")
-    add("--page", type=Path, default=ROOT / "docs/results.md", help="the page that gets the section")
+    add(
+        "--page",
+        type=Path,
+        default=ROOT / "benchmarks/studies/README.md",
+        help="the page that gets the section",
+    )
     add("--candidates", type=int, default=16, help="setups in the first round of each search")
     add("--seeds", type=int, default=3, help="fresh seeds of the three winners")
     add("--jobs", type=int, default=0, help="simulations at a time (default: one per core)")

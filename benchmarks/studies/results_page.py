@@ -229,8 +229,9 @@ def _every_row(cases: Sequence[Case], larger: Sequence[Case]) -> list[str]:
         ),
         _table(["Setup", *groups], rows),
         _text(
-            f"""At staleness 0, [no schedule](#regret-and-bounds) can beat the static setup without speculation by
-            more than {", ".join(ceilings)}. That bound grants known lengths, free migration and GPUs that change
+            f"""At staleness 0, [no schedule](../../sim/model/bounds/README.md) can beat the static setup without
+            speculation by more than {", ".join(ceilings)}.
+            That bound grants known lengths, free migration and GPUs that change
             their role at no cost, but none of speculation, shared prompts and starting ahead."""
         ),
     ]

@@ -1,5 +1,5 @@
-# What the jobs of docs/cluster_manual.md share: three nodes of eight GPUs, two that train and one with three engines.
-# MODEL_PATH names the model; docs/environment.md lists the other variables that override this file.
+# What the jobs of docs/reference/cluster_manual.md share: three nodes of eight GPUs, two that train and one with three engines.
+# MODEL_PATH names the model; docs/reference/environment.md lists the other variables that override this file.
 cluster: {num_nodes: 3, gpus_per_node: 8}
 train_gpus: 16
 trainer: {recompute: auto, logits_chunk_tokens: 4096}

@@ -1,4 +1,4 @@
-"""An example of a reward function: see docs/tasks.md."""
+"""An example of a reward function: see docs/training.md."""
 
 import re
 

@@ -56,7 +56,7 @@ def load(args: argparse.Namespace) -> Resolved:
     if "fleet" in document.tree:  # from a --set, such as that of examples/run_dual.py
         raise UserError(
             f"{args.experiment}: is not a fleet file; run it alone with `python -m executor run`, or name it as "
-            f"fleet.dual.experiment in a fleet file ({manual_page('fleet')})"
+            f"fleet.dual.experiment in a fleet file ({manual_page('how-to/fleets')})"
         )
     if own_engines and not value_at(document, _ENDPOINTS):
         document.replace(_ENDPOINTS, [], origin_at(document, "executor.launcher"))

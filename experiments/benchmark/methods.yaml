@@ -49,7 +49,7 @@ sweep:
 
       # C-MLFQ with its planner (arXiv 2606.03077), which may mix TP sizes. Needs a split placement, which the planner
       # replaces. The limits are the authors' code's; the buckets overlap so that every plan fills both.
-      # Unlike the paper's, the router has Libra's options (docs/routing.md), and a move recomputes the KV cache.
+      # Unlike the paper's, the router has Libra's options (docs/reference/routers.md), and a move recomputes the KV cache.
       cmlfq:
         global_resource_planner: {enabled: true}
         heterogeneous_rollout.scheduling.scheduler_type: cmlfq

@@ -1,4 +1,4 @@
-"""Declares the public Python API. docs/api.md is generated from `PUBLIC` by `python -m tools.api`.
+"""Declares the public Python API. docs/reference/api.md is generated from `PUBLIC` by `python -m tools.api`.
 
 The names that `libra` defines can also be imported from here, and each is loaded on first use. Type checkers read
 the stub beside this file, which the same command writes.

@@ -23,8 +23,8 @@ _UNBOUNDED_STALENESS: Final = 1000
 """Stands for no bound, in a run whose engines keep their first weights."""
 
 ROUTING: Final[dict[str, Routing]] = {"cmlfq_cost": "by_length", "oracle": "by_length", "cmlfq": "evenly"}
-"""Routers that share trajectories otherwise than by size, as simulated steps tell (docs/planner.md). Of those with
-buckets, `cmlfq` lets most begin in the smallest, unless it spills from crowded ones."""
+"""Routers that share trajectories otherwise than by size, as simulated steps tell (docs/reference/planner.md). Of
+those with buckets, `cmlfq` lets most begin in the smallest, unless it spills from crowded ones."""
 
 
 def planning_problem(

@@ -60,4 +60,6 @@ BY_ACTION: Final[dict[type, str]] = {
 
 def remedy(number: int, action: object) -> str:
     """Return what the author of a policy should do about invariant `number`, which `action` has broken."""
-    return _BY_NUMBER.get(number) or BY_ACTION.get(type(action), "see the invariants in docs/policies.md")
+    return _BY_NUMBER.get(number) or BY_ACTION.get(
+        type(action), "see the invariants in docs/reference/interface.md"
+    )

@@ -1,4 +1,4 @@
-"""How far the costs of a setup can be trusted, from their errors on measurements (docs/fidelity.md).
+"""How far the costs of a setup can be trusted, from their errors on measurements (docs/evidence.md).
 
 An error is the 80th percentile of the absolute error in per cent, on rows that were left out of the fit where there
 are any. What was never compared with a measurement gets the error of the worst case that was.

@@ -90,7 +90,7 @@ def register(
 
     cluster_tp_configs: GPUs of a rank, by role. cluster_device_mappings: GPU ids in any order, by role; empty for
     `reward`, which runs on CPUs. ray_namespace: for drivers that give one; it follows from the id.
-    Raises RegistrationRefused for the first rule that is broken (docs/fleet.md lists them).
+    Raises RegistrationRefused for the first rule that is broken (docs/how-to/fleets.md lists them).
     """
     check_pipeline_id(pipeline_id)
     if ray_namespace is not None and ray_namespace != pipeline_namespace(pipeline_id):

@@ -3,7 +3,7 @@
 The model of a step knows three ways in which routers share trajectories and no policy of anybody's own; a simulation
 runs them all. But a few steps with long tails are a noisy measure: where the model is right, the plan that happens to
 simulate fastest is often a worse one. So the model's choice stands unless another plan is faster by `min_gain_ratio`
-(docs/planner.md has the figures).
+(docs/reference/planner.md has the figures).
 
 What simulating may cost is counted in turns, never in seconds: how many plans are simulated follows from the budget
 and the history alone, so a run stays the same to the byte on any machine.
@@ -22,7 +22,7 @@ from libra.planner.search import Solution, solve
 
 NUM_STEPS: Final = 24
 """Train steps that each plan is simulated for, the filling of the pipeline included. With half of them noise decides,
-in spite of `min_gain_ratio` (docs/planner.md)."""
+in spite of `min_gain_ratio` (docs/reference/planner.md)."""
 
 
 class Evaluator(Protocol):

@@ -1,4 +1,4 @@
-"""Predicts the step time of a plan, which is the planner's objective. docs/planner.md gives its limits.
+"""Predicts the step time of a plan, which is the planner's objective. docs/reference/planner.md gives its limits.
 
 A decode step of n sequences takes `base + n * each` seconds, so m concurrent trajectories occupy a replica for
 

@@ -1,4 +1,4 @@
-"""The version check that every stored file shares (docs/upgrading.md)."""
+"""The version check that every stored file shares (docs/reference/upgrading.md)."""
 
 from collections.abc import Mapping
 from pathlib import Path

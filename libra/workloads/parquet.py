@@ -67,8 +67,8 @@ class RunWorkload:
     regroup: bool = True
     """With a trainer, split recorded groups or fill them with copies to `n_samples`; false lets the batch vary."""
     order: Literal["file", "sample"] = "file"
-    """Play groups in the recorded order, or [sample](workloads.md#seeds-and-epochs) them with the run's seed, which
-    is the default of sweeps and searches. Arrival times keep their order."""
+    """Play groups in the recorded order, or [sample](../workloads.md#seeds-and-epochs) them with the run's seed,
+    which is the default of sweeps and searches. Arrival times keep their order."""
 
     def __post_init__(self) -> None:
         """Raise `UserError` for a missing path or a limit out of its domain."""

@@ -33,7 +33,7 @@ class RequestTraceWorkload:
 
     kind: Literal["requests"] = "requests"
     path: str = ""
-    """The trace in any [known format](workloads.md#formats), relative to the experiment file."""
+    """The trace in any [known format](formats.md), relative to the experiment file."""
     rate_scale: float = 1.0
     """Factor on the arrival rate."""
     limit: int | None = None

@@ -375,7 +375,7 @@ class TurnTableWorkload:
 
     kind: Literal["turns"] = "turns"
     path: str = ""
-    """The trace in any [known format](workloads.md#formats), or a folder of logs, relative to the experiment file."""
+    """The trace in any [known format](formats.md), or a folder of logs, relative to the experiment file."""
     trajectories_path: str | None = None
     """Table of rewards and groups; null looks for x_trajs.csv or x_trajectories.csv beside x_turns.csv."""
     limit: int | None = None
@@ -384,8 +384,8 @@ class TurnTableWorkload:
     """Copies of each trajectory in its recorded group. Null forms groups of `n_samples`, filled with repeats, or
     plays each trajectory once if the table has `arrival_s`."""
     order: Literal["file", "shuffle", "sample"] = "file"
-    """Play groups in file order, shuffled with the run's seed, or [sampled](workloads.md#seeds-and-epochs) with it,
-    which is the default of sweeps and searches. Arrival times keep their order under `sample`."""
+    """Play groups in file order, shuffled with the run's seed, or [sampled](../workloads.md#seeds-and-epochs) with
+    it, which is the default of sweeps and searches. Arrival times keep their order under `sample`."""
     tool_timeout_s: float | None = None
     """Also count tool calls of at least this duration as timeouts."""
     columns: dict[str, str] = field(default_factory=dict[str, str], hash=False)

@@ -1,4 +1,4 @@
-"""The 80 % ranges of a step and of the ratio of two setups, and what widens them (docs/advise.md).
+"""The 80 % ranges of a step and of the ratio of two setups, and what widens them (docs/how-to/advice.md).
 
 `python -m benchmarks.advice_runs` prints `STEP`, `RATIO` and `PAIRS`, with each source left out in turn.
 """

@@ -10,7 +10,6 @@ from typing import Any
 
 from tqdm import tqdm
 
-from libra.config._shipped import manual_page
 from libra.core.errors import UserError
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.workloads.preset import preset_names
@@ -34,7 +33,7 @@ def add_arguments(verbs: Any) -> None:
         "route-accuracy",
         description="Measure how often the bucket of the remaining length is predicted correctly, leaving one "
         "trajectory out. A trace compares the predictor with lookup tables, a preset with the Bayes "
-        f"optimum. See {manual_page('results')}.",
+        "optimum.",
     )
     add = parser.add_argument
     add("trace", nargs="?", metavar="TRACE|PRESET", help="turn table (CSV), run directory, or preset")

@@ -207,7 +207,7 @@ def _validate_trace(args: argparse.Namespace) -> int:
         from libra.record.results._plots.style import png_bytes
         from sim.results.plots.fidelity import plot_measured_simulated
 
-        title = f"{trace.path.stem} on {calibration.stamp.model} tp {calibration.stamp.tp}"
+        title = f"{trace.path.stem}\n{calibration.stamp.model} at TP {calibration.stamp.tp}"
         figure = plot_measured_simulated(trace.latency_s, played.latency_s, title=title)
         write_whole(args.plot, png_bytes(figure))
         print(f"plot: {args.plot}", file=sys.stderr)

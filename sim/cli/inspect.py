@@ -140,11 +140,14 @@ def _hardware() -> list[tuple[str, str]]:
         )
     rows.insert(
         len(gpu_names()),
-        ("GPU PATH", f"a YAML file or mapping of your own GPU's figures ({manual_page('costs')})"),
+        ("GPU PATH", f"a YAML file or mapping of your own GPU's figures ({manual_page('reference/costs')})"),
     )
     return [
         *rows,
-        ("model PATH", f"a config.json, its folder or a hub id, of a family in {manual_page('models')}"),
+        (
+            "model PATH",
+            f"a config.json, its folder or a hub id, of a family in {manual_page('reference/models')}",
+        ),
     ]
 
 

@@ -193,7 +193,7 @@ def _add_calibrate(verbs: Any) -> None:
         "calibrate",
         help="fit an engine's step times, or all costs of a real run, to measurements",
         description="Fit the coefficients of one engine (GPU, model, TP size) to grids, mixed tables and a trace, or "
-        f"to a log of requests. {manual_page('fidelity')} has the file formats.",
+        f"to a log of requests. {manual_page('reference/costs')} has the file formats.",
     )
     add = calibrate.add_argument
     add("files", type=Path, nargs="*", metavar="FILE", help="measurements (CSV), any order")

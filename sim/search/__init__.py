@@ -1,4 +1,4 @@
-"""`python -m sim search`: finds the fastest setup of an experiment by simulation. docs/sweeps.md has the method."""
+"""`python -m sim search`: finds the fastest setup of an experiment by simulation (docs/reference/sweeps.md)."""
 
 import inspect
 import sys

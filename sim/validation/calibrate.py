@@ -204,7 +204,7 @@ def _sorted(files: Sequence[Path], target: Target) -> _Files:
         else:
             raise UserError(
                 f"{table.header_place}: neither points, a trace, a log of requests nor engine facts (columns: "
-                f"{', '.join(columns)}); {manual_page('fidelity')} has the formats"
+                f"{', '.join(columns)}); {manual_page('reference/costs')} has the formats"
             )
     if len(found.traces) > 1:
         raise UserError(

@@ -123,7 +123,7 @@ def test_without_a_trainer_every_turn_of_the_workload_is_played_once(base, small
 
 
 def outputs_of_the_trace(small: Small) -> list[int]:
-    """Output tokens of each trajectory of the trace, as often as docs/workloads.md says that it is played."""
+    """Output tokens of each trajectory of the trace, as often as docs/reference/formats.md says that it is played."""
     lines = list(csv.DictReader(small.trace.splitlines()))
     if "trajectory_id" not in lines[0]:
         return [int(line["output_tokens"]) for line in lines]

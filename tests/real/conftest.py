@@ -18,7 +18,7 @@ LONGEST = (
     "test_layouts.py", "test_colocated.py", "test_agents.py", "test_fleet.py", "test_run.py", "test_loans.py",
     "slurm/test_manual.py", "test_cmlfq.py", "test_engines.py", "test_streaming.py", "test_fsdp_runs.py",
     "test_swap.py", "test_gpu_branches.py", "test_weight_sync.py", "test_speculation.py", "test_joiners.py",
-    "test_trainer.py", "test_models.py", "slurm/test_real_faults.py", "test_tutorial.py",
+    "test_trainer.py", "test_models.py", "slurm/test_real_faults.py", "test_guide.py",
 )  # fmt: skip
 
 

@@ -1,4 +1,4 @@
-"""The README's call of `executor.train`, with the settings that Libra chooses for it, calibrates the simulator."""
+"""The manual's call of `executor.train`, with the settings that Libra chooses for it, calibrates the simulator."""
 
 import pytest
 import yaml

@@ -1,4 +1,4 @@
-"""Section 8 of docs/cluster_manual.md: its command against two vLLM engines that were started as it says."""
+"""Section 8 of the cluster manual: its command against two vLLM engines that were started as it says."""
 
 import contextlib
 import os

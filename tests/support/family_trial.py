@@ -45,7 +45,7 @@ RATES = {"full": 2e-3, "lora": 8e-3}
 CONTEXT = 224
 BATCH = TrainBatch(batch_of(1).samples[:3])
 SAMPLES = tuple(random_sample(np.random.default_rng(length), 256, length) for length in (30, 200))
-MANUAL = Path(__file__).parents[2] / "docs" / "models.md"
+MANUAL = Path(__file__).parents[2] / "docs" / "reference" / "models.md"
 ROWS = (
     "Exact",
     "Exact in full; LoRA is refused",
@@ -316,7 +316,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("root", type=lambda text: Path(text).resolve())
     parser.add_argument("types", nargs="*")
-    parser.add_argument("--write", action="store_true", help="put the table into docs/models.md")
+    parser.add_argument("--write", action="store_true", help="put the table into docs/reference/models.md")
     given = parser.parse_args()
     os.environ |= _env(Device.CPU, EnginesConfig())
     os.environ |= {"VLLM_ENABLE_V1_MULTIPROCESSING": "0", "GLOO_SOCKET_IFNAME": "lo"}

@@ -1,4 +1,4 @@
-"""docs/cluster_manual.md as tests use it: its blocks by heading, and what makes its jobs small enough for a CPU."""
+"""The cluster manual as tests use it: its blocks by heading, and what makes its jobs small enough for a CPU."""
 
 import contextlib
 import json
@@ -12,7 +12,7 @@ from pathlib import Path
 from executor.tasks.datasets.__main__ import write_samples
 
 ROOT = Path(__file__).resolve().parents[2]
-MANUAL = ROOT / "docs" / "cluster_manual.md"
+MANUAL = ROOT / "docs" / "reference" / "cluster_manual.md"
 _EXPORT = re.compile(r"^export (\w+)=(.*)\n", re.MULTILINE)
 
 

@@ -295,6 +295,6 @@ def test_intervals_are_paired_and_close_methods_are_not_ranked(tmp_path):
 
 def test_the_manual_names_only_members_that_costs_have():
     section = (Path(__file__).parents[2] / "docs/policies.md").read_text().split("## Costs")[1].split("##")[0]
-    members = re.findall(r"^\| `(\w+)", section, flags=re.MULTILINE)
+    members = re.findall(r"^\| `(\w+)", section.partition("| Member")[2], flags=re.MULTILINE)
     assert "decode_s" in members
     assert all(hasattr(ReplicaCost, each) for each in members)

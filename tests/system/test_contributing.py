@@ -18,7 +18,7 @@ from tests.system.tiny import write_experiment
 
 ROOT = Path(__file__).resolve().parents[2]
 TEXT = (ROOT / "docs" / "policies.md").read_text() + (ROOT / "CONTRIBUTING.md").read_text()
-ROUTER, ADMISSION, PLANNER, CHECK, ENVIRONMENT = re.findall(r"```python\n(.*?)```", TEXT, flags=re.DOTALL)
+ROUTER, ADMISSION, PLANNER, CHECK, ENVIRONMENT = re.findall(r"```python title=.*?\n(.*?)```", TEXT, re.DOTALL)
 
 
 @pytest.mark.slow

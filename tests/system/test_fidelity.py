@@ -1,7 +1,7 @@
 """The simulator against recorded engines: committed calibrations are what their files give, and errors keep within
 their targets.
 
-Data: `benchmarks/data/h200`, and the public RTX request logs (docs/fidelity.md) where present. Errors are signed
+Data: `benchmarks/data/h200`, and the public RTX request logs (docs/evidence.md) where present. Errors are signed
 fractions, simulated / measured - 1.
 """
 
@@ -153,7 +153,7 @@ def test_time_to_first_token_by_requests_in_flight(low, high, within):
     assert abs(ttft_error_at(low, high)) <= within
 
 
-@pytest.mark.xfail(strict=True, reason="about a fifth too low; docs/fidelity.md has what the model omits")
+@pytest.mark.xfail(strict=True, reason="about a fifth too low; docs/evidence.md has what the model omits")
 def test_time_to_first_token_with_8_to_16_in_flight_meets_its_target():
     assert abs(ttft_error_at(8, 16)) <= 0.15
 

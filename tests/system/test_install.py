@@ -73,7 +73,7 @@ from sim.cli.main import main
 from executor.cli.main import main as executor
 assert main(["copy", "agent"]) == main(["copy", "own_reward"]) == main(["copy", "dapo"]) == 0
 assert executor(["check", "examples/agent/experiment.yaml", "--show-config"]) == 0
-print(manual_page("costs"), install_vllm(with_trainer=True), sep="\\n")
+print(manual_page("reference/costs"), install_vllm(with_trainer=True), sep="\\n")
 """
     *shown, page, advice = python(site, tmp_path, "-c", script).splitlines()
     assert str(site) not in "".join(shown)
@@ -83,7 +83,7 @@ print(manual_page("costs"), install_vllm(with_trainer=True), sep="\\n")
                 file.suffix == ".pyc" or (tmp_path / file.relative_to(ROOT)).read_bytes() == file.read_bytes()
             )
     assert load_document(tmp_path / "examples/dapo.yaml").tree["total_steps"] > 0
-    assert Path(page).read_bytes() == (ROOT / "docs/costs.md").read_bytes()
+    assert Path(page).read_bytes() == (ROOT / "docs/reference/costs.md").read_bytes()
     assert "pip install 'libra-rl[executor]' vllm==" in advice
     assert Path(advice.split(" -r ")[1].split()[0]).is_file()
 

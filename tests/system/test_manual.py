@@ -1,4 +1,4 @@
-"""The blocks of docs/cluster_manual.md, as written: on stand-in engines and trainer, and in the simulator."""
+"""The blocks of the cluster manual, as written: on stand-in engines and trainer, and in the simulator."""
 
 import argparse
 import json

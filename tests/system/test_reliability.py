@@ -37,7 +37,9 @@ def test_each_promise_and_report_names_tests_that_exist():
 
 
 def test_the_deadlines_are_the_defaults():
-    listed = dict(re.findall(r"\| `([\w.]+)` \(([\d,]+) s", (ROOT / "docs/operations.md").read_text()))
+    listed = dict(
+        re.findall(r"\| `([\w.]+)` \(([\d,]+) s", (ROOT / "docs/reference/operations.md").read_text())
+    )
     assert {field.name for field in fields(ExecutorConfig) if "timeout" in field.name} <= listed.keys()
     for key, seconds in listed.items():
         assert reduce(getattr, key.split("."), ExecutorConfig()) == int(seconds.replace(",", "")), key

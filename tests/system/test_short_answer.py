@@ -12,6 +12,7 @@ from sim.cli.main import main
 from sim.results import _progress
 from sim.results._explaining.cause import cause
 from tests.system.tiny import write_experiment
+from tools._examples import missing_output, section
 
 ROOT = Path(__file__).resolve().parents[2]
 VARIED = {
@@ -78,6 +79,7 @@ def test_the_readmes_sweep_is_short_and_explains_its_win_by_less_waiting(tmp_pat
     assert (len((out + err).splitlines()) <= 15, num_tables(out)) == (True, 1)
     ending = r"seeds\): better\. It uses \S+ % less GPU time, through less waiting in the replicas [^:]*\)\."
     assert re.search(f"{ending}$", squeezed(out))
+    assert missing_output(section("README.md", "An example"), out) == []
     assert re.search(f"{ending}</p>$", sweep._repr_html_())
     assert ("hit rate" in out, "regret" in out) == (False, False)
 

@@ -1,4 +1,4 @@
-"""What earlier versions of Libra stored still opens, replays and resumes (docs/upgrading.md)."""
+"""What earlier versions of Libra stored still opens, replays and resumes (docs/reference/upgrading.md)."""
 
 import dataclasses
 import json

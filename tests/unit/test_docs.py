@@ -7,7 +7,9 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted(
-    page for each in ("", "docs/", "tests/", "benchmarks/**/") for page in ROOT.glob(f"{each}*.md")
+    page
+    for each in ("", "docs/**/", "tests/", "benchmarks/**/", "experiments/**/")
+    for page in ROOT.glob(f"{each}*.md")
 )
 FOLDERS = "libra|sim|executor|benchmarks|tools|tests|docs|experiments|configs|scripts|examples|notebooks"
 

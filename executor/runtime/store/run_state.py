@@ -27,7 +27,7 @@ _INCIDENTS_KEPT: Final = 50
 
 
 class Exit(IntEnum):
-    """Exit statuses of `python -m executor` (docs/operations.md). CUT_OFF is EX_TEMPFAIL of sysexits.h."""
+    """Exit statuses of `python -m executor` (docs/reference/operations.md). CUT_OFF is EX_TEMPFAIL of sysexits.h."""
 
     DONE = 0
     FAILED = 1

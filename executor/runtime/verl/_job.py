@@ -53,7 +53,7 @@ _SHARED_FILES: Final = ("cmlfq_warm_start_tree", "cmlfq_tree_path", "cmlfq_share
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """What verl's command gives to Libra. docs/verl.md describes each."""
+    """What verl's command gives to Libra. docs/how-to/verl.md describes each."""
 
     out: str
     policy: str = "verl"

@@ -14,7 +14,7 @@ from libra.cost.hardware import Model, find_gpu
 from libra.cost.serving._adapter import FUSED_WITH
 
 MAX_FP8_PROBE_ERROR: Final = 1.0
-"""The mean difference of a probe's log-probs that FP8 may explain. docs/speculation.md has the measurements."""
+"""The mean difference of a probe's log-probs that FP8 may explain. docs/reference/engines.md has the measurements."""
 _ROUNDING_FLAG: Final = re.compile(r"(?:^| )(-q|--quantization|--kv.cache.dtype)[ =](?!auto|bfloat16|None)")
 _MOE_FLAG: Final = re.compile("--moe.backend|--kernel.config")
 _ALIGNMENT: Final = 16

@@ -1,4 +1,4 @@
-"""Tells from an exception whether the policy may have caused it. The rule that uses this is in docs/tasks.md.
+"""Tells from an exception whether the policy may have caused it. docs/reference/rewards.md has the rule.
 
 Standard library only, because the agents' fork server runs it by path. Classes are known by name, so that no client
 or framework has to be installed.

@@ -139,7 +139,7 @@ def _judge(name: str, readers: _Readers) -> Iterator[str]:
     refusal = _refusal(name)
     if refusal is None:
         nearest = difflib.get_close_matches(name, VARIABLES, n=1, cutoff=0.0)[0]
-        line = f"${name}: no such variable; the nearest is {nearest} ({manual_page('environment')} has all)"
+        line = f"${name}: no such variable; the nearest is {nearest} ({manual_page('reference/environment')} has all)"
         is_error = name.startswith(OUR_PREFIXES)
     elif refusal.workload in ("", readers.workload):
         line, is_error = f"${name}: not supported, unset it: {refusal.reason}", not refusal.is_shared

@@ -1,4 +1,4 @@
-"""The table of environment variables, from which docs/environment.md is generated.
+"""The table of environment variables, from which docs/reference/environment.md is generated.
 
 A row says which setting a variable changes and how its text is parsed. Unsupported variables of the public Libra
 artifact are listed with a reason and an alternative. Those that identify a process (RANK, MASTER_ADDR, SLURM_*,

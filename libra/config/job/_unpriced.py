@@ -25,4 +25,6 @@ def unpriced_warnings(document: Document) -> list[str]:
     if not given:
         return []
     listed = ", ".join(f"{key}={value}" for key, value in given.items())
-    return [f"not priced, although it changes a real run's speed: {listed}; see {manual_page('costs')}"]
+    return [
+        f"not priced, although it changes a real run's speed: {listed}; see {manual_page('reference/costs')}"
+    ]

@@ -1,4 +1,4 @@
-# The settings that `cost.profile` fills in where an experiment gives none. docs/costs.md explains them.
+# The settings that `cost.profile` fills in where an experiment gives none. docs/reference/costs.md explains them.
 generic:
   trainer.implementation: generic
   cost.sync.mode: host

@@ -21,7 +21,7 @@ from libra.cost.serving.step_time import DraftStep, ReplicaCost, captured_tokens
 KEY: Final = "heterogeneous_rollout.engine.speculation"
 MAX_DRAFT_TOKENS: Final = 32
 _ASSUMED_ACCEPTED: Final = (0.15, 0.25, 0.31, 0.35, 0.38, 0.4, 0.42, 0.43)
-"""A cautious guess for each draft length. docs/speculation.md has measured values."""
+"""A cautious guess for each draft length. benchmarks/published/README.md has measured values."""
 _PUBLISHED_ACCEPTED: Final = (0.665, 1.107, 1.4)
 """For a trained draft. The last is the lowest in arXiv 2604.26779: a frozen EAGLE-3 draft from chat data, on
 Qwen3-8B's reasoning. The others follow if every position is accepted at the same rate."""

@@ -6,7 +6,7 @@
     prefill        FLOPs / (peak * share) + its bytes in the all-reduces + expert routing
     host           scheduling and output processing per sequence, beside the GPU's step or before it
 
-`AnalyticShares` names the source of each coefficient, and docs/fidelity.md gives the errors.
+`AnalyticShares` names the source of each coefficient, and benchmarks/published/README.md gives the errors.
 """
 
 import math

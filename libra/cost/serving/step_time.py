@@ -16,7 +16,7 @@ kernel, or in piecewise graphs up to `capture_tokens` tokens: H has two levels, 
 engine that schedules ahead begins with that while the step before still runs on the GPU, so the host is felt only
 where it is slower than both (`sim.model.engine` keeps that account, rule E6). This form was read off a log of 18,000
 scheduler steps on H200 (Qwen3-4B, 8B, 14B; TP 1 and 2; vLLM 0.26.0), which it describes within 0.4 % in sum and 1 to
-3 % in windows of 20 steps; docs/fidelity.md.
+3 % in windows of 20 steps; docs/evidence.md.
 
 Only the pure decode step must be affine in `C` at fixed `B` (the event-skipping engine advances many of them in
 closed form); steps with prefill are simulated one by one.
@@ -109,7 +109,7 @@ class ReplicaCost:
     experts_per_seq_s: a decoding sequence's products in the experts, which count once they take longer than reading
         them. least_per_seq_s: all its products at the GPUs' peak, which bounds every step from below.
     resubmission_s: the host's time for a request that continues a turn, as after a chunk, beyond its admission and
-        prefill. The default is an estimate from the H200 traces (docs/costs.md).
+        prefill. The default is an estimate from the H200 traces (docs/reference/costs.md).
     """
 
     gpu: str

@@ -36,7 +36,7 @@ class TrainLayout:
     use_distributed_optimizer: fp32 weights and Adam's moments are split over DP and CP. optimizer_offload_fraction:
     share of these kept in host memory. reference_model: a second set of bf16 weights, for a KL term.
     logits_chunk_tokens: logits are made and used up for so many tokens at a time; 0 for all of a micro-batch.
-    implementation: the executor's trainer (`libra`), or Megatron-Core as published (`generic`); docs/costs.md
+    implementation: the executor's trainer (`libra`), or Megatron-Core as published (`generic`); the manual
     compares them. mini_batches: optimizer steps of a train step. fp8, fsdp, grad_reduce_in_fp32, reference_offload:
     as in `TrainerLayoutConfig`; of these, the executor's trainer has only fsdp.
     """

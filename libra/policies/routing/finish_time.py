@@ -25,7 +25,7 @@ its place is as if taken by the next where it came new. Without this bound half 
 
 The second term keeps short trajectories off replicas where long ones live, which then decode faster, and sends long
 ones where few are slowed. A larger power weighs the longest more: good for exact lengths, and bad for estimated ones,
-whose mean is all that the sum at power 1 takes (docs/routing.md).
+whose mean is all that the sum at power 1 takes (docs/reference/routers.md).
 
 `moves` looks for trajectories in the middle of a turn for which another replica has become better: lengths that were
 not foreseen, or replicas that have emptied. The turn is aborted, keeps its tokens and is placed anew.

@@ -4,7 +4,7 @@ It shows what true lengths add to that heuristic, which is sometimes nothing: ot
 come through a port that the executor does not have. Once nobody waits to be started, the longest decide when all is
 over, and lengths that are known bear a power that weighs them more; before, what counts is how soon places get free.
 Arrivals, tools and replicas to come it does not look at, so it is a strong policy and no bound: for those see
-docs/results.md.
+docs/comparing.md.
 """
 
 from collections.abc import Iterable, Mapping

@@ -6,7 +6,7 @@ A replica with n trajectories that hold C tokens of context decodes a token for 
 
 a0, a1, c: the decode coefficients of its cost (`libra.cost.serving.step_time.ReplicaCost`). f: how much slower it has
 been than that, learned from its own turns. The last factor: more than fits takes turns. Trajectories in a tool count
-in full, since they come back: counting them half or not at all made longer runs (docs/routing.md).
+in full, since they come back: counting them half or not at all made longer runs (docs/reference/routers.md).
 
 Trajectories of other routers on the same replicas (`ReplicaView.peer_resident`) count in n, and in C with the mean
 context of those booked here; nobody knows how long they go on, so their delay is weighed by nobody.

@@ -104,7 +104,7 @@ _UNKNOWN_TOKENS: Final = 1_000.0
 """Rest of each trajectory while nothing has finished. Only that it is the same for all matters."""
 _PREFILL_PER_DECODE: Final = 16
 """Prompt tokens whose prefill is as dear as generating one token, everybody's waiting included: a replica prefills
-some 500 times faster than it decodes one sequence (docs/costs.md), and some 30 wait meanwhile."""
+some 500 times faster than it decodes one sequence (docs/reference/costs.md), and some 30 wait meanwhile."""
 _MAX_PRIORITY: Final = 2**31 - 1
 """Fits the integer of any engine."""
 

@@ -1,4 +1,4 @@
-"""What docs/operations.md promises when things fail, on separate hosts. Engines and ranks are stand-ins."""
+"""What docs/reference/operations.md promises when things fail, on separate hosts. Engines and ranks are stand-ins."""
 
 import re
 import signal

@@ -4,11 +4,11 @@ import re
 
 import pytest
 
-from tools.config_tables import descriptions
+from tools.config_tables import descriptions, without_repeats
 from tools.references import DOCS, KEYS_FILE, MARKER, PAGES, STATUS, executor_keys, page
 
 
-@pytest.mark.parametrize("name", [*PAGES, "training.md"])
+@pytest.mark.parametrize("name", [*PAGES, "how-to/trl.md"])
 def test_the_reference_is_current(name):
     assert page(name) == (DOCS / name).read_text(), "run: python -m tools.references"
 
@@ -23,8 +23,8 @@ def test_the_table_of_feature_pairs_is_current():
 @pytest.mark.parametrize("name", PAGES)
 def test_every_field_is_explained(name):
     rows = [line for line in page(name).splitlines() if line.startswith("| `")]
-    assert len(rows) > (35 if name == "fleet_reference.md" else 80)
-    unexplained = {row.split("`")[1] for row in rows if row.endswith("|  |") and "see below" not in row}
+    assert len(rows) > (35 if name == "reference/fleet.md" else 80)
+    unexplained = {row.split("`")[1] for row in rows if row.endswith("|  |")}
     assert unexplained <= {"kind", "scheduler_type"}, "describe each in a docstring below its field"
 
 
@@ -33,14 +33,14 @@ def test_the_simulators_list_of_the_executors_keys_is_current():
 
 
 def test_the_keys_in_the_manuals_tables_exist():
-    keys = re.findall(r"^\| `(\w+)`", (DOCS / "cluster_manual.md").read_text(), re.MULTILINE)
-    reference = page("configuration_reference.md")
+    keys = re.findall(r"^\| `(\w+)`", (DOCS / "reference/cluster_manual.md").read_text(), re.MULTILINE)
+    reference = page("reference/configuration.md")
     assert len(keys) > 15
     assert [key for key in keys if f"| `{key}` |" not in reference] == []
 
 
 @pytest.mark.parametrize(
-    "name", ["executor_reference.md", "configuration_reference.md", "fleet_reference.md"]
+    "name", ["reference/executor.md", "reference/configuration.md", "reference/fleet.md"]
 )
 def test_no_description_is_a_fragment_or_a_pointer(name):
     rows = [line for line in page(name).partition(MARKER)[2].splitlines() if line.startswith("| `")]
@@ -65,3 +65,10 @@ class Derived(Base):
 
 def test_a_field_is_described_by_the_docstring_below_it():
     assert descriptions(Derived) == {"alpha": "Inherited. beta: not a field here.", "gamma": "On two lines."}
+
+
+def test_a_repeated_section_becomes_a_link_to_the_first():
+    text = without_repeats("## `x.y`\n\n| a | 1 |\n\n## same\n\n| a | 1 |\n\n## other\n\n| a | 2 |\n")
+    first, same, other = (each.partition("\n")[2].strip() for each in text.split("## ")[1:])
+    assert (first, other) == ("| a | 1 |", "| a | 2 |")
+    assert same.startswith("See [`x.y`](#xy),")

@@ -14,7 +14,7 @@ from libra.workloads.preset import load_preset, parse_preset, preset_names
 from libra.workloads.synthetic import Drift, PresetWorkload, SyntheticSource
 
 # Percentiles of all 171 trajectories (3,485 turns) of the terminal-bench recordings and all 200 tau-bench
-# dialogues: the data cards in docs/workloads.md name the sources.
+# dialogues: the data cards in docs/reference/formats.md name the sources.
 TERMINAL = {
     "turns": {"p10": 9, "p50": 18, "p90": 36, "p99": 53},
     "trajectory_output_tokens": {"p10": 1125, "p50": 3628, "p90": 10507, "p99": 25200},
