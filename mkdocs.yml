@@ -35,7 +35,7 @@ plugins:
         agents.md: how-to/agents.md
         api.md: reference/api.md
         cluster_manual.md: reference/cluster_manual.md
-        colocation.md: mechanisms.md#colocation
+        colocation.md: mechanisms.md
         configuration_reference.md: reference/configuration.md
         costs.md: reference/costs.md
         environment.md: reference/environment.md
@@ -50,7 +50,7 @@ plugins:
         results.md: mechanisms.md
         routing.md: reference/routers.md
         simulator.md: comparing.md
-        speculation.md: mechanisms.md#speculative-decoding
+        speculation.md: mechanisms.md
         status.md: reference/status.md
         sweeps.md: comparing.md
         tasks.md: how-to/tasks.md
