@@ -22,6 +22,7 @@ from libra.system._usercode.pickling import Call, dumps, loads
 SUFFIX: Final = ".pickle"
 _FORM: Final = "snapshot:"
 """Begins what `identity` returns. The digests that earlier releases stored for functions hashed other bytes."""
+_PYTHON: Final = f"{sys.version_info.major}.{sys.version_info.minor}"
 _captured: Final[dict[int, tuple[object, str]]] = {}
 """Each object that this process has restored from a file, with the digest of its snapshot, by its id."""
 
@@ -33,7 +34,7 @@ class Snapshot:
     names, digests: of each. modules, sources: the names of the user's modules that they use, and what loads these.
     by_import: a pickle that imports those modules, and `expected` the digests that it must give. by_value: one that
     holds copies of them. Either is empty if it could not be made, and `problem` says why. model: the class of a
-    torch model that was copied.
+    torch model that was copied. python: the minor version that made the pickles, or "" if that was not stored.
     """
 
     names: tuple[str, ...]
@@ -45,6 +46,7 @@ class Snapshot:
     by_value: bytes
     problem: str
     model: str
+    python: str = ""
 
     @property
     def can_travel(self) -> bool:
@@ -53,6 +55,7 @@ class Snapshot:
 
     def copies(self) -> list[Any]:
         """Return new copies of the objects, which share no data with the originals. Needs `by_value`."""
+        self._check_python(self.by_value)
         return loads(self.by_value)[0]
 
     def saved(self, index: int) -> Call:
@@ -62,6 +65,7 @@ class Snapshot:
     def restore(self) -> list[Any]:
         """Return the objects as they were captured. Raises UserError, and whatever a damaged pickle raises."""
         load = loads if len(self.names) == 1 else _load_once
+        self._check_python(self.by_import)
         loaded = {name for name in self.modules if name in sys.modules and name not in copied_modules}
         with suppress(Exception, SystemExit):  # The files may have been edited in any way.
             for source in self.sources if self.by_import else ():
@@ -74,6 +78,7 @@ class Snapshot:
                 f"pickled ({self.problem}); make the change in the file and restart Python, or create that object "
                 "where it is used"
             )
+        self._check_python(self.by_value)
         copied_modules.update(set(self.modules) - loaded)
         objects, imported = load(self.by_value)
         sys.modules.update({name: module for name, module in imported.items() if name not in loaded})
@@ -83,6 +88,14 @@ class Snapshot:
                 "that; import it at the top of the file"
             )
         return objects
+
+    def _check_python(self, pickled: bytes) -> None:
+        """Another version of Python loads a pickle's bytecode without an error, and crashes when it runs."""
+        if self.python not in ("", _PYTHON) and b"marshal" in pickled:  # `dumps` stores bytecode by marshal.
+            raise UserError(
+                f"{self.names[0]}: was saved by Python {self.python}, and this is Python {_PYTHON}; use Python "
+                f"{self.python}, or save the code in a file and name it as file.py:NAME"
+            )
 
 
 def capture(objects: Mapping[str, Any]) -> Snapshot:
@@ -107,7 +120,9 @@ def capture(objects: Mapping[str, Any]) -> Snapshot:
         tuple(module.__name__ for module in modules),
         tuple(source_of(vars(each)) for each in modules),
     )
-    return Snapshot(tuple(objects), digests, names, sources, by_import, expected, by_value, problem, model)
+    return Snapshot(
+        tuple(objects), digests, names, sources, by_import, expected, by_value, problem, model, _PYTHON
+    )
 
 
 def pickled(function: Any) -> tuple[bytes, str]:
