@@ -9,7 +9,7 @@ _BY_NUMBER: Final = {
     5: "drop groups whose version_min is below trainer.version - max_head_offpolicyness, or raise that limit",
     10: "copy what you want to change, and act through actions",
     11: "check view.free_gpus first; a colocated trainer computes only while its replicas sleep",
-    12: "start the backlog from its front and within max_concurrent_rollouts, or switch start_ahead off",
+    12: "start only the first view.num_prepared of the backlog, and within max_concurrent_rollouts",
 }
 """For invariants that one remedy fits whatever the action."""
 

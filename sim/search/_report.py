@@ -122,7 +122,8 @@ def confirm(
     sample = "in one run" if copies else f"on {len(best)} fresh seeds{spread}"
     print(f"{rates.mean():,.0f} trained tokens/s over {steps} steps {sample}")
     if done < num_steps:
-        print(f"warning: the prompts ran out at step {done}; give the workload more", file=sys.stderr)
+        fix = "give the workload more prompts or num_epochs, or lower total_steps"
+        print(f"warning: the prompts ran out at step {done}; {fix}", file=sys.stderr)
     content: dict[str, Any] = {
         "num_steps_done": done,
         "winner_tokens_per_s": rates.tolist(),
