@@ -12,6 +12,7 @@ from libra.record._summary.data_text import describe_data
 from sim.results._explaining.cause import cause
 from sim.results._explaining.conditions import describe_costs
 from sim.results._explaining.summary import wrapped
+from sim.results._explaining.unused import warnings_of_seeds
 from sim.results._verdicts import (
     MARGIN_PERCENT,
     NEGLIGIBLE_PERCENT,
@@ -32,6 +33,10 @@ from sim.search.trials import Measurement, throughput
 
 _SHOWN: Final = 5
 """Setups in the printed ranking; `search.json` has all."""
+_HOST_SYNC: Final = (
+    "host sync is simulated only, and the executor syncs directly or through the disk; before you train with it, "
+    "search again with executor.model_path set"
+)
 
 
 def report(
@@ -41,12 +46,20 @@ def report(
     best: Sequence[Measurement],
     num_steps: int,
     job: Path,
+    notes: Sequence[str],
 ) -> dict[str, Any]:
-    """Print the leaders, the winner, and last its verdict with the cause. Return the confirmation for the file."""
+    """Print the leaders, the winner, and last its verdict with the cause. Return the confirmation for the file.
+
+    notes: what the search has printed at its start.
+    """
     ranking, experiment = standings.distinct(), space.given.experiment
     winner, costs = ranking[0], _costs(space, ranking[0])
     print(costs, file=sys.stderr)
-    _warn_of_fit({"as given": given[0], "the winner": best[0]})
+    warnings = _warnings(given, best, notes)
+    for line in warnings:
+        print(f"warning: {line}", file=sys.stderr)
+    if winner.sync == "host":
+        print(f"note: {_HOST_SYNC}", file=sys.stderr)
     leaders = [(setup, rates_of(standings, setup)) for setup in ranking[:_SHOWN]]
     print(*ranking_lines(leaders, len(standings.measured)), sep="\n")
     described = {"policies": _policies(space, winner), "tie": _tie(standings), "costs": costs}
@@ -57,7 +70,7 @@ def report(
     copies = copies_warning(space.given.tree()["workload"]) if is_one_run else ""
     baseline = "the starting split" if has_no_split(space) else "the experiment as given"
     confirmation = confirm(baseline, given, best, num_steps, _margin_percent(space, winner), copies)
-    return confirmation | duration | described
+    return confirmation | duration | described | {"warnings": warnings}
 
 
 def _policies(space: Space, winner: Setup) -> str:
@@ -165,12 +178,11 @@ def _said(comparison: str, reason: str = "") -> dict[str, str]:
     return {"comparison": comparison, "cause": reason}
 
 
-def _warn_of_fit(arms: dict[str, Measurement]) -> None:
-    """Say which of these setups lie outside the run that the costs were fitted to."""
-    for name, measurement in arms.items():
-        for line in measurement.warnings:
-            if line.startswith(OUTSIDE):
-                print(f"warning: {name}: {line}", file=sys.stderr)
+def _warnings(given: Sequence[Measurement], best: Sequence[Measurement], notes: Sequence[str]) -> list[str]:
+    """Return the winner's warnings that no note has given, and whether the baseline lies outside the fitted costs."""
+    of_baseline = [f"as given: {line}" for line in given[0].warnings if line.startswith(OUTSIDE)]
+    of_winner = warnings_of_seeds([each.warnings for each in best])
+    return [*of_baseline, *(f"the winner: {line}" for line in of_winner if line not in notes)]
 
 
 def _duration(best: Sequence[Measurement], total_steps: int, num_gpus: int) -> dict[str, float]:

@@ -88,6 +88,7 @@ class SearchResult:
         """The files of earlier releases have only the verdict."""
         found = self.confirmation
         caveats = [f"warning: {found[key]}" for key in ("caveat", "data_difference") if key in found]
+        caveats += [f"warning: {line}" for line in found.get("warnings", ())]
         comparison = found.get("comparison", found.get("verdict", ""))
         winner = [f"winner: {self.winner}", found.get("policies", ""), found.get("tie", "")]
         return [*caveats, *winner, comparison, found.get("cause", "")]
@@ -149,7 +150,7 @@ def run_search(
     if error := next((each.cause or each.error for each in best if each.error), ""):
         raise UserError((f"the winner ({winner}) failed on a fresh seed: ", error))
     _write_best(directory, original, space, winner)
-    confirmation = report(space, standings, given, best, num_steps, directory / BEST_FILE)
+    confirmation = report(space, standings, given, best, num_steps, directory / BEST_FILE, notes)
     _write_result(directory, space, standings, {"seeds": seeds, "num_steps": num_steps, **confirmation})
     return SearchResult(directory)
 

@@ -10,6 +10,7 @@ from libra.config.document import load_document
 from sim.cli.main import main
 from sim.runner.provenance import Provenance
 from sim.search._report import confirm
+from sim.search._searching import SearchResult
 from sim.search.space import Space
 from sim.search.trials import Measurement
 from tests.support.full_size import ROOT, for_simulator, slurm_plan, write_full_model
@@ -208,3 +209,23 @@ def test_the_confirmation_claims_only_the_gain_and_the_steps_that_there_were(cap
     rate, comparison = capsys.readouterr().out.splitlines()
     assert "over 1 of 3 steps" in rate
     assert comparison.startswith(words)
+
+
+@pytest.mark.slow
+def test_a_winner_that_may_know_its_lengths_from_an_earlier_epoch_is_flagged(tmp_path, capsys):
+    table = tmp_path / "rollouts.csv"
+    rows = (f"{n // 4},100,{200 + 37 * n}\n" for n in range(16))
+    table.write_text("prompt_id,prompt_tokens,output_tokens\n" + "".join(rows))
+    changes = {"workload": {"kind": "turns", "path": str(table), "num_epochs": 3}}
+    router = "heterogeneous_rollout.scheduling.scheduler_type=cmlfq_cost"
+    searched(tmp_path, "--keep", "router", "--set", router, changes=changes)
+    warning = "warning: the winner: later epochs repeat the trace's lengths"
+    assert capsys.readouterr().err.count(warning) == 1
+    assert warning in str(SearchResult(tmp_path / "out"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["host", "direct"])
+def test_a_winner_with_a_sync_that_the_executor_lacks_says_so(tmp_path, capsys, mode):
+    searched(tmp_path, "--keep", "sync", "--set", f"cost.sync.mode={mode}")
+    assert ("note: host sync is simulated only" in capsys.readouterr().err) == (mode == "host")

@@ -40,6 +40,10 @@ def same_outcome(first: Mapping[str, float], second: Mapping[str, float]) -> boo
 
 
 def stored_warnings(runs: Sequence[Run]) -> list[str]:
+    """Return the warnings of an arm's records."""
+    return warnings_of_seeds([run.manifest.get("warnings", []) for run in runs])
+
+
+def warnings_of_seeds(stored: Sequence[Sequence[str]]) -> list[str]:
     """Return the warnings of the first seed, but not of a policy that acted on another."""
-    stored = [run.manifest.get("warnings", []) for run in runs]
     return [line for line in stored[0] if NEVER_ACTED not in line or all(line in each for each in stored)]
