@@ -1,5 +1,6 @@
 """Finds and stops a run from another process, for the commands and for Python."""
 
+import sys
 import time
 from pathlib import Path
 
@@ -26,6 +27,9 @@ def find_run(run: str) -> tuple[Path | None, Job | None]:
             if commands.is_here() and (job := find_job(run)) is not None:
                 return None, job
             raise
+        if (newest := RunState.read(root).job_id) != run:
+            now = f"as job {newest}" if newest else "without Slurm"
+            print(f"note: job {run} was an earlier job of {root}, which went on {now}", file=sys.stderr)
     return root, job_of(RunState.read(root), root)
 
 

@@ -14,6 +14,7 @@ from executor.cli.loading import load, show_config
 from executor.fleet.status import fleet_status
 from executor.runtime._dead_job import why_dead
 from executor.runtime.batch_job import job_log, job_script, phase_of, refuse_if_taken
+from executor.runtime.results.final_model import FINAL
 from executor.runtime.store.checkpoints import version_reached
 from executor.runtime.store.plan_file import PlanFile
 from executor.runtime.store.run_folder import CHECKPOINTS, RunFolder
@@ -130,6 +131,7 @@ def status(args: argparse.Namespace) -> int:
         ("log", job.log if job else state.log),
         ("steps", root and f"{state.step} of {state.total_steps}, {saved} in the newest checkpoint"),
         *(("last step", describe_step(row)) for row in (read_curve(root / STEPS_FILE)[-1:] if root else ())),
+        ("model", root / FINAL if root and phase == "done" and (root / FINAL).is_dir() else ""),
         ("progress", state.progress),
         *(("waiting" if phase in _ALIVE else "last wait", line) for line in state.waiting_for),
         *(fleet.rows() if fleet else ()),

@@ -110,3 +110,29 @@ def test_a_dead_run_shows_its_last_wait_and_no_plan_under_way(tmp_path, capsys):
     assert {"last wait    train step 4", "interrupted  step 3: a plan"} <= set(rows)
     main(["status", str(tmp_path), "--json"])
     assert json.loads(capsys.readouterr().out)["plan_history"][0]["kind"] == "interrupted"
+
+
+def test_the_id_of_an_earlier_job_says_that_the_run_went_on(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.setattr("executor.cli._control.job_of", lambda state, root: None)
+    root = tmp_path / "run"
+    state = supervised(fake_run.plan_of(tmp_path), root, fake_run.FakeTrainer(), lambda line: None)
+    for job_id in ("7", "8"):
+        state.begin(root, "done", job_id, state.total_steps)
+    state.write(root)
+    capsys.readouterr()
+    assert main(["status", "8"]) == 0
+    assert capsys.readouterr().err == ""
+    assert main(["status", "7"]) == 0
+    assert capsys.readouterr().err == f"note: job 7 was an earlier job of {root}, which went on as job 8\n"
+
+
+def test_the_status_of_a_finished_run_names_its_model_if_there_is_one(tmp_path, capsys):
+    root = tmp_path / "run"
+    supervised(fake_run.plan_of(tmp_path), root, fake_run.FakeTrainer(), lambda line: None)
+    row = f"model        {root / 'final'}\n"
+    assert main(["status", str(root)]) == 0
+    assert row in capsys.readouterr().out
+    (root / "final").rename(tmp_path / "moved")
+    assert main(["status", str(root)]) == 0
+    assert row not in capsys.readouterr().out
