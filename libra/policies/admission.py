@@ -7,9 +7,9 @@
 - Weights: without partial rollout nothing starts between a publication and the last load.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Literal, Protocol
+from typing import Any, Literal, Protocol, cast
 
 import numpy as np
 
@@ -152,6 +152,17 @@ class AdmissionConfig:
         check_intake(self)
 
 
+def _checked(order: Any) -> Iterator[TrajectoryView]:
+    """Yield what a subclass's `order` returned. Raises TypeError if that is not a series of trajectories."""
+    fix = "it must return trajectories of view.backlog.values()"
+    if not isinstance(order, Iterable):
+        raise TypeError(f"order() returned {order!r:.60}; {fix}")
+    for each in cast("Iterable[Any]", order):
+        if not hasattr(each, "trajectory_id"):
+            raise TypeError(f"order() returned {each!r:.60} as an item; {fix}")
+        yield each
+
+
 class Admission:
     """Starts as many trajectories as the gates allow. A subclass may override `order`."""
 
@@ -172,7 +183,10 @@ class Admission:
         actions: list[Action] = []
         if intake.room(view) > 0:
             num_groups = self._new_groups(view)
-            actions = intake.starts(view, self.order(view, num_groups), num_groups, "gates open")
+            order = self.order(view, num_groups)
+            if type(self) is not Admission:
+                order = _checked(order)
+            actions = intake.starts(view, order, num_groups, "gates open")
         actions += intake.fetch(view, len(actions))
         return actions
 

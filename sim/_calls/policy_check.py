@@ -85,7 +85,7 @@ def check_policy(
     training: policies in that role. experiment: in place of the small one that is built in. set: key path -> value.
 
     Raises PolicyError for the first fault, with the folder of that run's record. Warns of a class without
-    `state_dict`.
+    `state_dict`, and of an admission policy that fails only with `start_ahead`.
     """
     roles: dict[Role, Policy | None] = {"admission": admission, "planning": planner, "training": training}
     if policy is not None:
@@ -101,6 +101,7 @@ def check_policy(
         if experiment is None:
             _Check(_NO_SPARE_PROMPTS, set or {}, roles, folder).run_once("a run without spare prompts")
             _Check(_MANY_EPOCHS, set or {}, roles, folder).run_once("a run of many epochs")
+            _Check(_EXPERIMENT, set or {}, roles, folder).try_start_ahead()
     except PolicyError:
         raise  # Its record stays.
     except BaseException:
@@ -178,6 +179,27 @@ class _Check:
 
     def run_once(self, name: str) -> None:
         self._simulate(name, self._resolved({}))
+
+    def try_start_ahead(self) -> None:
+        """Warn if a user's admission policy declares or inherits `admits_in_order`, and does not keep to it."""
+        given = self._resolved({})
+        admission = given.policies["admission"].entry
+        if not admission.is_own or not getattr(admission.policy, "admits_in_order", False):
+            return
+        limit = given.experiment.max_concurrent_rollouts + given.experiment.n_samples
+        settings = {"start_ahead.enabled": True, "start_ahead.max_environments": limit}
+        try:
+            resolved = self._resolved(settings)
+        except UserError:
+            return  # The user's settings exclude it.
+        try:
+            self._simulate("a run with start_ahead", resolved)
+        except PolicyError:
+            warnings.warn(
+                f"{admission.policy.__name__} fails with start_ahead; give it admits_in_order = False, or see the "
+                f"error with set={settings}",
+                stacklevel=4,
+            )
 
     def _repeat(self, first: Watch) -> None:
         """Run it again with the same seed, and compare the actions."""

@@ -1,5 +1,6 @@
 """`sim.check_policy` passes every policy that Libra ships, and names each kind of fault."""
 
+import ast
 import random
 import tempfile
 import time
@@ -183,3 +184,54 @@ def test_a_state_that_does_not_come_back_is_named():
 def test_a_policy_without_state_dict_passes_with_a_warning():
     with pytest.warns(UserWarning, match="Sound resumes without its state"):
         sim.check_policy(Sound)
+
+
+class SavedAdmission(api.Admission):
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, state):
+        pass
+
+
+class UnpreparedFirst(SavedAdmission):
+    """Looks past the environments that have been started ahead."""
+
+    def order(self, view, num_groups):
+        backlog = list(view.backlog.values())
+        return backlog[view.num_prepared :] + backlog[: view.num_prepared]
+
+
+class DeclaresItsOrder(UnpreparedFirst):
+    admits_in_order = False
+
+
+def test_an_order_that_fails_only_with_start_ahead_warns_and_the_hint_shows_why():
+    with pytest.warns(UserWarning, match="UnpreparedFirst fails with start_ahead") as caught:
+        sim.check_policy(UnpreparedFirst)
+    hinted = ast.literal_eval(str(caught[0].message).partition("set=")[2])
+    with pytest.raises(PolicyError, match="I12"):
+        sim.check_policy(UnpreparedFirst, set=hinted)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("policy", [SavedAdmission, DeclaresItsOrder])
+def test_an_admission_policy_that_keeps_or_declares_its_order_passes_without_a_warning(policy, records):
+    sim.check_policy(policy)
+    assert not list(records.iterdir())
+
+
+class OrdersIds(api.Admission):
+    def order(self, view, num_groups):
+        return list(view.backlog)
+
+
+class OrdersInPlace(api.Admission):
+    def order(self, view, num_groups):
+        return list(view.backlog.values()).reverse()
+
+
+@pytest.mark.parametrize(("policy", "returned"), [(OrdersIds, "0 as an item"), (OrdersInPlace, "None")])
+def test_an_order_of_anything_but_trajectories_is_named(policy, returned):
+    with pytest.raises(PolicyError, match=rf"order\(\) returned {returned}; it must return trajectories"):
+        sim.check_policy(policy)
