@@ -471,7 +471,7 @@ class TurnTableSource:
         if self.supply is Supply.PUSH and config.order == "shuffle":
             raise UserError("a trace with arrival_s has its own order; use 'file'", key="workload.order")
         self.format, self.labels = trace.format, table.labels
-        self._steps = step_ranks(table, self._turns.rows, self._turns.first_turn)
+        self._steps = step_ranks(table, self._turns.rows, self._turns.first_turn, self.notes)
         self._groups_by_step = trace.groups_by_step or config.order == "sample"
         if self.supply is Supply.PULL and config.repeat is None:
             self.notes += _copies_note(self._group_ids(self._groups_by_step)[: config.limit], n_samples)

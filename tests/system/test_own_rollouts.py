@@ -61,6 +61,23 @@ def test_a_dataframe_is_played_like_its_file(table):
         assert "groups: 16 of 4 rollouts, 64 in all" in notes_of(run)
 
 
+@pytest.mark.parametrize("cell", ["", "NaN", "n/a", "#DIV/0!"])
+@pytest.mark.parametrize("number", ["{}", "{}.0"])
+def test_one_step_that_is_not_a_number_is_named(table, number, cell):
+    table["step"] = table.step.map(number.format)
+    table.loc[5, "step"] = cell
+    table.to_csv("rollouts.csv", index=False)
+    notes = notes_of(sim.run(JOB | {"workload": "rollouts.csv"}))
+    assert f"line 7, column step: {cell!r} is not a number like the other steps" in notes
+
+
+@pytest.mark.parametrize("label", ["{}", "step_{}", ""])
+def test_steps_of_one_kind_get_no_note(table, label):
+    table["step"] = table.step.map(label.format)
+    table.to_csv("rollouts.csv", index=False)
+    assert "column step" not in notes_of(sim.run(JOB | {"workload": "rollouts.csv"}))
+
+
 @dataclass(frozen=True)
 class Config(AdmissionConfig):
     pass

@@ -1,8 +1,8 @@
 """Sample a trace's own groups, and bring them to the size that a trainer asks for."""
 
+import re
 from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import fields, replace
 from typing import Any
 
@@ -14,22 +14,43 @@ from libra.workloads._shaping.limits import chunks_of
 from libra.workloads.table import Chunk, Ints, WorkloadSource
 
 _GROUPS_PER_CHUNK = 64
+_STEP_NUMBER = re.compile(r"\d+([.,]0*)?")
 _UNPLAYED = 1 << 40
 """Shared prefixes of trajectories that are not played get ids from here on, beyond those of any epoch."""
 
 
-def step_ranks(table: Table, rows: Ints, first_turn: Ints) -> Ints | None:
+def step_ranks(table: Table, rows: Ints, first_turn: Ints, notes: list[str]) -> Ints | None:
     """Return each trajectory's train step, counted from 0, or None if the table has none.
 
     rows: the table's row of each turn. A `step` that changes within a trajectory counts an agent's steps instead.
+    notes: gets a line if only some of the steps are numbers.
     """
     if not table.has("step"):
         return None
-    steps = table.codes("step")[1]
-    with suppress(UserError):  # Steps that are not numbers are in the order of the file.
+    labels, steps = table.codes("step")
+    stray: list[str] = []
+    try:
         steps = np.unique(table.floats("step", required=True), return_inverse=True)[1]
+    except UserError:  # Steps that are not numbers are in the order of the file.
+        stray = _stray_step(table, labels, steps)
     own = steps[rows[first_turn[:-1]]]
-    return own if (np.repeat(own, np.diff(first_turn)) == steps[rows]).all() else None
+    if (np.repeat(own, np.diff(first_turn)) != steps[rows]).any():
+        return None
+    notes += stray
+    return own
+
+
+def _stray_step(table: Table, labels: list[str], codes: Ints) -> list[str]:
+    """Return a note on the first step that is not a number, if others are. codes: each row's index into `labels`."""
+    is_number = np.array([_STEP_NUMBER.fullmatch(label) is not None for label in labels])
+    if is_number.all() or not is_number.any():
+        return []
+    row = int(np.argmin(is_number[codes]))
+    problem = (
+        f"{labels[codes[row]]!r} is not a number like the other steps, so it counts as a step of its own, "
+        "which may split a group; give that row's step"
+    )
+    return [str(table.error(row, "step", problem))]
 
 
 def recorded_groups(group_ids: Ints) -> list[list[int]]:
