@@ -130,7 +130,7 @@ $(STAMPS)/docs: pyproject.toml | $(VENV)/bin/python
 	@mkdir -p $(STAMPS) && touch $@ $(STAMPS)/base
 
 bench: $(STAMPS)/dev  ## the speed gates that count calls and events, which load does not raise
-	for name in engine scale driver routing; do $(PY) -m benchmarks.$$name --counts || exit 1; done
+	for name in engine scale routing; do $(PY) -m benchmarks.$$name --counts || exit 1; done
 	$(PY) -m benchmarks.planner --gate
 
 bench-timed: $(STAMPS)/dev uncompiled  ## the speed gates that compare CPU times; for an idle machine

@@ -6,8 +6,9 @@ Both keep 64 streams in flight on two fake servers that generate 100 tokens a se
 side has the real controller, policies, engine client, environment and record, with trivial prompts, tool and
 tokenizer. Each pair of runs checks that both sides got the same tokens, and the order alternates.
 
-`--gate` requires at most twice the bare side's CPU time for a turn (best run of each), a median wall-time ratio of at
-most 1.10, and a bounded number of function calls. Up to three times as many pairs are run until the first two hold.
+`--gate` requires at most twice the bare side's CPU time for a turn (best run of each), and a median wall-time ratio
+of at most 1.10. Up to three times as many pairs are run until both hold. Function calls are not counted, because a
+driver that falls behind reads more events at once, so their number depends on the machine's load.
 """
 
 import argparse
@@ -29,7 +30,6 @@ from typing import Any, Final
 import aiohttp
 import numpy as np
 
-from benchmarks.calls import counted
 from executor.engines._http.client import EngineClient, is_up, new_session
 from executor.engines._http.wire import GenerateRequest, GenerateResult, generate_body
 from executor.engines.config import EnginesConfig
@@ -427,14 +427,6 @@ class _NoTrainer:
 MAX_CPU_RATIO = 2.0
 """1.6 when the bound was set. Milliseconds are only reported: they differ threefold between machines."""
 MAX_WALL_RATIO = 1.10
-MAX_CALLS_PER_TURN = 1970.0
-"""Python and C functions called per turn: 5 % above the 1,871 of an idle machine (CPython 3.11, aiohttp 3.14).
-
-A driver that falls behind reads more events at once, so a busy machine counts fewer calls (1,590 beside three busy
-processes). Compare two commits on one idle machine only.
-"""
-COUNTED_TRAJECTORIES = 128
-"""Trajectories of the run whose calls are counted: counting slows it down."""
 
 Pair = tuple[Measured, Measured]
 """Bare, driver."""
@@ -452,7 +444,6 @@ def main() -> int:
     parser.add_argument("--prompt-tokens", type=int, default=load.prompt_tokens)
     parser.add_argument("--tokens-per-s", type=float, default=load.tokens_per_s, help="of each stream")
     parser.add_argument("--gate", action="store_true", help="exit 1 beyond the bounds")
-    parser.add_argument("--counts", action="store_true", help="gate on the count alone, which load lowers")
     args = parser.parse_args()
     load = replace(
         load,
@@ -461,16 +452,7 @@ def main() -> int:
         prompt_tokens=args.prompt_tokens,
         tokens_per_s=args.tokens_per_s,
     )
-    return asyncio.run(_count(load) if args.counts else measure(load, args.pairs, args.gate))
-
-
-async def _count(load: Load) -> int:
-    with tempfile.TemporaryDirectory() as name:
-        async with endpoints(load, Path(name)) as addresses:
-            await _pair(replace(load, num_trajectories=COUNTED_TRAJECTORIES), addresses, Path(name), 0)
-            calls = await calls_per_turn(load, addresses, Path(name))
-    print(f"driver: {calls:,.0f} function calls a turn (gate {MAX_CALLS_PER_TURN:,.0f})")
-    return 0 if calls <= MAX_CALLS_PER_TURN else 1
+    return asyncio.run(measure(load, args.pairs, args.gate))
 
 
 async def measure(load: Load, num_pairs: int, gate: bool) -> int:
@@ -485,10 +467,9 @@ async def measure(load: Load, num_pairs: int, gate: bool) -> int:
                     pairs.append(await _pair(load, addresses, folder, len(pairs)))
                 if _times_hold(pairs):
                     break
-            calls = await calls_per_turn(load, addresses, folder)
-    for line in (*table(load, pairs), *_verdicts(pairs, calls)):
+    for line in (*table(load, pairs), *_verdicts(pairs)):
         print(line)
-    return 0 if not gate or (_times_hold(pairs) and calls <= MAX_CALLS_PER_TURN) else 1
+    return 0 if not gate or _times_hold(pairs) else 1
 
 
 async def _pair(load: Load, addresses: Sequence[str], folder: Path, number: int) -> Pair:
@@ -503,15 +484,6 @@ async def _pair(load: Load, addresses: Sequence[str], folder: Path, number: int)
     if bare.answers != driver.answers or bare.num_turns != load.num_turns_in_all:
         raise AssertionError(f"the two sides made different requests: {bare.answers}, {driver.answers}")
     return bare, driver
-
-
-async def calls_per_turn(load: Load, addresses: Sequence[str], folder: Path) -> float:
-    """Function calls of a shorter run through the driver, Python's and C's, over its turns."""
-    own = folder / "counted"
-    own.mkdir()
-    with counted() as calls:
-        run = await run_driver(replace(load, num_trajectories=COUNTED_TRAJECTORIES), addresses, own)
-    return calls.num / run.num_turns
 
 
 def cpu_ms_per_turn(runs: Sequence[Measured]) -> list[float]:
@@ -554,14 +526,13 @@ def table(load: Load, pairs: Sequence[Pair]) -> list[str]:
     return [*lines, f"same tokens on both sides: {turns:,} turns, {tokens:,} tokens"]
 
 
-def _verdicts(pairs: Sequence[Pair], calls: float) -> list[str]:
+def _verdicts(pairs: Sequence[Pair]) -> list[str]:
     cpu_ms = cpu_ms_per_turn([driver for _, driver in pairs])[0]
     ratios = wall_ratios(pairs)
     return [
         f"driver: {cpu_ms:.2f} ms of CPU a turn, {cpu_ratio(pairs):.2f} times bare (gate {MAX_CPU_RATIO:g})",
         f"driver over bare, wall time: median {statistics.median(ratios):.3f}, {ratios[0]:.3f} to {ratios[-1]:.3f} "
         f"(gate {MAX_WALL_RATIO:g})",
-        f"driver: {calls:,.0f} function calls a turn (gate {MAX_CALLS_PER_TURN:,.0f})",
     ]
 
 

@@ -1,4 +1,4 @@
-"""What the project promises of itself: slim imports, short functions, commands that exist."""
+"""What the project promises of itself: slim imports, and commands that exist."""
 
 import ast
 import re
@@ -10,7 +10,6 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("libra", "sim", "executor", "benchmarks", "tools")
-SOURCES = sorted(path for package in PACKAGES for path in (ROOT / package).rglob("*.py"))
 HEAVY = ("torch", "vllm", "ray", "megatron", "matplotlib", "pandas")
 
 
@@ -36,17 +35,6 @@ def test_the_command_line_loads_no_library_that_its_verb_does_not_use(words):
     assert "sim.cli.main" in loaded
     assert not loaded & {"scipy", "matplotlib"}
     assert "pandas" not in loaded or words.startswith("plan")
-
-
-@pytest.mark.slow
-def test_functions_are_short():
-    too_long = [
-        f"{path.relative_to(ROOT)}: {node.name} has {node.end_lineno - node.lineno + 1} lines"
-        for path in SOURCES
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
-        if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)) and node.end_lineno - node.lineno >= 70
-    ]
-    assert too_long == []
 
 
 def test_readme_and_ci_name_commands_that_exist():

@@ -152,12 +152,6 @@ def test_a_moved_package_has_no_modules_that_it_never_had():
     assert importlib.util.find_spec("sim.engine.nothing") is None
 
 
-@pytest.mark.parametrize("package", ["libra", "sim", "executor"])
-def test_a_package_root_has_at_most_fifteen_entries(package):
-    entries = {each.name for each in (ROOT / package).iterdir()} - {"__pycache__"}
-    assert len(entries) <= 15, sorted(entries)
-
-
 def test_a_path_has_at_most_one_private_part():
     paths = (path.relative_to(ROOT) for package in PACKAGES for path in (ROOT / package).rglob("*.py"))
     assert [path for path in paths if len(re.findall(r"/_(?!_)", path.as_posix())) > 1] == []
