@@ -32,7 +32,6 @@ import numpy as np
 
 from executor.engines._http.client import EngineClient, is_up, new_session
 from executor.engines._http.wire import GenerateRequest, GenerateResult, generate_body
-from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan, StaticLauncher
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
@@ -51,6 +50,7 @@ from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
 from executor.tasks.episodes import EpisodeStore, SamplingConfig, TurnPrompt
 from executor.tasks.tools.result import ToolResult
+from libra.config._executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.controller import Controller, ControllerConfig
 from libra.core import actions as act

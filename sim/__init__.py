@@ -1,7 +1,7 @@
 """Libra's simulator: the cluster as a SimPy model that drives the same controller as the real one.
 
-The calls are `run`, `sweep`, `search`, `compare`, `benchmark`, `check_policy`, `replay`, `reopen` and `advise`.
-Each is loaded when first used, so that importing the package is quick. `python -m sim` is the command line.
+The calls are `run`, `sweep`, `search`, `compare`, `benchmark`, `check`, `check_policy`, `replay`, `reopen` and
+`advise`. Each is loaded when first used, so that importing the package is quick. `python -m sim` is the command line.
 """
 
 from importlib import import_module
@@ -13,18 +13,33 @@ from libra.system._moved import moved_attribute
 if TYPE_CHECKING:
     from sim._benchmark.result import BenchmarkResult as BenchmarkResult
     from sim._benchmark.running import benchmark as benchmark
+    from sim._calls.job_check import CheckedJob as CheckedJob
+    from sim._calls.job_check import check as check
     from sim._calls.policy_check import check_policy as check_policy
     from sim.advice.api import advise
     from sim.api import compare, reopen, run, search, sweep
     from sim.validation.replay import replay
 
-__all__ = ["advise", "benchmark", "check_policy", "compare", "reopen", "replay", "run", "search", "sweep"]
+__all__ = [
+    "advise",
+    "benchmark",
+    "check",
+    "check_policy",
+    "compare",
+    "reopen",
+    "replay",
+    "run",
+    "search",
+    "sweep",
+]
 
 
 _MODULE_OF: Final = dict.fromkeys(("compare", "reopen", "run", "sweep"), "sim.api") | {
     "BenchmarkResult": "sim._benchmark.result",
+    "CheckedJob": "sim._calls.job_check",
     "advise": "sim.advice.api",
     "benchmark": "sim._benchmark.running",
+    "check": "sim._calls.job_check",
     "check_policy": "sim._calls.policy_check",
 }
 

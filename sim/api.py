@@ -26,18 +26,19 @@ from libra.config._sources.arguments import (
     Arms,
     Experiment,
     Policy,
-    document_of,
     given_document,
     put_policies,
     put_sweep,
+    say,
 )
+from libra.config._sources.arguments import document_of as document_of  # released under this module
 from libra.config._sources.arguments import scheduling_of as scheduling_of
 from libra.config._sources.backends import BackendName, ChosenBackend, chosen_backend
 from libra.config.document import Document
-from libra.config.job.priced_model import default_to_hub_model, require_trained_model
+from libra.config.job._completing.job import job_of
 from libra.config.policies._snapshots import check_can_travel, is_from_main
 from libra.config.policies.sections import section_key
-from libra.config.resolve import Resolved, resolve
+from libra.config.resolve import Resolved
 from libra.core.errors import ResultWarning, UserError, worded_for_python
 from libra.core.ids import EndReason
 from libra.record.results.run import RecordedRun
@@ -55,16 +56,16 @@ from sim.results import RunResult
 from sim.results._comparing import Comparison as Comparison
 from sim.results._comparing import comparison_of
 from sim.results._progress import simulated_time
-from sim.runner.inputs._completing import complete
 from sim.runner.provenance import provenance
-from sim.search._searching import SearchOptions, run_search, space_of
+from sim.search._searching import SearchOptions, prepared_search, run_search
 from sim.search._searching import SearchResult as SearchResult
 from sim.search.halving import DEFAULT_CANDIDATES
 from sim.search.setups import KEEPABLE
 from sim.sweeps._carrying import with_policies
+from sim.sweeps._choices import Begun
 from sim.sweeps._workers.choice import open_backend
 from sim.sweeps.execute import Backend, LocalProcesses
-from sim.sweeps.grid import Cell, entries_of, expand
+from sim.sweeps.grid import Cell, entries_of, expand, sweep_name
 from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import check_worlds, opened_sweep
 
@@ -124,21 +125,21 @@ def run(
     """
     check_level(record)
     reload_edited(experiment, policy, set, admission, planner, training)
-    document = document_of(experiment, set, seed)
-    document.tree.pop("sweep", None)
+    document = given_document(experiment, set, seed)
     put_policies(
         document,
         {"routing": policy, "admission": admission, "planning": planner, "training": training},
         config,
     )
-    resolved = resolve(document, {"sim": SimConfig})
+    job = job_of(document, {"sim": SimConfig})
+    say(job.notes)
     folder, temporary = _folder(out)
     directory = folder / "run" if temporary else folder
     try:
         with simulated_time() as on_progress:
             reason, _, problems = simulate_into(
                 directory,
-                resolved,
+                job.resolved,
                 fresh=fresh,
                 level=record,
                 provenance=provenance(_warn),
@@ -199,15 +200,18 @@ def sweep(
     chosen = chosen_backend(backend, _BACKENDS, wait=wait)
     jobs = _num_jobs(jobs, chosen)
     reload_edited(experiment, policies, set, admissions, planners, trainings)
-    document = document_of(experiment, set, None)
+    document = given_document(experiment, set, None)
     others = {"admissions": admissions, "planners": planners, "trainings": trainings}
     named = baseline_arm(baseline, [policies, *others.values()])
     put_sweep(document, policies, named, seeds, metric, **others)
-    grid = expand(document)
-    resolved = [cell.resolve() for cell in grid.cells]
-    where = _sweep_backend(chosen, jobs, document, grid.cells, resolved)
     if out is None and chosen.kind != "local":
-        out = Path("runs") / resolved[0].experiment.name
+        out = Path("runs") / sweep_name(document)
+    begun = Begun() if fresh or out is None else Begun.read(Path(out), document)
+    document = begun.identified(document)
+    grid = expand(document, begun)
+    resolved = [cell.resolve() for cell in grid.cells]
+    say(grid.notes)
+    where = _sweep_backend(chosen, jobs, document, grid.cells, resolved)
     folder, temporary = _folder(out)
     directory = folder / "sweep" if temporary else folder
     options: dict[str, Any] = {"level": record, "fresh": fresh, "allow_code_change": allow_code_change}
@@ -278,8 +282,8 @@ def search(
         raise UserError(f"keep=: {unknown[0]!r} is not searched; give some of {', '.join(KEEPABLE)}")
     if static and planner is not None:
         raise UserError("static=True: would switch the planner off; leave out one of them")
-    given = {"router": policy, "admission": admission, "colocate": planner}
-    kept += [name for name, each in given.items() if each is not None]
+    named = {"router": policy, "admission": admission, "colocate": planner}
+    kept += [name for name, each in named.items() if each is not None]
     reload_edited(experiment, policy, set, admission, planner, training)
     document = given_document(experiment, set, seed)
     put_policies(
@@ -287,16 +291,12 @@ def search(
         {"routing": policy, "admission": admission, "planning": planner, "training": training},
         config,
     )
-    default_to_hub_model(document)
-    require_trained_model(document)
-    original, notes = complete(document, finds_split=True)
-    sys.stderr.writelines(f"{line}\n" for line in notes)
     folder = None if out is None else Path(out)
     options = SearchOptions(
         folder, candidates, steps, seeds, kept, static, fp8, fresh, allow_code_change, allow_other_data
     )
-    space = space_of(document, options)
-    return run_search(original, space, options, partial(open_backend, chosen, jobs, document))
+    given, space = prepared_search(document, options)
+    return run_search(given, space, options, partial(open_backend, chosen, jobs, document))
 
 
 def _warn(text: str) -> None:

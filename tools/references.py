@@ -6,8 +6,7 @@ What stands above a page's marker is written by hand and kept.
 import dataclasses
 from collections.abc import Iterator
 from pathlib import Path
-from types import NoneType, UnionType
-from typing import Any, get_args, get_type_hints
+from typing import Any, get_type_hints
 
 from executor.config import ExecutorConfig
 from executor.tasks.environments.registry import BUILT_IN as ENVIRONMENTS
@@ -29,7 +28,6 @@ from tools._trl_names import names_of_others
 from tools.config_tables import block, default_of, shown, table, without_repeats
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"
-KEYS_FILE = DOCS.parent / "libra/config/job/_executor_keys.py"
 MARKER = "<!-- below: written by `python -m tools.references` -->"
 _TASKS = {kind: get_type_hints(each.__init__)["config"] for kind, each in ENVIRONMENTS.items()}
 
@@ -139,27 +137,6 @@ def page(name: str) -> str:
     return "\n\n".join([above.rstrip(), MARKER, below]).rstrip() + "\n"
 
 
-def _keys(config: type[Any], path: str) -> Iterator[str]:
-    for name, kind in get_type_hints(config).items():
-        if isinstance(kind, type) and dataclasses.is_dataclass(kind):
-            yield from _keys(kind, f"{path}.{name}")
-        else:
-            scalar = set(get_args(kind) if isinstance(kind, UnionType) else [kind]) - {NoneType}
-            word = "number" if scalar <= {int, float} else "flag" if scalar == {bool} else "other"
-            yield f'    "{path}.{name}": "{word}",'
-
-
-def executor_keys() -> str:
-    """The module from which the simulator, which may not import the executor, knows the executor's keys."""
-    about = (
-        '"""The keys of the `executor` block with their types. Written by `python -m tools.references`."""'
-    )
-    compared = ("executor.sampling.max_new_tokens", "executor.tool_timeout_s")
-    defaults = ["DEFAULTS = {", *(f'    "{key}": {_default_at(key, "")},' for key in compared)]
-    return "\n".join([about, "", "KEYS = {", *_keys(ExecutorConfig, "executor"), "}", *defaults, "}", ""])
-
-
 if __name__ == "__main__":
-    KEYS_FILE.write_text(executor_keys(), encoding="utf-8")
     for each in (*PAGES, *TABLES):
         (DOCS / each).write_text(page(each), encoding="utf-8")

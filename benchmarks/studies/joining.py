@@ -21,7 +21,6 @@ from typing import Any, Final
 
 import numpy as np
 
-from executor.engines.config import EnginesConfig
 from executor.sharing.lending.joiners import JoinerHooks, Joiners, Slots
 from executor.sharing.lending.workers import Slot, WorkerLauncher
 from executor.sharing.swap.trainer import LaunchedTrainer, Ranks
@@ -31,6 +30,7 @@ from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.batch import Sample, TrainBatch
 from executor.trainer.processes import TrainerProcesses
 from executor.trainer.spec import TrainerConfig
+from libra.config._executor.engines import EnginesConfig
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
 

@@ -33,7 +33,7 @@ from libra.config._sources.env_table import VARIABLES
 from libra.config._trl.table import GRPO
 from libra.config.document import Document, apply_overrides
 from libra.config.job._cell_files import find_cell_file
-from libra.config.job._smallest_job import name_after_file
+from libra.config.job._completing.model import name_of
 from libra.config.job.planned_file import dumped, may_replace, standing_alone
 from libra.config.policies._snapshots import move_to_files
 from libra.config.policies.sections import section_key
@@ -96,8 +96,10 @@ def run(
         config,
     )
     apply_overrides(document, chosen.overrides, "backend=")
-    name_after_file(document)
-    root = Path(out or default_root(str(document.tree.get("name") or "job"))).expanduser().absolute()
+    document.tree.setdefault(
+        "name", name_of(document)
+    )  # The job's file has another name than the experiment's.
+    root = Path(out or default_root(name_of(document) or "job")).expanduser().absolute()
     file = _free_job_file(root, chosen.kind)
     files = move_to_files(document, file.parent, by_hash=False)
     files[file.name] = f"{_HEADER}run.\n{dumped(standing_alone(document.copy()))}".encode()

@@ -18,7 +18,6 @@ from executor.runtime.batch_job import job_script
 from executor.startup._checks import speculation as _speculation
 from executor.startup._checks.algorithm import try_plugins
 from executor.startup._checks.ask_vllm import ask_vllm
-from executor.startup._checks.fp8 import fp8_keys
 from executor.startup._checks.memory import Verdict, host_fit, trainer_fit
 from executor.startup._checks.preflight import (
     check_collective,
@@ -38,7 +37,9 @@ from executor.system.launchers.allocation import Allocation
 from executor.system.launchers.base import Launcher
 from executor.trainer.spec import running_layout
 from libra.config._launchers import abilities_of
+from libra.config._runnable.fp8 import fp8_keys
 from libra.config._shipped import install_executor
+from libra.config.job._statement import job_lines, stated
 from libra.config.policies._start_ahead import ahead_limits
 from libra.config.resolve import Resolved
 from libra.core.errors import UserError
@@ -147,6 +148,7 @@ def described_job(plan: RunPlan) -> list[str]:
         *([f"adapter      training continues {start}, and the reference model includes it"] if start else []),
         f"task         {plan.environment_kind}; {experiment.batch_size // experiment.n_samples} prompts x "
         f"{experiment.n_samples} samples a step, {experiment.total_steps} steps",
+        *(f"job          {line.removeprefix('job: ')}" for line in job_lines([stated(plan.resolved)])),
         *_trainer(plan),
         f"weight sync  {config.weight_sync.mode}, "
         + ("a failed one ends the run" if config.weight_sync.required else "a failed one is reported"),

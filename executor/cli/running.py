@@ -27,6 +27,7 @@ from executor.startup.launching import allocation_for, open_launcher
 from executor.startup.plan import RunPlan, make_plan
 from executor.system import _progress, liveness
 from executor.system.launchers.allocation import Allocation
+from libra.config.job._statement import marks_of
 from libra.core._parts import Option
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
@@ -209,6 +210,7 @@ def host_of(plan: RunPlan, folder: RunFolder) -> Host:
             code_hash=code_hash(SOURCES),
             compiled=compiled.in_use,
             notes=(*notes, *folder.warnings),
+            job=marks_of(plan.resolved),
         )
 
     return Host(info, clock.info)

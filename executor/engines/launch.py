@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Protocol
 
 from executor.engines.command import EngineCommand, EngineSpec, Installed, Transfer, engine_command
-from executor.engines.config import EnginesConfig
 from executor.system.launchers.base import Launcher, Node, Process, Program
 from executor.system.launchers.guard import OWN_TMPDIR
+from libra.config._executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId

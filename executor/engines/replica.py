@@ -16,7 +16,6 @@ import aiohttp
 
 from executor.engines._http.client import EngineClient, ModelInfo, first_line, is_up
 from executor.engines.command import has_own_worker_extension
-from executor.engines.config import EnginesConfig
 from executor.engines.errors import EngineError, EngineStartError, EngineTimeout, LoadFailed
 from executor.engines.launch import EngineLauncher, LaunchedEngine, ReplicaPlan, RunningEngine
 from executor.engines.weights import (
@@ -27,6 +26,7 @@ from executor.engines.weights import (
     WeightSource,
     WeightUpdate,
 )
+from libra.config._executor.engines import EnginesConfig
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId, WeightVersion
 

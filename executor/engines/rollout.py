@@ -15,7 +15,6 @@ import aiohttp
 
 from executor.engines._group_drafts.exchange import DraftExchange
 from executor.engines._http.client import EngineClient, EngineMetrics, ModelInfo
-from executor.engines.config import EnginesConfig
 from executor.engines.errors import EngineError, EngineStartError, LoadFailed
 from executor.engines.kv_mover import KvMover
 from executor.engines.launch import EngineLauncher, ReplicaPlan
@@ -26,6 +25,7 @@ from executor.engines.serving import Surroundings, Tasks, TurnServer
 from executor.engines.turns import TurnStore
 from executor.engines.weights import WeightSource
 from executor.system import _progress
+from libra.config._executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core import actions as act
 from libra.core import events as ev

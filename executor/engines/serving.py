@@ -14,7 +14,6 @@ from typing import Any, Final
 from executor.engines._group_drafts.exchange import DraftExchange, request_suffix
 from executor.engines._http.wire import GenerateRequest, GenerateResult, inexact_settings_of
 from executor.engines.command import has_logits_processors
-from executor.engines.config import EnginesConfig
 from executor.engines.errors import (
     EngineError,
     EngineTimeout,
@@ -26,6 +25,7 @@ from executor.engines.lives import Life
 from executor.engines.replica import RealReplica
 from executor.engines.turns import Turn, TurnStore
 from executor.tasks.episodes import TurnPrompt
+from libra.config._executor.engines import EnginesConfig
 from libra.core import actions as act
 from libra.core._continuation import ENDED, PAUSED, Continuation
 from libra.core.ids import ActionId, FailureKind

@@ -25,8 +25,8 @@ from executor.trainer.spec import estimate_memory
 from libra.config._launchers import abilities_of
 from libra.config.document import Document
 from libra.config.fleet import ResolvedFleet, ResolvedPipeline, resolve_fleet
-from libra.config.policies._earlier_rules import KEPT_RULES, keep_earlier_rules
-from libra.config.resolve import Resolved
+from libra.config.policies._earlier_rules import EARLIER_DEFAULT, KEPT_RULES
+from libra.config.resolve import REAL_RUN, Resolved
 from libra.config.schema import ClusterConfig
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
@@ -34,7 +34,6 @@ from libra.core.events import RunStarted
 from libra.core.ids import NodeId, ReplicaId, Supply, WeightVersion
 from libra.fleet.names import Role, rollout_base_port
 from libra.fleet.pipeline import PipelineSpec
-from libra.system.slurm.config import SlurmConfig
 
 PIPELINES: Final = "pipelines"
 """The folder, in a fleet's own, that holds a run folder for each pipeline."""
@@ -100,17 +99,21 @@ def resolve_real_fleet(
 ) -> ResolvedFleet:
     """Validate a fleet file for the executor, and give each pipeline its ports. Raises UserError.
 
-    resumes: gives the folder of the fleet of a name, whose pipelines keep the routing rules that they began with.
+    resumes: gives the folder of the fleet of a name, whose pipelines keep the choices and rules that they began with.
     """
-    fleet = resolve_fleet(document, {"executor": ExecutorConfig, "slurm": SlurmConfig}, variables=variables)
+
+    def stored(fleet_name: str, name: str) -> dict[str, Any] | None:
+        with of_pipeline(name):
+            return stored_config(resumes(fleet_name) / PIPELINES / name) if resumes else None
+
+    fleet = resolve_fleet(document, REAL_RUN, variables=variables, stored=stored)
     windows, pipelines = _port_windows(fleet), dict[str, ResolvedPipeline]()
     for name, pipeline in fleet.pipelines.items():
         own = pipeline.resolved.document.copy()
         if name in windows:
             own.replace(_PORTS, windows[name], "the pipeline's port window")
         with of_pipeline(name):
-            stored = resumes and stored_config(resumes(fleet.config.name) / PIPELINES / name)
-            if stored and keep_earlier_rules(own, stored):
+            if EARLIER_DEFAULT in own.origins.values():
                 logging.getLogger(__name__).warning("note: pipeline %s: %s", name, KEPT_RULES)
             pipelines[name] = replace(pipeline, resolved=resolve_for_executor(own))
             _check_pipeline(name, pipelines[name].resolved)

@@ -56,7 +56,6 @@ from executor.sharing.swap.last_engine import bring_one_up
 from executor.sharing.swap.restart import RestartHooks, Restarts
 from executor.sharing.swap.trainer import LaunchedTrainer
 from executor.startup._backend import described_backend
-from executor.startup._checks.fp8 import fp8_keys
 from executor.startup.launching import empty_kv_folder, engine_launcher
 from executor.startup.plan import RunPlan, train_layout
 from executor.system import _progress
@@ -70,6 +69,7 @@ from executor.tasks.environments._lifetime import OpenEpisodes
 from executor.tasks.environments._serving import serving_notes
 from executor.tasks.episodes import Episode, EpisodeStore
 from executor.trainer._models.any_family import probe_tokens
+from libra.config._runnable.fp8 import fp8_keys
 from libra.config.policies._start_ahead import ahead_limits
 from libra.core import events as ev
 from libra.core._progress import ProgressWatch

@@ -28,7 +28,6 @@ from executor.runtime.store.plan_file import PlanFile
 from executor.runtime.store.run_folder import CHECKPOINTS, START_MODEL, RunFolder
 from executor.runtime.world.weights import MAX_PROBE_ERROR, PublishedWeights
 from executor.sharing.swap.trainer import LaunchedTrainer, Ranks
-from executor.startup._checks.fp8 import MAX_FP8_PROBE_ERROR, fp8_keys
 from executor.startup._checks.preflight import close_environment
 from executor.startup._start_adapter import start_folder
 from executor.startup._threads import cpu_threads
@@ -39,6 +38,7 @@ from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.environments._hosting import HostsPrograms
 from executor.trainer.client import TrainerClient, TrainerLost
 from executor.trainer.processes import TrainerProcesses
+from libra.config._runnable.fp8 import MAX_FP8_PROBE_ERROR, fp8_keys
 from libra.core.errors import UserError
 from libra.core.ids import EndReason, WeightVersion
 

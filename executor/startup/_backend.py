@@ -3,14 +3,14 @@
 from pathlib import Path
 
 from executor.config import resolve_for_executor
-from executor.engines.command import Device, Installed, has_own_worker_extension
-from executor.engines.config import EnginesConfig
+from executor.engines.command import Installed
 from executor.engines.vllm_plugins._adapter import adapter_flags
 from executor.runtime.store.run_folder import CHECKPOINTS
 from executor.trainer._models.shape import ModelShape, shape_from
 from executor.trainer._resuming import check_resumable
 from executor.trainer.spec import TrainerConfig
-from libra.config.job._smallest_job import CHOSEN
+from libra.config._executor.engines import EnginesConfig
+from libra.config.job._origins import CHOSEN
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at
 from libra.core._parts import Key
@@ -69,29 +69,12 @@ def check_backend(
     model: Path,
     resumes: Path | None,
 ) -> None:
-    """Refuse engines that cannot serve the adapter, and a checkpoint that this trainer cannot resume."""
-    if trainer.lora and (installed is None or has_own_worker_extension(engines)):
-        raise UserError(
-            "the engines need Libra's worker extension to load adapters; let Libra start them, without "
-            "--worker-extension-cls",
-            key="trainer.lora",
-        )
-    if trainer.trust_remote_code and not trainer.fsdp:
-        raise UserError(
-            "true, but Megatron runs no such code; set trainer.fsdp: true",
-            key="executor.trainer.trust_remote_code",
-        )
+    """Refuse a model whose weights the engines cannot reload, and a checkpoint that this trainer cannot resume."""
     if not trainer.lora and (model / "config.json").is_file() and _is_gpt_oss(model):
         raise UserError(
             f"model {model}: vLLM keeps gpt-oss's old experts and attention sinks when it reloads weights, so "
             "only an adapter can be trained",
             fix=("set ", Key("trainer.lora")),
-        )
-    is_recurrent = any(layer.mixer.kind == "linear" for layer in shape.priced.layers)
-    if is_recurrent and installed and installed.device is Device.CPU and engines.dtype != "bfloat16":
-        raise UserError(
-            f"{engines.dtype}, but on a CPU vLLM runs recurrent layers only in bfloat16; set that",
-            key="executor.engines.dtype",
         )
     saved = sorted((resumes / CHECKPOINTS).glob("step-*[0-9]/trainer/trainer.json")) if resumes else []
     if saved and any(model.glob("*.safetensors")):  # Otherwise the trainer checks it, after the download.

@@ -11,12 +11,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 from executor.config import ExecutorConfig
 from executor.config import resolve_for_executor as resolve_for_executor  # released under this module
 from executor.engines.command import Device, Installed, check_engines, find_vllm
-from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan
 from executor.runtime.results.held_out import Splits
 from executor.runtime.shared_load import settings_of
@@ -24,8 +22,6 @@ from executor.runtime.store.plan_file import PlanFile, StoredPlan
 from executor.runtime.store.run_folder import PLANS_FILE, stored_config
 from executor.startup._backend import check_backend, engine_flags, with_backend_for
 from executor.startup._checks.draft_model import check_draft
-from executor.startup._checks.engine_limits import check_caches
-from executor.startup._checks.fp8 import as_served, check_fp8, check_widths, expert_flags
 from executor.startup._checks.site import check_device, installed_vllm
 from executor.startup._checks.speculation import check_speculation, with_lengths_for
 from executor.startup._on_paper import local_source, model_on_paper, tasks_on_paper, vllm_on_paper
@@ -36,10 +32,15 @@ from executor.startup.tasks import find_tasks
 from executor.startup.trainer import resolve_trainer
 from executor.system.access import new_secret
 from executor.tasks.environments.base import Environment
-from executor.tasks.episodes import SamplingConfig
 from executor.trainer._models.shape import ModelShape
-from executor.trainer.spec import GrpoConfig, MemoryEstimate, TrainerConfig, estimate_memory, running_layout
+from executor.trainer.spec import MemoryEstimate, TrainerConfig, estimate_memory, running_layout
+from libra.config._executor.engines import EnginesConfig
 from libra.config._launchers import LauncherAbilities, abilities_of
+from libra.config._runnable.caches import check_caches
+from libra.config._runnable.engines import check_engine_tp
+from libra.config._runnable.fp8 import as_served, expert_flags
+from libra.config._runnable.rules import require_model_and_engines, require_settings
+from libra.config._runnable.sampling import PROCESSED_LOGPROBS as PROCESSED_LOGPROBS
 from libra.config.job._algorithm import SECTION
 from libra.config.resolve import Resolved
 from libra.config.schema import ClusterConfig, ExperimentConfig
@@ -50,7 +51,7 @@ from libra.core.events import RunStarted
 from libra.core.ids import NodeId, ReplicaId, Supply, WeightVersion
 from libra.core.ports import Solve
 from libra.cost.colocation import share_beside_trainer
-from libra.cost.hardware import find_gpu, kv_capacity_tokens
+from libra.cost.hardware import find_gpu
 from libra.cost.training.layout import TrainLayout
 from libra.planner.placement import adopt, first_fit, train_gpus_at_start
 from libra.planner.plan import Plan
@@ -119,11 +120,6 @@ def lay_out(
         taken[node] += tp
     dedicated = dedicated_replicas(tp_list, train.num_gpus) if colocate else ()
     return RunLayout(cluster.gpus_per_node, train_gpus, tuple(replicas), on_gpus, colocate, dedicated)
-
-
-_TEMPERATURES: Final = (0.01, 2.0)
-"""vLLM silently raises a lower temperature and rejects a higher one."""
-PROCESSED_LOGPROBS: Final = ("--logprobs-mode", "processed_logprobs")
 
 
 @dataclass(frozen=True)
@@ -224,7 +220,7 @@ class RunPlan:
 
     def with_split(self, trainer: TrainerConfig, tp_list: Sequence[int]) -> "RunPlan":
         """The same run with this trainer and these replicas; `resolved` stays as it is. Raises UserError."""
-        _check_engine_tp(tp_list, self.shape, self.model_path)
+        check_engine_tp(tp_list, self.shape.priced)
         layout = _layout(self.resolved.experiment, self.config, trainer, self.installed, list(tp_list))
         gpu = self.resolved.experiment.trainer_pool.gpu
         memory = estimate_memory(
@@ -320,28 +316,14 @@ def make_plan(resolved: Resolved, resumes: Path | None = None, *, on_paper: bool
     vLLM or data; such a plan cannot be run.
     """
     resolved = with_initial_split(resolved, resumes)
-    experiment = resolved.experiment
     config: ExecutorConfig = resolved.private["executor"]
-    if not (config.playback or isinstance(experiment.workload, EnvironmentWorkload)):
-        raise UserError(
-            f"{experiment.workload.kind} gives lengths without texts; to train, take kind: environment, or set "
-            "executor.playback: true to play these lengths",
-            key="workload.kind",
-        )
-    if not experiment.training:
-        raise UserError(
-            "0; a real run trains, so give the trainer at least one GPU (or CPU process)", key="train_gpus"
-        )
-    resolved.check_policies()
-    _refuse_simulated_engines(experiment)
-    _check_sampling(config.sampling, config.engines, config.trainer.grpo)
+    require_settings(resolved)
     resolved, source, shape = _find_model(resolved, config.model_path, resumes, on_paper)
     experiment, config = resolved.experiment, resolved.private["executor"]
     model_path = source.folder
     check_adapter(experiment.trainer.lora, source, shape)
     rollout = experiment.heterogeneous_rollout
     trainer = resolve_trainer(_own_trainer(resolved), experiment, shape)
-    _check_engine_tp(rollout.tp_list(), shape, model_path)
     evidence = resolved.evidence_paths()
     if evidence is not None:
         evidence.warm()
@@ -349,13 +331,18 @@ def make_plan(resolved: Resolved, resumes: Path | None = None, *, on_paper: bool
     installed = _find_engines(resolved, config, on_paper, resumes)
     resolved = with_lengths_for(resolved, installed, shape.priced)
     experiment = resolved.experiment
-    _check_fast_rollouts(experiment, config, installed, shape, model_path, on_paper)
+    require_model_and_engines(resolved, shape.priced, installed)
+    check_draft(
+        experiment.heterogeneous_rollout.engine.speculation,
+        shape.priced,
+        model_path,
+        rollout.max_model_len,
+        on_paper=on_paper,
+    )
     check_backend(trainer, shape, config.engines, installed, model_path, resumes)
     make_tasks = partial(tasks_on_paper, resolved) if on_paper else find_tasks(resolved)
     solve = real_solver(resolved, train_layout(trainer).numbers, shape, installed)
     layout = _layout(experiment, config, trainer, installed, rollout.tp_list())
-    if layout.on_gpus and installed is not None:
-        _check_engines_fit(experiment, shape)
     workload, made, kind, splits = make_tasks()
     check_speculation(experiment, config, installed, (*config.sampling.stop, *made.turn_rules.stop))
     plan = RunPlan(
@@ -382,23 +369,6 @@ def make_plan(resolved: Resolved, resumes: Path | None = None, *, on_paper: bool
     return plan
 
 
-def _check_fast_rollouts(
-    experiment: ExperimentConfig,
-    config: ExecutorConfig,
-    installed: Installed | None,
-    shape: ModelShape,
-    model_path: Path,
-    on_paper: bool,
-) -> None:
-    """Raise UserError unless the engines can serve this model in FP8 and with its draft, as far as they are to."""
-    rollout = experiment.heterogeneous_rollout
-    check_fp8(experiment, config, installed)
-    check_widths(experiment, installed, shape.priced)
-    check_draft(
-        rollout.engine.speculation, shape.priced, model_path, rollout.max_model_len, on_paper=on_paper
-    )
-
-
 def _find_engines(
     resolved: Resolved, config: ExecutorConfig, on_paper: bool, resumes: Path | None
 ) -> Installed | None:
@@ -411,23 +381,8 @@ def _find_engines(
     # A run that has begun only gets a warning, since its hardware_config cannot change.
     if abilities.needs_allocation and not (resumes and stored_config(resumes)):
         check_device(resolved, installed)
-    if installed is not None and config.engines.api_key_variable:
-        raise UserError(
-            "is for launcher: static, and these engines get the run's own secret; remove it",
-            key="executor.engines.api_key_variable",
-        )
-    if installed is None and rollout.engine.num_gpu_blocks_override:
-        raise UserError(
-            "Libra does not start these engines; remove it, and give them --num-gpu-blocks-override yourself",
-            key="heterogeneous_rollout.engine.num_gpu_blocks_override",
-        )
     if installed is not None:
         check_engines(config.engines, rollout.engine, installed.device, colocated=experiment.colocate)
-    elif experiment.kv_transfer:
-        raise UserError(
-            "externally started engines cannot copy KV caches; set none, or executor.launcher: local",
-            key="heterogeneous_rollout.engine.kv_transfer",
-        )
     if installed and installed.is_before(0, 31) and config.trainer.routing_replay and experiment.kv_transfer:
         raise UserError(
             f"{installed.package} {installed.version} returns no experts from an engine that copies KV caches; "
@@ -440,70 +395,6 @@ def _find_engines(
 def train_layout(trainer: TrainerConfig) -> TrainLayout:
     """The trainer's layout, as plans have it."""
     return running_layout(trainer)
-
-
-def _check_sampling(sampling: SamplingConfig, engines: EnginesConfig, grpo: GrpoConfig) -> None:
-    """A real run always trains, so the loss must know the distribution that is sampled from."""
-    if sampling.temperature == 0:
-        raise UserError(
-            "0 makes all samples of a group equal, so there is nothing to learn; set 1",
-            key="executor.sampling.temperature",
-        )
-    lowest, highest = _TEMPERATURES
-    if not lowest <= sampling.temperature <= highest:
-        raise UserError(
-            f"vLLM cannot sample at {sampling.temperature:g}; set a value from {lowest:g} to {highest:g}",
-            key="executor.sampling.temperature",
-        )
-    is_uncorrected = grpo.convention == "trl" and grpo.importance_cap is None and grpo.recompute_logprobs
-    for name, neutral in (("top_p", 1), ("top_k", 0)):
-        if (value := getattr(sampling, name)) != neutral and not is_uncorrected:
-            raise UserError(
-                f"{value:g} truncates the distribution, but the loss uses log-probs over the whole vocabulary; "
-                f"set {neutral}, or train as TRL does, with executor.trainer.grpo: {{convention: trl, "
-                "importance_cap: null, recompute_logprobs: true}",
-                key=f"executor.sampling.{name}",
-            )
-    if not sampling.seeded and len(engines.endpoints) > 1:
-        raise UserError(
-            "false would let external engines with the same --seed draw the same samples; set true",
-            key="executor.sampling.seeded",
-        )
-    flags = [arg.replace("_", "-") for arg in engines.extra_args]
-    if sampling.temperature != 1 and any(flag.startswith(PROCESSED_LOGPROBS[0]) for flag in flags):
-        raise UserError(
-            f"{PROCESSED_LOGPROBS[0]} is set by the driver at temperature {sampling.temperature:g}; leave it "
-            "out",
-            key="executor.engines.extra_args",
-        )
-
-
-def _refuse_simulated_engines(experiment: ExperimentConfig) -> None:
-    rollout, per_node = experiment.heterogeneous_rollout, experiment.cluster.gpus_per_node
-    if (tp := max(rollout.tp_list())) > per_node:
-        raise UserError(
-            f"tp {tp} spans several nodes, which is simulated only; use a divisor of {per_node}",
-            key="heterogeneous_rollout.instances",
-        )
-
-
-def _check_engine_tp(sizes: Sequence[int], shape: ModelShape, model_path: Path) -> None:
-    for tp in sorted(set(sizes)):
-        if shape.num_kv_heads % tp and tp % shape.num_kv_heads:
-            raise UserError(
-                f"tp {tp} is incompatible with the {shape.num_kv_heads} KV heads of {model_path}; use a divisor",
-                key="heterogeneous_rollout.instances",
-            )
-
-
-def _check_engines_fit(experiment: ExperimentConfig, shape: ModelShape) -> None:
-    """The configuration was checked with `model_arch_config`, which may be a smaller model than the one that runs."""
-    rollout, gpu = experiment.heterogeneous_rollout, find_gpu(experiment.hardware_config)
-    try:
-        for tp in sorted(set(rollout.tp_list())):
-            kv_capacity_tokens(gpu, as_served(shape.priced, experiment), tp, rollout.gpu_memory_utilization)
-    except UserError as error:
-        raise UserError(error, key="executor.model_path") from None
 
 
 def _find_model(
@@ -543,12 +434,6 @@ def _layout(
     spans_nodes = abilities_of(config.launcher).spans_nodes
     cluster = experiment.cluster if spans_nodes else ClusterConfig(1, experiment.cluster.num_gpus)
     on_gpus = installed.device is Device.CUDA if installed else experiment.hardware_config != CPU
-    if experiment.colocate and on_gpus and installed is None:
-        raise UserError(
-            "static, but with colocate Libra must start the engines on the trainer's GPUs itself; set local or "
-            "slurm",
-            key="executor.launcher",
-        )
     try:
         return lay_out(
             cluster,

@@ -19,6 +19,8 @@ from executor.engines.command import Device, Installed
 from executor.runtime.store.run_folder import stored_config
 from executor.trainer._models.shape import ModelShape
 from libra.config._launchers import abilities_of
+from libra.config._runnable.planning import abilities_of_trainer, check_plan_exists
+from libra.config._runnable.planning import forced_plan as forced_plan  # released under this module
 from libra.config.document import Document, Tree
 from libra.config.planning import (
     PLANNED,
@@ -32,19 +34,14 @@ from libra.config.planning import (
 )
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at, value_at
-from libra.core._parts import Key
-from libra.core.errors import UserError, changed
+from libra.core.errors import UserError
 from libra.core.ports import Solve
 from libra.cost.hardware import find_model
-from libra.cost.training.layout import TrainLayout
 from libra.cost.training.layout_search import TrainerLayoutConfig
 from libra.planner.elastic.pool import HybridPool
 from libra.planner.history import TrajectorySizes
-from libra.planner.infeasible import require_plan
 from libra.planner.placement import place
 from libra.planner.plan import Plan
-from libra.planner.problem import TrainerAbilities
-from libra.planner.train_options import train_layouts
 from libra.system._usercode.shadowing import module_command
 from libra.workloads.environment import EnvironmentWorkload
 
@@ -82,7 +79,6 @@ _SPLIT: Final = (
     _STRATEGY,
     "global_resource_planner.fixed_train_gpus",
 )
-_TRAIN_GPUS: Final = ("force_train_gpus", "runtime_training_pool_target_gpus", "fixed_train_gpus")
 _SIZES: Final = (*(f"train_{name}_size" for name in ("tp", "pp", "cp", "dp", "ep")), "micro_batch_tokens")
 
 
@@ -127,18 +123,6 @@ def _with_stored_split(resolved: Resolved, stored: Document) -> Resolved:
     return resolve_for_executor(document)
 
 
-def _plans_other_trainers(resolved: Resolved) -> bool:
-    """Whether plans may have another trainer than the one that runs, be it only for the record."""
-    experiment = resolved.experiment
-    planner = experiment.global_resource_planner
-    if planner.runtime_reconfigure_training is not None:
-        return planner.runtime_reconfigure_training
-    if planner.runtime_training_pool_plan_only:
-        return True
-    is_forced = planner.constraints().train_gpus not in (0, experiment.train_gpus)
-    return is_forced and not planner.runtime_dynamic_reconfiguration_enabled
-
-
 def swaps_trainer(resolved: Resolved) -> bool:
     """Whether a plan may restart the trainer under another layout."""
     planner = resolved.experiment.global_resource_planner
@@ -146,27 +130,6 @@ def swaps_trainer(resolved: Resolved) -> bool:
     return (
         applies and bool(planner.runtime_reconfigure_training) and not planner.runtime_training_pool_plan_only
     )
-
-
-def forced_plan(resolved: Resolved, current: Plan) -> Plan | None:
-    """The plan that the `force_*` settings lead to, if they fix the size of the trainer and of the replicas.
-
-    Where the search has several layouts to choose from, this is the first. Call `real_solver` before.
-    """
-    planner = resolved.experiment.global_resource_planner
-    if not (
-        planner.enabled and planner.runtime_dynamic_reconfiguration_enabled and planner.force_rollout_tp_list
-    ):
-        return None
-    train: TrainLayout | None = current.train
-    if _plans_other_trainers(resolved):
-        num_gpus = planner.constraints().train_gpus
-        if num_gpus != current.train_gpus:
-            train = next(train_layouts(problem_of(resolved), num_gpus), None)
-    if train is None:
-        return None
-    plan = Plan(train, tuple(sorted(planner.force_rollout_tp_list, reverse=True)))
-    return None if planner.forbidden_by(current, plan) else plan
 
 
 def real_solver(
@@ -177,62 +140,13 @@ def real_solver(
     layout: the trainer's. installed: see `RunPlan`.
     """
     planner = resolved.experiment.global_resource_planner
-    if planner.elastic_hybrid_planning_enabled:
-        _check_lending(resolved, shape, installed)
+    if planner.changes_runs:
+        _check_prices(resolved, shape, installed)
     if not planner.enabled:
         return None
-    if installed is None and planner.runtime_dynamic_reconfiguration_enabled:
-        raise UserError(
-            "externally started engines cannot be changed by a plan; use executor.launcher: local, or only "
-            "record plans (runtime_dynamic_reconfiguration_enabled: false)",
-            key="global_resource_planner.enabled",
-        )
-    _check_prices(resolved, shape, installed)
-    abilities = TrainerAbilities(layout=() if _plans_other_trainers(resolved) else layout)
-    _require_plan(resolved, abilities)
+    check_plan_exists(resolved, layout)
+    abilities = abilities_of_trainer(resolved, layout)
     return solver_of(resolved, abilities, SimulatorProcess(resolved.tree()))
-
-
-def _check_lending(resolved: Resolved, shape: ModelShape, installed: Installed | None) -> None:
-    if installed is None:
-        raise UserError(
-            "the GPUs of externally started engines cannot be lent; use executor.launcher: local or slurm",
-            key="global_resource_planner.elastic_hybrid_planning_enabled",
-        )
-    experiment, key = resolved.experiment, "global_resource_planner.elastic_hybrid_min_rollout_gpus"
-    least, num_gpus = (
-        experiment.global_resource_planner.elastic_hybrid_min_rollout_gpus,
-        experiment.cluster.num_gpus,
-    )
-    if least >= num_gpus:
-        raise UserError(
-            f"{least} leaves none of the cluster's {num_gpus} GPUs to train; set less than the "
-            f"{sum(experiment.heterogeneous_rollout.tp_list())} that serve",
-            place=origin_at(resolved.document, key),
-            key=key,
-        )
-    _check_prices(resolved, shape, installed)
-
-
-def _require_plan(resolved: Resolved, abilities: TrainerAbilities) -> None:
-    """The refusal names the setting that gave the trainer's size, and what lets that size change."""
-    experiment = resolved.experiment
-    planner = experiment.global_resource_planner
-    try:
-        require_plan(problem_of(resolved, abilities))
-    except UserError as error:
-        forced = Key("global_resource_planner.force_train_gpus")
-        if forced not in error.parts:
-            raise
-        name = next(name for name in _TRAIN_GPUS if getattr(planner, name))
-        hint = "the trainer has whole replicas of TP x PP x CP GPUs, beside the engines"
-        if abilities.layout:
-            hint = (
-                "the trainer keeps its size without runtime_reconfigure_training (GRP_RECONFIGURE_TRAINING=1)"
-            )
-        given = Key(f"global_resource_planner.{name}")
-        named = changed(error, lambda part: given if part == forced else part)
-        raise UserError((named, f": {hint}"), place=origin_at(resolved.document, given.path)) from None
 
 
 def _check_prices(resolved: Resolved, shape: ModelShape, installed: Installed | None) -> None:

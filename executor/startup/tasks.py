@@ -13,8 +13,6 @@ from executor.tasks.environments.playback import Playback
 from executor.tasks.environments.registry import find_environment
 from libra.config._workload import workload_of
 from libra.config.resolve import Resolved
-from libra.config.unchecked import origin_at
-from libra.core.errors import UserError
 from libra.workloads.environment import EnvironmentWorkload
 
 _FILTERED_SHARE: Final = 0.9
@@ -34,13 +32,7 @@ def find_tasks(resolved: Resolved) -> Callable[[], Tasks]:
     """Check the settings now, and return what loads the data, which can take minutes. Both raise UserError."""
     config: ExecutorConfig = resolved.private["executor"]
     workload = resolved.experiment.workload
-    _check_room_for_evaluation(resolved, config)
     if config.playback:
-        if config.evaluation.is_on:
-            raise UserError(
-                "executor.playback has no tasks to evaluate; set its enabled: false",
-                key="executor.evaluation",
-            )
         return lambda: _played(resolved)
     assert isinstance(workload, EnvironmentWorkload)
     entry = find_environment(workload.environment, resolved.document)
@@ -58,24 +50,9 @@ def find_tasks(resolved: Resolved) -> Callable[[], Tasks]:
     return load
 
 
-def _check_room_for_evaluation(resolved: Resolved, config: ExecutorConfig) -> None:
-    ahead, evaluation = resolved.experiment.start_ahead, config.evaluation
-    if ahead.enabled and evaluation.is_on and evaluation.interval_steps and not ahead.evaluation_environments:
-        raise UserError(
-            "is 0, but evaluations between train steps open environments too; set it to the number that they "
-            "may have",
-            place=origin_at(resolved.document, "start_ahead.enabled"),
-            key="start_ahead.evaluation_environments",
-        )
-
-
 def _played(resolved: Resolved) -> Tasks:
     experiment = resolved.experiment
-    workload, n_samples = experiment.workload, experiment.n_samples
-    if isinstance(workload, EnvironmentWorkload) and workload.simulated is None:
-        raise UserError(
-            "there are no lengths to play; name them in workload.simulated", key="executor.playback"
-        )
+    n_samples = experiment.n_samples
     filters = bool(getattr(resolved.policies["training"].config, "dynamic_sampling", False))
     steps = experiment.total_steps + experiment.max_head_offpolicyness + 1
     wanted = (steps * experiment.batch_size + experiment.max_concurrent_rollouts) / n_samples

@@ -7,7 +7,6 @@ from executor.config import with_shared_settings
 from executor.trainer._models.shape import ModelShape
 from executor.trainer.spec import TrainerConfig, check_trainer
 from libra.config.schema import ExperimentConfig
-from libra.core.errors import UserError
 from libra.core.events import LAYOUT
 from libra.cost.training.layout_search import nearest_layout
 from libra.cost.training.memory import fit_recompute
@@ -26,10 +25,6 @@ def resolve_trainer(
 
     planned, num_gpus: a plan's layout (`libra.core.events.LAYOUT`), or only its size, in place of the experiment's.
     """
-    if own.seed not in (0, experiment.seed):
-        raise UserError(
-            f"{own.seed}, but seed is {experiment.seed}; give it once", key="executor.trainer.seed"
-        )
     shared = experiment.running_trainer
     if planned:
         num_gpus, sizes = prod(planned[:4]), dict(zip(LAYOUT, planned, strict=True))

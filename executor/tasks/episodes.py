@@ -6,59 +6,18 @@ version that generated it are kept beside it. Trainer, engines and environment a
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
+from libra.config._executor.sampling import SamplingConfig as SamplingConfig  # released under this module
 from libra.core.ids import GroupId, TrajectoryId
 
 PROMPT_VERSION: Final = -1
 """Stands in `versions` for a token that no policy generated."""
-
-
-@dataclass(frozen=True, slots=True)
-class SamplingConfig:
-    """How turns are sampled."""
-
-    max_new_tokens: int = 1024
-    """Maximum generated tokens per turn."""
-    temperature: float = 1.0
-    """Sampling temperature, from 0.01 to 2; the loss uses the same temperature."""
-    top_p: float = 1.0
-    """Nucleus sampling threshold. The loss uses the whole vocabulary, so less than 1 needs `grpo.convention: trl` and
-    `importance_cap: null`."""
-    stop: tuple[str, ...] = ()
-    """A turn ends with the token that completes one of these strings, and keeps that token."""
-    seeded: bool = True
-    """Give each turn its own seed, so that a run repeats. vLLM samples seeded turns of a MoE model one by one, so
-    `false` is faster there."""
-    top_k: int = 0
-    """Sample among this many likeliest tokens, under the same conditions as `top_p`; 0 for all."""
-
-    def __post_init__(self) -> None:
-        if self.max_new_tokens < 1:
-            raise ValueError(f"max_new_tokens must be at least 1, got {self.max_new_tokens}")
-        if self.temperature < 0:
-            raise ValueError(f"temperature must not be negative, got {self.temperature}")
-        if not 0 < self.top_p <= 1:
-            raise ValueError(f"top_p must lie in (0, 1], got {self.top_p}")
-        if self.top_k < 0:
-            raise ValueError(f"top_k must be 0 or more, got {self.top_k}")
-        if "" in self.stop:
-            raise ValueError("stop contains an empty string; remove it")
-
-    @property
-    def is_truncated(self) -> bool:
-        """Whether `top_p` or `top_k` leaves tokens out."""
-        return self.top_p < 1 or self.top_k > 0
-
-    def bounded(self, max_tokens: int, stop: Sequence[str] = ()) -> "SamplingConfig":
-        """The same with the smaller bound of a turn (0 bounds nothing), and with further stop strings."""
-        limit = min(self.max_new_tokens, max_tokens or self.max_new_tokens)
-        return replace(self, max_new_tokens=limit, stop=(*self.stop, *stop))
 
 
 @dataclass(frozen=True, slots=True)

@@ -126,6 +126,30 @@ def load_document(path: Path) -> Document:
     return document
 
 
+def mapping_document(tree: Tree) -> Document:
+    """Read a mapping as a file of the same content: a key with dots stands for nested sections. Raises UserError."""
+    document = Document()
+    document.tree = _nested(tree, (), document.source)
+    return document
+
+
+def _nested(tree: Tree, place: KeyPath, origin: str) -> Tree:
+    dotted = [key for key in tree if _DOTTED.fullmatch(key)] if _is_section(place) else []
+    nested = Document()
+    for key in (*(key for key in tree if key not in dotted), *sorted(dotted, key=len)):
+        path = tuple(key.split(".")) if key in dotted else (key,)
+        value = tree[key]
+        if isinstance(value, dict):
+            value = _nested(cast(Tree, value), (*place, *path), origin)
+        if key not in dotted:
+            nested.tree[key] = value
+        elif path[-1] in nested.section(path[:-1]).tree:
+            raise UserError(f"{key} is given twice; keep one", place=origin)
+        else:
+            nested.replace(key, value, origin)
+    return nested.tree
+
+
 def apply_sets(document: Document, assignments: Iterable[str]) -> None:
     """Apply `a.b=value` assignments in order; the value is read as YAML."""
     for assignment in assignments:

@@ -11,7 +11,7 @@ pass the registration and topology checks. A run records `ResolvedFleet.tree()`,
 """
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from math import inf
 from pathlib import Path
@@ -19,8 +19,8 @@ from typing import Any, Final, TypeAlias, cast
 
 from libra.config._sizes import check_sizes
 from libra.config.document import Document, KeyPath, Tree, apply_sets, load_document
-from libra.config.job.priced_model import default_to_hub_model, require_trained_model
-from libra.config.resolve import Resolved, flatten, resolve, to_plain
+from libra.config.job._completing.job import job_of
+from libra.config.resolve import Resolved, flatten, to_plain
 from libra.config.schema import ExperimentConfig, HeterogeneousRolloutConfig
 from libra.config.validate import take_private, validate
 from libra.core.errors import UserError
@@ -195,9 +195,13 @@ class ResolvedPipeline:
 
 
 def resolve_pipeline(
-    name: str, config: FleetDocument, document: Document, blocks: Mapping[str, type[Any]]
+    name: str,
+    config: FleetDocument,
+    document: Document,
+    blocks: Mapping[str, type[Any]],
+    stored: Tree | None = None,
 ) -> ResolvedPipeline:
-    """Pipeline `name` of the document. blocks: see `libra.config.resolve.resolve`. Raises UserError."""
+    """Pipeline `name` of the document. blocks, stored: see `job_of`. Raises UserError."""
     section, pool, place = config.fleet.pipelines[name], config.fleet.pool, _place(name)
     experiment, own = experiment_document(document, place, section.experiment)
     try:
@@ -206,10 +210,7 @@ def resolve_pipeline(
         _register(name, section, share, pool, {"actor_infer": rollout_tp, "actor_train": 1})
         fleet_seed = int(stream(config.seed, f"pipeline.{name}").integers(2**31))
         _Fitting(experiment, own, document, place).fit(share, rollout_tp, pool.gpus_per_node, fleet_seed)
-        default_to_hub_model(experiment)
-        if "executor" not in blocks:
-            require_trained_model(experiment)
-        resolved = resolve(experiment, blocks)
+        resolved = job_of(experiment, blocks, stored=stored).resolved
         _check_shared(resolved)
         train_tp = resolved.experiment.train_layout().tp if share.train else 1
         costs = move_costs(resolved.experiment, rollout_tp, config.fleet.drain_s)
@@ -498,11 +499,13 @@ def resolve_fleet(
     own_blocks: Mapping[str, type[Any]] | None = None,
     *,
     variables: Mapping[str, str] | None = None,
+    stored: Callable[[str, str], Tree | None] = lambda fleet, pipeline: None,
 ) -> ResolvedFleet:
     """Validate a document. Raises UserError.
 
     blocks: private blocks to read in the pipelines' experiments, see `resolve`; own_blocks: those of the document
-    itself. variables: in place of the environment, which is read only for `fleet.dual`.
+    itself. variables: in place of the environment, which is read only for `fleet.dual`. stored: gives the
+    configuration of the run that a pipeline resumes, by the names of the fleet and the pipeline.
     """
     if document.origins:  # a stored configuration has none, and opens as it is
         check_sizes(document)
@@ -517,7 +520,8 @@ def resolve_fleet(
     fleet = replace(config.fleet, allocator=_allocator(config.fleet.allocator, document))
     config = replace(config, fleet=fleet)
     pipelines = {
-        name: resolve_pipeline(name, config, document, blocks or {}) for name in config.fleet.pipelines
+        name: resolve_pipeline(name, config, document, blocks or {}, stored(config.name, name))
+        for name in config.fleet.pipelines
     }
     _check_together(config, pipelines, document)
     return ResolvedFleet(config, pipelines, private, document)

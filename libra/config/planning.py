@@ -12,6 +12,7 @@ from libra.config._workload_facts import (
     preset_for_episodes as preset_for_episodes,  # released under this module
 )
 from libra.config.document import Tree, apply_overrides
+from libra.config.job._origins import PLANNED as PLANNED
 from libra.config.problem import planning_problem
 from libra.config.resolve import Resolved, resolve
 from libra.config.schema import ExperimentConfig
@@ -24,10 +25,8 @@ from libra.planner.history import MAX_HISTORY, TrajectorySizes, sizes_of
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem, TrainerAbilities
 
-PLANNED: Final = "planned"
-"""Origin of settings that a plan has made."""
 PLANNED_BEFORE: Final = "the split of the resumed run"
-"""The same, where the plan was made when the run began."""
+"""Origin of settings that a plan made when the run began. Those of any other plan have `PLANNED`."""
 
 
 def problem_of(resolved: Resolved, abilities: TrainerAbilities | None = None, num_gpus: int = 0) -> Problem:

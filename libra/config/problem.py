@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
 from libra.core.errors import UserError
-from libra.cost.hardware import Gpu, Model, find_gpu, kv_capacity_tokens
+from libra.cost.hardware import Gpu, Model, find_gpu, kv_capacity_tokens, shares_kv_heads
 from libra.cost.serving.sources import rollout_costs
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.sync import SyncCost
@@ -155,6 +155,8 @@ def _replicas(
         ):  # replicas over several nodes are tried only where asked for
             wide = [gpus_per_node * nodes for nodes in (2, 4, 8) if nodes <= experiment.cluster.num_nodes]
             degrees |= {tp for tp in wide if _succeeds(lambda tp=tp: priced([tp]))}
+    # A size that vLLM cannot start is planned with only if the experiment itself asks for it.
+    degrees = {tp for tp in degrees if shares_kv_heads(model, tp) or tp in (*named, *rollout.tp_list())}
     utilization = rollout.gpu_memory_utilization
     fitting = [
         tp for tp in degrees if _succeeds(lambda tp=tp: kv_capacity_tokens(gpu, model, tp, utilization))

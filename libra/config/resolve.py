@@ -8,17 +8,19 @@ from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import numpy as np
 
+from libra.config._executor.block import ExecutorConfig
 from libra.config._key_tree import dotted, leaves
 from libra.config._sizes import check_sizes
 from libra.config.document import Document, KeyPath, Tree, apply_overrides, locate_files
 from libra.config.job._backend import with_real_backend
 from libra.config.job._engines.api_server import with_real_api_server
 from libra.config.job._engines.kv_cache import with_real_kv_cache
-from libra.config.job._executor_block import check_executor_keys
+from libra.config.job._executor_block import executor_settings, with_derived_settings
+from libra.config.job._origins import with_choices_named
 from libra.config.job._profiles import with_profile
 from libra.config.job.trainer_spec import SYNC_MODE, is_stored, unified, without_aliases
 from libra.config.policies._start_ahead import ahead_limits, check_admission
@@ -41,7 +43,11 @@ from libra.policies.planning.splitter import Splitter
 from libra.policies.registry import PolicyEntry, Role, find_policy, source_of
 from libra.record.manifest import config_sha256
 from libra.system._usercode.digest import code_of
+from libra.system.slurm.config import SlurmConfig
 from libra.workloads._shaping.prompt_columns import workload_columns
+
+REAL_RUN: Final[Mapping[str, type[Any]]] = {"executor": ExecutorConfig, "slurm": SlurmConfig}
+"""The private blocks of a real run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +66,12 @@ class Resolved:
     policies: Mapping[Role, ChosenPolicy]
     private: Mapping[str, Any]
     document: Document
+    _executor: ExecutorConfig = dataclasses.field(default_factory=ExecutorConfig, repr=False)
+
+    @property
+    def executor(self) -> ExecutorConfig:
+        """The settings of a real run. A simulation has them too, but does not store them."""
+        return self.private.get("executor", self._executor)
 
     @property
     def workload_folder(self) -> Path:
@@ -200,24 +212,38 @@ class Resolved:
 
 
 def resolve(document: Document, blocks: Mapping[str, type[Any]]) -> Resolved:
-    """Validate a document. `blocks`: private blocks to read, with their dataclasses; the others are ignored.
+    """Validate a complete document. `blocks`: the private blocks to store, with their dataclasses.
 
-    The result's document states trainer and weight sync once (`libra.config.job.trainer_spec`). Raises UserError.
+    Every program validates the blocks of a real run, so that all refuse a wrong value alike. The result's document
+    states trainer and weight sync once (`libra.config.job.trainer_spec`). Raises UserError.
     """
+    try:
+        return _resolved(document, blocks)
+    except UserError as error:
+        explained = with_choices_named(error, document)
+        if explained is error:
+            raise
+        raise explained from None
+
+
+def _resolved(document: Document, blocks: Mapping[str, type[Any]]) -> Resolved:
+    runs = "executor" in blocks
     if not is_stored(document):
         check_sizes(document)
-        if "executor" not in blocks:
-            check_executor_keys(document)
-    document = with_profile(document, runs="executor" in blocks)
-    document = unified(with_implied_settings(document), runs="executor" in blocks)
-    document = with_real_backend(document, runs="executor" in blocks)
-    document = with_real_kv_cache(document, runs="executor" in blocks)
-    document = with_real_api_server(document, runs="executor" in blocks)
+    document = with_profile(document, runs=runs)
+    document = unified(with_implied_settings(document), runs=runs)
     tree = dict(document.tree)
     try:
+        executor = executor_settings(document)
         private = take_private(tree, blocks, document)
+        if "slurm" not in blocks and document.tree.get("slurm") is not None:
+            validate(SlurmConfig, document.tree["slurm"], document, ("slurm",))
     except UserError as error:
         raise UserError(error, also=_shared_errors(tree, document)) from None
+    document = with_real_backend(document, runs=runs)
+    document = with_real_kv_cache(document, runs=runs)
+    document = with_real_api_server(document, runs=runs)
+    tree = {key: value for key, value in document.tree.items() if key not in PRIVATE_BLOCKS}
     locate_files(tree, document)
     experiment = validate(ExperimentConfig, tree, document)
     if experiment.cost.sync.mode == "none":
@@ -229,7 +255,23 @@ def resolve(document: Document, blocks: Mapping[str, type[Any]]) -> Resolved:
             continue
         policies[role] = _choose(role, section, _get(experiment, section), experiment, document)
     check_admission(experiment, policies["admission"].entry, document)
-    return Resolved(experiment, policies, private, document)
+    executor = with_derived_settings(executor, experiment, document)
+    if not runs:
+        return Resolved(experiment, policies, private, document, executor)
+    return with_plans_as_applied(Resolved(experiment, policies, private | {"executor": executor}, document))
+
+
+def with_plans_as_applied(resolved: Resolved) -> Resolved:
+    """The experiment, set to record plans only where a real run could apply none; so its record says what it did."""
+    planner = resolved.experiment.global_resource_planner
+    if not (planner.enabled and planner.runtime_dynamic_reconfiguration_enabled):
+        return resolved
+    if planner.runtime_reconfigure_training or planner.runtime_manage_rollout_processes:
+        return resolved
+    why = "runtime_manage_rollout_processes false"
+    resolved.document.replace("global_resource_planner.runtime_dynamic_reconfiguration_enabled", False, why)
+    blocks: dict[str, type[Any]] = {name: type(block) for name, block in resolved.private.items()}
+    return resolve(resolved.document, blocks)
 
 
 def _shared_errors(tree: Tree, document: Document) -> list[UserError]:

@@ -9,16 +9,16 @@ import dataclasses
 import difflib
 import json
 import types
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache, partial
 from typing import Annotated, Any, Final, TypeVar, Union, cast, get_args, get_origin, get_type_hints
 
 from pydantic import BaseModel, ConfigDict, ValidationError, create_model
 from pydantic_core import ErrorDetails
 
+from libra.config._executor.block import ExecutorConfig
 from libra.config._trl.table import LORA, key_for
 from libra.config.document import Document, KeyPath, Tree
-from libra.config.job._executor_keys import KEYS
 from libra.core._parts import Subject
 from libra.core.errors import UserError, all_of
 from libra.workloads.environment import keys_under_simulated
@@ -26,7 +26,7 @@ from libra.workloads.environment import keys_under_simulated
 T = TypeVar("T")
 
 PRIVATE_BLOCKS: Final = ("sim", "executor", "sweep", "slurm")
-"""Blocks that belong to one program; the others leave them unread."""
+"""Blocks that only one program stores with its runs."""
 
 _STRICT = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False)
 
@@ -149,8 +149,8 @@ def _explain_check(error: ValueError, document: Document, path: KeyPath) -> User
     """A dataclass's own complaint. Where it begins with the name of a field, that field's line is the place."""
     field, rest = named_field(error)
     full = (*path, *field.split("."))
-    if full in document.origins:
-        return UserError((Subject(_dotted(full)), rest), place=document.origins[full])
+    if full in document.origins or full[-1] in document.section(full[:-1]).tree:  # A mapping has no lines.
+        return UserError((Subject(_dotted(full)), rest), place=document.origin(full))
     if not path and rest.startswith(": "):  # The experiment's own checks name whole paths.
         return UserError((Subject(field), rest), place=document.source)
     return UserError(f"{field}{rest}", place=document.origin(path), key=_dotted(path))
@@ -189,8 +189,18 @@ def _meant(path: KeyPath, known: Sequence[str]) -> str:
     is_training = path[0] in ("trainer", "executor") or (len(path) == 1 and "heterogeneous_rollout" in known)
     if _nearest(key, known, cutoff=0.85) or not is_training:
         return _nearest(key, known)
-    moved = [each for each in (*KEYS, "trainer.lora") if each.rpartition(".")[2] == key]
+    keys = (*_keys_of(ExecutorConfig, "executor"), "trainer.lora")
+    moved = [each for each in keys if each.rpartition(".")[2] == key]
     return key_for(key) or min(moved, key=lambda each: each.count("."), default="") or _nearest(key, known)
+
+
+def _keys_of(section: type[Any], path: str) -> Iterator[str]:
+    """Yield the key path of every setting below a dataclass."""
+    for name, kind in get_type_hints(section).items():
+        if isinstance(kind, type) and dataclasses.is_dataclass(kind):
+            yield from _keys_of(kind, f"{path}.{name}")
+        else:
+            yield f"{path}.{name}"
 
 
 def _field_names(container: Any) -> list[str]:

@@ -524,6 +524,11 @@ def require_tp(model: Model, tp: int) -> None:
         )
 
 
+def shares_kv_heads(model: Model, tp: int) -> bool:
+    """Whether vLLM can start `tp` ranks: they split the model's KV heads evenly, or hold equally many copies."""
+    return model.num_kv_heads % tp == 0 or tp % model.num_kv_heads == 0
+
+
 def kv_capacity_tokens(
     gpu: Gpu,
     model: Model,

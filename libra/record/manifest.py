@@ -34,6 +34,7 @@ class RunInfo:
     (`libra.system.compiled`; results are the same). notes: what ran otherwise than configured, one line each. cell:
     point and seed in a sweep, None outside of one. cost_methods: TP degree to `ReplicaCost.method`. warnings: why
     the result may not hold on real hardware, one line each. cost_error: the expected error of a simulation's costs.
+    job: which of the job's main values Libra chose, and why the job is simulated only.
     """
 
     world: World
@@ -52,6 +53,7 @@ class RunInfo:
     cost_methods: Mapping[str, str] = field(default_factory=dict[str, str])
     warnings: tuple[str, ...] = ()
     cost_error: Mapping[str, Any] | None = None
+    job: Mapping[str, Any] = field(default_factory=dict[str, Any])
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +134,7 @@ def manifest(
         "calibration_id": info.calibration_id,
         "cost_methods": dict(info.cost_methods),
         "cost_error": None if info.cost_error is None else dict(info.cost_error),
+        "job": dict(info.job),
         "policies": dict(info.policies),
         "packages": dict(info.packages),
         "config_sha256": config_sha256(info.config),

@@ -65,10 +65,19 @@ MOVED: Final = {
     "executor.launching": "executor.startup.launching",
     "executor.layout": "executor.startup.plan",
     "executor.load_files": "executor.runtime.shared_load",
+    "executor.engines.config": "libra.config._executor.engines",
     "executor.node_checks": "executor.startup._checks.preflight",
     "executor.plan": "executor.startup.plan",
     "executor.planning": "executor.startup.planning",
     "executor.preflight": "executor.startup._checks.preflight",
+    "executor.startup._checks.engine_limits": "libra.config._runnable.caches",
+    "executor.startup._checks.fp8": "libra.config._runnable.fp8",
+    "executor.tasks.overlong": "libra.config._executor.overlong",
+    "libra.config.job._executor_keys": "libra.config._executor.block",
+    "libra.config.job._smallest_job": "libra.config.job._completing.released",
+    "sim.runner.inputs._completing": "libra.config.job._completing.released",
+    "sim.runner.inputs._starting_split": "libra.config.job._completing.released",
+    "sim.runner.inputs._table_job": "libra.config.job._completing.released",
     "executor.progress": "executor.runtime.store.checkpoints",
     "executor.run": "executor.runtime.attempt",
     "executor.run_folder": "executor.runtime.store.run_folder",
@@ -295,7 +304,7 @@ REGROUPED: Final = {
     "executor.launchers": "executor.system.launchers",
     "executor.lending": "executor.sharing.lending",
     "executor.liveness": "executor.system.liveness",
-    "executor.overlong": "executor.tasks.overlong",
+    "executor.overlong": "libra.config._executor.overlong",
     "executor.programs": "executor.tasks.programs",
     "executor.repos": "executor.tasks.repos",
     "executor.results": "executor.runtime.results",
@@ -303,9 +312,9 @@ REGROUPED: Final = {
     "executor.startup._algorithm": "executor.startup._checks.algorithm",
     "executor.startup._ask_vllm": "executor.startup._checks.ask_vllm",
     "executor.startup._draft_model": "executor.startup._checks.draft_model",
-    "executor.startup._engine_limits": "executor.startup._checks.engine_limits",
+    "executor.startup._engine_limits": "libra.config._runnable.caches",
     "executor.startup._engine_warnings": "executor.startup._checks.engine_warnings",
-    "executor.startup._fp8": "executor.startup._checks.fp8",
+    "executor.startup._fp8": "libra.config._runnable.fp8",
     "executor.startup._mounts": "executor.startup._checks.mounts",
     "executor.startup._preview": "executor.startup._checks.preview",
     "executor.startup._site": "executor.startup._checks.site",
@@ -442,6 +451,13 @@ REGROUPED: Final = {
     "sim.world": "sim.model.world",
 }
 """Modules and packages that moved as a whole. A package takes along every module that has no row of its own."""
+_SPLIT_OFF: Final = {
+    "libra.config._executor.block": "executor.config",
+    "libra.config._executor.engines": "executor.engines.config",
+    "libra.config._executor.sampling": "executor.tasks.episodes",
+    "libra.config._executor.trainer": "executor.trainer.spec",
+}
+"""Modules whose classes were released under another, by which stored digests name them."""
 _EMPTIED: Final = {"executor.trainer.backend"}
 """Packages that have no folder, since all their modules have moved."""
 
@@ -453,6 +469,7 @@ def current_path(name: str) -> str:
 
 def path_before_regrouping(name: str) -> str:
     """Return the path by which stored digests name a module, so that moving it changes none of them."""
+    name = _SPLIT_OFF.get(name, name)
     return _OLD_PATHS.get(name) or _below(name, _OLD_PATHS)
 
 

@@ -1,40 +1,50 @@
 """Turns the user's own job or trace into scenarios of the benchmark."""
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
+from functools import partial
 from itertools import islice
+from pathlib import Path
 from typing import Any, Final
 from urllib.parse import quote
 
 from libra.config._sampling import sample_trace
 from libra.config._sources.arguments import Experiment, given_document
 from libra.config.document import Document
+from libra.config.job._completing.job import complete
+from libra.config.job._origins import CHOSEN, PLANNED
 from libra.config.job.planned_file import standing_alone
-from libra.config.job.priced_model import default_to_hub_model, require_trained_model
 from libra.config.policies.sections import section_key
-from libra.config.unchecked import value_at
+from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import UserError
 from sim._benchmark.suite import METHOD_KEYS, STALENESS, Scenario, read_scenarios, track_of
-from sim.runner.inputs._completing import complete
 from sim.search import placements
+from sim.search.halving import DEFAULT_CANDIDATES, DEFAULT_STEPS, rounds_of, search
 from sim.search.setups import STREAMING, Setup, with_settings
 from sim.search.space import Space
+from sim.search.trials import opened_trials
+from sim.sweeps.execute import Backend
 
 _SETUPS_PER_PLACEMENT: Final = 2
 _INSTANCES: Final = "heterogeneous_rollout.instances"
 _IN_FLIGHT: Final = "max_concurrent_rollouts"
 
 
-def scenarios_of(experiment: Experiment) -> tuple[dict[str, Scenario], str, list[str]]:
+def scenarios_of(
+    experiment: Experiment, best_static: Callable[[Space, str], Setup] | None = None
+) -> tuple[dict[str, Scenario], str, list[str]]:
     """Return a scenario for each placement, the name of their folder, and notes. Raises UserError.
 
-    A job that names its replicas keeps them. Any other gets the step model's best colocated and split setups.
+    A job that names its replicas keeps them. Any other gets the step model's best colocated and split setups, and
+    what `best_static` finds among the job's setups, which gets the name of the folder too.
     """
     document = given_document(experiment, None, None)
     document.tree.pop("sweep", None)
-    has_setup, limit = (value_at(document, key) for key in (_INSTANCES, _IN_FLIGHT))
     removed = _remove_method(document)
-    default_to_hub_model(document)
-    require_trained_model(document)
-    _, notes = complete(document, finds_split=True)
+    notes = complete(document, frees_trainer=True)
+    has_setup = origin_at(document, _INSTANCES) != PLANNED
+    limit = None if origin_at(document, _IN_FLIGHT) == CHOSEN else value_at(document, _IN_FLIGHT)
     if removed:
         notes.append(f"note: each method has its own {', '.join(removed)}, so the job's are left out")
     sample_trace(document)
@@ -43,9 +53,13 @@ def scenarios_of(experiment: Experiment) -> tuple[dict[str, Scenario], str, list
     # Tail batching and over-provisioning start more than a batch even where the bound is 0.
     limit = limit or max(2, job.max_head_offpolicyness + 1) * job.batch_size
     shared = {_IN_FLIGHT: limit, STALENESS: job.max_head_offpolicyness}
-    shared |= {"total_steps": job.total_steps, "batch_size": job.batch_size}
+    shared |= {"total_steps": space.trial_steps, "batch_size": job.batch_size}
     by_placement: dict[bool, dict[str, dict[str, Any]]] = {}
-    for name, is_colocated, own in [("given", job.colocate, {})] if has_setup else _best_setups(space):
+    label = f"job-{quote(job.name, safe='')}"
+    setups: Iterable[tuple[str, bool, dict[str, Any]]] = [("given", job.colocate, {})]
+    if not has_setup:
+        setups = _best_setups(space, best_static(space, label) if best_static else None)
+    for name, is_colocated, own in setups:
         settings = own | shared | {section_key("routing"): {"max_queue_length": limit}}
         tree = standing_alone(with_settings(document, settings)).tree
         by_placement.setdefault(is_colocated, {})[name] = tree
@@ -54,14 +68,14 @@ def scenarios_of(experiment: Experiment) -> tuple[dict[str, Scenario], str, list
         Scenario(
             "colocated" if is_colocated else "split",
             job.max_head_offpolicyness,
-            job.total_steps * job.batch_size,
-            setups,
+            space.trial_steps * job.batch_size,
+            trees,
             seeds,
             track_of(is_colocated, job.max_head_offpolicyness),
         )
-        for is_colocated, setups in by_placement.items()
+        for is_colocated, trees in by_placement.items()
     ]
-    return {each.name: each for each in scenarios}, f"job-{quote(job.name, safe='')}", notes
+    return {each.name: each for each in scenarios}, label, notes
 
 
 def _remove_method(document: Document) -> list[str]:
@@ -73,17 +87,55 @@ def _remove_method(document: Document) -> list[str]:
     return given
 
 
-def _best_setups(space: Space) -> Iterator[tuple[str, bool, dict[str, Any]]]:
-    """Yield the name, placement and settings of setups with equal replicas, in which a trainer can also stream."""
+def _best_setups(space: Space, searched: Setup | None) -> Iterator[tuple[str, bool, dict[str, Any]]]:
+    """Yield the name, placement and settings of each setup to try. searched: the winner of a static search.
+
+    All but that winner have equal replicas, and a trainer that can also stream.
+    """
     for is_colocated, plans in (
         (True, space.colocations),
         (False, placements.ranked(space.splits, space.model)),
     ):
-        equal = (plan for plan in plans if len(set(plan.rollout_tp)) == 1)
-        setups: Iterator[Setup] = (
-            space.setup(plan, colocated=is_colocated, mechanisms=[STREAMING]) for plan in equal
-        )
-        for setup in islice(filter(space.allows, setups), _SETUPS_PER_PLACEMENT):
+        equal = [plan for plan in plans if len(set(plan.rollout_tp)) == 1]
+        is_winners = searched is not None and searched.colocated == is_colocated
+        if searched is not None and is_winners:
+            equal.sort(key=lambda plan: plan.rollout_tp != searched.plan.rollout_tp)
+        streaming = (space.setup(plan, colocated=is_colocated, mechanisms=[STREAMING]) for plan in equal)
+        setups = {
+            _name_of(each): each for each in islice(filter(space.allows, streaming), _SETUPS_PER_PLACEMENT)
+        }
+        if (
+            searched is not None
+            and is_winners
+            and all(each.plan != searched.plan for each in setups.values())
+        ):
+            setups[f"{_name_of(searched)}-searched"] = searched
+        for name, setup in setups.items():
             settings = space.settings(setup).items()
-            own = {key: value for key, value in settings if not key.startswith(METHOD_KEYS)}
-            yield f"{len(setup.rollout_tp)}xtp{setup.rollout_tp[0]}", is_colocated, own
+            yield (
+                name,
+                is_colocated,
+                {key: value for key, value in settings if not key.startswith(METHOD_KEYS)},
+            )
+
+
+def _name_of(setup: Setup) -> str:
+    return "+".join(f"{count}xtp{tp}" for tp, count in Counter(setup.rollout_tp).items())
+
+
+def searched_setup(space: Space, directory: Path, backend: Backend, *, fresh: bool) -> Setup:
+    """Return the winner of a static search, whose trials `directory` keeps while code and job stay the same."""
+    job = space.given.experiment
+    num_steps = min(space.trial_steps, DEFAULT_STEPS)
+    rounds = rounds_of(DEFAULT_CANDIDATES, num_steps, job.max_head_offpolicyness, job.seed)
+
+    def refuse_old_trials(warning: str) -> None:
+        raise UserError(warning)
+
+    begin = partial(opened_trials, directory, space.document, space.given, lambda _: backend)
+    with ExitStack() as stack:
+        try:
+            trials = stack.enter_context(begin(fresh=fresh, warn=refuse_old_trials))
+        except UserError:
+            trials = stack.enter_context(begin(fresh=True))
+        return search(space, trials, rounds).ranking()[0]

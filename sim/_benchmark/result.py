@@ -46,6 +46,7 @@ class Outcome:
 
     broken_rule: on the first reported seed that breaks one. warnings: of all its runs, each after its setup and seed.
     changes_setup: in a track, it did not keep the scenario's replicas and trainer. files: that its runs read.
+    job: the lines that state the job of its best setup.
     """
 
     method: str
@@ -60,14 +61,22 @@ class Outcome:
     warnings: Sequence[tuple[str, str]] = ()
     changes_setup: bool = False
     files: Sequence[str] = ()
+    job: Sequence[str] = ()
 
 
 class BenchmarkResult:
     """Every method's throughput and distortion in each scenario. `entry` names your method, if you gave one."""
 
     def __init__(
-        self, outcomes: Sequence[Outcome], entry: str, directory: Path, notes: Sequence[str] = ()
+        self,
+        outcomes: Sequence[Outcome],
+        entry: str,
+        directory: Path,
+        notes: Sequence[str] = (),
+        *,
+        is_own_job: bool = False,
     ) -> None:
+        self._is_own_job = is_own_job
         self._outcomes, self.entry, self.directory, self._about = outcomes, entry, directory, notes
         self._scenarios = list(dict.fromkeys(each.scenario.name for each in outcomes))
         self._runs = {
@@ -215,7 +224,7 @@ class BenchmarkResult:
             baseline = dict.fromkeys(part["scenario"], BASELINE)
             means = {method: self._ratio(method, baseline) for method in part["method"].unique()}
             yield from text.overviews(str(track), part, {name: mean for name, mean in means.items() if mean})
-        yield from text.details(self.frame)
+        yield from text.details(self.frame, with_throughput=self._is_own_job)
 
     def _notes(self) -> list[str]:
         seeds = sorted({seed for each in self._outcomes for seed in each.scenario.seeds[1:]})
@@ -231,8 +240,23 @@ class BenchmarkResult:
             *text.caveat_lines(self.frame),
             *text.warning_lines(warnings),
             *self._about,
+            *self._own_job_lines(),
             *(line for _, part in self.frame.groupby("track", sort=False) for line in self._conclusion(part)),
         ]
+
+    def _own_job_lines(self) -> Iterator[str]:
+        """Yield each scenario's job, and the fastest method of all, since ratios compare only within a scenario."""
+        if not self._is_own_job:
+            return
+        for each in self._outcomes:
+            if each.method == BASELINE and each.job:
+                yield f"In {each.scenario.name}, {BASELINE} ran this {'; '.join(each.job)}"
+        if len(fair := _comparable(self.frame).dropna(subset=THROUGHPUT)):
+            best = fair.loc[fair[THROUGHPUT].idxmax()]
+            yield (
+                f"The fastest of all is {best['method']} in {best['scenario']} ({best['setup']}), with "
+                f"{best[THROUGHPUT]:,.0f} tokens/s."
+            )
 
     def _conclusion(self, track: Frame) -> Iterator[str]:
         """Yield the entry's ratio over the best references, if it has one in every scenario of a track."""

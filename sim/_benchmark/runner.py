@@ -16,6 +16,7 @@ from sim._benchmark import records
 from sim._benchmark.ratios import THROUGHPUT
 from sim._benchmark.result import Outcome
 from sim._benchmark.suite import AXIS, MethodSweep, Scenario
+from sim.results._explaining.conditions import job_statement
 from sim.results._progress import progress_bar
 from sim.results.sweep import SweepResult
 from sim.runner.provenance import Provenance
@@ -143,6 +144,7 @@ class _Runner:
             warnings=warned,
             changes_setup=bool(scenario.track) and any(map(records.changes_setup, recorded)),
             files=records.files_read(recorded),
+            job=job_statement(recorded),
         )
 
     def _broken_rules(self, run: Run, setup: Mapping[str, Any], resolved: Resolved) -> str:

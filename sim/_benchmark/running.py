@@ -1,13 +1,12 @@
 """`sim.benchmark`: checks its arguments, and gathers the outcomes of the user's method and of the references."""
 
-import sys
 import warnings
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._sources.arguments import Experiment, Policy, plain, put_policies
+from libra.config._sources.arguments import Experiment, Policy, plain, put_policies, say
 from libra.config.document import Document
 from libra.config.policies.sections import kind_key, section_key
 from libra.config.resolve import hash_tree
@@ -18,11 +17,13 @@ from libra.policies.registry import Role
 from libra.system._usercode.edits import reload_edited
 from sim._benchmark import shipped
 from sim._benchmark import suite as suites
-from sim._benchmark.own_job import scenarios_of
+from sim._benchmark.own_job import scenarios_of, searched_setup
 from sim._benchmark.result import BenchmarkResult, Outcome
 from sim._benchmark.runner import Simulations
 from sim._benchmark.suite import BASELINE, Scenario
 from sim.runner.provenance import provenance
+from sim.search.setups import Setup
+from sim.search.space import Space
 from sim.sweeps.execute import LocalProcesses
 
 _SUPERSEDED: Final = (
@@ -67,7 +68,11 @@ def benchmark(
     if not isinstance(jobs, int) or jobs < 1:
         raise UserError(f"jobs={jobs!r}: must be at least 1, as a whole number")
     reload_edited(experiment, policy, set, admission, planner, training)
-    fixed, label = _scenarios(suite, experiment)
+
+    def best_static(space: Space, label: str) -> Setup:
+        return searched_setup(space, Path(out) / label / "static-search", LocalProcesses(jobs), fresh=fresh)
+
+    fixed, label = _scenarios(suite, experiment, best_static)
     known = fixed if seeds is None else suites.with_seeds(fixed, seeds)
     chosen = [known[each] for each in _some_of(list(known), scenarios, "scenario")]
     methods = suites.read_references()
@@ -100,10 +105,12 @@ def benchmark(
             method, suites.accepted_setups(method, methods[method], known.values()), chosen
         )
     notes += _left_out(fixed, chosen, [each for each in methods if each not in names])
-    return BenchmarkResult([*outcomes, *own], entry, folder, notes)
+    return BenchmarkResult([*outcomes, *own], entry, folder, notes, is_own_job=experiment is not None)
 
 
-def _scenarios(suite: str | None, experiment: Experiment | None) -> tuple[dict[str, Scenario], str]:
+def _scenarios(
+    suite: str | None, experiment: Experiment | None, best_static: Callable[[Space, str], Setup]
+) -> tuple[dict[str, Scenario], str]:
     """Return the scenarios, and the name of the folder for their results."""
     if experiment is None:
         suite = "v1" if suite is None else suite
@@ -112,8 +119,8 @@ def _scenarios(suite: str | None, experiment: Experiment | None) -> tuple[dict[s
         raise UserError(
             "an experiment takes the place of the suite; leave out one", place=option("suite", suite)
         )
-    scenarios, label, notes = scenarios_of(experiment)
-    sys.stderr.writelines(f"{line}\n" for line in notes)
+    scenarios, label, notes = scenarios_of(experiment, best_static)
+    say(notes)
     return scenarios, label
 
 

@@ -6,7 +6,7 @@ from math import isnan
 from typing import Any, Final
 
 from libra.record.frames import Frame
-from sim._benchmark.ratios import Ratio
+from sim._benchmark.ratios import THROUGHPUT, Ratio
 from sim._benchmark.suite import BASELINE
 
 Table = list[list[str]]
@@ -33,8 +33,8 @@ def overviews(track: str, frame: Frame, means: Mapping[str, Ratio]) -> Iterator[
             yield _overview(title, part, means)
 
 
-def details(frame: Frame) -> Iterator[Table]:
-    """Yield a table for each scenario."""
+def details(frame: Frame, *, with_throughput: bool = False) -> Iterator[Table]:
+    """Yield a table for each scenario. with_throughput: add each method's tokens per second."""
     for scenario, part in frame[frame["status"] == "finished"].groupby("scenario", sort=False):
         head = [
             f"In {scenario}",
@@ -46,7 +46,14 @@ def details(frame: Frame) -> Iterator[Table]:
             "Spread",
             "Bound",
         ]
-        yield [head, *map(_details, part.sort_values("speedup", ascending=False).to_dict("records"))]
+        rows = part.sort_values("speedup", ascending=False).to_dict("records")
+        table = [head, *map(_details, rows)]
+        if with_throughput:
+            for cells, text in zip(
+                table, ["Tokens/s", *(f"{row[THROUGHPUT]:,.0f}" for row in rows)], strict=True
+            ):
+                cells.insert(head.index("Setup") + 1, text)
+        yield table
 
 
 def _overview(title: str, frame: Frame, means: Mapping[str, Ratio]) -> Table:

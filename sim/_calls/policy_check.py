@@ -16,10 +16,11 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.config._sources.arguments import Experiment, Policy, document_of, put_policies
+from libra.config._sources.arguments import Experiment, Policy, given_document, put_policies
 from libra.config.document import apply_overrides
+from libra.config.job._completing.job import job_of
 from libra.config.planning import with_initial_plan
-from libra.config.resolve import Resolved, resolve
+from libra.config.resolve import Resolved
 from libra.core.errors import PolicyError, UserError, worded_for_python
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
@@ -228,13 +229,12 @@ class _Check:
             raise self._failure(name, f"nondeterminism: its replay differs at {difference}")
 
     def _resolved(self, overrides: Mapping[str, Any]) -> Resolved:
-        document = document_of(
+        document = given_document(
             self._experiment, {"sim.max_sim_s": _MAX_SIM_S, **self._overrides, "sim.debug": False}, None
         )
-        document.tree.pop("sweep", None)
         put_policies(document, self._roles, None)
         apply_overrides(document, dict(overrides), "check_policy")
-        return with_initial_plan(resolve(document, {"sim": SimConfig}))
+        return with_initial_plan(job_of(document, {"sim": SimConfig}).resolved)
 
     def _simulate(
         self, name: str, resolved: Resolved, checkpoint: Checkpoint | None = None, *, resumes: bool = False

@@ -7,12 +7,15 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._runnable.marks import faults, refusal_warnings
 from libra.config._workload_facts import opened_workload, start_latencies, trained_share
 from libra.config.document import Document, apply_overrides
+from libra.config.job._completing.job import complete
+from libra.config.job._completing.real_job import is_smallest_job
 from libra.config.job._concurrency import concurrency_warnings, staleness_window
-from libra.config.job._smallest_job import complete_job
+from libra.config.job._origins import is_chosen
 from libra.config.job._unpriced import unpriced_warnings
-from libra.config.job.priced_model import default_to_hub_model, model_warnings, require_trained_model
+from libra.config.job.priced_model import model_warnings
 from libra.config.planning import preset_for_episodes
 from libra.config.unchecked import value_at
 from libra.core._parts import Option, option
@@ -380,11 +383,11 @@ def _prepare_experiment(
     if is_resized := value_at(sized, "cluster") != value_at(original, "cluster"):
         original = sized
     document, left_out = static(original)
-    default_to_hub_model(document)
-    require_trained_model(document)
     started = with_start(document, replace_own=is_resized)
-    if started is not document:
-        assumptions.append("the setup as given is the first that fits, since none is given for these GPUs")
+    if is_resized or not (
+        value_at(document, "heterogeneous_rollout.instances") and value_at(document, "train_gpus")
+    ):
+        assumptions.append("the setup as given is the planner's, since none is given for these GPUs")
     resolved = resolved_of(started)
     experiment = resolved.experiment
     stand_in = preset_for_episodes(experiment)
@@ -396,7 +399,7 @@ def _prepare_experiment(
     )
     sizes = sizes_of(source)
     assumptions += lengths.notes if lengths and lengths.table else workload_notes(source)
-    if "max_head_offpolicyness" not in started.tree:
+    if is_chosen(started, "max_head_offpolicyness") and "max_head_offpolicyness" not in original.tree:
         assumptions.append(f"the staleness bound is the default, {experiment.max_head_offpolicyness}")
     if sizes.waits_s.max() > resolved.private["sim"].tool_timeout_s:
         assumptions.append("no tool call is cut at sim.tool_timeout_s")
@@ -418,10 +421,10 @@ def _prepare_experiment(
         "steps": request.steps or experiment.total_steps,
     }
     warnings = [*model_warnings(experiment), *unpriced_warnings(started), *sync_warnings(resolved)]
-    warnings += rollout_notes(resolved)
+    warnings += dict.fromkeys([*rollout_notes(resolved), *refusal_warnings(faults(resolved))])
     warnings += concurrency_warnings(resolved, staleness_window(experiment))
     not_modelled = [f"{name} (see `libra search`)" for name in left_out]
-    study = LibraStudy(static(original)[0], started)
+    study = LibraStudy(started, started)
     timer = StepTimer(sizes, on_work, trained_share(resolved), start_latencies(opened_workload(resolved)))
     return Prepared(study, timer, facts, lengths, assumptions, not_modelled, warnings)
 
@@ -433,7 +436,7 @@ def _completed(job: Document, request: Request) -> list[str]:
         job.replace("cluster", on_gpus(job, request.gpus).tree["cluster"], "--gpus")
         if "hardware_config" not in job.tree:
             job.replace("hardware_config", _USUAL_GPUS[0], "--gpus")
-    chosen = complete_job(job)[:1]
+    chosen = complete(job)[:1] if is_smallest_job(job) else []
     return [f"as `libra run` does, it {each.removeprefix('note: ').partition(';')[0]}" for each in chosen]
 
 

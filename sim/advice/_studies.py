@@ -10,6 +10,7 @@ from typing import Any, Final, Protocol
 import yaml
 
 from libra.config.document import Document, apply_overrides
+from libra.config.job._completing.job import complete
 from libra.config.job.planned_file import planned_experiment
 from libra.config.job.trainer_spec import ready_for_plan
 from libra.config.resolve import Resolved
@@ -23,7 +24,6 @@ from sim.advice._readers.source import Source, rewritten, shown
 from sim.advice._shares import shares_of
 from sim.advice._space import FrameworkSpace
 from sim.advice._steps import StepTimer, resolved_of
-from sim.runner.inputs._starting_split import fill_starting_split
 from sim.search.setups import FP8_KEYS, PLANNER, Setup, with_settings
 from sim.search.space import Space
 
@@ -203,7 +203,7 @@ def on_gpus(document: Document, num_gpus: int) -> Document:
 
 
 def with_start(document: Document, *, replace_own: bool = False) -> Document:
-    """Return the experiment, and if it gives no trainer or replicas, with a first setup that fits.
+    """Return the complete job, with the planner's setup if the experiment gives no trainer or replicas.
 
     replace_own: leave out the split that it gives. Raises UserError.
     """
@@ -214,12 +214,12 @@ def with_start(document: Document, *, replace_own: bool = False) -> Document:
             section, _, name = key.rpartition(".")
             ((value_at(started, section) if section else started.tree) or {}).pop(name, None)
     elif value_at(document, _INSTANCES) and value_at(document, "train_gpus"):
-        return document
+        started = document.copy()
     if value_at(started, "train_gpus") == 0:
         raise UserError(
             "0 trains nothing; leave it out", place=origin_at(document, "train_gpus"), key="train_gpus"
         )
-    fill_starting_split(started)
+    complete(started, frees_trainer=True, has_lengths=True)
     return started
 
 

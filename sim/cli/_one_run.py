@@ -4,11 +4,10 @@ import argparse
 import sys
 from pathlib import Path
 
-from libra.config.resolve import Resolved, resolve
+from libra.config.resolve import Resolved
 from libra.record.host import HostClock
 from sim._calls.one_run import simulate_into
-from sim.cli.loading import load
-from sim.model.config import SimConfig
+from sim.cli.loading import load_job
 from sim.results._progress import simulated_time
 from sim.runner.provenance import provenance
 from sim.runner.simulation import priced_by
@@ -16,9 +15,7 @@ from sim.runner.simulation import priced_by
 
 def run(args: argparse.Namespace) -> int:
     """Simulate one experiment. A `sweep:` block is left alone."""
-    document = load(args)
-    document.tree.pop("sweep", None)
-    resolved = resolve(document, {"sim": SimConfig})
+    resolved = load_job(args).resolved
     if args.show_config:
         return show_config(resolved)
     if args.allow_mixed:

@@ -1,9 +1,13 @@
-"""The verb `check`: validates a trace and describes it. It imports little, because it is run on large files."""
+"""The verb `check`: describes a trace, or the job of an experiment.
+
+It imports little, because it is run on large files.
+"""
 
 import argparse
 from pathlib import Path
 from typing import Any, cast, get_args
 
+from libra.config._sources.examples import named_experiments
 from libra.core.errors import UserError
 from libra.workloads.check import check_trace
 from libra.workloads.formats.detect import FORMAT_NAMES
@@ -15,13 +19,14 @@ def add_arguments(verbs: Any) -> None:
     parser = verbs.add_parser(
         "check",
         description="Validate a trace and describe it. The format is detected from the content: Libra's own columns, "
-        f"{', '.join(FORMAT_NAMES)}. The options match the keys of `workload` in an experiment.",
+        f"{', '.join(FORMAT_NAMES)}. The options match the keys of `workload` in an experiment. "
+        "Given an experiment, print its job instead, with each value and its origin.",
     )
     add = parser.add_argument
     add(
         "trace",
         type=Path,
-        help="CSV, TSV, JSON, JSONL or Parquet (plain or gzipped), a folder of logs, or a run",
+        help="CSV, TSV, JSON, JSONL or Parquet (plain or gzipped), a folder of logs, a run, or an experiment",
     )
     add(
         "--column",
@@ -34,11 +39,26 @@ def add_arguments(verbs: Any) -> None:
     add("--tokenizer", help="tokenizer.json, its folder, or a Hugging Face model (default: characters / 4)")
     add("--time-unit", choices=get_args(TimeUnit), help="unit of arrival times (default: that of the format)")
     add("--block-tokens", type=int, default=BLOCK_TOKENS, metavar="N", help="tokens of a block in hash_ids")
+    add(
+        "--set",
+        action="append",
+        default=[],
+        metavar="KEY.PATH=VALUE",
+        dest="sets",
+        help="override a key of an experiment; may be repeated",
+    )
+    add("--details", action="store_true", help="also print the values of an experiment that are defaults")
     parser.set_defaults(verb=check)
 
 
 def check(args: argparse.Namespace) -> int:
-    """Validate a trace and describe it."""
+    """Validate a trace or an experiment, and describe it."""
+    if _is_experiment(args.trace):
+        return _check_experiment(args)
+    if getattr(args, "sets", None) or getattr(args, "details", False):
+        raise UserError(
+            "is a trace, and --set and --details are for experiments", place=args.trace, fix="leave them out"
+        )
     summary = check_trace(
         args.trace,
         columns=dict(map(_pair, getattr(args, "column", []))),
@@ -55,6 +75,29 @@ def check(args: argparse.Namespace) -> int:
         print(f"  {name:32s} {_figure_text(figure)}")
     for problem in summary.problems:
         print(f"  note: {problem}")
+    return 0
+
+
+def _is_experiment(given: Path) -> bool:
+    if given.suffix in (".yaml", ".yml"):
+        return True
+    return not given.exists() and given.as_posix() in named_experiments()
+
+
+def _check_experiment(args: argparse.Namespace) -> int:
+    from sim._calls.job_check import CheckedJob  # loads pandas and the simulator
+    from sim.cli.loading import load_job
+
+    of_traces = (args.column, args.limit, args.tokenizer, args.time_unit, args.block_tokens != BLOCK_TOKENS)
+    if any(each not in (None, False, []) for each in of_traces):
+        raise UserError(
+            "is an experiment, and the options given are for traces",
+            place=args.trace,
+            fix="set them under workload",
+        )
+    args.experiment = args.trace
+    checked = CheckedJob(load_job(args))
+    print(checked.details() if args.details else checked)
     return 0
 
 

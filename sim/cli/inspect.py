@@ -8,7 +8,7 @@ from libra.config._shipped import manual_page
 from libra.cost.config import CostConfig
 from libra.cost.hardware import find_gpu, find_model, gpu_names, model_names
 from libra.cost.stamped import stamped_values
-from libra.policies.registry import BUILT_IN
+from libra.policies.registry import BUILT_IN, ROUTER_ALIASES
 from libra.record._summary.metrics import METRICS
 from sim.cli.checking import check as check
 from sim.cli.examples import described_experiments
@@ -158,6 +158,10 @@ def _policies() -> list[tuple[str, str]]:
     ]
     return [
         *rows,
+        *(
+            (f"routing: {name}", f"load_balance with the strategy {each}")
+            for name, each in ROUTER_ALIASES.items()
+        ),
         ("file.py:Class", "your own, from a file"),
         ("package.module:Class", "your own, from any importable module"),
     ]

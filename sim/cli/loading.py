@@ -1,31 +1,47 @@
-"""From the command line's arguments and the environment to the document of an experiment."""
+"""From the command line's arguments and the environment to the job of an experiment."""
 
 import argparse
 import sys
 
-from libra.config._sources.env import configure
+from libra.config._sources.arguments import say
+from libra.config._sources.env import apply_settings
 from libra.config.document import Document, load_document
+from libra.config.job._completing.job import Job, complete, job_of
 from libra.core.errors import UserError
 from libra.system import compiled
-from sim.runner.inputs._completing import complete
+from sim.model.config import SimConfig
+
+
+def gather(args: argparse.Namespace, *, priced_only: bool = False) -> tuple[Document, list[str]]:
+    """Return the experiment with variables and overrides, and notes on them. Raises UserError.
+
+    priced_only: see `apply_settings`.
+    """
+    document = load_document(args.experiment)
+    if "fleet" in document.tree:
+        raise UserError(f"{args.experiment}: is a fleet file; simulate it with `python -m sim fleet`")
+    mixed = ["cost.rollout.allow_mixed=true"] if getattr(args, "allow_mixed", False) else []
+    notes = apply_settings(document, [*args.sets, *mixed], "sim", priced_only=priced_only)
+    if compiled.notice() and sys.stderr.isatty():  # a person waits
+        notes.insert(0, f"note: {compiled.notice()}")
+    return document, notes
+
+
+def load_job(args: argparse.Namespace) -> Job:
+    """Return the job, of whose notes stderr hears. Raises UserError."""
+    document, notes = gather(args)
+    job = job_of(document, {"sim": SimConfig})
+    say([*notes, *job.notes])
+    return job
 
 
 def load(args: argparse.Namespace) -> Document:
-    """The experiment with variables and overrides, of which stderr hears. Raises UserError."""
+    """The complete experiment with its `sweep:` block. Libra itself uses `load_job`. Raises UserError."""
     return load_both(args)[1]
 
 
 def load_both(args: argparse.Namespace, *, finds_split: bool = False) -> tuple[Document, Document]:
-    """The experiment as it is given, and as it is simulated. See `load`. finds_split: it need not give one."""
-    if compiled.notice() and sys.stderr.isatty():  # a person waits
-        print(f"note: {compiled.notice()}", file=sys.stderr)
-    document = load_document(args.experiment)
-    if "fleet" in document.tree:
-        raise UserError(f"{args.experiment}: is a fleet file; simulate it with `python -m sim fleet`")
-    mixed = ["cost.rollout.allow_mixed=true"] if args.allow_mixed else []
-    notes = configure(document, [*args.sets, *mixed], "sim")
-    has_history, gpus = getattr(args, "history", None) is not None, getattr(args, "gpus", None) or 0
-    given, more = complete(document, finds_split=finds_split, has_history=has_history, gpus=gpus)
-    for line in (*notes, *more):
-        print(line, file=sys.stderr)
-    return given, document
+    """Two copies of that experiment. finds_split: a search or a plan sizes its trainer."""
+    document, notes = gather(args)
+    say([*notes, *complete(document, frees_trainer=finds_split)])
+    return document.copy(), document

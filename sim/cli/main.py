@@ -132,7 +132,7 @@ def _parser(chosen: str, prog: str) -> argparse.ArgumentParser:
     _add_validate(verbs)
     add_from("accuracy", "route-accuracy", "measure the accuracy of remaining-length prediction")
 
-    add_from("checking", "check", "validate a workload trace and describe it")
+    add_from("checking", "check", "describe a workload trace, or the job of an experiment")
     add_from("_acceptance", "acceptance", "measure how well speculative drafts are accepted on your rollouts")
 
     _add_list(verbs)

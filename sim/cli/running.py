@@ -5,6 +5,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from libra.config._sources.arguments import say
 from libra.config._sources.backends import ChosenBackend
 from libra.config._sources.examples import EXAMPLES, find_experiment
 from libra.config.document import Document
@@ -13,9 +14,10 @@ from libra.record.directory import read_json
 from sim._calls.sweeping import run_sweep
 from sim.cli._one_run import run as run  # released under this module
 from sim.cli._one_run import show_config as show_config
-from sim.cli.loading import load
+from sim.cli.loading import gather
 from sim.runner.endings import cells_cut_off, cut_off_message
 from sim.runner.provenance import provenance
+from sim.sweeps._choices import Begun
 from sim.sweeps._removable import check_removable as check_removable  # released under this module
 from sim.sweeps._workers.choice import open_backend
 from sim.sweeps.execute import (
@@ -23,7 +25,7 @@ from sim.sweeps.execute import (
     SWEEP_FILE,
     Backend,
 )
-from sim.sweeps.grid import expand
+from sim.sweeps.grid import expand, sweep_name
 from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import check_worlds, opened_sweep
 from sim.sweeps.replacing import make_room as make_room  # released under this module
@@ -32,16 +34,21 @@ from sim.sweeps.replacing import make_room as make_room  # released under this m
 def sweep(args: argparse.Namespace) -> int:
     """Run what is missing of a sweep, then report on it."""
     args.experiment = _quickstart(args.experiment, args.out)
-    document = load(args)
-    grid = expand(document)
+    document, said = gather(args)
+    directory = args.out or Path("runs") / sweep_name(document)
+    begun = Begun() if args.fresh else Begun.read(directory, document)
+    if begun.is_earlier:
+        document, said = gather(args, priced_only=True)
+    document = begun.identified(document)
+    grid = expand(document, begun)
     resolved = [cell.resolve() for cell in grid.cells]  # every mistake shows before the first cell runs
+    say([*said, *grid.notes])
     if args.show_config:
         return show_config(resolved[0])
     first, stride = _shard(args.shard)
     cells = grid.cells[first::stride]
     notes = check_worlds(resolved)
     backend = backend_for(args, document, Inputs.of(resolved) if args.slurm or args.ray else Inputs({}))
-    directory = args.out or Path("runs") / resolved[0].experiment.name
     with opened_sweep(
         directory,
         grid,

@@ -6,11 +6,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from sim.cli.loading import load_both
+from libra.config._sources.arguments import say
+from sim.cli.loading import gather
 from sim.cli.running import backend_for, show_config
 from sim.search._searching import BEST_FILE as BEST_FILE  # released under this module
 from sim.search._searching import RESULT_FILE as RESULT_FILE
-from sim.search._searching import SearchOptions, run_search, space_of
+from sim.search._searching import SearchOptions, begun_search, prepared_search, run_search
 from sim.search.halving import DEFAULT_CANDIDATES, DEFAULT_STEPS
 from sim.search.setups import KEEPABLE
 
@@ -52,10 +53,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def search_verb(args: argparse.Namespace) -> int:
     """Search, confirm, print and write."""
-    original, document = load_both(args, finds_split=True)
+    document, said = gather(args)
     given: dict[str, Any] = {"allow_other_data": False, **vars(args)}
     options = SearchOptions(**{each.name: given[each.name] for each in fields(SearchOptions)})
-    space = space_of(document, options)
+    if begun_search(document, options).is_earlier:
+        document, said = gather(args, priced_only=True)
+    say(said)
+    original, space = prepared_search(document, options)
     if args.show_config:
         return show_config(space.given)
     result = run_search(original, space, options, partial(backend_for, args, document))

@@ -5,7 +5,9 @@ from dataclasses import fields, replace
 from math import isnan
 from typing import Any
 
+from libra.config.document import Document
 from libra.config.fleet import ResolvedFleet
+from libra.config.job._origins import is_chosen
 from libra.config.job.priced_model import price_warnings
 from libra.config.policies.sections import kind_key, section_key
 from libra.config.resolve import Resolved
@@ -103,15 +105,16 @@ def _ignored_by_fluid(resolved: Resolved) -> Iterator[str]:
         if chosen.entry.kind != DEFAULT_KINDS[role]:
             yield f"{section_key(role)}.{kind_key(role)}={chosen.entry.kind}"
         else:
-            yield from _changed(section_key(role), chosen.config)
+            yield from _changed(section_key(role), chosen.config, resolved.document)
     if "sim" in resolved.private and resolved.private["sim"].faults != FaultConfig():
         yield "the experiment's own sim.faults"
 
 
-def _changed(section: str, config: Any) -> Iterator[str]:
-    """The policy's own fields that differ from their defaults."""
+def _changed(section: str, config: Any, document: Document) -> Iterator[str]:
+    """The policy's own fields that the user has set to other values than their defaults."""
     default = type(config)()
     for each in fields(config):
         given = getattr(config, each.name)
-        if each.name not in SHARED_SETTINGS and given != getattr(default, each.name):
+        is_users = each.name not in SHARED_SETTINGS and not is_chosen(document, f"{section}.{each.name}")
+        if is_users and given != getattr(default, each.name):
             yield f"{section}.{each.name}={str(given).lower() if isinstance(given, bool) else given}"

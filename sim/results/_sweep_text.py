@@ -41,7 +41,11 @@ def details(sweep: SweepResult) -> str:
         return "\n".join([_title(sweep), "no cell has finished", *sweep.footnotes()])
     lines = fit_columns(rows, left=len(sweep.axes), keep=len(sweep.axes) + _MAIN_COLUMNS)
     return _joined(
-        [_title(sweep), *lines, *wrapped([*sweep.footnotes(), sweep.setup, sweep.costs])],
+        [
+            _title(sweep),
+            *lines,
+            *wrapped([*sweep.footnotes(), sweep.setup, *sweep.job_summary.splitlines(), sweep.costs]),
+        ],
         _about_policies(sweep),
         _why(sweep),
         wrapped(sweep.description.splitlines()),
@@ -64,7 +68,13 @@ def _main_rows(sweep: SweepResult) -> list[list[str]]:
 
 def _notes(sweep: SweepResult, basis: str) -> list[str]:
     more = "more: details() in Python, --details in a command, or the report"
-    return [basis, more, *verdict_notes(sweep), *(f"warning: {line}" for line in sweep.warnings)]
+    return [
+        basis,
+        *sweep.job_summary.splitlines(),
+        more,
+        *verdict_notes(sweep),
+        *(f"warning: {line}" for line in sweep.warnings),
+    ]
 
 
 def _conclusion(sweep: SweepResult) -> list[str]:

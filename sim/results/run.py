@@ -12,7 +12,7 @@ from libra.record.results._arguments import folder_of, refuse
 from libra.record.results.run import RecordedRun
 from sim.results._comparing import leading_first
 from sim.results._explaining.bottleneck import Bottleneck
-from sim.results._explaining.conditions import costs_line
+from sim.results._explaining.conditions import costs_line, job_statement
 from sim.results._explaining.explanation import mean_bottleneck
 from sim.results._explaining.summary import closing_lines, run_warnings, wrapped
 from sim.results.labels import label, number
@@ -36,6 +36,11 @@ class RunResult(RecordedRun):
     def costs(self) -> str:
         """Whether the run's times are measured, from a table or analytic, in one line."""
         return costs_line([self.record])
+
+    @property
+    def job_summary(self) -> str:
+        """The batch, group size, staleness bound, samples in flight and placement, with Libra's choices marked."""
+        return "\n".join(job_statement([self.record]))
 
     @property
     def warnings(self) -> list[str]:
@@ -82,7 +87,9 @@ class RunResult(RecordedRun):
     def _repr_html_(self) -> str:
         rows = [list(row) for row in self.figures().itertuples(index=False)]
         notes = [*(f"warning: {line}" for line in self.warnings), self.costs, str(self.bottleneck or "")]
-        return paragraphs(notes) + markup(["metric", "value", "meaning"], rows, caption=self.name)
+        return paragraphs([*job_statement([self.record]), *notes]) + markup(
+            ["metric", "value", "meaning"], rows, caption=self.name
+        )
 
 
 def run_of(name: str, given: object) -> RecordedRun:

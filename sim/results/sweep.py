@@ -36,7 +36,9 @@ from sim.results._explaining.bottleneck import Bottleneck
 from sim.results._explaining.cause import cause
 from sim.results._explaining.conditions import (
     basis_line,
+    chosen_setup_warnings,
     costs_line,
+    job_statement,
     largest_error,
     mixed_cost_warnings,
     setting,
@@ -231,6 +233,11 @@ class SweepResult:
         return costs_line(self._records())
 
     @property
+    def job_summary(self) -> str:
+        """The batch, group size, staleness bound, samples in flight and placement, with Libra's choices marked."""
+        return "\n".join(job_statement(self._records()))
+
+    @property
     def warnings(self) -> list[str]:
         """What makes the numbers misleading: refused or dropped work, prompts that ran out, unlike costs."""
         arms: dict[str, list[str]] = {}
@@ -244,7 +251,7 @@ class SweepResult:
             for line, names in arms.items()
         ]
         runs = self._records()
-        mixed = [*mixed_cost_warnings(runs), *_mixed_file_warnings(runs)]
+        mixed = [*mixed_cost_warnings(runs), *chosen_setup_warnings(runs), *_mixed_file_warnings(runs)]
         return [*mixed, *self._copies_warnings(), *self._arm_warnings(), *lines]
 
     def _copies_warnings(self) -> list[str]:

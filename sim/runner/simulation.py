@@ -12,10 +12,7 @@ from typing import Protocol
 import numpy as np
 
 from libra.config.job._concurrency import concurrency_warnings
-from libra.config.job._engines.fast_rollouts import rollout_warnings
 from libra.config.job._margins import error_of
-from libra.config.job._unpriced import unpriced_warnings
-from libra.config.job.priced_model import model_warnings
 from libra.config.planning import with_initial_plan
 from libra.config.policies._snapshots import store
 from libra.config.resolve import Resolved
@@ -23,7 +20,6 @@ from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
 from libra.core.step import Step
-from libra.cost.model_config import context_warnings
 from libra.policies.causal.history import CompletedTrajectory
 from libra.record.derived.replicas import ReplicaUsage
 from libra.record.evidence import GIVEN_FILE, RunEvidence
@@ -41,7 +37,8 @@ from sim.runner._as_asked import RunCheck
 from sim.runner.assembly import both, evidence_of, make_driver, warm_evidence
 from sim.runner.endings import ending_problem
 from sim.runner.evaluation.steps import StepSimulator
-from sim.runner.inputs._defaults import Demand, input_notes, sync_warnings
+from sim.runner.inputs._checked import Findings, findings_of
+from sim.runner.inputs._defaults import Demand, input_notes
 from sim.runner.locks import only_writer
 from sim.runner.provenance import Provenance
 
@@ -84,7 +81,7 @@ def simulate(
         resolved = with_initial_plan(resolved, evaluate)
         world = build_world(resolved, evaluate=evaluate)
     experiment, limit_s = resolved.experiment, resolved.private["sim"].max_sim_s
-    info = _run_info(resolved, known)
+    info = _run_info(resolved, known, findings_of(resolved, world.workload))
     notes = [f"workload: {note}" for note in input_notes(resolved, world.workload)]
     warm = warm_evidence(resolved) if evidence is None else evidence
     with (
@@ -184,15 +181,13 @@ def cost_methods(resolved: Resolved) -> dict[str, str]:
     return {str(tp): cost.method for tp, cost in sorted(resolved.experiment.rollout_costs().items())}
 
 
-def _run_info(resolved: Resolved, known: Provenance) -> Callable[[EndReason, Sequence[str], int], RunInfo]:
+def _run_info(
+    resolved: Resolved, known: Provenance, findings: Findings
+) -> Callable[[EndReason, Sequence[str], int], RunInfo]:
     tree, hashes, packages = resolved.tree(), resolved.policy_hashes(), package_versions()
     experiment = resolved.experiment
-    longest = experiment.heterogeneous_rollout.max_model_len
-    beyond_context = context_warnings(experiment.model_arch_config, longest) + model_warnings(experiment)
-    beyond_context += rollout_warnings(resolved)
 
     def info(reason: EndReason, notes: Sequence[str], wanted: int) -> RunInfo:
-        defaults = (*concurrency_warnings(resolved, wanted), *sync_warnings(resolved))
         return RunInfo(
             world="sim",
             config=tree,
@@ -205,7 +200,8 @@ def _run_info(resolved: Resolved, known: Provenance) -> Callable[[EndReason, Seq
             code_hash=known.code_hash,
             compiled=compiled.in_use,
             notes=tuple(notes),
-            warnings=(*beyond_context, *unpriced_warnings(resolved.document), *defaults),
+            warnings=(*findings.warnings, *concurrency_warnings(resolved, wanted)),
+            job=findings.marks,
             cell=known.cell,
             calibration_id=known.calibration_id or priced_by(resolved),
             cost_methods={} if known.calibration_id else cost_methods(resolved),

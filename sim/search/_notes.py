@@ -3,11 +3,10 @@
 from functools import partial
 
 from libra.config.job._concurrency import concurrency_warnings, staleness_window
+from libra.config.job._origins import PLANNED
 from libra.config.job.priced_model import model_warnings
-from libra.config.planning import configured_plan
 from libra.cost.serving.sources import rollout_costs
 from sim.runner.inputs._defaults import sync_warnings
-from sim.runner.inputs._starting_split import STARTING_SPLIT
 from sim.search._rollout_notes import rollout_notes
 from sim.search.setups import SPECULATION, untried_drafts
 from sim.search.space import Space
@@ -16,15 +15,13 @@ from sim.sweeps.opening import check_worlds
 
 def has_no_split(space: Space) -> bool:
     """Whether the experiment names no split, so that the winner is compared with one that Libra chose."""
-    return space.given.document.origin(("train_gpus",)) == STARTING_SPLIT
+    return space.given.document.origin(("train_gpus",)) == PLANNED
 
 
 def search_notes(space: Space) -> list[str]:
     """What the search and its comparison rest on. Raises UserError for a workload that cannot be played."""
     given, experiment = space.given, space.given.experiment
     notes = [f"workload: {note}" for note in check_worlds([given])]
-    if has_no_split(space):
-        notes.append(f"no split is given, so the starting split is {configured_plan(experiment)}")
     defaults = (*concurrency_warnings(given, staleness_window(experiment)), *sync_warnings(given))
     notes += [f"as given, {line}" for line in defaults]
     notes += filter(None, [untried_drafts(given)])

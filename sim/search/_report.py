@@ -8,6 +8,9 @@ from typing import Any, Final
 import numpy as np
 
 from libra.config.job._margins import error_of, least_certain, margin_percent
+from libra.config.job._origins import is_chosen
+from libra.config.job._statement import PLACEMENT, job_lines
+from libra.config.unchecked import value_at
 from libra.record._summary.data_text import describe_data
 from sim.results._explaining.cause import cause
 from sim.results._explaining.conditions import describe_costs
@@ -25,6 +28,7 @@ from sim.results._verdicts import (
 from sim.results.stats import difference_of_pairs
 from sim.results.text import columns_of_text
 from sim.runner._fitted_sizes import OUTSIDE
+from sim.runner.inputs._checked import findings_of
 from sim.search._notes import has_no_split
 from sim.search.halving import Standings
 from sim.search.setups import Setup
@@ -33,10 +37,6 @@ from sim.search.trials import Measurement, throughput
 
 _SHOWN: Final = 5
 """Setups in the printed ranking; `search.json` has all."""
-_HOST_SYNC: Final = (
-    "host sync is simulated only, and the executor syncs directly or through the disk; before you train with it, "
-    "search again with executor.model_path set"
-)
 
 
 def report(
@@ -47,10 +47,11 @@ def report(
     num_steps: int,
     job: Path,
     notes: Sequence[str],
+    trainable: str = "",
 ) -> dict[str, Any]:
     """Print the leaders, the winner, and last its verdict with the cause. Return the confirmation for the file.
 
-    notes: what the search has printed at its start.
+    notes: what the search has printed at its start. trainable: see `best_trainable`.
     """
     ranking, experiment = standings.distinct(), space.given.experiment
     winner, costs = ranking[0], _costs(space, ranking[0])
@@ -58,19 +59,31 @@ def report(
     warnings = _warnings(given, best, notes)
     for line in warnings:
         print(f"warning: {line}", file=sys.stderr)
-    if winner.sync == "host":
-        print(f"note: {_HOST_SYNC}", file=sys.stderr)
     leaders = [(setup, rates_of(standings, setup)) for setup in ranking[:_SHOWN]]
     print(*ranking_lines(leaders, len(standings.measured)), sep="\n")
     described = {"policies": _policies(space, winner), "tie": _tie(standings), "costs": costs}
     print(f"\nwinner: {winner}", *wrapped([described["policies"], described["tie"]]), sep="\n")
-    print(f"its experiment file is {job}")
+    statement = _job_lines(space, winner)
+    print(f"its experiment file is {job}", *wrapped([*statement, trainable]), sep="\n")
     duration = _duration(best, experiment.total_steps, experiment.cluster.num_gpus)
     is_one_run = seeds_are_copies([(a.metrics, b.metrics) for a, b in zip(given, best, strict=True)])
     copies = copies_warning(space.given.tree()["workload"]) if is_one_run else ""
-    baseline = "the starting split" if has_no_split(space) else "the experiment as given"
+    baseline = "the planner's setup" if has_no_split(space) else "the experiment as given"
     confirmation = confirm(baseline, given, best, num_steps, _margin_percent(space, winner), copies)
-    return confirmation | duration | described | {"warnings": warnings}
+    return (
+        confirmation | duration | described | {"warnings": warnings, "job": statement, "trainable": trainable}
+    )
+
+
+def _job_lines(space: Space, winner: Setup) -> list[str]:
+    """State the winner's job. What the search set is Libra's choice, like what the experiment left open."""
+    resolved = space.resolved(winner)
+    marks = findings_of(resolved, None).marks
+    searched = [PLACEMENT]
+    limit = "max_concurrent_rollouts"
+    if winner.concurrency != value_at(space.document, limit) or is_chosen(space.document, limit):
+        searched.append(limit)
+    return job_lines([(resolved.tree(), marks | {"chosen": [*marks["chosen"], *searched]})])
 
 
 def _policies(space: Space, winner: Setup) -> str:

@@ -13,6 +13,7 @@ from typing import Any, Final
 import pandas as pd
 
 from libra.config._sampling import sample_trace
+from libra.config._sources.arguments import say
 from libra.config.document import Document
 from libra.config.job.planned_file import planned_experiment
 from libra.config.policies._earlier_rules import keep_earlier_rules
@@ -30,12 +31,15 @@ from sim.results.text import paragraphs
 from sim.search._notes import search_notes
 from sim.search._report import ranking_lines, rates_of, report
 from sim.search._same_data import SameData
+from sim.search._trainable import TRAINABLE_FILE, best_trainable
 from sim.search.halving import DEFAULT_STEPS, Standings, fresh_seeds, rounds_of, search
 from sim.search.setups import Setup, same_trajectories
 from sim.search.space import Space
-from sim.search.trials import Trial, opened_trials
+from sim.search.trials import ONLY_ARM, Trial, opened_trials
+from sim.sweeps._choices import Begun
 from sim.sweeps._identity import began_in_file_order, began_under_earlier_rules
 from sim.sweeps.execute import Backend
+from sim.sweeps.grid import sweep_name
 from sim.sweeps.inputs import Inputs
 
 BEST_FILE: Final = "best.yaml"
@@ -91,6 +95,7 @@ class SearchResult:
         caveats += [f"warning: {line}" for line in found.get("warnings", ())]
         comparison = found.get("comparison", found.get("verdict", ""))
         winner = [f"winner: {self.winner}", found.get("policies", ""), found.get("tie", "")]
+        winner += [*found.get("job", ()), found.get("trainable", "")]
         return [*caveats, *winner, comparison, found.get("cause", "")]
 
     def __str__(self) -> str:
@@ -110,14 +115,42 @@ def space_of(document: Document, args: SearchOptions) -> Space:
     return Space(document, keep=args.keep, static=args.static, fp8=args.fp8)
 
 
+def begun_search(document: Document, args: SearchOptions) -> Begun:
+    """Return how the search that these options resume completed its experiment."""
+    return (
+        Begun() if args.fresh else Begun.read(_folder_of(document, args) / _TRIALS, _without_sweep(document))
+    )
+
+
+def prepared_search(document: Document, args: SearchOptions) -> tuple[Document, Space]:
+    """Return the experiment by which the search's folder is known, and the setups of its job. Raises UserError."""
+    begun = begun_search(document, args)
+    original = begun.identified(_without_sweep(document), frees_trainer=True)
+    completed = original.copy()
+    notes = begun.complete_arm(ONLY_ARM, completed, frees_trainer=True)
+    space = space_of(completed, args)
+    say(notes)
+    return original, space
+
+
+def _without_sweep(document: Document) -> Document:
+    document = document.copy()
+    document.tree.pop("sweep", None)
+    return document
+
+
+def _folder_of(document: Document, args: SearchOptions) -> Path:
+    return args.out or Path("runs") / f"{sweep_name(_without_sweep(document))}-search"
+
+
 def run_search(
     original: Document, space: Space, args: SearchOptions, backend: Callable[[Inputs], Backend]
 ) -> SearchResult:
     """Search, confirm, print and write. original: the experiment as it was given. Raises UserError."""
     document, experiment = space.document, space.given.experiment
-    directory = args.out or Path("runs") / f"{experiment.name}-search"
+    directory = _folder_of(original, args)
     _check_outputs(directory, Path(original.source))
-    num_steps = args.steps or min(experiment.total_steps, DEFAULT_STEPS)
+    num_steps = args.steps or min(space.trial_steps, DEFAULT_STEPS)
     rounds = rounds_of(args.candidates, num_steps, experiment.max_head_offpolicyness, experiment.seed)
     seeds = fresh_seeds(rounds, args.seeds)
     notes = search_notes(space)  # every mistake shows before anything is written
@@ -134,6 +167,7 @@ def run_search(
             document,
             space.given,
             backend,
+            known_by=original,
             fresh=args.fresh,
             allow_code_change=args.allow_code_change,
             on_trial=partial(_advance, bar),
@@ -146,11 +180,14 @@ def run_search(
         winner = standings.ranking()[0]
         arms = [as_given, (str(winner), space.settings(winner))]
         found = trials.run([Trial(name, keys, num_steps, seed) for name, keys in arms for seed in seeds])
+        trainable, on_training = best_trainable(space, standings, trials, num_steps, seeds)
     given, best = found[: len(seeds)], found[len(seeds) :]
     if error := next((each.cause or each.error for each in best if each.error), ""):
         raise UserError((f"the winner ({winner}) failed on a fresh seed: ", error))
-    _write_best(directory, original, space, winner)
-    confirmation = report(space, standings, given, best, num_steps, directory / BEST_FILE, notes)
+    _write_setup(directory / BEST_FILE, space, winner)
+    if trainable is not None:
+        _write_setup(directory / TRAINABLE_FILE, space, trainable)
+    confirmation = report(space, standings, given, best, num_steps, directory / BEST_FILE, notes, on_training)
     _write_result(directory, space, standings, {"seeds": seeds, "num_steps": num_steps, **confirmation})
     return SearchResult(directory)
 
@@ -172,9 +209,9 @@ def _check_outputs(directory: Path, experiment: Path) -> None:
     """Refuse to replace the input, or a file that no search wrote."""
     if directory.exists() and not directory.is_dir():
         raise UserError("is not a folder", place=directory, fix=ANOTHER_OUT)
-    if (directory / BEST_FILE).resolve() == experiment.resolve():
+    if experiment.resolve() in [(directory / name).resolve() for name in (BEST_FILE, TRAINABLE_FILE)]:
         raise UserError(f"{experiment}: the search would replace its own input", fix=ANOTHER_OUT)
-    for name, mark in ((BEST_FILE, _HEADER), (RESULT_FILE, '"ranking"')):
+    for name, mark in ((BEST_FILE, _HEADER), (TRAINABLE_FILE, _HEADER), (RESULT_FILE, '"ranking"')):
         path = directory / name
         if path.exists() and not (path.is_file() and mark.encode() in path.read_bytes()):
             raise UserError(
@@ -203,16 +240,17 @@ def _write_beside_earlier(path: Path, text: str) -> None:
     write_whole(path, text)
 
 
-def _write_best(directory: Path, original: Document, space: Space, winner: Setup) -> None:
-    original = original.copy()
+def _write_setup(file: Path, space: Space, setup: Setup) -> None:
+    directory = file.parent
+    original = space.document.copy()
     if not began_in_file_order(directory / _TRIALS):
         sample_trace(original)
     if began_under_earlier_rules(directory / _TRIALS):
         keep_earlier_rules(original)
     for name, pickled in move_to_files(original, directory, by_hash=True).items():
         atomic.write_file(directory / name, pickled)
-    body = planned_experiment(original, winner.plan, space.settings(winner)).partition("\n")[2]
-    _write_beside_earlier(directory / BEST_FILE, f"{_HEADER}: {winner}.\n{body}")
+    body = planned_experiment(original, setup.plan, space.settings(setup)).partition("\n")[2]
+    _write_beside_earlier(file, f"{_HEADER}: {setup}.\n{body}")
 
 
 def _write_result(directory: Path, space: Space, standings: Standings, confirmation: dict[str, Any]) -> None:

@@ -6,8 +6,8 @@ from dataclasses import dataclass, fields
 from itertools import groupby
 from typing import Any, Final
 
-from libra.config._launchers import abilities_of
 from libra.config.document import Document, apply_overrides
+from libra.config.job.planned_file import with_own_engines
 from libra.config.job.trainer_spec import SYNC_MODE, is_real_job, ready_for_plan
 from libra.config.planning import plan_settings
 from libra.config.policies.sections import section_key
@@ -19,7 +19,6 @@ from libra.planner.plan import Plan
 PLANNER: Final = "global_resource_planner"
 _ADMISSION: Final = section_key("admission")
 _REAL_SYNC_MODE: Final = "executor.weight_sync.mode"
-_ROUTING_REPLAY: Final = "executor.trainer.routing_replay"
 _ROUTER: Final = section_key("routing")
 _TRAINING: Final = section_key("training")
 FP8_KEYS: Final = tuple(f"heterogeneous_rollout.engine.{key}" for key in ("quantization", "kv_cache_dtype"))
@@ -110,7 +109,7 @@ def kept_settings(resolved: Resolved, asked: Collection[str]) -> frozenset[str]:
     """What the search leaves alone: what was asked for, an admission policy that selects trajectories itself,
     drafts whose acceptance or costs are not known, and shared prompts where the trainer cannot have them.
     """
-    trainer, replays = resolved.experiment.trainer, value_at(resolved.document, _ROUTING_REPLAY)
+    trainer, replays = resolved.experiment.trainer, resolved.executor.trainer.routing_replay
     if not trainer.share_prompts and (trainer.implementation != "libra" or trainer.fsdp or replays):
         asked = (*asked, SHARED_PROMPTS.name)
     speculation = resolved.experiment.heterogeneous_rollout.engine.speculation
@@ -147,7 +146,7 @@ def untried_drafts(resolved: Resolved) -> str:
 def _may_start_ahead(resolved: Resolved, kept: Collection[str]) -> bool:
     """Whether the experiment has room for waiting environments. A kept concurrency stands for a sandbox limit."""
     ahead = resolved.experiment.start_ahead
-    evaluates = value_at(resolved.document, "executor.evaluation.interval_steps")
+    evaluates = resolved.executor.evaluation.interval_steps
     in_order = getattr(resolved.policies["admission"].entry.policy, "admits_in_order", False)
     has_room = (
         "concurrency" not in kept
@@ -241,8 +240,6 @@ def _planner(given: Resolved, *, is_off: bool) -> dict[str, Any]:
 
 def with_settings(document: Document, settings: dict[str, Any]) -> Document:
     """A copy of the experiment with these settings. Raises UserError."""
-    document = ready_for_plan(document)
-    if not abilities_of(value_at(document, "executor.launcher")).starts_engines:  # the setup starts its own
-        del document.tree["executor"]["launcher"]
+    document = with_own_engines(ready_for_plan(document))
     apply_overrides(document, settings, "the search")
     return document

@@ -5,15 +5,20 @@ from dataclasses import replace
 from itertools import chain, islice, zip_longest
 from typing import Any, Final
 
+from libra.config._runnable.engines import check_engine_tp
+from libra.config._runnable.marks import faults
 from libra.config._workload_facts import opened_workload, start_latencies, trained_share
 from libra.config.document import Document
+from libra.config.job._completing.table import trial_steps
 from libra.config.job._engines.fast_rollouts import fp8_problem
+from libra.config.job._origins import FROM_TABLE
 from libra.config.planning import problem_of, workload_sizes
 from libra.config.resolve import Resolved, resolve
-from libra.config.unchecked import value_at
+from libra.config.unchecked import origin_at, value_at
 from libra.core._parts import option
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu
+from libra.cost.serving._speculation import KEY as DRAFT_KEY
 from libra.planner.infeasible import why_not
 from libra.planner.plan import Plan
 from libra.planner.step_model import StepModel
@@ -76,6 +81,8 @@ class Space:
                 key="train_gpus",
             )
         self._sizes = workload_sizes(given)
+        # A draft may be tried before its folder is named, which the search's notes then ask for.
+        self._given_faults = {each.key for each in faults(given)} | {f"{DRAFT_KEY}.draft_model"}
         self._kept = kept_settings(given, (*keep, *self._not_worth_trying()))
         self._static = static
         self._refusals: dict[Setup, UserError | None] = {}
@@ -114,6 +121,16 @@ class Space:
             self._keep_colocation()
         if not (self.splits or self.colocations):
             raise why_not(problem)
+
+    @property
+    def trial_steps(self) -> int:
+        """The steps worth simulating: the job's own, or a few of them where the job is all of a table."""
+        experiment = self.given.experiment
+        if origin_at(self.document, "total_steps") != FROM_TABLE:
+            return experiment.total_steps
+        mean_turns = float(self._sizes.num_turns.mean())
+        few = trial_steps(experiment.batch_size, experiment.max_head_offpolicyness, mean_turns)
+        return min(experiment.total_steps, few)
 
     def _not_worth_trying(self) -> Iterator[str]:
         """Yield the mechanisms that are off and have too little to gain on this workload."""
@@ -237,11 +254,14 @@ class Space:
         return setup
 
     def allows(self, setup: Setup) -> bool:
-        """Whether the experiment is valid with this setup."""
+        """Whether the experiment is valid with this setup, and breaks no rule of real runs that it kept before."""
         if setup not in self._refusals:
             try:
-                self.resolved(setup).experiment.require_trainer_fits()
-                self._refusals[setup] = None
+                resolved = self.resolved(setup)
+                resolved.experiment.require_trainer_fits()
+                check_engine_tp(setup.rollout_tp, resolved.experiment.model)
+                new_faults = (each for each in faults(resolved) if each.key not in self._given_faults)
+                self._refusals[setup] = next(new_faults, None)
             except UserError as error:
                 self._refusals[setup] = UserError(error)  # without its frames
         return not self._refusals[setup]

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from libra.config._sampling import sample_trace
 from libra.config.document import Document
+from libra.config.job._origins import choices_of
 from libra.config.policies._earlier_rules import keep_earlier_rules
 from libra.config.resolve import Resolved
 from libra.record.directory import read_json
@@ -24,6 +25,9 @@ from sim.sweeps.execute import CELLS, Backend, CellResult, Output, is_finished, 
 from sim.sweeps.grid import Cell, Grid
 from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import opened_sweep
+
+ONLY_ARM = "as given"
+"""The name under which a search's folder keeps what Libra chose for its job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,14 +102,19 @@ def opened_trials(
     allow_code_change: bool = False,
     on_trial: Callable[[Trial, str], None] = lambda trial, error: None,
     warn: Callable[[str], None] = lambda warning: None,
+    known_by: Document | None = None,
 ) -> Iterator[Trials]:
-    """Begin, resume or replace the trials in `directory`. Raises UserError."""
+    """Begin, resume or replace the trials in `directory`. Raises UserError.
+
+    known_by: the experiment before Libra completed it, if it did.
+    """
     # The cells are not known in advance. One that never finishes keeps other code from resuming unasked.
-    grid = Grid(SweepConfig(), {}, [], {}, [Cell("next", {}, given.experiment.seed, document.copy())])
+    cells = [Cell("next", {}, given.experiment.seed, document.copy())]
+    grid = Grid(SweepConfig(), {}, [], {}, cells, chosen={ONLY_ARM: choices_of(document)})
     with opened_sweep(
         directory,
         grid,
-        document,
+        known_by or document,
         [given],
         provenance(),
         level="summary",

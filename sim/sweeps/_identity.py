@@ -20,6 +20,7 @@ from libra.core.errors import Text, UserError
 from libra.record.directory import read_json
 from libra.record.versions import stored_version
 from libra.system._usercode.reads import Reads, digest_of, watching_reads
+from sim.sweeps._choices import without_site as without_site  # released under this module
 from sim.sweeps.config import CELLS, SWEEP_FILE, SWEEP_VERSION
 from sim.sweeps.grid import Cell, Grid, declared_files, entries_of
 
@@ -76,11 +77,6 @@ def _began_without(directory: Path, key: str) -> bool:
     with suppress(OSError, TypeError, ValueError):  # `check_same` explains a file that cannot be read.
         return not {**json.loads((directory / SWEEP_FILE).read_bytes())}.get(key)
     return False
-
-
-def without_site(document: Document) -> dict[str, Any]:
-    """Where cells run changes none of them: a sweep may resume with a longer time limit, or without Slurm."""
-    return {key: value for key, value in document.tree.items() if key != "slurm"}
 
 
 def further_files(resolved: Resolved, reads: Reads, frozen: Mapping[str, str], sweep: Path) -> dict[str, str]:

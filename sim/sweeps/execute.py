@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from libra.config.document import Document
+from libra.config.job._completing.model import name_of
 from libra.config.policies._snapshots import check_can_travel
 from libra.config.resolve import hash_tree
 from libra.core._parts import ANOTHER_OUT
@@ -35,6 +36,7 @@ from sim.runner.locks import BusyError, wait_for_writer
 from sim.runner.provenance import Provenance
 from sim.runner.simulation import simulate
 from sim.sweeps._carrying import snapshots_of, with_snapshots
+from sim.sweeps._choices import CHOSEN
 from sim.sweeps._identity import (
     AUTHORS_RULES,
     SAMPLES_TRACES,
@@ -145,7 +147,7 @@ def prepare(
     """
     described: dict[str, Any] = {
         VERSION_KEY: SWEEP_VERSION,
-        "name": document.tree.get("name", ""),
+        "name": name_of(document),
         "axes": dict(grid.axes),
         "seeds": grid.seeds,
         "baseline": dict(grid.baseline),
@@ -156,6 +158,7 @@ def prepare(
         "level": level,
         SAMPLES_TRACES: True,
         AUTHORS_RULES: True,
+        CHOSEN: dict(grid.chosen),
         "inputs": asdict(identity or Identity()),
     }
     file = directory / SWEEP_FILE

@@ -8,7 +8,7 @@ import hashlib
 import itertools
 import math
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +16,8 @@ from libra.config._sampling import sample_trace
 from libra.config.cells import points_of, value_name
 from libra.config.document import Document, apply_overrides
 from libra.config.job._cell_files import cell_name
-from libra.config.job.priced_model import default_to_hub_model, require_trained_model
+from libra.config.job._completing.model import name_of
+from libra.config.job._origins import choices_of
 from libra.config.resolve import Resolved, policy_hash, resolve
 from libra.config.router_files import TREE_PATH, WARM_START
 from libra.config.unchecked import origin_at, value_at
@@ -30,6 +31,7 @@ from libra.system._usercode.reads import digest_of
 from libra.workloads.opening import workload_files
 from sim.model.config import SimConfig
 from sim.sweeps._assignments import assign, assignment_warnings, assignments
+from sim.sweeps._choices import Begun
 from sim.sweeps.config import MAX_CELLS, SweepConfig
 
 _LONGEST_NAME = 240
@@ -62,7 +64,7 @@ class Cell:
 
 @dataclass(frozen=True, slots=True)
 class Grid:
-    """All cells, in grid order, and what describes the grid."""
+    """All cells, in grid order, and what describes the grid. notes, chosen: on what Libra filled in, see `Begun`."""
 
     config: SweepConfig
     axes: Mapping[str, list[str]]
@@ -70,10 +72,16 @@ class Grid:
     baseline: Mapping[str, str]
     cells: list[Cell]
     warnings: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    chosen: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
 
 
-def expand(document: Document) -> Grid:
-    """The grid of a document. Raises UserError for an empty axis, an unknown point, a bad key."""
+def expand(document: Document, begun: Begun | None = None) -> Grid:
+    """The grid of a document, each arm completed as a job of its own. begun: of the sweep that it resumes.
+
+    Raises UserError for an empty axis, an unknown point, a bad key.
+    """
+    begun = begun or Begun()
     block = document.tree.get("sweep")
     config = validate(SweepConfig, {} if block is None else block, document, ("sweep",))
     if config.metric and config.metric not in METRICS:
@@ -87,18 +95,25 @@ def expand(document: Document) -> Grid:
     _check_size(math.prod(map(len, points.values())), config, document)
     seeds = _seeds(config, document)
     cells: list[Cell] = []
+    notes: list[str] = []
+    chosen: dict[str, Mapping[str, Any]] = {}
     assigned = assignments(base)
     for combination in itertools.product(*(named.items() for named in points.values())):
         point = {axis: name for axis, (name, _) in zip(points, combination, strict=True)}
+        arm = base.copy()
+        for axis, (name, overrides) in zip(points, combination, strict=True):
+            apply_overrides(
+                arm, overrides, f"{document.origin(('sweep', 'axes', axis, name))}: {axis}={name}"
+            )
+        assign(arm, base, assigned)
+        _forget_replaced_model(base, arm)
+        arm_name = cell_name(point, "")
+        notes += begun.complete_arm(arm_name, arm)
+        if choices := choices_of(arm):
+            chosen[arm_name] = choices
+        sample_trace(arm)
         for seed in seeds:
-            own = base.copy()
-            for axis, (name, overrides) in zip(points, combination, strict=True):
-                apply_overrides(
-                    own, overrides, f"{document.origin(('sweep', 'axes', axis, name))}: {axis}={name}"
-                )
-            assign(own, base, assigned)
-            _follow_trained_model(base, own)
-            sample_trace(own)
+            own = arm.copy()
             own.replace("seed", seed, f"seed {seed} of the sweep")
             cells.append(Cell(_cell_name(point, seed, document), point, seed, own))
     names = {axis: list(named) for axis, named in points.items()}
@@ -107,7 +122,7 @@ def expand(document: Document) -> Grid:
         config = replace(config, metric=headline(all(c.document.tree.get("train_gpus") for c in cells)))
     baseline = _baseline(config, names, document)
     warnings = (*_overridden_axes(points, document), *assignment_warnings(base, points))
-    return Grid(config, names, seeds, baseline, cells, warnings)
+    return Grid(config, names, seeds, baseline, cells, warnings, tuple(dict.fromkeys(notes)), chosen)
 
 
 def entries_of(resolved: Iterable[Resolved]) -> list[PolicyEntry]:
@@ -153,15 +168,22 @@ def declared_files(resolved: Resolved) -> list[Path]:
     return paths
 
 
-def _follow_trained_model(base: Document, cell: Document) -> None:
-    """Price the model that a sweep's cell trains, unless `model_arch_config` was given. Raises UserError."""
+def sweep_name(document: Document) -> str:
+    """Return the name of the first arm, after which a sweep's folder is named. Raises UserError."""
+    first = document.copy()
+    for axis, given in document.section(("sweep", "axes")).tree.items():
+        overrides = next(iter(points_of(axis, given, document).values()))
+        if "name" in overrides:
+            first.replace("name", overrides["name"], axis)
+    return " ".join(name_of(first).strip("\n").splitlines())
+
+
+def _forget_replaced_model(base: Document, arm: Document) -> None:
+    """Remove a priced model that was derived from the trained one, if the arm trains another."""
     trained, priced = "executor.model_path", "model_arch_config"
-    if value_at(cell, trained) == value_at(base, trained):
-        return
-    if value_at(base, trained) and origin_at(cell, priced) == origin_at(base, trained):
-        cell.tree.pop(priced, None)  # It was derived from the model that the axis has replaced.
-    default_to_hub_model(cell)
-    require_trained_model(cell)
+    is_replaced = value_at(base, trained) and value_at(arm, trained) != value_at(base, trained)
+    if is_replaced and origin_at(arm, priced) == origin_at(base, trained):
+        arm.tree.pop(priced, None)
 
 
 def _overridden_axes(points: Mapping[str, dict[str, dict[str, Any]]], document: Document) -> Iterator[str]:

@@ -9,7 +9,6 @@ from types import SimpleNamespace
 from typing import Any
 
 from executor.engines._http.client import new_session
-from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
@@ -24,6 +23,7 @@ from executor.tasks.environments.base import End, Observation, StepOutcome, Task
 from executor.tasks.episodes import Episode, EpisodeStore, SamplingConfig
 from executor.tasks.tools.result import ToolResult
 from executor.testing.fake_engine import FakeConfig
+from libra.config._executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core import actions as act
 from libra.core.ids import ActionId, ReplicaId, Supply, ToolStatus

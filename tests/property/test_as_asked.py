@@ -72,7 +72,8 @@ def test_every_trained_batch_has_the_size_asked_for(tmp_path, kind, seed):
     groups = trained.groupby("group_id")
     assert groups.size().tolist() == [n_samples] * 3 * num_groups
     assert groups["prompt_tokens"].nunique().max() == 1
-    assert not [line for line in result.warnings if "batch_size" in line or "n_samples" in line]
+    of_the_run = [line for line in result.warnings if not line.endswith("than the recorded one")]
+    assert not [line for line in of_the_run if "batch_size" in line or "n_samples" in line]
 
 
 def recorded_groups(folder, **more):

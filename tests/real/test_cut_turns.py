@@ -15,7 +15,6 @@ pytest.importorskip("vllm")
 from executor.engines._http.client import new_session
 from executor.engines._http.wire import GenerateRequest
 from executor.engines.command import Transfer, find_vllm
-from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
@@ -23,6 +22,7 @@ from executor.startup.model_source import find_source
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.environments.base import Message, Observation
 from executor.tasks.episodes import TurnPrompt
+from libra.config._executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core import actions as act
 from libra.core import events as ev

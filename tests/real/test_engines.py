@@ -20,7 +20,6 @@ from executor.engines._http.features import Features, ParseRequest
 from executor.engines._http.transport import BATCHED, GENERATE, stock_transport
 from executor.engines._http.wire import GenerateRequest, VersionSpan, generate_body
 from executor.engines.command import Transfer, find_vllm
-from executor.engines.config import EnginesConfig
 from executor.engines.errors import EngineStartError, PromptTooLong, RequestRefused
 from executor.engines.launch import LaunchedEngine, ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica
@@ -34,6 +33,7 @@ from executor.tasks._prompts.tool_calls import Call, read_call
 from executor.tasks.builtin.r2e_gym import TOOLS
 from executor.testing.tiny_model import make_tiny_model
 from executor.trainer._common.transfer import DirectTransfer
+from libra.config._executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core import events as ev
 from libra.core.ids import FailureKind, ReplicaId, WeightVersion

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from executor.runtime.results._gap import _ROUNDING
-from executor.startup._checks.fp8 import MAX_FP8_PROBE_ERROR
 from executor.trainer._models.any_family import PROBE_TOKENS, random_sample
+from libra.config._runnable.fp8 import MAX_FP8_PROBE_ERROR
 from tests.real.test_colocated import MODEL
 
 pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.filterwarnings("default")]

@@ -17,13 +17,13 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from benchmarks.gpu.whole_run._speculation import read_counters
 from executor.engines._http.client import new_session
 from executor.engines.command import Transfer, find_vllm
-from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
 from executor.startup.model_source import find_source
 from executor.tasks.episodes import TurnPrompt
 from executor.testing.tiny_model import make_tiny_model
+from libra.config._executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core import events as ev
 from libra.core.ids import ReplicaId

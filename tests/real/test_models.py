@@ -23,7 +23,6 @@ from executor.cli.main import main
 from executor.engines._http.client import new_session
 from executor.engines._http.wire import GenerateRequest
 from executor.engines.command import Transfer, find_vllm
-from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica
 from executor.engines.weights import BroadcastUpdate, DiskUpdate
@@ -33,6 +32,7 @@ from executor.system.launchers.local import LocalLauncher
 from executor.trainer._common.transfer import DirectTransfer
 from executor.trainer.batch import RAW
 from executor.trainer.processes import rank_environment
+from libra.config._executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from tests.support import model_families
 from tests.support.model_families import CASES, SAVED, TOKENS, softmax_of, write_case

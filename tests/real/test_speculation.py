@@ -24,12 +24,12 @@ from executor.engines._http.client import new_session
 from executor.engines._http.transport import GENERATE
 from executor.engines._http.wire import GenerateRequest
 from executor.engines.command import Transfer, find_vllm
-from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica
 from executor.engines.weights import DiskUpdate
 from executor.startup.model_source import find_source
 from executor.system.launchers.local import LocalLauncher
+from libra.config._executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.ids import ReplicaId, WeightVersion
 from libra.cost.serving._speculation import KEY, SpeculationConfig

@@ -18,12 +18,12 @@ from pathlib import Path
 import pytest
 
 from executor.engines.command import VLLM_RANGE, EngineSpec, Transfer, engine_command, find_vllm
-from executor.engines.config import EnginesConfig
 from executor.engines.weights import Packing
-from executor.startup._checks.engine_limits import check_shared_memory
 from executor.startup._checks.speculation import proposer_of
 from executor.startup.plan import PROCESSED_LOGPROBS
 from executor.system.launchers.base import import_path
+from libra.config._executor.engines import EnginesConfig
+from libra.config._runnable.caches import check_shared_memory
 from libra.config.job._engines.state_blocks import state_blocks
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError

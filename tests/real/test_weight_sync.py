@@ -10,7 +10,6 @@ import pytest
 
 from executor.engines._http.client import new_session
 from executor.engines.command import Transfer, find_vllm
-from executor.engines.config import EnginesConfig
 from executor.engines.errors import LoadFailed
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica, VersionBringer
@@ -19,6 +18,7 @@ from executor.runtime.world.weights import PublishedWeights
 from executor.system.launchers.local import LocalLauncher
 from executor.testing.tiny_model import make_tiny_model
 from executor.trainer.buckets import buckets
+from libra.config._executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from tests.real.test_trainer import running
 from tests.support.plain_grpo import batch_of, config_of

@@ -16,7 +16,6 @@ from typing import Any
 import numpy as np
 
 from executor.config import resolve_for_executor
-from executor.engines.config import EnginesConfig
 from executor.runtime.assembly import RealWorld
 from executor.runtime.attempt import Host, Outcome, Parts, execute
 from executor.runtime.driver import ExecutorDriver
@@ -29,6 +28,7 @@ from executor.testing.fake_engine import FakeConfig
 from executor.testing.fake_server import FakeServer
 from executor.trainer.batch import Sample, TrainBatch
 from executor.trainer.client import StepResult, TrainerLost, weights_folder
+from libra.config._executor.engines import EnginesConfig
 from libra.config.document import Document, apply_sets
 from libra.core.errors import UserError
 from libra.core.ids import EndReason

@@ -176,6 +176,12 @@ def test_a_sweep_made_by_other_code_is_not_continued(refused, copied):
 @pytest.mark.parametrize("given", ["nothing", ".", "tiny.yaml"])
 def test_a_verb_that_reads_finds_nothing_to_read(refused, tmp_path, verb, given):
     write_experiment(tmp_path)
+    if (verb, given) == (
+        "check",
+        "tiny.yaml",
+    ):  # It reads experiments, but takes no option of a trace for them.
+        assert "options given are for traces; " in refused(verb, given, "--limit", "3")
+        return
     message = refused(verb, given, *([given] if verb == "compare" else []))
     assert "; " in message
 

@@ -9,7 +9,7 @@ import pytest
 from executor.config import resolve_for_executor
 from executor.tasks.environments.base import End, Observation, Task, TurnRules
 from executor.tasks.episodes import Episode
-from executor.tasks.overlong import OverlongConfig
+from libra.config._executor.overlong import OverlongConfig
 from libra.config.document import load_document
 from libra.core.ids import EndReason
 from libra.record.reader import Run

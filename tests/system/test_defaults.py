@@ -120,7 +120,11 @@ def test_a_plan_names_a_concurrency_limit_that_binds_and_the_plan_without_it(lib
 @pytest.mark.parametrize(
     ("changes", "key"),
     [
-        ({"batch_size": 64}, "max_concurrent_rollouts"),
+        (
+            {"batch_size": 64, "workload": {"kind": "preset", "preset": "polytrace_math"}},
+            "max_concurrent_rollouts",
+        ),
+        ({"batch_size": 64}, None),  # With a table, the limit follows from the batch.
         ({"batch_size": 32}, None),
         ({"batch_size": 64, "max_concurrent_rollouts": 64}, None),
         ({"train_gpus": 0}, "max_concurrent_rollouts"),
@@ -184,7 +188,8 @@ def test_a_long_run_is_compared_with_its_hint_on_its_first_steps(tmp_path):
 
 def test_a_run_prints_its_conclusion_first_and_all_metrics_on_request(libra):
     short, whole = libra("run", OWN_TRACE), libra("run", OWN_TRACE, "--metrics")
-    assert re.match(r"4 trajectories take 600.\d s and 1.33 GPU-hours\nsetup: .*\nbottleneck: ", short)
+    opening = r"4 trajectories take 600.\d s and 1.33 GPU-hours\nsetup: .*\njob: .*\nsimulated only: .*\nbottleneck: "
+    assert re.match(opening, short)
     assert ("\nmakespan_s " in short, "\nnum_turns " in short, "\nnum_turns " in whole) == (True, False, True)
 
 
@@ -206,7 +211,7 @@ def test_a_misspelt_key_is_refused(libra, verb, setting, expected):
 
 
 def test_cut_tool_calls_and_copies_are_counted(libra):
-    trains = ("train_gpus=4", "batch_size=4", f"{ROLLOUT}.instances=[{{tp: 4}}]")
+    trains = ("train_gpus=4", "batch_size=4", "n_samples=4", f"{ROLLOUT}.instances=[{{tp: 4}}]")
     for said in (libra("run", OWN_TRACE), libra("plan", OWN_TRACE, *trains)):
         assert "3 copies are added to the 1 recorded trajectories" in said
         assert "1 tool calls, of up to 1800 s, are cut at sim.tool_timeout_s=600" in said

@@ -277,8 +277,8 @@ def test_a_large_recorded_batch_is_searched_at_its_size(table, tmp_path, capsys)
         ({}, (4, 16, 4)),
         ({"batch_size": 32}, (4, 32, 2)),
         ({"n_samples": 2, "total_steps": 3}, (2, 16, 3)),
-        ({"max_head_offpolicyness": 3}, (4, 8, 8)),
-        ({"workload": {"kind": "turns", "path": "rollouts.csv"}, "name": "mine"}, (4, 32, 100)),
+        ({"max_head_offpolicyness": 3}, (4, 16, 4)),
+        ({"workload": {"kind": "turns", "path": "rollouts.csv"}, "name": "mine"}, (4, 16, 4)),
     ],
 )
 def test_a_table_completes_only_what_the_job_leaves_open(table, tmp_path, capsys, given, chosen):
@@ -288,4 +288,4 @@ def test_a_table_completes_only_what_the_job_leaves_open(table, tmp_path, capsys
     out, err = capsys.readouterr()
     for key, value in zip(("n_samples", "batch_size", "total_steps"), chosen, strict=True):
         assert f"\n{key} = {value}  #" in out
-    assert ("or set batch_size=16" in err) == (chosen[1] < 16)
+    assert ("fewer steps than two cycles" in err) == ("max_head_offpolicyness" in given)

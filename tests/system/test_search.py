@@ -228,4 +228,4 @@ def test_a_winner_that_may_know_its_lengths_from_an_earlier_epoch_is_flagged(tmp
 @pytest.mark.parametrize("mode", ["host", "direct"])
 def test_a_winner_with_a_sync_that_the_executor_lacks_says_so(tmp_path, capsys, mode):
     searched(tmp_path, "--keep", "sync", "--set", f"cost.sync.mode={mode}")
-    assert ("note: host sync is simulated only" in capsys.readouterr().err) == (mode == "host")
+    assert ("the best that the executor can train" in capsys.readouterr().out) == (mode == "host")

@@ -27,12 +27,12 @@ from benchmarks.gpu.whole_run.host_cpu import cpu_times_s
 from executor.engines._http.client import EngineClient, new_session
 from executor.engines._http.wire import GenerateRequest
 from executor.engines.command import Transfer, find_vllm
-from executor.engines.config import EnginesConfig
 from executor.engines.launch import ReplicaPlan, VllmLauncher
 from executor.engines.replica import RealReplica
 from executor.system.access import new_secret
 from executor.system.launchers.local import LocalLauncher
 from executor.testing.tiny_model import make_tiny_model
+from libra.config._executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId, WeightVersion

@@ -9,7 +9,6 @@ from typing import Any, Final
 
 import numpy as np
 
-from executor.engines.config import EnginesConfig
 from executor.system.access import new_secret
 from executor.system.launchers.base import Node
 from executor.system.launchers.local import LocalLauncher
@@ -18,6 +17,7 @@ from executor.trainer.batch import Sample, TrainBatch
 from executor.trainer.client import TrainerClient, weights_folder
 from executor.trainer.processes import TrainerProcesses
 from executor.trainer.spec import OptimizerConfig, TrainerConfig
+from libra.config._executor.engines import EnginesConfig
 from libra.core.errors import UserError
 
 _ONE_RANK: Final = TrainerConfig(

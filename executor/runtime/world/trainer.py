@@ -21,8 +21,8 @@ from executor.runtime.store.checkpoints import Progress
 from executor.runtime.world._shown import prompts_by_group
 from executor.system.clock import WallClock
 from executor.tasks.episodes import Episode, EpisodeStore, mean_parts, truncated_fraction
-from executor.tasks.overlong import OverlongConfig
 from executor.trainer.batch import Sample, Softmax, TrainBatch
+from libra.config._executor.overlong import OverlongConfig
 from libra.core import events as ev
 from libra.core._averages import mean
 from libra.core._parts import Key

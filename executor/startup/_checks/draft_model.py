@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from executor.trainer._models.shape import shard_names, weight_files
-from libra.config._models.draft_files import draft_problem
+from libra.config._runnable.speculation import check_draft_model
 from libra.core.errors import UserError
 from libra.cost._families import has_mtp_head, text_part
 from libra.cost.hardware import Model
@@ -15,19 +15,9 @@ def check_draft(
     speculation: SpeculationConfig, model: Model, folder: Path, max_model_len: int, *, on_paper: bool
 ) -> None:
     """Raise UserError unless vLLM can draft for the model in `folder`. on_paper: files may be elsewhere."""
-    if not (speculation.enabled and speculation.is_trained):
-        return
-    if speculation.method == "mtp":
-        if (folder / "config.json").is_file():
-            _check_head(model, folder)
-    elif not speculation.draft_model:
-        raise UserError(
-            "is missing; name the folder of an EAGLE-3 draft of this model", key=f"{KEY}.draft_model"
-        )
-    else:
-        draft = Path(speculation.draft_model)
-        if (draft.exists() or not on_paper) and (problem := draft_problem(draft, model, max_model_len)):
-            raise UserError(problem, key=f"{KEY}.draft_model")
+    check_draft_model(speculation, model, max_model_len, on_paper=on_paper)
+    if speculation.enabled and speculation.method == "mtp" and (folder / "config.json").is_file():
+        _check_head(model, folder)
 
 
 def _check_head(model: Model, folder: Path) -> None:

@@ -4,9 +4,9 @@ from pathlib import Path
 from typing import Final
 
 from executor.engines.command import Device
-from executor.startup._checks.fp8 import rounding_warnings
 from executor.startup._checks.memory import Verdict
 from executor.startup.plan import RunPlan
+from libra.config._runnable.fp8 import rounding_warnings
 from libra.config.job._engines.fast_rollouts import unused_draft
 from libra.cost.model_config import ModelConfig
 

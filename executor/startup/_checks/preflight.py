@@ -26,7 +26,6 @@ from executor.engines.launch import StaticLauncher
 from executor.runtime.results.dashboards import check_dashboards
 from executor.runtime.store.run_folder import CHECKPOINTS
 from executor.startup._checks.algorithm import check_loss
-from executor.startup._checks.engine_limits import check_shared_memory
 from executor.startup._checks.engine_warnings import check_engine_settings
 from executor.startup._checks.memory import ENGINE_GIB as ENGINE_GIB  # released under this module
 from executor.startup._checks.memory import RANK_GIB as RANK_GIB
@@ -55,6 +54,7 @@ from executor.tasks.environments._lifetime import close_environment as _close_en
 from executor.tasks.environments.base import Environment, Prepared, describe_error
 from executor.trainer._models.fast_kernels import SLOW_PATH
 from executor.trainer.processes import NUM_PORTS, rank_environment
+from libra.config._runnable.caches import check_shared_memory
 from libra.config.job._concurrency import concurrency_warnings, staleness_window
 from libra.config.job.priced_model import price_mismatch
 from libra.core._parts import ANOTHER_OUT, OUT, Key
@@ -128,9 +128,8 @@ def check_correction(plan: RunPlan) -> list[Verdict]:
         "executor.trainer.grpo.importance_cap a number, or set recompute_logprobs to false"
     )
     if plan.config.sampling.is_truncated:
-        found = (
-            f"max_head_offpolicyness is {staleness}, and with top_p or top_k nothing corrects for that; set 0"
-        )
+        keys = " and ".join(plan.config.sampling.truncating)
+        found = f"max_head_offpolicyness is {staleness}, and with {keys} nothing corrects for that; set 0"
     return [Verdict("loss", "warning", found)]
 
 

@@ -1,13 +1,14 @@
-"""Checks speculative decoding against the installed vLLM, and gives each engine the draft lengths that are priced."""
+"""Gives each engine the draft lengths that are priced, as far as the installed vLLM takes them."""
 
-import re
-from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
-from executor.config import ExecutorConfig, resolve_for_executor
-from executor.engines.command import SPECULATIVE_FLAG, VLLM_RANGE, Device, Installed, has_own_worker_extension
+from executor.config import resolve_for_executor
+from executor.engines.command import Device, Installed
+from libra.config._runnable.speculation import check_speculation as check_speculation
+from libra.config._runnable.speculation import drafts_fully
+from libra.config._runnable.speculation import proposer_of as proposer_of
 from libra.config.document import Document
 from libra.config.resolve import Resolved
 from libra.config.schema import EngineConfig, ExperimentConfig
@@ -17,94 +18,8 @@ from libra.cost.hardware import Model
 from libra.cost.serving._speculation import KEY, schedule_of, step_ratio
 from libra.cost.serving.step_time import ReplicaCost
 
-_EXTRA_ARGS: Final = "executor.engines.extra_args"
-_COMPLETE_FROM: Final = (0, 32)
-"""The earliest vLLM that drafts by batch size on a GPU with every method, and cuts a step at a stop string."""
 _LENGTHS: Final = f"{KEY}.num_speculative_tokens_per_batch_size"
 _ONE_LENGTH: Final = "the fastest single length, since vLLM before 0.32 takes no more"
-_INEXACT: Final = re.compile(
-    r"""rejection.sample.method["':= ]+(?!standard|block)(\w+)|(synthetic).acceptance"""
-)
-
-
-def proposer_of(installed: Installed) -> Literal["ngram", "ngram_gpu"]:
-    """Return the one n-gram proposer that runs in this vLLM as the simulator prices it."""
-    return "ngram_gpu" if _is_complete(installed) and installed.device is Device.CUDA else "ngram"
-
-
-def _is_complete(installed: Installed) -> bool:
-    return (installed.release or _COMPLETE_FROM) >= _COMPLETE_FROM
-
-
-def check_speculation(
-    experiment: ExperimentConfig, config: ExecutorConfig, installed: Installed | None, stop: Sequence[str]
-) -> None:
-    """Raise UserError if this vLLM cannot speculate as asked, or would then sample something else.
-
-    installed: None for external engines. stop: the strings that end a turn.
-    """
-    speculation = experiment.heterogeneous_rollout.engine.speculation
-    extra_args = [arg.replace("_", "-") for arg in config.engines.extra_args]
-    if inexact := _INEXACT.search(" ".join(extra_args)):
-        raise UserError(
-            f"{inexact[1] or inexact[2]} rejection sampling accepts tokens that the policy did not sample, so "
-            f"the gradient would be wrong; leave it out, and use {KEY}",
-            key=_EXTRA_ARGS,
-        )
-    if not speculation.enabled:
-        return
-    if installed is None:
-        raise UserError(
-            "Libra does not start these engines; set it to false, and give them --speculative-config yourself",
-            key=f"{KEY}.enabled",
-        )
-    for arg in extra_args:
-        if SPECULATIVE_FLAG.match(arg):
-            raise UserError(f"{re.split('[=. ]', arg)[0]} is set by {KEY}; leave it out", key=_EXTRA_ARGS)
-    vllm = f"{installed.package} {installed.version}"
-    offered = proposer_of(installed)
-    if speculation.is_trained and has_own_worker_extension(config.engines):
-        raise UserError(
-            f"--worker-extension-cls replaces the extension that keeps the {speculation.method} draft while an "
-            "engine sleeps; leave it out",
-            key=_EXTRA_ARGS,
-        )
-    if not speculation.is_trained and speculation.method != offered:
-        lacks = (
-            "drafts n-grams on the GPU only"
-            if offered == "ngram_gpu"
-            else "cannot draft by batch size on a GPU"
-        )
-        raise UserError(f"{speculation.method}, but {vllm} {lacks}; set {offered}", key=f"{KEY}.method")
-    if speculation.method == "ngram" and "--async-scheduling" in extra_args:
-        raise UserError(
-            f"--async-scheduling does not work with {KEY}.method: ngram; leave it out", key=_EXTRA_ARGS
-        )
-    if not _is_complete(installed) and (stop or config.trainer.routing_replay):
-        cause = (
-            f"keeps drafted tokens after the stop string {stop[0]!r}, which would be trained on"
-            if stop
-            else "is not known to return the right experts of drafted tokens for routing_replay"
-        )
-        raise UserError(f"{vllm} {cause}; use vLLM 0.32 or later, or set it to false", key=f"{KEY}.enabled")
-    if speculation.group_drafts:
-        _check_group_drafts(config, installed)
-
-
-def _check_group_drafts(config: ExecutorConfig, installed: Installed) -> None:
-    if not (installed.is_tested and _is_complete(installed)):
-        versions = " to ".join(f"{major}.{minor}" for major, minor in (_COMPLETE_FROM, VLLM_RANGE[1]))
-        raise UserError(
-            f"extends the proposers of vLLM {versions}, but this is {installed.package} {installed.version}; "
-            "use one of those, or set it to false",
-            key=f"{KEY}.group_drafts",
-        )
-    if has_own_worker_extension(config.engines):
-        raise UserError(
-            f"--worker-extension-cls replaces the extension that {KEY}.group_drafts needs; leave it out, or "
-            "set that to false",
-            key=_EXTRA_ARGS,
-        )
 
 
 def with_lengths_for(resolved: Resolved, installed: Installed | None, model: Model) -> Resolved:
@@ -118,7 +33,7 @@ def with_lengths_for(resolved: Resolved, installed: Installed | None, model: Mod
     speculation, most = engine.speculation, engine.max_num_seqs
     if not (speculation.enabled and speculation.is_trained) or engine.enforce_eager:
         return resolved
-    if installed is None or installed.device is Device.CPU or _is_complete(installed):
+    if installed is None or installed.device is Device.CPU or drafts_fully(installed):
         return resolved
     longest = max(1, min(speculation.longest, engine.max_num_batched_tokens // most - 1))
     if rows := speculation.num_speculative_tokens_per_batch_size:

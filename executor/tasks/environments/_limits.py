@@ -5,15 +5,12 @@ It is if the episode ran into a limit and the fault is not the infrastructure's.
 """
 
 import json
-from collections.abc import Sequence
-from typing import Final
 
 from executor.tasks._prompts.tags import masked
 from executor.tasks._prompts.tool_calls import FUNCTION, TAGGED, without_thoughts
 from executor.tasks.environments._faults import INFRASTRUCTURE, REFUSED, UNKNOWN, kind_of, unparsed_text
 from executor.tasks.episodes import Episode
-
-_SIDE_CALL_TOKENS: Final = 64
+from libra.config._executor.overlong import is_side_call as is_side_call  # released under this module
 
 
 def limit_behind(error: BaseException, episode: Episode, answer: str, max_tokens: int) -> str:
@@ -70,11 +67,3 @@ def _is_call(text: str) -> bool:
         )
     except (ValueError, RecursionError, LookupError, AttributeError):
         return False
-
-
-def is_side_call(limit: int, limits: Sequence[int]) -> bool:
-    """Whether a call is meant to be short, as for a title: it allows few tokens, and fewer than another call.
-
-    limits: the `max_tokens` of a trajectory's calls, with 0 for none.
-    """
-    return 0 < limit <= _SIDE_CALL_TOKENS and (0 in limits or limit < max(limits, default=0))

@@ -14,10 +14,9 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 
 from libra.config.cells import MAX_CELLS
-from libra.config.document import Document, apply_overrides, load_document
-from libra.config.job._short_keys import expand_short_keys, expand_table
-from libra.config.job._smallest_job import complete_job
-from libra.config.job.priced_model import default_to_hub_model, require_trained_model
+from libra.config.document import Document, apply_overrides, load_document, mapping_document
+from libra.config.job._completing.job import complete
+from libra.config.job._short_keys import expand_short_keys
 from libra.config.policies._roles import check_built_in_role, check_role
 from libra.config.policies.sections import kind_key, section_key
 from libra.core.errors import UserError
@@ -45,25 +44,28 @@ _ENABLED: Final = "global_resource_planner.enabled"
 
 
 def document_of(experiment: Experiment, overrides: Mapping[str, Any] | None, seed: int | None) -> Document:
-    """The experiment with its overrides, completed for the simulator. Raises UserError."""
+    """The experiment with its overrides, completed. Libra itself gives `given_document` to `job_of`."""
     document = given_document(experiment, overrides, seed)
-    default_to_hub_model(document)
-    require_trained_model(document)
-    sys.stderr.writelines(f"{line}\n" for line in complete_job(document))
+    say(complete(document))
     return document
+
+
+def say(notes: Iterable[str]) -> None:
+    """Write a job's notes to stderr."""
+    sys.stderr.writelines(f"{line}\n" for line in notes)
 
 
 def given_document(experiment: Experiment, overrides: Mapping[str, Any] | None, seed: int | None) -> Document:
     """The experiment with its overrides. Raises UserError for a file that cannot be read or is not there."""
     if isinstance(experiment, Mapping):
-        document = Document(plain(experiment, "the experiment"))
+        document = mapping_document(plain(experiment, "the experiment"))
     elif isinstance(experiment, (str, os.PathLike)):
         document = load_document(Path(experiment))
     else:
         raise UserError(f"experiment: give a name, a path or a mapping, not {experiment!r:.80}")
     if overrides is not None and not isinstance(overrides, Mapping):
         raise UserError(f"set=: give a mapping of key paths to values, not {overrides!r}")
-    expand_table(document)
+    expand_short_keys(document)  # as for a file, so that an override may name a key below a short one
     apply_overrides(document, plain(overrides or {}, "set="), "set=")
     if seed is not None:
         document.replace("seed", plain(seed, "seed="), "seed=")

@@ -52,19 +52,20 @@ SHARED_PREFIXES: Final = ("MEGATRON_", "ROLLOUT_", "R2E_")
 @dataclass(frozen=True, slots=True)
 class _Readers:
     """Who is there to read settings. workload: kind of the real environment. router: names of its settings.
-    is_real_job: the simulator then prices the executor's trainer and weight sync too."""
+    is_real_job: the simulator then reads the executor's settings too. priced_only: only those that it prices."""
 
     program: Program
     workload: Any
     router: frozenset[str]
     is_real_job: bool
+    priced_only: bool
 
     def read_key(self, key: str) -> bool:
         section, _, name = key.rpartition(".")
         if section == ROUTER:
             return key == SCHEDULER_TYPE.keys or name in self.router
-        is_priced = self.is_real_job and key in PRICED
-        return self.program == "executor" or is_priced or not key.startswith("executor.")
+        is_of_job = self.is_real_job and (key in PRICED or not self.priced_only)
+        return self.program == "executor" or is_of_job or not key.startswith("executor.")
 
     def read(self, row: Variable) -> bool:
         if row.workload:
@@ -77,13 +78,31 @@ class _Readers:
 def configure(
     document: Document, sets: Sequence[str], program: Program, variables: Mapping[str, str] | None = None
 ) -> list[str]:
+    """Apply variables and `--set`, and price the trained model. Libra itself uses `apply_settings` and `job_of`."""
+    notes = apply_settings(document, sets, program, variables, priced_only=True)
+    default_to_hub_model(document)
+    if program == "sim" and origin_at(document, "model_arch_config") != MODEL_PATH.origin:
+        require_trained_model(document)
+        notes += price_warnings(document)
+    return notes
+
+
+def apply_settings(
+    document: Document,
+    sets: Sequence[str],
+    program: Program,
+    variables: Mapping[str, str] | None = None,
+    *,
+    priced_only: bool = False,
+) -> list[str]:
     """Apply variables, then `--set` assignments. Returns lines for stderr. Raises UserError.
 
-    variables: in place of the process's environment.
+    variables: in place of the process's environment. priced_only: for a sweep that an earlier release began, whose
+    simulator read only those of the executor's variables that it priced.
     """
     ambient = os.environ if variables is None else variables  # noqa: TID251 - this is the place that reads it
     texts = {name: text.strip() for name, text in ambient.items() if text.strip() and is_looked_at(name)}
-    readers = _readers(document, sets, program, texts)
+    readers = _readers(document, sets, program, texts, priced_only)
     warnings = [line for name in sorted(texts.keys() - VARIABLES) for line in _judge(name, readers)]
     given = [row for row in VARIABLES.values() if row.name in texts]
     values = {row.name: _value(row, texts[row.name]) for row in given if readers.read(row)}
@@ -95,11 +114,7 @@ def configure(
     expand_short_keys(document)
     _keep_together(document, given)
     if MODEL_PATH.name in values:
-        _follow_model(document, base_model(values[MODEL_PATH.name], Path()), program)
-    default_to_hub_model(document)
-    if program == "sim" and MODEL_PATH.name not in values:  # the executor compares with the files it loads
-        require_trained_model(document)
-        warnings += price_warnings(document)
+        _follow_model(document, base_model(values[MODEL_PATH.name], Path()), readers)
     _check_tp_lists(document)
     origins = set(document.origins.values())
     used = [row.name for row in given if row.origin in origins or (not row.keys and row.name in values)]
@@ -124,14 +139,16 @@ def _matches(name: str, pattern: str) -> bool:
     return name == pattern if pattern.isidentifier() else fnmatchcase(name, pattern)
 
 
-def _readers(document: Document, sets: Sequence[str], program: Program, texts: Mapping[str, str]) -> _Readers:
+def _readers(
+    document: Document, sets: Sequence[str], program: Program, texts: Mapping[str, str], priced_only: bool
+) -> _Readers:
     """Workload and router as they will be in the end."""
     final = document.copy()
     if SCHEDULER_TYPE.name in texts:
         final.replace(SCHEDULER_TYPE.keys, texts[SCHEDULER_TYPE.name], SCHEDULER_TYPE.origin)
     apply_sets(final, sets)
-    workload = value_at(final, f"{TASKS}.kind") if program == "executor" else None
-    return _Readers(program, workload, frozenset(router_defaults(final)), is_real_job(final))
+    workload = None if program == "sim" and priced_only else value_at(final, f"{TASKS}.kind")
+    return _Readers(program, workload, frozenset(router_defaults(final)), is_real_job(final), priced_only)
 
 
 def _judge(name: str, readers: _Readers) -> Iterator[str]:
@@ -184,10 +201,12 @@ def _keep_together(document: Document, rows: Sequence[Variable]) -> None:
                 document.replace(key, value, origin_at(document, first))
 
 
-def _follow_model(document: Document, path: str, program: Program) -> None:
+def _follow_model(document: Document, path: str, readers: _Readers) -> None:
     """Costs are those of the model that runs, by its catalogue name where it has one: measurements go by names."""
     key = "model_arch_config"
-    is_overridden = program == "executor" and origin_at(document, MODEL_PATH.keys) != MODEL_PATH.origin
+    is_overridden = (
+        readers.read_key(MODEL_PATH.keys) and origin_at(document, MODEL_PATH.keys) != MODEL_PATH.origin
+    )
     on_cpu = value_at(document, "hardware_config") == ON_CPU["hardware_config"]
     origin = origin_at(document, key)
     if is_overridden or (origin.startswith(OUTSIDE_FILES) and origin != CPU_SCALE.origin):

@@ -6,10 +6,14 @@ from its source, which is never run here: it may import torch, and the simulator
 
 import ast
 import importlib.util
-from dataclasses import dataclass, fields
+from dataclasses import fields
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._executor.algorithms import ESTIMATORS as ESTIMATORS
+from libra.config._executor.algorithms import LOSSES as LOSSES
+from libra.config._executor.algorithms import Traits as Traits
+from libra.config._executor.algorithms import check_name as check_name
 from libra.config.document import Document
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
@@ -18,38 +22,9 @@ from libra.system._usercode.loading import is_file, located
 SECTION: Final = "executor.trainer.grpo"
 
 
-@dataclass(frozen=True, slots=True)
-class Traits:
-    """The properties of an estimator.
-
-    skips_equal_rewards: a group whose rewards are all equal teaches nothing, and is left out of the train step.
-    needs_whole_batch: an advantage depends on other groups, so none is known before the batch is complete.
-    """
-
-    skips_equal_rewards: bool = False
-    needs_whole_batch: bool = False
-
-
-ESTIMATORS: Final = {
-    "grpo": Traits(skips_equal_rewards=True),
-    "dr_grpo": Traits(skips_equal_rewards=True),
-    "rloo": Traits(skips_equal_rewards=True),
-    "reinforce_pp": Traits(needs_whole_batch=True),
-}
-LOSSES: Final = ("clipped", "gspo", "cispo")
 _CLIP_RANGES: Final = {"gspo": (3e-4, 4e-4), "cispo": (1.0, 4.0)}
 """GSPO's is from arXiv:2507.18071. CISPO has no lower bound (arXiv:2506.13585), and 5 is one of the upper bounds that
 arXiv:2510.13786 found equally good."""
-
-
-def check_name(key: str, name: str) -> None:
-    """Raise ValueError unless `name` is built in or has the form of a function's. key: `advantage` or `loss`."""
-    known = ESTIMATORS if key == "advantage" else LOSSES
-    source, _, function = name.rpartition(":")
-    if name not in known and not (source and function.isidentifier()):
-        raise ValueError(
-            f"{key} must be {', '.join(known)}, file.py:function or package.module:function, got {name!r}"
-        )
 
 
 def traits_of(name: str) -> Traits:

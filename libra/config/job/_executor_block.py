@@ -1,49 +1,73 @@
-"""Check the `executor` block for the simulator, which prices some of its keys and would ignore a misspelt one."""
+"""Reads the `executor:` block, and gives it the settings that follow from the rest of the experiment."""
 
-from difflib import get_close_matches
-from typing import Any, Final, cast
+from dataclasses import asdict, fields, replace
+from typing import Final
 
-from libra.config.document import Document, Tree
-from libra.config.job._executor_keys import KEYS
-from libra.config.job.trainer_spec import ALIASES, is_real_job
-from libra.config.validate import hint_for
-from libra.core.errors import UserError
+from libra.config._executor.block import ExecutorConfig
+from libra.config._executor.trainer import TrainerConfig
+from libra.config.document import Document
+from libra.config.schema import ExperimentConfig
+from libra.config.unchecked import value_at
+from libra.config.validate import validate
+from libra.cost.hardware import GIB
+from libra.cost.training._keys import TrainerKeys
 
-_OF_A_REAL_JOB: Final = ("model_path", "trainer", "weight_sync")
-_TYPES: Final = {"number": ((int, float), "a number"), "flag": ((bool,), "true or false")}
+_COMPILE_S: Final = 300.0
+_LOAD_S_PER_GIB: Final = 20.0
+"""Both are assumptions, which give a model of 32B parameters half an hour."""
+
+
+def executor_settings(document: Document) -> ExecutorConfig:
+    """Return the block as the document has it now, with its defaults. Raises UserError."""
+    block = document.tree.get("executor")
+    if block is None:
+        return ExecutorConfig()
+    if lacks_sync_waiver(document):
+        # Only a real run needs the waiver, so `libra.config._runnable` asks for it.
+        block = block | {"weight_sync": block["weight_sync"] | {"required": False}}
+    return validate(ExecutorConfig, block, document, ("executor",))
+
+
+def lacks_sync_waiver(document: Document) -> bool:
+    """Return whether the block switches weight sync off, and leaves `required` at its default."""
+    sync = document.section(("executor", "weight_sync")).tree
+    return sync.get("mode") == "none" and "required" not in sync
 
 
 def check_executor_keys(document: Document) -> None:
-    """Raise `UserError` for an unknown key or a value of another type. The executor checks the values' ranges.
-
-    Outside a real job nothing of the block is read, so only what resembles a key that makes a real job is checked.
-    """
-    block = document.tree.get("executor")
-    if not is_real_job(document):
-        names = document.section(("executor",)).tree
-        block = {name: None for name in names if get_close_matches(name, _OF_A_REAL_JOB, cutoff=0.7)}
-    _check(block, ("executor",), document)
+    """Raise UserError for an unknown key or a wrong value in the block. Libra itself uses `executor_settings`."""
+    executor_settings(document)
 
 
-def _check(value: Any, path: tuple[str, ...], document: Document) -> None:
-    key = ".".join(path)
-    if value is None or KEYS.get(key) == "other" or key in ALIASES:  # an alias is validated once it is merged
-        return
-    if key in KEYS:
-        types, wanted = _TYPES[KEYS[key]]
-        if type(value) not in types:
-            raise UserError(f"must be {wanted}, not {value!r:.40}", place=document.origin(path), key=key)
-        return
-    if not isinstance(value, dict):
-        raise UserError(
-            f"must be a mapping of keys to values, not {value!r:.40}", place=document.origin(path), key=key
+def with_derived_settings(
+    config: ExecutorConfig, experiment: ExperimentConfig, document: Document
+) -> ExecutorConfig:
+    """Return the block with the shared trainer settings, and the defaults that depend on the experiment."""
+    trainer = with_shared_settings(config.trainer, experiment)
+    if value_at(document, "executor.trainer.max_seq_length_tokens") is None:
+        trainer = replace(trainer, max_seq_length_tokens=experiment.heterogeneous_rollout.max_model_len)
+    engines = config.engines
+    if value_at(document, "executor.engines.startup_timeout_s") is None:
+        engines = replace(
+            engines, startup_timeout_s=_startup_timeout_s(experiment, engines.startup_timeout_s)
         )
-    known = list(dict.fromkeys(each.split(".")[len(path)] for each in KEYS if each.startswith(f"{key}.")))
-    for name, item in cast(Tree, value).items():
-        if name not in known:
-            raise UserError(
-                f"unknown key{hint_for((*path, name), known)}",
-                place=document.origin((*path, name)),
-                key=f"{key}.{name}",
-            )
-        _check(item, (*path, name), document)
+    return replace(config, trainer=trainer, engines=engines)
+
+
+def with_shared_settings(own: TrainerConfig, experiment: ExperimentConfig) -> TrainerConfig:
+    """Copy the section `trainer` into `own`. What it leaves open is chosen later, by `executor.startup.trainer`."""
+    shared = experiment.trainer
+    switches = asdict(shared.optimizer)
+    if not shared.optimizer.optimizer_cpu_offload:
+        switches["optimizer_offload_fraction"] = 0.0
+    values = {each.name: getattr(shared, each.name) for each in fields(TrainerKeys)}
+    values |= {name: values[name] or 1 for name in ("train_tp_size", "train_pp_size", "train_ep_size")}
+    values["recompute"] = "full" if shared.recompute == "auto" else shared.recompute
+    values["train_etp_size"] = shared.expert_tensor_parallel_size
+    return replace(own, **values, optimizer=replace(own.optimizer, **switches))
+
+
+def _startup_timeout_s(experiment: ExperimentConfig, least_s: float) -> float:
+    """Allow for compiling on a GPU, and for reading the weights and pinning their optimizer state."""
+    compile_s = 0.0 if experiment.hardware_config == "CPU" else _COMPILE_S
+    return least_s + compile_s + _LOAD_S_PER_GIB * int(experiment.model.weight_bytes / GIB)

@@ -20,15 +20,22 @@ def with_profile(document: Document, *, runs: bool) -> Document:
     name = value_at(document, PROFILE)
     if not isinstance(name, str) or name not in catalogue("profiles"):
         return document  # validation reports an unknown name
-    if runs and name != "libra":
-        raise UserError(
-            f"{name} is simulated only; leave it out", place=origin_at(document, PROFILE), key=PROFILE
-        )
+    if runs:
+        check_real_profile(document)
     document = document.copy()
     for key, value in catalogue("profiles")[name].items():
         if _is_open(document.tree, key):
             document.replace(key, value, f"profile {name}")
     return document
+
+
+def check_real_profile(document: Document) -> None:
+    """Raise UserError if the profile describes another framework than Libra's executor."""
+    name = value_at(document, PROFILE)
+    if name not in (None, "libra"):
+        raise UserError(
+            f"{name} is simulated only; leave it out", place=origin_at(document, PROFILE), key=PROFILE
+        )
 
 
 def with_recorded_costs(config: Tree) -> Tree:

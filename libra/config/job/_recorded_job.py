@@ -2,15 +2,15 @@
 
 import json
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 
+from libra.config.document import Document
+from libra.config.job._origins import FROM_RECORD
+from libra.config.job._short_keys import is_record as is_record  # released under this module
+from libra.config.unchecked import value_at
 from libra.core.errors import UserError
-from libra.system.attempts import ATTEMPTS, HOST_JOB_FILE
+from libra.system.attempts import HOST_JOB_FILE
 
-if TYPE_CHECKING:
-    from libra.config.document import Document
-
-_ORIGIN: Final = "the recorded job"
 _PLACEMENT: Final = ("train_gpus", "heterogeneous_rollout.instances", "colocate")
 _ROUTER: Final = "heterogeneous_rollout.scheduling"
 _TAKEN: Final = (
@@ -22,19 +22,23 @@ _TAKEN: Final = (
 _MOST_STEPS: Final = 6
 
 
-def is_record(path: Path) -> bool:
-    """Return whether the path is a run's record, or a folder of attempts."""
-    try:
-        return (path / "events.parquet").is_file() or (path / ATTEMPTS).is_dir()
-    except OSError:
-        return False
+def fill_from_record(document: Document) -> None:
+    """Apply `complete_from_record` if the workload is a record. Raises UserError."""
+    for key in ("workload", "workload.simulated"):
+        name = value_at(document, f"{key}.path")
+        if value_at(document, f"{key}.kind") != "run" or not isinstance(name, str):
+            continue
+        path = document.folder_of((*key.split("."), "path")) / name
+        if is_record(path):
+            complete_from_record(document, path, fills=key == "workload")
 
 
-def complete_from_record(document: "Document", path: Path, *, fills: bool) -> None:
-    """Rebuild the record if its job was killed, and fill in an experiment that places no trainer or replica itself.
+def complete_from_record(document: Document, path: Path, *, fills: bool) -> None:
+    """Rebuild the record if its job was killed, and fill in the experiment with the settings of that job.
 
-    A key that the experiment gives is never changed. One with a cluster of its own gets no placement. fills: false
-    for the simulated workload of a real job, which has its own settings. Raises UserError.
+    A key that the experiment gives is never changed. One with a cluster of its own gets no placement, and one that
+    names both its model and its replicas is a job of its own. fills: false for the simulated workload of a real
+    job, which has its own settings. Raises UserError.
     """
     # These load pyarrow, which most documents do not need.
     from libra.record.results._attempts import attempts_of
@@ -42,8 +46,10 @@ def complete_from_record(document: "Document", path: Path, *, fills: bool) -> No
 
     attempts_of(path)
     folder = record_folder(path)
-    is_placed = any(_is_given(document, key) for key in _PLACEMENT[:2])
-    if is_placed or not fills or not (folder / HOST_JOB_FILE).is_file():
+    is_own_job = all(
+        _is_given(document, key) for key in ("model_arch_config", "heterogeneous_rollout.instances")
+    )
+    if is_own_job or not fills or not (folder / HOST_JOB_FILE).is_file():
         return
     try:
         stored = json.loads((folder / HOST_JOB_FILE).read_bytes())
@@ -60,10 +66,10 @@ def complete_from_record(document: "Document", path: Path, *, fills: bool) -> No
     left_out = _PLACEMENT if _is_given(document, "cluster") else ()
     for key, value in settings.items():
         if key not in left_out and not _is_given(document, key):
-            document.replace(key, value, _ORIGIN)
+            document.replace(key, value, FROM_RECORD)
 
 
-def _is_given(document: "Document", key: str) -> bool:
+def _is_given(document: Document, key: str) -> bool:
     """A malformed section counts as given, and validation reports it."""
     node: Any = document.tree
     for name in key.split("."):

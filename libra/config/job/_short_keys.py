@@ -4,10 +4,11 @@ A workload may likewise be the path of a table or a record. The module works on 
 because loading a document needs it.
 """
 
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from libra.config.job._recorded_job import complete_from_record, is_record
 from libra.core.errors import UserError
+from libra.system.attempts import ATTEMPTS
 
 if TYPE_CHECKING:
     from libra.config.document import Document
@@ -19,9 +20,17 @@ _KEYS: Final = {
     "reward": (f"{_TASKS}.reward_function", "reward.py:score"),
 }
 """What each stands for, and an example."""
-A_TABLE: Final = "the table of rollouts"
-"""The origin of the `kind` of a workload that names only its table."""
+A_TABLE: Final = "what workload.path holds"
+"""The origin of the `kind` of a workload that names only its table or record."""
 _SEVERAL: Final = f"{_TASKS}.rewards"
+
+
+def is_record(path: Path) -> bool:
+    """Return whether the path is a run's record, or a folder of attempts."""
+    try:
+        return (path / "events.parquet").is_file() or (path / ATTEMPTS).is_dir()
+    except OSError:
+        return False
 
 
 def expand_table(document: "Document") -> None:
@@ -33,13 +42,12 @@ def expand_table(document: "Document") -> None:
         if isinstance(value, str) and ("." in value or "/" in value or is_record(folder / value)):
             document.replace(key, {"path": value}, document.origin(tuple(key.split("."))))
         workload = _section(document, key)
-        if "path" not in workload or "kind" in workload:
-            continue
-        if not is_record(path := folder / str(workload["path"])):
-            document.replace(f"{key}.kind", "turns", A_TABLE)
-            continue
-        document.replace(f"{key}.kind", "run", document.origin(tuple(key.split("."))))
-        complete_from_record(document, path, fills=not section)
+        # An override may have replaced the path from which the kind was taken.
+        is_stated = "kind" in workload and document.origin((*key.split("."), "kind")) != A_TABLE
+        if "path" in workload and not is_stated:
+            document.replace(
+                f"{key}.kind", "run" if is_record(folder / str(workload["path"])) else "turns", A_TABLE
+            )
 
 
 def expand_short_keys(document: "Document") -> None:

@@ -22,17 +22,21 @@ _HEADER: Final = "# Written by `python -m sim plan`"
 
 def planned_experiment(document: Document, plan: Plan, settings: Mapping[str, Any]) -> str:
     """The YAML of `document` with the plan's split and then `settings`. Raises UserError."""
-    document = standing_alone(ready_for_plan(document))
-    if not abilities_of(value_at(document, "executor.launcher")).starts_engines:
-        # the plan's engines are not those that are running
-        del document.tree["executor"]["launcher"]
-        document.replace("executor.engines.endpoints", [], "the plan")
+    document = standing_alone(with_own_engines(ready_for_plan(document)))
     apply_overrides(document, {**plan_settings(plan), **settings}, "the plan")
     if value_at(document, _PLANNER):
         if value_at(document, f"{_PLANNER}.initial_allocation_strategy") != "configured":
             value_at(document, _PLANNER).pop("fixed_train_gpus", None)  # it would count from now on
         document.replace(f"{_PLANNER}.initial_allocation_strategy", "configured", "the plan")
     return f"{_HEADER}: {plan}.\n{dumped(document)}"
+
+
+def with_own_engines(document: Document) -> Document:
+    """Let a job with external engines start its own, in place. Those of a plan are not the ones that are running."""
+    if not abilities_of(value_at(document, "executor.launcher")).starts_engines:
+        del document.tree["executor"]["launcher"]
+        document.replace("executor.engines.endpoints", [], "the plan")
+    return document
 
 
 def standing_alone(document: Document) -> Document:

@@ -91,14 +91,6 @@ def model_warnings(experiment: ExperimentConfig) -> list[str]:
     """What a reader of a prediction should know about the way in which its model is priced."""
     model = experiment.model
     found = model.caveats(experiment.heterogeneous_rollout.max_model_len)
-    stored, engine = find_model(experiment.model_arch_config), experiment.heterogeneous_rollout.engine
-    is_bf16 = engine.quantization == "none" or (stored.weight_dtype, stored.kv_dtype) == ("bf16", "bf16")
-    is_trainable = is_bf16 and (experiment.trainer.fsdp or not model.layers)
-    if experiment.training and experiment.trainer.implementation == "libra" and not is_trainable:
-        found.append(
-            f"the executor cannot run {model.name} in this layout or precision, but the job is priced as the "
-            "executor's; set cost.profile to price another framework"
-        )
-    if (speculation := engine.speculation).enabled:
+    if (speculation := experiment.heterogeneous_rollout.engine.speculation).enabled:
         found.append(speculation.caveat())
     return found

@@ -5,12 +5,15 @@ values are an error. A real job (`is_real_job`) also gets the executor's default
 and what its loss implies. This happens before validation, which then reports malformed values at their origin.
 """
 
+from contextlib import suppress
 from dataclasses import asdict
 from typing import Any, Final, cast
 
+from libra.config._executor.block import ExecutorConfig
 from libra.config._launchers import abilities_of
 from libra.config.document import OUTSIDE_FILES, Document, Tree
 from libra.config.job._algorithm import checked_estimator, implied_defaults
+from libra.config.job._executor_block import executor_settings
 from libra.config.schema import HeterogeneousRolloutConfig
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
@@ -85,11 +88,14 @@ def unified(document: Document, *, runs: bool) -> Document:
         _merge(document, alias, key)
     if _is_positive(value_at(document, _FRACTION)):
         _default(document, _OFFLOAD, True, origin_at(document, _FRACTION))
+    executor = ExecutorConfig()
+    with suppress(UserError):  # Validation reports it, together with the experiment's other mistakes.
+        executor = executor_settings(document)
     if is_real:
-        _apply_real_defaults(document, runs)
+        _apply_real_defaults(document, executor, runs)
     if runs or (is_real and "executor" in document.tree):
-        _follow_loss(document)
-        _follow_micro_batch_size(document)
+        _follow_loss(document, executor)
+        _follow_micro_batch_size(document, executor.trainer.micro_batch_size)
         for alias, key in MIRRORED.items():
             if value_at(document, key) not in (None, "host"):
                 _default(document, alias, value_at(document, key), origin_at(document, key))
@@ -144,24 +150,26 @@ def _overrides(origin: str, other: str) -> bool:
     return origin.startswith("--set") and other.startswith("$")
 
 
-def _apply_real_defaults(document: Document, runs: bool) -> None:
-    starts_engines = abilities_of(value_at(document, "executor.launcher")).starts_engines
-    in_memory = value_at(document, "colocate") is True and starts_engines
-    _default(document, SYNC_MODE, "direct" if in_memory else "disk", "colocate" if in_memory else "default")
-    _default(document, IMPLEMENTATION, "libra", "default")
+def check_real_values(document: Document) -> None:
+    """Raise UserError for a sync mode or a trainer that only the simulator has."""
     for key, simulated, fix in ((SYNC_MODE, "host", "disk or direct"), (IMPLEMENTATION, "generic", "libra")):
-        if runs and value_at(document, key) == simulated:
+        if value_at(document, key) == simulated:
             raise UserError(
                 f"{simulated} is simulated only; set {fix}", place=origin_at(document, key), key=key
             )
+
+
+def _apply_real_defaults(document: Document, executor: ExecutorConfig, runs: bool) -> None:
+    starts_engines = abilities_of(executor.launcher).starts_engines
+    in_memory = value_at(document, "colocate") is True and starts_engines
+    _default(document, SYNC_MODE, "direct" if in_memory else "disk", "colocate" if in_memory else "default")
+    _default(document, IMPLEMENTATION, "libra", "default")
+    if runs:
+        check_real_values(document)
     # Playback and length penalties set apart the rewards that a workload gives as equal.
-    is_apart = value_at(document, "executor.playback") is True or _is_positive(
-        value_at(document, "executor.overlong.penalty")
-    )
+    is_apart = executor.playback or executor.overlong.penalty > 0
     # Under TRL's convention the KL term covers the groups of equal rewards too.
-    is_apart |= value_at(document, f"{_OWN}.grpo.convention") == "trl" and _is_positive(
-        value_at(document, f"{_OWN}.grpo.kl_coef")
-    )
+    is_apart |= executor.trainer.grpo.convention == "trl" and executor.trainer.grpo.kl_coef > 0
     # A stored configuration has its answer, and the user's file may be gone.
     skips = is_stored(document) or checked_estimator(document).skips_equal_rewards
     _default(document, _SKIPS, skips and not is_apart, "default")
@@ -171,15 +179,12 @@ def _apply_real_defaults(document: Document, runs: bool) -> None:
         _default(document, _EXTRA_PASS, _has_mini_batches(document), "default")
 
 
-def _follow_loss(document: Document) -> None:
+def _follow_loss(document: Document, executor: ExecutorConfig) -> None:
     """A KL term needs a reference model, and old log-probs need a pass of their own from the second mini-batch on."""
-    kl, recomputes = (
-        f"{_OWN}.grpo.kl_coef",
-        value_at(document, f"{_OWN}.grpo.recompute_logprobs") is not False,
-    )
+    grpo = executor.trainer.grpo
     for key, value, cause in (
-        (_REFERENCE, _is_positive(value_at(document, kl)), kl),
-        (_EXTRA_PASS, recomputes and _has_mini_batches(document), "trainer.mini_batches"),
+        (_REFERENCE, grpo.kl_coef > 0, f"{_OWN}.grpo.kl_coef"),
+        (_EXTRA_PASS, grpo.recompute_logprobs and _has_mini_batches(document), "trainer.mini_batches"),
     ):
         is_given = value_at(document, cause) is not None
         _default(document, key, value, origin_at(document, cause) if is_given else "default")
@@ -192,12 +197,12 @@ def _follow_loss(document: Document) -> None:
             )
 
 
-def _follow_micro_batch_size(document: Document) -> None:
+def _follow_micro_batch_size(document: Document, size: int) -> None:
     """A micro-batch of n trajectories is a budget of n of the longest."""
     key = f"{_OWN}.micro_batch_size"
-    size, longest = value_at(document, key), value_at(document, "heterogeneous_rollout.max_model_len")
+    longest = value_at(document, "heterogeneous_rollout.max_model_len")
     longest = longest or HeterogeneousRolloutConfig.__dataclass_fields__["max_model_len"].default
-    if type(size) is not int or type(longest) is not int or size < 2:
+    if type(longest) is not int or size < 2:
         return
     tokens, origin = value_at(document, _TOKENS), origin_at(document, key)
     searched = value_at(document, "global_resource_planner.micro_batch_tokens")

@@ -17,6 +17,8 @@ _EARLIER: Final[dict[str, Any]] = {
     "cmlfq_level_tokens": [1_000, 4_000],
     "cmlfq_spill_ratio": 1.25,
 }
+EARLIER_DEFAULT: Final = "an earlier default"
+"""The origin of the values that such a run keeps."""
 KEPT_RULES: Final = (
     "it began under the earlier defaults of cmlfq, and keeps them; "
     "for its authors' rules, begin in another folder"
@@ -45,7 +47,7 @@ def keep_earlier_rules(document: Document, stored: Mapping[str, Any] | None = No
         return False
     for key in _EARLIER:
         if key not in router:
-            document.replace(f"{_ROUTER}.{key}", began.get(key, _EARLIER[key]), "an earlier default")
+            document.replace(f"{_ROUTER}.{key}", began.get(key, _EARLIER[key]), EARLIER_DEFAULT)
     return True
 
 

@@ -9,13 +9,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._sources.arguments import say
 from libra.config._workload_facts import with_mean_skipping
-from libra.config.document import Document
+from libra.config.document import Document, apply_overrides
+from libra.config.job._completing.candidates import cluster_of
+from libra.config.job._completing.job import Job, job_of
+from libra.config.job._completing.real_job import INSTANCES
 from libra.config.job._concurrency import queue_warnings, staleness_window
-from libra.config.job._engines.fast_rollouts import rollout_warnings
 from libra.config.job._margins import error_of
+from libra.config.job._origins import PLANNED
 from libra.config.job.planned_file import may_replace, planned_experiment
-from libra.config.job.priced_model import model_warnings
+from libra.config.job.trainer_spec import ready_for_plan
 from libra.config.planning import configured_plan, problem_of
 from libra.config.resolve import Resolved, resolve, to_plain
 from libra.config.unchecked import value_at
@@ -34,7 +38,7 @@ from libra.workloads.recorded import RecordedSource
 from sim.cli._one_run import show_config
 from sim.cli._plans.colocated_plans import Option, best_split, colocated_options, split_settings
 from sim.cli._plans.simulated_plans import MAX_PLAN, plan_content, simulate_best
-from sim.cli.loading import load_both
+from sim.cli.loading import gather
 from sim.model.config import SimConfig
 from sim.results._explaining.conditions import describe_costs
 from sim.results._writing import check_writable, write_whole
@@ -42,8 +46,8 @@ from sim.results.text import columns_of_text
 from sim.runner._fitted_sizes import plan_warnings
 from sim.runner.attempts import last_attempt
 from sim.runner.evaluation.steps import StepSimulator
-from sim.runner.inputs._defaults import opened_workload, sync_warnings
-from sim.runner.inputs._starting_split import STARTING_SPLIT
+from sim.runner.inputs._checked import findings_of
+from sim.runner.inputs._defaults import opened_workload
 
 _NOTABLE_GAIN: Final = 1.03
 
@@ -80,9 +84,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def plan(args: argparse.Namespace) -> int:
     """Solve and print."""
-    given, document = load_both(args, finds_split=True)
-    document.tree.pop("sweep", None)
-    resolved = resolve(document, {"sim": SimConfig})
+    job = _load(args)
+    document, resolved = job.document, job.resolved
     if args.show_config:
         return show_config(resolved)
     experiment = resolved.experiment
@@ -95,6 +98,7 @@ def plan(args: argparse.Namespace) -> int:
         raise UserError("--gpus 0: a plan needs GPUs; leave it out for the experiment's cluster")
     _check_outputs(args, document)
     sizes, notes = _sizes(args.history, resolved)
+    source = None if args.history else opened_workload(resolved)[0]
     history = None if args.history is None else RecordedSource(last_attempt(args.history))
     resolved = with_mean_skipping(resolved, history)
     problem = problem_of(resolved, num_gpus=args.gpus or 0)
@@ -102,15 +106,18 @@ def plan(args: argparse.Namespace) -> int:
         print(f"note: {experiment.global_resource_planner.ignored}", file=sys.stderr)
     decide = _plan_colocated if experiment.colocate else _plan_split
     best, content = decide(args, resolved, problem, sizes, current)
+    planned = _planned(resolved, problem, best)
+    findings = findings_of(planned, source)
     for note in notes:
         print(f"note: workload: {note}", file=sys.stderr)
     methods = [(cost.tp, cost.method) for cost in problem.replicas]
     error = error_of(experiment, problem.replicas)
+    print(*findings.lines(planned), sep="\n", file=sys.stderr)
     print(describe_costs(methods, training=True, error=error, experiments=[experiment]), file=sys.stderr)
-    for warning in _warnings(resolved, problem, sizes, best):
+    for warning in (*findings.warnings, *_warnings(resolved, problem, sizes, best)):
         print(f"warning: {warning}", file=sys.stderr)
     if args.write is not None:
-        write_whole(args.write, planned_experiment(given, best.plan, _cluster(problem) | best.further))
+        write_whole(args.write, planned_experiment(document, best.plan, _cluster(problem) | best.further))
         print(f"experiment: {args.write}", file=sys.stderr)
     if args.json is not None:
         content = {VERSION_KEY: OUTPUT_VERSION, **content}
@@ -119,14 +126,36 @@ def plan(args: argparse.Namespace) -> int:
     return 0
 
 
+def _load(args: argparse.Namespace) -> Job:
+    """Return the job, whose trainer is free. One without a placement may need the GPUs of `--gpus` to find any."""
+    document, notes = gather(args)
+    cluster = cluster_of(document)
+    is_placed = all(value_at(document, key) is not None for key in ("train_gpus", INSTANCES))
+    if (args.gpus or 0) > cluster.num_gpus and not is_placed:
+        document.replace("cluster.num_nodes", -(-args.gpus // cluster.gpus_per_node), "--gpus")
+    job = job_of(document, {"sim": SimConfig}, frees_trainer=True, has_lengths=args.history is not None)
+    say([*notes, *job.notes])
+    return job
+
+
 def _cluster(problem: Problem) -> dict[str, Any]:
     return {"cluster.num_nodes": problem.num_nodes, "cluster.gpus_per_node": problem.gpus_per_node}
+
+
+def _planned(resolved: Resolved, problem: Problem, best: Option) -> Resolved:
+    """Return the job under the plan, or as it was given if it refuses that, as a planner's loans may."""
+    document = ready_for_plan(resolved.document)
+    apply_overrides(document, _cluster(problem) | best.settings, PLANNED)
+    try:
+        return resolve(document, {"sim": SimConfig})
+    except UserError:
+        return resolved
 
 
 def _is_configured(resolved: Resolved) -> bool:
     """Whether the experiment itself gives its split."""
     paths = (("train_gpus",), ("heterogeneous_rollout", "instances"))
-    return STARTING_SPLIT not in map(resolved.document.origin, paths)
+    return PLANNED not in map(resolved.document.origin, paths)
 
 
 def _plan_split(
@@ -201,7 +230,6 @@ def _plan_colocated(
 
 def _warnings(resolved: Resolved, problem: Problem, sizes: TrajectorySizes, best: Option) -> Iterator[str]:
     """Yield what the plan rests on without the table showing it."""
-    yield from (*model_warnings(resolved.experiment), *rollout_warnings(resolved), *sync_warnings(resolved))
     yield from plan_warnings(resolved, best.plan, sizes, _cluster(problem) | best.further)
     longest = problem.longest_sequence_tokens
     if count := int((sizes.context_tokens > longest).sum()):

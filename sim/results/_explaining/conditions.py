@@ -9,6 +9,7 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from libra.config.job._margins import describe_error, least_certain
+from libra.config.job._statement import PLACEMENT, job_lines, placement_of
 from libra.cost.hardware import find_gpu
 
 if TYPE_CHECKING:  # it loads pandas, which a refusal need not wait for
@@ -54,6 +55,31 @@ def setup_line(runs: Sequence[Run]) -> str:
     )
     length = f"{steps} steps of {batch} trajectories" if training else "rollouts only"
     return f"{gpus}; {model}; workload {workload}; {length}"
+
+
+def job_statement(runs: Sequence[Run]) -> list[str]:
+    """Which job some runs were of, in a line or two; alternatives are joined with `or`."""
+    return job_lines([(run.config, run.manifest.get("job") or {}) for run in runs])
+
+
+def chosen_setup_warnings(runs: Sequence[Run]) -> list[str]:
+    """A line where the placements that Libra chose blur the comparison of the arms, or leave nothing to compare."""
+    placed = [run for run in runs if PLACEMENT in (run.manifest.get("job") or {}).get("chosen", ())]
+    fix = "set train_gpus and heterogeneous_rollout.instances"
+    placements: dict[tuple[str, ...], set[str]] = {}
+    for run in placed:
+        placements.setdefault(setup_parts(run), set()).add(placement_of(run.config))
+    if any(len(each) > 1 for each in placements.values()):
+        return [
+            f"the planner gave the arms different placements, which is part of their differences; for one, {fix}"
+        ]
+    routers = {str(setting(run, "heterogeneous_rollout.scheduling")) for run in placed}
+    replicas = [
+        sum(each["count"] for each in setting(run, "heterogeneous_rollout.instances")) for run in placed
+    ]
+    if len(routers) > 1 and max(replicas) == 1:
+        return [f"the planner chose a single replica, which leaves a router no choice; for several, {fix}"]
+    return []
 
 
 def basis_line(runs: Sequence[Run]) -> str:

@@ -28,6 +28,7 @@ _NO_FIGURES: Final[Mapping[str, str]] = MappingProxyType({})
 def sweep_sections(sweep: SweepResult, figures: Mapping[str, str] = _NO_FIGURES) -> Iterator[str]:
     """From the verdicts and their explanation down to the cells. `figures` has the HTML of each `Picture.place`."""
     yield page.lead(sweep.setup)
+    yield from map(page.lead, sweep.job_summary.splitlines())
     yield page.lead(_compared(sweep))
     yield page.lead(sweep.costs)
     yield paragraphs(sweep.description.splitlines())
@@ -134,6 +135,7 @@ def run_sections(run: RunResult, figures: Mapping[str, str] = _NO_FIGURES) -> It
     """How the run ended, what it learnt if it is real, its figures and its train steps."""
     manifest, learning = run.manifest, figures.get("learning", "")
     yield page.lead(setup_line([run.record]))
+    yield from map(page.lead, run.job_summary.splitlines())
     yield page.lead(
         f"One run, seed {manifest.get('seed')}: {'its last attempt ' * bool(learning)}ended after "
         f"{number(float(manifest.get('horizon_s', 0.0)))} s with {manifest.get('exit_reason')}."

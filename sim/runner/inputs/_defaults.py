@@ -1,18 +1,16 @@
 """Say where a default that the experiment does not state limits a run or changes its workload."""
 
 from collections.abc import Callable
-from typing import Any, Final
 
 import numpy as np
 
 from libra.config._workload import workload_of
 from libra.config.job._concurrency import staleness_window
-from libra.config.job._executor_keys import DEFAULTS
 from libra.config.job.trainer_spec import SYNC_MODE
 from libra.config.planning import preset_for_episodes
 from libra.config.resolve import Resolved
 from libra.config.schema import ExperimentConfig
-from libra.config.unchecked import origin_at, value_at
+from libra.config.unchecked import origin_at
 from libra.core.events import TrajectoryArrived
 from libra.core.ids import Place, Supply
 from libra.core.step import Step
@@ -22,9 +20,6 @@ from libra.workloads.formats.detect import OWN_FORMAT
 from libra.workloads.opening import known_turns, trace_of, workload_notes
 from libra.workloads.table import WorkloadSource
 from libra.workloads.turn_table import TurnTableSource
-
-_TURN_LIMIT: Final = "executor.sampling.max_new_tokens"
-_REAL_TIMEOUT: Final = "executor.tool_timeout_s"
 
 
 class Demand:
@@ -91,21 +86,18 @@ def _cut_notes(resolved: Resolved, source: WorkloadSource) -> list[str]:
             f"{count} tool calls{of}, of up to {latency_s.max():g} s, are cut at sim.tool_timeout_s={timeout_s:g}; "
             "raise it to play them whole"
         )
-    if value_at(resolved.document, "executor") is None or value_at(resolved.document, "executor.playback"):
+    if "executor" not in resolved.document.tree or resolved.executor.playback:
         return notes
-    real_s, limit = (_real_setting(resolved, key) for key in (_REAL_TIMEOUT, _TURN_LIMIT))
+    real_s = resolved.executor.tool_timeout_s
+    limit = resolved.executor.sampling.max_new_tokens
     if real_s != timeout_s and (count := np.count_nonzero(latency_s > min(real_s, timeout_s))):
         notes.append(
-            f"{count} tool calls{of} end otherwise in a real run, since {_REAL_TIMEOUT} is {real_s:g}; "
+            f"{count} tool calls{of} end otherwise in a real run, since executor.tool_timeout_s is {real_s:g}; "
             "set sim.tool_timeout_s to the same"
         )
     if (share := float(np.mean(output_tokens > limit))) >= 0.01:
         notes.append(
-            f"{share:.0%} of the turns are simulated whole, but a real run cuts them at {_TURN_LIMIT}={limit}; "
-            "raise that, or simulate shorter responses"
+            f"{share:.0%} of the turns are simulated whole, but a real run cuts them at "
+            f"executor.sampling.max_new_tokens={limit}; raise that, or simulate shorter responses"
         )
     return notes
-
-
-def _real_setting(resolved: Resolved, key: str) -> Any:
-    return value_at(resolved.document, key) or DEFAULTS[key]

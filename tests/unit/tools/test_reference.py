@@ -5,7 +5,7 @@ import re
 import pytest
 
 from tools.config_tables import descriptions, without_repeats
-from tools.references import DOCS, KEYS_FILE, MARKER, PAGES, STATUS, executor_keys, page
+from tools.references import DOCS, MARKER, PAGES, STATUS, page
 
 
 @pytest.mark.parametrize("name", [*PAGES, "how-to/trl.md"])
@@ -26,10 +26,6 @@ def test_every_field_is_explained(name):
     assert len(rows) > (35 if name == "reference/fleet.md" else 80)
     unexplained = {row.split("`")[1] for row in rows if row.endswith("|  |")}
     assert unexplained <= {"kind", "scheduler_type"}, "describe each in a docstring below its field"
-
-
-def test_the_simulators_list_of_the_executors_keys_is_current():
-    assert executor_keys() == KEYS_FILE.read_text(), "run: python -m tools.references"
 
 
 def test_the_keys_in_the_manuals_tables_exist():

@@ -4,6 +4,7 @@ from typing import Final
 
 from libra.config._launchers import abilities_of
 from libra.config.document import Document
+from libra.config.job._executor_block import executor_settings
 from libra.config.job.trainer_spec import is_real_job, is_stored
 from libra.config.unchecked import value_at
 
@@ -26,8 +27,9 @@ def with_real_api_server(document: Document, *, runs: bool) -> Document:
         return document
     if not all(isinstance(value_at(document, key), dict | None) for key in ("cost", "cost.rollout")):
         return document  # validation refuses it, with its place in the file
-    is_stock = value_at(document, "executor.engines.transport") == "stock"
-    is_external = not abilities_of(value_at(document, "executor.launcher")).starts_engines
+    executor = executor_settings(document)
+    is_stock = executor.engines.transport == "stock"
+    is_external = not abilities_of(executor.launcher).starts_engines
     document = document.copy()
     document.replace(_PRICED, _STOCK_S if is_stock or is_external else _BATCHED_S, "default")
     return document

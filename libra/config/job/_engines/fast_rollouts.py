@@ -1,16 +1,14 @@
-"""What a simulation says of drafts and FP8 that it can price, but that the executor would refuse or not use."""
+"""What a search says of drafts and FP8 that it can price, but that the executor would refuse or not use."""
 
-from pathlib import Path
-from typing import Any, Final
+from dataclasses import replace
 
-from libra.config._models.draft_files import draft_problem
+from libra.config._runnable.fp8 import fp8_keys, why_no_fp8
+from libra.config._runnable.marks import refusal_warnings
+from libra.config._runnable.speculation import check_draft_model
+from libra.config._runnable.vllm import vllm_on_paper
 from libra.config.resolve import Resolved
-from libra.config.unchecked import value_at
-from libra.cost.hardware import find_gpu
+from libra.core.errors import UserError
 from libra.cost.serving._speculation import KEY, SpeculationConfig
-
-_GRPO: Final = "executor.trainer.grpo"
-_REFUSES: Final = "the executor would refuse this"
 
 
 def rollout_warnings(resolved: Resolved) -> list[str]:
@@ -22,10 +20,9 @@ def rollout_warnings(resolved: Resolved) -> list[str]:
 
 def fp8_warnings(resolved: Resolved) -> list[str]:
     """Return why the executor would refuse the experiment's FP8 rollouts."""
-    engine = resolved.experiment.heterogeneous_rollout.engine
-    if "fp8" in (engine.quantization, engine.kv_cache_dtype) and (problem := fp8_problem(resolved)):
-        return [f"{_REFUSES}: the rollouts are in FP8, but {problem}"]
-    return []
+    keys = fp8_keys(resolved.experiment)
+    problem = fp8_problem(resolved) if keys else ""
+    return refusal_warnings([UserError(f"fp8, but {problem}", key=keys[0])]) if problem else []
 
 
 def unused_draft(speculation: SpeculationConfig) -> list[str]:
@@ -38,29 +35,18 @@ def draft_warnings(resolved: Resolved) -> list[str]:
     """Return why the executor would refuse the draft once it is enabled. Its folder may be on another machine."""
     experiment = resolved.experiment
     rollout = experiment.heterogeneous_rollout
-    speculation, problem = rollout.engine.speculation, ""
-    if speculation.draft_model and (draft := Path(speculation.draft_model)).exists():
-        problem = draft_problem(draft, experiment.model, rollout.max_model_len)
-    elif speculation.method == "eagle3" and not speculation.draft_model and _names_model(resolved):
-        problem = "is missing; name the folder of an EAGLE-3 draft of this model"
-    return [f"{_REFUSES}: {KEY}.draft_model: {problem}"] * bool(problem)
+    speculation = replace(rollout.engine.speculation, enabled=True)
+    if not (speculation.draft_model or resolved.executor.model_path):
+        return []
+    try:
+        check_draft_model(speculation, experiment.model, rollout.max_model_len, on_paper=True)
+    except UserError as error:
+        return refusal_warnings([error])
+    return []
 
 
 def fp8_problem(resolved: Resolved) -> str:
-    """Return why the executor could not sample this job in FP8, with the fix, or ""."""
-    experiment, document = resolved.experiment, resolved.document
-    if experiment.trainer.implementation != "libra" and not _names_model(resolved):
+    """Return why the executor could not sample this job with weights in FP8, with the fix, or ""."""
+    if resolved.experiment.trainer.implementation != "libra" and not resolved.executor.model_path:
         return ""
-    if not (gpu := find_gpu(experiment.hardware_config)).peak_fp8_flops and gpu.name != "CPU":
-        return f"{gpu.name} has no FP8 units; use bfloat16, or correct hardware_config"
-    grpo: Any = value_at(document, _GRPO) or {}
-    sampling: Any = value_at(document, "executor.sampling") or {}
-    if sampling.get("top_p", 1) != 1 or sampling.get("top_k"):
-        return f"top_p and top_k exclude its importance weights; leave them out, and give {_GRPO} an importance_cap"
-    if grpo.get("importance_cap", 1) is None or grpo.get("recompute_logprobs") is False:
-        return f"no importance weights correct for it; give {_GRPO} an importance_cap and recompute_logprobs: true"
-    return ""
-
-
-def _names_model(resolved: Resolved) -> bool:
-    return bool(value_at(resolved.document, "executor.model_path"))
+    return why_no_fp8(resolved.experiment, resolved.executor, vllm_on_paper(resolved), "quantization")

@@ -2,8 +2,10 @@
 
 from typing import Final
 
+from libra.config._executor.engines import EnginesConfig
 from libra.config._launchers import abilities_of
 from libra.config.document import Document
+from libra.config.job._executor_block import executor_settings
 from libra.config.job.priced_model import price_warnings
 from libra.config.job.trainer_spec import is_real_job, is_stored
 from libra.config.unchecked import origin_at, value_at
@@ -22,13 +24,14 @@ def with_real_kv_cache(document: Document, *, runs: bool) -> Document:
     """
     if not is_real_job(document) or (is_stored(document) and not runs):
         return document
-    size, origin = value_at(document, _REAL), origin_at(document, _REAL)
-    starts_engines = abilities_of(value_at(document, "executor.launcher")).starts_engines
+    executor = executor_settings(document)
+    size, origin = executor.engines.kv_cache_memory_bytes, origin_at(document, _REAL)
+    starts_engines = abilities_of(executor.launcher).starts_engines
     if size is None and starts_engines and value_at(document, "hardware_config") == "CPU":
         size, origin = CPU_KV_BYTES, "default"
-    if type(size) is not int or size < 1 or not _knows_bytes_per_token(document):
+    if size is None or not _knows_bytes_per_token(document, executor.engines):
         return document
-    if value_at(document, "executor.engines.dtype") == "float32":
+    if executor.engines.dtype == "float32":
         size = -(-size // 2)
     if (given := value_at(document, _PRICED)) not in (None, size):
         raise UserError(
@@ -41,8 +44,8 @@ def with_real_kv_cache(document: Document, *, runs: bool) -> Document:
     return document
 
 
-def _knows_bytes_per_token(document: Document) -> bool:
+def _knows_bytes_per_token(document: Document, engines: EnginesConfig) -> bool:
     """Not where another model is priced than runs, nor with a KV data type of its own."""
-    if "kv-cache-dtype" in str(value_at(document, "executor.engines.extra_args")).replace("_", "-"):
+    if "kv-cache-dtype" in " ".join(engines.extra_args).replace("_", "-"):
         return False
     return value_at(document, "model_arch_config") is not None and not price_warnings(document)

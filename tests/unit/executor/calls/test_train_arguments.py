@@ -14,6 +14,7 @@ from types import SimpleNamespace
 import numpy as np
 import pandas as pd
 import pytest
+from libra.config.job._smallest_job import complete_job
 from tqdm import tqdm
 
 import executor
@@ -27,13 +28,12 @@ from executor.engines.command import Installed
 from executor.runtime.results.held_out import load_splits
 from executor.runtime.store.run_folder import RunFolder
 from executor.runtime.world.source import task_columns
-from executor.startup._checks.fp8 import check_fp8
-from executor.startup.plan import _check_sampling
 from executor.tasks.environments.registry import find_environment
 from executor.testing.tiny_model import make_tiny_model
+from libra.config._runnable.fp8 import check_fp8
+from libra.config._runnable.sampling import check_sampling
 from libra.config._trl.table import LORA, LORA_ONLY, MODIFIERS, NEUTRAL, ONLY, SETTINGS
 from libra.config.document import load_document
-from libra.config.job._smallest_job import complete_job
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 
@@ -384,13 +384,13 @@ def checked(document):
     complete_job(document)
     resolved = resolve_for_executor(document)
     own = resolved.private["executor"]
-    _check_sampling(own.sampling, own.engines, own.trainer.grpo)
+    check_sampling(own.sampling, own.engines, own.trainer.grpo)
     return resolved.experiment, own
 
 
 def test_the_fixes_for_truncated_sampling_work(written):
     fp8 = {"heterogeneous_rollout.engine.quantization": "fp8"}
-    with pytest.raises(UserError, match=r"leave out top_p and top_k.* importance_cap a number"):
+    with pytest.raises(UserError, match=r"leave out top_p, .* importance_cap a number"):
         check_fp8(*checked(written(args={"top_p": 0.9}, set=fp8)), None)
     with pytest.raises(UserError, match="Libra does not start these engines"):  # The loss has passed.
         check_fp8(*checked(written(args={}, set=fp8 | {"executor.trainer.grpo.importance_cap": 2})), None)

@@ -6,11 +6,11 @@ import pytest
 from aiohttp import web
 
 from executor.engines.command import EngineSpec, Installed, engine_command
-from executor.engines.config import EnginesConfig
 from executor.startup._checks.preflight import knock
 from executor.system import access
 from executor.testing.fake_engine import FakeConfig
 from executor.testing.fake_server import FakeServer
+from libra.config._executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError
 from tests.support.fake_run import plan_of, run_fake

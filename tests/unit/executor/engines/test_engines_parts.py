@@ -19,12 +19,12 @@ from executor.engines.command import (
     engine_command,
     find_vllm,
 )
-from executor.engines.config import EnginesConfig
 from executor.engines.errors import FeatureMissing, PromptTooLong, RequestRefused
 from executor.engines.launch import StaticLauncher
 from executor.engines.turns import SlotLedger
 from executor.engines.vllm_plugins import kv_files
 from executor.system.launchers.port_pool import PortPool, check_host, parse_ports, reserve_port
+from libra.config._executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core.errors import UserError
 

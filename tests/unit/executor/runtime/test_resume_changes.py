@@ -526,8 +526,9 @@ def test_neutral_keys_change_neither_samples_nor_evaluations(tmp_path, monkeypat
 
 @pytest.mark.parametrize(("name", "key", "value"), ANNOUNCED + NEW_CURVE)
 def test_a_key_that_changes_a_meaning_is_announced_once(tmp_path, monkeypatch, name, key, value):
-    for check in ("check_backend", "check_fp8"):  # Stand-in engines serve neither adapters nor FP8.
-        monkeypatch.setattr(f"executor.startup.plan.{check}", lambda *_: None)
+    # Stand-in engines serve neither adapters nor FP8.
+    for check in ("trainer.check_backend_settings", "fp8.check_fp8"):
+        monkeypatch.setattr(f"libra.config._runnable.{check}", lambda *_: None)
     job = Job(tmp_path, name)
     assert job.begin() == []
     said = job.begin({key: value})

@@ -58,8 +58,8 @@ def test_where_a_value_was_written_is_not_in_the_hash():
     assert written_out.config_hash() == resolved().config_hash()
 
 
-def test_blocks_of_other_programs_are_left_alone():
-    assert resolved(executor={"what": "ever"}, sweep={"seeds": 3}).config_hash() == resolved().config_hash()
+def test_blocks_of_other_programs_are_not_stored():
+    assert resolved(executor={"debug": True}, sweep={"seeds": 3}).config_hash() == resolved().config_hash()
     assert "sim" not in resolve(Document(TREE | {"sim": {"typo": 1}}), {}).private
 
 

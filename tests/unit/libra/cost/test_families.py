@@ -9,9 +9,10 @@ import pytest
 import yaml
 
 import sim
+from libra.config._runnable.rules import setup_obstacles
 from libra.config._sources.env import configure
-from libra.config.document import load_document
-from libra.config.job.priced_model import model_warnings
+from libra.config.document import Document, load_document
+from libra.config.job._completing.job import job_of
 from libra.config.resolve import resolve
 from libra.core.errors import UserError
 from libra.cost.collectives import Fabric
@@ -390,9 +391,12 @@ def test_train_steps_follow_the_layer_kinds():
     assert uneven.compute_s == pytest.approx(even.compute_s, rel=0.001)
 
 
-def test_a_job_that_the_executor_cannot_run_is_priced_with_a_warning(tmp_path):
+def test_a_job_that_the_executor_cannot_run_is_priced_with_a_warning():
+    def obstacles(tree):
+        return list(map(str, setup_obstacles(job_of(Document(tree), {}).resolved)))
+
     tree = experiment(cluster={"num_nodes": 2}, train_gpus=8, executor={"model_path": "Qwen/Qwen3.5-4B"})
-    assert not model_warnings(resolved(tmp_path, tree))
+    assert not obstacles(tree)
     tree["trainer"] = {"train_tp_size": 2}
-    assert "the executor cannot run Qwen3.5-4B" in model_warnings(resolved(tmp_path, tree))[0]
-    assert not model_warnings(resolved(tmp_path, tree | {"executor": {"model_path": "Qwen/Qwen3-4B"}}))
+    assert "cannot train Qwen3.5-4B" in obstacles(tree)[0]
+    assert not obstacles(tree | {"executor": {"model_path": "Qwen/Qwen3-4B"}})

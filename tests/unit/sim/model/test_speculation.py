@@ -186,7 +186,7 @@ FP8 = {"heterogeneous_rollout.engine.quantization": "fp8"}
 @pytest.mark.parametrize(
     ("more", "speculation", "said"),
     [
-        (REAL | FP8 | {"hardware_config": "A100"}, {}, "in FP8, but A100 has no FP8 units"),
+        (REAL | FP8 | {"hardware_config": "A100"}, {}, "fp8, but A100 has no FP8 units"),
         (REAL | FP8 | {"executor.trainer.grpo.importance_cap": None}, {}, "no importance weights"),
         (REAL, {"method": "eagle3"}, "draft_model: is missing"),
         (REAL, {"method": "eagle3", "draft_model": "."}, "has no config.json"),

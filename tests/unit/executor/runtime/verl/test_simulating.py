@@ -7,7 +7,7 @@ import shutil
 import pytest
 
 import sim
-from libra.config._sources.arguments import given_document
+from libra.config._sources.arguments import document_of
 from libra.core.errors import UserError
 from sim.validation.calibrate_run import calibrate_run
 from tests.support.verl_stand_in import FAULTY, Job
@@ -64,28 +64,28 @@ def test_the_benchmark_ranks_a_router_on_it(killed, tmp_path):
 
 
 def test_an_experiment_keeps_what_it_gives(killed):
-    placed = given_document("quickstart", {"workload": killed}, None).tree
-    assert placed == given_document("quickstart", {}, None).tree | {
+    placed = document_of("quickstart", {"workload": killed}, None).tree
+    assert placed == document_of("quickstart", {}, None).tree | {
         "workload": {"kind": "run", "path": str(killed)}
     }
-    other = given_document({"workload": killed, "cluster": {"num_nodes": 2}, "batch_size": 64}, {}, None).tree
+    other = document_of({"workload": killed, "cluster": {"num_nodes": 2}, "batch_size": 64}, {}, None).tree
     assert (other["cluster"]["num_nodes"], other["max_concurrent_rollouts"], other["total_steps"]) == (
         2,
         64,
         1,
     )
-    assert "train_gpus" not in other
+    assert other["train_gpus"] > 1  # the planner's for this cluster, and not the record's
 
 
 def test_a_record_cannot_name_code_and_a_damaged_one_is_refused(killed, tmp_path):
-    given_document({"workload": killed}, {}, None)
+    document_of({"workload": killed}, {}, None)
     copy = shutil.copytree(next(killed.glob("attempts/.recovered/*/001")), tmp_path / "copy")
     stored = json.loads((copy / "job.json").read_text())
     (copy / "job.json").write_text(json.dumps(stored | {"policies.admission.kind": "mine.py:Mine"}))
-    assert "policies" not in given_document({"workload": copy}, {}, None).tree
+    assert "policies" not in document_of({"workload": copy}, {}, None).tree
     (copy / "job.json").write_text("[]")
     with pytest.raises(UserError, match=r"job\.json: cannot be read"):
-        given_document({"workload": copy}, {}, None)
+        document_of({"workload": copy}, {}, None)
 
 
 def test_the_simulated_host_serves_what_verl_serves(killed, tmp_path):

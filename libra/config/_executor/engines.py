@@ -4,8 +4,8 @@ import sys
 from dataclasses import dataclass
 from typing import Literal
 
-from executor.system.launchers.port_pool import parse_ports
 from libra.core.errors import UserError
+from libra.system._ports import parse_ports
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,12 +5,33 @@ reward.
 """
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import repeat
-from typing import NamedTuple
+from typing import Final, NamedTuple, Protocol
 
-from executor.tasks.environments._limits import is_side_call
-from executor.tasks.episodes import Episode
+_SIDE_CALL_TOKENS: Final = 64
+
+
+class Tokens(Protocol):
+    """What is read of one token sequence of an episode."""
+
+    generated: list[bool]
+    out_of_context: bool
+
+
+class Episode(Tokens, Protocol):
+    """What is read of an `executor.tasks.episodes.Episode`."""
+
+    finish_reasons: list[str]
+    turn_spans: list[tuple[int, int]]
+    turn_limits: list[int]
+
+    @property
+    def turn_sequences(self) -> Sequence[Tokens]: ...
+
+    @property
+    def sequences(self) -> Sequence[Tokens]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,3 +99,11 @@ def _judged_turns(episode: Episode) -> list[_Turn]:
         )
         if any(sequence.generated[start : start + 1]) and not is_side_call(limit, limits)
     ]
+
+
+def is_side_call(limit: int, limits: Sequence[int]) -> bool:
+    """Whether a call is meant to be short, as for a title: it allows few tokens, and fewer than another call.
+
+    limits: the `max_tokens` of a trajectory's calls, with 0 for none.
+    """
+    return 0 < limit <= _SIDE_CALL_TOKENS and (0 in limits or limit < max(limits, default=0))

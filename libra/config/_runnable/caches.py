@@ -6,8 +6,8 @@ A limit that no engine could meet is an error. One that only the cost model's es
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from executor.engines.command import Installed
-from executor.engines.config import EnginesConfig
+from libra.config._executor.engines import EnginesConfig
+from libra.config._runnable.vllm import Installed
 from libra.config.job._engines.state_blocks import state_blocks
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError

@@ -5,8 +5,8 @@ from collections import Counter
 from dataclasses import replace
 from typing import Final
 
-from executor.config import ExecutorConfig
-from executor.engines.command import FP8_WEIGHTS, Device, Installed
+from libra.config._executor.block import ExecutorConfig
+from libra.config._runnable.vllm import FP8_WEIGHTS, Device, Installed
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
 from libra.cost._layers import Layer
@@ -41,8 +41,15 @@ def as_served(model: Model, experiment: ExperimentConfig) -> Model:
 def check_fp8(experiment: ExperimentConfig, config: ExecutorConfig, installed: Installed | None) -> None:
     """Raise UserError if the engines lack FP8, or the loss would not correct for it. installed: None if external."""
     for key in fp8_keys(experiment):
-        if problem := _uncorrected(config) or _lacking(experiment, config, installed, key):
+        if problem := why_no_fp8(experiment, config, installed, key):
             raise UserError(f"fp8, but {problem}", key=key)
+
+
+def why_no_fp8(
+    experiment: ExperimentConfig, config: ExecutorConfig, installed: Installed | None, key: str
+) -> str:
+    """Return why this key of the engines cannot be `fp8`, with the fix, or ""."""
+    return _uncorrected(config) or _lacking(experiment, config, installed, key)
 
 
 def _rounds_on_gpu(experiment: ExperimentConfig, installed: Installed) -> bool:
@@ -116,7 +123,8 @@ def _uncorrected(config: ExecutorConfig) -> str:
     )
     fix = f"give executor.trainer.grpo {fix}"
     if config.sampling.is_truncated:
-        fix = f"leave FP8 out, or leave out top_p and top_k, which exclude such weights, and {fix}"
+        keys = " and ".join(config.sampling.truncating)
+        fix = f"leave FP8 out, or leave out {keys}, under which there are no such weights, and {fix}"
     return f"no importance weights correct for the engines' rounding; {fix}"
 
 

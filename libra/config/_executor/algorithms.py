@@ -1,0 +1,37 @@
+"""The built-in advantage estimators and losses, by name."""
+
+from dataclasses import dataclass
+from typing import Final
+
+
+@dataclass(frozen=True, slots=True)
+class Traits:
+    """The properties of an estimator.
+
+    skips_equal_rewards: a group whose rewards are all equal teaches nothing, and is left out of the train step.
+    needs_whole_batch: an advantage depends on other groups, so none is known before the batch is complete.
+    """
+
+    skips_equal_rewards: bool = False
+    needs_whole_batch: bool = False
+
+
+ESTIMATORS: Final = {
+    "grpo": Traits(skips_equal_rewards=True),
+    "dr_grpo": Traits(skips_equal_rewards=True),
+    "rloo": Traits(skips_equal_rewards=True),
+    "reinforce_pp": Traits(needs_whole_batch=True),
+}
+
+
+LOSSES: Final = ("clipped", "gspo", "cispo")
+
+
+def check_name(key: str, name: str) -> None:
+    """Raise ValueError unless `name` is built in or has the form of a function's. key: `advantage` or `loss`."""
+    known = ESTIMATORS if key == "advantage" else LOSSES
+    source, _, function = name.rpartition(":")
+    if name not in known and not (source and function.isidentifier()):
+        raise ValueError(
+            f"{key} must be {', '.join(known)}, file.py:function or package.module:function, got {name!r}"
+        )

@@ -1,0 +1,240 @@
+"""The `executor:` block of an experiment, and its smaller sections."""
+
+import sys
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal
+
+from libra.config._executor.engines import EnginesConfig
+from libra.config._executor.overlong import OverlongConfig
+from libra.config._executor.sampling import SamplingConfig
+from libra.config._executor.trainer import TrainerConfig
+from libra.config._launchers import abilities_of
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationConfig:
+    """Evaluation on held-out tasks, before the first step and after the last."""
+
+    enabled: bool | None = None
+    """Whether to evaluate; null means yes if any other key of this block differs from its default."""
+    interval_steps: int = 0
+    """Train steps between additional evaluations; 0 means none."""
+    data_path: str = ""
+    """The held-out data; empty for the validation or test files in the training folder, or for newly generated
+    tasks."""
+    environment: dict[str, Any] = field(default_factory=dict[str, Any], hash=False)
+    """Keys of `workload.environment` to override."""
+    max_tasks: int = 0
+    """Maximum tasks, drawn at random; 0 means all."""
+    n_samples: int = 1
+    """Episodes per task."""
+    temperature: float = 0.0
+    """Sampling temperature; 0 is greedy."""
+    top_p: float = 1.0
+    """Nucleus sampling threshold."""
+    max_new_tokens: int = 0
+    """Maximum generated tokens per turn; 0 uses the training limit."""
+    seed: int = 0
+    """Seed of every evaluation's tasks, problems and sampling."""
+
+    def __post_init__(self) -> None:
+        _refuse_negative(self, "interval_steps", "max_tasks", "temperature", "max_new_tokens", "seed")
+        if self.n_samples < 1:
+            raise ValueError(f"n_samples must be at least 1, got {self.n_samples}")
+        if not 0 < self.top_p <= 1:
+            raise ValueError(f"top_p must lie in (0, 1], got {self.top_p}")
+        if self.temperature == 0 and self.top_p < 1:
+            raise ValueError(f"top_p {self.top_p} has no effect at temperature 0; set a temperature")
+        if "data_path" in self.environment:
+            raise ValueError("environment.data_path is not read; set executor.evaluation.data_path")
+
+    @property
+    def is_on(self) -> bool:
+        """Whether the run evaluates."""
+        return self != EvaluationConfig() if self.enabled is None else self.enabled
+
+    def sampling(self, training: SamplingConfig) -> SamplingConfig:
+        """Return the training settings with this block's in their place."""
+        max_new_tokens = self.max_new_tokens or training.max_new_tokens
+        return replace(
+            training, max_new_tokens=max_new_tokens, temperature=self.temperature, top_p=self.top_p
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class WandbConfig:
+    """Weights & Biases, which receives the metrics and the resolved configuration."""
+
+    project: str = ""
+    """Project name; setting it enables W&B."""
+    entity: str = ""
+    """User or team; empty for the default."""
+    name: str = ""
+    """Run name; empty uses the name of the run's folder."""
+    mode: Literal["online", "offline"] | None = None
+    """`offline` only writes `wandb/`, for `wandb sync`; null follows WANDB_MODE."""
+
+    def __post_init__(self) -> None:
+        if not self.project and (self.entity or self.name or self.mode):
+            raise ValueError("project is missing; set it to switch W&B on")
+
+
+@dataclass(frozen=True, slots=True)
+class LoggingConfig:
+    """Sample dumps and dashboards."""
+
+    samples: int = 4
+    """Episodes of each train step and each evaluation to write to `samples/`."""
+    max_sample_characters: int = 8000
+    """Inputs and outputs longer than this are shortened in the middle."""
+    keep_sample_files: int = 100
+    """How many of the newest files to keep besides the first, for training and evaluation each."""
+    tensorboard: bool = False
+    """Write metrics to `tensorboard/`."""
+    wandb: WandbConfig = field(default_factory=WandbConfig)
+
+    def __post_init__(self) -> None:
+        _refuse_negative(self, "samples")
+        for name in ("max_sample_characters", "keep_sample_files"):
+            if (value := getattr(self, name)) < 1:
+                raise ValueError(f"{name} must be at least 1, got {value}")
+
+
+def _refuse_negative(config: object, *names: str) -> None:
+    for name in names:
+        if (value := getattr(config, name)) < 0:
+            raise ValueError(f"{name} must not be negative, got {value}")
+
+
+@dataclass(frozen=True, slots=True)
+class WeightSyncConfig:
+    """How the engines get new weights."""
+
+    mode: Literal["none", "disk", "direct"] = "disk"
+    """Load safetensors from `disk`, receive a `direct` broadcast, or keep the initial weights (`none`). With
+    `colocate`, `direct` is the default and means CUDA IPC. The same setting as `cost.sync.mode`."""
+    required: bool = True
+    """End the run if a sync fails; false warns and lets the engine keep its weights."""
+    verify_after_sync: bool = False
+    """After a load, compare the engine's log-probs of a few tokens with the trainer's."""
+    deadline_s: float = 300.0
+    """Time limit of one weight load on one engine."""
+    keep_versions: int = 2
+    """Number of weight folders to keep in `disk` mode."""
+
+    def __post_init__(self) -> None:
+        if self.mode == "none" and self.required:
+            raise ValueError(
+                "mode none loads no weights, so required (REQUIRE_ROLLOUT_WEIGHT_SYNC) cannot be true; set "
+                "required: false, or use mode disk or direct"
+            )
+        if self.deadline_s <= 0:
+            raise ValueError(f"deadline_s must be positive, got {self.deadline_s}")
+        if self.keep_versions < 1:
+            raise ValueError(f"keep_versions must be at least 1, got {self.keep_versions}")
+
+
+@dataclass(frozen=True, slots=True)
+class CheckpointConfig:
+    """When checkpoints are written."""
+
+    interval_steps: int = 10
+    """Train steps between checkpoints, 0 for none; one is always written after the last step."""
+    keep: int = 2
+    """Number of most recent checkpoints to keep."""
+    allow_changed_data: bool = False
+    """Resume even if the training prompts have changed; some may then repeat or be skipped."""
+
+    def __post_init__(self) -> None:
+        if self.interval_steps < 0:
+            raise ValueError(f"interval_steps must not be negative, got {self.interval_steps}")
+        if self.keep < 1:
+            raise ValueError(f"keep must be at least 1, got {self.keep}")
+
+
+@dataclass(frozen=True, slots=True)
+class ExecutorConfig:
+    """Settings of a real run."""
+
+    model_path: str = ""
+    """A Hugging Face folder, relative to the experiment file, or a hub id (`owner/model[@revision]`)."""
+    launcher: Literal["local", "slurm", "static"] = "local"
+    """Run on this machine (`local`), as job steps (`slurm`), or locally with external engines (`static`)."""
+    trainer_python: str = sys.executable or ""
+    """Python interpreter that has megatron-core installed."""
+    max_trainer_restarts: int = 2
+    """Maximum consecutive restarts from a checkpoint without progress."""
+    heartbeat_timeout_s: float = 60.0
+    """Time after which a silent node or trainer counts as lost."""
+    hang_timeout_s: float = 600.0
+    """Time after which a driver whose event loop stands still is killed, and six times that while it starts."""
+    trainer_timeout_s: float = 7200.0
+    """Time limit of one trainer command, such as a step or a checkpoint, after which the trainer counts as lost."""
+    collective_timeout_s: float = 1800.0
+    """Time that a trainer rank waits for the others in one collective operation; at least 120."""
+    rank: int = 0
+    """Unique index of this process among the routers that share `cmlfq_shared_load_dir`."""
+    tool_timeout_s: float = 600.0
+    """Time limit of any tool call, in addition to the environment's own. Waits for a slot do not count."""
+    score_timeout_s: float = 3600.0
+    """Time limit of an episode's reward, after which the episode is dropped. Waits for a slot do not count."""
+    metrics_period_s: float = 2.0
+    """Interval between polls of the engines' metrics."""
+    max_run_s: float = 0.0
+    """Time after which the run finishes its train step, saves a checkpoint and stops; 0 means never."""
+    playback: bool = False
+    """Play the simulator's workload in place of an environment, to check a prediction; nothing is learned."""
+    debug: bool = False
+    """Recount all totals after every event and detect policies that modify the view (slow)."""
+    sampling: SamplingConfig = field(default_factory=SamplingConfig)
+    engines: EnginesConfig = field(default_factory=EnginesConfig)
+    trainer: TrainerConfig = field(default_factory=TrainerConfig)
+    weight_sync: WeightSyncConfig = field(default_factory=WeightSyncConfig)
+    checkpoint: CheckpointConfig = field(default_factory=CheckpointConfig)
+    evaluation: EvaluationConfig = field(default_factory=EvaluationConfig)
+    logging: LoggingConfig = field(default_factory=LoggingConfig)
+    chat_template_kwargs: dict[str, Any] = field(default_factory=dict[str, Any], hash=False)
+    """Variables for the model's chat template, such as `{enable_thinking: false}`."""
+    overlong: OverlongConfig = field(default_factory=OverlongConfig)
+    limit_reward: float = 0.0
+    """The reward of an episode that the policy drove into a limit, if its environment or agent then gives none.
+    Set it to the task's lowest reward."""
+
+    def __post_init__(self) -> None:
+        if self.metrics_period_s <= 0 or self.tool_timeout_s <= 0:
+            raise ValueError(
+                "metrics_period_s and tool_timeout_s must be positive, got "
+                f"metrics_period_s={self.metrics_period_s}, tool_timeout_s={self.tool_timeout_s}"
+            )
+        if not abs(self.limit_reward) <= 1e15:
+            raise ValueError(f"limit_reward must be finite and within 1e15 of 0, got {self.limit_reward}")
+        if self.heartbeat_timeout_s <= 0:
+            raise ValueError(f"heartbeat_timeout_s must be positive, got {self.heartbeat_timeout_s}")
+        for name in ("trainer_timeout_s", "score_timeout_s"):
+            if (value := getattr(self, name)) <= 0:
+                raise ValueError(f"{name} must be positive, got {value}")
+        # The driver gives a sign of life every 2 s, and idle ranks hear from each other every 60 s.
+        for name, least in (("hang_timeout_s", 5), ("collective_timeout_s", 120)):
+            if (value := getattr(self, name)) < least:
+                raise ValueError(f"{name} must be at least {least}, got {value}")
+        if self.max_trainer_restarts < 0:
+            raise ValueError(f"max_trainer_restarts must be 0 or more, got {self.max_trainer_restarts}")
+        if self.rank < 0:
+            raise ValueError(f"rank must be 0 or more, got {self.rank}")
+        if self.max_run_s < 0:
+            raise ValueError(f"max_run_s must not be negative (0 for no limit), got {self.max_run_s}")
+        if self.weight_sync.mode == "none" and self.evaluation.is_on and self.evaluation.interval_steps:
+            raise ValueError(
+                f"evaluation.interval_steps is {self.evaluation.interval_steps}, but with weight_sync.mode none the "
+                "engines get no weights during the run; set it to 0"
+            )
+        if abilities_of(self.launcher).starts_engines and self.engines.endpoints:
+            raise ValueError(
+                f"launcher {self.launcher} starts its own engines and would ignore engines.endpoints; "
+                "set launcher: static, or leave the endpoints out"
+            )
+
+    @property
+    def step_timeout_s(self) -> float:
+        """Time limit of an environment's synchronous `step`. It expires before the driver counts as hung."""
+        return self.hang_timeout_s / 2

@@ -1,0 +1,241 @@
+"""The trainer's settings in a real run (`executor.trainer` of an experiment).
+
+The layout and memory settings among them are copies of the experiment's section `trainer`.
+"""
+
+import dataclasses
+import math
+from dataclasses import dataclass, field
+from typing import Final, Literal, Self
+
+from libra.config._executor.algorithms import check_name
+from libra.core.errors import UserError
+from libra.cost.training._keys import TrainerKeys, positional_order
+from libra.cost.training.layout import Recompute
+from libra.cost.training.layout_search import TrainerOptimizerConfig
+
+_RELEASED_OPTIMIZER: Final = positional_order(
+    "lr beta1 beta2 eps weight_decay clip_grad use_precision_aware_optimizer optimizer_cpu_offload "
+    "optimizer_offload_fraction use_distributed_optimizer lr_warmup_steps"
+)
+
+
+_RELEASED: Final = positional_order(
+    "train_tp_size train_pp_size train_dp_size micro_batch_size dtype max_seq_length_tokens optimizer grpo seed "
+    "recompute attention logits_chunk_tokens train_cp_size train_ep_size train_etp_size sequence_parallel "
+    "micro_batch_tokens recompute_layers routing_replay share_prompts"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class OptimizerConfig(TrainerOptimizerConfig, _RELEASED_OPTIMIZER):
+    """Adam with decoupled weight decay (none on norms and biases). Keys of `trainer.optimizer` are aliases here."""
+
+    lr: float = 1e-6
+    """Learning rate at the end of the warm-up."""
+    beta1: float = 0.9
+    """Decay rate of Adam's first moment."""
+    beta2: float = 0.95
+    """Decay rate of Adam's second moment."""
+    eps: float = 1e-8
+    """Constant added to Adam's denominator."""
+    weight_decay: float = 0.0
+    """Weight decay per step, as a multiple of the learning rate."""
+    clip_grad: float = 1.0
+    """Largest global gradient norm, 0 for no clipping."""
+    optimizer_offload_fraction: float = 0.0
+    """Alias of `trainer.optimizer.optimizer_offload_fraction`, whose default applies."""
+    use_distributed_optimizer: bool = False
+    """Alias of `trainer.optimizer.use_distributed_optimizer`, whose default applies."""
+    lr_warmup_steps: int = 0
+    """Train step n runs at lr x n / lr_warmup_steps until that reaches lr; 0 for no warm-up."""
+    lr_schedule: Literal["constant", "linear", "cosine"] = "constant"
+    """How the learning rate falls from `lr` to `min_lr` after the warm-up."""
+    lr_decay_steps: int = 0
+    """Steps after which it has reached `min_lr`, the warm-up included; 0 means at the end of the run."""
+    min_lr: float = 0.0
+    """Learning rate at the end of the schedule."""
+
+    def __post_init__(self) -> None:
+        if self.lr < 0 or self.eps <= 0 or self.weight_decay < 0 or self.clip_grad < 0:
+            raise ValueError(
+                "lr, weight_decay and clip_grad must not be negative, and eps must be positive, got "
+                f"lr={self.lr}, eps={self.eps}, weight_decay={self.weight_decay}, clip_grad={self.clip_grad}"
+            )
+        if not (0 <= self.beta1 < 1 and 0 <= self.beta2 < 1):
+            raise ValueError(
+                f"beta1 and beta2 must lie in [0, 1), got beta1={self.beta1}, beta2={self.beta2}"
+            )
+        TrainerOptimizerConfig.__post_init__(self)
+        for name in ("lr_warmup_steps", "lr_decay_steps"):
+            if (value := getattr(self, name)) < 0:
+                raise ValueError(f"{name} must be 0 or more, not {value}")
+        if not 0 <= self.min_lr <= self.lr:
+            raise ValueError(f"min_lr must lie between 0 and lr, {self.lr:g}, not {self.min_lr:g}")
+        if self.lr_schedule == "constant" and (self.min_lr or self.lr_decay_steps):
+            raise ValueError(
+                "lr_schedule is constant, so min_lr and lr_decay_steps have no effect; set linear or cosine"
+            )
+
+    def lr_at(self, step: int, from_zero: bool = False) -> float:
+        """The learning rate of a step, counted from 1 over all attempts. from_zero: the warm-up begins at 0."""
+        warmup = self.lr_warmup_steps
+        if step - from_zero < warmup:
+            return self.lr * (step - from_zero) / warmup
+        if self.lr_schedule == "constant":
+            return self.lr
+        done = min(1.0, max(0, step - 1 - warmup) / max(1, self.lr_decay_steps - warmup))
+        left = 1 - done if self.lr_schedule == "linear" else (1 + math.cos(math.pi * done)) / 2
+        return self.min_lr + (self.lr - self.min_lr) * left
+
+
+@dataclass(frozen=True, slots=True)
+class GrpoConfig:
+    """The loss, and how many optimizer steps a batch makes."""
+
+    clip: float = 0.2
+    """The probability ratio is clipped from below at 1 - clip."""
+    clip_high: float | None = None
+    """The probability ratio is clipped from above at 1 + clip_high; null uses `clip`."""
+    kl_coef: float = 0.0
+    """Weight of the k3 estimate of KL(policy || start weights); 0 loads no reference model."""
+    loss_aggregation: Literal["token_mean", "sequence_mean"] = "sequence_mean"
+    """Average the loss over all tokens, or within each trajectory and then over trajectories."""
+    recompute_logprobs: bool = True
+    """Take old log-probs from the trainer's own forward pass (ratio 1) and weight each token by the trainer-to-engine
+    probability ratio; false uses the engine's log-probs."""
+    importance_cap: float | None = 2.0
+    """Upper limit of the trainer-to-engine importance weight; null disables the weighting."""
+    max_empty_batches: int = 5
+    """Stop the run after this many consecutive batches in which every group has equal rewards."""
+    normalize_advantage_std: bool = True
+    """Divide a group's advantages by the standard deviation of its rewards."""
+    mini_batches: int = 1
+    """Optimizer steps per batch, each on its own groups; `clip` acts from the second on."""
+    advantage: str = "grpo"
+    """The advantage estimator: `grpo`, `dr_grpo`, `rloo`, `reinforce_pp`, or your own as `file.py:function` or
+    `package.module:function`."""
+    loss: str = "clipped"
+    """The policy loss: `clipped`, `gspo`, `cispo`, or your own. `gspo` and `cispo` have
+    their own default clip range."""
+    convention: Literal["libra", "trl"] = "libra"
+    """With `trl`, gradients and updates are TRL's: GRPO divides by the sample standard deviation plus 1e-4, groups of
+    equal rewards count in the mean and for the KL term, a zero gradient still makes an optimizer step, and the
+    schedule counts optimizer steps and warms up from 0."""
+    kl_importance_weight: bool = False
+    """Multiply the KL term by the probability ratio, which makes its gradient that of the reverse KL."""
+    fixed_length_tokens: int = 0
+    """With `sequence_mean`, divide a trajectory's loss by this instead of its length, as Dr. GRPO does; 0 for off."""
+
+    def __post_init__(self) -> None:
+        if self.mini_batches < 1:
+            raise ValueError(f"mini_batches must be at least 1, got {self.mini_batches}")
+        check_name("advantage", self.advantage)
+        check_name("loss", self.loss)
+        is_unbounded = self.clip == 1 and self.loss != "clipped"
+        if not (0 < self.clip < 1 or is_unbounded) or (self.clip_high is not None and self.clip_high <= 0):
+            raise ValueError(
+                f"clip must lie in (0, 1), and clip_high be positive or null, got clip={self.clip}, "
+                f"clip_high={self.clip_high}"
+            )
+        if self.kl_coef < 0:
+            raise ValueError(f"kl_coef must not be negative, got {self.kl_coef}")
+        if self.fixed_length_tokens < 0 or (
+            self.fixed_length_tokens and self.loss_aggregation == "token_mean"
+        ):
+            raise ValueError(
+                f"fixed_length_tokens must be 0, or positive with loss_aggregation: sequence_mean, got "
+                f"{self.fixed_length_tokens} with {self.loss_aggregation}"
+            )
+        if self.importance_cap is not None and self.importance_cap < 1:
+            raise ValueError(f"importance_cap must be at least 1, or null, got {self.importance_cap}")
+        if self.max_empty_batches < 1:
+            raise ValueError(f"max_empty_batches must be at least 1, got {self.max_empty_batches}")
+
+
+@dataclass(frozen=True, slots=True)
+class TrainerConfig(TrainerKeys, _RELEASED):
+    """Layout and settings of the trainer. Keys of the section `trainer` are aliases here."""
+
+    train_tp_size: int = 1
+    """Alias of `trainer.train_tp_size`, whose default applies."""
+    train_pp_size: int = 1
+    """Alias of `trainer.train_pp_size`, whose default applies."""
+    micro_batch_size: int = 1
+    """Sets `trainer.micro_batch_tokens` to this many times `max_model_len`."""
+    dtype: Literal["float32", "bfloat16"] = "bfloat16"
+    """Alias of `trainer.dtype`."""
+    max_seq_length_tokens: int = 4096
+    """Longest trajectory that the trainer accepts, prompt included; an experiment defaults to `max_model_len`."""
+    optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
+    grpo: GrpoConfig = field(default_factory=GrpoConfig)
+    seed: int = 0
+    """Random seed; in an experiment it follows `seed`."""
+    recompute: Recompute = "full"
+    """Alias of `trainer.recompute`."""
+    train_ep_size: int = 1
+    """Alias of `trainer.train_ep_size`, whose default applies."""
+    train_etp_size: int = 1
+    """Alias of `trainer.expert_tensor_parallel_size`."""
+    sequence_parallel: bool = False
+    """Alias of `trainer.sequence_parallel`, whose default applies."""
+    routing_replay: bool = False
+    """Send each token of a mixture-of-experts model to the experts that the engine used for it, instead of routing
+    it again."""
+    trust_remote_code: bool = False
+    """Let the FSDP backend and the engines run the Python files in the model's folder."""
+
+    @property
+    def budget_tokens(self) -> int:
+        """The most tokens in a micro-batch. A longer trajectory gets a micro-batch of its own."""
+        return self.micro_batch_tokens or self.micro_batch_size * self.max_seq_length_tokens
+
+    @property
+    def model_gpus(self) -> int:
+        """GPUs of one data-parallel replica."""
+        return self.train_tp_size * self.train_pp_size * self.train_cp_size
+
+    def decay_steps(self, given: int, total_steps: int) -> int:
+        """Return the length of the schedule in a run of `total_steps` whose `lr_decay_steps` is `given`."""
+        if given or self.optimizer.lr_schedule == "constant":
+            return given
+        return total_steps * (self.grpo.mini_batches if self.grpo.convention == "trl" else 1)
+
+    def lr_at(self, version: int, part: int) -> float:
+        """Return the learning rate of a mini-batch of the step to `version`."""
+        if self.grpo.convention == "trl":
+            return self.optimizer.lr_at((version - 1) * self.grpo.mini_batches + part + 1, from_zero=True)
+        return self.optimizer.lr_at(version)
+
+    def __post_init__(self) -> None:
+        if min(self.train_tp_size, self.train_pp_size, self.micro_batch_size) < 1 or self.train_dp_size < 0:
+            raise ValueError(
+                "train_tp_size, train_pp_size and micro_batch_size must be at least 1, got "
+                f"train_tp_size={self.train_tp_size}, train_pp_size={self.train_pp_size}, "
+                f"micro_batch_size={self.micro_batch_size}, train_dp_size={self.train_dp_size}"
+            )
+        if min(self.train_cp_size, self.train_ep_size, self.train_etp_size) < 1:
+            raise ValueError(
+                "train_cp_size, train_ep_size and train_etp_size must be at least 1, got "
+                f"{self.train_cp_size}, {self.train_ep_size} and {self.train_etp_size}"
+            )
+        if min(self.micro_batch_tokens, self.recompute_layers) < 0:
+            raise ValueError(
+                "micro_batch_tokens and recompute_layers must not be negative, got "
+                f"{self.micro_batch_tokens} and {self.recompute_layers}"
+            )
+        if self.max_seq_length_tokens < 2:
+            raise ValueError(f"max_seq_length_tokens must be at least 2, got {self.max_seq_length_tokens}")
+
+    def with_dp(self, train_gpus: int) -> Self:
+        """The same with `train_dp_size` filled in, one process a GPU. Raises UserError where they do not fit."""
+        model_size = self.model_gpus
+        dp_size = self.train_dp_size or train_gpus // model_size
+        if dp_size < 1 or model_size * dp_size != train_gpus:
+            cp = f" x CP {self.train_cp_size}" if self.train_cp_size > 1 else ""
+            raise UserError(
+                f"TP {self.train_tp_size} x PP {self.train_pp_size}{cp} x DP {self.train_dp_size or 'any'} "
+                f"does not make {train_gpus} GPUs; change a size or the number of GPUs",
+                key="trainer",
+            )
+        return dataclasses.replace(self, train_dp_size=dp_size)

@@ -1,0 +1,122 @@
+"""Checks that vLLM can start a job's replicas, and that engines which others start are asked for nothing more."""
+
+from collections.abc import Iterable
+
+from libra.config._launchers import abilities_of
+from libra.config._runnable.caches import check_caches
+from libra.config._runnable.fp8 import as_served
+from libra.config._runnable.vllm import Device, Installed
+from libra.config.resolve import Resolved
+from libra.core.errors import UserError
+from libra.core.ids import ReplicaId
+from libra.cost.colocation import share_beside_trainer
+from libra.cost.hardware import Model, find_gpu, kv_capacity_tokens, shares_kv_heads
+from libra.planner.placement import first_fit, train_gpus_at_start
+
+_INSTANCES = "heterogeneous_rollout.instances"
+
+
+def check_engine_tp(sizes: Iterable[int], model: Model) -> None:
+    """Raise UserError for a TP size that vLLM cannot start with this model's KV heads."""
+    for tp in sorted(set(sizes)):
+        if not shares_kv_heads(model, tp):
+            raise UserError(
+                f"tp {tp} is incompatible with the {model.num_kv_heads} KV heads of {model.name}; use a divisor",
+                key=_INSTANCES,
+            )
+
+
+def check_nodes(resolved: Resolved) -> None:
+    """Raise UserError unless each replica lies on one node, and all of them fit there beside the trainer."""
+    experiment = resolved.experiment
+    sizes = experiment.heterogeneous_rollout.tp_list()
+    per_node = experiment.cluster.gpus_per_node
+    if max(sizes) > per_node:
+        raise UserError(
+            f"tp {max(sizes)} spans several nodes, which is simulated only; use a divisor of {per_node}",
+            key=_INSTANCES,
+        )
+    if not (experiment.training and abilities_of(resolved.executor.launcher).spans_nodes):
+        return
+    nodes = first_fit(sizes, per_node)
+    replicas = [(ReplicaId(i), tp, nodes[i]) for i, tp in enumerate(sizes)]
+    try:
+        train_gpus_at_start(
+            experiment.train_layout(), experiment.cluster, replicas, colocate=experiment.colocate
+        )
+    except UserError as error:
+        raise UserError((error, "; add a node, or use smaller TP sizes"), key="cluster") from None
+
+
+def check_launcher(resolved: Resolved) -> None:
+    """Raise UserError for a setting that needs Libra to start the engines if it does not, or the reverse."""
+    experiment, executor = resolved.experiment, resolved.executor
+    if abilities_of(executor.launcher).starts_engines:
+        if executor.engines.api_key_variable:
+            raise UserError(
+                "is for launcher: static, and these engines get the run's own secret; remove it",
+                key="executor.engines.api_key_variable",
+            )
+        return
+    if experiment.heterogeneous_rollout.engine.num_gpu_blocks_override:
+        raise UserError(
+            "Libra does not start these engines; remove it, and give them --num-gpu-blocks-override yourself",
+            key="heterogeneous_rollout.engine.num_gpu_blocks_override",
+        )
+    if experiment.kv_transfer:
+        raise UserError(
+            "externally started engines cannot copy KV caches; set none, or executor.launcher: local",
+            key="heterogeneous_rollout.engine.kv_transfer",
+        )
+    if experiment.colocate and experiment.hardware_config != "CPU":
+        raise UserError(
+            "static, but with colocate Libra must start the engines on the trainer's GPUs itself; set local or slurm",
+            key="executor.launcher",
+        )
+
+
+def check_endpoints(resolved: Resolved) -> None:
+    """Raise UserError unless there is an address for each replica that others start."""
+    endpoints = resolved.executor.engines.endpoints
+    replicas = resolved.experiment.heterogeneous_rollout.tp_list()
+    if len(endpoints) != len(replicas):
+        raise UserError(
+            f"{len(endpoints)} addresses for {len(replicas)} replicas of {_INSTANCES}; give one each",
+            key="executor.engines.endpoints",
+        )
+
+
+def check_recurrent_layers(resolved: Resolved, model: Model, installed: Installed) -> None:
+    """Raise UserError if this vLLM lacks the model's recurrent layers in the engines' data type."""
+    dtype = resolved.executor.engines.dtype
+    is_recurrent = any(layer.mixer.kind == "linear" for layer in model.layers)
+    if is_recurrent and installed.device is Device.CPU and dtype != "bfloat16":
+        raise UserError(
+            f"{dtype}, but on a CPU vLLM runs recurrent layers only in bfloat16; set that",
+            key="executor.engines.dtype",
+        )
+
+
+def check_weights_fit(resolved: Resolved, model: Model) -> None:
+    """Raise UserError unless GPU engines hold the trained model, which may be larger than the priced one."""
+    experiment = resolved.experiment
+    rollout = experiment.heterogeneous_rollout
+    gpu = find_gpu(experiment.hardware_config)
+    try:
+        for tp in sorted(set(rollout.tp_list())):
+            kv_capacity_tokens(gpu, as_served(model, experiment), tp, rollout.gpu_memory_utilization)
+    except UserError as error:
+        raise UserError(error, key="executor.model_path") from None
+
+
+def check_cache_room(resolved: Resolved, model: Model) -> None:
+    """Raise UserError unless each GPU engine, beside a colocated trainer, has the cache that vLLM needs to start."""
+    experiment = resolved.experiment
+    rollout = experiment.heterogeneous_rollout
+    alone = shared = rollout.gpu_memory_utilization
+    if colocation := experiment.colocation_cost():
+        memory_gib = find_gpu(experiment.hardware_config).memory_gib
+        shared = share_beside_trainer(alone, memory_gib, colocation.resident_gib)
+    dedicated = experiment.dedicated_replicas
+    shares = [(tp, alone if i in dedicated else shared) for i, tp in enumerate(rollout.tp_list())]
+    check_caches(experiment, resolved.executor.engines, as_served(model, experiment), shares)

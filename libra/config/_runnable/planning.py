@@ -1,0 +1,115 @@
+"""Checks that a real run could apply the plans and make the loans that its job asks for."""
+
+from typing import Final
+
+from libra.config._launchers import abilities_of
+from libra.config.planning import problem_of
+from libra.config.resolve import Resolved
+from libra.config.unchecked import origin_at
+from libra.core._parts import Key
+from libra.core.errors import UserError, changed
+from libra.cost.training.layout import TrainLayout
+from libra.planner.infeasible import require_plan
+from libra.planner.plan import Plan
+from libra.planner.problem import TrainerAbilities
+from libra.planner.train_options import train_layouts
+
+_TRAIN_GPUS: Final = ("force_train_gpus", "runtime_training_pool_target_gpus", "fixed_train_gpus")
+
+
+def plans_other_trainers(resolved: Resolved) -> bool:
+    """Whether plans may have another trainer than the one that runs, be it only for the record."""
+    experiment = resolved.experiment
+    planner = experiment.global_resource_planner
+    if planner.runtime_reconfigure_training is not None:
+        return planner.runtime_reconfigure_training
+    if planner.runtime_training_pool_plan_only:
+        return True
+    is_forced = planner.constraints().train_gpus not in (0, experiment.train_gpus)
+    return is_forced and not planner.runtime_dynamic_reconfiguration_enabled
+
+
+def forced_plan(resolved: Resolved, current: Plan) -> Plan | None:
+    """The plan that the `force_*` settings lead to, if they fix the size of the trainer and of the replicas.
+
+    Where the search has several layouts to choose from, this is the first. Call `check_plan_exists` before.
+    """
+    planner = resolved.experiment.global_resource_planner
+    if not (
+        planner.enabled and planner.runtime_dynamic_reconfiguration_enabled and planner.force_rollout_tp_list
+    ):
+        return None
+    train: TrainLayout | None = current.train
+    if plans_other_trainers(resolved):
+        num_gpus = planner.constraints().train_gpus
+        if num_gpus != current.train_gpus:
+            train = next(train_layouts(problem_of(resolved), num_gpus), None)
+    if train is None:
+        return None
+    plan = Plan(train, tuple(sorted(planner.force_rollout_tp_list, reverse=True)))
+    return None if planner.forbidden_by(current, plan) else plan
+
+
+def check_plan_exists(resolved: Resolved, layout: tuple[int, ...]) -> None:
+    """Raise UserError if the planner is on and could find no plan for a trainer that starts under this layout.
+
+    The refusal names the setting that gave the trainer's size, and what lets that size change.
+    """
+    abilities = abilities_of_trainer(resolved, layout)
+    experiment = resolved.experiment
+    planner = experiment.global_resource_planner
+    if not planner.enabled:
+        return
+    try:
+        require_plan(problem_of(resolved, abilities))
+    except UserError as error:
+        forced = Key("global_resource_planner.force_train_gpus")
+        if forced not in error.parts:
+            raise
+        name = next(name for name in _TRAIN_GPUS if getattr(planner, name))
+        hint = "the trainer has whole replicas of TP x PP x CP GPUs, beside the engines"
+        if abilities.layout:
+            hint = (
+                "the trainer keeps its size without runtime_reconfigure_training (GRP_RECONFIGURE_TRAINING=1)"
+            )
+        given = Key(f"global_resource_planner.{name}")
+        named = changed(error, lambda part: given if part == forced else part)
+        raise UserError((named, f": {hint}"), place=origin_at(resolved.document, given.path)) from None
+
+
+def abilities_of_trainer(resolved: Resolved, layout: tuple[int, ...]) -> TrainerAbilities:
+    """Return what plans may ask of a real trainer that starts under this layout."""
+    return TrainerAbilities(layout=() if plans_other_trainers(resolved) else layout)
+
+
+def check_engines_can_change(resolved: Resolved) -> None:
+    """Raise UserError if plans or loans would change engines that the run does not start."""
+    planner = resolved.experiment.global_resource_planner
+    if abilities_of(resolved.executor.launcher).starts_engines:
+        return
+    if planner.elastic_hybrid_planning_enabled:
+        raise UserError(
+            "the GPUs of externally started engines cannot be lent; use executor.launcher: local or slurm",
+            key="global_resource_planner.elastic_hybrid_planning_enabled",
+        )
+    if planner.enabled and planner.runtime_dynamic_reconfiguration_enabled:
+        raise UserError(
+            "externally started engines cannot be changed by a plan; use executor.launcher: local, or only "
+            "record plans (runtime_dynamic_reconfiguration_enabled: false)",
+            key="global_resource_planner.enabled",
+        )
+
+
+def check_gpus_to_lend(resolved: Resolved) -> None:
+    """Raise UserError if the GPUs that must serve during a loan leave none to train."""
+    experiment = resolved.experiment
+    planner = experiment.global_resource_planner
+    key = "global_resource_planner.elastic_hybrid_min_rollout_gpus"
+    least = planner.elastic_hybrid_min_rollout_gpus
+    if planner.elastic_hybrid_planning_enabled and least >= experiment.cluster.num_gpus:
+        raise UserError(
+            f"{least} leaves none of the cluster's {experiment.cluster.num_gpus} GPUs to train; set less than the "
+            f"{sum(experiment.heterogeneous_rollout.tp_list())} that serve",
+            place=origin_at(resolved.document, key),
+            key=key,
+        )

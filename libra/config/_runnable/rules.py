@@ -1,0 +1,161 @@
+"""The one statement of what a real run can do.
+
+The executor refuses a job at its first broken rule. A simulation goes on and marks its result with every broken
+rule, and the planner's setup and a search's advice break none that another setup would keep.
+
+The executor alone checks what needs its machine or its code: the model's files, the environment's own settings and
+data, vLLM's version and command line, and the nodes' memory.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
+from functools import partial
+from typing import TypeAlias
+
+from libra.config._launchers import abilities_of
+from libra.config._runnable import engines, fp8, planning, sampling, speculation, tasks, trainer
+from libra.config._runnable.vllm import Device, Installed, check_block_size, vllm_on_paper
+from libra.config.job._algorithm import SECTION
+from libra.config.job._executor_block import lacks_sync_waiver
+from libra.config.job._origins import fill
+from libra.config.job._profiles import check_real_profile
+from libra.config.job.trainer_spec import SYNC_MODE, check_real_values
+from libra.config.resolve import Resolved
+from libra.core.errors import UserError
+from libra.cost.hardware import Model, find_model
+from libra.system._usercode.loading import located
+
+Rule: TypeAlias = Callable[[], object]
+"""A check of one job, which raises UserError if the job breaks it."""
+
+
+def require_settings(resolved: Resolved) -> None:
+    """Raise UserError for the first broken rule of those that need neither the model nor vLLM."""
+    for rule in (*_of_inputs(resolved), *_of_settings(resolved)):
+        rule()
+
+
+def require_model_and_engines(resolved: Resolved, model: Model, installed: Installed | None) -> None:
+    """Raise UserError for the first broken rule of the others. installed: None for engines that others start."""
+    for rule in _of_model_and_engines(resolved, model, installed):
+        rule()
+
+
+def obstacles(resolved: Resolved) -> list[UserError]:
+    """Return every rule that the job breaks, judged by its priced model and a vLLM of no particular version."""
+    return _broken([*_of_inputs(resolved), *_on_paper(resolved)])
+
+
+def setup_obstacles(resolved: Resolved) -> list[UserError]:
+    """Return those of `obstacles` that would remain if the job named a model to train and its tasks."""
+    return _broken(_on_paper(resolved))
+
+
+def engine_obstacles(resolved: Resolved) -> list[UserError]:
+    """Return those of `obstacles` that keep vLLM from starting, whichever framework starts it."""
+    model = find_model(resolved.experiment.model_arch_config)
+    rules: list[Rule] = [
+        partial(engines.check_engine_tp, resolved.experiment.heterogeneous_rollout.tp_list(), model)
+    ]
+    rollout = resolved.experiment.heterogeneous_rollout
+    if rollout.engine.speculation.draft_model:
+        draft = rollout.engine.speculation
+        rules.append(
+            partial(speculation.check_draft_model, draft, model, rollout.max_model_len, on_paper=True)
+        )
+    if vllm_on_paper(resolved).device is Device.CUDA:
+        rules.append(partial(engines.check_cache_room, resolved, model))
+    return _broken(rules)
+
+
+def _broken(rules: Iterable[Rule]) -> list[UserError]:
+    errors: list[UserError] = []
+    for rule in rules:
+        try:
+            rule()
+        except UserError as error:
+            errors.append(UserError(error))  # without its frames
+    return errors
+
+
+def _on_paper(resolved: Resolved) -> Iterator[Rule]:
+    """Yield the rules with the stand-ins that `executor check --plan-only` has for the model and for vLLM."""
+    experiment = resolved.experiment
+    model = find_model(experiment.model_arch_config)
+    installed = vllm_on_paper(resolved) if abilities_of(resolved.executor.launcher).starts_engines else None
+    yield partial(check_real_profile, resolved.document)
+    yield partial(_check_sync_and_trainer, resolved)
+    yield from _of_settings(resolved)
+    yield partial(trainer.check_trainable, model, fsdp=experiment.trainer.fsdp)
+    yield from _of_model_and_engines(resolved, model, installed)
+    # The executor checks these later, with the trainer, the files and the tasks that it has found.
+    rollout = experiment.heterogeneous_rollout
+    yield partial(
+        speculation.check_draft_model, rollout.engine.speculation, model, rollout.max_model_len, on_paper=True
+    )
+    executor = resolved.executor
+    yield partial(speculation.check_speculation, experiment, executor, installed, executor.sampling.stop)
+    if experiment.training:
+        yield experiment.require_trainer_fits
+        yield partial(planning.check_plan_exists, resolved, experiment.train_layout().numbers)
+    if installed is not None and installed.device is Device.CUDA:
+        yield partial(engines.check_cache_room, resolved, model)
+
+
+def _of_inputs(resolved: Resolved) -> Iterator[Rule]:
+    yield partial(tasks.check_tasks, resolved)
+    yield partial(tasks.check_has_trainer, resolved)
+
+
+def _of_settings(resolved: Resolved) -> Iterator[Rule]:
+    executor = resolved.executor
+    advantage = located(
+        executor.trainer.grpo.advantage, resolved.document.folder_of((*SECTION.split("."), "advantage"))
+    )
+    yield resolved.check_policies
+    yield partial(_check_sync_waiver, resolved)
+    yield partial(tasks.check_evaluation, resolved)
+    yield partial(sampling.check_sampling, executor.sampling, executor.engines, executor.trainer.grpo)
+    yield partial(engines.check_nodes, resolved)
+    yield partial(engines.check_launcher, resolved)
+    yield partial(planning.check_engines_can_change, resolved)
+    yield partial(planning.check_gpus_to_lend, resolved)
+    yield partial(trainer.check_seed, resolved)
+    yield partial(trainer.check_longest_trajectory, resolved)
+    yield partial(
+        trainer.check_group_size,
+        replace(executor.trainer.grpo, advantage=advantage),
+        resolved.experiment.n_samples,
+    )
+
+
+def _of_model_and_engines(resolved: Resolved, model: Model, installed: Installed | None) -> Iterator[Rule]:
+    experiment, executor = resolved.experiment, resolved.executor
+    rollout = experiment.heterogeneous_rollout
+    yield partial(engines.check_engine_tp, rollout.tp_list(), model)
+    yield partial(trainer.check_routing_replay, executor.trainer, model)
+    yield partial(fp8.check_fp8, experiment, executor, installed)
+    yield partial(fp8.check_widths, experiment, installed, model)
+    yield partial(trainer.check_backend_settings, executor.trainer, executor.engines, installed)
+    if installed is None:
+        yield partial(engines.check_endpoints, resolved)
+        return
+    yield partial(check_block_size, rollout.engine, installed.device)
+    yield partial(engines.check_recurrent_layers, resolved, model, installed)
+    if installed.device is Device.CUDA:
+        yield partial(engines.check_weights_fit, resolved, model)
+
+
+def _check_sync_and_trainer(resolved: Resolved) -> None:
+    """A job that is not real has host sync by default, which its document then does not state."""
+    document = resolved.document.copy()
+    fill(document, {SYNC_MODE: resolved.experiment.cost.sync.mode}, "default")
+    check_real_values(document)
+
+
+def _check_sync_waiver(resolved: Resolved) -> None:
+    if lacks_sync_waiver(resolved.document):
+        raise UserError(
+            "none loads no weights; confirm that with executor.weight_sync.required: false, or use disk or direct",
+            key="executor.weight_sync.mode",
+        )

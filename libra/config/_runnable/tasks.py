@@ -1,0 +1,50 @@
+"""Checks that a job has something to train on and to evaluate."""
+
+from libra.config.resolve import Resolved
+from libra.config.unchecked import origin_at
+from libra.core.errors import UserError
+from libra.workloads.environment import EnvironmentWorkload
+
+
+def check_tasks(resolved: Resolved) -> None:
+    """Raise UserError unless the job has tasks, or lengths that it asks to play back."""
+    workload = resolved.experiment.workload
+    if not resolved.executor.playback and not isinstance(workload, EnvironmentWorkload):
+        raise UserError(
+            f"{workload.kind} gives lengths without texts; to train, take kind: environment, or set "
+            "executor.playback: true to play these lengths",
+            key="workload.kind",
+        )
+    if (
+        resolved.executor.playback
+        and isinstance(workload, EnvironmentWorkload)
+        and workload.simulated is None
+    ):
+        raise UserError(
+            "there are no lengths to play; name them in workload.simulated", key="executor.playback"
+        )
+
+
+def check_has_trainer(resolved: Resolved) -> None:
+    """Raise UserError for a job of rollouts only."""
+    if not resolved.experiment.training:
+        raise UserError(
+            "0; a real run trains, so give the trainer at least one GPU (or CPU process)", key="train_gpus"
+        )
+
+
+def check_evaluation(resolved: Resolved) -> None:
+    """Raise UserError if evaluations would have no tasks, or no room for their environments."""
+    ahead = resolved.experiment.start_ahead
+    evaluation = resolved.executor.evaluation
+    if ahead.enabled and evaluation.is_on and evaluation.interval_steps and not ahead.evaluation_environments:
+        raise UserError(
+            "is 0, but evaluations between train steps open environments too; set it to the number that they "
+            "may have",
+            place=origin_at(resolved.document, "start_ahead.enabled"),
+            key="start_ahead.evaluation_environments",
+        )
+    if resolved.executor.playback and evaluation.is_on:
+        raise UserError(
+            "executor.playback has no tasks to evaluate; set its enabled: false", key="executor.evaluation"
+        )

@@ -1,0 +1,75 @@
+"""States which job a result is of: its batch, groups, staleness bound, placement and samples in flight."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, Final, TypeAlias
+
+from libra.config.job._origins import choices_of, is_chosen
+from libra.config.resolve import Resolved
+
+Stated: TypeAlias = tuple[Mapping[str, Any], Mapping[str, Any]]
+"""A job's resolved configuration, and its `marks_of`, which the records of earlier releases lack."""
+
+PLACEMENT: Final = "placement"
+_INSTANCES: Final = "heterogeneous_rollout.instances"
+_SIZES: Final = ("batch_size", "n_samples", "max_head_offpolicyness", "max_concurrent_rollouts")
+_MOST_ALTERNATIVES: Final = 3
+
+
+def marks_of(resolved: Resolved, simulated_only: Sequence[str] = ()) -> dict[str, Any]:
+    """Return what a manifest keeps under `job`: which of the stated values Libra chose, and `simulated_only`."""
+    document = resolved.document
+    chosen = [key for key in _SIZES if is_chosen(document, key)]
+    if not choices_of(document).keys().isdisjoint(("train_gpus", _INSTANCES)):
+        chosen.append(PLACEMENT)
+    return {"chosen": chosen, "simulated_only": list(simulated_only)}
+
+
+def stated(resolved: Resolved, simulated_only: Sequence[str] = ()) -> Stated:
+    """Return a job as `job_lines` takes it."""
+    return resolved.tree(), marks_of(resolved, simulated_only)
+
+
+def job_lines(jobs: Sequence[Stated]) -> list[str]:
+    """Return the line on one job or on the arms of a sweep, and a second one if any is simulated only."""
+    jobs = [job for job in jobs if "batch_size" in job[0]]  # The record of a fleet or a benchmark has none.
+    if not jobs:
+        return []
+    training = [job for job in jobs if job[0]["train_gpus"]]
+    parts = [f"batch {_values(training, 'batch_size')}"] if training else []
+    parts.append(f"groups of {_values(jobs, 'n_samples')}")
+    if training:
+        parts.append(f"staleness bound {_values(training, 'max_head_offpolicyness')}")
+    parts.append(f"{_values(jobs, 'max_concurrent_rollouts')} in flight")
+    placements = _either(placement_of(config) + _star(marks, PLACEMENT) for config, marks in jobs)
+    line = f"job: {', '.join(parts)}; {placements}"
+    reasons = dict.fromkeys(reason for _, marks in jobs for reason in marks.get("simulated_only", ()))
+    lines = [f"{line} (* chosen by Libra)" if "*" in line else line]
+    return [*lines, f"simulated only: {', '.join(reasons)}"] if reasons else lines
+
+
+def placement_of(config: Mapping[str, Any]) -> str:
+    """Describe the replicas and the trainer's GPUs of a resolved configuration."""
+    instances = config["heterogeneous_rollout"]["instances"]
+    replicas = " + ".join(f"{each['count']} x TP {each['tp']}" for each in instances)
+    train_gpus = config["train_gpus"]
+    if not train_gpus:
+        return f"{replicas}, no trainer"
+    if not config.get("colocate"):
+        return f"{replicas} and {train_gpus} training GPU{'s' * (train_gpus > 1)}"
+    is_whole = train_gpus == sum(each["count"] * each["tp"] for each in instances)
+    return f"{replicas}, colocated" if is_whole else f"{replicas}, colocated on {train_gpus} GPUs"
+
+
+def _values(jobs: Sequence[Stated], key: str) -> str:
+    return _either(f"{config[key]:,}{_star(marks, key)}" for config, marks in jobs)
+
+
+def _star(marks: Mapping[str, Any], key: str) -> str:
+    return "*" if key in marks.get("chosen", ()) else ""
+
+
+def _either(values: Iterable[str]) -> str:
+    distinct = list(dict.fromkeys(values))
+    if len(distinct) > _MOST_ALTERNATIVES:
+        return f"{distinct[0]} or {len(distinct) - 1} others"
+    return " or ".join(distinct)

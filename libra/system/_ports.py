@@ -1,0 +1,23 @@
+"""Reads a list or range of TCP ports."""
+
+from libra.core.errors import UserError
+
+_MEND = "give `18100-18199`, or ports with commas"
+
+
+def parse_ports(text: str) -> tuple[int, ...]:
+    """The ports of `18100-18199` or `18100,18105`, in order. UserError if it is neither."""
+    ports: list[int] = []
+    for part in text.split(","):
+        first, dash, last = part.strip().partition("-")
+        try:
+            low = int(first)
+            high = int(last) if dash else low
+        except ValueError:
+            raise UserError(f"ports: {part.strip()!r} is not a port or a range; {_MEND}") from None
+        if not 1 <= low <= high <= 65535:
+            raise UserError(f"ports: {part.strip()!r} must be an increasing range within 1 to 65535; {_MEND}")
+        ports.extend(range(low, high + 1))
+    if len(set(ports)) != len(ports):
+        raise UserError(f"ports: {text!r} names a port twice; {_MEND}")
+    return tuple(ports)

@@ -1,0 +1,87 @@
+"""`sim.check` and `libra check` of an experiment: its job, with each value and its origin, before any simulation."""
+
+from collections.abc import Mapping
+from typing import Any
+
+import pandas as pd
+
+from libra.config._sources.arguments import Experiment, Policy, given_document, put_policies, say
+from libra.config.job._completing.job import Job, job_of
+from libra.config.job._concurrency import concurrency_warnings, staleness_window
+from libra.config.job.trainer_spec import ALIASES, is_real_job
+from libra.config.resolve import flatten, to_plain
+from libra.core.errors import worded_for_python
+from libra.system._usercode.edits import reload_edited
+from sim.model.cluster import build_world
+from sim.model.config import SimConfig
+from sim.results._explaining.summary import wrapped
+from sim.results.text import paragraphs
+from sim.runner.inputs._checked import findings_of
+
+
+class CheckedJob:
+    """The job that an experiment means to every command.
+
+    job_summary: its batch, group size, staleness bound, samples in flight and placement, with Libra's choices marked.
+    values: the `value` and `origin` of each setting, by key. warnings: those that any result of it would carry.
+    simulated_only: why the executor could not train it as it stands; empty if it could.
+    """
+
+    def __init__(self, job: Job) -> None:
+        resolved = job.resolved
+        findings = findings_of(resolved, build_world(resolved).workload)
+        self.job_summary = "\n".join(findings.lines(resolved))
+        self.simulated_only: list[str] = findings.marks["simulated_only"]
+        self.warnings = findings.warnings
+        if resolved.experiment.training:
+            self.warnings += concurrency_warnings(resolved, staleness_window(resolved.experiment))
+        rows = resolved.origins()
+        if is_real_job(resolved.document):
+            flatten(to_plain(resolved.executor), ("executor",), resolved.document, rows)
+        rows = [row for row in rows if row[0] not in ALIASES]
+        self.values = pd.DataFrame(rows, columns=["key", "value", "origin"], dtype=object).set_index("key")
+
+    def details(self) -> str:
+        """Every setting with its origin, the defaults included."""
+        return "\n".join(self._lines(self.values))
+
+    def _lines(self, values: pd.DataFrame) -> list[str]:
+        settings = [f"{key} = {value!r}  # {origin}" for key, value, origin in values.itertuples()]
+        return [*settings, *wrapped(self._conclusion())]
+
+    def _conclusion(self) -> list[str]:
+        return [*self.job_summary.splitlines(), *(f"warning: {line}" for line in self.warnings)]
+
+    def _without_defaults(self) -> pd.DataFrame:
+        return self.values.loc[self.values["origin"] != "default"]
+
+    def __repr__(self) -> str:
+        return "\n".join(self._lines(self._without_defaults()))
+
+    def _repr_html_(self) -> str:
+        return self._without_defaults().to_html() + paragraphs(self._conclusion())
+
+
+@worded_for_python()
+def check(
+    experiment: Experiment,
+    policy: Policy | None = None,
+    *,
+    config: Any = None,
+    set: Mapping[str, Any] | None = None,
+    seed: int | None = None,
+    admission: Policy | None = None,
+    planner: Policy | None = None,
+    training: Policy | None = None,
+) -> CheckedJob:
+    """Return the job that `run` would simulate with these arguments, and simulate nothing. Raises UserError."""
+    reload_edited(experiment, policy, set, admission, planner, training)
+    document = given_document(experiment, set, seed)
+    put_policies(
+        document,
+        {"routing": policy, "admission": admission, "planning": planner, "training": training},
+        config,
+    )
+    job = job_of(document, {"sim": SimConfig})
+    say(job.notes)
+    return CheckedJob(job)

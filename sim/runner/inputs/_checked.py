@@ -1,0 +1,42 @@
+"""What holds of a job before it is simulated: its marks, and the warnings that every result of it carries."""
+
+from dataclasses import dataclass
+from typing import Any
+
+from libra.config._runnable.marks import faults, refusal_warnings, simulated_only
+from libra.config.job._engines.fast_rollouts import unused_draft
+from libra.config.job._recorded_sizes import contradictions
+from libra.config.job._statement import job_lines, marks_of
+from libra.config.job._unpriced import unpriced_warnings
+from libra.config.job.priced_model import model_warnings
+from libra.config.resolve import Resolved
+from libra.cost.model_config import context_warnings
+from libra.workloads.table import WorkloadSource
+from sim.runner.inputs._defaults import sync_warnings
+
+
+@dataclass(frozen=True, slots=True)
+class Findings:
+    """marks: what a manifest keeps under `job`."""
+
+    marks: dict[str, Any]
+    warnings: list[str]
+
+    def lines(self, resolved: Resolved) -> list[str]:
+        """Return the job in a line or two."""
+        return job_lines([(resolved.tree(), self.marks)])
+
+
+def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
+    """Check a job against the executor's rules and its own table. source: its opened workload, if that is played."""
+    experiment = resolved.experiment
+    rollout = experiment.heterogeneous_rollout
+    broken = faults(resolved)
+    warnings = [] if source is None else contradictions(experiment, source, resolved.workload_folder)
+    warnings += context_warnings(experiment.model_arch_config, rollout.max_model_len)
+    warnings += model_warnings(experiment)
+    warnings += unused_draft(rollout.engine.speculation)
+    warnings += refusal_warnings(broken)
+    warnings += unpriced_warnings(resolved.document)
+    warnings += sync_warnings(resolved)
+    return Findings(marks_of(resolved, simulated_only(resolved, broken)), warnings)

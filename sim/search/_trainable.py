@@ -1,0 +1,58 @@
+"""Finds the best setup of a search that the executor can train, for a winner that it cannot."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Final
+
+from libra.config._runnable.rules import setup_obstacles
+from libra.config.job._profiles import PROFILE
+from libra.config.job.trainer_spec import IMPLEMENTATION
+from libra.config.resolve import resolve
+from libra.core.errors import UserError
+from sim.model.config import SimConfig
+from sim.search.halving import Standings
+from sim.search.setups import Setup, with_settings
+from sim.search.space import Space
+from sim.search.trials import Trial, Trials, throughput
+
+TRAINABLE_FILE: Final = "trainable.yaml"
+
+
+def best_trainable(
+    space: Space, standings: Standings[Setup], trials: Trials, num_steps: int, seeds: Sequence[int]
+) -> tuple[Setup | None, str]:
+    """Return the best setup that can be trained, if there is one, and a sentence on it.
+
+    Both are empty if that setup is the winner, or if the job has another framework's profile.
+    """
+    ranking = standings.ranking()
+    obstacle = _obstacle(space, ranking[0])
+    if obstacle is None or obstacle.key == PROFILE:
+        return None, ""
+    for setup in _with_real_syncs(ranking):
+        if not space.allows(setup) or _obstacle(space, setup) is not None:
+            continue
+        runs = trials.run([Trial(str(setup), space.settings(setup), num_steps, seed) for seed in seeds])
+        if not any(each.error for each in runs):
+            rate = sum(throughput([each]) for each in runs) / len(runs)
+            return (
+                setup,
+                f"the best that the executor can train is {TRAINABLE_FILE}, with {rate:,.0f} tokens/s: {setup}",
+            )
+    return None, f"the executor can train none of these setups: {obstacle}"
+
+
+def _with_real_syncs(ranking: Sequence[Setup]) -> Iterator[Setup]:
+    """Yield the setups in their order, with direct sync in place of host sync, which hardly changes that order."""
+    for setup in ranking:
+        yield replace(setup, sync="direct") if setup.sync == "host" else setup
+
+
+def _obstacle(space: Space, setup: Setup) -> UserError | None:
+    """Return why the executor would refuse the setup with its own trainer, once it has a model and tasks."""
+    settings = space.settings(setup) | {IMPLEMENTATION: "libra"}
+    try:
+        resolved = resolve(with_settings(space.document, settings), {"sim": SimConfig})
+    except UserError as error:
+        return error
+    return next(iter(setup_obstacles(resolved)), None)

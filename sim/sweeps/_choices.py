@@ -1,0 +1,62 @@
+"""Keeps a resumed sweep or search on the job that it began with, whatever Libra would choose today."""
+
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+from libra.config.document import Document
+from libra.config.job._completing import released
+from libra.config.job._completing.job import complete
+from libra.config.job._origins import fill
+from libra.config.resolve import hash_tree
+from sim.sweeps.config import SWEEP_FILE
+
+CHOSEN: Final = "chosen"
+"""A key of `sweep.json`: what Libra chose for each arm. A sweep without it was begun by a release up to 0.5."""
+
+
+def without_site(document: Document) -> dict[str, Any]:
+    """Where cells run changes none of them: a sweep may resume with a longer time limit, or without Slurm."""
+    return {key: value for key, value in document.tree.items() if key != "slurm"}
+
+
+@dataclass(frozen=True, slots=True)
+class Begun:
+    """How the sweep in a folder completed its arms. The default is that of a new sweep.
+
+    is_earlier: an earlier release began it, which completed the experiment once, before it applied the axes.
+    chosen: by arm, the value and the origin of each key that Libra chose.
+    """
+
+    is_earlier: bool = False
+    chosen: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+
+    @classmethod
+    def read(cls, directory: Path, document: Document) -> "Begun":
+        """Read the folder in which this experiment is to be swept. Another experiment's choices do not count."""
+        with suppress(OSError, TypeError, ValueError):  # `check_same` explains a file that cannot be read.
+            described = {**json.loads((directory / SWEEP_FILE).read_bytes())}
+            if CHOSEN not in described:
+                return cls(is_earlier=True)
+            if described.get("experiment_hash") == hash_tree(without_site(document)):
+                return cls(chosen={arm: dict(each) for arm, each in dict(described[CHOSEN]).items()})
+        return cls()
+
+    def identified(self, document: Document, *, frees_trainer: bool = False) -> Document:
+        """Return the experiment by which the folder is known, and to which its axes apply. Raises UserError."""
+        document = document.copy()
+        if self.is_earlier:
+            released.complete(document, finds_split=frees_trainer)
+        return document
+
+    def complete_arm(self, arm: str, document: Document, *, frees_trainer: bool = False) -> list[str]:
+        """Complete an arm's experiment in place, and return notes. Raises UserError."""
+        if self.is_earlier:
+            released.price_trained_model(document)
+            return []
+        for key, (value, origin) in self.chosen.get(arm, {}).items():
+            fill(document, {key: value}, origin)
+        return complete(document, frees_trainer=frees_trainer)
