@@ -176,7 +176,7 @@ def _open(path: Path, options: ReadOptions) -> tuple[OpenedTrace, str]:
         source = TurnTableSource(table, seed=0, n_samples=1, base_dir=Path(), trace=trace)
     else:
         source = RequestTraceSource(RequestTraceWorkload(path=str(path)), base_dir=Path(), trace=trace)
-    return OpenedTrace(trace.kind, source, source.notes), trace.format
+    return OpenedTrace(trace.kind, source, [*trace.warnings, *source.notes]), trace.format
 
 
 def _open_run(path: Path) -> OpenedTrace:

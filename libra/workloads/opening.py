@@ -20,6 +20,7 @@ from libra.workloads._shaping.limits import (
     truncation_notes,
     turns_within,
 )
+from libra.workloads._shaping.steps import share_notes
 from libra.workloads.environment import EnvironmentWorkload, keys_under_simulated, under_simulated
 from libra.workloads.formats.logs import log_files
 from libra.workloads.formats.tokens import tokenizer_source
@@ -52,7 +53,7 @@ def open_workload(
         case RequestTraceWorkload():
             return _limited(RequestTraceSource(config, base_dir=base_dir), config)
         case TurnTableWorkload() | RunWorkload():
-            trace = _open_trace(config, seed, n_samples, base_dir, has_trainer=bool(trained_groups))
+            trace = _open_trace(config, seed, n_samples, base_dir, trained_groups)
             # Copies would change the load of a trace with arrival times.
             if trained_groups and config.regroup and trace.supply is Supply.PULL:
                 trace = _regrouped(trace, n_samples)
@@ -87,16 +88,25 @@ def open_workload(
 
 
 def _open_trace(
-    config: TurnTableWorkload | RunWorkload, seed: int, n_samples: int, base_dir: Path, *, has_trainer: bool
+    config: TurnTableWorkload | RunWorkload,
+    seed: int,
+    n_samples: int,
+    base_dir: Path,
+    trained_groups: int | None,
 ) -> WorkloadSource:
     if isinstance(config, TurnTableWorkload):
-        return TurnTableSource(config, seed=seed, n_samples=n_samples, base_dir=base_dir)
+        return TurnTableSource(
+            config, seed=seed, n_samples=n_samples, base_dir=base_dir, trained_groups=trained_groups
+        )
     path = base_dir / config.path
     run = RecordedSource(path) if is_recorded_run(path) else RunSource(config, base_dir=base_dir)
+    steps: dict[int, int] = {}
     if isinstance(run, RecordedSource):
-        run.pace(has_trainer=has_trainer)
+        run.pace(has_trainer=bool(trained_groups))
+        steps = run.group_steps() if trained_groups and run.supply is Supply.PULL else {}
+        run.notes += share_notes(np.array([*steps.values()]), trained_groups, config.order) if steps else []
     if config.order == "sample" and run.supply is Supply.PULL:
-        return SampledSource(run, stream(seed, "workload.order"), workload_notes(run))
+        return SampledSource(run, stream(seed, "workload.order"), workload_notes(run), steps, trained_groups)
     return run
 
 
@@ -184,6 +194,12 @@ class NamingSource:
 def workload_notes(source: WorkloadSource) -> list[str]:
     """What was assumed, filled in or left out when a trace or a run was read."""
     return list(source.notes) if isinstance(source, _Noted) else []
+
+
+def workload_warnings(source: WorkloadSource) -> list[str]:
+    """Return what was made up or lost in reading a trace, which every result must say."""
+    trace = trace_of(source)
+    return list(trace.warnings) if isinstance(trace, TurnTableSource) else []
 
 
 def workload_files(config: WorkloadConfig, *, base_dir: Path) -> list[Path]:

@@ -163,6 +163,18 @@ class RecordedSource:
                 "without a trainer, the recorded job's arrival times pace the run, which hides gains; set train_gpus"
             )
 
+    def group_steps(self) -> dict[int, int]:
+        """Return each group's step: the one that trained it, or in a verl job the weights that finished it."""
+        is_hosted = (self._directory / HOST_JOB_FILE).is_file()
+        column = "version_last" if is_hosted else "train_step"
+        rows = self._read("trajectories", ["group_id", column])
+        steps = rows[column].fillna(-1).groupby(rows["group_id"]).max().loc[self._groups]
+        if steps.max() < 0:
+            return {}
+        return (
+            steps.where(steps >= 0, steps.max()).astype(int).to_dict()
+        )  # The run ended before it trained these.
+
     def next_chunk(self) -> Chunk | None:
         """The next groups, in order of trajectory id."""
         groups = self._groups[self._next : self._next + GROUPS_PER_CHUNK]

@@ -26,8 +26,15 @@ from libra.core.ids import Supply
 from libra.core.streams import stream
 from libra.system.tables.reader import read_table
 from libra.system.tables.table import Table
-from libra.workloads._shaping.groups import filled_groups, recorded_groups, sampled_groups, step_ranks
+from libra.workloads._shaping.groups import (
+    consecutive_groups,
+    filled_groups,
+    recorded_groups,
+    sampled_groups,
+    step_ranks,
+)
 from libra.workloads._shaping.limits import check_limits
+from libra.workloads._shaping.steps import share_notes
 from libra.workloads.arrivals import rebased
 from libra.workloads.formats.detect import read_trace
 from libra.workloads.formats.tokens import CHARS_PER_TOKEN, tokenizer_source
@@ -43,6 +50,7 @@ from libra.workloads.preset import NO_TOOL
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk, Floats, Ints, Prefix, TurnData
 
 _SUCCESS, _FAILURE, _TIMEOUT = (TOOL_STATUS_CODES.index(name) for name in ("success", "failure", "timeout"))
+_NO_TASKS = "no task column: every trajectory is its own prompt"
 _ROUNDING_TOKENS = 2
 """Three counts estimated as characters / 4 and rounded each are together at most this far off."""
 
@@ -245,6 +253,7 @@ class TrajectoryFacts:
     reward: Floats
     arrival_s: Floats | None
     notes: tuple[str, ...]
+    has_prompts: bool = True
 
 
 def read_facts(table: Table, turns: TurnColumns, beside: Path | None) -> TrajectoryFacts:
@@ -258,7 +267,7 @@ def read_facts(table: Table, turns: TurnColumns, beside: Path | None) -> Traject
     tasks = own.text(TASK_COLUMNS) or _looked_up(second, turns.names, TASK_COLUMNS)
     if tasks is None:
         prompt_id = np.arange(len(turns.names))
-        notes.append("no task column: every trajectory is its own prompt")
+        notes.append(_NO_TASKS)
     else:
         index: dict[str, int] = {}
         codes = [index.setdefault(task or f"\0{row}", len(index)) for row, task in enumerate(tasks)]
@@ -269,7 +278,7 @@ def read_facts(table: Table, turns: TurnColumns, beside: Path | None) -> Traject
     missing = int(np.isnan(reward).sum())
     if missing:
         notes.append(f"{missing} trajectories without reward")
-    return TrajectoryFacts(prompt_id, reward, own.arrival(), tuple(notes))
+    return TrajectoryFacts(prompt_id, reward, own.arrival(), tuple(notes), has_prompts=tasks is not None)
 
 
 class _OwnColumns:
@@ -432,6 +441,7 @@ class TurnTableSource:
 
     Push supply where the table has `arrival_s`, else pull. trace: the file's content, if it has been read already.
     format: the name of the file's format. labels: the file's own name of each column that was read.
+    trained_groups: those that the run trains on. warnings: what every result must say.
     """
 
     def __init__(
@@ -442,6 +452,7 @@ class TurnTableSource:
         n_samples: int,
         base_dir: Path,
         trace: Trace | None = None,
+        trained_groups: int | None = None,
     ) -> None:
         tokenizer = tokenizer_source(config.tokenizer, base_dir)
         options = ReadOptions(config.columns, config.limit, tokenizer, config.time_unit)
@@ -473,11 +484,35 @@ class TurnTableSource:
         self.format, self.labels = trace.format, table.labels
         self._steps = step_ranks(table, self._turns.rows, self._turns.first_turn, self.notes)
         self._groups_by_step = trace.groups_by_step or config.order == "sample"
+        self._own_groups, self._has_batches = trace.groups, trace.has_batches
+        self.warnings = list(trace.warnings)
+        self.has_groups = self._facts.has_prompts or self.supply is Supply.PUSH or config.repeat is not None
+        if not self.has_groups and n_samples > 1:
+            self._form_groups(n_samples)
+            self.notes.remove(_NO_TASKS)
         if self.supply is Supply.PULL and config.repeat is None:
             self.notes += _copies_note(self._group_ids(self._groups_by_step)[: config.limit], n_samples)
         self._arrangement = config, seed, n_samples
+        self._trained_groups = trained_groups
+        if trained_groups and self._steps is not None and self.supply is Supply.PULL:
+            self.notes += share_notes(
+                self._steps[[each[0] for each in self._groups]], trained_groups, config.order
+            )
+        if not trace.has_batches and self.step_size():
+            self.notes.append(
+                f"the dump's steps are no batches, but what finished meanwhile: typically {self.step_size():,} rollouts"
+            )
         self._next = 0
         self._next_trajectory = 0
+
+    def _form_groups(self, n_samples: int) -> None:
+        """Copies of one row would give every replica the same lengths, and hide what a router is there to mend."""
+        steps = np.zeros_like(self._facts.prompt_id) if self._steps is None else self._steps
+        self._facts = replace(self._facts, prompt_id=consecutive_groups(steps, n_samples))
+        self.warnings.append(
+            f"the trace has no prompt ids, so every {n_samples} consecutive rollouts form a group; "
+            "add the column prompt_id"
+        )
 
     @cached_property
     def _groups(self) -> list[list[int]]:
@@ -494,8 +529,14 @@ class TurnTableSource:
         return np.unique(ids[:limit], return_counts=True)[1]
 
     def step_size(self) -> int:
-        """Return the trajectories of the largest recorded train step, or 0 if the table has no steps."""
-        return 0 if self._steps is None else int(np.bincount(self._steps).max())
+        """Return the trajectories of the largest recorded train step, or 0 if the table has no steps.
+
+        Where the steps are no batches, it is those of the median step.
+        """
+        if self._steps is None:
+            return 0
+        sizes = np.sort(np.unique(self._steps, return_counts=True)[1])
+        return int(sizes[-1] if self._has_batches else sizes[len(sizes) // 2])
 
     def trajectory_names(self) -> tuple[str, ...]:
         """Return the id of each trajectory, in the order of the file."""
@@ -531,7 +572,7 @@ class TurnTableSource:
 
     def _group_ids(self, by_step: bool) -> Ints:
         """Each trajectory's recorded group. Ids rise with the step, and then with the prompt's first row."""
-        prompt_id = self._facts.prompt_id
+        prompt_id = self._facts.prompt_id if self._own_groups is None else self._own_groups
         if not by_step or self._steps is None:
             return prompt_id
         return np.unique(self._steps * (prompt_id.max() + 1) + prompt_id, return_inverse=True)[1]
@@ -550,7 +591,9 @@ class TurnTableSource:
         recorded = recorded_groups(self._group_ids(self._groups_by_step)[:limit])
         rng = stream(seed, "workload.order")
         if config.order == "sample":
-            return sampled_groups(recorded, self._facts.prompt_id, played, rng)
+            return sampled_groups(
+                recorded, self._facts.prompt_id, played, rng, self._steps, self._trained_groups
+            )
         groups = [group for members in recorded for group in played(members)]
         if config.order == "shuffle":
             order = rng.permutation(len(groups))

@@ -25,7 +25,7 @@ from libra.cost.hardware import find_gpu, find_model, gpu_names
 from libra.cost.serving._speculation import KEY
 from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
 from libra.planner.history import TrajectorySizes, sizes_of
-from libra.workloads.opening import open_workload, workload_notes
+from libra.workloads.opening import open_workload, workload_notes, workload_warnings
 from sim.advice._costs.models import PricedModel, model_of, named_model, scorer_of
 from sim.advice._costs.pricing import Pricing, resized
 from sim.advice._evidence import ENGINE_OPTIONS, Evidence, evidence_for
@@ -129,7 +129,7 @@ def _timer(
         raise UserError(without_place(error, "workload"), place=WORKLOAD) from None
     source, again = (open_workload(config, seed=0, n_samples=n_samples, base_dir=Path()) for _ in range(2))
     timer = StepTimer(sizes_of(source), on_work, starts_s=start_latencies(again))
-    return timer, [] if is_drawn else workload_notes(source)
+    return timer, [] if is_drawn else [*workload_warnings(source), *workload_notes(source)]
 
 
 def _prepare_framework(
@@ -422,6 +422,7 @@ def _prepare_experiment(
     }
     warnings = [*model_warnings(experiment), *unpriced_warnings(started), *sync_warnings(resolved)]
     warnings += dict.fromkeys([*rollout_notes(resolved), *refusal_warnings(faults(resolved))])
+    warnings += workload_warnings(source)
     warnings += concurrency_warnings(resolved, staleness_window(experiment))
     not_modelled = [f"{name} (see `libra search`)" for name in left_out]
     study = LibraStudy(started, started)

@@ -24,12 +24,14 @@ class RecordedSizes:
     """groups: the trajectories of each group, with the copies that `workload.repeat` asks for.
 
     step: those of the largest train step, or 0 if no steps are recorded. longest_tokens: the longest context.
+    has_groups: otherwise consecutive trajectories form them.
     """
 
     groups: Ints
     step: int
     longest_tokens: int
     mean_turns: float
+    has_groups: bool = True
 
     @property
     def usual_group(self) -> int:
@@ -38,6 +40,8 @@ class RecordedSizes:
 
     def num_groups(self, n_samples: int) -> int:
         """Return how many groups of this size one epoch has, once the recorded ones are split and filled."""
+        if not self.has_groups:
+            return -(-int(self.groups.sum()) // n_samples)
         return int((-(-self.groups // n_samples)).sum())
 
 
@@ -51,6 +55,7 @@ def table_sizes(source: TurnTableSource, config: TurnTableWorkload) -> RecordedS
         step=min(source.step_size() * copies, int(groups.sum())),
         longest_tokens=int((turns.prompt_tokens + turns.output_tokens).max()),
         mean_turns=float(np.diff(turns.first_turn).mean()),
+        has_groups=source.has_groups,
     )
 
 
@@ -101,6 +106,6 @@ def contradictions(experiment: ExperimentConfig, source: WorkloadSource, folder:
             f"batch_size is {experiment.batch_size:,}, but the {what}'s steps have {sizes.step:,} rollouts"
         )
     # Groups that are kept as they are get a warning of their own, from the run.
-    if config.regroup and sizes.usual_group != experiment.n_samples:
+    if config.regroup and sizes.has_groups and sizes.usual_group != experiment.n_samples:
         found.append(f"n_samples is {experiment.n_samples}, but the {what}'s groups have {sizes.usual_group}")
     return [f"{line}, so this is another job than the recorded one" for line in found]

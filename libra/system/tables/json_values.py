@@ -2,9 +2,12 @@
 
 import json
 from collections.abc import Generator
+from contextlib import closing
+from itertools import islice
 from typing import Any, Final, TextIO
 
 from libra.core.errors import UserError
+from libra.system.tables.names import items_of, value_at
 from libra.system.tables.streams import Stream, Unreadable, not_utf8
 
 _BLOCK_CHARS: Final = 1 << 16
@@ -45,6 +48,24 @@ def document_values(stream: Stream) -> Generator[tuple[int, Any]]:
             raise text.error("the array is not closed")
         if text.peek():
             raise text.error("text after the array")
+
+
+def with_tables_unpacked(values: Generator[tuple[int, Any]]) -> Generator[tuple[int, Any]]:
+    """Yield the values, but the rows of a first one with `columns` and `data`, as W&B and pandas save a table."""
+    with closing(values):
+        for number, value in islice(values, 1):
+            columns, rows = (items_of(value_at(value, key)) for key in ("columns", "data"))
+            if columns and rows and isinstance(rows[0], list):
+                yield from enumerate((_row(columns, each) for each in rows), 1)
+            else:
+                yield number, value
+        yield from values
+
+
+def _row(columns: list[Any], row: Any) -> Any:
+    if len(cells := items_of(row)) != len(columns):
+        return Unreadable(f"has {len(cells)} cells for {len(columns)} columns")
+    return dict(zip(map(str, columns), cells, strict=True))
 
 
 class _Buffer:

@@ -20,7 +20,7 @@ import pyarrow as pa
 from libra.core.errors import UserError
 from libra.system.tables._cells import csv_value as _cell
 from libra.system.tables.delimited import Irregular, find_layout
-from libra.system.tables.json_values import document_values, line_values
+from libra.system.tables.json_values import document_values, line_values, with_tables_unpacked
 from libra.system.tables.names import find_name, top_name, value_at
 from libra.system.tables.streams import BadRecord, Unreadable, binary, open_stream
 from libra.system.tables.table import Cells, Ints, Lines, Table, to_array, to_text
@@ -49,6 +49,8 @@ class TableFile:
         container = self._stream.container
         self._layout = find_layout(self._stream, known) if container == "delimited" else None
         self.unit = {"parquet": "row", "json": "record"}.get(container, "line")
+        if container in ("json", "jsonl") and self._stream.sample.lstrip("{ \t\r\n").startswith('"columns"'):
+            self.unit = "row"
         self.header_line = self._layout.header_line if self._layout else 1
 
     @property
@@ -90,7 +92,8 @@ class TableFile:
         elif self._stream.container == "parquet":
             yield from enumerate(chain.from_iterable(map(_records_of, self._parquet_batches(None))), 1)
         else:
-            yield from (line_values if self._stream.container == "jsonl" else document_values)(self._stream)
+            read = line_values if self._stream.container == "jsonl" else document_values
+            yield from with_tables_unpacked(read(self._stream))
 
     def values(self) -> Generator[tuple[int, Any]]:
         """Like `records`, but raise UserError at an unreadable one."""

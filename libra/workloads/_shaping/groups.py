@@ -2,7 +2,7 @@
 
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import fields, replace
 from typing import Any
 
@@ -11,6 +11,7 @@ import numpy as np
 from libra.core.errors import UserError
 from libra.system.tables.table import Table
 from libra.workloads._shaping.limits import chunks_of
+from libra.workloads._shaping.steps import num_played, sampled_turns
 from libra.workloads.table import Chunk, Ints, WorkloadSource
 
 _GROUPS_PER_CHUNK = 64
@@ -61,6 +62,15 @@ def recorded_groups(group_ids: Ints) -> list[list[int]]:
     return [members[group_id] for group_id in sorted(members)]
 
 
+def consecutive_groups(steps: Ints, size: int) -> Ints:
+    """Return a number for each row, which so many rows of a step share that follow one another."""
+    order = np.argsort(steps, kind="stable")
+    place = np.arange(len(steps)) - np.searchsorted(steps[order], steps[order])
+    numbers = np.empty_like(steps)
+    numbers[order] = np.cumsum(place % size == 0) - 1
+    return numbers
+
+
 def filled_groups(members: list[int], size: int) -> list[list[int]]:
     """Split a prompt's samples into groups of `size`, and fill the last one with copies."""
     padded = members + [members[i % len(members)] for i in range(-len(members) % size)]
@@ -72,13 +82,20 @@ def sampled_groups(
     prompt_id: Ints,
     played: Callable[[list[int]], list[list[int]]],
     rng: np.random.Generator,
+    steps: Ints | None = None,
+    trained_groups: int | None = None,
 ) -> list[list[int]]:
     """Draw groups without replacement. A prompt's second group comes after every prompt's first, and so on.
 
-    prompt_id: of each row. played: makes the groups of a run from the shuffled rows of a recorded group.
+    A run that needs only some of the recorded steps gets whole ones instead, from all over the job.
+    prompt_id, steps: of each row. played: makes the groups of a run from the shuffled rows of a recorded group.
     """
     keys: list[float] = rng.random(len(prompt_id)).tolist()
     groups = [group for members in recorded for group in played(sorted(members, key=keys.__getitem__))]
+    own_steps = None if steps is None else steps[[group[0] for group in groups]]
+    if own_steps is not None and (count := num_played(own_steps, trained_groups)):
+        order = np.lexsort((rng.random(len(groups)), sampled_turns(own_steps, count, rng)))
+        return [groups[i] for i in order.tolist()]
     seen = Counter[int]()
     epochs: list[int] = []
     for prompt in prompt_id[[group[0] for group in groups]].tolist():
@@ -154,16 +171,29 @@ def _regrouped(trace: WorkloadSource, size: int) -> list[Chunk]:
 
 
 class SampledSource:
-    """Plays the groups of a run in an order drawn by `sampled_groups`, with new trajectory and group ids."""
+    """Plays the groups of a run in an order drawn by `sampled_groups`, with new trajectory and group ids.
 
-    def __init__(self, trace: WorkloadSource, rng: np.random.Generator, notes: list[str]) -> None:
+    steps: of each recorded group, by its id.
+    """
+
+    def __init__(
+        self,
+        trace: WorkloadSource,
+        rng: np.random.Generator,
+        notes: list[str],
+        steps: Mapping[int, int] | None = None,
+        trained_groups: int | None = None,
+    ) -> None:
         self.supply, self.trace, self.notes = trace.supply, trace, notes
         self._groups: list[list[int]] = []
         self._next = 0
         if chunks := list(chunks_of(trace)):
             whole = _joined(chunks)
             recorded = recorded_groups(whole.group_id)
-            drawn = sampled_groups(recorded, whole.prompt_id, lambda members: [sorted(members)], rng)
+            own = np.array([steps[each] for each in whole.group_id.tolist()]) if steps else None
+            drawn = sampled_groups(
+                recorded, whole.prompt_id, lambda members: [sorted(members)], rng, own, trained_groups
+            )
             self._whole = _renumbered(_taken(whole, np.concatenate(drawn)), [len(each) for each in drawn])
             self._groups = recorded_groups(self._whole.group_id)
 

@@ -18,7 +18,11 @@ from libra.system.tables.streams import CONTAINERS
 from libra.system.tables.table import Cells, Table
 from libra.workloads.arrivals import read_arrivals, with_durations_in_seconds
 from libra.workloads.formats import _rollout_table, serving
-from libra.workloads.formats.logs import log_files, log_format, read_logs
+from libra.workloads.formats._rollouts import slime
+from libra.workloads.formats._spoilt import without_spoilt
+from libra.workloads.formats._table_folder import TableFolder
+from libra.workloads.formats._turn_rows import refuse_turn_rows
+from libra.workloads.formats.logs import COMPLETIONS, log_files, log_format, read_logs
 from libra.workloads.formats.trace import (
     ALTERNATIVES,
     BLOCK_TOKENS,
@@ -38,8 +42,8 @@ FORMAT_NAMES: Final = (
     *(form.name for form in serving.SERVING_FORMATS),
     serving.VLLM_BENCH.name,
     "OpenAI-style messages (tau-bench, SWE-agent)",
-    "verl dumps",
-    "prompts with completions (verifiers, slime)",
+    "dumps of verl, AReaL, prime-rl, NeMo RL and SkyRL",
+    "prompts with completions (verifiers, slime, TRL)",
     "Claude Code logs",
     "ATIF",
     "Responses API rollouts",
@@ -74,17 +78,25 @@ def _read(path: Path, kind: Kind | None, options: ReadOptions) -> Trace:
     files = log_files(path)
     if not files:
         raise UserError(f"{path}: this folder has no .traj, {CONTAINERS} file; name a trace")
-    file = TableFile(files[0], (*_KNOWN, *options.columns.values()))
+    if slime.is_torch_file(files[0]):
+        return read_logs(path, COMPLETIONS, options)
+    known = (*_KNOWN, *options.columns.values())
+    file = TableFile(files[0], known)
     names = (*file.names, *options.columns)
     has_counts = all(find_name(name, names) for name in TOKEN_COLUMNS)
     is_own = all(find_name(name, file.names) for name in TOKEN_COLUMNS)
     form = None if is_own else next((each for each in serving.SERVING_FORMATS if each.fits(file)), None)
     if not has_counts and form is None and (log := log_format(file, options)):
         return read_logs(path, log, options)
+    is_turns = any(find_name(name, names) for name in _TURN_KEYS)
+    has_rollouts = kind != "requests" and _has_row_for_each_rollout(names, kind)
     if path.is_dir():
-        raise UserError(
-            f"{path}: is a directory, and {files[0].name} is not a message log; name one trace file"
-        )
+        if form is not None or kind == "requests" or not (is_turns or has_rollouts):
+            raise UserError(
+                f"{path}: is a directory, and {files[0].name} is neither a log nor a table of rollouts or turns; "
+                "name one trace file"
+            )
+        file = TableFolder(path, files, known)
     if options.tokenizer is not None:
         raise UserError(
             f"{path} holds no messages or texts to count; remove the key", key="workload.tokenizer"
@@ -94,9 +106,8 @@ def _read(path: Path, kind: Kind | None, options: ReadOptions) -> Trace:
     if not has_counts and serving.is_vllm_bench(file):
         check_mapping(options.columns, COLUMNS["requests"], "a request trace")
         return serving.read_vllm_bench(file, options)
-    is_turns = any(find_name(name, names) for name in _TURN_KEYS)
     is_requests = any(find_name(name, names) for name in TIME_COLUMNS)
-    if kind != "requests" and _has_row_for_each_rollout(names, kind):
+    if has_rollouts:
         return _read_rollouts(file, options)
     if is_turns and (kind != "requests" or not is_requests):
         return _read_turns(file, options)
@@ -183,7 +194,8 @@ def _read_turns(file: TableFile, options: ReadOptions) -> Trace:
     row_filter = _first_trajectories(options.limit) if options.limit else None
     table = _read_columns(file, {name: name for name in own}, options.columns, row_filter=row_filter)
     table.require(*_TURN_KEYS, *TOKEN_COLUMNS, otherwise=("set ", MAPPING_HINT))
-    return _turn_trace(table, options)
+    table, notes, warnings = without_spoilt(table)
+    return _turn_trace(table, options, notes, warnings)
 
 
 def _read_rollouts(file: TableFile, options: ReadOptions) -> Trace:
@@ -192,23 +204,25 @@ def _read_rollouts(file: TableFile, options: ReadOptions) -> Trace:
     synonyms = _rollout_table.synonyms_in(file, mapping)
     table = _read_columns(file, {name: name for name in own} | synonyms, mapping, limit=options.limit)
     _rollout_table.require_meaning(file, table, mapping)
+    if not table.has("trajectory_id"):
+        refuse_turn_rows(file, table, mapping)
+    table, spoilt, warnings = without_spoilt(table)
     table, notes = _rollout_table.as_turns(file, table, mapping)
     if renamed := [
         f"{theirs} as {ours}" for ours, theirs in synonyms.items() if folded(theirs) != folded(ours)
     ]:
         notes.insert(0, f"columns read: {', '.join(renamed)}")
-    trace = _turn_trace(table, options)
-    return replace(
-        trace, format=_rollout_table.ROLLOUT_TABLE, notes=(*notes, *trace.notes), groups_by_step=True
-    )
+    trace = _turn_trace(table, options, [*notes, *spoilt], warnings)
+    return replace(trace, format=_rollout_table.ROLLOUT_TABLE)
 
 
-def _turn_trace(table: Table, options: ReadOptions) -> Trace:
+def _turn_trace(table: Table, options: ReadOptions, earlier: list[str], warnings: list[str]) -> Trace:
     table, notes = with_durations_in_seconds(table)
     if "arrival_s" in table.columns:
         arrival_s, assumed = read_arrivals(table, "arrival_s", options.time_unit)
         table, notes = table.with_columns(arrival_s=arrival_s), [*notes, *assumed]
-    return Trace(OWN_FORMAT, "turns", table, (*ignored_columns(table, COLUMNS["turns"]), *notes))
+    notes = [*earlier, *ignored_columns(table, COLUMNS["turns"]), *notes]
+    return Trace(OWN_FORMAT, "turns", table, tuple(notes), groups_by_step=True, warnings=tuple(warnings))
 
 
 def _first_trajectories(limit: int) -> Callable[[], RowFilter]:

@@ -57,6 +57,8 @@ class Trace:
     shared_tokens: for each row, the leading tokens known to equal the previous turn's prompt, or -1.
     openings: for each trajectory, what its first prompt shares with earlier trajectories.
     groups_by_step: a prompt's trajectories of each `step` are a group of their own.
+    groups: a number for each trajectory's group, if the file names them apart from prompts.
+    has_batches: a step holds its batch, and not what finished meanwhile. warnings: what every result must say.
     """
 
     format: str
@@ -67,6 +69,9 @@ class Trace:
     shared_tokens: Ints | None = None
     openings: tuple[Prefix, ...] | None = None
     groups_by_step: bool = False
+    groups: Ints | None = None
+    has_batches: bool = True
+    warnings: tuple[str, ...] = ()
 
 
 def check_mapping(columns: Mapping[str, str], allowed: Collection[str], what: str) -> None:

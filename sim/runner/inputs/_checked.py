@@ -11,6 +11,7 @@ from libra.config.job._unpriced import unpriced_warnings
 from libra.config.job.priced_model import model_warnings
 from libra.config.resolve import Resolved
 from libra.cost.model_config import context_warnings
+from libra.workloads.opening import workload_warnings
 from libra.workloads.table import WorkloadSource
 from sim.runner.inputs._defaults import sync_warnings
 
@@ -33,6 +34,7 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
     rollout = experiment.heterogeneous_rollout
     broken = faults(resolved)
     warnings = [] if source is None else contradictions(experiment, source, resolved.workload_folder)
+    warnings += [] if source is None else workload_warnings(source)
     warnings += context_warnings(experiment.model_arch_config, rollout.max_model_len)
     warnings += model_warnings(experiment)
     warnings += unused_draft(rollout.engine.speculation)

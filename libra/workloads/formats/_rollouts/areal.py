@@ -1,0 +1,45 @@
+"""AReaL's dump of rollouts, `rollout/VERSION/TASK.jsonl`, as `WorkflowExecutor._dump_trajectory` writes it."""
+
+from typing import Any, Final
+
+from libra.system.tables.names import items_of, value_at
+from libra.workloads.formats._calls import decoded
+from libra.workloads.formats._rollouts.record import Rollout, identity_of
+from libra.workloads.formats._rollouts.spans import Span, count_of, turns_of_spans
+from libra.workloads.formats._rollouts.text import Texts
+from libra.workloads.formats.messages import BadMessage, text_of
+
+NAME: Final = "dump of AReaL"
+KEYS: Final = ("task_id", "seqlen", "prompt_len", "tail_version")
+ALSO_READ: Final = ("prompt", "completion", "segments", "reward", "sample_idx")
+HAS_BATCHES: Final = False
+_JOINED: Final = (
+    "have several turns, which this dump does not separate, so their generated tokens form one turn"
+)
+
+
+def read(record: Any, texts: Texts) -> Rollout:
+    """Return the rollout. `task_id` counts the groups, and is new whenever a prompt returns. Raises BadMessage."""
+    prompt = value_at(record, "prompt")
+    of_text = texts.turns(prompt, value_at(record, "completion") or "")
+    num_tokens, prompt_tokens = (count_of(value_at(record, key), key) for key in ("seqlen", "prompt_len"))
+    if prompt_tokens > num_tokens:
+        raise BadMessage(f"prompt_len is {prompt_tokens}, but seqlen is only {num_tokens}")
+    segments = [_span(each) for each in items_of(decoded(value_at(record, "segments")))]
+    spans = segments or [(False, prompt_tokens), (True, num_tokens - prompt_tokens)]
+    return Rollout(
+        turns_of_spans(spans, of_text),
+        is_counted=True,
+        step=str(count_of(value_at(record, "tail_version"), "tail_version")),
+        prompt=identity_of(prompt) if prompt else "",
+        group=text_of(value_at(record, "task_id")),
+        reward=value_at(record, "reward"),
+        remarks=(_JOINED,) if len(of_text) > 1 and not segments else (),
+    )
+
+
+def _span(segment: Any) -> Span:
+    role = value_at(segment, "role")
+    if role not in ("prompt", "gen", "context"):
+        raise BadMessage(f"a segment has the role {role!s:.40}, and not prompt, gen or context")
+    return role == "gen", count_of(value_at(segment, "len"), "a segment's len")

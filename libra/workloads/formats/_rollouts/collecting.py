@@ -1,0 +1,201 @@
+"""Collects the rollouts of a log, and says what was assumed or left out on the way."""
+
+import math
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+from libra.core.errors import UserError
+from libra.system.tables.names import find_name, listed, top_name, value_at
+from libra.workloads.formats._rollouts.dumps import DUMPS
+from libra.workloads.formats._rollouts.fields import COMPLETION_FIELDS, FieldReader, keys_of, names_of
+from libra.workloads.formats._rollouts.record import (
+    Rollout,
+    date_groups_by_their_end,
+    group_numbers,
+    turn_table,
+)
+from libra.workloads.formats._rollouts.text import Speakers, Texts
+from libra.workloads.formats._spoilt import MISSING_WORDS, Faults
+from libra.workloads.formats.messages import USER_REPLY, BadMessage, is_message, text_of
+from libra.workloads.formats.tokens import TokenCounter
+from libra.workloads.formats.trace import MAPPING_HINT, ReadOptions, Trace, counted
+
+SPEAKERS: Final[tuple[Speakers, ...]] = ("output", "generated", "dialogue")
+
+
+@dataclass(frozen=True)
+class Record:
+    """place: for messages. label: the id of a trajectory that has none. messages: if not the value's own.
+
+    step: the one that its file's path names.
+    """
+
+    place: str
+    label: str
+    value: Any
+    messages: list[Any] | None = None
+    step: str = ""
+
+
+class Collector:
+    """Takes the records of a log in the format `form`. Raises UserError."""
+
+    def __init__(self, form: str, options: ReadOptions) -> None:
+        speakers: list[Speakers] = [key for key in SPEAKERS if key in options.columns]
+        if len(speakers) > 1:
+            raise UserError(f"has both {' and '.join(speakers)}; keep one", key="workload.columns")
+        self._mapping = {"output" if key in SPEAKERS else key: name for key, name in options.columns.items()}
+        self._speakers: Speakers = speakers[0] if speakers else "output"
+        self._form, self._dump = form, DUMPS.get(form)
+        self._texts = Texts(TokenCounter(options.tokenizer), self._speakers)
+        self._fields = FieldReader(form, replace(options, columns=self._mapping), self._texts)
+        self._keys: dict[str, None] = {}
+        self._num_empty = 0
+        self._bad_rewards, self._unclear = Faults(), Faults()
+        self.unread = Faults()
+        self.rollouts: list[Rollout] = []
+
+    def add(self, record: Record) -> None:
+        """Take the next record."""
+        self._texts.unclear = ""
+        try:
+            value = self._fields.rewritten(record.value)
+            rollout = self._read(value, record.messages)
+        except BadMessage as error:
+            self.unread.add(UserError(f"{record.place}: {error}", fix=("correct it, or set ", MAPPING_HINT)))
+            return
+        if not rollout.turns:
+            self._num_empty += 1
+            return
+        if not is_message(value):
+            self._keys.update(dict.fromkeys(names_of(value)))
+        if self._texts.unclear and not rollout.is_counted:
+            self._unclear.add(self._two_readings(record))
+        rollout.name = rollout.name or record.label
+        rollout.step = rollout.step or record.step
+        rollout.reward = self._reward(rollout.reward, record.place)
+        if rollout.continues and self.rollouts and self.rollouts[-1].group == rollout.group:
+            self.rollouts[-1].turns += rollout.turns
+        else:
+            self.rollouts.append(rollout)
+
+    def trace(self, path: Path) -> Trace:
+        """Return the rollouts as a turn table."""
+        num_records = len(self.rollouts) + self.unread.count
+        warnings = self.unread.excused(num_records, "records cannot be read, and are left out")
+        warnings += self._unclear.excused(
+            num_records, "rollouts may hold an environment's text, read as generated"
+        )
+        notes = self._bad_rewards.excused(num_records, "rewards are not numbers, and count as missing")
+        if not self.rollouts:
+            raise UserError(
+                f"{path}: no conversation has an assistant message; use logs that hold the replies"
+            )
+        self._require_mapped(path)
+        has_batches = self._dump is None or self._dump.HAS_BATCHES
+        if not has_batches:
+            date_groups_by_their_end(self.rollouts)
+        if not all(each.step for each in self.rollouts):  # Some steps would only split the groups.
+            notes += counted(
+                sum(bool(each.step) for each in self.rollouts), "steps are ignored, as others lack one"
+            )
+            for rollout in self.rollouts:
+                rollout.step = ""
+        return Trace(
+            self._form,
+            "turns",
+            turn_table(path, self.rollouts),
+            (*self._notes(), *notes),
+            groups_by_step=True,
+            groups=group_numbers(self.rollouts),
+            has_batches=has_batches,
+            warnings=tuple(warnings),
+        )
+
+    def _read(self, value: Any, joined: list[Any] | None) -> Rollout:
+        if self._dump is None:
+            return self._fields.read(value, joined)
+        if missing := [key for key in self._dump.KEYS if find_name(key, names_of(value)) is None]:
+            raise BadMessage(f"has no {missing[0]} (it has {keys_of(value)})")
+        rollout = self._dump.read(value, self._texts)
+        mapped = {key: self._fields.field(value, key) for key in self._mapping}
+        rollout.name = text_of(mapped.get("trajectory_id", rollout.name))
+        rollout.prompt = text_of(mapped.get("prompt_id", rollout.prompt))
+        rollout.step = text_of(mapped.get("step", rollout.step))
+        rollout.reward = mapped.get("reward", rollout.reward)
+        return rollout
+
+    def _reward(self, value: Any, place: str) -> float | None:
+        text = str(value).strip().lower()
+        if text in MISSING_WORDS:
+            return None
+        with suppress(ValueError):
+            if math.isfinite(reward := float({"true": "1", "false": "0"}.get(text, text))):
+                return reward
+        problem = f"{place}: the reward {str(value)[:40]!r} is not a number"
+        self._bad_rewards.add(UserError(problem, fix=("correct it, or set ", MAPPING_HINT)))
+        return None
+
+    def _two_readings(self, record: Record) -> UserError:
+        usual = [*COMPLETION_FIELDS["output"], "output_response"]
+        names = [self._mapping["output"]] if "output" in self._mapping else usual
+        name = next((each for each in names if value_at(record.value, each) is not None), names[0])
+        text = self._texts.unclear.strip()[:40]
+        return UserError(
+            f"{record.place}: {text!r} may be the model's own text or an environment's reply",
+            fix=("set ", MAPPING_HINT, f" to {{generated: {name}}} or to {{dialogue: {name}}}"),
+        )
+
+    def _require_mapped(self, path: Path) -> None:
+        for ours in self._mapping.keys() - self._fields.found:
+            key = self._speakers if ours == "output" else ours
+            raise UserError(
+                f"no record of {path} has {self._mapping[ours]}; correct it", key=f"workload.columns.{key}"
+            )
+
+    def _notes(self) -> list[str]:
+        """Say how tokens were counted, and what was left out."""
+        rollouts, fields = self.rollouts, self._fields
+        num_counted = sum(each.is_counted for each in rollouts)
+        notes = [self._texts.counter.note] if num_counted < len(rollouts) else []
+        notes += counted(num_counted, "trajectories have the token counts of their recorded usage")
+        notes += counted(self._num_empty, "conversations without an assistant message are left out")
+        notes += counted(
+            fields.num_joined,
+            "sessions have a row for each request: output_length gives a turn's tokens, and the time between two "
+            "requests is the wait for the reply",
+        )
+        remarks = Counter(remark for each in rollouts for remark in each.remarks)
+        notes += [f"{count} rollouts {remark}" for remark, count in remarks.items()]
+        notes += self._call_notes()
+        notes += fields.reward_notes()
+        paths = [*self._dump.KEYS, *self._dump.ALSO_READ] if self._dump else fields.read_keys()
+        read = {top_name(path, self._keys) for path in (*paths, *self._mapping.values())}
+        if ignored := [key for key in self._keys if key not in read]:
+            notes.append(f"columns ignored: {listed(ignored)}")
+        if fields.unknown_roles:
+            notes.append(
+                f"messages of unknown roles count as tool replies: {listed(sorted(fields.unknown_roles))}"
+            )
+        num_repeated = len(rollouts) - len({each.name for each in rollouts})
+        return notes + counted(num_repeated, "repeated ids get a suffix, such as #2")
+
+    def _call_notes(self) -> list[str]:
+        """Routers go by tools and their outcomes, so say when the log seems to have none."""
+        turns = (turn for each in self.rollouts for turn in each.turns)
+        calls = [turn for turn in turns if turn.tool_name not in ("", USER_REPLY)]
+        if not calls:
+            return [
+                "no tool call was recognised; if the log has some, add tool_calls to its assistant messages"
+            ]
+        notes = counted(
+            sum(turn.tool_name == "tool" for turn in calls), "calls name no tool, and are called tool"
+        )
+        if all(turn.tool_ok for turn in calls):
+            notes.append(
+                f"no failure was recognised in {len(calls)} tool calls; if some failed, add is_error to their replies"
+            )
+        return notes

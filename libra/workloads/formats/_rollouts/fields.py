@@ -1,0 +1,217 @@
+"""Reads a record of a log whose fields are found by their names, or by the user's mapping."""
+
+import json
+import math
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+from libra.system.tables.names import find_name, items_of, listed, value_at
+from libra.workloads.formats import _agent_logs
+from libra.workloads.formats._rollouts import slime
+from libra.workloads.formats._rollouts.record import Rollout, identity_of
+from libra.workloads.formats._rollouts.text import TOOL_KEYS, Texts, stored_messages, tools_text
+from libra.workloads.formats.messages import (
+    BadMessage,
+    Message,
+    Turn,
+    has_usage,
+    parse_messages,
+    text_of,
+    turns_of,
+    unknown_roles,
+)
+from libra.workloads.formats.trace import ReadOptions
+
+MESSAGES: Final = "message log"
+VERL: Final = "verl dump"
+COMPLETIONS: Final = "log of prompts and completions"
+
+FIELDS: Final[Mapping[str, Sequence[str]]] = {
+    "messages": ("messages", "traj", "history", "conversations", "conversation", "trajectory"),
+    "input": ("input",),
+    "output": ("output",),
+    "trajectory_id": ("trajectory_id", "id", "request_id"),
+    "prompt_id": ("prompt_id", "task_id", "instance_id", "task_index", "group_id"),
+    "reward": ("reward", "score", "resolved", "target"),
+    "step": ("step", "global_step", "train_step"),
+}
+"""For each key of the column mapping, the names that are tried without it."""
+COMPLETION_FIELDS: Final[Mapping[str, Sequence[str]]] = {
+    **FIELDS,
+    "input": ("prompt", "input"),
+    "output": ("completion", "response", "output"),
+    "prompt_id": ("prompt_id", "example_id", "task_id", "instance_id"),
+    "reward": ("reward.score", "reward.reward", "reward", "score"),
+}
+_GROUPS: Final = ("group_index", "uid", "group_id")
+"""These count the groups, so a prompt gets another in each epoch."""
+_VERL_KEY: Final = re.compile(r"(.+)_\d+_(\d+)")
+"""The `uid` of verl's V1 trainer: the group, the sample, and the part of that sample."""
+_ALSO_READ: Final = ("trial", "system", "tools", *_agent_logs.READ_KEYS)
+_REWRITERS: Final = {
+    _agent_logs.ATIF: _agent_logs.from_atif,
+    _agent_logs.RESPONSES: _agent_logs.from_responses,
+}
+
+
+def message_list(record: Any, options: ReadOptions) -> list[Any] | None:
+    """Return the record's messages, which may be stored as JSON text."""
+    names = [options.columns["messages"]] if "messages" in options.columns else FIELDS["messages"]
+    values = [record, *(value_at(record, name) for name in names)]
+    for value in values:
+        with suppress(BadMessage):  # The caller says that the record has no messages.
+            if messages := stored_messages(value):
+                return messages
+    return [] if [] in values else None
+
+
+class FieldReader:
+    """Reads the records of one format. found: the keys of the mapping that some record has."""
+
+    def __init__(self, form: str, options: ReadOptions, texts: Texts) -> None:
+        self._form, self._options, self._texts = form, options, texts
+        self._fields = COMPLETION_FIELDS if form == COMPLETIONS else FIELDS
+        self._reward_keys: dict[str, None] = {}
+        self.found = {"messages"}
+        self.unknown_roles: set[str] = set()
+        self.num_joined = 0
+
+    def rewritten(self, record: Any) -> Any:
+        """Return the record of an agent's own format as one with messages. Raises BadMessage."""
+        if self._form not in _REWRITERS:
+            return record
+        if _agent_logs.agent_format(record) != self._form:
+            raise BadMessage(f"is not a record of the {self._form} (it has {keys_of(record)})")
+        return _REWRITERS[self._form](record)
+
+    def read(self, record: Any, joined: list[Any] | None) -> Rollout:
+        """Return the rollout. joined: its messages, if several rows hold them. Raises BadMessage."""
+        is_pair = self._form in (VERL, COMPLETIONS)
+        messages = self._pair(record) if is_pair else self._conversation(record, joined)
+        self.num_joined += any(message.output_tokens is not None for message in messages)
+        is_counted = self._options.tokenizer is None and has_usage(messages)
+        turns = turns_of(messages, None if is_counted else self._texts.counter)
+        rollout = Rollout(_with_execution_times(turns, record), is_counted)
+        if self._form == COMPLETIONS and (counted := slime.counted_turns(record, turns)) is not None:
+            rollout = Rollout(counted, is_counted=True)
+        rollout.prompt = text_of(self.field(record, "prompt_id"))
+        rollout.name = self._name(record, rollout.prompt, is_session=joined is not None)
+        if joined is None or "step" in self._options.columns:  # A request's step counts those of its agent.
+            rollout.step = text_of(self.field(record, "step"))
+        rollout.reward = self.field(record, "reward")
+        if is_pair:
+            self._add_group(rollout, record)
+        if rollout.reward is None and is_pair and "reward" not in self._options.columns:
+            rollout.reward = self._trl_reward(record)
+        if not rollout.prompt and (is_pair or rollout.step):
+            rollout.prompt = identity_of(_opening(messages))
+        return rollout
+
+    def field(self, record: Any, ours: str) -> Any:
+        """Return the value that the mapping or a usual name gives, or None."""
+        names = [self._options.columns[ours]] if ours in self._options.columns else self._fields[ours]
+        for name in names:
+            value = value_at(record, name)
+            if value is not None and not (name == "target" and not isinstance(value, bool)):
+                self.found.add(ours)
+                return value
+        return None
+
+    def read_keys(self) -> list[str]:
+        """Return the names and paths that have been looked at."""
+        paths = [name for names in self._fields.values() for name in names]
+        paths += [*_ALSO_READ, *self._reward_keys]
+        paths += _GROUPS if self._form in (VERL, COMPLETIONS) else ()
+        paths += [*TOOL_KEYS, *slime.KEYS] if self._form == COMPLETIONS else []
+        return paths + (["output_length", "timestamp", "delay"] if self.num_joined else [])
+
+    def reward_notes(self) -> list[str]:
+        """Say which columns of TRL's were taken for the reward."""
+        if len(self._reward_keys) < 2:
+            return [f"{key} is read as the reward" for key in self._reward_keys]
+        return [
+            f"the reward is the sum of {listed(self._reward_keys)}; to take one, set workload.columns.reward"
+        ]
+
+    def _name(self, record: Any, task: str, *, is_session: bool) -> str:
+        trial = text_of(value_at(record, "trial"))
+        name = text_of(self.field(record, "trajectory_id")) or "_".join(filter(None, (task, task and trial)))
+        return (name or (_agent_logs.session_of(record) if is_session else "")).strip()
+
+    def _add_group(self, rollout: Rollout, record: Any) -> None:
+        if "prompt_id" in self._options.columns:  # The user has said what a group is.
+            return
+        rollout.group = next((text for key in _GROUPS if (text := text_of(value_at(record, key)))), "")
+        if self._form == VERL and (key := _VERL_KEY.fullmatch(rollout.group)):
+            rollout.group, rollout.continues = key[1], key[2] != "0"
+            if re.fullmatch("pad[0-9a-f]{32}", key[1]):  # verl fills up a batch with these.
+                rollout.turns = []
+
+    def _trl_reward(self, record: Any) -> float | None:
+        """TRL names a column after each reward function, and puts those between `completion` and `advantage`."""
+        names = names_of(record)
+        first, last = (find_name(name, names) for name in ("completion", "advantage"))
+        if first is None or last is None:
+            return None
+        scores: list[float] = []
+        for name in names[names.index(first) + 1 : names.index(last)]:
+            with suppress(TypeError, ValueError):
+                scores.append(float(record[name]))
+                self._reward_keys[name] = None
+        scored = [each for each in scores if not math.isnan(each)]  # A function may skip a sample.
+        return sum(scored) if scored else None
+
+    def _conversation(self, record: Any, joined: list[Any] | None) -> list[Message]:
+        values = joined or message_list(record, self._options)
+        if values is None:
+            raise BadMessage(f"has no list of messages (it has {keys_of(record)})")
+        self.unknown_roles |= unknown_roles(values)
+        preamble = [value_at(record, "system"), value_at(record, "tools")]
+        text = "".join(
+            json.dumps(each, default=str) if items_of(each) else text_of(each or "") for each in preamble
+        )
+        return [Message("user", text), *parse_messages(values)]
+
+    def _pair(self, record: Any) -> list[Message]:
+        prompt, response = self.field(record, "input"), self.field(record, "output")
+        names = [self._options.columns.get(name, self._fields[name][0]) for name in ("input", "output")]
+        outputs = names[1:] if "output" in self._options.columns else self._fields["output"]
+        is_empty_cell = any(find_name(name, names_of(record)) for name in outputs)
+        if prompt is None or (response is None and not is_empty_cell):
+            raise BadMessage(f"has no {names[prompt is not None]} (it has {keys_of(record)})")
+        if isinstance(prompt, int | float):
+            raise BadMessage(f"{names[0]} is a number, not text")
+        if self._form == VERL:
+            return self._texts.messages(prompt, response)
+        self.unknown_roles |= unknown_roles(stored_messages(response) or [])
+        return self._texts.messages(prompt, response or [], tools_text(record))
+
+
+def names_of(record: Any) -> list[str]:
+    """Return a record's keys; none if it is no object."""
+    keys: Iterable[Any] = record if hasattr(record, "keys") else ()
+    return [key for key in keys if isinstance(key, str)]
+
+
+def keys_of(record: Any) -> str:
+    """List a record's keys for a message."""
+    return listed(names_of(record)) if isinstance(record, dict) else "no keys"
+
+
+def _opening(messages: Sequence[Message]) -> str:
+    """Return all that precedes the model's first turn."""
+    first = next((at for at, message in enumerate(messages) if message.role == "assistant"), len(messages))
+    return "".join(message.text for message in messages[:first])
+
+
+def _with_execution_times(turns: list[Turn], record: Any) -> list[Turn]:
+    """Take tool latencies from the steps of a SWE-agent trajectory, if it has one for each turn."""
+    times = [value_at(step, "execution_time") for step in items_of(value_at(record, "trajectory"))]
+    if len(times) != len(turns):
+        return turns
+    return [
+        turn._replace(tool_latency_s=float(time_s)) if isinstance(time_s, int | float) else turn
+        for turn, time_s in zip(turns, times, strict=True)
+    ]

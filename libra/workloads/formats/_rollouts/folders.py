@@ -1,0 +1,57 @@
+"""Finds the rollouts in a trainer's run folder, and the step that a file's path names."""
+
+import re
+from pathlib import Path
+from typing import Final
+
+from libra.core.errors import UserError
+from libra.system.tables.names import listed
+from libra.system.tables.streams import SUFFIXES, data_suffix
+
+_PRIME_STEP: Final = r"step_\d+/"
+_LAYOUTS: Final = (
+    # prime-rl. `all` has every episode that cost time, and `effective` only those that were trained on.
+    rf"(?P<run>.*?){_PRIME_STEP}train/all/traces\.jsonl",
+    rf"(?P<run>.*?){_PRIME_STEP}train/effective/traces\.jsonl",
+    rf"(?P<run>.*?){_PRIME_STEP}train_rollouts\.jsonl",
+    r"(?P<run>(?:.*/)?rollout/|)\d+/\d+\.jsonl",  # AReaL
+    r"(?P<run>.*?)train_data_step\d+\.jsonl",  # NeMo RL
+    r"(?P<run>.*?)global_step_\d+_evals/(?!aggregated_results)[^/]+\.jsonl",  # SkyRL
+    r"(?P<run>(?:.*/)?rollout_data/|)\d+\.pt",  # slime
+    r"(?P<run>.*?)completions_\d+\.parquet",  # TRL
+    r"(?P<run>.*?)_\d+_[0-9a-f]+\.table\.json",  # W&B
+)
+"""The paths below a folder, in the order in which they are looked for. Files with the same `run` belong together."""
+_STEP: Final = re.compile(
+    r"(?:^|/)(?:\d+_)?(?:[a-z_-]*(?:step|iter|iteration|rollouts?|completions)[_-]?)(\d+)(?:_evals)?(?:\.[a-z.]+$|/)"
+    r"|(?:^|/)(\d+)\.[a-z.]+$|_(\d+)_[0-9a-f]+\.table\.json$",
+    re.I,
+)
+
+
+def data_files(folder: Path) -> list[Path]:
+    """Return the rollouts of a trainer's run folder, or else the folder's own data files. Raises UserError."""
+    paths = {path.relative_to(folder).as_posix().removesuffix(".gz"): path for path in folder.rglob("*")}
+    for layout in map(re.compile, _LAYOUTS):
+        found = {path: match["run"] for name, path in paths.items() if (match := layout.fullmatch(name))}
+        runs = sorted(set(found.values()))
+        if len(runs) > 1:
+            raise UserError(
+                f"{folder}: has rollouts of {len(runs)} runs or tables ({listed(runs)})",
+                fix="name a folder that has only one",
+            )
+        if found:
+            return list(found)
+    own = [path for path in folder.iterdir() if data_suffix(path) in SUFFIXES]
+    return [*own, *folder.glob("*/subagents/*.jsonl")]
+
+
+def step_of(path: Path) -> str:
+    """Return the step that a path names, as in `12.jsonl`, `step_12.csv` or `step_12/train/all/traces.jsonl`.
+
+    It is empty for any other, such as the shard `part-0012.parquet`.
+    """
+    is_in_step = path.name.startswith(("traces.", "train_rollouts.")) or path.parent.name.endswith("_evals")
+    name = "/".join(path.parts[-4:]) if is_in_step else path.name
+    found = [next(filter(None, match.groups())) for match in _STEP.finditer(name)]
+    return str(int(found[-1])) if found else ""

@@ -1,0 +1,50 @@
+"""NeMo RL's `train_data_stepN.jsonl`, as `log_batched_dict_as_jsonl` writes it: each value is a batch of one."""
+
+from typing import Any, Final
+
+from libra.system.tables.names import items_of, value_at
+from libra.workloads.formats._calls import called_in, decoded, failure_in
+from libra.workloads.formats._rollouts.record import Rollout, identity_of
+from libra.workloads.formats._rollouts.spans import count_of, spans_of_mask, turns_of_spans
+from libra.workloads.formats._rollouts.text import Texts
+from libra.workloads.formats.messages import BadMessage, Turn, text_of
+
+NAME: Final = "dump of NeMo RL"
+KEYS: Final = ("rewards", "input_lengths", "idx")
+ALSO_READ: Final = ("content", "token_ids", "token_loss_mask", "filtered_rewards")
+HAS_BATCHES: Final = True
+
+
+def read(record: Any, texts: Texts) -> Rollout:
+    """Return the rollout. Raises BadMessage."""
+    mask = items_of(_value(record, "token_loss_mask"))
+    if not mask:
+        raise BadMessage("has no token_loss_mask, without which its messages have no speakers")
+    num_tokens = count_of(_value(record, "input_lengths"), "input_lengths")  # The rest is padding.
+    contents = [text_of(each) for each in items_of(_value(record, "content"))]
+    turns = turns_of_spans(spans_of_mask(mask[:num_tokens]))
+    opening = items_of(_value(record, "token_ids"))[: turns[0].prompt_tokens] if turns else []
+    kept_reward = _value(record, "filtered_rewards")  # Under dynamic sampling, this is the row's own.
+    return Rollout(
+        _named(turns, contents),
+        is_counted=True,
+        prompt=identity_of(opening or contents[0]) if opening or contents else "",
+        reward=_value(record, "rewards") if kept_reward is None else kept_reward,
+    )
+
+
+def _value(record: Any, key: str) -> Any:
+    value = decoded(value_at(record, key))
+    batch = items_of(value)
+    return batch[0] if len(batch) == 1 else value
+
+
+def _named(turns: list[Turn], contents: list[str]) -> list[Turn]:
+    """Name the tools, if one message is the prompt and the model and the environment then take turns."""
+    if len(contents) // 2 != len(turns):
+        return turns
+    replies = [*contents[2::2], ""]
+    return [
+        turn._replace(tool_name=called_in(said) or turn.tool_name, tool_ok=not failure_in(reply))
+        for turn, said, reply in zip(turns, contents[1::2], replies, strict=False)
+    ]

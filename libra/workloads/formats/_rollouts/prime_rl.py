@@ -1,0 +1,94 @@
+"""prime-rl's `rollouts/step_N/train/all/traces.jsonl`, whose lines are episodes of verifiers with their traces."""
+
+from dataclasses import replace
+from typing import Any, Final
+
+from libra.system.tables.names import items_of, value_at
+from libra.workloads.formats._rollouts.record import Rollout, identity_of
+from libra.workloads.formats._rollouts.spans import count_of
+from libra.workloads.formats._rollouts.text import Texts
+from libra.workloads.formats.messages import BadMessage, Message, Turn, parse_messages, text_of, turns_of
+
+NAME: Final = "dump of prime-rl"
+KEYS: Final = ("task", "traces")
+ALSO_READ: Final = ("id", "group", "run")
+HAS_BATCHES: Final = False
+
+
+def read(record: Any, texts: Texts) -> Rollout:
+    """Return the episode, with the turns of each agent that is trained. Raises BadMessage."""
+    traces = items_of(value_at(record, "traces"))
+    traces = [each for each in traces if value_at(each, "agent.trainable") is not False]
+    turns: list[Turn] = []
+    is_counted = True
+    for trace in traces:
+        messages = _messages(trace)
+        has_counts = all(each.usage for each in messages if each.role == "assistant")
+        turns += _with_waits(turns_of(messages, None if has_counts else texts.counter), trace)
+        is_counted &= has_counts
+    return Rollout(
+        turns,
+        is_counted,
+        name=text_of(value_at(record, "id")),
+        prompt=text_of(value_at(record, "task.key")) or identity_of(value_at(record, "task")),
+        group=text_of(value_at(record, "group.id")),
+        reward=_reward(traces[-1]) if traces else None,
+    )
+
+
+def _messages(trace: Any) -> list[Message]:
+    """Return a trace's messages, of which only those that the model sampled are the assistant's."""
+    nodes = items_of(value_at(trace, "nodes"))
+    calls = _calls(trace)
+    messages = parse_messages([value_at(node, "message") for node in nodes])
+    contexts: list[int] = []  # the tokens up to the end of each node
+    for index, node in enumerate(nodes):
+        parent = value_at(node, "parent")
+        if parent is not None and parent not in range(index):
+            raise BadMessage(f"node {index} has the parent {parent!s:.40}, which is no earlier node")
+        before = 0 if parent is None else contexts[int(parent)]
+        contexts.append(before + len(items_of(value_at(node, "token_ids"))))
+        if value_at(node, "sampled"):
+            generated = sum(map(bool, items_of(value_at(node, "mask"))))
+            usage = (contexts[-1] - generated, generated) if generated else _usage(calls.get(index))
+            messages[index] = replace(messages[index], usage=usage)
+        elif messages[index].role == "assistant":
+            messages[index] = replace(messages[index], role="user")
+    return messages
+
+
+def _calls(trace: Any) -> dict[int, Any]:
+    """Return the model's calls by the node that each has made."""
+    calls = items_of(value_at(trace, "calls"))
+    return {node: call for call in calls if isinstance(node := value_at(call, "node"), int)}
+
+
+def _usage(call: Any) -> tuple[int, int] | None:
+    """`prompt_tokens` leaves out those that were cached."""
+    if not value_at(call, "usage"):
+        return None
+    keys = ("prompt_tokens", "cached_input_tokens", "completion_tokens")
+    new, cached, generated = (count_of(value_at(call, f"usage.{key}") or 0, key) for key in keys)
+    return max(1, new + cached), generated
+
+
+def _with_waits(turns: list[Turn], trace: Any) -> list[Turn]:
+    """Take the time between two calls of the model as the tool's latency."""
+    calls = [call for _, call in sorted(_calls(trace).items())]
+    if len(calls) != len(turns):
+        return turns
+    for index in range(len(turns) - 1):
+        ended_s, began_s = value_at(calls[index], "time.end"), value_at(calls[index + 1], "time.start")
+        if isinstance(ended_s, int | float) and isinstance(began_s, int | float) and ended_s:
+            turns[index] = turns[index]._replace(tool_latency_s=max(0.0, began_s - ended_s))
+    return turns
+
+
+def _reward(trace: Any) -> Any:
+    """Return the weighted sum of the rewards, or None if none was scored."""
+    rewards: Any = value_at(trace, "rewards")
+    try:
+        terms = [each["score"] * each.get("weight", 1.0) for each in rewards.values() if each is not None]
+        return sum(terms) if terms else None
+    except (AttributeError, LookupError, TypeError):
+        return rewards

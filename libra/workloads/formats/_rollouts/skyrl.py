@@ -1,0 +1,26 @@
+"""SkyRL's `dumped_evals/global_step_N_evals/SOURCE.jsonl`, as `dump_per_dataset_eval_results` writes it."""
+
+from typing import Any, Final
+
+from libra.system.tables.names import items_of, value_at
+from libra.workloads.formats._calls import decoded
+from libra.workloads.formats._rollouts.record import Rollout, identity_of
+from libra.workloads.formats._rollouts.spans import divided, turns_of_spans
+from libra.workloads.formats._rollouts.text import Texts
+
+NAME: Final = "dump of SkyRL"
+KEYS: Final = ("input_prompt", "output_response")
+ALSO_READ: Final = ("score",)
+HAS_BATCHES: Final = True
+
+
+def read(record: Any, texts: Texts) -> Rollout:
+    """Return the rollout. Raises BadMessage."""
+    prompt, score = value_at(record, "input_prompt"), decoded(value_at(record, "score"))
+    turns = texts.turns(prompt, value_at(record, "output_response") or "")
+    rewards = items_of(score)
+    if rewards and turns:  # There is one for each token of the response, so they count it.
+        turns = turns_of_spans([(False, turns[0].prompt_tokens), *divided(len(rewards), turns)], turns)
+    if rewards and all(isinstance(each, int | float) for each in rewards):
+        score = sum(rewards)
+    return Rollout(turns, prompt=identity_of(prompt), reward=score)

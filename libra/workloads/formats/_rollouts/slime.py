@@ -1,0 +1,102 @@
+"""slime's samples: their token counts, and the `.pt` files of `--save-debug-rollout-data` and `--dump-details`."""
+
+import pickle
+import struct
+import zipfile
+from pathlib import Path
+from typing import Any, Final
+
+from libra.core.errors import UserError
+from libra.system.tables.names import items_of, value_at
+from libra.workloads.formats._calls import decoded
+from libra.workloads.formats._rollouts.spans import Span, count_of, divided, spans_of_mask, turns_of_spans
+from libra.workloads.formats.messages import BadMessage, Turn
+
+KEYS: Final = ("tokens", "response_length", "loss_mask")
+_NUMBERS: Final = {"f8": "<d", "f4": "<f", "f2": "<e", "i8": "<q", "i4": "<i", "b1": "<?"}
+
+
+def counted_turns(record: Any, of_text: list[Turn]) -> list[Turn] | None:
+    """Return the turns of a sample from its token ids, or None if it has none. Raises BadMessage.
+
+    What the loss mask leaves out is a tool's reply, except at the start of the response. No tool can have replied
+    there: older weights generated those tokens, before a partial rollout was resumed.
+    """
+    tokens, length = items_of(decoded(value_at(record, "tokens"))), value_at(record, "response_length")
+    if not tokens or length is None:
+        return None
+    if not str(length).strip().removesuffix(".0").isdecimal() or float(length) >= len(tokens):
+        raise BadMessage(
+            f"response_length is {length!s:.40}, but must be a count below its {len(tokens)} tokens"
+        )
+    length = count_of(length, "response_length")
+    mask = items_of(decoded(value_at(record, "loss_mask")))
+    if mask and len(mask) != length:
+        raise BadMessage(f"loss_mask has {len(mask)} entries, but response_length is {length}")
+    spans: list[Span] = spans_of_mask(mask) or [(False, length)]
+    if not spans[0][0] and of_text:
+        spans = _unmasked(spans, of_text)
+    return turns_of_spans([(False, len(tokens) - length), *spans], of_text)
+
+
+def _unmasked(spans: list[Span], of_text: list[Turn]) -> list[Span]:
+    """Join the masked start to the span after it. Only the text tells if tools replied within those two."""
+    later = spans[2:]
+    num_turns = max(1, len(of_text) - sum(is_generated for is_generated, _ in later))
+    num_tokens = sum(size for _, size in spans[:2])
+    return [*divided(num_tokens, of_text[:num_turns], ends_in_reply=len(spans) == 1), *later]
+
+
+def is_torch_file(path: Path) -> bool:
+    """Return whether `torch.save` wrote the file."""
+    return path.suffix == ".pt" and zipfile.is_zipfile(path)
+
+
+def saved_samples(path: Path) -> list[Any]:
+    """Return the samples of a `.pt` file, each with its step. No code of the file is run. Raises UserError."""
+    try:
+        with zipfile.ZipFile(path) as archive:
+            name = next(each for each in archive.namelist() if each.endswith("/data.pkl"))
+            with archive.open(name) as file:
+                saved = _PlainUnpickler(file).load()
+        return [{"step": saved.get("rollout_id"), **sample} for sample in saved["samples"]]
+    except Exception as error:  # A damaged pickle raises nearly anything.
+        raise UserError(
+            f"{path}: is a PyTorch .pt file, but no dump of slime's samples ({type(error).__name__})",
+            fix="give the files of --save-debug-rollout-data, or save the rollouts as JSON Lines",
+        ) from None
+
+
+class _Unread(dict[Any, Any]):
+    """Stands for any class or function that a pickle names, such as a tensor's."""
+
+    def __init__(self, *arguments: Any, **named: Any) -> None:
+        self.arguments = arguments
+
+    def __setstate__(self, state: Any) -> None:
+        pass
+
+    def append(self, item: Any) -> None:
+        pass
+
+
+def _numpy_scalar(dtype: _Unread, data: bytes) -> Any:
+    """A reward is often a number of NumPy's."""
+    layout = _NUMBERS.get(dtype.arguments[0])
+    return struct.unpack(layout, data)[0] if layout else None
+
+
+def _bytes_of(text: str, encoding: str) -> bytes:
+    return text.encode("latin1")
+
+
+class _PlainUnpickler(pickle.Unpickler):
+    """Builds lists, dictionaries, texts and numbers, and imports nothing."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module.startswith("numpy") and name == "scalar":
+            return _numpy_scalar
+        return _bytes_of if (module, name) == ("_codecs", "encode") else _Unread
+
+    def persistent_load(self, pid: Any) -> None:
+        return None

@@ -1,0 +1,81 @@
+"""Finds where an environment speaks within a decoded response, by the role markers of chat templates."""
+
+import re
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+_ROLES: Final = "user|tool|ipython|observation|environment|system"
+_SPECIAL_OPENING: Final = re.compile(
+    rf"\n?(?:(?:<\|im_start\|>|<\|start_header_id\|>|<start_of_turn>)({_ROLES})|<[|\uff5c]({_ROLES})[|\uff5c]>)",
+    re.I,
+)
+_SPECIAL_CLOSING: Final = re.compile(
+    r"(?:<\|im_start\|>assistant|<\|start_header_id\|>assistant<\|end_header_id\|>|<start_of_turn>model"
+    r"|<[|\uff5c]assistant[|\uff5c]>)\n*",
+    re.I,
+)
+_BARE_OPENING: Final = re.compile(rf"({_ROLES})\n")
+"""What is left of a marker that was decoded without its special tokens. It may follow the model's last word."""
+_BARE_CLOSING: Final = {
+    "assistant": re.compile(r"\nassistant\n+|assistant\n\n"),
+    "model": re.compile(r"\nmodel\n+"),
+}
+_ASKED: Final = re.compile(r"(assistant|model)\n+(?:<think>\s*(?:</think>\s*)?)?[^\n]{0,80}\Z")
+"""The end of a prompt, which shows how its template lets the model speak."""
+_LABELLED: Final = re.compile(r"\n(User|Human|Observation|Environment):.*?\n(?:Assistant|AI): ?", re.S)
+"""A plain transcript, which a model without a chat template also writes by itself."""
+
+
+class Reply(NamedTuple):
+    """A part of a response that the environment wrote, with its markers. is_clear: the model cannot have."""
+
+    start: int
+    end: int
+    role: str
+    is_clear: bool = True
+
+
+def replies_in(prompt: str, response: str) -> list[Reply]:
+    """Return the environment's parts of a response, in order."""
+    if special := list(_special(response)):
+        return special
+    asked = _ASKED.search(prompt[-200:])
+    if bare := list(_bare(response, asked[1] if asked else "assistant", is_template=asked is not None)):
+        return bare
+    if "\nAssistant:" not in response and "\nAI:" not in response:
+        return []
+    return [Reply(*found.span(), found[1].lower(), False) for found in _LABELLED.finditer(response)]
+
+
+def _special(response: str) -> Iterator[Reply]:
+    done = 0
+    while opening := _SPECIAL_OPENING.search(response, done):
+        closing = _SPECIAL_CLOSING.search(response, opening.end())
+        done = closing.end() if closing else len(response)
+        yield Reply(opening.start(), done, (opening[1] or opening[2]).lower())
+
+
+def _bare(response: str, speaker: str, *, is_template: bool) -> Iterator[Reply]:
+    """is_template: the prompt ends in such a marker, so a role on its own line opens a reply even if none ends it."""
+    done = 0
+    for closing in _BARE_CLOSING[speaker].finditer(response):
+        openings = list(_BARE_OPENING.finditer(response, done, closing.start() + 1))
+        marked = [each for each in openings if _is_marked(response, each)]
+        if not openings:
+            continue
+        first = (marked or openings)[0]
+        yield Reply(_start(response, first), closing.end(), first[1], bool(marked) or len(openings) == 1)
+        done = closing.end()
+    last = next((each for each in _BARE_OPENING.finditer(response, done) if _is_marked(response, each)), None)
+    if last and is_template and (done or last[1] == "user"):  # The response was cut off within a reply.
+        yield Reply(_start(response, last), len(response), last[1])
+
+
+def _is_marked(response: str, opening: re.Match[str]) -> bool:
+    """Whether the role stands on a line of its own, or before a tool's result, and so is no word of a sentence."""
+    is_alone = response[opening.start() - 1 : opening.start()] == "\n"
+    return is_alone or response.startswith("<tool_response>", opening.end())
+
+
+def _start(response: str, opening: re.Match[str]) -> int:
+    return opening.start() - (response[opening.start() - 1 : opening.start()] == "\n")

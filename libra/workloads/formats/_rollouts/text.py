@@ -1,0 +1,94 @@
+"""Reads a prompt and a completion, as texts or lists of messages, into turns."""
+
+import ast
+import json
+from contextlib import suppress
+from typing import Any, Final, Literal, TypeAlias
+
+from libra.system.tables.names import items_of, value_at
+from libra.workloads.formats._agent_logs import with_items_joined
+from libra.workloads.formats._calls import decoded, failure_in
+from libra.workloads.formats._rollouts.speakers import Reply, replies_in
+from libra.workloads.formats.messages import (
+    BadMessage,
+    Message,
+    Turn,
+    is_message,
+    parse_messages,
+    parse_rollout,
+    text_of,
+    turns_of,
+)
+from libra.workloads.formats.tokens import TokenCounter
+
+Speakers: TypeAlias = Literal["output", "generated", "dialogue"]
+"""The key of the column mapping that names the completion, and so says who wrote it."""
+TOOL_KEYS: Final = ("tools", "tool_defs", "oai_tools", "info.oai_tools")
+
+
+def stored_messages(value: Any) -> list[Any] | None:
+    """Return a list of messages, which may be stored as JSON, or as pandas prints it into a CSV file."""
+    value = decoded(value)
+    if isinstance(value, str) and value.startswith("[{'"):
+        with suppress(ValueError, SyntaxError, RecursionError, MemoryError, TypeError):
+            value = ast.literal_eval(value)
+        if isinstance(value, str) and "'role': " in value:
+            raise BadMessage("a list of messages is stored as text that cannot be read, and not as JSON")
+    items = [decoded(item) for item in items_of(value)]
+    return with_items_joined(items) if items and is_message(items[0]) else None
+
+
+def tools_text(record: Any) -> str:
+    """Return the definitions of the tools, which are part of the prompt."""
+    tools = next(filter(None, (items_of(decoded(value_at(record, path))) for path in TOOL_KEYS)), None)
+    return json.dumps(tools, default=str) if tools else ""
+
+
+class Texts:
+    """Counts the turns of completions. unclear: a part of the last one that either side may have written."""
+
+    def __init__(self, counter: TokenCounter, speakers: Speakers = "output") -> None:
+        self.counter, self._speakers = counter, speakers
+        self.unclear = ""
+
+    def turns(self, prompt: Any, completion: Any, preamble: str = "") -> list[Turn]:
+        """Return the turns. All of the prompt is input, even its examples of replies. Raises BadMessage."""
+        return turns_of(self.messages(prompt, completion, preamble), self.counter)
+
+    def messages(self, prompt: Any, completion: Any, preamble: str = "") -> list[Message]:
+        """Return the prompt as one message, and then those of the completion. Raises BadMessage."""
+        self.unclear = ""
+        asked, answered = stored_messages(prompt), stored_messages(completion)
+        if answered is None and any(map(is_message, items := items_of(decoded(completion)))):
+            answered = items  # Parsing names the message that has no role.
+        text = "".join(each.text for each in parse_messages(asked)) if asked else text_of(prompt)
+        opening = Message("user", preamble + text)
+        if answered or completion in ([], "[]"):
+            return [opening, *parse_messages(answered or [])]
+        if self._speakers == "generated":
+            return [opening, Message("assistant", text_of(completion))]
+        return [opening, *self._split(text, text_of(completion))]
+
+    def _split(self, prompt: str, response: str) -> list[Message]:
+        """Split a response at its role markers, and the model's parts at the results of their tools."""
+        messages: list[Message] = []
+        done = 0
+        for reply in replies_in(prompt, response):
+            if not reply.is_clear and self._speakers != "dialogue":
+                self.unclear = self.unclear or response[reply.start : reply.end]
+                continue
+            if reply.start > done or not done:
+                messages += parse_rollout("", response[done : reply.start])[1:]
+            messages.append(_message_of(reply, response[reply.start : reply.end]))
+            done = reply.end
+        if done < len(response) or not done:
+            messages += parse_rollout("", response[done:])[1:]
+        return messages
+
+
+def _message_of(reply: Reply, text: str) -> Message:
+    if "<tool_response>" in text:
+        results = text[text.index("<tool_response>") :].split("</tool_response>")
+        return Message("tool", text, failed=any(map(failure_in, results)))
+    said = text.lstrip().partition("\n")[2]
+    return Message("user" if reply.role in ("user", "human") else "tool", text, failed=failure_in(said))

@@ -1,0 +1,92 @@
+"""Lets a file with a few spoilt cells or records be read: they are named and counted. Many refuse the file."""
+
+import re
+from typing import Final
+
+import numpy as np
+import numpy.typing as npt
+
+from libra.core.errors import UserError
+from libra.system.tables.table import Table
+from libra.workloads.formats.trace import REWARD_COLUMNS, TOKEN_COLUMNS
+
+MISSING_WORDS: Final = frozenset(("", "nan", "-nan", "none", "null", "na", "n/a", "#n/a", "<na>"))
+_FEW: Final = 0.05
+_NUMERAL: Final = re.compile(r"[+]?\d[\d\s.,']*(e[+-]?\d+)?|[.,]\d+", re.I)
+"""A cell like this is never skipped. If it is no count, as in `1,250`, it can be read in two ways."""
+
+
+class Faults:
+    """Counts one kind of fault, and keeps the first."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._first: UserError | None = None
+
+    def add(self, error: UserError, count: int = 1) -> None:
+        """Count a fault, or several of which this is the first."""
+        self.count += count
+        self._first = self._first or error
+
+    def excused(self, total: int, what: str) -> list[str]:
+        """Return a line on the faults, if there are any. Raises the first unless they are few among `total`."""
+        if self._first is None:
+            return []
+        if self.count > _FEW * total:
+            raise self._first
+        return [f"{self.count:,} of {total:,} {what}; the first is {self._first}"]
+
+
+def without_spoilt(table: Table) -> tuple[Table, list[str], list[str]]:
+    """Return a turn table without the trajectories that lack a length, with notes and warnings. Raises UserError."""
+    table, notes = _with_sound_rewards(table)
+    faults = Faults()
+    is_spoilt = np.zeros(table.num_rows, dtype=np.bool_)
+    for name in TOKEN_COLUMNS:
+        try:
+            table.ints(name)
+        except UserError as error:
+            is_spoilt |= _is_no_numeral(table, name)
+            faults.add(error, 0)
+    if not is_spoilt.any():  # Reading the turns refuses what is left.
+        return table, notes, []
+    owners = (
+        table.codes("trajectory_id")[1] if table.has("trajectory_id", "turn") else np.arange(table.num_rows)
+    )
+    faults.count = len(np.unique(owners[is_spoilt]))
+    warnings = faults.excused(int(owners.max()) + 1, "rollouts have a spoilt length, and are left out")
+    return table.take(np.flatnonzero(~np.isin(owners, owners[is_spoilt]))), notes, warnings
+
+
+def _is_no_numeral(table: Table, name: str) -> npt.NDArray[np.bool_]:
+    texts, codes = table.codes(name)
+    return np.array([_NUMERAL.fullmatch(text) is None for text in texts])[codes]
+
+
+def _with_sound_rewards(table: Table) -> tuple[Table, list[str]]:
+    """Empty the cells that say that a reward is missing, and a few others that are no number."""
+    name = table.first_of(*REWARD_COLUMNS)
+    if name is None or _reward_error(table, name) is None:
+        return table, []
+    texts, codes = table.codes(name)
+    texts = ["" if text.lower() in MISSING_WORDS else text for text in texts]
+    table = table.with_columns(**{name: np.array(texts, dtype=object)[codes]})
+    if (error := _reward_error(table, name)) is None:
+        return table, []
+    is_spoilt = np.array([bool(text) and not _NUMERAL.fullmatch(text.removeprefix("-")) for text in texts])[
+        codes
+    ]
+    if not is_spoilt.any():
+        raise error
+    faults = Faults()
+    faults.add(error, int(is_spoilt.sum()))
+    notes = faults.excused(table.num_rows, "rewards are not numbers, and count as missing")
+    return table.with_columns(**{name: np.where(is_spoilt, "", np.array(texts, dtype=object)[codes])}), notes
+
+
+def _reward_error(table: Table, name: str) -> UserError | None:
+    try:
+        table.scores(name)
+    except UserError as error:
+        return error
+    return None
