@@ -21,13 +21,13 @@ from typing import Final
 
 import numpy as np
 
+from libra.config._frameworks.job import Deployment
 from libra.config.document import Document
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
 from sim.advice._advising import best_setups
 from sim.advice._evidence import LEAST_TP_GAIN
 from sim.advice._preparing import prepare
-from sim.advice._readers.job import Deployment
 from sim.advice._request import Request, read_inputs
 from sim.advice._space import FrameworkSpace
 from sim.advice._steps import StepTimer

@@ -18,12 +18,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from executor.runtime.verl._driver import Driver
-from executor.runtime.verl._job import plan_job
-from executor.runtime.verl._link import GroupArrived, Link, Message, Reply, Route
-from executor.runtime.verl._record import Attempt
-from executor.runtime.verl._servers import Poll
-from executor.runtime.verl._turns import Engines, Sample, Turn
+from executor.verl._driver import Driver
+from executor.verl._job import plan_job
+from executor.verl._link import GroupArrived, Link, Message, Reply, Route
+from executor.verl._record import Attempt
+from executor.verl._servers import Poll
+from executor.verl._turns import Engines, Sample, Turn
 from libra import api
 
 MAX_CALL_MS: Final = 1.0
@@ -39,8 +39,6 @@ _ROLLOUT: Final = {
     "pipeline_model_parallel_size": 1,
     "disaggregation.enabled": False,
     "full_determinism": False,
-    "prompt_length": 4096,
-    "response_length": 4096,
     "gpu_memory_utilization": 0.5,
     "max_num_seqs": 256,
     "max_num_batched_tokens": 8192,
@@ -54,7 +52,10 @@ VERL_SETTINGS: Final[dict[str, Any]] = {
     "trainer.v1.trainer_mode": "sync",
     "trainer.nnodes": 1,
     "trainer.n_gpus_per_node": 8,
+    "algorithm.adv_estimator": "grpo",
     "data.train_batch_size": 4,
+    "data.max_prompt_length": 4096,
+    "data.max_response_length": 4096,
     "actor_rollout_ref.model.path": "Qwen/Qwen3-8B",
     "actor_rollout_ref.actor.strategy": "fsdp2",
     **{f"actor_rollout_ref.rollout.{name}": value for name, value in _ROLLOUT.items()},
@@ -95,7 +96,7 @@ class StandInJob:
     """Libra's part of a job with eight servers. settings: those of the Hydra callback."""
 
     def __init__(self, out: Path, **settings: Any) -> None:
-        job = plan_job({"out": str(out), "hardware": "H100", **settings}, VERL_SETTINGS.get)
+        job = plan_job({"out": str(out), "hardware": "H100", **settings}, VERL_SETTINGS)
         self.attempt = Attempt(job.out, job.info(), job.files(), pickle.dumps(job))
         self.servers = [f"server{number}" for number in range(8)]
         self.driver = Driver(job, self.attempt.journal, Poll(self.servers, {}, {}))

@@ -1,8 +1,8 @@
-"""Calibrate on the first steps of a verl job's record, and compare its later rollouts with the simulated ones.
+"""Calibrate on the first steps of a verl job's record, and compare its later steps with the simulated ones.
 
     python -m benchmarks.verl_prediction RECORD [--steps 2] [--policy rebalance.py:Rebalance] [--config JSON]
 
-The policy is the one that routed the job. The exit status is 1 if a rollout's time is off by more than `TOLERANCE`.
+The policy is the one that routed the job. The exit status is 1 if a whole step is off by more than `TOLERANCE`.
 Record the job on an idle machine, since its times are wall times.
 """
 
@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import sim
+from libra.config._frameworks.hosted_steps import steps_of
 from libra.core.events import TrajectoryArrived
 from libra.core.ids import EndReason
 from libra.record._journal import attempt_writer
@@ -23,7 +24,7 @@ from libra.system.attempts import HOST_JOB_FILE
 from libra.workloads.recorded import record_folder
 from sim.validation.calibrate_run import calibrate_run
 
-TOLERANCE: Final = 0.15
+TOLERANCE: Final = 0.1
 
 
 def write_first_steps(run: Run, num_trajectories: int, folder: Path) -> None:
@@ -36,23 +37,23 @@ def write_first_steps(run: Run, num_trajectories: int, folder: Path) -> None:
         writer.close(RunInfo("executor", run.config, 0, EndReason.COMPLETED, policies=run.policies))
 
 
-def rollout_times_s(run: Run, batch_size: int) -> Any:
-    """Return the time from each step's first request to its last reward."""
-    turns, trajectories = run.turns, run.trajectories
-    began: Any = turns.groupby(turns["trajectory_id"] // batch_size)["submitted_s"].min()
-    return trajectories.groupby(trajectories["trajectory_id"] // batch_size)["finished_s"].max() - began
+def later_steps_s(record: Path, num_steps: int, policy: str, config: dict[str, Any]) -> tuple[Any, Any]:
+    """Return the simulated and the recorded time of each step after the first `num_steps`, but the last."""
+    run = Run.open(record_folder(record))
+    recorded = steps_of(run.directory)
+    with tempfile.TemporaryDirectory() as folder:
+        write_first_steps(run, int(recorded.sizes[:num_steps].sum()), Path(folder) / "first")
+        settings = calibrate_run(Path(folder) / "first").settings
+        settings |= {"workload.order": "file", "total_steps": len(recorded.sizes)}
+        job = {"workload": {"kind": "run", "path": str(record)}}
+        simulated = sim.run(job, policy, config=config, set=settings, out=Path(folder) / "run")
+        return steps_of(simulated.record.directory).steps_s[num_steps:], recorded.steps_s[num_steps:]
 
 
 def errors(record: Path, num_steps: int, policy: str, config: dict[str, Any]) -> list[float]:
-    """Return the relative error of each simulated rollout after the first `num_steps`."""
-    run = Run.open(record_folder(record))
-    batch_size = run.config["batch_size"]
-    with tempfile.TemporaryDirectory() as folder:
-        write_first_steps(run, num_steps * batch_size, Path(folder) / "first")
-        settings = calibrate_run(Path(folder) / "first").settings
-    simulated = sim.run({"workload": record}, policy, config=config, set=settings)
-    ratios = rollout_times_s(simulated.record, batch_size) / rollout_times_s(run, batch_size)
-    return (ratios.dropna()[num_steps:] - 1).tolist()
+    """Return the relative error of each simulated step after the first `num_steps`."""
+    simulated_s, recorded_s = later_steps_s(record, num_steps, policy, config)
+    return (simulated_s / recorded_s - 1).tolist()
 
 
 def main() -> int:
@@ -65,7 +66,7 @@ def main() -> int:
     args = parser.parse_args()
     if not (found := errors(args.record, args.steps, args.policy, args.config)):
         parser.error(f"no step is left to predict after {args.steps}; lower --steps")
-    print("errors of the later rollouts:", ", ".join(f"{100 * each:+.0f} %" for each in found))
+    print("errors of the later steps:", ", ".join(f"{100 * each:+.0f} %" for each in found))
     return int(max(map(abs, found)) > TOLERANCE)
 
 

@@ -39,6 +39,7 @@ PUBLIC: Final = {
             "Event RunStarted PlanReady TrainerResized TrajectoryArrived PromptsFetched SourceExhausted "
             "TrajectoryStarted TurnFinished TurnFailed TrajectoryMigrated ToolReturned TrajectoryFinished "
             "TrainStepFinished WeightsPublished WeightsLoaded ReplicaReady ReplicaDrained ReplicaStopped "
+            "TurnPlaced "
             "ReplicaLost MetricsSampled PeerLoadsSampled TimerFired ActionFailed RunEnding GradientsAccumulated "
             "EnvironmentPrepared TrajectoryScored TrajectoriesDropped"
         ),

@@ -42,6 +42,7 @@ from libra.core.events import ReplicaStopped as ReplicaStopped
 from libra.core.events import ReplicaLost as ReplicaLost
 from libra.core.events import MetricsSampled as MetricsSampled
 from libra.core.events import PeerLoadsSampled as PeerLoadsSampled
+from libra.core.events import TurnPlaced as TurnPlaced
 from libra.core.events import TimerFired as TimerFired
 from libra.core.events import ActionFailed as ActionFailed
 from libra.core.events import RunEnding as RunEnding

@@ -375,6 +375,14 @@ class MetricsSampled:
 
 
 @value
+class TurnPlaced:
+    """A job that Libra only records has sent this trajectory's next request to a replica by itself."""
+
+    trajectory_id: TrajectoryId
+    replica_id: ReplicaId
+
+
+@value
 class PeerLoadsSampled:
     """What other routers have on the replicas that they share with this one, summed over them.
 
@@ -417,5 +425,5 @@ Event: TypeAlias = (
     | TrainStepFinished | WeightsPublished | WeightsLoaded
     | ReplicaReady | ReplicaDrained | ReplicaStopped | ReplicaLost
     | PlanReady | TrainerResized | TimerFired | ActionFailed | RunStarted | RunEnding | GradientsAccumulated
-    | EnvironmentPrepared | TrajectoryScored | TrajectoriesDropped
+    | EnvironmentPrepared | TrajectoryScored | TrajectoriesDropped | TurnPlaced
 )  # fmt: skip

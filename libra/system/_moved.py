@@ -266,6 +266,7 @@ REGROUPED: Final = {
     "executor._job_folder": "executor._calls.job_folder",
     "executor._job_model": "executor._calls.job_model",
     "executor._job_writer": "executor._calls.job_writer",
+    "executor.runtime.verl": "executor.verl",
     "executor._loaded_adapter": "executor._calls.loaded_adapter",
     "executor._loaded_model": "executor._calls.loaded_model",
     "executor._progress": "executor.system._progress",

@@ -500,7 +500,7 @@ class TurnTableSource:
             )
         if not trace.has_batches and self.step_size():
             self.notes.append(
-                f"the dump's steps are no batches, but what finished meanwhile: typically {self.step_size():,} rollouts"
+                f"the dump's steps are no batches, but what finished meanwhile: about {self.step_size():,} rollouts"
             )
         self._next = 0
         self._next_trajectory = 0

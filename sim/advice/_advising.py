@@ -10,6 +10,8 @@ from typing import Any, Final
 
 from tqdm import tqdm
 
+from libra.config._frameworks.job import MAX_GPUS, Deployment, Mode
+from libra.config._frameworks.options import GPU, GPUS
 from libra.config.document import Document
 from libra.config.job._margins import TOO_CLOSE, error_of, margin_percent
 from libra.core.errors import UserError, without_place
@@ -17,8 +19,6 @@ from sim.advice._diagnosis import diagnosed
 from sim.advice._evidence import LEAST_GAIN, LEAST_MEMORY_GAIN, LEAST_TP_GAIN, Evidence, ranges_of
 from sim.advice._lengths import LENGTHS_FILE
 from sim.advice._preparing import Prepared
-from sim.advice._readers.job import MAX_GPUS, Deployment, Mode
-from sim.advice._readers.options import GPU, GPUS
 from sim.advice._readers.source import shown
 from sim.advice._request import JOB, Inputs
 from sim.advice._space import FrameworkSpace

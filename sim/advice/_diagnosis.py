@@ -7,13 +7,13 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Any, Final
 
+from libra.config._frameworks.options import GPU, GPUS, RESPONSE_TOKENS
 from libra.config.document import load_document
 from libra.core.errors import UserError, without_place
 from sim.advice._costs.calibration import MOST_FACTOR, calibrate
 from sim.advice._costs.models import model_of
 from sim.advice._preparing import Prepared, prepare
 from sim.advice._readers.logs import Log
-from sim.advice._readers.options import GPU, GPUS, RESPONSE_TOKENS
 from sim.advice._readers.source import Source
 from sim.advice._request import JOB, Inputs
 from sim.advice._studies import FrameworkStudy
@@ -50,6 +50,7 @@ def diagnosed(inputs: Inputs, scratch: Path, on_work: Callable[[int], object]) -
     if as_logged.request != inputs.request or not is_same:
         (folder := scratch / "logged").mkdir()
         gpu = inputs.request.gpu or (prepared.job["gpu"] if inputs.source else None)
+        gpu = None if log.recorded and log.recorded.hardware else gpu  # A record knows what it ran on.
         logged = prepare(replace(as_logged, request=replace(as_logged.request, gpu=gpu)), folder, on_work)
     then, now = (each.job["max_new_tokens"] or 0 for each in (logged, prepared))
     is_cut = then < now and (log.truncated_share or (log.longest_tokens or 0) >= then)

@@ -9,6 +9,8 @@ from typing import Any, Final
 
 import numpy as np
 
+from libra.config._frameworks.job import Job, Turns
+from libra.config._frameworks.options import RESPONSE_TOKENS
 from libra.core._parts import option
 from libra.core.errors import UserError
 from libra.core.streams import stream
@@ -17,9 +19,7 @@ from libra.workloads.formats.detect import read_trace
 from libra.workloads.formats.trace import ReadOptions
 from libra.workloads.preset import preset_names
 from libra.workloads.table import Ints
-from sim.advice._readers.job import Job, Turns
 from sim.advice._readers.logs import Log
-from sim.advice._readers.options import RESPONSE_TOKENS
 
 LENGTHS_FILE: Final = "lengths.csv"
 _NUM_DRAWN: Final = 4096

@@ -1,12 +1,18 @@
 """Prepares a request for the search: its model, GPU, lengths and study, and what was assumed on the way."""
 
 import math
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._frameworks.job import Job
+from libra.config._frameworks.options import GPU, RESPONSE_TOKENS, WORKLOAD
+from libra.config._frameworks.pricing.experiment import Pricing, resized
+from libra.config._frameworks.settings import holding
 from libra.config._runnable.marks import faults, refusal_warnings
 from libra.config._workload_facts import opened_workload, start_latencies, trained_share
 from libra.config.document import Document, apply_overrides
@@ -26,15 +32,12 @@ from libra.cost.serving._speculation import KEY
 from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
 from libra.planner.history import TrajectorySizes, sizes_of
 from libra.workloads.opening import open_workload, workload_notes, workload_warnings
+from libra.workloads.parquet import RunWorkload
 from sim.advice._costs.models import PricedModel, model_of, named_model, scorer_of
-from sim.advice._costs.pricing import Pricing, resized
 from sim.advice._evidence import ENGINE_OPTIONS, Evidence, evidence_for
 from sim.advice._lengths import Lengths, Means, from_means, from_workload
 from sim.advice._readers.accounting import unknown_keys
-from sim.advice._readers.job import Job
 from sim.advice._readers.logs import Log
-from sim.advice._readers.options import GPU, RESPONSE_TOKENS, WORKLOAD
-from sim.advice._readers.settings import holding
 from sim.advice._readers.source import Source
 from sim.advice._request import JOB, Inputs, Request
 from sim.advice._steps import StepTimer, resolved_of
@@ -110,6 +113,9 @@ def _lengths(
     request, log = inputs.request, inputs.log
     if request.workload is not None:
         return from_workload(request.workload, limits)
+    has_means = request.mean_response_tokens or request.mean_prompt_tokens or request.mean_turns
+    if log and log.recorded and not has_means:
+        return from_workload(str(log.path), limits)
     if request.mean_response_tokens or (log and log.response_tokens):
         means = Means(request.mean_response_tokens, request.mean_prompt_tokens, request.mean_turns, log)
         return from_means(means, n_samples, limits, scratch, job)
@@ -127,7 +133,10 @@ def _timer(
         config = resolved_of(Document(tree, source="workload")).experiment.workload
     except UserError as error:
         raise UserError(without_place(error, "workload"), place=WORKLOAD) from None
-    source, again = (open_workload(config, seed=0, n_samples=n_samples, base_dir=Path()) for _ in range(2))
+    opened = partial(open_workload, seed=0, n_samples=n_samples, base_dir=Path())
+    if isinstance(config, RunWorkload):  # A trainer pulls all of it, whenever it arrived in its own job.
+        config, opened = replace(config, regroup=False), partial(opened, trained_groups=sys.maxsize)
+    source, again = opened(config), opened(config)
     timer = StepTimer(sizes_of(source), on_work, starts_s=start_latencies(again))
     return timer, [] if is_drawn else [*workload_warnings(source), *workload_notes(source)]
 
@@ -137,7 +146,7 @@ def _prepare_framework(
 ) -> Prepared:
     request, framework, log, logged = inputs.request, source.framework, inputs.log, inputs.logged
     job = _job_on(source, request.gpus)
-    model = named_model(request.model) if request.model else model_of(job, source, log and log.model)
+    model = _model(job, source, inputs)
     models = (model, scorer_of(job.critic, job, model), scorer_of(job.reward_model, job, model))
     guesses = [each.note for each in models if each and each.is_guess]
     not_modelled = source.settings.matching(framework.NOT_MODELLED)
@@ -157,7 +166,7 @@ def _prepare_framework(
     pricing, study = _on_some_gpu(source, job, models, inputs, timer)
     steps, settings = request.steps or job.total_steps or _DEFAULT_STEPS, source.settings
     assumptions = [
-        *[f"the GPU is {pricing.gpu.name} (--gpu)"] * (request.gpu is None),
+        *[f"the GPU is {pricing.gpu.name} (--gpu)"] * (len(_gpus(inputs)) > 1),
         *filter(None, [settings.release.evidence]),
         *[f"{steps} steps (--steps)"] * (not (request.steps or job.total_steps)),
         *(settings.matching(_RESUMING) if job.total_steps and not request.steps else ()),
@@ -186,6 +195,23 @@ def _prepare_framework(
     prepared.evidence = _evidence(prepared, source, pricing, log)
     _add_executor(prepared, inputs, source, pricing)
     return prepared
+
+
+def _model(job: Job, source: Source, inputs: Inputs) -> PricedModel:
+    log = inputs.log
+    if inputs.request.model:
+        return named_model(inputs.request.model)
+    if log and log.recorded and log.recorded.model and log.recorded.job().model == job.model:
+        return PricedModel(log.recorded.model)
+    return model_of(job, source, log and log.model)
+
+
+def _gpus(inputs: Inputs) -> Sequence[str | dict[str, Any]]:
+    """Return the GPU that the user or the job's record names, or else the usual ones."""
+    if inputs.request.gpu is not None:
+        return [_gpu_name(inputs.request.gpu)]
+    recorded = inputs.log and inputs.log.recorded and inputs.log.recorded.hardware
+    return [recorded] if recorded else _USUAL_GPUS
 
 
 def _evidence(prepared: Prepared, source: Source, pricing: Pricing, log: Log | None) -> Evidence:
@@ -340,7 +366,7 @@ def _on_some_gpu(
     timer: StepTimer,
 ) -> tuple[Pricing, FrameworkStudy]:
     """Price the job on the user's GPU, or on the first usual one that holds it or comes nearest."""
-    gpu, mean_tokens = inputs.request.gpu, float(timer.sizes.context_tokens.mean())
+    mean_tokens = float(timer.sizes.context_tokens.mean())
     policy = models[0].config
     critic, reward_model = (each and find_model(each.config) for each in models[1:])
     profile = source.framework.DIALECT.profile
@@ -348,7 +374,7 @@ def _on_some_gpu(
     fused = any(each.startswith("fused kernels") for each in topics)
     has_run = inputs.log is not None and bool(inputs.log.steps)
     tried: list[tuple[bool, Pricing, FrameworkStudy]] = []
-    for name in _USUAL_GPUS if gpu is None else [_gpu_name(gpu)]:
+    for name in _gpus(inputs):
         pricing = Pricing(job, profile, name, policy, mean_tokens, (critic, reward_model), fused=fused)
         with suppress(UserError):  # the trainer as given cannot be built
             estimate = pricing.memory(pricing.layout(job.deployment.trainer, job.deployment.train_gpus))

@@ -8,16 +8,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._frameworks.files import is_file
+from libra.config._frameworks.job import MAX_BATCH, MAX_GPUS, MAX_STALENESS, MAX_STEPS, MAX_TOKENS
+from libra.config._frameworks.options import GPUS, LOG, MODEL, RESPONSE_TOKENS, VERSION, WORKLOAD, number_of
+from libra.config._frameworks.settings import leaves
 from libra.config._sources.examples import EXAMPLES
 from libra.config.document import Document, apply_sets, load_document
+from libra.config.job._short_keys import is_record
 from libra.core._parts import option
 from libra.core.errors import UserError
-from sim.advice._readers.files import is_file
-from sim.advice._readers.job import MAX_BATCH, MAX_GPUS, MAX_STALENESS, MAX_STEPS, MAX_TOKENS
 from sim.advice._readers.logs import Log, NoLog, read_log
 from sim.advice._readers.matching import logged_job
-from sim.advice._readers.options import GPUS, LOG, MODEL, RESPONSE_TOKENS, VERSION, WORKLOAD, number_of
-from sim.advice._readers.settings import leaves
 from sim.advice._readers.source import Source, is_yaml, open_source
 
 JOB: Final = "the job"
@@ -137,7 +138,7 @@ def read_inputs(request: Request) -> Inputs:
     source = experiment = None
     own_log = None if request.file is None else _as_log(request.file)
     is_only_log = own_log and request.log in (None, request.file)
-    log = own_log if is_only_log else request.log and read_log(request.log)
+    log = own_log if is_only_log else request.log and _log_at(request.log)
     dump = own_log.dump if own_log else log and log.dump
     opened = partial(open_source, num_gpus=request.gpus, version=request.version, dump=dump)
     opened = partial(opened, has_steps=request.steps is not None)
@@ -177,8 +178,19 @@ def read_inputs(request: Request) -> Inputs:
     return Inputs(request, source, experiment, log, _speculation(request.acceptance), logged)
 
 
+def _log_at(path: Path) -> Log:
+    """Return a log, or the record of a verl job as one. Raises UserError."""
+    if not is_record(path):
+        return read_log(path)
+    from sim.advice._readers.record import read_record  # here, because it is slow to load
+
+    return read_record(path)
+
+
 def _as_log(path: Path) -> Log | None:
     """Return the log if that is what the job's file is. Raises UserError for one without the configuration."""
+    if is_record(path):
+        return _log_at(path)
     if is_yaml(path) or path.suffix.lower() in _SCRIPTS or not is_file(path):
         return None
     try:

@@ -4,11 +4,11 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
+from libra.config._frameworks.job import DYNAMIC, UNPADDED, Deployment
+from libra.config._frameworks.pricing.experiment import Pricing
 from libra.config.document import Document
 from libra.core.errors import UserError
-from sim.advice._costs.pricing import Pricing
 from sim.advice._costs.trainers import Trainers
-from sim.advice._readers.job import DYNAMIC, UNPADDED, Deployment
 from sim.advice._steps import StepTimer
 
 _ENGINE_CHANGES: Final = {

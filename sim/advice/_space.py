@@ -10,6 +10,9 @@ from dataclasses import replace
 from functools import cache
 from typing import Any, Final
 
+from libra.config._frameworks.job import Deployment, Engines, Framework, Mode, nodes_of
+from libra.config._frameworks.pricing.experiment import Pricing, trajectories_in_flight
+from libra.config._frameworks.settings import Settings
 from libra.config.document import Document
 from libra.core.errors import UserError
 from libra.cost.hardware import require_tp
@@ -17,10 +20,7 @@ from libra.cost.serving.sources import rollout_costs
 from libra.cost.sync import SyncCost
 from libra.planner.problem import Problem
 from libra.planner.step_model import StepModel
-from sim.advice._costs.pricing import Pricing, trajectories_in_flight
 from sim.advice._costs.trainers import DEGREES, SAFE_MEMORY_SHARE, Trainers
-from sim.advice._readers.job import Deployment, Engines, Framework, Mode, nodes_of
-from sim.advice._readers.settings import Settings
 from sim.advice._steps import StepTimer
 
 _ENGINE_SHARES: Final = {True: 0.8, False: 0.85}

@@ -9,6 +9,9 @@ from typing import Any, Final, Protocol
 
 import yaml
 
+from libra.config._frameworks.job import Deployment, Job, Mode, lora_settings, nodes_of
+from libra.config._frameworks.pricing.experiment import Pricing
+from libra.config._frameworks.settings import leaves, to_number
 from libra.config.document import Document, apply_overrides
 from libra.config.job._completing.job import complete
 from libra.config.job.planned_file import planned_experiment
@@ -16,10 +19,7 @@ from libra.config.job.trainer_spec import ready_for_plan
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
-from sim.advice._costs.pricing import Pricing
 from sim.advice._costs.trainers import Trainers
-from sim.advice._readers.job import Deployment, Job, Mode, lora_settings, nodes_of
-from sim.advice._readers.settings import leaves, to_number
 from sim.advice._readers.source import Source, rewritten, shown
 from sim.advice._shares import shares_of
 from sim.advice._space import FrameworkSpace

@@ -37,8 +37,8 @@ def advise(
     """Find faster setups of a training job, with their hours, cost and changed flags. Raises UserError.
 
     file: a launch script or YAML file of verl, EasyR1, slime, NeMo RL or TRL, a Python file with TRL's trainer, a log
-    with the job's configuration, a Libra experiment, or an example's name; it is read and never executed. Without
-    one, `model` and `gpus` describe the job. Response lengths come from
+    with the job's configuration, the record of a verl job, a Libra experiment, or an example's name; it is read
+    and never executed. Without one, `model` and `gpus` describe the job. Response lengths come from
     `mean_response_tokens`, from `workload` (a preset or a trace) or from `log`, whose stage times also calibrate the
     costs. price: of one GPU-hour. max_staleness: the largest bound to compare, by default 2. set: a script's
     variables or the framework's keys. out: a folder for the changed files and the report; without it none is written.

@@ -96,7 +96,7 @@ class SimConfig:
     """A lower `max_num_seqs` for the engines of some TP sizes, to model another system. Planners do not know it."""
     host: Literal["libra", "verl"] = "libra"
     """Whose job runs the router. With [`verl`](../how-to/verl.md#what-a-policy-can-do), an abort has no effect, and
-    a router that needs more than verl serves is refused."""
+    a router or a setting that verl cannot serve is refused."""
 
     def __post_init__(self) -> None:
         if any(count < 1 for count in self.max_num_seqs_by_tp.values()):

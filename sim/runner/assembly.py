@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from libra.config.policies._verl_host import check_router
 from libra.config.resolve import Resolved
 from libra.core.step import Step
 from libra.policies.causal.history import CompletedTrajectory
@@ -17,6 +16,7 @@ from sim.model.config import SimConfig
 from sim.model.driver import SimDriver, World
 from sim.model.world.episodes import Episode
 from sim.model.world.foresight import EpisodeForesight
+from sim.runner._verl_limits import check_host
 from sim.runner.locks import only_writer
 
 
@@ -66,8 +66,7 @@ def make_driver(
     learnt: evidence that they begin with, and the keeper of what comes to it.
     """
     config: SimConfig = resolved.private["sim"]
-    if config.host == "verl":
-        check_router(resolved.policies["routing"].entry)
+    check_host(resolved)
     episodes: dict[int, Episode] = {}
     given: dict[str, object] = {"foresight": EpisodeForesight(episodes, config.tool_timeout_s)}
     if learnt is not None:

@@ -107,8 +107,20 @@ class Setup:
 
 def kept_settings(resolved: Resolved, asked: Collection[str]) -> frozenset[str]:
     """What the search leaves alone: what was asked for, an admission policy that selects trajectories itself,
-    drafts whose acceptance or costs are not known, and shared prompts where the trainer cannot have them.
+    drafts whose acceptance or costs are not known, and shared prompts where the trainer cannot have them. In a verl
+    job, it is also all that verl cannot do.
     """
+    if resolved.private["sim"].host == "verl":
+        asked = (
+            *asked,
+            "concurrency",
+            "admission",
+            "streaming",
+            "pool",
+            "sync",
+            "group_drafts",
+            "start_ahead",
+        )
     trainer, replays = resolved.experiment.trainer, resolved.executor.trainer.routing_replay
     if not trainer.share_prompts and (trainer.implementation != "libra" or trainer.fsdp or replays):
         asked = (*asked, SHARED_PROMPTS.name)

@@ -23,6 +23,7 @@ from libra.planner.infeasible import why_not
 from libra.planner.plan import Plan
 from libra.planner.step_model import StepModel
 from sim.model.config import SimConfig
+from sim.runner._verl_limits import check_host
 from sim.search import placements
 from sim.search.setups import (
     FP8,
@@ -258,6 +259,7 @@ class Space:
         if setup not in self._refusals:
             try:
                 resolved = self.resolved(setup)
+                check_host(resolved)
                 resolved.experiment.require_trainer_fits()
                 check_engine_tp(setup.rollout_tp, resolved.experiment.model)
                 new_faults = (each for each in faults(resolved) if each.key not in self._given_faults)

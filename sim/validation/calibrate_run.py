@@ -21,6 +21,7 @@ from libra.record.reader import Run
 from sim.model.cluster import build_world
 from sim.model.config import SimConfig
 from sim.validation._engine_factors import FACTORS_KEY, fit_engines
+from sim.validation._hosted_trainer import fit_gaps, require_fittable
 from sim.validation._sizes import ranges, recorded_sizes
 from sim.validation._tables import pauses_for_loads
 from sim.validation._train_steps import RecordedSteps
@@ -107,6 +108,7 @@ def calibrate_run(directory: Path) -> RunCalibration:
     made = RunCalibration(open_verified(directory))
     if not len(made.run.turns):
         raise UserError(f"{directory}: has no turn to fit costs to; give a run that generated something")
+    require_fittable(made.run.directory)
     steps = RecordedSteps(made.run, made.resolved().experiment)
     made._fit_train_steps(steps)
     made.fit(
@@ -119,6 +121,9 @@ def calibrate_run(directory: Path) -> RunCalibration:
         made.fit(what, key, measured, model)
     made.settings[FACTORS_KEY], rows = fit_engines(made.run, made.resolved)
     made.rows += [Fitted(row[0], FACTORS_KEY, *row[1:]) for row in rows]
+    if gaps := fit_gaps(made.run.directory, made.settings):
+        made.settings |= gaps.settings
+        made.rows += [Fitted("between rollouts", *each, *gaps[1:]) for each in gaps.settings.items()]
     made.settings["cost.fitted_sizes"] = ranges(recorded_sizes(made.run))
     return made
 

@@ -1,8 +1,10 @@
 """verl's own command and trainer, with Libra added, on two real vLLM CPU engines."""
 
+import contextlib
 import dataclasses
 import os
 import subprocess
+import sys
 import time
 
 import numpy as np
@@ -21,9 +23,7 @@ POLICIES = {"single_turns": ("verl", {}), "tool_loop": ("verl", {}), "chunks": (
 
 
 def with_libra(more=""):
-    return (
-        f"+hydra.callbacks.libra={{_target_: executor.runtime.verl.Libra, out: record, hardware: CPU{more}}}"
-    )
+    return f"+hydra.callbacks.libra={{_target_: executor.verl.Libra, out: record, hardware: CPU{more}}}"
 
 
 @dataclasses.dataclass
@@ -36,7 +36,10 @@ class Finished:
 
 @pytest.fixture(scope="module", params=POLICIES)
 def job(request, model, tmp_path_factory):
-    """Two jobs are only recorded. The third runs the tool loop with the README's router, counters and validation."""
+    """Two jobs are only recorded, the first beside a busy process.
+
+    The third runs the tool loop with the README's router, counters and validation.
+    """
     folder, settings = tmp_path_factory.mktemp(request.param), [with_libra()]
     if request.param == "chunks":
         settings = [with_libra(f", policy: {REBALANCE}, config: {{chunk: 64}}")]
@@ -44,10 +47,17 @@ def job(request, model, tmp_path_factory):
         settings += ["trainer.val_before_train=true", "data.val_max_samples=2"]
     if request.param != "single_turns":
         settings += jobs.TOOL_LOOP
-    with jobs.started(jobs.command(folder, model, *settings), folder, "log") as process:
+    return finished(request.param, folder, model, settings, is_crowded=request.param == "single_turns")
+
+
+def finished(kind, folder, model, settings, is_crowded):
+    with contextlib.ExitStack() as stack:
+        if is_crowded:
+            stack.enter_context(jobs.started([sys.executable, "-c", "while True: pass"], folder, "busy.log"))
+        process = stack.enter_context(jobs.started(jobs.command(folder, model, *settings), folder, "log"))
         assert process.wait() == 0, (folder / "log").read_text()[-5000:]
     record = folder / "record"
-    return Finished(request.param, record, (folder / "log").read_text(), Run.open(record / "attempts/001"))
+    return Finished(kind, record, (folder / "log").read_text(), Run.open(record / "attempts/001"))
 
 
 def assert_trained_on_every_sample(log, num_steps):
@@ -96,10 +106,35 @@ def test_the_record_gives_a_sweep(job):
     assert (result.status, len(result.frame)) == ("done", 4)
 
 
-def test_two_steps_calibrate_a_simulation_of_the_other_three(job):
+def test_two_steps_calibrate_a_simulation_of_the_next_two(job):
     """The errors are those of wall times, so `benchmarks.verl_prediction` judges them, on an idle machine."""
     print("errors:", found := verl_prediction.errors(job.folder, 2, *POLICIES[job.kind]))
-    assert np.isfinite(found).tolist() == [True] * 3
+    assert np.isfinite(found).tolist() == [True] * 2
+
+
+def test_the_record_gives_advice_whose_step_is_the_logged_one(job):
+    advice = sim.advise(job.folder, max_staleness=0)
+    logged_s = jobs.logged_steps(job.log)["timing_s/step"].dropna()
+    print(f"advised step as given: {advice.options[0].step_s:.1f} s, logged: {logged_s.round(1).tolist()}")
+    assert logged_s.min() / 2 < advice.options[0].step_s < 2 * logged_s.max()
+
+
+def test_an_asynchronous_job_is_recorded_with_its_resumed_turns_beside_a_busy_process(model, tmp_path):
+    settings = [with_libra(), "trainer.v1.trainer_mode=colocate_async"]
+    job = finished("asynchronous", tmp_path, model, settings, is_crowded=True)
+    steps, rows = jobs.logged_steps(job.log).dropna(subset="response_length/mean"), job.run.trajectories
+    assert (len(steps), "Error in _run_prompt" in job.log, job.run.manifest["warnings"]) == (5, False, [])
+    ended = rows.dropna(subset="finished_s")
+    print(
+        f"{len(ended)} of {len(rows)} samples ended, and {(ended['num_aborted_turns'] > 0).sum()} were resumed"
+    )
+    assert (len(rows), len(ended) >= 5 * BATCH) == (6 * BATCH, True)
+    # The record cannot tell which step trained a sample, so only the whole job compares with the log.
+    trained = BATCH * steps["response_length/mean"].sum()
+    lengths = ended["output_tokens"].sort_values()
+    assert lengths[: 5 * BATCH].sum() - 0.5 <= trained <= lengths[-5 * BATCH :].sum() + 0.5
+    assert sim.replay(job.folder).difference == ""
+    assert sim.run({"workload": job.folder}).record.config["max_head_offpolicyness"] == 1
 
 
 def test_a_policy_that_hangs_loses_no_sample_and_a_killed_job_leaves_its_record(model, tmp_path):

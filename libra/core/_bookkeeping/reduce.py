@@ -251,6 +251,8 @@ def reduce(state: ClusterState, now: float, event: ev.Event) -> None:  # noqa: C
             _trajectory_scored(state, event)
         case ev.TrajectoriesDropped():
             pass  # The drops took effect when they were asked for.
+        case ev.TurnPlaced():
+            pass  # The router's `SubmitTurn` follows.
         case _:
             assert_never(event)
 

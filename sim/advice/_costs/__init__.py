@@ -1,1 +1,1 @@
-"""Prices a framework's job, and fits those prices to its log."""
+"""Finds a job's model and trainers, and fits their prices to its log."""

@@ -8,10 +8,10 @@ from dataclasses import dataclass, replace
 from statistics import median
 from typing import Any, Final
 
+from libra.config._frameworks.options import GPU, GPUS
 from libra.config.document import Document
 from libra.core.errors import UserError
 from sim.advice._readers.logs import Log
-from sim.advice._readers.options import GPU, GPUS
 from sim.advice._steps import Calibration, StepTimer, StepTimes
 from sim.advice._studies import FrameworkStudy, LibraStudy, Study
 

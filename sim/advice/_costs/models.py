@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._frameworks.files import is_file
+from libra.config._frameworks.job import Job, Scorer
+from libra.config._frameworks.options import MODEL, setting
 from libra.config._models.hub_config import locate_model
 from libra.core.errors import UserError
 from libra.cost.hardware import Model, catalogue, catalogue_name_of_hub_id, find_model, model_names
 from libra.cost.model_config import is_hub_id
-from sim.advice._readers.files import is_file
-from sim.advice._readers.job import Job, Scorer
-from sim.advice._readers.options import MODEL, setting
 from sim.advice._readers.source import Source
 
 _NO_SHAPE: Final = {"num_hidden_layers": 0, "hidden_size": 0}

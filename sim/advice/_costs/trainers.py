@@ -11,13 +11,13 @@ from typing import Any, Final
 
 import numpy as np
 
+from libra.config._frameworks import job as jobs
+from libra.config._frameworks.job import Deployment, Framework, Job, Trainer
+from libra.config._frameworks.pricing.experiment import Pricing
+from libra.config._frameworks.settings import Settings
 from libra.core.errors import UserError
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.memory import TRAIN_WORKSPACE_GIB
-from sim.advice._costs.pricing import Pricing
-from sim.advice._readers import job as jobs
-from sim.advice._readers.job import Deployment, Framework, Job, Trainer
-from sim.advice._readers.settings import Settings
 from sim.advice._readers.source import Source
 from sim.advice._steps import StepTimer
 

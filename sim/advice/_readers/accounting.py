@@ -5,11 +5,11 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
+from libra.config._frameworks.dialect import SAMPLES
+from libra.config._frameworks.job import Framework, Job
+from libra.config._frameworks.options import setting
+from libra.config._frameworks.settings import ENTRY, Settings, split_outside
 from libra.core.errors import UserError
-from sim.advice._readers.dialect import SAMPLES
-from sim.advice._readers.job import Framework, Job
-from sim.advice._readers.options import setting
-from sim.advice._readers.settings import ENTRY, Settings, split_outside
 
 _PARALLELISM: Final = re.compile(r"(?<=[-_.])e?[tpdec]p(?=[-_])")
 OTHER_PURPOSE: Final = (

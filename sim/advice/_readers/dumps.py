@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._frameworks.job import Framework
+from libra.config._frameworks.settings import Entry, flat_entries
 from sim.advice._readers.frameworks import framework_of_command, framework_of_keys
-from sim.advice._readers.job import Framework
-from sim.advice._readers.settings import Entry, flat_entries
 
 _START: Final = re.compile(
     r"""(\(\w[^()]*pid=[^()]*\) )?(Model config after override: \w+ )?(\{(?:'\w+': .*)?)\s*"""

@@ -7,11 +7,11 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
+from libra.config._frameworks.dialect import SAMPLES
+from libra.config._frameworks.job import UNLIMITED_TURNS, Framework, Job
+from libra.config._frameworks.options import setting
+from libra.config._frameworks.settings import ENTRY, Settings
 from sim.advice._readers.accounting import OTHER_PURPOSE, is_foreign, suspects
-from sim.advice._readers.dialect import SAMPLES
-from sim.advice._readers.job import UNLIMITED_TURNS, Framework, Job
-from sim.advice._readers.options import setting
-from sim.advice._readers.settings import ENTRY, Settings
 from sim.advice._readers.trainers import Loop, loop_of, parse_python
 
 _TURNS: Final = r"[._-](max|n|num|total)[_-](\w+[_-])?turns?(_num)?$|turn[_-]limit$|hops$"

@@ -6,11 +6,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from libra.config._frameworks import verl
+from libra.config._frameworks.files import config_file, program_file, read_text
+from libra.config._frameworks.job import Framework
+from libra.config._frameworks.settings import read_yaml
 from libra.core.errors import UserError
-from sim.advice._readers.dialects import easyr1, nemo_rl, slime, trl, verl
-from sim.advice._readers.files import config_file, program_file, read_text
-from sim.advice._readers.job import Framework
-from sim.advice._readers.settings import read_yaml
+from sim.advice._readers.dialects import easyr1, nemo_rl, slime, trl
 
 FRAMEWORKS: Final[tuple[Framework, ...]] = (easyr1, verl, slime, trl, nemo_rl)
 """The first that recognises a file reads it, so a fork stands before its origin."""

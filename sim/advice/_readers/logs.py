@@ -13,14 +13,17 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from pathlib import Path
 from statistics import median
-from typing import Any, Final, TextIO
+from typing import TYPE_CHECKING, Any, Final, TextIO
 
+from libra.config._frameworks.files import encoding_of, require_file
+from libra.config._frameworks.settings import holding, leaves, to_number
 from libra.core.errors import UserError
 from libra.system.tables.streams import BadRecord
 from sim.advice._readers.dumps import Dump, DumpFinder
-from sim.advice._readers.files import encoding_of, require_file
 from sim.advice._readers.frameworks import FRAMEWORKS, TITLES
-from sim.advice._readers.settings import holding, leaves, to_number
+
+if TYPE_CHECKING:
+    from libra.config._frameworks.hosted import HostedJob
 
 _METRICS: Final = [each.DIALECT.metrics for each in FRAMEWORKS]
 _FIGURES: Final = {
@@ -56,7 +59,7 @@ class Log:
     time of the reward function after generation. steps: the figures of each step that counts.
     decoding_s, reshard_s: within generation. gpus, trajectories: as the log's throughput and tokens imply them.
     rollout_s: of a whole batch, even where it overlaps training. command: the last launch that the log shows.
-    profile: of the framework that wrote it, unless it is a table.
+    profile: of the framework that wrote it, unless it is a table. recorded: the job, if `path` is its record.
     """
 
     path: Path
@@ -91,6 +94,7 @@ class Log:
     rollout_s: float | None = None
     command: str = ""
     profile: str = ""
+    recorded: "HostedJob | None" = field(default=None, repr=False)
 
 
 class _Steps:

@@ -6,11 +6,11 @@ from itertools import pairwise
 from statistics import mean
 from typing import Final
 
+from libra.config._frameworks.files import read_text
+from libra.config._frameworks.job import Job
+from libra.config._frameworks.settings import Settings
 from libra.core.errors import UserError
-from sim.advice._readers.files import read_text
-from sim.advice._readers.job import Job
 from sim.advice._readers.logs import Log
-from sim.advice._readers.settings import Settings
 from sim.advice._readers.source import Source, priced_job
 from sim.advice._readers.syntax.shell import ORIGIN_MARK
 

@@ -13,16 +13,9 @@ from typing import Final
 
 import yaml
 
-from libra.config.document import Document
-from libra.core._parts import Option
-from libra.core.errors import UserError
-from sim.advice._readers.accounting import is_foreign, misspellings, require_sizes
-from sim.advice._readers.algorithm import Algorithm
-from sim.advice._readers.dialect import Dialect
-from sim.advice._readers.dialects import trl
-from sim.advice._readers.dialects.trl_program import TRAINER_KEY, UNDECIDED, Program, literal
-from sim.advice._readers.dumps import Dump
-from sim.advice._readers.files import (
+from libra.config._frameworks.algorithm import Algorithm
+from libra.config._frameworks.dialect import Dialect
+from libra.config._frameworks.files import (
     config_file,
     default_config_file,
     hydra_call,
@@ -31,10 +24,8 @@ from sim.advice._readers.files import (
     program_file,
     read_text,
 )
-from sim.advice._readers.forks import Fork, fork_of
-from sim.advice._readers.frameworks import TITLES, framework_of_command, framework_of_keys, imports_trl
-from sim.advice._readers.job import Framework, Job
-from sim.advice._readers.settings import (
+from libra.config._frameworks.job import Framework, Job
+from libra.config._frameworks.settings import (
     ENTRY,
     Changes,
     Entry,
@@ -44,8 +35,17 @@ from sim.advice._readers.settings import (
     members,
     read_yaml,
 )
+from libra.config._frameworks.words import Span, Word, edited
+from libra.config.document import Document
+from libra.core._parts import Option
+from libra.core.errors import UserError
+from sim.advice._readers.accounting import is_foreign, misspellings, require_sizes
+from sim.advice._readers.dialects import trl
+from sim.advice._readers.dialects.trl_program import TRAINER_KEY, UNDECIDED, Program, literal
+from sim.advice._readers.dumps import Dump
+from sim.advice._readers.forks import Fork, fork_of
+from sim.advice._readers.frameworks import TITLES, framework_of_command, framework_of_keys, imports_trl
 from sim.advice._readers.syntax.shell import ORIGIN_MARK, Launch, Reading, folders_of, follow
-from sim.advice._readers.syntax.words import Span, Word, edited
 from sim.advice._readers.trainers import parse_python
 
 _SWITCHES: Final = {"true": "", "false": None}

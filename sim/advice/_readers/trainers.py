@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from libra.config._frameworks.files import is_file, read_text, roots_of
+from libra.config._frameworks.settings import Settings
 from libra.core.errors import UserError
-from sim.advice._readers.files import is_file, read_text, roots_of
-from sim.advice._readers.settings import Settings
 
 _OTHER_WORK: Final = r"(^|_)(val|eval|test|save|load|dump)"
 _MOST_FILES: Final = 10

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Any
 
+from libra.config._frameworks.hosted_experiment import hosted_warnings
 from libra.config._runnable.marks import faults, refusal_warnings, simulated_only
 from libra.config.job._engines.fast_rollouts import unused_draft
 from libra.config.job._recorded_sizes import contradictions
@@ -35,6 +36,7 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
     broken = faults(resolved)
     warnings = [] if source is None else contradictions(experiment, source, resolved.workload_folder)
     warnings += [] if source is None else workload_warnings(source)
+    warnings += hosted_warnings(resolved)
     warnings += context_warnings(experiment.model_arch_config, rollout.max_model_len)
     warnings += model_warnings(experiment)
     warnings += unused_draft(rollout.engine.speculation)

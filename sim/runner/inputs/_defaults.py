@@ -4,6 +4,7 @@ from collections.abc import Callable
 
 import numpy as np
 
+from libra.config._frameworks.hosted_experiment import hosted_notes
 from libra.config._workload import workload_of
 from libra.config.job._concurrency import staleness_window
 from libra.config.job.trainer_spec import SYNC_MODE
@@ -65,7 +66,7 @@ def input_notes(resolved: Resolved, source: WorkloadSource) -> list[str]:
     notes = workload_notes(source)
     if any(getattr(chosen.entry.policy, "prompt_columns", ()) for chosen in resolved.policies.values()):
         notes = [each.replace("columns ignored:", "columns read only as prompt_columns:") for each in notes]
-    return [*understood, *notes, *_cut_notes(resolved, source)]
+    return [*understood, *notes, *hosted_notes(resolved), *_cut_notes(resolved, source)]
 
 
 def opened_workload(resolved: Resolved) -> tuple[WorkloadSource, list[str]]:

@@ -6,7 +6,6 @@ python -m tests.support.verl_cpu.calls MODEL
 import asyncio
 import json
 import os
-import socket
 import sys
 import time
 from collections import Counter
@@ -19,10 +18,10 @@ from transformers import AutoTokenizer
 from verl.workers.rollout.llm_server import LLMServerClient
 from verl.workers.rollout.router import get_router_handle
 
-from executor.runtime.verl import _hooks
-from executor.runtime.verl._callback import begin
-from executor.runtime.verl._link import GroupArrived
-from executor.runtime.verl._turns import Engines, Sample
+from executor.verl import _hooks
+from executor.verl._callback import begin, hook_settings, plain_config
+from executor.verl._link import GroupArrived
+from executor.verl._turns import Engines, Sample
 from libra.core.ids import EndReason
 from libra.record.reader import Run
 from tests.support import verl_stand_in
@@ -43,15 +42,10 @@ class Session:
 
     def __init__(self, config, servers, engines, name, /, **settings):
         given = {"out": name, "hardware": "CPU", **settings}
-        self.attempt, job = begin(given, lambda key: OmegaConf.select(config, key))
-        where = {
-            "journal": str(self.attempt.journal),
-            "host": socket.gethostname(),
-            "timeout_s": job.timeout_s,
-        }
-        OmegaConf.update(config, "libra", where, force_add=True)
+        self.attempt, job = begin(given, plain_config(config))
+        OmegaConf.update(config, "libra", hook_settings(self.attempt, job), force_add=True)
         self.balancer, self.out, self._num_groups = get_router_handle(servers), Path(name), 0
-        self.client = _hooks.start_driver(config, self.balancer)
+        self.client = _hooks.start_driver(config, LLMServerClient(config, self.balancer))
         self.link = self.client.connect(engines)
 
     def start(self, prompts, sampling):
@@ -151,7 +145,8 @@ async def faults(config, servers, prompts):
 
 async def cost(config, servers, prompts):
     """The CPU milliseconds of a call in the worker, the load balancer and the driver, with and without Libra."""
-    session = Session(config, servers, verl_stand_in.ENGINES, "cost")
+    policy = {"policy": "least_connections", "config": {"max_queue_length": NUM_CALLS}}
+    session = Session(config, servers, verl_stand_in.ENGINES, "cost", **policy)
     plain, actors = LLMServerClient(config, session.balancer), (session.balancer, session.client._driver)
 
     async def spent_ms(run):

@@ -25,7 +25,7 @@ from libra.config.job._completing.real_job import (
 )
 from libra.config.job._completing.table import TABLE_KEYS, fill_from_table, has_table
 from libra.config.job._origins import PLANNED, RESUMED, fill
-from libra.config.job._recorded_job import fill_from_record
+from libra.config.job._recorded_job import fill_from_record, sample_long_record
 from libra.config.job._short_keys import expand_short_keys
 from libra.config.job.priced_model import require_trained_model
 from libra.config.job.trainer_spec import is_stored
@@ -96,6 +96,7 @@ def complete(
         return []
     expand_short_keys(document)
     fill_from_record(document)
+    sample_long_record(document)
     fill_name(document)
     warnings = fill_priced_model(document, stored, runs=runs)
     is_smallest = is_smallest_job(document)

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from sim.advice._readers import dialect
-from sim.advice._readers import job as jobs
-from sim.advice._readers.algorithm import Algorithm, coefficient
-from sim.advice._readers.fitted import verl_costs, verl_host
-from sim.advice._readers.job import Deployment, Engines, Job, MicroBatch, Mode, Scorer, Trainer, Turns
-from sim.advice._readers.settings import Changes, Release, Settings, holding
+from libra.config._frameworks import dialect
+from libra.config._frameworks import job as jobs
+from libra.config._frameworks.algorithm import Algorithm, coefficient
+from libra.config._frameworks.fitted import verl_costs, verl_host
+from libra.config._frameworks.job import Deployment, Engines, Job, MicroBatch, Mode, Scorer, Trainer, Turns
+from libra.config._frameworks.settings import Changes, Release, Settings, holding
 
 NAME: str = "easyr1"
 _ACTOR: Final = "worker.actor."

@@ -5,13 +5,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._frameworks import dialect
+from libra.config._frameworks import job as jobs
+from libra.config._frameworks.algorithm import Algorithm, coefficient, is_true
+from libra.config._frameworks.graphs import graph_changes, with_graphs
+from libra.config._frameworks.job import Deployment, Engines, Job, Mode, Trainer, Turns
+from libra.config._frameworks.settings import Changes, Release, Settings, holding
 from libra.core.errors import UserError
-from sim.advice._readers import dialect
-from sim.advice._readers import job as jobs
-from sim.advice._readers.algorithm import Algorithm, coefficient, is_true
-from sim.advice._readers.graphs import graph_changes, with_graphs
-from sim.advice._readers.job import Deployment, Engines, Job, Mode, Trainer, Turns
-from sim.advice._readers.settings import Changes, Release, Settings, holding
 
 NAME: str = "nemo_rl"
 MODEL_KEY: str = "policy.model_name"

@@ -5,12 +5,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from sim.advice._readers import dialect
-from sim.advice._readers import job as jobs
-from sim.advice._readers.algorithm import Algorithm, coefficient
-from sim.advice._readers.graphs import graph_changes, with_graphs
-from sim.advice._readers.job import Deployment, Engines, Job, MicroBatch, Mode, Scorer, Trainer, Turns
-from sim.advice._readers.settings import ENTRY, Changes, Release, Settings, holding
+from libra.config._frameworks import dialect
+from libra.config._frameworks import job as jobs
+from libra.config._frameworks.algorithm import Algorithm, coefficient
+from libra.config._frameworks.graphs import graph_changes, with_graphs
+from libra.config._frameworks.job import Deployment, Engines, Job, MicroBatch, Mode, Scorer, Trainer, Turns
+from libra.config._frameworks.settings import ENTRY, Changes, Release, Settings, holding
 
 NAME: str = "slime"
 MODEL_KEY: str = "--hf-checkpoint"

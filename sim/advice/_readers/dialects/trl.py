@@ -13,18 +13,18 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._frameworks import dialect
+from libra.config._frameworks import job as jobs
+from libra.config._frameworks.algorithm import Algorithm
+from libra.config._frameworks.files import is_file, locate, program_file, read_text, roots_of
+from libra.config._frameworks.job import Deployment, Engines, Job, Mode, Trainer, Turns
+from libra.config._frameworks.options import SET, VERSION, setting
+from libra.config._frameworks.settings import ENTRY, Changes, Entry, Release, Settings, holding, read_yaml
+from libra.config._frameworks.words import Word
 from libra.config._trl.table import ADAM, GRPO, ONLY, SETTINGS
 from libra.core._parts import option
 from libra.core.errors import UserError
-from sim.advice._readers import dialect
-from sim.advice._readers import job as jobs
-from sim.advice._readers.algorithm import Algorithm
 from sim.advice._readers.dialects.trl_program import SIZES, TRAINER_KEY, TRAINERS
-from sim.advice._readers.files import is_file, locate, program_file, read_text, roots_of
-from sim.advice._readers.job import Deployment, Engines, Job, Mode, Trainer, Turns
-from sim.advice._readers.options import SET, VERSION, setting
-from sim.advice._readers.settings import ENTRY, Changes, Entry, Release, Settings, holding, read_yaml
-from sim.advice._readers.syntax.words import Word
 from sim.advice._readers.trainers import trainer_files
 
 NAME: str = "trl"

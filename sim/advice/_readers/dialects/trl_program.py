@@ -7,11 +7,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._frameworks.files import read_text
+from libra.config._frameworks.settings import Changes, Entry, Settings
+from libra.config._frameworks.words import Span, Word, edited
 from libra.config._trl.table import SETTINGS
-from sim.advice._readers.files import read_text
-from sim.advice._readers.settings import Changes, Entry, Settings
 from sim.advice._readers.syntax.values import REST, Fields, Open, Values, left_open
-from sim.advice._readers.syntax.words import Span, Word, edited
 from sim.advice._readers.trainers import parse_python, trainer_files
 
 TRAINER_KEY: Final = "--trainer_class"

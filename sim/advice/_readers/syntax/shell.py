@@ -17,9 +17,9 @@ from typing import Final
 
 from tree_sitter import Node
 
+from libra.config._frameworks.files import locate, read_text, roots_of, search
+from libra.config._frameworks.words import ANY, Code, Expander, Span, Word
 from libra.core.errors import UserError
-from sim.advice._readers.files import locate, read_text, roots_of, search
-from sim.advice._readers.syntax.words import ANY, Code, Expander, Span, Word
 
 ORIGIN_MARK: Final = "# Written by `libra advise` from "
 """Begins the line by which a changed script finds the files that its original sources."""

@@ -14,7 +14,6 @@ from types import SimpleNamespace
 import numpy as np
 import pandas as pd
 import pytest
-from libra.config.job._smallest_job import complete_job
 from tqdm import tqdm
 
 import executor
@@ -34,6 +33,7 @@ from libra.config._runnable.fp8 import check_fp8
 from libra.config._runnable.sampling import check_sampling
 from libra.config._trl.table import LORA, LORA_ONLY, MODIFIERS, NEUTRAL, ONLY, SETTINGS
 from libra.config.document import load_document
+from libra.config.job._completing.released import complete_job
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 

@@ -9,7 +9,7 @@ from executor.cli.loading import load
 from executor.runtime.store.run_folder import RunFolder, identity
 from libra.config.document import load_document
 from libra.config.job import _this_machine
-from libra.config.job._smallest_job import complete_job
+from libra.config.job._completing.released import complete_job
 from libra.core.errors import UserError
 from sim.cli.main import main as simulate
 

@@ -1,173 +1,256 @@
-"""Rollouts as people have them: tables of lengths, DataFrames, and prompts with their completions."""
+"""What is refused, counted or said of saved rollouts that are incomplete or can be read in two ways."""
 
-import json
-import re
+import os
+import pickle
+import zipfile
+from pathlib import Path
 
+import numpy as np
 import pandas as pd
 import pytest
-import yaml
 
-from executor.runtime.world.source import task_columns
-from executor.tasks.environments.base import Task
+import sim
 from libra.core.errors import UserError
-from libra.system.tables.reader import TableFile
-from libra.workloads._shaping.prompt_columns import workload_columns
 from libra.workloads.check import check_trace, drain
+from libra.workloads.opening import open_workload, workload_notes
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
-from sim.cli.main import main
+from tests.support import saved_rollouts as forms
+from tests.support.saved_rollouts import Sample, write_lines
 
-ROWS = [(f"q{i // 8}", 200 + i // 8, 900 + 37 * i) for i in range(64)]
-OWN = "prompt_id,prompt_tokens,output_tokens"
-CALL = {"id": "c", "type": "function", "function": {"name": "python", "arguments": json.dumps("x; " * 132)}}
-COMPLETION = [
-    {"role": "assistant", "content": "", "tool_calls": [json.dumps(CALL)]},
-    {"role": "tool", "content": "page" * 600, "tool_calls": None},
-    {"role": "assistant", "content": "It is the 2nd one.  ", "tool_calls": None},
-]
-RESULTS = [
-    {"example_id": n // 2, "prompt": [{"role": "user", "content": "Why?" * 10}], "completion": COMPLETION}
-    for n in range(4)
-]
-
-
-def write_csv(folder, header, rows=ROWS):
-    path = folder / "rollouts.csv"
-    path.write_text("\n".join([header, *(",".join(map(str, row)) for row in rows)]) + "\n")
-    return path
+JOB = {
+    "hardware_config": "H100",
+    "cluster": {"num_nodes": 1, "gpus_per_node": 8},
+    "model_arch_config": "Qwen3-8B",
+}
+PLACED = JOB | {
+    "colocate": True,
+    "train_gpus": 8,
+    "heterogeneous_rollout": {"instances": [{"tp": 2, "count": 4}]},
+}
 
 
-def write_records(folder, records):
-    path = folder / "rollouts.jsonl"
-    path.write_text("".join(json.dumps(record) + "\n" for record in records))
-    return path
-
-
-def played(path, **options):
-    config = TurnTableWorkload(path=str(path), repeat=1, **options)
-    (chunk,) = drain(TurnTableSource(config, seed=0, n_samples=1, base_dir=path.parent))
-    return chunk
-
-
-@pytest.mark.parametrize(
-    "header", [OWN, "uid,prompt_len,response_len", "Example ID,Input Tokens,Completion Tokens"]
-)
-def test_a_table_of_lengths_keeps_its_groups_and_is_described_in_three_lines(tmp_path, capsys, header):
-    assert main(["check", str(write_csv(tmp_path, header))]) == 0
-    assert capsys.readouterr().out.splitlines()[1:4] == [
-        "groups: 8 of 8 rollouts, 64 in all",
-        "turns: 1 a rollout, 64 in all",
-        "tokens (P50 / P90 / P99 / max): prompt 204 / 207 / 207 / 207, output 2,066 / 2,998 / 3,208 / 3,231",
+def samples(num_steps=2, num_groups=2, spans=(100,), **more):
+    return [
+        Sample(step, step * num_groups + prompt, prompt, index, 20, list(spans), 1.0, **more)
+        for step in range(1, num_steps + 1)
+        for prompt in range(num_groups)
+        for index in range(4)
     ]
 
 
-@pytest.mark.parametrize(("second_length", "prompt_ids"), [(50, [0, 0, 0, 0]), (70, [1, 1, 0, 0])])
-def test_each_step_has_its_own_groups_and_the_same_prompt_keeps_its_id(tmp_path, second_length, prompt_ids):
-    rows = [(10, "a", second_length, 3), (9, "a", 50, 1), (10, "a", second_length, 4), (9, "a", 50, 2)]
-    chunk = played(write_csv(tmp_path, f"global_step,{OWN}", rows))
-    assert chunk.output_tokens.tolist() == [1, 2, 3, 4]
-    assert chunk.group_id.tolist() == [0, 0, 1, 1]
-    assert chunk.prompt_id.tolist() == prompt_ids
+def read(path, **settings):
+    workload = TurnTableWorkload(path=str(path), repeat=1, **settings)
+    source = TurnTableSource(workload, seed=0, n_samples=1, base_dir=Path())
+    return source.turn_data(), [*source.warnings, *source.notes]
+
+
+def saved(tmp_path, rows):
+    if isinstance(rows, pd.DataFrame):
+        rows.to_csv(tmp_path / "rollouts.csv", index=False)
+        return tmp_path / "rollouts.csv"
+    write_lines(tmp_path / "rollouts.jsonl", rows)
+    return tmp_path / "rollouts.jsonl"
+
+
+def answer(output, prompt="user\nPlay.\nassistant\n"):
+    return {"input": prompt, "output": output, "score": 1.0, "step": 1}
+
+
+def lengths(num_rows=64):
+    rows = np.arange(num_rows)
+    return pd.DataFrame(
+        {"prompt_id": rows // 4, "prompt_tokens": 50, "output_tokens": 100 + rows, "reward": rows % 2}
+    )
 
 
 @pytest.mark.parametrize(
-    ("header", "rows", "named", "num_turns"),
+    ("prompt", "opening", "closing"),
     [
-        ("uid,prompt_len,response_len,gen_len", [(*row, 5) for row in ROWS], "response_len or gen_len", 64),
-        ("uid,task,prompt_len,response_len", [(row[0], *row) for row in ROWS], "task or uid", 64),
-        ("puzzle,prompt_tokens,output_tokens", ROWS, "puzzle", 64),
-        ("prompt_id,prompt_tokens,size", ROWS, "size", 64),
-        ("prompt_id,a,b", ROWS, "a may be the prompt's tokens, and b", 64),
+        ("user\nPlay.\nassistant\n", "\nuser\n", "\nassistant\n"),
+        ("user\nPlay.\nassistant\n<think>\n", "user\n", "\nassistant\n"),
+        ("user\n\nPlay.assistant\n\n", "user\n\n", "assistant\n\n"),
+        ("user\nPlay.\nmodel\n", "\nuser\n", "\nmodel\n"),
         (
-            f"trajectory_id,round,{OWN}",
-            [(i, t, q, n + t * 9000, out * (1 - t)) for i, (q, n, out) in enumerate(ROWS) for t in (0, 1)],
-            "trajectory_id",
-            128,
+            "Play.",
+            "<|start_header_id|>ipython<|end_header_id|>",
+            "<|start_header_id|>assistant<|end_header_id|>",
         ),
+        ("Play.", "<\uff5cUser\uff5c>", "<\uff5cAssistant\uff5c>"),
+        ("Play.", "<|observation|>", "<|assistant|>"),
     ],
-)  # fmt: skip
-def test_an_ambiguous_table_gets_one_line_with_a_mapping_that_works(tmp_path, header, rows, named, num_turns):
-    path = write_csv(tmp_path, header, rows)
-    with pytest.raises(UserError, match=named) as caught:
-        check_trace(path)
-    (mapping,) = re.findall(r"\{.*\}", str(caught.value))
-    assert "\n" not in str(caught.value)
-    figures = check_trace(path, columns=yaml.safe_load(mapping)).figures
-    assert (figures["num_groups"], figures["num_turns"]) == (8, num_turns)
-    assert (figures["first_prompt_tokens"]["max"], figures["turn_output_tokens"]["max"]) == (207, 3231)
+)
+def test_what_an_environment_says_between_role_markers_is_input(tmp_path, prompt, opening, closing):
+    output = f"{opening}{'obs ' * 800}{closing}".join(["abc " * 100] * 3)
+    turns, _ = read(saved(tmp_path, [answer(output, prompt)]))
+    assert turns.output_tokens.tolist() == [100] * 3
+    assert turns.prompt_tokens[-1] == pytest.approx(1820, abs=40)
 
 
-def test_a_missing_prompt_id_is_refused_at_its_line(tmp_path):
-    with pytest.raises(UserError, match="line 3, column uid: is empty"):
-        check_trace(write_csv(tmp_path, "uid,prompt_len,response_len", [("a", 5, 5), ("", 5, 6)]))
+def test_words_that_name_a_role_are_the_models_own(tmp_path):
+    output = "First I ask the user\nand then the tool\nfor a model\nof it." + "abc " * 100
+    assert read(saved(tmp_path, [answer(output)]))[0].output_tokens.tolist() == [114]
 
 
-@pytest.mark.parametrize("columns", [{}, {"input": "prompt", "output": "completion"}])
-def test_tool_replies_are_input_and_tool_calls_are_output(tmp_path, columns):
-    chunk = played(write_records(tmp_path, RESULTS), columns=columns)
-    assert chunk.group_id.tolist() == [0, 0, 1, 1]
-    assert chunk.output_tokens.tolist() == [101, 5] * 4
-    assert chunk.prompt_tokens.tolist() == [10, 711] * 4
-    assert chunk.tool_names[chunk.tool[0]] == "python"
+def test_text_whose_speaker_is_unclear_is_refused_with_both_readings_unless_it_is_rare(tmp_path):
+    unclear = answer("abc " * 100 + "\nUser: " + "obs " * 200 + "\nAssistant: " + "abc " * 100, "User: Play.")
+    path = saved(tmp_path, [unclear])
+    with pytest.raises(
+        UserError, match=r"line 1: 'User: obs.*\{generated: output\} or to \{dialogue: output\}"
+    ):
+        read(path)
+    assert read(path, columns={"generated": "output"})[0].output_tokens.tolist() == [405]
+    assert read(path, columns={"dialogue": "output"})[0].output_tokens.tolist() == [100, 100]
+    said = read(saved(tmp_path, [unclear, *[answer("abc")] * 39]))[1]
+    assert said[0].startswith("1 of 40 rollouts may hold an environment's text")
 
 
-@pytest.mark.parametrize("stored", [[CALL], [json.dumps(CALL)], json.dumps([CALL]), CALL])
-def test_a_tool_call_has_its_tokens_however_it_is_stored(tmp_path, stored):
-    messages = [{"role": "user", "content": "Add."}, {"role": "assistant", "tool_calls": stored}]
-    assert played(write_records(tmp_path, [{"messages": messages}])).output_tokens.tolist() == [101]
+@pytest.mark.parametrize(("spans", "resumed"), [([6000], 5500), ([6000], 6000), ([3000, 500, 3000], 4000)])
+def test_a_resumed_sample_of_slime_generated_its_masked_start(tmp_path, spans, resumed):
+    turns, _ = read(saved(tmp_path, [forms.slime_row(samples(spans=spans, resumed=resumed)[0])]))
+    assert turns.prompt_tokens[0] == 20
+    assert turns.output_tokens.tolist() == pytest.approx(spans[::2], abs=10 * (len(spans) > 1))
+    assert turns.prompt_tokens[-1] + turns.output_tokens[-1] == 20 + sum(spans)
 
 
-def test_a_completion_with_a_broken_message_is_not_read_as_text(tmp_path):
-    broken = RESULTS[0] | {"completion": [{"content": "No role."}, *COMPLETION]}
-    with pytest.raises(UserError, match="line 1: message 1 has no role"):
-        played(write_records(tmp_path, [broken]))
+def test_no_code_of_a_pt_file_runs_and_numpys_rewards_are_read(tmp_path):
+    class Trap:
+        def __reduce__(self):
+            return os.mkdir, (str(tmp_path / "made"),)
+
+    row = forms.slime_row(samples()[0]) | {
+        "reward": np.float32(0.5),
+        "metadata": Trap(),
+        "experts": np.ones(3),
+    }
+    with zipfile.ZipFile(tmp_path / "0.pt", "w") as archive:
+        archive.writestr("0/data.pkl", pickle.dumps({"rollout_id": 0, "samples": [row]}, protocol=2))
+    assert read(tmp_path / "0.pt")[0].reward.tolist() == [0.5]
+    assert not (tmp_path / "made").exists()
 
 
-def test_examples_in_the_prompt_are_not_generated(tmp_path):
-    record = {"prompt": COMPLETION, "completion": [{"role": "assistant", "content": "Four"}]}
-    chunk = played(write_records(tmp_path, [record]))
-    assert (chunk.prompt_tokens.tolist(), chunk.output_tokens.tolist()) == ([706], [1])
+def test_verls_padding_is_left_out_and_the_parts_of_a_sample_are_joined(tmp_path):
+    keys = ["a_0_0", "a_0_1", "a_1_0", "b_0_0", f"pad{'0' * 32}_0_0"]
+    turns, _ = read(saved(tmp_path, [answer("abc ") | {"uid": key} for key in keys]))
+    assert (turns.group_id.tolist(), np.diff(turns.first_turn).tolist()) == ([0, 0, 1], [2, 1, 1])
 
 
-def test_a_slime_sample_is_split_at_its_loss_mask(tmp_path):
-    sample = {"group_index": 7, "prompt": "Why?", "response": "So.", "reward": {"score": 1.0, "acc": True}}
-    sample |= {"tokens": list(range(30)), "response_length": 20}
-    masked = sample | {"loss_mask": [1] * 3 + [0] * 12 + [1] * 5}
-    chunk = played(write_records(tmp_path, [masked, sample]))
-    assert chunk.prompt_tokens.tolist() == [10, 25, 10]
-    assert chunk.output_tokens.tolist() == [3, 5, 20]
-    assert (chunk.group_id.tolist(), chunk.reward.tolist()) == ([0, 0], [1, 1])
-    with pytest.raises(UserError, match="line 1: loss_mask has 2 entries, but response_length is 20"):
-        played(write_records(tmp_path, [sample | {"loss_mask": [1, 1]}]))
+def test_the_reward_columns_of_trl_are_summed_and_named(tmp_path):
+    row = {"step": 1, "prompt": "Add.", "completion": "2", "right": 1.0, "tidy": 0.5, "advantage": 0.0}
+    turns, said = read(saved(tmp_path, [row, row | {"tidy": float("nan")}]))
+    assert turns.reward.tolist() == [1.5, 1.0]
+    assert any("the sum of right, tidy" in each for each in said)
 
 
-@pytest.mark.parametrize("records", [RESULTS, [dict(zip(OWN.split(","), row, strict=True)) for row in ROWS]])
-def test_a_dataframe_and_its_csv_read_like_the_file(tmp_path, monkeypatch, records):
-    monkeypatch.chdir(tmp_path)
-    frame = pd.DataFrame(records)
-    frame.to_csv("saved.csv")
-    expected = check_trace(write_records(tmp_path, records)).overview
-    for given in (frame, frame.set_index(frame.columns[0]), tmp_path / "saved.csv"):
-        assert check_trace(given).overview == expected
-    assert check_trace(frame).path == check_trace(frame.copy()).path
-    with pytest.raises(UserError, match="the DataFrame is empty"):
-        check_trace(frame[:0])
+@pytest.mark.parametrize(
+    ("dropped", "fix"),
+    [
+        ([], r"for turns set .*\{trajectory_id: episode_id, turn: turn_idx\}"),
+        (["turn_idx"], "add a column turn"),
+    ],
+)
+def test_a_table_that_looks_like_turns_is_refused_with_both_readings(tmp_path, dropped, fix):
+    rows = [(each // 8, each, turn, 300 + 700 * turn, 60) for each in range(16) for turn in range(3)]
+    table = pd.DataFrame(
+        rows, columns=["prompt_id", "episode_id", "turn_idx", "prompt_tokens", "output_tokens"]
+    )
+    with pytest.raises(
+        UserError, match=f"a whole rollout, or a turn of the one that episode_id names.*{fix}"
+    ):
+        read(saved(tmp_path, table.drop(columns=dropped)))
+    turns, _ = read(saved(tmp_path, table), columns={"trajectory_id": "episode_id", "turn": "turn_idx"})
+    assert np.diff(turns.first_turn).tolist() == [3] * 16
 
 
-@pytest.mark.parametrize("suffix", ["csv", "jsonl", "parquet"])
-def test_prompt_columns_have_the_same_types_in_both_drivers(tmp_path, suffix):
-    own = {"is_hard": [True, False], "level": [2.0, float("nan")], "code": ["007", "8"]}
-    frame = pd.DataFrame({"uid": ["a", "b"], "prompt_len": 5, "response_len": 9, **own})
-    path = tmp_path / f"rollouts.{suffix}"
-    {
-        "csv": lambda: frame.to_csv(path, na_rep="NaN"),
-        "jsonl": lambda: frame.to_json(path, orient="records", lines=True),
-        "parquet": lambda: frame.to_parquet(path),
-    }[suffix]()
-    config = TurnTableWorkload(path=path.name)
-    simulated = workload_columns(config, list(own), 0, tmp_path)
-    tasks = [Task(i, "text", meta={"row": row}) for i, (_, row) in enumerate(TableFile(path).values())]
-    real = task_columns(tasks, list(own))
-    assert simulated(0) == real(0) == '{"is_hard": true, "level": 2.0, "code": "007"}'
-    assert simulated(1) == real(1) == '{"is_hard": false, "level": null, "code": "8"}'
-    with pytest.raises(UserError, match="'response_len' is not known before a rollout"):
-        workload_columns(config, ["response_len"], 0, tmp_path)
+def test_the_index_of_a_sample_and_a_count_of_turns_are_no_turns(tmp_path):
+    table = lengths().assign(
+        sample_idx=np.arange(64) % 4, num_turns=1 + np.arange(64) % 3, episode_id=range(64)
+    )
+    assert check_trace(saved(tmp_path, table)).num_trajectories == 64
+
+
+@pytest.mark.parametrize("column", ["output_tokens", "reward"])
+def test_a_few_spoilt_cells_are_named_and_counted_and_many_refuse_the_file(tmp_path, column):
+    table = lengths().astype(object)
+    table.loc[[5, 9], column] = "#VALUE!"
+    turns, said = read(saved(tmp_path, table))
+    assert any(each.startswith("2 of 64 ") and f"line 7, column {column}: '#VALUE!'" in each for each in said)
+    assert (len(turns.reward), np.isnan(turns.reward).sum()) == (
+        (62, 0) if column == "output_tokens" else (64, 2)
+    )
+    table.loc[10:12, column] = "#VALUE!"
+    with pytest.raises(UserError, match=f"line 7, column {column}"):
+        read(saved(tmp_path, table))
+
+
+def test_rewards_that_say_they_are_missing_never_refuse_a_file(tmp_path):
+    table = lengths(4).assign(reward=["NaN", "None", "n/a", "1"])
+    assert np.isnan(read(saved(tmp_path, table))[0].reward).tolist() == [True, True, True, False]
+
+
+def test_the_last_line_of_a_killed_job_is_named_and_left_out(tmp_path):
+    path = saved(tmp_path, [answer("abc")] * 40)
+    path.write_text(path.read_text()[:-20])
+    turns, said = read(path)
+    assert len(turns.reward) == 39
+    assert "1 of 40 records cannot be read" in said[0]
+    assert "line 40" in said[0]
+
+
+def test_a_folder_of_tables_names_the_file_of_a_fault_and_takes_no_steps_from_shards(tmp_path):
+    for number in range(2):
+        lengths(8).to_csv(tmp_path / f"part-{number}.csv", index=False)
+    assert check_trace(tmp_path).overview[0].startswith("groups: 2 of 8 rollouts")
+    lengths(8).assign(output_tokens=1.5).to_csv(tmp_path / "part-2.csv", index=False)
+    with pytest.raises(UserError, match=r"line 2 of part-2\.csv, column output_tokens"):
+        check_trace(tmp_path)
+    lengths(8).drop(columns="reward").to_csv(tmp_path / "part-2.csv", index=False)
+    with pytest.raises(UserError, match=r"part-2\.csv: has the columns .* but part-0\.csv has"):
+        check_trace(tmp_path)
+
+
+def test_a_folder_with_several_runs_is_refused(tmp_path):
+    for name in ("first", "second"):
+        forms.nemo_rl(tmp_path / name, samples())
+    with pytest.raises(
+        UserError, match=r"2 runs or tables \(first/exp_001/, second/exp_001/\); name a folder"
+    ):
+        check_trace(tmp_path)
+
+
+def test_a_short_run_draws_whole_steps_from_each_stretch_of_the_job(tmp_path):
+    rows = np.arange(12 * 16)
+    path = saved(tmp_path, lengths(len(rows)).assign(step=rows // 16, prompt_id=rows // 4 % 8))
+    opened = {}
+    for order, seed in (("file", 0), ("sample", 0), ("sample", 1)):
+        workload = TurnTableWorkload(path=str(path), order=order)
+        source = open_workload(workload, seed=seed, n_samples=4, base_dir=Path(), trained_groups=12)
+        steps = (drain(source)[0].output_tokens[:48].reshape(3, 16) - 100) // 16
+        assert (steps == steps[:, :1]).all()
+        assert any("25% of the recorded rollouts" in each for each in workload_notes(source))
+        opened[order, seed] = steps[:, 0].tolist()
+    assert opened.pop(("file", 0)) == [0, 1, 2]
+    assert [[step // 4 for step in each] for each in opened.values()] == [[0, 1, 2]] * 2
+    assert opened["sample", 0] != opened["sample", 1]
+
+
+@pytest.mark.slow
+def test_without_prompt_ids_groups_are_of_distinct_rows_and_the_result_warns():
+    table = lengths().assign(step=np.arange(64) // 32)
+    job = PLACED | {"n_samples": 4}
+    with_ids, without = (
+        sim.run(job | {"workload": each}).record for each in (table, table.drop(columns="prompt_id"))
+    )
+    assert sorted(without.trajectories["output_tokens"]) == table["output_tokens"].tolist()
+    assert without.end_s == with_ids.end_s
+    assert set(without.manifest["warnings"]) - set(with_ids.manifest["warnings"]) == {
+        "the trace has no prompt ids, so every 4 consecutive rollouts form a group; add the column prompt_id"
+    }
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("save", [forms.verl, forms.trl, forms.messages])
+def test_a_run_takes_its_batch_from_the_steps_and_a_prompt_returns_as_itself(tmp_path, save):
+    save(tmp_path, samples(num_steps=3, num_groups=8))
+    run = sim.run(PLACED | {"workload": str(tmp_path)}).record
+    assert (run.config["batch_size"], run.config["n_samples"], len(run.train_steps)) == (32, 4, 3)
+    assert (run.trajectories["group_id"].nunique(), run.trajectories["prompt_id"].nunique()) == (24, 8)

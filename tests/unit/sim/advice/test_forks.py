@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
+from libra.config._frameworks.job import Mode
 from libra.core.errors import UserError
 from sim.advice._preparing import prepare
-from sim.advice._readers.job import Mode
 from sim.advice._readers.source import open_source, rewritten
 from sim.advice._request import Request, read_inputs
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import sim
-from sim.advice._readers.job import (
+from libra.config._frameworks.job import (
     DYNAMIC,
     DYNAMIC_PASSES,
     FUSED,

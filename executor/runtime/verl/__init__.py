@@ -1,9 +1,0 @@
-"""Runs Libra's controller inside a verl job, which it routes and records (docs/how-to/verl.md).
-
-`Libra` is the Hydra callback that users name in verl's command. Start reading at `_callback.py`. Only `_hooks.py`
-imports verl and Ray, and only a verl job imports that module.
-"""
-
-from executor.runtime.verl._callback import Libra
-
-__all__ = ["Libra"]

@@ -1,0 +1,209 @@
+"""Checks what verl's command gives to Libra, and makes the experiment of the controller that follows the job."""
+
+import math
+from collections.abc import Mapping
+from contextlib import suppress
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Final
+
+from executor.verl._secrets import without_secrets
+from executor.verl._support import PLACE, TESTED_VERSIONS, check_settings
+from libra.config._frameworks import verl
+from libra.config._frameworks.hosted import HostedJob, by_key_path
+from libra.config._models.hub_config import locate_model
+from libra.config._sources.arguments import put_policies
+from libra.config.document import Document, apply_overrides, load_document
+from libra.config.job._origins import fill
+from libra.config.job._this_machine import find_gpus, hardware_of
+from libra.config.policies._snapshots import CapturedPolicies, check_can_travel, own_policies
+from libra.config.policies._verl_host import check_router
+from libra.config.resolve import Resolved, resolve
+from libra.config.validate import validate
+from libra.core.errors import UserError
+from libra.core.ids import EndReason
+from libra.cost.gpu_config import is_gpu_path, read_gpu_file
+from libra.cost.hardware import catalogue_name, find_gpu, find_model
+from libra.record.manifest import RECORDED_PACKAGES, RunInfo, package_versions
+from libra.system.attempts import HOST_JOB_FILE
+
+OWN_ROUTING: Final = "verl"
+"""The policy under which Libra only records."""
+_ROUTING_ONLY: Final = {
+    "train_gpus": 0,
+    "colocate": False,
+    "max_concurrent_rollouts": 10**9,
+    "policies.recovery": {"max_turn_failures": 1, "max_failure_rate": 0.99},
+    "workload": {"kind": "run", "path": "."},
+}
+"""verl trains, starts every sample at once and does not retry a failed call, so the controller only routes."""
+_SHARED_FILES: Final = ("cmlfq_warm_start_tree", "cmlfq_tree_path", "cmlfq_shared_load_dir")
+_UNPRICED: Final = {"name": "verl, not priced", "heterogeneous_rollout": {"instances": [{"tp": 1}]}}
+"""The controller's experiment where a job cannot be priced. It then only follows verl, and needs no costs."""
+
+
+@dataclass(frozen=True, slots=True)
+class Settings:
+    """What verl's command gives to Libra. docs/how-to/verl.md describes each."""
+
+    out: str
+    policy: str = OWN_ROUTING
+    config: dict[str, Any] = field(default_factory=dict[str, Any])
+    hardware: str = ""
+    model: str = ""
+    costs: str = ""
+    timeout_s: float = 60.0
+
+    def __post_init__(self) -> None:
+        if not self.out:
+            raise ValueError("out must name the folder for the record")
+        if not 0 < self.timeout_s < math.inf:
+            raise ValueError(f"timeout_s must be above 0, got {self.timeout_s:g}")
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """A checked job. document: the controller's experiment, with the snapshot of the user's policy.
+
+    routes: otherwise Libra only records. unpriced: why the job cannot be priced, if so.
+    """
+
+    out: Path
+    document: Document
+    hosted: HostedJob
+    timeout_s: float
+    routes: bool
+    unpriced: str = ""
+
+    def resolved(self) -> Resolved:
+        """Return the controller's experiment."""
+        return resolve(self.document, {})
+
+    def info(self) -> RunInfo:
+        """Return the manifest of the record, as it is if the job is killed."""
+        resolved, packages = self.resolved(), package_versions((*RECORDED_PACKAGES, "verl", "ray", "vllm"))
+        seed, policies = resolved.experiment.seed, resolved.policy_hashes()
+        return RunInfo(
+            "executor", resolved.tree(), seed, EndReason.INTERRUPTED, policies=policies, packages=packages
+        )
+
+    def files(self) -> dict[str, bytes]:
+        """Return what the record keeps beside its tables."""
+        return {HOST_JOB_FILE: self.hosted.stored()}
+
+    def notes(self) -> list[str]:
+        """Say who routes, and what the policy or the record has to do without."""
+        if not self.routes:
+            notes = [f"recording into {self.out}"]
+            if (version := self.hosted.verl_version) not in TESTED_VERSIONS:
+                notes.append(
+                    f"WARNING: verl {version} has the hooks that recording needs, but has not been tested"
+                )
+            if self.unpriced:
+                notes.append(f"WARNING: the job is recorded, but cannot be priced as it is: {self.unpriced}")
+            return notes
+        entry = self.resolved().policies["routing"].entry
+        notes = [f"routing with {entry.kind}, and recording into {self.out}", *check_router(entry)]
+        if not self.hosted.has_counters:
+            notes.append(
+                "the policy gets no MetricsSampled; for that, set actor_rollout_ref.rollout.disable_log_stats=false"
+            )
+        return notes
+
+
+def plan_job(given: Mapping[str, Any], config: Mapping[str, Any], version: str = TESTED_VERSIONS[-1]) -> Job:
+    """Check the settings and the policy. Raises UserError, and PolicyError for a constructor that fails.
+
+    config, version: verl's. What Libra cannot find out or price stops only a job that it is to route.
+    """
+    settings = validate(Settings, dict(given), Document(source=PLACE))
+    routes = settings.policy != OWN_ROUTING
+    check_settings(config, routes=routes)
+    costs = _costs(settings)
+    hosted = HostedJob(version, without_secrets(config), _hardware(settings))
+    hosted = replace(hosted, model=_model(settings, hosted))
+    unpriced = ""
+    try:
+        document = _with_policy(_engines(hosted, costs), settings)
+    except Exception as error:
+        if routes:
+            raise
+        document = _with_policy(
+            Document(deepcopy(_UNPRICED)), settings
+        )  # This still refuses a wrong `config`.
+        hosted, unpriced = replace(hosted, is_priced=False), str(error) or repr(error)
+    return Job(Path(settings.out).absolute(), document, hosted, settings.timeout_s, routes, unpriced)
+
+
+def _engines(hosted: HostedJob, costs: Document) -> Document:
+    """Add the job's engines to the user's costs."""
+    if hosted.hardware is None:
+        problem = "is required, because this machine has no GPU to look at"
+        raise UserError(problem, place=PLACE, key="hardware", fix="name the job's, as in hardware: H100")
+    job = hosted.job()
+    tree = hosted.pricing(job).rollout_experiment(job).tree
+    del tree["sim"]
+    fill(costs, by_key_path(tree), "verl's settings")
+    return costs
+
+
+def _with_policy(document: Document, settings: Settings) -> Document:
+    apply_overrides(document, deepcopy(_ROUTING_ONLY), "verl's settings")
+    put_policies(document, {"routing": settings.policy}, settings.config)
+    if entries := own_policies(document):
+        captured = CapturedPolicies(entries)
+        check_can_travel(captured.snapshot)
+        document = replace(document, policies=captured)
+    resolved = resolve(document, {})
+    resolved.experiment.rollout_costs()  # The driver needs them for the size of a KV cache.
+    _check_policy(resolved)
+    return document
+
+
+def _check_policy(resolved: Resolved) -> None:
+    router = resolved.policies["routing"]
+    check_router(router.entry)
+    if columns := resolved.build_controller().prompt_columns:
+        problem = f"asks for the prompt columns {', '.join(columns)}, which it cannot get in a verl job"
+        raise UserError(problem, place=router.entry.kind, fix="choose another policy")
+    for name in _SHARED_FILES:
+        if getattr(router.config, name, ""):
+            raise UserError("has no effect in a verl job", place=PLACE, key=f"config.{name}", fix="remove it")
+
+
+def _costs(settings: Settings) -> Document:
+    document = load_document(Path(settings.costs)) if settings.costs else Document()
+    if others := sorted(document.tree.keys() - {"cost"}):
+        fix = "give a file with only `cost`, as the command `calibrate` writes it"
+        raise UserError("is taken from verl's settings", place=settings.costs, key=others[0], fix=fix)
+    return document
+
+
+def _hardware(settings: Settings) -> str | dict[str, Any] | None:
+    """Return a catalogue name or the GPU's figures, or None if neither the user nor this machine tells."""
+    if not settings.hardware:
+        gpus = find_gpus()
+        with suppress(UserError):
+            return hardware_of(gpus[0]["name"], gpus[0]["total_gib"]) if gpus else None
+        return None
+    try:
+        hardware = (
+            read_gpu_file(Path(settings.hardware)) if is_gpu_path(settings.hardware) else settings.hardware
+        )
+        find_gpu(hardware)
+    except UserError as error:
+        raise UserError(error, place=PLACE, key="hardware") from None
+    return hardware
+
+
+def _model(settings: Settings, hosted: HostedJob) -> str | dict[str, Any] | None:
+    """Return a catalogue name or the model's keys, so that the record can be simulated on another machine."""
+    try:
+        keys = locate_model({"base": settings.model or hosted.settings().peek(verl.MODEL_KEY)}, Path())
+        return catalogue_name(find_model(keys)) or keys
+    except UserError as error:
+        if not settings.model and settings.policy == OWN_ROUTING:
+            return None
+        fix = "give a config.json, or the nearest model of the catalogue, as in model: Qwen3-8B"
+        raise UserError(error.statement, place=PLACE, key="model", fix=fix) from None

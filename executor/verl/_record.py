@@ -1,0 +1,95 @@
+"""The record of a verl job: a folder of attempts, as that of a real run.
+
+While the job runs there is only a journal, so Libra's memory does not grow and a kill loses nothing that was
+reported. The command's process writes its header, the driver appends to it, and the command's process turns it into
+tables at the end. Readers do that for a job that was killed.
+"""
+
+import dataclasses
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from io import BufferedReader
+from pathlib import Path
+from typing import Final, cast
+
+from libra.core.errors import UserError
+from libra.core.ids import EndReason
+from libra.record._journal import header_line, read_journal, rebuild
+from libra.record.manifest import RunInfo
+from libra.system.attempts import ATTEMPTS, LOCK_FILE, RUN_FILE, journals_in
+from libra.system.locks import take_lock
+
+_MAX_REASON: Final = 600
+_SPARE_BYTES: Final = 12 * _MAX_REASON
+"""Blanks after the header, so that a full disk has room for the mark. JSON takes up to 12 bytes for a character."""
+
+
+def say(line: str) -> None:
+    """Print a line into the job's log, which may be on the disk that is full."""
+    with suppress(OSError):
+        sys.stderr.write(f"libra: {line}\n")
+        sys.stderr.flush()
+
+
+def fallback_warning(reason: str, *, routes: bool) -> str:
+    """Return the line that the log and the record get when Libra stops following the job."""
+    what = "routing fell back to verl's own, and the record ends there" if routes else "the record ends early"
+    return f"{what}: {reason}"[:_MAX_REASON]
+
+
+def mark_fallback(journal: Path, warning: str) -> None:
+    """Put the warning into the journal's header, in place. The first one stays."""
+    with suppress(OSError), journal.open("r+b") as file:
+        stored = read_journal(cast(BufferedReader, file))
+        if stored is not None and not stored.info.warnings:
+            info = dataclasses.replace(stored.info, warnings=(warning,))
+            file.seek(0)
+            file.write(header_line(info, stored.files).rstrip())
+
+
+def job_file(journal: Path) -> Path:
+    """Return the file in which the command's process leaves the pickled job for the driver."""
+    return journal.with_suffix(".job")
+
+
+class Attempt:
+    """The next attempt in a folder, which stays locked until `close`. Raises UserError and OSError."""
+
+    def __init__(self, out: Path, info: RunInfo, files: Mapping[str, bytes], job: bytes) -> None:
+        attempts = out / ATTEMPTS
+        is_ours = attempts.is_dir() and not (out / RUN_FILE).exists()
+        if out.exists() and not is_ours and any(out.iterdir()):
+            raise UserError("has files that are no record of a verl job", place=out, fix="give another out")
+        attempts.mkdir(parents=True, exist_ok=True)
+        if (lock := take_lock(out / LOCK_FILE)) is None:
+            raise UserError("another job is recording there", place=out, fix="give another out")
+        names = [*journals_in(attempts), *(path.name for path in attempts.iterdir())]
+        number = 1 + max((int(name) for name in names if name.isdecimal()), default=0)
+        self._lock, self._folder = lock, attempts / f"{number:03d}"
+        self.journal = attempts / f".{self._folder.name}.journal"
+        job_file(self.journal).write_bytes(job)
+        self.journal.write_bytes(header_line(info, files).rstrip() + b" " * _SPARE_BYTES + b"\n")
+
+    def close(self, reason: EndReason) -> None:
+        """Write the tables, and repeat the warning of a fallback. A failure keeps the journal."""
+        try:
+            job_file(self.journal).unlink(missing_ok=True)
+            with self.journal.open("rb") as file:
+                stored = read_journal(file)
+                assert stored is not None
+                is_empty = next(stored.steps, None) is None
+            for warning in stored.info.warnings:
+                say(f"WARNING: {warning}")
+            if is_empty:
+                say("nothing was recorded, because the job did not get as far as its first rollout")
+            else:
+                say(f"writing the record to {self._folder}")
+                rebuild(self.journal, self._folder, ended=reason)
+            self.journal.unlink()
+        except (OSError, UserError) as error:
+            say(
+                f"WARNING: the record was not written ({error}); reading its folder rebuilds it from the journal"
+            )
+        finally:
+            self._lock.let_go()

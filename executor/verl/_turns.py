@@ -1,0 +1,186 @@
+"""Generates the turns of a sample in an agent loop worker, in the chunks and on the servers that the policy chooses.
+
+Outputs are verl's `TokenOutput`. Where a cut turn ends, and which turns must stay whole, is decided by the rules of
+`libra.core._continuation`, as in the executor.
+"""
+
+import math
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache, partial
+from typing import Any, TypeAlias
+
+from executor.verl._link import Answered, Called, Ended, Key, Link, Route
+from executor.verl._record import say
+from libra.core._continuation import ENDED, PAUSED, Continuation, inexact_settings
+
+Send: TypeAlias = Callable[[Route | None, list[int], dict[str, Any]], Awaitable[Any]]
+"""Runs one request, given its route, prompt and sampling settings. Without a route, verl chooses the server."""
+
+
+class ServerLeft(Exception):
+    """verl has removed the server of a request, which has therefore generated nothing."""
+
+
+@dataclass(frozen=True, slots=True)
+class Engines:
+    """What verl's servers do that a cut turn has to repeat. decode: takes token ids and `skip_special_tokens`."""
+
+    prompt_length: int
+    response_length: int
+    max_model_len: int
+    eos_token_ids: frozenset[int]
+    ignore_eos: bool
+    decode: Callable[..., str]
+
+    def max_tokens(self, prompt_tokens: int, sampling: Mapping[str, Any]) -> int:
+        """Return the limit that the server would give to the whole turn."""
+        default = min(self.response_length, self.prompt_length + self.response_length - prompt_tokens)
+        return max(1, min(sampling.get("max_tokens", default), self.max_model_len - prompt_tokens))
+
+    def continuation(
+        self, context: list[int], num_generated: int, sampling: Mapping[str, Any]
+    ) -> Continuation:
+        """Return the rules for the request that continues a turn from `context`."""
+        eos = frozenset() if sampling.get("ignore_eos", self.ignore_eos) else self.eos_token_ids
+        stop = sampling.get("stop") or ()
+        return Continuation(
+            context,
+            num_generated,
+            eos.union(sampling.get("stop_token_ids") or ()),
+            [stop] if isinstance(stop, str) else stop,
+            partial(self.decode, skip_special_tokens=sampling.get("skip_special_tokens", True)),
+        )
+
+
+class Turn:
+    """One call of an agent loop. keeps_whole: what else than its sampling forbids a cut, such as an image."""
+
+    def __init__(
+        self,
+        engines: Engines,
+        prompt: list[int],
+        sampling: Mapping[str, Any],
+        keeps_whole: Sequence[str] = (),
+    ) -> None:
+        self._engines, self._sampling, self._keeps_whole = engines, sampling, keeps_whole
+        self.context = prompt
+        self.output: Any = None
+
+    async def advance(self, route: Route | None, send: Send) -> tuple[tuple[int, int, int], bool]:
+        """Run the next request. Returns the counts of its `Answered`, and whether the turn goes on."""
+        chunk = route.max_tokens if route else 0
+        if self.output is None and not (chunk and self._may_be_cut()):
+            self.output = await send(route, self.context, dict(self._sampling))
+            return _answer(self.output, len(self.output.token_ids)), False
+        done = len(self.output.token_ids) if self.output else 0
+        left = self._engines.max_tokens(len(self.context) - done, self._sampling) - done
+        limit = min(left, chunk or left)
+        part = await send(route, self.context, {**self._sampling, "max_tokens": limit})
+        rules = self._engines.continuation(self.context, done, self._sampling)
+        count, reason = rules.ending(part.token_ids, _finish_reason(part, limit, rules), left)
+        if reason in ENDED:
+            part.stop_reason = "completed"
+        self._keep(part, count)
+        return _answer(part, count), reason == PAUSED
+
+    def _may_be_cut(self) -> bool:
+        if reasons := [*self._keeps_whole, *inexact_settings(self._sampling)]:
+            say_once(f"turns with {', '.join(reasons)} stay whole, because chunks would change their results")
+        return not reasons
+
+    def _keep(self, part: Any, count: int) -> None:
+        part.token_ids = list(part.token_ids[:count])
+        part.log_probs = part.log_probs and part.log_probs[:count]
+        self.context = self.context + part.token_ids
+        if (output := self.output) is None:
+            self.output = part
+            return
+        output.stop_reason = part.stop_reason
+        output.token_ids += part.token_ids
+        if part.log_probs:
+            output.log_probs += part.log_probs
+        if part.num_preempted is not None:
+            output.num_preempted = (output.num_preempted or 0) + part.num_preempted
+        for name in part.extra_fields.keys() & {"global_steps", "max_global_steps"}:
+            output.extra_fields[name] = part.extra_fields[name]
+
+
+def _finish_reason(part: Any, limit: int, rules: Continuation) -> str:
+    """Return vLLM's finish reason, of which verl reports both `stop` and `length` as `completed`."""
+    if part.stop_reason != "completed":
+        return str(part.stop_reason)
+    if len(part.token_ids) < limit:
+        return "stop"
+    text = rules.decode(part.token_ids) if rules.stop else ""
+    return "stop" if any(stop in text for stop in rules.stop) else "length"
+
+
+def _answer(part: Any, count: int) -> tuple[int, int, int]:
+    """Return the last three fields of `Answered`."""
+    return count, part.extra_fields.get("num_cached_tokens") or 0, part.extra_fields.get("global_steps") or 0
+
+
+@cache
+def say_once(line: str) -> None:
+    """Print a line the first time that it is given."""
+    say(line)
+
+
+class Sample:
+    """One trajectory of verl. Libra follows one call of it at a time, until one fails."""
+
+    def __init__(self, link: Link, key: Key) -> None:
+        self._link, self._key = link, key
+        self._is_followed, self._is_generating = True, False
+
+    async def generate(self, turn: Turn, send: Send) -> Any:
+        """Return the output of the whole turn. Raises what verl's own client would raise."""
+        if self._is_generating:
+            say_once(
+                "a sample has several calls at once; verl routes all but the first, and the record lacks them"
+            )
+        if self._is_generating or not self._is_followed:
+            return await unrouted(turn, send)
+        self._is_generating = True
+        try:
+            await self._routed(turn, send)
+        except BaseException:
+            self._leave(Answered(self._key, "failed"))
+            raise
+        finally:
+            self._is_generating = False
+        return turn.output
+
+    async def _routed(self, turn: Turn, send: Send) -> None:
+        report: Called | Answered = Called(self._key, len(turn.context))
+        while True:
+            route = await self._link.ask(report) if self._is_followed else None
+            try:
+                answer, goes_on = await turn.advance(route, send)
+            except ServerLeft:
+                report = Answered(self._key, "server_left")
+                continue
+            report = Answered(self._key, "paused" if goes_on else "finished", *answer)
+            if not goes_on:
+                break
+        if not turn.output.token_ids:  # It was aborted at once, and a workload cannot have an empty turn.
+            self._leave(Answered(self._key, "failed"))
+        elif self._is_followed:
+            self._link.tell(report)
+
+    def end(self, reward: float | None = None) -> None:
+        """Report the end of the agent loop. Later calls do nothing."""
+        ended = Ended(self._key, math.nan if reward is None else float(reward))
+        self._leave(Answered(self._key, "failed") if self._is_generating else ended)
+
+    def _leave(self, message: Answered | Ended) -> None:
+        if self._is_followed:
+            self._is_followed = False
+            self._link.tell(message)
+
+
+async def unrouted(turn: Turn, send: Send) -> Any:
+    """Return the output of a turn that verl routes, and that the record lacks."""
+    await turn.advance(None, send)
+    return turn.output

@@ -1,0 +1,133 @@
+"""Reports the calls of a job that Libra only records. They run as verl makes them, and never wait for Libra."""
+
+import math
+from collections.abc import Generator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Final
+
+from executor.verl._link import Answered, Called, Ended, Key, Link
+from executor.verl._turns import say_once
+
+
+@contextmanager
+def harmless(link: Link) -> Generator[None]:
+    """End the record at a fault of Libra's, and let the job go on."""
+    try:
+        yield
+    except Exception as error:
+        link.fail(f"Libra has failed in a worker ({error!r})")
+
+
+class WatchedSample:
+    """One trajectory of verl. Libra follows one call of it at a time, until one fails.
+
+    version: of the weights when it began, for servers that do not tell theirs.
+    """
+
+    def __init__(self, link: Link, key: Key, version: int) -> None:
+        self.link, self._key, self._version = link, key, version
+        self._is_followed = True
+        self._prompt_tokens: int | None = None  # of the call that is under way
+        self._answer: Answered | None = None  # of its last request, if that has ended
+
+    def begin_turn(self, prompt_tokens: int) -> bool:
+        """Note a call of the agent loop, and return whether it is followed."""
+        if not self._is_followed:
+            return False
+        if self._prompt_tokens is not None:
+            say_once("a sample has several calls at once, and the record has only the first")
+            return False
+        self._prompt_tokens, self._answer = prompt_tokens, None
+        return True
+
+    def placed(self, server: str) -> None:
+        """Report a request. Any but the first of a turn resumes it, after verl has aborted it for new weights."""
+        assert self._prompt_tokens is not None
+        if self._answer is None:
+            self._tell(Called(self._key, self._prompt_tokens, server))
+        else:
+            self._tell(self._answer._replace(outcome="paused", next_server=server))
+        self._answer = Answered(self._key, "failed")
+
+    def answered(self, output: Any) -> None:
+        """Keep a request's end until it is known whether its turn goes on."""
+        fields = output.extra_fields
+        self._version = fields.get("global_steps") or self._version
+        counts = len(output.token_ids), fields.get("num_cached_tokens") or 0, self._version
+        self._answer = Answered(self._key, "finished", *counts)
+
+    def end_turn(self) -> None:
+        """Report the end of the call, however it ended."""
+        answer, self._answer, self._prompt_tokens = self._answer, None, None
+        if answer is not None and answer.output_tokens:
+            self._tell(answer)
+        elif (
+            answer is not None
+        ):  # It has failed or was aborted at once, and a workload cannot have an empty turn.
+            self._leave(Answered(self._key, "failed"))
+
+    def end(self, reward: float | None = None) -> None:
+        """Report the end of the agent loop. Later calls do nothing."""
+        ended = Ended(self._key, math.nan if reward is None else float(reward))
+        self._leave(ended if self._answer is None else Answered(self._key, "failed"))
+
+    def _tell(self, message: Called | Answered | Ended) -> None:
+        if self._is_followed:
+            self.link.tell(message)
+
+    def _leave(self, message: Answered | Ended) -> None:
+        self._tell(message)
+        self._is_followed = False
+
+
+WATCHED: Final[ContextVar[WatchedSample | None]] = ContextVar("watched", default=None)
+_CALLING: Final[ContextVar[WatchedSample | None]] = ContextVar("calling", default=None)
+
+
+def watching(own: type[Any], base: type[Any]) -> type[Any]:
+    """Return a subclass of the trainer's own client that reports the calls of the sample in `WATCHED`.
+
+    base: verl's plain client, each call of which is one request. An asynchronous trainer's client extends it to
+    resume aborted requests, so requests are watched beneath that client, and turns above it.
+    """
+
+    class Requests(base):
+        async def _acquire_server(self, *arguments: Any, **named: Any) -> Any:
+            acquired = await super()._acquire_server(*arguments, **named)
+            if (sample := _CALLING.get()) is not None:
+                with harmless(sample.link):
+                    sample.placed(str(acquired[0]))
+            return acquired
+
+        async def generate(self, *arguments: Any, **named: Any) -> Any:
+            output = await super().generate(*arguments, **named)
+            if (sample := _CALLING.get()) is not None:
+                with harmless(sample.link):
+                    sample.answered(output)
+            return output
+
+    parents: Any = (Requests,) if own is base else (own, Requests)
+
+    class Turns(*parents):
+        async def generate(self, *arguments: Any, **named: Any) -> Any:
+            sample = _followed(named)
+            token = _CALLING.set(sample)
+            try:
+                return await super().generate(*arguments, **named)
+            finally:
+                _CALLING.reset(token)
+                if sample is not None:
+                    with harmless(sample.link):
+                        sample.end_turn()
+
+    return Turns
+
+
+def _followed(arguments: dict[str, Any]) -> WatchedSample | None:
+    """Begin a turn of the current sample, and return the sample if the turn is followed."""
+    if (sample := WATCHED.get()) is None:
+        return None
+    with harmless(sample.link):
+        return sample if sample.begin_turn(len(arguments["prompt_ids"])) else None
+    return None

@@ -1,0 +1,1 @@
+"""Prices a framework's job. Start at `experiment.py`."""

@@ -1,0 +1,53 @@
+"""Reads the record of a verl job as a log: its configuration, its lengths and the times of its steps."""
+
+from pathlib import Path
+
+import numpy as np
+
+from libra.config._frameworks import verl
+from libra.config._frameworks.hosted import HostedJob, stored_job
+from libra.config._frameworks.hosted_steps import steps_of
+from libra.config._frameworks.settings import flat_entries
+from libra.core.errors import UserError
+from libra.planner.history import sizes_of
+from libra.record.results._attempts import attempts_of
+from libra.workloads.recorded import RecordedSource, record_folder
+from sim.advice._readers.dumps import Dump
+from sim.advice._readers.logs import Log
+
+
+def read_record(path: Path) -> Log:
+    """Return the log that a record stands for. Raises UserError."""
+    attempts_of(path)  # This rebuilds the record of a job that was killed.
+    folder = record_folder(path)
+    hosted = stored_job(folder)
+    if not isinstance(hosted, HostedJob):
+        problem = (
+            "is no record of a verl job" if hosted is None else "was recorded without verl's configuration"
+        )
+        raise UserError(problem, place=path, fix="give the job's script, and this folder as its workload")
+    job, steps, sizes = hosted.job(), steps_of(folder), sizes_of(RecordedSource(folder))
+    steps_s = steps.steps_s
+    generation_s = training_s = step_s = None
+    if job.deployment.mode.staleness:
+        steps_s = np.diff(steps.ended_s)  # Its samples begin several steps ahead.
+        step_s = float(np.median(steps_s)) if len(steps_s) else None
+    else:
+        generation_s = float(np.mean(steps.ended_s - steps.began_s))
+        if len(steps_s):  # The median leaves out the steps that validate or save a checkpoint.
+            training_s = float(np.median(steps.gaps_s))
+            step_s = generation_s + training_s
+    return Log(
+        path,
+        tuple(steps_s.tolist()),
+        step_s,
+        generation_s,
+        training_s,
+        response_tokens=float(sizes.output_tokens.mean()),
+        turns=float(sizes.num_turns.mean()),
+        rounds=float(steps.sizes.mean()) / (job.generated or job.batch_size) if job.filters else None,
+        steps=[{} for _ in steps.sizes],
+        notes=("training is all the time between two rollouts, with the weight sync",) * bool(training_s),
+        dump=Dump(path, verl, flat_entries(hosted.config, str(path))),
+        recorded=hosted,
+    )
