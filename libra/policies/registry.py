@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
 
 from libra.core.errors import UserError
+from libra.policies._verl_refill import VerlRefill, VerlRefillConfig
 from libra.policies.admission import Admission, AdmissionConfig
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE
 from libra.policies.kv_aware import KvAware, KvAwareConfig
@@ -90,6 +91,7 @@ BUILT_IN: dict[tuple[Role, str], PolicyEntry] = dict(
         _entry("kv_aware", "admission", KvAware, KvAwareConfig),
         _entry("over_provision", "admission", OverProvision, OverProvisionConfig),
         _entry("tail_batching", "admission", TailBatching, TailBatchingConfig),
+        _entry("verl_refill", "admission", VerlRefill, VerlRefillConfig),
         _entry("async_grpo", "training", TrainLoop, TrainLoopConfig),
         _entry("replan", "planning", Replan, ReplanConfig),
         _entry("load_balance", "routing", LoadBalance, LoadBalanceConfig),

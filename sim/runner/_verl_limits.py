@@ -36,7 +36,7 @@ def _beyond_verl(resolved: Resolved) -> Iterator[tuple[str, str]]:
     if experiment.global_resource_planner.enabled:
         yield "global_resource_planner.enabled", "change the split of its GPUs by a plan"
     for role in ("admission", "training"):
-        if (kind := resolved.policies[role].entry.kind) != DEFAULT_KINDS[role]:
+        if (kind := resolved.policies[role].entry.kind) not in (DEFAULT_KINDS[role], "verl_refill"):
             yield f"policies.{role}.kind", f"run the {role} policy {kind}"
     if not experiment.training:
         return

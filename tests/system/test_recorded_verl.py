@@ -44,9 +44,13 @@ def test_each_later_step_of_a_job_with_growing_answers_is_predicted_within_a_ten
     assert np.abs(errors).max() < 0.1
 
 
-def test_the_mean_later_step_of_a_job_that_filters_groups_is_predicted_within_a_tenth(filtering):
+@pytest.mark.parametrize(("equal_share", "seed"), [(0.15, 1), (0.4, 2), (0.6, 3)])
+def test_the_mean_later_step_of_a_job_that_filters_groups_is_predicted_within_a_tenth(
+    tmp_path, equal_share, seed
+):
     """Its simulated steps all have the mean size, so they match the recorded ones only on average."""
-    job, record = filtering
+    job = TimedJob([800] * 12, equal_share=equal_share, settings=FILTERING, seed=seed)
+    record = job.record(tmp_path / "job")
     simulated_s, _ = later_steps_s(record, 4, "verl", {})
     print("error:", error := simulated_s.mean() / np.mean(job.steps_s[4:-1]) - 1)
     assert abs(error) < 0.1

@@ -24,6 +24,11 @@ def settings_of(hosted: HostedJob, record: Path) -> dict[str, Any]:
         tree = hosted.pricing(job, float(steps.mean_tokens[0])).experiment(job)
     except UserError as error:
         raise UserError(error, place=record) from None
+    if job.filters and not job.deployment.mode.staleness:
+        tree["policies"]["admission"] = {
+            "kind": "verl_refill",
+            "kept_groups": job.batch_size // job.n_samples,
+        }
     return by_key_path(tree) | {"sim.host": "verl", "sim.metrics_period_s": POLL_S * hosted.has_counters}
 
 

@@ -16,6 +16,7 @@ if TYPE_CHECKING:
 
 _LAYOUT: Final = tuple(f"trainer.train_{name}_size" for name in ("tp", "pp", "cp", "ep"))
 _PLACEMENT: Final = ("train_gpus", "heterogeneous_rollout.instances", "colocate")
+_ADMISSION: Final = "policies.admission"
 _ROUTER: Final = "heterogeneous_rollout.scheduling"
 _TAKEN: Final = (
     *("name", "hardware_config", "model_arch_config", "cluster.", "trainer.", "cost.profile", "sim."),
@@ -96,6 +97,10 @@ def _read_settings(document: Document, hosted: "HostedJob", folder: Path) -> dic
     recorded = settings["batch_size"] * (settings["max_head_offpolicyness"] + 1)
     batch_size = given_size(document, "batch_size") or settings["batch_size"]
     staleness = given_size(document, "max_head_offpolicyness", settings["max_head_offpolicyness"])
+    if staleness or _is_given(
+        document, f"{_ADMISSION}.kind"
+    ):  # Only the synchronous trainer refills in waves.
+        settings = {key: value for key, value in settings.items() if not key.startswith(_ADMISSION)}
     in_flight = settings["max_concurrent_rollouts"] * batch_size * (staleness + 1) // recorded
     return settings | {"max_concurrent_rollouts": max(in_flight, settings["n_samples"])}
 
