@@ -178,6 +178,7 @@ soak: $(STAMPS)/dev soak-tests soak-newest soak-verl test-emulated bench-timed  
 	$(PY) -m benchmarks.scale --case steps100,gpus1008 --reps 1
 	$(PY) -m benchmarks.sweep --cells 40
 	$(PY) -m benchmarks.traces --gate
+	$(PY) -m benchmarks.dumps --gate
 	$(PY) -m benchmarks.concurrency --gate
 	$(PY) -m benchmarks.agents --gate
 	$(PY) -m benchmarks.advice

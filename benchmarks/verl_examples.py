@@ -1,6 +1,6 @@
 """Which of verl's example scripts pass the start check for recording: `python -m benchmarks.verl_examples CHECKOUT`.
 
-Run it in `.venv-verl`. A script is read and never run. Hydra composes its settings with the installed verl's defaults,
+Run it in `.venv-verl`. A script is read and never run. Hydra composes its settings with verl's defaults,
 and Libra's callback gets them as it would in the job. No model is downloaded, and Ray does not start.
 """
 
@@ -28,7 +28,7 @@ _PROGRAM: Final = "verl.trainer.main_ppo"
 
 
 def composed(settings: Settings) -> Any:
-    """Return the configuration that Hydra would make. A value that the script's environment gives keeps its default."""
+    """Return the configuration that Hydra would make. A value from the script's environment keeps its default."""
     hydra, omegaconf = import_module("hydra"), import_module("omegaconf")
     groups = [f"model_engine={settings.peek('model_engine')}"] if settings.peek("model_engine") else []
     with hydra.initialize_config_module("verl.trainer.config", version_base=None):

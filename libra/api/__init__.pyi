@@ -39,10 +39,10 @@ from libra.core.events import WeightsLoaded as WeightsLoaded
 from libra.core.events import ReplicaReady as ReplicaReady
 from libra.core.events import ReplicaDrained as ReplicaDrained
 from libra.core.events import ReplicaStopped as ReplicaStopped
+from libra.core.events import TurnPlaced as TurnPlaced
 from libra.core.events import ReplicaLost as ReplicaLost
 from libra.core.events import MetricsSampled as MetricsSampled
 from libra.core.events import PeerLoadsSampled as PeerLoadsSampled
-from libra.core.events import TurnPlaced as TurnPlaced
 from libra.core.events import TimerFired as TimerFired
 from libra.core.events import ActionFailed as ActionFailed
 from libra.core.events import RunEnding as RunEnding

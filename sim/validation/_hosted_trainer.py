@@ -36,10 +36,10 @@ _HANDOVER: Final = (
 
 
 class GapFit(NamedTuple):
-    """The times are medians over `count` gaps."""
+    """The times are medians over `num_gaps` gaps."""
 
     settings: dict[str, float]
-    count: int
+    num_gaps: int
     measured_s: float
     before_s: float
     after_s: float

@@ -1,3 +1,4 @@
+# pyright: standard
 """What tells a framework's files and logs from those of others, and how its settings are written."""
 
 from collections.abc import Mapping

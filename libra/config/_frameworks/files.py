@@ -1,3 +1,4 @@
+# pyright: standard
 """Reads users' text files within a limit, and finds the files that a script names."""
 
 import codecs

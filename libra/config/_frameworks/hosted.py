@@ -91,7 +91,9 @@ def stored_job(record: Path) -> HostedJob | dict[str, Any] | None:
             raise UserError(
                 f"has version {version}, which is newer than this Libra", place=path, fix="upgrade Libra"
             )
-        return stored if version == 1 else HostedJob(**stored | {"config": {**stored["config"]}})
+        if version == 1:
+            return stored
+        return HostedJob(config={**stored.pop("config")}, **stored)
     except (OSError, ValueError, LookupError, TypeError) as error:
         raise unreadable(path, error) from None
 

@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from libra.config._frameworks import verl
 from libra.config._frameworks.hosted import POLL_S, HostedJob, by_key_path, stored_job
@@ -13,6 +13,9 @@ from libra.config.resolve import Resolved
 from libra.core.errors import UserError
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.recorded import record_folder
+
+_USUAL: Final = ("validation", "checkpoints", "kernel, sharding")
+"""Nearly every job has these unpriced settings, so they get a note and no warning."""
 
 
 def settings_of(hosted: HostedJob, record: Path) -> dict[str, Any]:
@@ -60,6 +63,8 @@ def hosted_notes(resolved: Resolved) -> list[str]:
     hosted, record = played
     job = hosted.job()
     notes = list(job.assumptions)
+    if usual := [each for each in _unpriced(hosted) if each.startswith(_USUAL)]:
+        notes.append(f"not priced: {'; '.join(usual)}")
     if any(each and each.model not in ("", job.model) for each in (job.critic, job.reward_model)):
         notes.append("the critic and the reward model are priced with the policy's shape")
     steps_s = steps_of(record).steps_s
@@ -75,14 +80,18 @@ def hosted_warnings(resolved: Resolved) -> list[str]:
     """Return where the simulated job differs from the recorded one."""
     if (played := played_job(resolved)) is None:
         return []
-    settings = played[0].settings()
-    job = verl.read(settings)
-    warnings = [
-        f"the recorded job uses {each}, which is not priced" for each in settings.matching(verl.NOT_MODELLED)
-    ]
+    job = played[0].job()
+    unusual = [each for each in _unpriced(played[0]) if not each.startswith(_USUAL)]
+    warnings = [f"the recorded job has what is not priced: {'; '.join(unusual)}"] if unusual else []
     if job.filters:
         warnings.append(
             f"the recorded job filters groups, so a step generates {resolved.experiment.batch_size:,} rollouts and "
             f"pays for training on {job.batch_size:,}; throughputs count all that are generated"
         )
     return warnings
+
+
+def _unpriced(hosted: HostedJob) -> list[str]:
+    settings = hosted.settings()
+    verl.read(settings)  # Only what it leaves unread can be unpriced.
+    return settings.matching(verl.NOT_MODELLED)

@@ -1,3 +1,4 @@
+# pyright: standard
 """A training job in terms that all frameworks share: what it computes, and how it is set up on the GPUs."""
 
 import re

@@ -1,3 +1,4 @@
+# pyright: standard
 """A framework's settings as flat keys, each with its place, and the reader of Hydra-style YAML files."""
 
 import math

@@ -1,3 +1,4 @@
+# pyright: standard
 """Expands the words of a shell script: quotes, variables, defaults, arrays and arithmetic.
 
 A value that only a running shell could know stays in the text as a marker, so that the rest of a word, such as the

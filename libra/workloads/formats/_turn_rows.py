@@ -25,7 +25,7 @@ _FEWEST_PAIRS: Final = 4
 def refuse_turn_rows(file: TableFile, table: Table, mapping: Mapping[str, str]) -> None:
     """Raise UserError, with both readings, if a column numbers turns or the rows of an id have growing prompts."""
     task = table.first_of(*TASK_COLUMNS)
-    names = [*table.unused, *(table.labels[name] for name in (task, "step") if name in table.labels)]
+    names = [*table.unused, *(table.labels[name] for name in (task, "step") if name and name in table.labels)]
     if not table.unused and not (task and table.has("step")):
         return
     head = file.read({name: name for name in names}, limit=min(_NUM_ROWS, table.num_rows))

@@ -100,7 +100,7 @@ class Pricing:
         )
 
     def _common(self, job: Job) -> Document:
-        settings = {
+        settings: dict[str, Any] = {
             **self._named,
             **job.priced,
             "trainer.fsdp": job.fsdp,

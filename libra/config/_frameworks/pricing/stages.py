@@ -1,3 +1,4 @@
+# pyright: standard
 """Prices the stages of a framework's train step in time and memory, with a critic and a reward model."""
 
 import math

@@ -1,3 +1,4 @@
+# pyright: standard
 """Reads what a verl job computes: its batch, turns, passes and further models."""
 
 import re

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 from libra.system.tables.names import items_of, value_at
 from libra.workloads.formats._rollouts.record import Rollout, identity_of
-from libra.workloads.formats._rollouts.spans import count_of
+from libra.workloads.formats._rollouts.spans import count_of, spans_of_mask
 from libra.workloads.formats._rollouts.text import Texts
 from libra.workloads.formats.messages import BadMessage, Message, Turn, parse_messages, text_of, turns_of
 
@@ -49,7 +49,8 @@ def _messages(trace: Any) -> list[Message]:
         before = 0 if parent is None else contexts[int(parent)]
         contexts.append(before + len(items_of(value_at(node, "token_ids"))))
         if value_at(node, "sampled"):
-            generated = sum(map(bool, items_of(value_at(node, "mask"))))
+            spans = spans_of_mask(items_of(value_at(node, "mask")))
+            generated = sum(size for is_sampled, size in spans if is_sampled)
             usage = (contexts[-1] - generated, generated) if generated else _usage(calls.get(index))
             messages[index] = replace(messages[index], usage=usage)
         elif messages[index].role == "assistant":

@@ -2,12 +2,13 @@
 
 from collections.abc import Iterable, Sequence
 from itertools import accumulate, groupby, pairwise
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from libra.workloads.formats.messages import BadMessage, Turn
 
 Span: TypeAlias = tuple[bool, int]
 """Whether the model wrote these tokens, and how many they are."""
+_OFF: Final = (0, None, "0", "0.0", "false", "False")
 
 
 def count_of(value: Any, name: str) -> int:
@@ -20,7 +21,9 @@ def count_of(value: Any, name: str) -> int:
 
 def spans_of_mask(mask: Iterable[Any]) -> list[Span]:
     """Return the runs of a mask that is true for generated tokens."""
-    return [(is_generated, len(list(run))) for is_generated, run in groupby(map(bool, mask))]
+    return [
+        (is_generated, len(list(run))) for is_generated, run in groupby(mask, lambda flag: flag not in _OFF)
+    ]
 
 
 def turns_of_spans(spans: Iterable[Span], of_text: Sequence[Turn] = ()) -> list[Turn]:

@@ -112,6 +112,12 @@ def test_a_resumed_sample_of_slime_generated_its_masked_start(tmp_path, spans, r
     assert turns.prompt_tokens[-1] + turns.output_tokens[-1] == 20 + sum(spans)
 
 
+def test_a_mask_of_texts_is_read_as_one_of_numbers(tmp_path):
+    row = forms.slime_row(samples(spans=[30, 5, 20])[0])
+    row["loss_mask"] = list(map(str, row["loss_mask"]))
+    assert read(saved(tmp_path, [row]))[0].output_tokens.tolist() == [30, 20]
+
+
 def test_no_code_of_a_pt_file_runs_and_numpys_rewards_are_read(tmp_path):
     class Trap:
         def __reduce__(self):
