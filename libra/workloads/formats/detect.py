@@ -19,6 +19,7 @@ from libra.system.tables.table import Cells, Table
 from libra.workloads.arrivals import read_arrivals, with_durations_in_seconds
 from libra.workloads.formats import _rollout_table, serving
 from libra.workloads.formats._rollouts import slime
+from libra.workloads.formats._rollouts.folders import FROM_NAMES
 from libra.workloads.formats._spoilt import without_spoilt
 from libra.workloads.formats._table_folder import TableFolder
 from libra.workloads.formats._turn_rows import refuse_turn_rows
@@ -221,6 +222,8 @@ def _turn_trace(table: Table, options: ReadOptions, earlier: list[str], warnings
     if "arrival_s" in table.columns:
         arrival_s, assumed = read_arrivals(table, "arrival_s", options.time_unit)
         table, notes = table.with_columns(arrival_s=arrival_s), [*notes, *assumed]
+    if table.has("step") and "step" not in table.labels:
+        notes = [*notes, FROM_NAMES]
     notes = [*earlier, *ignored_columns(table, COLUMNS["turns"]), *notes]
     return Trace(OWN_FORMAT, "turns", table, tuple(notes), groups_by_step=True, warnings=tuple(warnings))
 

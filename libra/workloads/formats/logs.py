@@ -89,7 +89,7 @@ def read_logs(path: Path, form: str, options: ReadOptions) -> Trace:
     allowed = [name for name in FIELDS if name not in unread]
     check_mapping(options.columns, [*allowed, *SPEAKERS[1:]] if has_pairs else allowed, f"a {form}")
     collector = Collector(form, options)
-    with closing(_records(log_files(path), form, options, collector.unread)) as records:
+    with closing(_records(path, form, options, collector.unread)) as records:
         for record in records:
             collector.add(record)
             if len(collector.rollouts) == options.limit:
@@ -97,10 +97,10 @@ def read_logs(path: Path, form: str, options: ReadOptions) -> Trace:
     return collector.trace(path)
 
 
-def _records(files: Sequence[Path], form: str, options: ReadOptions, unread: Faults) -> Generator[Record]:
+def _records(source: Path, form: str, options: ReadOptions, unread: Faults) -> Generator[Record]:
     """unread: counts the lines that are no records, such as the last one of a job that was killed."""
     seen: set[str] = set()
-    for path in files:
+    for path in log_files(source):
         stem = re.sub(r"(\.traj)?(\.\w+)?(\.gz)?$", "", path.name, count=1)
         if slime.is_torch_file(path):
             for number, sample in enumerate(slime.saved_samples(path), 1):
@@ -115,13 +115,17 @@ def _records(files: Sequence[Path], form: str, options: ReadOptions, unread: Fau
         elif form not in (VERL, COMPLETIONS, *DUMPS) and is_message(file.first):
             yield from _joined([value for _, value in file.values()], str(path), stem, options)
         else:
-            yield from _rows(file, stem, form, options, unread)
+            # A number in the name of a single file may be a date, and the numbered files of agents are conversations.
+            is_step = form in DUMPS or (
+                source.is_dir() and (form in (VERL, COMPLETIONS) or not stem.isdecimal())
+            )
+            yield from _rows(file, stem, step_of(path) if is_step else "", form, options, unread)
 
 
-def _rows(file: TableFile, stem: str, form: str, options: ReadOptions, unread: Faults) -> Generator[Record]:
+def _rows(
+    file: TableFile, stem: str, step: str, form: str, options: ReadOptions, unread: Faults
+) -> Generator[Record]:
     path = file.path
-    # The numbered files of other logs are conversations.
-    step = step_of(path) if form in (VERL, COMPLETIONS, *DUMPS) or not stem.isdecimal() else ""
     with closing(_readable(file, unread)) as values:
         rows = ((number, value, None) for number, value in values)
         if form == MESSAGES and _repeats_history(file.first, options):

@@ -11,6 +11,7 @@ from libra.core.errors import UserError
 from libra.system.tables.names import find_name, listed, top_name, value_at
 from libra.workloads.formats._rollouts.dumps import DUMPS
 from libra.workloads.formats._rollouts.fields import COMPLETION_FIELDS, FieldReader, keys_of, names_of
+from libra.workloads.formats._rollouts.folders import FROM_NAMES
 from libra.workloads.formats._rollouts.record import (
     Rollout,
     date_groups_by_their_end,
@@ -53,7 +54,7 @@ class Collector:
         self._texts = Texts(TokenCounter(options.tokenizer), self._speakers)
         self._fields = FieldReader(form, replace(options, columns=self._mapping), self._texts)
         self._keys: dict[str, None] = {}
-        self._num_empty = 0
+        self._num_empty, self._has_named_steps = 0, False
         self._bad_rewards, self._unclear = Faults(), Faults()
         self.unread = Faults()
         self.rollouts: list[Rollout] = []
@@ -75,7 +76,8 @@ class Collector:
         if self._texts.unclear and not rollout.is_counted:
             self._unclear.add(self._two_readings(record))
         rollout.name = rollout.name or record.label
-        rollout.step = rollout.step or record.step
+        if record.step and not rollout.step:
+            rollout.step, self._has_named_steps = record.step, True
         rollout.reward = self._reward(rollout.reward, record.place)
         if rollout.continues and self.rollouts and self.rollouts[-1].group == rollout.group:
             self.rollouts[-1].turns += rollout.turns
@@ -172,6 +174,7 @@ class Collector:
         notes += [f"{count} rollouts {remark}" for remark, count in remarks.items()]
         notes += self._call_notes()
         notes += fields.reward_notes()
+        notes += [FROM_NAMES] if self._has_named_steps else []
         paths = [*self._dump.KEYS, *self._dump.ALSO_READ] if self._dump else fields.read_keys()
         read = {top_name(path, self._keys) for path in (*paths, *self._mapping.values())}
         if ignored := [key for key in self._keys if key not in read]:

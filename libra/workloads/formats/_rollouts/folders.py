@@ -8,6 +8,7 @@ from libra.core.errors import UserError
 from libra.system.tables.names import listed
 from libra.system.tables.streams import SUFFIXES, data_suffix
 
+FROM_NAMES: Final = "steps are taken from the names of the files"
 _PRIME_STEP: Final = r"step_\d+/"
 _LAYOUTS: Final = (
     # prime-rl. `all` has every episode that cost time, and `effective` only those that were trained on.
@@ -19,7 +20,9 @@ _LAYOUTS: Final = (
     r"(?P<run>.*?)global_step_\d+_evals/(?!aggregated_results)[^/]+\.jsonl",  # SkyRL
     r"(?P<run>(?:.*/)?rollout_data/|)\d+\.pt",  # slime
     r"(?P<run>.*?)completions_\d+\.parquet",  # TRL
-    r"(?P<run>.*?)_\d+_[0-9a-f]+\.table\.json",  # W&B
+    r"(?P<run>.*/)\d+\.jsonl",  # verl
+    r"(?P<run>.*?completions)_\d+_[0-9a-f]+\.table\.json",  # W&B, where TRL's table is one of several
+    r"(?P<run>.*?)_\d+_[0-9a-f]+\.table\.json",
 )
 """The paths below a folder, in the order in which they are looked for. Files with the same `run` belong together."""
 _STEP: Final = re.compile(
@@ -31,6 +34,9 @@ _STEP: Final = re.compile(
 
 def data_files(folder: Path) -> list[Path]:
     """Return the rollouts of a trainer's run folder, or else the folder's own data files. Raises UserError."""
+    own = [path for path in folder.iterdir() if data_suffix(path) in SUFFIXES]
+    if own and all(step_of(path) and ".table." not in path.name for path in own):
+        return [path for path in own if not path.name.startswith("val_data_step")]  # NeMo RL's evaluations
     paths = {path.relative_to(folder).as_posix().removesuffix(".gz"): path for path in folder.rglob("*")}
     for layout in map(re.compile, _LAYOUTS):
         found = {path: match["run"] for name, path in paths.items() if (match := layout.fullmatch(name))}
@@ -42,7 +48,6 @@ def data_files(folder: Path) -> list[Path]:
             )
         if found:
             return list(found)
-    own = [path for path in folder.iterdir() if data_suffix(path) in SUFFIXES]
     return [*own, *folder.glob("*/subagents/*.jsonl")]
 
 

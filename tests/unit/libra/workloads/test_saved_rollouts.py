@@ -214,6 +214,23 @@ def test_a_folder_of_tables_names_the_file_of_a_fault_and_takes_no_steps_from_sh
         check_trace(tmp_path)
 
 
+def test_only_a_folder_takes_steps_from_the_names_of_files_and_says_so(tmp_path):
+    for step in (9, 10):
+        lengths(8).to_csv(tmp_path / f"step_{step}.csv", index=False)
+    forms.wandb(tmp_path / "wandb", samples())
+    turns, said = read(tmp_path)
+    assert (len(set(turns.group_id)), "steps are taken from the names of the files" in said) == (4, True)
+    write_lines(tmp_path / "rollouts_2026.jsonl", [{"prompt": "Add.", "completion": "2"}])
+    assert not any("steps" in each for each in read(tmp_path / "rollouts_2026.jsonl")[1])
+
+
+@pytest.mark.parametrize(("save", "inner"), [(forms.verl, "rollout_data"), (forms.nemo_rl, "")])
+def test_a_dump_is_found_from_its_own_folder_and_from_above(tmp_path, save, inner):
+    save(tmp_path / inner, samples())
+    (own,) = tmp_path.iterdir()
+    assert [check_trace(each).num_trajectories for each in (tmp_path, own)] == [16, 16]
+
+
 def test_a_folder_with_several_runs_is_refused(tmp_path):
     for name in ("first", "second"):
         forms.nemo_rl(tmp_path / name, samples())
