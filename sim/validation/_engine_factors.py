@@ -38,6 +38,8 @@ _SETTLED: Final = 0.005
 _LIMITS: Final = (0.01, 100.0)
 _ALIKE: Final = 1.25
 """Terms whose errors are within this ratio keep their proportions. Two simulations of one job differ as much."""
+_DIVERGED: Final = 2.0
+"""A term that few turns cannot tell apart may swing ever further. Beyond this misfit, the nearest round counts."""
 _TERMS: Final = ("engine step", "sequence", "prefilled token", "resubmission")
 
 _Factors: TypeAlias = float | tuple[float, ...]
@@ -62,6 +64,7 @@ def fit_engines(
     own = given.cost.rollout
     setting = {tp: _written(_factors(own, tp)) for tp in own.step_time_factors}
     first = last = _simulated(resolved(drafts))
+    tried = [(setting, first)]
     for number in range(_ROUNDS):
         config = replace(own, step_time_factors=setting)
         # Proportions are compared only once the level is about right, since they depend on the batch sizes.
@@ -72,10 +75,19 @@ def fit_engines(
             break
         setting = setting | {tp: _written(each * _factors(config, tp)) for tp, each in changes.items()}
         last = _simulated(resolved(drafts | {FACTORS_KEY: setting}))
+        tried.append((setting, last))
+    if _misfit(measured, last) > _DIVERGED:
+        setting, last = min(tried, key=lambda each: _misfit(measured, each[1]))
     shown = sorted(measured.keys() & first.keys() & last.keys())
     return setting, [
         row for tp in shown for row in _rows(tp, setting[tp], [measured[tp], first[tp], last[tp]])
     ]
+
+
+def _misfit(measured: dict[int, _Speed], simulated: dict[int, _Speed]) -> float:
+    """Return the largest factor by which a token's time is off, in either direction."""
+    ratios = [measured[tp].token_s / simulated[tp].token_s for tp in measured if tp in simulated]
+    return max((max(each, 1 / each) for each in ratios), default=1.0)
 
 
 def _simulated(resolved: Resolved) -> dict[int, _Speed]:

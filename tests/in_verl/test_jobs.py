@@ -119,15 +119,14 @@ def test_the_record_gives_advice_whose_step_is_the_logged_one(job):
     assert logged_s.min() / 2 < advice.options[0].step_s < 2 * logged_s.max()
 
 
-def test_an_asynchronous_job_is_recorded_with_its_resumed_turns_beside_a_busy_process(model, tmp_path):
+def test_an_asynchronous_job_is_recorded_beside_a_busy_process(model, tmp_path):
     settings = [with_libra(), "trainer.v1.trainer_mode=colocate_async"]
     job = finished("asynchronous", tmp_path, model, settings, is_crowded=True)
     steps, rows = jobs.logged_steps(job.log).dropna(subset="response_length/mean"), job.run.trajectories
     assert (len(steps), "Error in _run_prompt" in job.log, job.run.manifest["warnings"]) == (5, False, [])
     ended = rows.dropna(subset="finished_s")
-    print(
-        f"{len(ended)} of {len(rows)} samples ended, and {(ended['num_aborted_turns'] > 0).sum()} were resumed"
-    )
+    num_resumed = (ended["version_first"] < ended["version_last"]).sum()
+    print(f"{len(ended)} of {len(rows)} samples ended, and {num_resumed} were resumed")
     assert (len(rows), len(ended) >= 5 * BATCH) == (6 * BATCH, True)
     # The record cannot tell which step trained a sample, so only the whole job compares with the log.
     trained = BATCH * steps["response_length/mean"].sum()

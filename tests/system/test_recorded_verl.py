@@ -1,5 +1,6 @@
 """The record of a verl job is simulated as that job ran, and answers in verl's own flags."""
 
+import itertools
 import re
 
 import numpy as np
@@ -63,6 +64,17 @@ def test_a_trainer_that_takes_most_of_the_step_is_fitted_too(tmp_path):
     assert any("the recorded steps took 3" in note for note in estimated.manifest["notes"])
     run = sim.run({"workload": record}, set=calibrate_run(record).settings).record
     assert run.end_s / len(run.train_steps) == pytest.approx(np.mean(job.steps_s), rel=0.1)
+
+
+def test_a_fit_of_the_engines_that_swings_ends_at_its_nearest_round(tmp_path, monkeypatch):
+    def swinging(real, simulated, *, of_terms):
+        level = real.token_s / simulated.token_s
+        return np.full(4, level * (10 if next(rounds) % 2 == 0 else 1))
+
+    rounds = itertools.count()
+    monkeypatch.setattr("sim.validation._engine_factors._correction", swinging)
+    row = calibrate_run(short(tmp_path)).rows[0]
+    assert row.after_s == pytest.approx(row.measured_s, rel=0.2)
 
 
 def test_a_job_that_filters_groups_keeps_its_steps_and_says_what_they_hold(filtering):
