@@ -16,7 +16,7 @@ max_head_offpolicyness: 0
 workload:
   kind: environment
   environment: {kind: compare}
-  simulated: {kind: turns, path: compare_turns.csv}  # what `python -m sim run` plays in its place
+  simulated: {kind: turns, path: compare_turns.csv, repeat: 8}  # what `python -m sim run` plays in its place
 heterogeneous_rollout:
   instances: [{tp: 1}]
   max_model_len: 128

@@ -498,6 +498,16 @@ class TurnTableSource:
             self.notes += share_notes(
                 self._steps[[each[0] for each in self._groups]], trained_groups, config.order
             )
+        if (
+            not self.has_groups
+            and (trained_groups or 0) > len(self._groups) * config.num_epochs
+            and n_samples > 1
+        ):
+            # Such a table has always sufficed for a group for each of its rows.
+            self.warnings.append(
+                f"the run needs more than the trace's {len(self._groups):,} groups, so they repeat"
+            )
+            self._groups = self._groups * n_samples
         if not trace.has_batches and self.step_size():
             self.notes.append(
                 f"the dump's steps are no batches, but what finished meanwhile: about {self.step_size():,} rollouts"

@@ -254,7 +254,7 @@ MISTAKES = {
         "must be later than start_s (9)",
     ),
     "trace that is not there": ({"workload.path": "no.csv"}, "no.csv: ", "no such file; check the path"),
-    "trace that is a folder": ({"workload.path": "."}, ".: ", "is not a message log; name one trace file"),
+    "requests in a folder": ({"workload": {"kind": "requests", "path": "."}}, ".: ", "name one trace file"),
     "trace without name": (
         {"workload.path": None},
         "tiny.yaml:17: workload.path: ",

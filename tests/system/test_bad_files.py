@@ -182,6 +182,9 @@ def test_a_verb_that_reads_finds_nothing_to_read(refused, tmp_path, verb, given)
     ):  # It reads experiments, but takes no option of a trace for them.
         assert "options given are for traces; " in refused(verb, given, "--limit", "3")
         return
+    if verb == "check":  # It would read the folder's table.
+        for table in tmp_path.glob("*.csv"):
+            table.unlink()
     message = refused(verb, given, *([given] if verb == "compare" else []))
     assert "; " in message
 

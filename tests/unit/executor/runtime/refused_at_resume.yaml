@@ -56,7 +56,7 @@ heterogeneous_rollout.scheduling: backlog_power care cmlfq_ageing_s cmlfq_bucket
   routing_rules.long.preferred_tp routing_rules.medium.fallback_tp routing_rules.medium.preferred_tp
   routing_rules.short.fallback_tp routing_rules.short.preferred_tp rule scheduler_type sticky turn_min_gain turn_moves
   weights
-policies.admission: beyond_last_step kind kv_budget_fraction over_provision_factor prefetch_trajectories surplus
+policies.admission: beyond_last_step kept_groups kind kv_budget_fraction over_provision_factor prefetch_trajectories surplus
   tail_quantile
 policies.planning: kind
 policies.recovery: batch_collection_max_retries batch_collection_timeout_s kind max_turn_failures

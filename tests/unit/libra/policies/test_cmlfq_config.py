@@ -114,7 +114,7 @@ def test_replicas_of_no_bucket_need_the_fallback():
 
 def test_limits_out_of_order_are_refused_when_the_experiment_is_loaded():
     buckets = [{"name": "s", "tp": [1], "max_tokens": 9}, {"name": "l", "tp": [4], "max_tokens": 8}]
-    with pytest.raises(UserError, match=r"scheduling: cmlfq_buckets must be in order of max_tokens: l \(8\)"):
+    with pytest.raises(UserError, match=r"scheduling\.cmlfq_buckets must be in order of max_tokens: l \(8\)"):
         experiment((1, 4), cmlfq_buckets=buckets)
 
 
