@@ -498,16 +498,8 @@ class TurnTableSource:
             self.notes += share_notes(
                 self._steps[[each[0] for each in self._groups]], trained_groups, config.order
             )
-        if (
-            not self.has_groups
-            and (trained_groups or 0) > len(self._groups) * config.num_epochs
-            and n_samples > 1
-        ):
-            # Such a table has always sufficed for a group for each of its rows.
-            self.warnings.append(
-                f"the run needs more than the trace's {len(self._groups):,} groups, so they repeat"
-            )
-            self._groups = self._groups * n_samples
+        if not self.has_groups and (trained_groups or 0) > len(self._groups) * config.num_epochs:
+            self._repeat_groups(n_samples)
         if not trace.has_batches and self.step_size():
             self.notes.append(
                 f"the dump's steps are no batches, but what finished meanwhile: about {self.step_size():,} rollouts"
@@ -523,6 +515,15 @@ class TurnTableSource:
             f"the trace has no prompt ids, so every {n_samples} consecutive rollouts form a group; "
             "add the column prompt_id"
         )
+
+    def _repeat_groups(self, n_samples: int) -> None:
+        """Let a table without prompt ids last for as many groups as it has rollouts."""
+        groups, num_rollouts = self._groups, int(self.recorded_sizes().sum())
+        if len(groups) < num_rollouts:
+            self._groups = (groups * n_samples)[:num_rollouts]
+            self.warnings.append(
+                f"the run needs more than the trace's {len(groups):,} groups, so they repeat"
+            )
 
     @cached_property
     def _groups(self) -> list[list[int]]:

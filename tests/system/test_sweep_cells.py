@@ -98,14 +98,12 @@ def test_a_bad_cell_is_one_line(file, monkeypatch, capsys, words, message):
 
 def swept(tmp_path, **options):
     """Sweep a real job from Python. Its trace is named relative to its file."""
-    (tmp_path / "turns.csv").write_text(
-        "trajectory_id,turn,prompt_tokens,output_tokens,task\na,0,6,4,a\nb,0,6,9,b\n"
-    )
+    (tmp_path / "turns.csv").write_text("trajectory_id,turn,prompt_tokens,output_tokens\na,0,6,4\nb,0,6,9\n")
     job = {
         "total_steps": 1,
         "workload": {
             "kind": "environment",
-            "simulated": {"kind": "turns", "path": "turns.csv", "num_epochs": 50},
+            "simulated": {"kind": "turns", "path": "turns.csv", "num_epochs": 50, "repeat": 2},
         },
         "executor": {"model_path": "Qwen/Qwen3-8B"},
     }
