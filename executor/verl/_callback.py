@@ -10,15 +10,15 @@ from typing import Any
 from executor.verl._job import OWN_ROUTING, Job, plan_job
 from executor.verl._record import Attempt, say
 from executor.verl._support import HOOKS as HOOKS
-from executor.verl._support import MANAGER_KEY, PLACE, check_program, check_verl
+from executor.verl._support import MANAGER_KEY, PLACE, VerlSettings, check_program, check_verl
 from libra.core.errors import PolicyError, UserError, file_system_error
 from libra.core.ids import EndReason
 
 
-def begin(settings: Mapping[str, Any], config: Mapping[str, Any]) -> tuple[Attempt, Job]:
-    """Check everything, and then open the record. config: verl's. Raises UserError and PolicyError."""
+def begin(settings: Mapping[str, Any], verl: VerlSettings) -> tuple[Attempt, Job]:
+    """Check everything, and then open the record. Raises UserError and PolicyError."""
     version = check_verl(routes=settings.get("policy", OWN_ROUTING) != OWN_ROUTING)
-    job = plan_job(settings, config, version)
+    job = plan_job(settings, verl, version)
     try:
         attempt = Attempt(job.out, job.info(), job.files(), pickle.dumps(job))
     except OSError as error:

@@ -116,9 +116,8 @@ class Driver:
         self._samples.clear()
         with suppress(OSError):
             self._journal.close()
-        warning = fallback_warning(reason, routes=self._does_route)
-        mark_fallback(self._path, warning)
-        say(f"WARNING: {warning}")
+        mark_fallback(self._path, reason, routes=self._does_route)
+        say(f"WARNING: {fallback_warning(reason, routes=self._does_route)}")
 
     def _check_stall(self, waited_s: float) -> None:
         """A policy may hold turns while others generate or run a tool, which can make room for them."""

@@ -50,7 +50,6 @@ class DriverActor:
         if balancer is None:
             self._driver = Driver(self._job, journal, Poll((), {}, {}))
             return
-        self._has_counters = self._job.hosted.has_counters
         self._driver = Driver(self._job, journal, self._poll(is_wanted=True))
         threading.Thread(target=self._keep_polling, daemon=True).start()
 
@@ -61,7 +60,7 @@ class DriverActor:
 
     def _poll(self, *, is_wanted: bool) -> Poll:
         servers: Any = ray.get(self._balancer.get_all_servers.remote())
-        return poll(servers, reads_counters=is_wanted and self._has_counters)
+        return poll(servers, reads_counters=is_wanted and self._job.has_counters)
 
     def _keep_polling(self) -> None:
         with suppress(RayError):  # The load balancer has ended with the job.
@@ -242,10 +241,11 @@ def _link_to(driver: Any, settings: Any) -> Link:
 
 def _give_up(driver: Any, settings: Any, reason: str) -> None:
     """End a driver that has failed or hangs, which makes the other workers fall back too."""
-    warning = fallback_warning(reason, routes=settings.routes)
-    say(f"WARNING: {warning}")
+    say(f"WARNING: {fallback_warning(reason, routes=settings.routes)}")
     with suppress(Exception):  # The job goes on, whatever state Ray is in.
-        _beside_command(mark_fallback, settings).remote(Path(settings.journal), warning)
+        _beside_command(mark_fallback, settings).remote(
+            Path(settings.journal), reason, routes=settings.routes
+        )
         ray.kill(driver)
 
 

@@ -1,5 +1,6 @@
 """Checks what verl's command gives to Libra, and makes the experiment of the controller that follows the job."""
 
+import json
 import math
 from collections.abc import Mapping
 from contextlib import suppress
@@ -9,9 +10,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from executor.verl._secrets import without_secrets
-from executor.verl._support import PLACE, TESTED_VERSIONS, check_settings
-from libra.config._frameworks import verl
+from executor.verl._support import PLACE, TESTED_VERSIONS, VerlSettings, check_settings, config_of
 from libra.config._frameworks.hosted import HostedJob, by_key_path
+from libra.config._frameworks.verl import MODEL_KEY
 from libra.config._models.hub_config import locate_model
 from libra.config._sources.arguments import put_policies
 from libra.config.document import Document, apply_overrides, load_document
@@ -66,14 +67,16 @@ class Settings:
 class Job:
     """A checked job. document: the controller's experiment, with the snapshot of the user's policy.
 
+    simulated: the content of `job.json`, from which the simulator plays this job.
     routes: otherwise Libra only records. unpriced: why the job cannot be priced, if so.
     """
 
     out: Path
     document: Document
-    hosted: HostedJob
+    simulated: dict[str, Any]
     timeout_s: float
-    routes: bool
+    has_counters: bool
+    routes: bool = True
     unpriced: str = ""
 
     def resolved(self) -> Resolved:
@@ -90,13 +93,13 @@ class Job:
 
     def files(self) -> dict[str, bytes]:
         """Return what the record keeps beside its tables."""
-        return {HOST_JOB_FILE: self.hosted.stored()}
+        return {HOST_JOB_FILE: json.dumps(self.simulated, indent=2, default=str).encode()}
 
     def notes(self) -> list[str]:
         """Say who routes, and what the policy or the record has to do without."""
         if not self.routes:
             notes = [f"recording into {self.out}"]
-            if (version := self.hosted.verl_version) not in TESTED_VERSIONS:
+            if (version := self.simulated["verl_version"]) not in TESTED_VERSIONS:
                 notes.append(
                     f"WARNING: verl {version} has the hooks that recording needs, but has not been tested"
                 )
@@ -105,20 +108,21 @@ class Job:
             return notes
         entry = self.resolved().policies["routing"].entry
         notes = [f"routing with {entry.kind}, and recording into {self.out}", *check_router(entry)]
-        if not self.hosted.has_counters:
+        if not self.has_counters:
             notes.append(
                 "the policy gets no MetricsSampled; for that, set actor_rollout_ref.rollout.disable_log_stats=false"
             )
         return notes
 
 
-def plan_job(given: Mapping[str, Any], config: Mapping[str, Any], version: str = TESTED_VERSIONS[-1]) -> Job:
+def plan_job(given: Mapping[str, Any], verl: VerlSettings, version: str = TESTED_VERSIONS[-1]) -> Job:
     """Check the settings and the policy. Raises UserError, and PolicyError for a constructor that fails.
 
-    config, version: verl's. What Libra cannot find out or price stops only a job that it is to route.
+    version: verl's. What Libra cannot find out or price stops only a job that it is to route.
     """
     settings = validate(Settings, dict(given), Document(source=PLACE))
     routes = settings.policy != OWN_ROUTING
+    config = config_of(verl)
     check_settings(config, routes=routes)
     costs = _costs(settings)
     hosted = HostedJob(version, without_secrets(config), _hardware(settings))
@@ -133,7 +137,8 @@ def plan_job(given: Mapping[str, Any], config: Mapping[str, Any], version: str =
             Document(deepcopy(_UNPRICED)), settings
         )  # This still refuses a wrong `config`.
         hosted, unpriced = replace(hosted, is_priced=False), str(error) or repr(error)
-    return Job(Path(settings.out).absolute(), document, hosted, settings.timeout_s, routes, unpriced)
+    out = Path(settings.out).absolute()
+    return Job(out, document, hosted.stored(), settings.timeout_s, hosted.has_counters, routes, unpriced)
 
 
 def _engines(hosted: HostedJob, costs: Document) -> Document:
@@ -200,7 +205,7 @@ def _hardware(settings: Settings) -> str | dict[str, Any] | None:
 def _model(settings: Settings, hosted: HostedJob) -> str | dict[str, Any] | None:
     """Return a catalogue name or the model's keys, so that the record can be simulated on another machine."""
     try:
-        keys = locate_model({"base": settings.model or hosted.settings().peek(verl.MODEL_KEY)}, Path())
+        keys = locate_model({"base": settings.model or hosted.settings().peek(MODEL_KEY)}, Path())
         return catalogue_name(find_model(keys)) or keys
     except UserError as error:
         if not settings.model and settings.policy == OWN_ROUTING:

@@ -32,18 +32,18 @@ def say(line: str) -> None:
         sys.stderr.flush()
 
 
-def fallback_warning(reason: str, *, routes: bool) -> str:
+def fallback_warning(reason: str, *, routes: bool = True) -> str:
     """Return the line that the log and the record get when Libra stops following the job."""
     what = "routing fell back to verl's own, and the record ends there" if routes else "the record ends early"
     return f"{what}: {reason}"[:_MAX_REASON]
 
 
-def mark_fallback(journal: Path, warning: str) -> None:
+def mark_fallback(journal: Path, reason: str, *, routes: bool = True) -> None:
     """Put the warning into the journal's header, in place. The first one stays."""
     with suppress(OSError), journal.open("r+b") as file:
         stored = read_journal(cast(BufferedReader, file))
         if stored is not None and not stored.info.warnings:
-            info = dataclasses.replace(stored.info, warnings=(warning,))
+            info = dataclasses.replace(stored.info, warnings=(fallback_warning(reason, routes=routes),))
             file.seek(0)
             file.write(header_line(info, stored.files).rstrip())
 

@@ -3,14 +3,20 @@
 import json
 import sys
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import reduce
 from importlib import import_module
 from pathlib import PurePath
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
+from libra.config._frameworks.hosted import HostedJob
 from libra.config._frameworks.settings import leaves
+from libra.config._frameworks.verl import read
 from libra.core.errors import UserError
+
+VerlSettings: TypeAlias = Mapping[str, Any] | Callable[[str], Any]
+"""verl's configuration, or a function that returns its value at a key path."""
 
 PLACE: Final = "hydra.callbacks.libra"
 TESTED_VERSIONS: Final = ("0.9.1",)
@@ -69,7 +75,7 @@ def check_program() -> None:
         )
 
 
-def check_verl(*, routes: bool) -> str:
+def check_verl(*, routes: bool = True) -> str:
     """Return the version of the installed verl. Raises UserError if it lacks a hook, or is untested for routing."""
     version = str(import_module("verl").__version__)
     if routes and version not in TESTED_VERSIONS:
@@ -95,3 +101,19 @@ def check_settings(config: Mapping[str, Any], *, routes: bool) -> None:
                 key=key,
                 fix=f"set it to {json.dumps(wanted)}{otherwise}",
             )
+
+
+def config_of(verl: VerlSettings) -> Mapping[str, Any]:
+    """Return verl's configuration. Of a function, that is the values which the checks and the reader ask for."""
+    if not callable(verl):
+        return verl
+    asked, config = set[str](), dict[str, Any]()
+    wanted = {*_FOR_RECORDING, *_FOR_ROUTING, f"{_ROLLOUT}.disable_log_stats"}
+    while wanted - asked:  # What the reader asks for depends on what it has read.
+        config |= {key: value for key in sorted(wanted - asked) if (value := verl(key)) is not None}
+        asked |= wanted
+        settings = HostedJob("", config).settings()
+        with suppress(UserError):
+            read(settings)
+        wanted = {key for key in settings.asked if "." in key}
+    return config

@@ -36,9 +36,9 @@ class HostedJob:
     model: str | dict[str, Any] | None = None
     is_priced: bool = True
 
-    def stored(self) -> bytes:
+    def stored(self) -> dict[str, Any]:
         """Return the content of `job.json`."""
-        return json.dumps({_VERSION_KEY: _VERSION, **asdict(self)}, indent=2, default=str).encode()
+        return {_VERSION_KEY: _VERSION, **asdict(self)}
 
     def settings(self) -> Settings:
         """Return the configuration as verl's reader takes it."""

@@ -15,6 +15,7 @@ import pytest
 
 from benchmarks.verl_calls import VERL_SETTINGS
 from executor.verl import Libra
+from executor.verl._job import plan_job
 from executor.verl._record import job_file
 from executor.verl._support import HOOKS, MANAGER_KEY, TESTED_VERSIONS
 from libra.config._frameworks.hosted import stored_job
@@ -142,7 +143,7 @@ def test_a_missing_hook_stops_the_job(capsys, verl):
 def test_common_jobs_are_recorded_and_priced(capsys, changed):
     _, config = start(changed)
     assert capsys.readouterr().err == f"libra: recording into {Path('out').absolute()}\n"
-    assert (config["libra"]["routes"], started_job(config).hosted.is_priced) == (False, True)
+    assert (config["libra"]["routes"], started_job(config).simulated["is_priced"]) == (False, True)
 
 
 @pytest.mark.parametrize(
@@ -244,6 +245,12 @@ print(job.resolved().policies["routing"].config.chunk, {{"verl", "ray", "hydra"}
 """
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True)
     assert done.stdout == "8 set()\n", done.stderr
+
+
+def test_a_function_that_gives_verls_settings_plans_the_same_job():
+    given = {"out": "out", "hardware": "H100", "policy": "srpt"}
+    by_key, whole = (plan_job(given, each).resolved().tree() for each in (VERL_SETTINGS.get, VERL_SETTINGS))
+    assert by_key == whole
 
 
 def test_the_earlier_import_path_is_the_same_class():
