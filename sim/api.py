@@ -35,7 +35,6 @@ from libra.config._sources.arguments import document_of as document_of  # releas
 from libra.config._sources.arguments import scheduling_of as scheduling_of
 from libra.config._sources.backends import BackendName, ChosenBackend, chosen_backend
 from libra.config.document import Document
-from libra.config.job._completing.job import job_of
 from libra.config.policies._snapshots import check_can_travel, is_from_main
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved
@@ -45,13 +44,13 @@ from libra.record.results.run import RecordedRun
 from libra.record.writer import Level
 from libra.system._usercode.edits import reload_edited
 from libra.system._usercode.snapshot import capture
+from sim._calls.job_check import given_job
 from sim._calls.naming import GivenRun, baseline_arm, baseline_run, named_runs
 from sim._calls.one_run import simulate_into
 from sim._calls.sweep_job import SweepJob as SweepJob
 from sim._calls.sweep_job import reopen as reopen
 from sim._calls.sweeping import run_sweep
 from sim._calls.warnings import warn_if_resumed, warn_of_run, warn_of_sweep
-from sim.model.config import SimConfig
 from sim.results import RunResult
 from sim.results._comparing import Comparison as Comparison
 from sim.results._comparing import comparison_of
@@ -124,15 +123,7 @@ def run(
     cut off at `sim.max_sim_s` is returned with a warning.
     """
     check_level(record)
-    reload_edited(experiment, policy, set, admission, planner, training)
-    document = given_document(experiment, set, seed)
-    put_policies(
-        document,
-        {"routing": policy, "admission": admission, "planning": planner, "training": training},
-        config,
-    )
-    job = job_of(document, {"sim": SimConfig})
-    say(job.notes)
+    job = given_job(experiment, policy, config, set, seed, admission, planner, training)
     folder, temporary = _folder(out)
     directory = folder / "run" if temporary else folder
     try:

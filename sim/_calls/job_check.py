@@ -75,6 +75,20 @@ def check(
     training: Policy | None = None,
 ) -> CheckedJob:
     """Return the job that `run` would simulate with these arguments, and simulate nothing. Raises UserError."""
+    return CheckedJob(given_job(experiment, policy, config, set, seed, admission, planner, training))
+
+
+def given_job(
+    experiment: Any,
+    policy: Policy | None,
+    config: Any,
+    set: Mapping[str, Any] | None,
+    seed: int | None,
+    admission: Policy | None,
+    planner: Policy | None,
+    training: Policy | None,
+) -> Job:
+    """Return the job of the arguments that `run` and `check` share, and say what was chosen. Raises UserError."""
     reload_edited(experiment, policy, set, admission, planner, training)
     document = given_document(experiment, set, seed)
     put_policies(
@@ -84,4 +98,4 @@ def check(
     )
     job = job_of(document, {"sim": SimConfig})
     say(job.notes)
-    return CheckedJob(job)
+    return job
