@@ -42,6 +42,7 @@ from libra.config._shipped import install_executor
 from libra.config.job._statement import job_lines, stated
 from libra.config.policies._start_ahead import ahead_limits
 from libra.config.resolve import Resolved
+from libra.core._layouts import layout_name
 from libra.core.errors import UserError
 from libra.record.manifest import package_versions
 from libra.system.slurm import commands, script
@@ -186,7 +187,8 @@ def _layout(plan: RunPlan) -> list[str]:
             devices = f"GPUs {','.join(map(str, replica.gpus))}" if replica.gpus else "CPU"
             where = f"{plan.installed.package} {plan.installed.version}".rstrip() + f" on {devices}"
             where += f" of node {replica.node_id}" if plan.abilities.spans_nodes else ""
-        lines.append(f"replica {replica.replica_id:<4d} TP {replica.tp}, {where}")
+        layout = layout_name(replica.tp, plan.resolved.experiment.model.dp_of(replica.tp))
+        lines.append(f"replica {replica.replica_id:<4d} {layout}, {where}")
     return lines
 
 

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from executor.engines import cpu_server
-from executor.engines.vllm_plugins import _scheduler, _token_route
+from executor.engines.vllm_plugins import _all_ranks, _scheduler, _token_route
 from executor.system import access
 from executor.system.launchers.base import import_path, thread_variables
 from libra.config._executor.engines import EnginesConfig
@@ -77,7 +77,8 @@ class Transfer(StrEnum):
 class EngineSpec:
     """One engine to launch. model_path: folder of a HF model. kv_folder:
     through which engines hand KV over, where they do. colocated: it sleeps while the trainer uses its GPUs.
-    secret: what requests must carry; empty admits all. lendable: it sleeps while its GPUs are on loan."""
+    secret: what requests must carry; empty admits all. lendable: it sleeps while its GPUs are on loan.
+    tp: its GPUs. dp: the data-parallel attention ranks among them."""
 
     model_path: str
     tp: int
@@ -90,6 +91,7 @@ class EngineSpec:
     colocated: bool = False
     secret: str = field(default="", repr=False)
     lendable: bool = False
+    dp: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +149,12 @@ def check_engines(
         given = re.split(r"[=.\s]", arg, maxsplit=1)[0]
         name = flag_name(given)
         # argparse takes the beginning of a flag for the whole of it
+        if given == "-dp" or (len(name) > len("--data-p") and "--data-parallel-size".startswith(name)):
+            raise UserError(
+                f"{given} would start ranks that the driver does not know",
+                key="executor.engines.extra_args",
+                fix=("give dp in ", Key("heterogeneous_rollout.instances")),
+            )
         if given.startswith("-tp") or (len(name) > 2 and any(flag.startswith(name) for flag in taken)):
             raise UserError(f"{given} is set by the driver; leave it out", key="executor.engines.extra_args")
     if not engine.keep_prefix_cache_on_load and (cache := _LASTING_CACHE.search(" ".join(config.extra_args))):
@@ -196,7 +204,8 @@ def engine_command(
         "--seed",
         str(spec.seed),
     ]
-    argv += ["--tensor-parallel-size", str(spec.tp), "--max-model-len", str(spec.max_model_len)]
+    argv += ["--tensor-parallel-size", str(spec.tp // spec.dp), "--max-model-len", str(spec.max_model_len)]
+    argv += _data_parallel_args(spec)
     argv += ["--max-num-seqs", str(engine.max_num_seqs)]
     argv += ["--max-num-batched-tokens", str(engine.max_num_batched_tokens)]
     argv += ["--block-size", str(engine.block_size), "--scheduling-policy", engine.scheduling_policy]
@@ -251,6 +260,13 @@ def _keeps_draft(config: EnginesConfig, engine: EngineConfig, spec: EngineSpec) 
     drafts = engine.speculation.enabled and engine.speculation.is_trained
     drafts = drafts or any(map(SPECULATIVE_FLAG.match, config.extra_args))
     return drafts and (spec.colocated or spec.lendable) and not has_own_worker_extension(config)
+
+
+def _data_parallel_args(spec: EngineSpec) -> list[str]:
+    if spec.dp == 1:
+        return []
+    answers = f"{_all_ranks.__name__}.{_all_ranks.AllRanks.__name__}"
+    return ["--data-parallel-size", str(spec.dp), "--enable-expert-parallel", "--middleware", answers]
 
 
 def _fp8_args(engine: EngineConfig) -> list[str]:

@@ -17,6 +17,7 @@ from executor.system.launchers.base import Launcher, Node, Process, Program
 from executor.system.launchers.guard import OWN_TMPDIR
 from libra.config._executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
+from libra.core._layouts import AttentionDp
 from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
 
@@ -148,12 +149,15 @@ class VllmLauncher:
         lendable: bool = False,
         dedicated: Mapping[ReplicaId, float] | None = None,
         engine_of: Callable[[int], EngineConfig] | None = None,
+        attention_dp: AttentionDp = (),
     ) -> None:
         """dedicated: the memory share of each replica of a colocated run that has its GPUs to itself.
 
         seed: None gives every launch a random one, so that engines differ on requests without a seed.
         engine_of: the settings of each TP size, in place of `engine`.
+        attention_dp: the sizes of replicas that have data-parallel attention, each with its ranks.
         """
+        self._ranks = dict(attention_dp)
         self._dedicated = dedicated or {}
         self._installed = installed
         self._config = config
@@ -187,6 +191,7 @@ class VllmLauncher:
             colocated=self._colocated and plan.replica_id not in self._dedicated,
             secret=self._secret,
             lendable=self._lendable,
+            dp=self._ranks.get(plan.tp, 1),
         )
         return engine_command(
             self._installed, replace(self._config, host=host), self._engine_of(plan.tp), spec

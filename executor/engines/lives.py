@@ -6,10 +6,12 @@ from dataclasses import replace
 from typing import Any
 
 from executor.engines._http.client import ModelInfo
+from executor.engines._ranks import RankBalancer
 from executor.engines.launch import ReplicaPlan
 from executor.engines.replica import RealReplica
 from executor.engines.turns import SlotLedger, Turn
 from libra.core import events as ev
+from libra.core._layouts import AttentionDp
 from libra.core.actions import StartReplica
 from libra.core.errors import UserError
 from libra.core.ids import ActionId, NodeId, ReplicaId
@@ -18,14 +20,17 @@ from libra.core.ids import ActionId, NodeId, ReplicaId
 class Life:
     """`replica` is None while it is down, starting included. Turns are in the order in which they were sent."""
 
-    def __init__(self, plan: ReplicaPlan, max_num_seqs: int) -> None:
+    def __init__(self, plan: ReplicaPlan, max_num_seqs: int, dp: int = 1) -> None:
+        """max_num_seqs: of each of its `dp` attention ranks."""
         self.plan = plan
-        self.max_num_seqs = max_num_seqs
+        self.max_num_seqs = dp * max_num_seqs
+        self.dp = dp
+        self.ranks = RankBalancer(dp)
         self.replica: RealReplica | None = None
         self.starting = False
         self.going: asyncio.Task[Any] | None = None  # the end of the life before
         self.loading = asyncio.Lock()
-        self.slots = SlotLedger(max_num_seqs)
+        self.slots = SlotLedger(self.max_num_seqs)
         self.turns: dict[ActionId, Turn] = {}
         self.pending: set[ActionId] = set()  # loads and drains
         self.drains: list[ActionId] = []
@@ -54,6 +59,7 @@ class Life:
         self.replica = replica
         self.loading = asyncio.Lock()
         self.slots = SlotLedger(self.max_num_seqs)
+        self.ranks = RankBalancer(self.dp)
         self.tasks = set()
         self.max_model_len = model.max_model_len
         self.kv_capacity_tokens = model.kv_capacity_tokens
@@ -97,12 +103,22 @@ class Lives(dict[ReplicaId, Life]):
     """
 
     def __init__(
-        self, plans: Iterable[ReplicaPlan], gpus: Sequence[range], max_num_seqs: int, *, launches_more: bool
+        self,
+        plans: Iterable[ReplicaPlan],
+        gpus: Sequence[range],
+        max_num_seqs: int,
+        *,
+        launches_more: bool,
+        attention_dp: AttentionDp = (),
     ) -> None:
-        super().__init__((plan.replica_id, Life(plan, max_num_seqs)) for plan in plans)
-        self.allowed = [set(each) for each in gpus]
         self._max_num_seqs = max_num_seqs
+        self._ranks = dict(attention_dp)
+        super().__init__((plan.replica_id, self._new_life(plan)) for plan in plans)
+        self.allowed = [set(each) for each in gpus]
         self._launches_more = launches_more
+
+    def _new_life(self, plan: ReplicaPlan) -> Life:
+        return Life(plan, self._max_num_seqs, self._ranks.get(plan.tp, 1))
 
     def begin_start(self, action: StartReplica) -> Life:
         """The replica is starting, on GPUs that no other has. Raises UserError where that cannot be."""
@@ -110,7 +126,7 @@ class Lives(dict[ReplicaId, Life]):
         if life is None:
             if not self._launches_more:
                 raise UserError("no such replica, and Libra cannot add externally started engines")
-            life = Life(ReplicaPlan(action.replica_id, action.tp, action.node_id), self._max_num_seqs)
+            life = self._new_life(ReplicaPlan(action.replica_id, action.tp, action.node_id))
         life.check_start(action)
         life.plan = replace(life.plan, gpus=self._gpus_for(life))
         life.starting = True

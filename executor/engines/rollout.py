@@ -29,6 +29,7 @@ from libra.config._executor.engines import EnginesConfig
 from libra.config.schema import EngineConfig
 from libra.core import actions as act
 from libra.core import events as ev
+from libra.core._layouts import AttentionDp, layout_name
 from libra.core.errors import UserError
 from libra.core.ids import NO_ACTION, ActionId, FailureKind, ReplicaId, WeightVersion
 
@@ -38,7 +39,7 @@ class VllmEngines:
 
     load_deadline_s: of one weight refresh, all stages. fail: called with a defect (an exception that is nobody's
     input); it must end the run. kv_folder: through which engines hand KV over, or None. gpus: see `Lives`.
-    before_launch: frees what a colocated trainer has placed on a replica's GPUs.
+    before_launch: frees what a colocated trainer has placed on a replica's GPUs. attention_dp: see `VllmLauncher`.
     """
 
     def __init__(
@@ -58,8 +59,11 @@ class VllmEngines:
         kv_folder: Path | None = None,
         gpus: Sequence[range] = (),
         before_launch: Callable[[ReplicaId], Awaitable[None]] | None = None,
+        attention_dp: AttentionDp = (),
     ) -> None:
-        self._lives = Lives(plans, gpus, engine.max_num_seqs, launches_more=launcher.launches_more)
+        self._lives = Lives(
+            plans, gpus, engine.max_num_seqs, launches_more=launcher.launches_more, attention_dp=attention_dp
+        )
         self._launcher = launcher
         self._before_launch = before_launch
         self._all_started: asyncio.Barrier | None = None
@@ -284,7 +288,11 @@ class VllmEngines:
     async def _bring_up(self, life: Life) -> tuple[RealReplica, ModelInfo]:
         """A healthy engine with the newest published weights, also if they were published meanwhile."""
         replica_id, is_ours = life.plan.replica_id, self._launcher.launches_more
-        doing = f"starting vLLM at TP {life.plan.tp}" if is_ours else "waiting for its external engine"
+        doing = (
+            f"starting vLLM at {layout_name(life.plan.tp, life.dp)}"
+            if is_ours
+            else "waiting for its external engine"
+        )
         with _progress.starting(f"replica {replica_id}", doing, f"replica_{replica_id}.log" * is_ours):
             return await self._start_and_load(life)
 

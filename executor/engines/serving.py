@@ -147,6 +147,8 @@ class TurnServer:
         is_limited = 0 < action.max_tokens < prompt.max_tokens and not stays_whole
         if is_limited:
             request = replace(request, max_tokens=action.max_tokens)
+        if (rank := life.ranks.enter(action.trajectory_id)) is not None:
+            request = replace(request, dp_rank=rank)
         generation = replica.client.open(request)
         turn = Turn(action_id, action, len(prompt.token_ids), generation, replica.version, now_s)
         turn.is_limited, turn.stays_whole = is_limited, stays_whole
@@ -279,6 +281,7 @@ class TurnServer:
         """It has ended; when it left the engine's queue."""
         del life.turns[turn.action_id]
         del self._by_action[turn.action_id]
+        life.ranks.leave(turn.generation.request.dp_rank)
         return life.slots.leave(turn.action_id, self._now())
 
 

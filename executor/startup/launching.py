@@ -83,6 +83,7 @@ def vllm_launcher(plan: RunPlan, installed: Installed, launcher: Launcher, logs:
         secret=plan.secret,
         lendable=plan.resolved.experiment.global_resource_planner.elastic_hybrid_planning_enabled,
         engine_of=partial(engine_of, plan.resolved.experiment),
+        attention_dp=rollout.attention_dp,
     )
 
 

@@ -220,7 +220,7 @@ class RunPlan:
 
     def with_split(self, trainer: TrainerConfig, tp_list: Sequence[int]) -> "RunPlan":
         """The same run with this trainer and these replicas; `resolved` stays as it is. Raises UserError."""
-        check_engine_tp(tp_list, self.shape.priced)
+        check_engine_tp(tp_list, as_served(self.shape.priced, self.resolved.experiment))
         layout = _layout(self.resolved.experiment, self.config, trainer, self.installed, list(tp_list))
         gpu = self.resolved.experiment.trainer_pool.gpu
         memory = estimate_memory(

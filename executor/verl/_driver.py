@@ -253,14 +253,14 @@ class Driver:
             self._servers.append(server)
         replica_id = self._serving[server] = ReplicaId(self._servers.index(server))
         rollout = self._experiment.heterogeneous_rollout
-        tp = rollout.instances[0].tp
+        tp = rollout.instances[0].num_gpus
         node_id: Any = replica_id * tp // self._experiment.cluster.gpus_per_node
         if kv_tokens <= 0:
             kv_tokens = self._experiment.rollout_costs()[tp].kv_capacity_tokens
         # A job that is only recorded may do what Libra has not foreseen.
         sizes = (
             kv_tokens,
-            rollout.engine.max_num_seqs,
+            rollout.instances[0].dp * rollout.engine.max_num_seqs,
             rollout.max_model_len if self._does_route else _ANY_LENGTH,
         )
         self._emit(ev.ReplicaReady(NO_ACTION, replica_id, tp, node_id, self._version, *sizes))

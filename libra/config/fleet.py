@@ -22,6 +22,7 @@ from libra.config.document import Document, KeyPath, Tree, apply_sets, load_docu
 from libra.config.job._completing.job import job_of
 from libra.config.resolve import Resolved, flatten, to_plain
 from libra.config.schema import ExperimentConfig, HeterogeneousRolloutConfig
+from libra.config.unchecked import origin_at, value_at
 from libra.config.validate import take_private, validate
 from libra.core.errors import UserError
 from libra.core.streams import stream
@@ -205,6 +206,7 @@ def resolve_pipeline(
     section, pool, place = config.fleet.pipelines[name], config.fleet.pool, _place(name)
     experiment, own = experiment_document(document, place, section.experiment)
     try:
+        _refuse_dp(experiment)
         rollout_tp = section.rollout_tp or _only_tp(experiment)
         share = GpuShare(_gpu_ids(section.train, "train", pool), _gpu_ids(section.rollout, "rollout", pool))
         _register(name, section, share, pool, {"actor_infer": rollout_tp, "actor_train": 1})
@@ -268,6 +270,19 @@ def engines_of(experiment: Document) -> list[int]:
     place = ("heterogeneous_rollout",)
     rollout = experiment.tree.get(place[0], {})
     return validate(HeterogeneousRolloutConfig, rollout, experiment, place).tp_list()
+
+
+def _refuse_dp(experiment: Document) -> None:
+    """A fleet writes its pipelines' replicas anew, as plain TP."""
+    instances = value_at(experiment, _INSTANCES)
+    entries = cast(list[Any], instances) if isinstance(instances, list) else []
+    if any(isinstance(each, dict) and cast(dict[str, Any], each).get("dp", 1) != 1 for each in entries):
+        raise UserError(
+            "has dp, which the pipelines of a fleet cannot have",
+            place=origin_at(experiment, _INSTANCES),
+            key=_INSTANCES,
+            fix="leave it out",
+        )
 
 
 def _place(name: str) -> tuple[str, ...]:

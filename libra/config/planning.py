@@ -1,7 +1,6 @@
 """Converts an experiment to a planning problem, and a plan to settings or to a `sim evaluate` request."""
 
 import json
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import fields, replace
 from functools import partial
@@ -16,6 +15,7 @@ from libra.config.job._origins import PLANNED as PLANNED
 from libra.config.problem import planning_problem
 from libra.config.resolve import Resolved, resolve
 from libra.config.schema import ExperimentConfig
+from libra.core._layouts import instances_of
 from libra.core.ports import Solve
 from libra.cost.training.layout_search import TrainerLayoutConfig
 from libra.planner._correction import with_correction
@@ -109,7 +109,7 @@ def configured_plan(experiment: ExperimentConfig) -> Plan | None:
     if not experiment.training:
         return None
     tp_list = sorted(experiment.heterogeneous_rollout.tp_list(), reverse=True)
-    return Plan(experiment.train_layout(), tuple(tp_list))
+    return Plan(experiment.train_layout(), tuple(tp_list), experiment.heterogeneous_rollout.attention_dp)
 
 
 def plan_settings(plan: Plan) -> dict[str, Any]:
@@ -123,9 +123,7 @@ def plan_settings(plan: Plan) -> dict[str, Any]:
         "trainer.train_cp_size": layout.cp,
         "trainer.train_ep_size": layout.ep,
         "trainer.micro_batch_tokens": layout.micro_batch_tokens,
-        "heterogeneous_rollout.instances": [
-            {"tp": tp, "count": count} for tp, count in Counter(plan.rollout_tp).items()
-        ],
+        "heterogeneous_rollout.instances": instances_of(plan.rollout_tp, plan.attention_dp),
     }
 
 

@@ -73,6 +73,14 @@ def planning_problem(
     )
 
 
+def with_replicas(
+    problem: Problem, replicas: tuple[ReplicaCost, ...], experiment: ExperimentConfig, router: Any
+) -> Problem:
+    """The experiment's problem with these replicas to choose from. Raises UserError."""
+    mixes = _mixes(router, [cost.tp for cost in replicas], experiment.heterogeneous_rollout.enabled)
+    return replace(problem, replicas=replicas, constraints=replace(problem.constraints, mixes=mixes))
+
+
 def _nodes(experiment: ExperimentConfig, num_gpus: int) -> tuple[int, int]:
     """Nodes, and GPUs of each."""
     cluster = experiment.cluster
@@ -150,11 +158,8 @@ def _replicas(
     degrees = {*named, *rollout.tp_list()}
     if not planner.allowed_rollout_tp:
         degrees |= {tp for tp in ROLLOUT_TP if _succeeds(lambda tp=tp: priced([tp]))}
-        if (
-            max(rollout.tp_list()) > gpus_per_node
-        ):  # replicas over several nodes are tried only where asked for
-            wide = [gpus_per_node * nodes for nodes in (2, 4, 8) if nodes <= experiment.cluster.num_nodes]
-            degrees |= {tp for tp in wide if _succeeds(lambda tp=tp: priced([tp]))}
+        wide = _wide_sizes(experiment, gpus_per_node)
+        degrees |= {tp for tp in wide if _succeeds(lambda tp=tp: priced([tp]))}
     # A size that vLLM cannot start is planned with only if the experiment itself asks for it.
     degrees = {tp for tp in degrees if shares_kv_heads(model, tp) or tp in (*named, *rollout.tp_list())}
     utilization = rollout.gpu_memory_utilization
@@ -163,6 +168,13 @@ def _replicas(
     ]
     costs = priced(fitting or degrees)  # if none fits, that says why
     return tuple(rollout.engine.applied(costs, experiment.cost.rollout, (gpu, model)).values())
+
+
+def _wide_sizes(experiment: ExperimentConfig, gpus_per_node: int) -> list[int]:
+    """The sizes of replicas over several nodes, which are tried only if the experiment has such a replica."""
+    if max(experiment.heterogeneous_rollout.tp_list()) <= gpus_per_node:
+        return []
+    return [gpus_per_node * nodes for nodes in (2, 4, 8) if nodes <= experiment.cluster.num_nodes]
 
 
 def _succeeds(attempt: Callable[[], object]) -> bool:

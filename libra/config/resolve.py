@@ -27,7 +27,7 @@ from libra.config.policies._start_ahead import ahead_limits, check_admission
 from libra.config.policies.sections import SECTIONS, check_unused_planner, kind_key, with_implied_settings
 from libra.config.problem import planning_problem
 from libra.config.router_files import EvidencePaths, evidence_paths, locate_evidence
-from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
+from libra.config.schema import DEFAULT_KINDS, ExperimentConfig, InstanceConfig
 from libra.config.unchecked import origin_at
 from libra.config.validate import PRIVATE_BLOCKS, named_field, nearest_hint, take_private, validate
 from libra.controller import Controller, ControllerConfig
@@ -325,6 +325,8 @@ def hash_tree(tree: Any) -> str:
 
 def to_plain(value: Any) -> Any:
     """Dataclasses, enums, tuples and paths as dicts, text and lists."""
+    if isinstance(value, InstanceConfig) and value.dp == 1:  # Stored jobs are compared with these entries.
+        return {"tp": value.tp, "count": value.count}
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
         return {f.name: to_plain(getattr(value, f.name)) for f in dataclasses.fields(value)}
     if isinstance(value, dict):

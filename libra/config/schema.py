@@ -11,8 +11,10 @@ from typing import Annotated, Any, Final, Literal
 
 from pydantic import Field
 
+from libra.config._engine_layouts import block_tokens, require_dp
 from libra.config.validate import at_least
 from libra.core._bookkeeping.ranks import dedicated_replicas, dp_ranks_by_replica, sleeping_together
+from libra.core._layouts import AttentionDp, layout_name
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
 from libra.cost.colocation import ColocationCost, share_beside_trainer
@@ -44,11 +46,11 @@ class EngineConfig:
     """Scheduler settings of the serving engines, with the names and defaults of vLLM."""
 
     max_num_seqs: int = 256
-    """Maximum sequences per engine step."""
+    """Maximum sequences per engine step; with `dp`, on each rank."""
     max_num_batched_tokens: int = 2048
-    """Maximum tokens per engine step."""
+    """Maximum tokens per engine step; with `dp`, on each rank."""
     block_size: int = 16
-    """Tokens of a KV block."""
+    """Tokens of a KV block. For a model with recurrent layers, vLLM takes the least multiple that holds a state."""
     enable_prefix_caching: bool = True
     """Reuse the blocks of a known prefix."""
     scheduling_policy: Literal["fcfs", "priority"] = "fcfs"
@@ -62,16 +64,19 @@ class EngineConfig:
     kv_transfer: Literal["none", "copy"] = "none"
     """`copy` lets routers copy a KV cache between replicas; with `none` a migrated prefix is recomputed."""
     num_gpu_blocks_override: int | None = None
-    """Give every replica a KV cache of this many blocks, to study a small one; null uses the free memory."""
+    """Give every replica, or each of its `dp` ranks, a KV cache of this many blocks; null uses the free memory."""
     quantization: Literal["auto", "none", "fp8"] = "auto"
     """Precision of the engines' weights: as the checkpoint has them (`auto`), bfloat16 (`none`), or `fp8`, to which
     engines round the trainer's weights at each sync."""
     kv_cache_dtype: Literal["auto", "fp8"] = "auto"
     """Precision of the KV cache: the checkpoint's, usually bfloat16 (`auto`), or `fp8`."""
     speculation: SpeculationConfig = field(default_factory=SpeculationConfig)
+    num_redundant_experts: int = 0
+    """Further copies of a layer's experts in an engine with `dp`, so that its GPUs divide them; simulated only."""
 
     def __post_init__(self) -> None:
         at_least(self, 1, "max_num_seqs", "max_num_batched_tokens", "block_size")
+        at_least(self, 0, "num_redundant_experts")
         if self.num_gpu_blocks_override is not None:
             at_least(self, 2, "num_gpu_blocks_override")
         if self.max_num_seqs > MAX_NUM_SEQS:
@@ -112,7 +117,7 @@ class EngineConfig:
             }
         costs = {
             tp: cost.captured(seqs, self.enforce_eager, config.max_graph_tokens)
-            for tp, cost in self.sized(costs).items()
+            for tp, cost in self.sized(costs, served[1] if served else None).items()
         }
         if not speculation.enabled:
             return costs
@@ -121,17 +126,20 @@ class EngineConfig:
             for tp, cost in costs.items()
         }
 
-    def sized(self, costs: dict[int, ReplicaCost]) -> dict[int, ReplicaCost]:
+    def sized(self, costs: dict[int, ReplicaCost], model: Model | None = None) -> dict[int, ReplicaCost]:
         """The costs with `num_gpu_blocks_override` applied. Raises UserError if that cache does not fit."""
         if self.num_gpu_blocks_override is None:
             return costs
+        sized: dict[int, ReplicaCost] = {}
         for tp, cost in costs.items():
-            if self.num_gpu_blocks_override > (most := cost.kv_capacity_tokens // self.block_size):
+            block = block_tokens(model, tp, self.block_size) if model else self.block_size
+            if self.num_gpu_blocks_override > (most := cost.rank_capacity_tokens // block):
                 raise UserError(
                     f"a replica of tp {tp} has room for {most:,} KV blocks; lower engine.num_gpu_blocks_override"
                 )
-        tokens = self.num_gpu_blocks_override * self.block_size
-        return {tp: replace(cost, kv_capacity_tokens=tokens) for tp, cost in costs.items()}
+            tokens = cost.attention_ranks * self.num_gpu_blocks_override * block
+            sized[tp] = replace(cost, kv_capacity_tokens=tokens)
+        return sized
 
 
 DEFAULT_KINDS: Final[dict[str, str]] = {
@@ -170,15 +178,25 @@ class ClusterConfig:
 
 @dataclass(frozen=True, slots=True)
 class InstanceConfig:
-    """`count` replicas of `tp` GPUs each."""
+    """`count` replicas of `tp` x `dp` GPUs each."""
 
     tp: int
     """Tensor-parallel size."""
     count: int = 1
     """Number of replicas of this size."""
+    dp: int = 1
+    """Data-parallel attention ranks of `tp` GPUs each, over all of which a mixture's experts are spread."""
 
     def __post_init__(self) -> None:
-        at_least(self, 1, "tp", "count")
+        at_least(self, 1, "tp", "count", "dp")
+
+    @property
+    def num_gpus(self) -> int:
+        """GPUs of one replica."""
+        return self.tp * self.dp
+
+    def __str__(self) -> str:
+        return layout_name(self.num_gpus, self.dp)
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +219,8 @@ class HeterogeneousRolloutConfig:
         at_least(self, 2, "max_model_len")
         if not self.instances:
             raise ValueError("instances must name at least one replica")
-        if not self.enabled and len({instance.tp for instance in self.instances}) > 1:
+        self._check_ranks()
+        if not self.enabled and len({instance.num_gpus for instance in self.instances}) > 1:
             raise ValueError(
                 "enabled is false, and instances differ in tp; give one TP size, or set it to true"
             )
@@ -215,9 +234,32 @@ class HeterogeneousRolloutConfig:
                 f"sets priorities (scheduler_type: {able}, or package.module:Class)"
             )
 
+    def _check_ranks(self) -> None:
+        first: dict[int, InstanceConfig] = {}
+        for each in self.instances:
+            if (other := first.setdefault(each.num_gpus, each)).dp != each.dp:
+                raise ValueError(
+                    f"instances has {other} and {each}, but policies and records tell replicas apart by their number "
+                    "of GPUs; give replicas of one size the same layout"
+                )
+        if self.attention_dp and self.engine.kv_transfer != "none":
+            raise ValueError(
+                "engine.kv_transfer: copy, but the KV cache of an engine with dp cannot be copied; set it to none"
+            )
+        if self.engine.num_redundant_experts and not self.attention_dp:
+            raise ValueError(
+                f"engine.num_redundant_experts: {self.engine.num_redundant_experts}, but no replica has dp; "
+                "leave it out"
+            )
+
     def tp_list(self) -> list[int]:
-        """TP degree of each replica, in order."""
-        return [instance.tp for instance in self.instances for _ in range(instance.count)]
+        """GPUs of each replica, in order. Without `dp`, that is its TP degree."""
+        return [instance.num_gpus for instance in self.instances for _ in range(instance.count)]
+
+    @property
+    def attention_dp(self) -> AttentionDp:
+        """Pairs of GPUs and data-parallel ranks, of the replicas that have several."""
+        return tuple(sorted({(each.num_gpus, each.dp) for each in self.instances if each.dp > 1}))
 
 
 @dataclass(frozen=True, slots=True)
@@ -288,6 +330,7 @@ class ExperimentConfig:
         at_least(
             self, 1, "total_steps", "batch_size", "n_samples", "max_concurrent_rollouts", "sync_interval"
         )
+        self._check_experts()
         self._check_gpus()
         self._check_streaming()
         self.start_ahead.check_room(self.max_concurrent_rollouts)
@@ -319,27 +362,42 @@ class ExperimentConfig:
                 f"({self.sync_interval - 1}), or the trainer waits for weights that it never publishes"
             )
 
+    def _check_experts(self) -> None:
+        rollout = self.heterogeneous_rollout
+        if not rollout.attention_dp:
+            return
+        self._check_names()
+        for each in rollout.instances:
+            try:
+                require_dp(self.model, each.tp, each.dp, self.cluster.gpus_per_node)
+            except UserError as error:
+                raise ValueError(f"heterogeneous_rollout.instances: {error}") from None
+
     def _check_gpus(self) -> None:
         per_node = self.cluster.gpus_per_node
         instances = self.heterogeneous_rollout.instances
-        for tp in (instance.tp for instance in instances):
-            if per_node % tp and (tp % per_node or tp > self.cluster.num_gpus):
+        for each in instances:
+            size = each.num_gpus
+            if per_node % size and (size % per_node or size > self.cluster.num_gpus):
                 raise ValueError(
-                    f"heterogeneous_rollout.instances: tp {tp} does not divide a node of {per_node} GPUs; "
-                    f"use a divisor of {per_node}, or whole nodes of the cluster"
+                    f"heterogeneous_rollout.instances: {str(each).lower()} does not divide a node of {per_node} "
+                    f"GPUs; use a divisor of {per_node}, or whole nodes of the cluster"
                 )
         planner = self.global_resource_planner
         named = (
-            *(each.tp for each in instances),
+            *(each.num_gpus for each in instances),
             *planner.allowed_rollout_tp,
             *planner.force_rollout_tp_list,
         )
         if planner.changes_runs and max(named) > per_node:
+            widest = layout_name(
+                max(named), dict(self.heterogeneous_rollout.attention_dp).get(max(named), 1)
+            ).lower()
             raise ValueError(
-                f"global_resource_planner: replicas of tp {max(named)} span several nodes, and cannot be replanned "
+                f"global_resource_planner: replicas of {widest} span several nodes, and cannot be replanned "
                 "or lent during a run; turn off enabled and elastic_hybrid_planning_enabled, or use a smaller tp"
             )
-        rollout = sum(instance.tp * instance.count for instance in instances)
+        rollout = sum(instance.num_gpus * instance.count for instance in instances)
         if self.colocate:
             self._check_colocation(rollout)
         elif rollout + self.train_gpus > self.cluster.num_gpus:
@@ -418,14 +476,17 @@ class ExperimentConfig:
                     "replica sleeps; use more replicas and data-parallel ranks, or set stream_training to false"
                 )
 
-    def _check_catalogue(self) -> None:
-        """GPU and model are known, and the model fits on every TP degree."""
-        rollout = self.heterogeneous_rollout
+    def _check_names(self) -> None:
         for key, find in (("hardware_config", find_gpu), ("model_arch_config", find_model)):
             try:
                 find(getattr(self, key))
             except UserError as error:
                 raise ValueError(f"{key}: {error}") from None
+
+    def _check_catalogue(self) -> None:
+        """GPU and model are known, and the model fits on every TP degree."""
+        rollout = self.heterogeneous_rollout
+        self._check_names()
         _ = self.model  # A LoRA target is reported under its own key.
         if (speculation := rollout.engine.speculation).enabled and speculation.is_trained:
             try:
@@ -440,23 +501,33 @@ class ExperimentConfig:
             raise ValueError(f"{where}: {error}") from None
         sized_in_bytes = self.cost.rollout.kv_cache_bytes and not rollout.engine.num_gpu_blocks_override
         for tp, cost in costs.items():
-            if sized_in_bytes and cost.kv_capacity_tokens < rollout.max_model_len:
+            if sized_in_bytes and cost.rank_capacity_tokens < rollout.max_model_len:
                 raise ValueError(
                     f"cost.rollout.kv_cache_bytes: a replica of tp {tp} has no room for one sequence of "
                     f"max_model_len {rollout.max_model_len:,} tokens; raise it, or in a real job "
                     "executor.engines.kv_cache_memory_bytes (both are in bytes)"
                 )
-            if cost.kv_capacity_tokens < rollout.engine.block_size:
+            if cost.rank_capacity_tokens < self.block_tokens:
                 raise ValueError(
-                    f"heterogeneous_rollout.engine.block_size: {rollout.engine.block_size} tokens exceed the KV "
-                    f"cache of a replica of tp {tp} ({cost.kv_capacity_tokens:,} tokens); the usual size is 16"
+                    f"heterogeneous_rollout.engine.block_size: {self.block_tokens} tokens exceed the KV "
+                    f"cache of a replica of tp {tp} ({cost.rank_capacity_tokens:,} tokens); the usual size is 16"
                 )
 
     @property
+    def block_tokens(self) -> int:
+        """Tokens of the blocks in which the engines cache. Where the replicas' sizes differ in that, the largest."""
+        rollout, model = self.heterogeneous_rollout, self.model
+        return max(
+            block_tokens(model, each.num_gpus, rollout.engine.block_size) for each in rollout.instances
+        )
+
+    @property
     def model(self) -> Model:
-        """The priced model, in the precision of the engines and with its adapter. Raises UserError."""
+        """The priced model, in the precision and layout of the engines and with its adapter. Raises UserError."""
         model, engine = find_model(self.model_arch_config), self.heterogeneous_rollout.engine
         model = model.with_lora(self.trainer.lora)
+        if attention_dp := self.heterogeneous_rollout.attention_dp:
+            model = replace(model, attention_dp=attention_dp, redundant_experts=engine.num_redundant_experts)
         if engine.quantization == "none":
             model = replace(model, weight_dtype="bf16", kv_dtype="bf16")
         elif engine.quantization == "fp8":

@@ -12,11 +12,12 @@ import re
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, partial
 from importlib.resources import files
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias, cast
 
+from libra.core._layouts import layout_name
 from libra.core.errors import UserError
 from libra.cost import _families, _layers
 from libra.cost._layers import Layer, Mixer, count_lookup_params
@@ -30,9 +31,16 @@ BF16_BYTES: Final = 2
 
 Dtype: TypeAlias = Literal["bf16", "fp8"]
 DTYPE_BYTES: Final[dict[Dtype, int]] = {"bf16": BF16_BYTES, "fp8": 1}
-WeightDtype: TypeAlias = Literal["bf16", "fp8", "mxfp4"]
-_MXFP4_BYTES: Final = 17 / 32
-"""Four bits a weight, and a byte of scale for each 32."""
+WeightDtype: TypeAlias = Literal["bf16", "fp8", "mxfp4", "int4"]
+_EXPERT_BYTES: Final[dict[WeightDtype, float]] = {
+    "bf16": BF16_BYTES,
+    "fp8": 1,
+    "mxfp4": 17 / 32,
+    "int4": 18 / 32,
+}
+"""Of a routed expert's weight. The 4-bit formats have a scale of one or two bytes for each 32."""
+_VARIANTS: Final[dict[str, WeightDtype]] = {"FP8": "fp8", "INT4": "int4"}
+"""The endings of a catalogue name that choose a precision."""
 _SHORT_WINDOW_TOKENS: Final = 1024
 """An engine's sliding window up to this size is priced as always full, and a longer one as full attention."""
 
@@ -109,10 +117,14 @@ class Model:
     layers: empty for `num_layers` equal layers of grouped-query attention and a gated FFN, as the other fields
     describe them. Otherwise those fields only summarise the layers. `num_experts` 0 means dense.
     ffn: width of the FFN, or of one expert. qkv_bias: Q, K and V projections have biases (Qwen2.5). qk_norm: an
-    RMSNorm of head_dim over each head of Q and K (Qwen3). weight_dtype, kv_dtype: in an engine; `mxfp4` applies to
-    the routed experts only. caveat: a warning for the user, where the shape is approximate.
+    RMSNorm of head_dim over each head of Q and K (Qwen3). weight_dtype, kv_dtype: in an engine; `mxfp4` and `int4`
+    apply to the routed experts only. caveat: a warning for the user, where the shape is approximate.
     kinds: each distinct layer, with its count. lora: the adapter that is trained and served; see `with_lora`.
     has_mtp_head: it has a multi-token prediction head, which the other fields leave out.
+
+    attention_dp: pairs of an engine's GPUs and its data-parallel attention ranks. Wherever a method takes `tp`, that
+    is the engine's GPUs, and its figures for one GPU are means over the ranks. redundant_experts: further copies of
+    a layer's experts in such engines.
     """
 
     name: str
@@ -136,6 +148,8 @@ class Model:
     kinds: tuple[tuple[Layer, int], ...] = field(init=False, compare=False, repr=False)
     lora: LoraConfig | None = field(default=None, repr=False)
     has_mtp_head: bool = field(default=False, compare=False, repr=False)
+    attention_dp: tuple[tuple[int, int], ...] = field(default=(), repr=False)
+    redundant_experts: int = field(default=0, repr=False)
 
     def __post_init__(self) -> None:
         kinds = Counter(self.layers) or {self._uniform_layer(): self.num_layers}
@@ -250,18 +264,29 @@ class Model:
         """Parameters that a step changes, and that a weight sync and a checkpoint therefore hold."""
         return self.adapter_params if self.lora else self.num_params
 
+    def dp_of(self, tp: int) -> int:
+        """The data-parallel attention ranks of an engine of `tp` GPUs."""
+        return dict(self.attention_dp).get(tp, 1)
+
+    def rank_tp(self, tp: int) -> int:
+        """The GPUs that share one attention rank in an engine of `tp` GPUs."""
+        return tp // self.dp_of(tp)
+
     def served_expert_bytes(self, tp: int = 1) -> float:
         """The routed experts on one of an engine's `tp` GPUs, in `weight_dtype`."""
-        dtype = self.weight_dtype
-        return self.expert_params * (_MXFP4_BYTES if dtype == "mxfp4" else DTYPE_BYTES[dtype]) / tp
+        params = self.expert_params
+        if params and self.dp_of(tp) > 1:
+            params += params * self.redundant_experts // self.num_experts
+        return params * _EXPERT_BYTES[self.weight_dtype] / tp
 
     def served_bytes(self, tp: int = 1) -> float:
         """All weights on one of an engine's `tp` GPUs. Embeddings, norms and routers stay in bf16."""
         matrix_bytes = 1 if self.weight_dtype == "fp8" else BF16_BYTES
         matrices = self._sum(lambda each: each.split_params)
-        copies = self._sum(lambda each: each.mixer.copied_params) * (tp - 1)
+        rank_tp = self.rank_tp(tp)
+        copies = self._sum(lambda each: each.mixer.copied_params) * (rank_tp - 1)
         dense = (matrices + copies) * matrix_bytes + (self._dense_params - matrices) * BF16_BYTES
-        return (dense + count_lookup_params(self.kinds) * BF16_BYTES) / tp + self.served_expert_bytes(tp)
+        return (dense + count_lookup_params(self.kinds) * BF16_BYTES) / rank_tp + self.served_expert_bytes(tp)
 
     def _is_windowed(self, mixer: Mixer) -> bool:
         """Whether an engine's attention in this layer is priced per sequence, and not by the context's length."""
@@ -274,24 +299,30 @@ class Model:
 
         dtype: None for `kv_dtype`. Short sliding windows count in `state_bytes` instead.
         """
-        size = DTYPE_BYTES[dtype or self.kv_dtype]
-        return self._sum(
+        size, rank_tp = DTYPE_BYTES[dtype or self.kv_dtype], self.rank_tp(tp)
+        on_its_rank = self._sum(
             lambda each: (
                 0
                 if self._is_windowed(each.mixer)
-                else each.mixer.cached_bytes(tp, size) + each.mixer.index_bytes
+                else each.mixer.cached_bytes(rank_tp, size) + each.mixer.index_bytes
             )
         )
+        return self._per_rank(on_its_rank, tp)
+
+    def _per_rank(self, num_bytes: int, tp: int) -> int:
+        """The mean over an engine's attention ranks of what only one of them holds or reads."""
+        return -(-num_bytes // self.dp_of(tp))
 
     def state_bytes(self, tp: int = 1) -> int:
         """Cache that a running sequence takes on one of `tp` GPUs whatever its length: states and short windows."""
-        size = DTYPE_BYTES[self.kv_dtype]
-        return self._sum(
+        size, rank_tp = DTYPE_BYTES[self.kv_dtype], self.rank_tp(tp)
+        on_its_rank = self._sum(
             lambda each: (
-                each.mixer.recurrent_bytes(tp)
-                + self._is_windowed(each.mixer) * each.mixer.window * each.mixer.cached_bytes(tp, size)
+                each.mixer.recurrent_bytes(rank_tp)
+                + self._is_windowed(each.mixer) * each.mixer.window * each.mixer.cached_bytes(rank_tp, size)
             )
         )
+        return self._per_rank(on_its_rank, tp)
 
     def state_tokens(self, tp: int = 1) -> int:
         """`state_bytes` in tokens of KV cache, which come from the same memory."""
@@ -323,18 +354,18 @@ class Model:
     def decode_work(self, tp: int = 1) -> tuple[int, float, int]:
         """A decoding sequence on one of `tp` GPUs: bytes and FLOPs per token of context, and further bytes moved."""
         size, fixed = DTYPE_BYTES[self.kv_dtype], 0
-        context_bytes, context_flops = 0, 0.0
+        context_bytes, context_flops, rank_tp = 0, 0.0, self.rank_tp(tp)
         for layer, count in self.kinds:
             mixer = layer.mixer
-            fixed += count * 2 * mixer.recurrent_bytes(tp)  # read and written
+            fixed += count * 2 * mixer.recurrent_bytes(rank_tp)  # read and written
             if mixer.is_sparse or self._is_windowed(mixer):
-                fixed += count * mixer.window * mixer.kv_bytes(tp, size)
+                fixed += count * mixer.window * mixer.kv_bytes(rank_tp, size)
                 context_bytes += count * mixer.index_bytes
                 context_flops += count * mixer.index_flops
             else:
-                context_bytes += count * mixer.kv_bytes(tp, size)
-                context_flops += count * mixer.decode_flops / tp
-        return context_bytes, context_flops, fixed
+                context_bytes += count * mixer.kv_bytes(rank_tp, size)
+                context_flops += count * mixer.decode_flops / rank_tp
+        return self._per_rank(context_bytes, tp), context_flops / self.dp_of(tp), self._per_rank(fixed, tp)
 
     def sequence_flops(self, tokens: float) -> float:
         """Forward FLOPs of attention and recurrences per token of a causal sequence of `tokens`, over all layers."""
@@ -359,10 +390,11 @@ class Model:
         return found
 
     def same_shape(self, other: "Model") -> bool:
-        """Whether two models cost the same: all but name, source and adapter are equal."""
+        """Whether two models cost the same: all but name, source, adapter and the engines' layout are equal."""
         if self is other:
             return True
-        return replace(self, name="", source="", lora=None) == replace(other, name="", source="", lora=None)
+        bare = partial(replace, name="", source="", lora=None, attention_dp=(), redundant_experts=0)
+        return bare(self) == bare(other)
 
 
 @cache
@@ -414,8 +446,10 @@ def catalogue_twin(gpu: Gpu) -> Gpu | None:
 def find_model(name: str | Mapping[str, Any] | Model) -> Model:
     """The model that a catalogue name, the path of a `config.json` or its folder, or a mapping of its keys describes.
 
-    A catalogue name may end in `-FP8`. A mapping may also have `name`, `approximate`, and a `base` whose keys it
-    overrides. `UserError` with the known names if there is none, and with file and field where a config cannot be
+    A catalogue name may end in `-FP8`, and a mixture's in `-INT4`. A mapping may also have `name`, `approximate`, and
+    a `base` whose keys it overrides.
+
+    `UserError` with the known names if there is none, and with file and field where a config cannot be
     read.
     """
     if isinstance(name, Model):
@@ -434,8 +468,13 @@ def find_model(name: str | Mapping[str, Any] | Model) -> Model:
 
 @cache
 def _catalogue_model(name: str) -> Model:
-    if name.endswith("-FP8") and name.removesuffix("-FP8") in catalogue("models"):
-        return replace(_catalogue_model(name.removesuffix("-FP8")), name=name, weight_dtype="fp8")
+    stem, _, ending = name.rpartition("-")
+    if ending in _VARIANTS and stem in catalogue("models"):
+        if ending == "INT4" and not _catalogue_model(stem).num_experts:
+            raise UserError(
+                f"{name}: INT4 is priced only for routed experts, and {stem} is dense; use {stem}"
+            )
+        return replace(_catalogue_model(stem), name=name, weight_dtype=_VARIANTS[ending])
     if name not in catalogue("models") and (known := catalogue_name_of_hub_id(name)):
         return _catalogue_model(known)
     entry = _entry("models", name, "; or give a hub id, or the path of a config.json")
@@ -472,7 +511,9 @@ def _catalogue_keys(name: str) -> dict[str, Any]:
         {} if model.weight_dtype == "bf16" else {"quantization_config": {"quant_method": model.weight_dtype}}
     )
     if model.layers:
-        return catalogue("models")[model.name.removesuffix("-FP8")]["config"] | quantized
+        return (
+            catalogue("models")[model.name.removesuffix("-FP8").removesuffix("-INT4")]["config"] | quantized
+        )
     keys = {
         "model_type": "qwen2" if model.qkv_bias else "qwen3" if model.qk_norm else "llama",
         "num_hidden_layers": model.num_layers,
@@ -505,6 +546,8 @@ def catalogue_name_of_hub_id(hub_id: str) -> str | None:
         r"^(Meta|NVIDIA)-|-(Base|Instruct|Thinking)(-\d{4})?(?=-|$)|-(it|pt|BF16|FP8)(?=-|$)", "", given
     )
     for name, entry in catalogue("models").items():
+        if given in entry.get("released_in_int4", ()):
+            return f"{name}-INT4"
         if stem == name or stem in entry.get("aliases", ()):
             dtype = _catalogue_model(name).weight_dtype
             if "-BF16" in given and dtype != "bf16":
@@ -514,7 +557,8 @@ def catalogue_name_of_hub_id(hub_id: str) -> str | None:
 
 
 def require_tp(model: Model, tp: int) -> None:
-    """`UserError` unless `tp` GPUs can share the model's heads evenly."""
+    """`UserError` unless each attention rank of an engine of `tp` GPUs can share out the model's heads evenly."""
+    tp = model.rank_tp(tp)
     for heads in (layer.mixer.heads for layer, _ in model.kinds):
         if tp >= 1 and heads % tp == 0:
             continue
@@ -526,6 +570,7 @@ def require_tp(model: Model, tp: int) -> None:
 
 def shares_kv_heads(model: Model, tp: int) -> bool:
     """Whether vLLM can start `tp` ranks: they split the model's KV heads evenly, or hold equally many copies."""
+    tp = model.rank_tp(tp)
     return model.num_kv_heads % tp == 0 or tp % model.num_kv_heads == 0
 
 
@@ -541,8 +586,8 @@ def kv_capacity_tokens(
     """Tokens of KV cache that a replica of `tp` GPUs holds, in `kv_dtype` or else the model's own.
 
     Per GPU: (utilization * memory - weights / tp - workspace) / KV bytes of a token on that GPU. Each GPU
-    holds its share of every token, so the replica's capacity is that of one GPU. `workspace_gib`: None takes the
-    GPU's own. `UserError` where the utilization is no fraction, `tp` does not divide the heads, or the model does
+    holds its share of every token of its attention rank, and the ranks' caches add up. `workspace_gib`: None takes
+    the GPU's own. `UserError` where the utilization is no fraction, `tp` does not divide the heads, or the model does
     not fit.
     """
     if not 0.0 < gpu_memory_utilization <= 1.0:
@@ -552,9 +597,10 @@ def kv_capacity_tokens(
     workspace = gpu.engine_workspace_gib if workspace_gib is None else workspace_gib
     needed_gib = model.served_bytes(tp) / GIB + workspace
     tokens = int((available_gib - needed_gib) * GIB // model.kv_bytes_per_token(tp, kv_dtype))
-    if tokens <= model.state_tokens(tp):
+    if tokens // model.dp_of(tp) <= model.state_tokens(tp):
+        layout = layout_name(tp, model.dp_of(tp)).lower()
         raise UserError(
-            f"{model.name} at tp {tp} needs {needed_gib:.1f} GiB on each {gpu.name} before any KV cache and "
+            f"{model.name} at {layout} needs {needed_gib:.1f} GiB on each {gpu.name} before any KV cache and "
             f"{available_gib:.1f} GiB are available; use a larger tp or gpu_memory_utilization"
         )
     return tokens

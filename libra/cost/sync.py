@@ -144,7 +144,7 @@ class SyncCost:
         if tp < 1:
             raise UserError(f"tp must be at least 1, not {tp}")
         whole_gib = self.weights_gib if self.config.mode == "none" else self.synced_bytes / GIB
-        fixed_s, shard_gib = self.config.load_fixed_s, whole_gib / tp
+        fixed_s, shard_gib = self.config.load_fixed_s, whole_gib / tp * self._copies(tp)
         copy = self.host_copy_gib_per_s(self.config.h2d_gib_per_s)
         match self.config.mode:
             case "direct":
@@ -153,6 +153,12 @@ class SyncCost:
                 return fixed_s + whole_gib / self.config.storage_read_gib_per_s + shard_gib / copy
             case "host":
                 return fixed_s + shard_gib / min(copy, self.network_gib_per_s)
+
+    def _copies(self, tp: int) -> float:
+        """How often an engine holds the mean synced weight. Each attention rank has all but the routed experts."""
+        model = self.model
+        routed_share = 0.0 if model.lora else model.expert_params / model.num_params
+        return 1 + (model.dp_of(tp) - 1) * (1 - routed_share)
 
     def trainer_wait_s(self, tp: int, layout: TrainLayout | None = None) -> float:
         """Time for which the trainer stands still while replicas of `tp` GPUs load together."""

@@ -36,7 +36,7 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
     )
     # Only what the numbers leave out comes from these degrees.
     layout = layout_of(problem, Degrees(1, 1, 1, 1, 1), 0).with_numbers(asked.train_layout)
-    current = Plan(layout, tuple(sorted(asked.rollout_tp, reverse=True)))
+    current = Plan(layout, tuple(sorted(asked.rollout_tp, reverse=True)), problem.model.attention_dp)
     if (asked.train_scale, asked.rollout_scale) != (1.0, 1.0):
         corrected = replace(problem, train_scale=asked.train_scale, rollout_scale=asked.rollout_scale)
         problem, evaluation = corrected, evaluation and with_correction(evaluation, problem, corrected)
@@ -46,7 +46,7 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
     assert found.current is not None
     modelled = _solution(found.plan, found.prediction, found.current.step_s, found.lower_bound_s)
     if evaluation is None or simulated is None:
-        kept = Plan(current.train, found.plan.rollout_tp)
+        kept = replace(found.plan, train=current.train)
         if _spares_a_restart(problem, kept, found.plan):
             prediction = predict(problem, kept, sizes)
             if prediction.step_s <= (1 + _NOT_WORTH_A_RESTART) * found.prediction.step_s:

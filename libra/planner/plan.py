@@ -1,20 +1,26 @@
 """A plan: how the GPUs of a run are shared between its trainer and its serving replicas."""
 
-from collections import Counter
 from dataclasses import dataclass
 
+from libra.core._layouts import AttentionDp, counted_layouts
 from libra.core.errors import UserError
 from libra.cost.training.layout import TrainLayout
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """See the module. rollout_tp: TP degree of each replica, largest first; GPUs that it names none for stay idle."""
+    """See the module. rollout_tp: GPUs of each replica, largest first; GPUs that it names none for stay idle.
+
+    attention_dp: those of these sizes that are not plain TP, each with its data-parallel ranks.
+    """
 
     train: TrainLayout
     rollout_tp: tuple[int, ...]
+    attention_dp: AttentionDp = ()
 
     def __post_init__(self) -> None:
+        used = tuple(each for each in self.attention_dp if each[0] in self.rollout_tp)
+        object.__setattr__(self, "attention_dp", used)
         if not self.rollout_tp or min(self.rollout_tp) < 1:
             raise UserError(f"a plan needs at least one replica of at least one GPU, not {self.rollout_tp}")
         if list(self.rollout_tp) != sorted(self.rollout_tp, reverse=True):
@@ -37,5 +43,5 @@ class Plan:
 
     def __str__(self) -> str:
         """`32 train (TP 4 x DP 8), 16 roll out (2 x TP 4, 4 x TP 2)`."""
-        replicas = ", ".join(f"{num} x TP {tp}" for tp, num in Counter(self.rollout_tp).items())
+        replicas = ", ".join(counted_layouts(self.rollout_tp, self.attention_dp))
         return f"{self.train_gpus} train ({self.train}), {self.rollout_gpus} roll out ({replicas})"

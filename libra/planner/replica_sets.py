@@ -43,7 +43,7 @@ class ReplicaSets:
             for i, cost in enumerate(costs)
             if (not named or cost.tp in named)
             and (problem.gpus_per_node % cost.tp == 0 or cost.tp % problem.gpus_per_node == 0)
-            and cost.kv_capacity_tokens
+            and cost.rank_capacity_tokens
             >= problem.longest_sequence_tokens + problem.model.state_tokens(cost.tp)
         ]
         if not problem.constraints.is_free and len(allowed) < len(set(named)):

@@ -218,7 +218,8 @@ class _Search:
     def _plan(self, found: _Found, row: int) -> Plan:
         counts = found.counts[row].tolist()
         replicas = [tp for tp, num in zip(self.sets.tp.tolist(), counts, strict=True) for _ in range(num)]
-        return Plan(self.layouts[int(found.option[row])], tuple(reversed(replicas)))
+        layout = self.layouts[int(found.option[row])]
+        return Plan(layout, tuple(reversed(replicas)), self.sets.problem.model.attention_dp)
 
     def _others(self, found: _Found, order: Ints) -> list[int]:
         """Rows of the best plans with fewer and with more train GPUs, and with each other choice of degrees."""

@@ -83,7 +83,8 @@ class SharedModel:
             sizes = {
                 max((n for n in fitting if n <= share * problem.num_gpus), default=0) for share in _SHARES
             }
-            for plan in (Plan(layout, replicas) for layout in layouts if layout.num_gpus in sizes):
+            ranks = problem.model.attention_dp
+            for plan in (Plan(layout, replicas, ranks) for layout in layouts if layout.num_gpus in sizes):
                 if (
                     not problem.stream_training
                     or plan.train_gpus < plan.rollout_gpus
@@ -124,7 +125,8 @@ def _shared_layouts(problem: Problem) -> dict[TrainLayout, float]:
 def _has_cache(problem: Problem, tp: int, idle_gib: float) -> bool:
     """Return whether an engine beside the idle trainer has room for the longest sequence."""
     lost_tokens = idle_gib * GIB / problem.model.kv_bytes_per_token(tp)
-    return problem.replica(tp).kv_capacity_tokens - lost_tokens >= problem.longest_sequence_tokens
+    cost = problem.replica(tp)
+    return cost.kv_capacity_tokens - lost_tokens >= cost.attention_ranks * problem.longest_sequence_tokens
 
 
 def _num_blocks(plan: Plan) -> int:

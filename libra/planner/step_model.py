@@ -161,20 +161,21 @@ class _Degree:
         # mixture a step reads, and whether the host keeps up; of a dense model on a good host nothing depends on it.
         self.part = 2.0 * cost.tp / problem.num_gpus
         self.held_tokens = self.context_tokens + problem.model.state_tokens(cost.tp)
-        self.at_once = min(problem.max_num_seqs, problem.max_concurrent_rollouts * self.part)
+        self.max_num_seqs = problem.max_num_seqs * cost.attention_ranks
+        self.at_once = min(self.max_num_seqs, problem.max_concurrent_rollouts * self.part)
         self.seq_s = cost.decode_per_seq_s
         if cost.draft_steps:  # a sequence's costs are spread over the tokens that a step gives it
             batch = min(max(1, round(self.at_once)), len(cost.draft_steps) - 1)
             step = cost.draft_steps[batch]
             self.seq_s *= (1.0 + step.drafted_tokens / batch) / (1.0 + step.accepted)
-            self.context_s = step.context_s / (1.0 + step.accepted)
+            self.context_s = step.context_s / cost.crowding(batch) / (1.0 + step.accepted)
         self.each_s = self.seq_s + self.context_s * self.context_tokens
 
     def rates(self, company: _Company) -> tuple[float, ...]:
         """Fields of `ReplicaRates` after `tp`."""
         problem = self.problem
         steps_s = float(self.sizes.output_tokens.mean()) * self._base_s(self.at_once)
-        slots = min(problem.max_num_seqs, self.cost.kv_capacity_tokens / self.held_tokens)
+        slots = min(self.max_num_seqs, self.cost.kv_capacity_tokens / self.held_tokens)
         loads = problem.sync.config.mode != "none"
         load_s = problem.sync.load_s(self.cost.tp) / problem.sync_interval if loads else 0.0
         return self._work_s(), steps_s, *self._longest(company, steps_s), slots, load_s
@@ -187,7 +188,7 @@ class _Degree:
             life_s=self._life_s(company),
             work_s=self._work_s() * output / output.mean(),
             redo_s=self._prefill_s(self.context_tokens),
-            slots=min(self.problem.max_num_seqs, self.cost.kv_capacity_tokens / self.held_tokens),
+            slots=min(self.max_num_seqs, self.cost.kv_capacity_tokens / self.held_tokens),
         )
 
     def arrivals(self, company: _Company) -> Arrivals:
@@ -201,10 +202,15 @@ class _Degree:
         """A mean trajectory's tokens, its first prompt, and what tools return."""
         sizes = self.sizes
         prompt, turns = float(sizes.prompt_tokens.mean()), float(sizes.num_turns.mean())
-        work_s = float(sizes.output_tokens.mean()) * self.each_s + self._prefill_s(prompt)
+        output = float(sizes.output_tokens.mean())
+        # Turns begin as often as they end. Only the prompts of a batch that nothing holds back begin together.
+        per_step = self.at_once * turns / output
+        cycle = self.problem.cycle
+        together = per_step if cycle.num_queued else max(per_step, self.at_once / cycle.num_steps)
+        work_s = output * self.each_s + self._prefill_s(prompt, together)
         if turns > 1.0:
             payload = (float(sizes.fresh_tokens.mean()) - prompt) / (turns - 1.0)
-            work_s += (turns - 1.0) * self._prefill_s(payload)
+            work_s += (turns - 1.0) * self._prefill_s(payload, per_step)
         return work_s
 
     def _longest(self, company: _Company, steps_s: float) -> tuple[float, float]:
@@ -230,7 +236,7 @@ class _Degree:
         sizes = self.sizes
         tokens = self.problem.cycle.num_trajectories * self.part * float(sizes.output_tokens.mean())
         token_s = self._base_s(tokens / company.longest_tokens) + self.seq_s
-        context_s = self.context_s * sizes.decode_context_tokens
+        context_s = self.context_s * self.cost.attention_ranks * sizes.decode_context_tokens
         return sizes.output_tokens * (token_s + context_s) + sizes.waits_s
 
     def _base_s(self, num_seqs: float) -> float:
@@ -243,11 +249,12 @@ class _Degree:
         gpu_s = cost.decode_fixed_s(batch) + self.context_s * batch * self.context_tokens
         return max(0.0, max(gpu_s, cost.decode_host_s(batch)) - batch * self.each_s)
 
-    def _prefill_s(self, tokens: float) -> float:
-        """What a step takes longer that prefills so many tokens as well."""
+    def _prefill_s(self, tokens: float, num_prompts: float = 1.0) -> float:
+        """What a step takes longer that prefills so many tokens as well. num_prompts: that begin together."""
         cost, batch, fresh = self.cost, max(1, round(self.at_once)), max(1, round(tokens))
         decode_s = max(cost.decode_fixed_s(batch), cost.decode_host_s(batch))
         gpu_s = cost.prefill_gpu_s(batch, 0, fresh, fresh * self.context_tokens)
+        gpu_s += cost.crowded_prefill_s(max(1, round(num_prompts)), fresh, fresh * self.context_tokens)
         # The host launches such a step kernel by kernel; ahead, if the engine lets it.
         host_s = cost.host_s(batch + fresh, batch + 1) - (decode_s if cost.async_scheduling else 0.0)
         return max(0.0, max(gpu_s, host_s) - decode_s)

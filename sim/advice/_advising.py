@@ -388,6 +388,7 @@ class _Adviser:
             verdict=verdict,
             step_range_s=(low_s, high_s),
             ratio_range=ratios,
+            attention_dp=experiment.heterogeneous_rollout.attention_dp,
         )
 
     def _range_s(self, evidence: Evidence, simulated_s: float, step_s: float) -> tuple[float, float]:

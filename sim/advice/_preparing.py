@@ -46,10 +46,11 @@ from sim.runner.inputs._defaults import sync_warnings
 from sim.search._rollout_notes import rollout_notes
 from sim.search.setups import untried_drafts
 
-_NGRAM_ACCEPTANCE: Final = "n-gram drafts are accepted at a low rate, and their costs are unmeasured"
-_EAGLE_ACCEPTANCE: Final = (
-    "the EAGLE-3 draft gives at most 2.4 tokens a step, the lowest figure in arXiv 2604.26779"
-)
+_ACCEPTANCE: Final = {
+    "ngram": "n-gram drafts are accepted at a low rate, and their costs are unmeasured",
+    "eagle3": "the EAGLE-3 draft gives at most 2.4 tokens a step, the lowest figure in arXiv 2604.26779",
+    "mtp": "the MTP head gives at most 2.4 tokens a step, the lowest figure for EAGLE-3 in arXiv 2604.26779",
+}
 _UNKNOWN_MODEL: Final = "an unknown model"
 _DRAFTS: Final = ("multi-token prediction", "speculative decoding")
 _UNPRICED_MEMORY: Final = ("a teacher", "a reward model", "images", "LoRA", "quantised weights", *_DRAFTS)
@@ -164,6 +165,9 @@ def _prepare_framework(
         groups = max(1, round(job.step_tokens / timer.sizes.context_tokens.mean() / job.n_samples))
         job = replace(job, batch_size=groups * job.n_samples, generated=0)
     pricing, study = _on_some_gpu(source, job, models, inputs, timer)
+    if pricing.served.weight_dtype == "int4":
+        not_modelled = [each for each in not_modelled if not each.startswith("INT4")]
+    not_modelled += pricing.unpriced()
     steps, settings = request.steps or job.total_steps or _DEFAULT_STEPS, source.settings
     assumptions = [
         *[f"the GPU is {pricing.gpu.name} (--gpu)"] * (len(_gpus(inputs)) > 1),
@@ -175,7 +179,8 @@ def _prepare_framework(
         *trace_notes,
         *job.assumptions,
         *["the reward function takes no time (--log)"] * ("reward_function" in job.learning and not logged),
-        *[_EAGLE_ACCEPTANCE if job.draft_model else _NGRAM_ACCEPTANCE] * bool(job.draft_tokens),
+        *pricing.layout_assumptions(),
+        *[_ACCEPTANCE[job.draft_method]] * bool(pricing.draft_tokens),
         *(
             f"no change takes more memory, since that of {each} is not estimated"
             for each in job.unpriced_memory[:1]
@@ -380,7 +385,7 @@ def _on_some_gpu(
             estimate = pricing.memory(pricing.layout(job.deployment.trainer, job.deployment.train_gpus))
             pricing.unexplained_gib = max(0.0, (_logged_gib(pricing, inputs.log) or 0.0) - estimate.total_gib)
         study, engines = FrameworkStudy(source, pricing, timer, has_run=has_run), job.deployment.engines
-        has_room = pricing.kv_tokens(engines.tp, engines.memory_share) >= job.max_model_len
+        has_room = pricing.holds_longest(engines)
         if has_room and study.trainers.given_gib <= (_TRUSTED if has_run else 1) * pricing.gpu.memory_gib:
             return pricing, study
         tried.append((has_room, pricing, study))

@@ -152,7 +152,7 @@ class FrameworkSpace:
         return other if self.predicted_s(other) <= _PROMISING**2 * self.predicted_s(setup) else None
 
     def _has_room(self, engines: Engines) -> bool:
-        return self._pricing.kv_tokens(engines.tp, engines.memory_share) >= self._job.max_model_len
+        return self._pricing.holds_longest(engines)
 
     def with_given_tp(self, setup: Deployment) -> Deployment | None:
         """Return the best setup whose engines keep their TP size, unless this one does or is far faster."""
@@ -177,7 +177,7 @@ class FrameworkSpace:
     def _with_engines(self, setup: Deployment, **changes: Any) -> Deployment:
         """Return the setup with these changes, and with CUDA graphs for its batches if the given limit is lower."""
         engines = replace(setup.engines, **changes, graph_limit=self._job.deployment.engines.graph_limit)
-        batch = min(engines.max_num_seqs, self._demand(setup, engines.tp))
+        batch = min(engines.max_num_seqs, self._demand(setup, engines.tp)) / engines.ranks_in_limit
         tokens = min(_MOST_GRAPHS, batch * (1 if engines.is_sglang else self._job.draft_tokens + 1))
         if self._is_open("eager") and 0 < self._pricing.graph_limit(engines) < tokens:
             engines = replace(engines, graph_limit=8 * math.ceil(tokens / 8) if engines.is_sglang else 0)
@@ -236,8 +236,10 @@ class FrameworkSpace:
             require_tp(model, tp)
         except UserError:
             return False
+        width = model.ffn if model.dp_of(tp) > 1 else model.ffn // tp  # Spread experts stay whole.
+        tp = model.rank_tp(tp)
         kv_heads = [layer.mixer.kv_heads for layer, _ in model.kinds if layer.mixer.kind == "attention"]
-        splits_blocks = model.weight_dtype == "fp8" and model.ffn // tp % 128 > 0  # a scale has 128 columns
+        splits_blocks = model.weight_dtype == "fp8" and width % 128 > 0  # a scale has 128 columns
         return not splits_blocks and all(heads % tp == 0 or tp % heads == 0 for heads in kv_heads)
 
     def ceiling(self, setup: Deployment) -> float:
@@ -260,13 +262,19 @@ class FrameworkSpace:
         return share
 
     def _demand(self, setup: Deployment, tp: int) -> float:
-        """Return the trajectories that one replica is given at once."""
-        return trajectories_in_flight(self._job, setup) * tp / setup.rollout_gpus
+        """Return the trajectories that the ranks under one sequence limit are given at once."""
+        engines = setup.engines
+        of_replica = trajectories_in_flight(self._job, setup) * tp / setup.rollout_gpus
+        return of_replica * engines.ranks_in_limit / engines.dp
 
     def _room(self, engines: Engines) -> float:
-        """Return the sequences that a replica's KV cache holds."""
-        held_tokens = self._context_tokens + self._pricing.served.state_tokens(engines.tp)
-        return self._pricing.kv_tokens(engines.tp, engines.memory_share) / held_tokens
+        """Return the sequences that the KV caches of the ranks under one sequence limit hold."""
+        pricing = self._pricing
+        held_tokens = self._context_tokens + pricing.served.state_tokens(engines.tp)
+        ranks = pricing.served.dp_of(pricing.priced_tp(engines.tp))
+        return (
+            pricing.kv_tokens(engines.tp, engines.memory_share) / held_tokens * engines.ranks_in_limit / ranks
+        )
 
     def _step_model(self, engines: Engines) -> StepModel:
         pricing, job, mode = self._pricing, self._job, self.mode
@@ -280,7 +288,7 @@ class FrameworkSpace:
             pricing.served,
             nodes,
             per_node,
-            (cost[engines.tp].captured(engines.max_num_seqs, engines.eager, config.max_graph_tokens),),
+            (cost[engines.tp].captured(engines.rank_seqs, engines.eager, config.max_graph_tokens),),
             pricing.trainer,
             pricing.cost.train,
             SyncCost(pricing.gpu, pricing.served, pricing.cost.sync, per_node, nodes == 1),
@@ -288,7 +296,7 @@ class FrameworkSpace:
             max_concurrent_rollouts=generated * (staleness + 1),
             max_head_offpolicyness=staleness,
             sync_interval=1,
-            max_num_seqs=engines.max_num_seqs,
+            max_num_seqs=engines.rank_seqs,
             longest_sequence_tokens=job.max_model_len,
             routing="evenly",
             train_scale=self._timer.calibration.training,

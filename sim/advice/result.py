@@ -7,6 +7,7 @@ from pathlib import Path
 from textwrap import wrap
 from typing import Any, Final
 
+from libra.core._layouts import AttentionDp, counted_layouts
 from libra.record.results._arguments import folder_of
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from sim.advice._wording import change_text, diagnosis_table, gains_text, legend_of, number, summary_of
@@ -25,7 +26,8 @@ class Option:
     given. file: the name under which `Advice.write` saves it. shares: of the advice, what each change adds to the
     step, in per cent of the given one. ranges: for each of those that measured pairs cover, their number and the
     80 % range of the share. fits: false if it is estimated to run out of memory. Libra's executor is compared with
-    the advice instead.
+    the advice instead. rollout_tp: the GPUs of each replica. attention_dp: the sizes that have data-parallel
+    attention, each with its ranks.
     """
 
     name: str
@@ -51,6 +53,7 @@ class Option:
     fits: bool = True
     step_range_s: tuple[float, float] | None = None
     ratio_range: tuple[float, float] | None = None
+    attention_dp: AttentionDp = ()
 
 
 @dataclass(slots=True)
@@ -116,9 +119,7 @@ class Advice:
                 continue
             rival = self.options[0 if each.framework == self.job["framework"] else self.advised]
             low_s, high_s = map(number, each.step_range_s or (each.step_s, each.step_s))
-            replicas = " + ".join(
-                f"{each.rollout_tp.count(tp)} x TP {tp}" for tp in dict.fromkeys(each.rollout_tp)
-            )
+            replicas = " + ".join(counted_layouts(each.rollout_tp, each.attention_dp))
             trainer = each.trainer.replace(" x ", ",").replace(" ", "")
             limit = each.bottleneck if each.fits else "may not fit"
             row = [name, str(each.staleness), f"{each.train_gpus}: {trainer}", replicas, limit]

@@ -161,23 +161,28 @@ class _Replicas:
     def _parts(self, cost: ReplicaCost) -> tuple[EngineSpec, CostTable, CostTable]:
         rollout = self._experiment.heterogeneous_rollout
         engine = rollout.engine
-        num_blocks = cost.kv_capacity_tokens // engine.block_size
+        ranks, block_size = cost.attention_ranks, self._experiment.block_tokens
+        num_blocks = cost.kv_capacity_tokens // block_size
+        state_tokens = self._experiment.model.state_tokens(cost.tp)
+        longest = rollout.max_model_len
+        if ranks > 1:  # The ranks' blocks are pooled, but a sequence must fit into those of one.
+            longest = min(longest, cost.rank_capacity_tokens - state_tokens)
         spec = EngineSpec(
-            max_num_seqs=self._most_seqs.get(cost.tp, engine.max_num_seqs),
-            max_num_batched_tokens=engine.max_num_batched_tokens,
-            max_model_len=rollout.max_model_len,
-            block_size=engine.block_size,
+            max_num_seqs=ranks * self._most_seqs.get(cost.tp, engine.max_num_seqs),
+            max_num_batched_tokens=ranks * engine.max_num_batched_tokens,
+            max_model_len=longest,
+            block_size=block_size,
             num_blocks=num_blocks,
             enable_prefix_caching=engine.enable_prefix_caching,
             queue_order=QueueOrder(engine.scheduling_policy),
             watermark_blocks=int(engine.kv_watermark_fraction * num_blocks),
             keep_cache_on_load=engine.keep_prefix_cache_on_load,
-            state_blocks=-(-self._experiment.model.state_tokens(cost.tp) // engine.block_size),
+            state_blocks=-(-state_tokens // block_size),
         )
         return (
             spec,
-            CostTable.from_cost(cost, engine.max_num_seqs),
-            CostTable.from_cost(cost, engine.max_num_seqs, self._slowdown),
+            CostTable.from_cost(cost, ranks * engine.max_num_seqs),
+            CostTable.from_cost(cost, ranks * engine.max_num_seqs, self._slowdown),
         )
 
 

@@ -8,6 +8,7 @@ from typing import Any, ClassVar, Final
 import pandas as pd
 
 from libra.config._sources.env_table import TASKS, VARIABLES
+from libra.core._layouts import gpus_of, name_of
 from libra.record._summary.metrics import METRICS
 from libra.record.reader import Run
 from libra.record.results._gpu_time import run_metrics
@@ -117,10 +118,10 @@ def _setup(run: Run) -> dict[str, Any]:
     if "hardware_config" not in run.config:
         return {}
     gpus, model, _ = setup_parts(run)
-    counts: Counter[int] = Counter()
-    for each in setting(run, "heterogeneous_rollout.instances", []):
-        counts[each.get("tp", 1)] += each.get("count", 1)
-    replicas = " + ".join(f"{counts[tp]} x TP {tp}" for tp in sorted(counts))
+    counts: Counter[str] = Counter()
+    for each in sorted(setting(run, "heterogeneous_rollout.instances", []), key=gpus_of):
+        counts[name_of(each)] += each.get("count", 1)
+    replicas = " + ".join(f"{count} x {layout}" for layout, count in counts.items())
     keys = {key: run.config[key] for key in _SETUP_KEYS if key in run.config}
     return {"GPUs": gpus, "model": model, "replicas": replicas, **keys}
 

@@ -36,7 +36,7 @@ def _mixed_sources(space: Space) -> list[str]:
     priced = partial(
         rollout_costs,
         experiment.hardware_config,
-        experiment.model,
+        space.model.problem.model,
         gpu_memory_utilization=experiment.heterogeneous_rollout.gpu_memory_utilization,
         config=experiment.cost.rollout,
     )

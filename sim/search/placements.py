@@ -19,7 +19,8 @@ def splits(model: StepModel) -> list[Plan]:
     sets = ReplicaSets.of(model.problem)
     by_replicas: dict[tuple[int, ...], Plan] = {}
     for option in train_options(model, model.problem.num_gpus - 1).undominated:
-        plans = [Plan(option.layout, replicas) for replicas in _replicas_beside(sets, option.layout.num_gpus)]
+        beside = _replicas_beside(sets, option.layout.num_gpus)
+        plans = [Plan(option.layout, replicas, model.problem.model.attention_dp) for replicas in beside]
         best = {plan.rollout_tp[0]: plan for plan in reversed(ranked(plans, model))}
         by_replicas |= {plan.rollout_tp: plan for plan in best.values()}
     return list(by_replicas.values())
@@ -47,7 +48,7 @@ def colocations(layouts: Sequence[TrainLayout], model: StepModel) -> list[Plan]:
     if not layouts:
         return []
     plans = [
-        Plan(layouts[0], replicas)
+        Plan(layouts[0], replicas, problem.model.attention_dp)
         for replicas in _replicas_beside(ReplicaSets.of(problem), 0)
         if sum(replicas) == problem.num_gpus
     ]

@@ -1,9 +1,7 @@
 """A candidate of the search, and the settings that turn an experiment into it."""
 
-from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, fields
-from itertools import groupby
 from typing import Any, Final
 
 from libra.config.document import Document, apply_overrides
@@ -14,6 +12,7 @@ from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved
 from libra.config.schema import DEFAULT_KINDS
 from libra.config.unchecked import value_at
+from libra.core._layouts import AttentionDp, counted_layouts, instances_of
 from libra.planner.plan import Plan
 
 PLANNER: Final = "global_resource_planner"
@@ -81,7 +80,7 @@ class Setup:
 
     colocated: the trainer has all GPUs. concurrency: `max_concurrent_rollouts`. lent_tp: with `LENDING`, the TP size
     of each replica on the trainer's GPUs; the plan has the others. sync: `cost.sync.mode`; empty leaves it to the
-    experiment.
+    experiment. lent_dp: as `Plan.attention_dp`, for the sizes that only `lent_tp` has.
     """
 
     plan: Plan
@@ -90,6 +89,7 @@ class Setup:
     mechanisms: frozenset[Mechanism] = frozenset()
     lent_tp: tuple[int, ...] = ()
     sync: str = ""
+    lent_dp: AttentionDp = ()
 
     @property
     def rollout_tp(self) -> tuple[int, ...]:
@@ -98,7 +98,7 @@ class Setup:
 
     def __str__(self) -> str:
         """`16 train, 4 x TP 8, 512 in flight, kv_aware, direct sync`."""
-        replicas = " + ".join(f"{num} x TP {tp}" for tp, num in Counter(self.plan.rollout_tp).items())
+        replicas = " + ".join(counted_layouts(self.plan.rollout_tp, self.plan.attention_dp))
         trainer = "colocated" if self.colocated else f"{self.plan.train_gpus} train"
         names = [_SHOWN.get(each, each.name) for each in MECHANISMS if each in self.mechanisms]
         sync = [f"{self.sync} sync"] if self.sync else []
@@ -191,9 +191,9 @@ def settings_of(setup: Setup, given: Resolved, kept: Collection[str], *, static:
     document = given.document
     settings: dict[str, Any] = {
         **plan_settings(setup.plan),
-        "heterogeneous_rollout.instances": [
-            {"tp": tp, "count": len(list(same))} for tp, same in groupby(setup.rollout_tp)
-        ],
+        "heterogeneous_rollout.instances": instances_of(
+            setup.rollout_tp, (*setup.lent_dp, *setup.plan.attention_dp)
+        ),
         "colocate": setup.colocated or LENDING in setup.mechanisms,
         "max_concurrent_rollouts": setup.concurrency,
     }

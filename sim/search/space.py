@@ -5,6 +5,7 @@ from dataclasses import replace
 from itertools import chain, islice, zip_longest
 from typing import Any, Final
 
+from libra.config._choosing_dp import layouts_of, with_best_layouts
 from libra.config._runnable.engines import check_engine_tp
 from libra.config._runnable.marks import faults
 from libra.config._workload_facts import opened_workload, start_latencies, trained_share
@@ -19,6 +20,7 @@ from libra.core._parts import option
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu
 from libra.cost.serving._speculation import KEY as DRAFT_KEY
+from libra.cost.serving.step_time import ReplicaCost
 from libra.planner.infeasible import why_not
 from libra.planner.plan import Plan
 from libra.planner.step_model import StepModel
@@ -99,12 +101,6 @@ class Space:
         problem = replace(problem_of(given), train_scale=trained_share(given))
         first_sync = replace(problem.sync.config, mode=self.sync_modes[0])
         problem = replace(problem, sync=replace(problem.sync, config=first_sync))
-        if "router" not in self._kept:  # the given router's buckets no longer count
-            mixes = [(cost.tp,) for cost in problem.replicas]
-            uniform = () if given.experiment.heterogeneous_rollout.enabled else tuple(mixes)
-            problem = replace(
-                problem, routing="by_size", constraints=replace(problem.constraints, mixes=uniform)
-            )
         experiment = given.experiment
         self._most = min(problem.cycle.num_steps, experiment.total_steps) * experiment.batch_size
         if (sandboxes := experiment.start_ahead.max_environments) is not None:
@@ -112,6 +108,14 @@ class Space:
             self._most = min(self._most, max(1, room // experiment.n_samples) * experiment.n_samples)
         if "concurrency" not in self._kept:
             problem = replace(problem, max_concurrent_rollouts=self._most)
+        self._layouts = layouts_of(given, problem)
+        problem = with_best_layouts(given, problem, self._sizes)
+        if "router" not in self._kept:  # the given router's buckets no longer count
+            mixes = [(cost.tp,) for cost in problem.replicas]
+            uniform = () if given.experiment.heterogeneous_rollout.enabled else tuple(mixes)
+            problem = replace(
+                problem, routing="by_size", constraints=replace(problem.constraints, mixes=uniform)
+            )
         self.model = StepModel(problem, self._sizes)
         self.splits = placements.splits(self.model)
         self._whole_layouts = placements.layouts_on(problem.num_gpus, self.model)
@@ -173,15 +177,39 @@ class Space:
         if colocated:
             layouts, tp = self._whole_layouts, plan.rollout_tp[0]
             layout = placements.for_streaming(layouts, tp) if STREAMING in mechanisms else layouts[0]
-            plan = Plan(layout, plan.rollout_tp)
+            plan = replace(plan, train=layout)
         lent_tp = placements.lent_replicas(plan, self.model) if LENDING in mechanisms else ()
         if KV_AWARE not in mechanisms:
             problem, degrees = self.model.problem, (*lent_tp, *plan.rollout_tp)
-            tokens = sum(problem.replica(tp).kv_capacity_tokens for tp in degrees)
+            tokens = sum(self._cost(tp, plan).kv_capacity_tokens for tp in degrees)
             limit = tokens / (self._sizes.mean_context_tokens() + problem.model.state_tokens(max(degrees)))
+        own_sizes = set(lent_tp) - set(plan.rollout_tp)
+        lent_dp = tuple(each for each in self.model.problem.model.attention_dp if each[0] in own_sizes)
+        concurrency = self._concurrency(limit)
         return Setup(
-            plan, colocated, self._concurrency(limit), frozenset(mechanisms), lent_tp, self.sync_modes[0]
+            plan, colocated, concurrency, frozenset(mechanisms), lent_tp, self.sync_modes[0], lent_dp
         )
+
+    def _cost(self, size: int, plan: Plan) -> ReplicaCost:
+        """The cost of a replica of this size, in the plan's layout if the plan has such a one."""
+        dp = dict(plan.attention_dp).get(size, 1)
+        own = (
+            cost
+            for cost in self._layouts.get(size, ())
+            if size in plan.rollout_tp and cost.attention_ranks == dp
+        )
+        return next(own, self.model.problem.replica(size))
+
+    def _other_layouts(self, plan: Plan) -> Iterator[tuple[str, Plan]]:
+        """Yield the plan with the next fewer and the next more attention ranks in its largest replicas."""
+        size, ranks = plan.rollout_tp[0], dict(plan.attention_dp)
+        offered = [cost.attention_ranks for cost in self._layouts.get(size, ())]
+        fewer = [dp for dp in offered if dp < ranks.get(size, 1)]
+        more = [dp for dp in offered if dp > ranks.get(size, 1)]
+        for change, nearest in (("less DP", fewer[-1:]), ("more DP", more[:1])):
+            for dp in nearest:
+                changed = sorted(each for each in (ranks | {size: dp}).items() if each[1] > 1)
+                yield change, replace(plan, attention_dp=tuple(changed))
 
     def first(self, count: int) -> list[Setup]:
         """The model's best setups, taken in turn from each family.
@@ -211,7 +239,8 @@ class Space:
         plan, colocated = setup.plan, setup.colocated
         yield from self._switches(setup, [each for each in self.mechanisms if each not in USUALLY_ON])
         usual = self.setup(plan, colocated=colocated, mechanisms=setup.mechanisms).concurrency
-        for change, other in placements.adjacent(plan, self.colocations if colocated else self.splits):
+        adjacent = placements.adjacent(plan, self.colocations if colocated else self.splits)
+        for change, other in chain(adjacent, self._other_layouts(plan)):
             moved = self.setup(other, colocated=colocated, mechanisms=setup.mechanisms)
             limit = self._concurrency(moved.concurrency * setup.concurrency / usual)
             yield change, replace(moved, concurrency=limit, sync=setup.sync)
@@ -280,10 +309,10 @@ class Space:
         if example is None:
             return
         own, problem = self.model.problem, problem_of(self.resolved(example))
-        with_drafts = {cost.tp: cost for cost in problem.replicas if cost.draft_steps}
+        with_drafts = {(cost.tp, cost.attention_ranks): cost for cost in problem.replicas if cost.draft_steps}
         problem = replace(
             problem,
-            replicas=tuple(with_drafts.get(cost.tp, cost) for cost in own.replicas),
+            replicas=tuple(with_drafts.get((cost.tp, cost.attention_ranks), cost) for cost in own.replicas),
             routing=own.routing,
             train_scale=own.train_scale,
             max_concurrent_rollouts=own.max_concurrent_rollouts,

@@ -1,5 +1,6 @@
 """Fits the trainer of a verl job to the time between its rollouts, since its record has no train steps."""
 
+from dataclasses import replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final, NamedTuple
@@ -11,10 +12,11 @@ from libra.config._frameworks.hosted_steps import steps_of
 from libra.config.document import Document, apply_overrides
 from libra.config.job._completing.job import job_of
 from libra.config.resolve import Resolved
+from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
 from libra.cost._regression import Floats, overhead_and_factor
 from libra.cost.hardware import find_gpu
-from libra.cost.training.step_time import TrainCost
+from libra.cost.training.step_time import TrainCost, TrainCostConfig
 from sim.model.config import SimConfig
 from sim.runner.simulation import simulate
 
@@ -74,7 +76,8 @@ def fit_gaps(record: Path, settings: dict[str, Any]) -> GapFit | None:
         fitted = dict.fromkeys(_HANDOVER, 0.0)
         handover_s = _gap(record, settings | fitted)[1]
     trainer_s = np.maximum(measured_s - handover_s, measured_s / 10)
-    fits = [_fit_trainer(record, settings, mean_tokens, trainer_s, slowdown) for slowdown in _SLOWDOWNS]
+    experiment = _resolved(record, settings).experiment
+    fits = [_fit_trainer(experiment, mean_tokens, trainer_s, slowdown) for slowdown in _SLOWDOWNS]
     errors_s = [float(np.median(np.abs(seconds - trainer_s))) for _, seconds in fits]
     best = next(at for at, error_s in enumerate(errors_s) if error_s <= min(errors_s) + _CLOSE * usual_s)
     fitted |= {key: float(f"{value:.4g}") for key, value in fits[best][0].items()}
@@ -82,21 +85,21 @@ def fit_gaps(record: Path, settings: dict[str, Any]) -> GapFit | None:
 
 
 def _fit_trainer(
-    record: Path, settings: dict[str, Any], mean_tokens: Floats, trainer_s: Floats, slowdown: float
+    experiment: ExperimentConfig, mean_tokens: Floats, trainer_s: Floats, slowdown: float
 ) -> tuple[dict[str, float], Floats]:
     """Return the settings of a trainer that computes so much more slowly, and its time for each step."""
-    cost = _resolved(record, settings).experiment.cost.train
-    own = {_EFFICIENCY: cost.compute.trainer_efficiency / slowdown} if slowdown > 1 else {}
-    plain = _resolved(record, settings | own | {_TIME_FACTOR: 1.0, _FIXED: 0.0})
-    work_s = np.array([_train_s(plain, each) for each in mean_tokens])
+    cost = experiment.cost.train
+    compute = replace(cost.compute, trainer_efficiency=cost.compute.trainer_efficiency / slowdown)
+    own = {_EFFICIENCY: compute.trainer_efficiency} if slowdown > 1 else {}
+    plain = replace(cost, compute=compute, time_factor=1.0, fixed_s=0.0)
+    work_s = np.array([_train_s(experiment, plain, each) for each in mean_tokens])
     fixed_s, factor = overhead_and_factor(work_s, trainer_s, cost.fixed_s)
     return own | {_TIME_FACTOR: factor, _FIXED: fixed_s / factor}, fixed_s + factor * work_s
 
 
-def _train_s(resolved: Resolved, mean_tokens: float) -> float:
-    experiment = resolved.experiment
+def _train_s(experiment: ExperimentConfig, config: TrainCostConfig, mean_tokens: float) -> float:
     gpu, per_node = find_gpu(experiment.hardware_config), experiment.cluster.gpus_per_node
-    cost = TrainCost(gpu, experiment.model, experiment.train_layout(), experiment.cost.train, per_node)
+    cost = TrainCost(gpu, experiment.model, experiment.train_layout(), config, per_node)
     return cost.step_s(experiment.batch_size * mean_tokens, mean_tokens)
 
 
@@ -107,7 +110,8 @@ def _gap(record: Path, settings: dict[str, Any]) -> tuple[float, float]:
         simulate(resolved, Path(scratch) / "run", on_problem=lambda problem: None)
         steps = steps_of(Path(scratch) / "run")
     gap_s = float(steps.gaps_s[0])
-    return gap_s, gap_s - _train_s(resolved, float(steps.mean_tokens[0]))
+    experiment = resolved.experiment
+    return gap_s, gap_s - _train_s(experiment, experiment.cost.train, float(steps.mean_tokens[0]))
 
 
 def _resolved(record: Path, settings: dict[str, Any]) -> Resolved:

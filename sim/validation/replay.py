@@ -173,7 +173,7 @@ def _foreseen(run: Run, resolved: Resolved) -> EpisodeReplay:
     return EpisodeReplay(
         str(run.directory),
         workload,
-        experiment.heterogeneous_rollout.engine.block_size,
+        experiment.block_tokens,
         faults,
         config.tool_timeout_s,
     )

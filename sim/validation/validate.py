@@ -229,12 +229,13 @@ def _plans(
                 f"sizes (it has {known})"
             )
         kv_tokens, max_num_seqs = int(row.kv_capacity_tokens), int(row.max_num_seqs)
-        num_blocks = kv_tokens // engine.block_size
+        block_size, ranks = resolved.experiment.block_tokens, resolved.experiment.model.dp_of(tp)
+        num_blocks = kv_tokens // block_size
         spec = EngineSpec(
             max_num_seqs=max_num_seqs,
-            max_num_batched_tokens=max(engine.max_num_batched_tokens, max_num_seqs),
+            max_num_batched_tokens=max(ranks * engine.max_num_batched_tokens, max_num_seqs),
             max_model_len=int(row.max_model_len),
-            block_size=engine.block_size,
+            block_size=block_size,
             num_blocks=num_blocks,
             enable_prefix_caching=engine.enable_prefix_caching,
             queue_order=QueueOrder(engine.scheduling_policy),

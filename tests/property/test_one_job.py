@@ -130,6 +130,10 @@ def without_origins(line):
     return re.sub(rf"^(error: )?({origin}: )*|(?<=\| also )({origin}: )*", "", line)
 
 
+def without_places(error):
+    return without_origins(error.worded(lambda part: "" if isinstance(part, Place) else str(part)))
+
+
 def by_command(program, *words):
     status, out, last = command(program, *words)
     return comparable(out) if status == 0 else without_origins(last)
@@ -158,10 +162,18 @@ def by_call(call, *arguments, **options):
         except Reached as reached:
             return comparable(reached.args[0].shown())
         except UserError as error:
-            return without_origins(error.worded(lambda part: "" if isinstance(part, Place) else str(part)))
+            return without_places(error)
+
+
+def refusal_of(call, experiment):
+    """What a Python call that nothing stops says of an experiment."""
+    with contextlib.redirect_stderr(io.StringIO()), pytest.raises(UserError) as refused:
+        call(experiment)
+    return without_places(refused.value).removeprefix("every cell failed; the first: ")
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1800)
 @settings(max_examples=examples(80), phases=UNSHRUNK)
 @given(st.sampled_from(sorted(WORKLOADS)), PLACEMENTS, some_of(SETTINGS, 4), st.data())
 def test_every_form_and_command_gives_the_same_job_or_the_same_refusal(kind, placement, chosen, data):
@@ -196,7 +208,13 @@ def test_every_form_and_command_gives_the_same_job_or_the_same_refusal(kind, pla
             found[f"{name}(set=)"] = by_call(call, fixed(), set=varied)
         found["sweep(axis)"] = by_call(sim.sweep, fixed() | axis)
         found["run(file)"] = by_call(sim.run, written(fixed() | varied))
-    expected = found["run file"]
+        expected = found["run file"]
+        # A check and a search read the lengths before they show the job, and a run and a sweep only afterwards.
+        if isinstance(expected, dict) and isinstance(refusal := found["check(dict)"], str):
+            event("refused for its lengths")
+            later = {way: found.pop(way) for way in list(found) if re.search("check|search", way)}
+            later |= {call.__name__: refusal_of(call, fixed() | varied) for call in (sim.run, sim.sweep)}
+            assert later == dict.fromkeys(later, refusal)
     event("refused" if isinstance(expected, str) else "accepted")
     for way, outcome in found.items():
         assert outcome == expected, way

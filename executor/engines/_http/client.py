@@ -39,6 +39,7 @@ from executor.engines._http.wire import (
     score_completions_body,
 )
 from executor.engines.errors import EngineError, EngineTimeout, EngineUnreachable, RequestRefused
+from executor.engines.vllm_plugins._token_route import RANK_HEADER
 from executor.system import access
 from executor.system.launchers._connector import PatientConnector
 from executor.tasks.environments.base import ParsedCall
@@ -66,7 +67,7 @@ class EngineMetrics:
 
 
 def read_metrics(text: str) -> EngineMetrics:
-    """Sums over the engines behind one address; 0 for what is not there."""
+    """Sums over the ranks behind one address, and the mean of their caches' use; 0 for what is not there."""
     totals = {name: 0.0 for name in _FIELDS.values()}
     by_position: dict[str, int] = {}
     for sample in _samples(text, *totals, _BY_POSITION):
@@ -76,12 +77,17 @@ def read_metrics(text: str) -> EngineMetrics:
         else:
             totals[sample.name] += sample.value
     values = {field: totals[name] for field, name in _FIELDS.items()}
-    fraction = values.pop("kv_used_fraction")
+    fraction = values.pop("kv_used_fraction") / _num_ranks(text)
     return EngineMetrics(
         kv_used_fraction=fraction,
         accepted_by_position=tuple(by_position.get(str(each), 0) for each in range(len(by_position))),
         **{field: int(value) for field, value in values.items()},
     )
+
+
+def _num_ranks(text: str) -> int:
+    """The data-parallel ranks that report under one address."""
+    return max(1, sum(1 for _ in _samples(text, _FIELDS["kv_used_fraction"])))
 
 
 def kv_capacity_tokens(text: str) -> int:
@@ -155,13 +161,15 @@ class EngineHttp:
         timeout_s: float | None,
         body: Any = None,
         params: Mapping[str, str] | None = None,
+        dp_rank: int | None = None,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
         """A response with status 200, its content still to be read inside the block. Raises `EngineError`."""
+        headers = None if dp_rank is None else {RANK_HEADER: str(dp_rank)}
         try:
             async with (
                 asyncio.timeout(timeout_s),
                 self._session.request(
-                    method, self.base_url + path, data=_payload(body), params=params
+                    method, self.base_url + path, data=_payload(body), params=params, headers=headers
                 ) as response,
             ):
                 if response.status >= 400:
@@ -181,9 +189,12 @@ class EngineHttp:
         timeout_s: float | None,
         body: Any = None,
         params: Mapping[str, str] | None = None,
+        dp_rank: int | None = None,
     ) -> bytes:
         """The whole answer. Raises `EngineError`."""
-        async with self.open(method, path, timeout_s=timeout_s, body=body, params=params) as response:
+        async with self.open(
+            method, path, timeout_s=timeout_s, body=body, params=params, dp_rank=dp_rank
+        ) as response:
             return await response.read()
 
     async def json(
@@ -194,9 +205,10 @@ class EngineHttp:
         timeout_s: float | None,
         body: Any = None,
         params: Mapping[str, str] | None = None,
+        dp_rank: int | None = None,
     ) -> Any:
         """The whole answer as JSON, None where it is empty. Raises `EngineError`."""
-        raw = await self.read(method, path, timeout_s=timeout_s, body=body, params=params)
+        raw = await self.read(method, path, timeout_s=timeout_s, body=body, params=params, dp_rank=dp_rank)
         try:
             return json.loads(raw) if raw else None
         except ValueError:
@@ -262,7 +274,9 @@ class Generation:
         """Generate to the end. Raises `EngineError`; EngineUnreachable also where the stream breaks off."""
         self.submitted_at = self._now()
         complete = False
-        async with self._http.open("POST", self._path, timeout_s=timeout_s, body=self._body) as response:
+        async with self._http.open(
+            "POST", self._path, timeout_s=timeout_s, body=self._body, dp_rank=self.request.dp_rank
+        ) as response:
             if response.content_type == "text/event-stream":
                 async for data in response.content.iter_any():
                     complete = self._take(data) or complete
@@ -341,11 +355,12 @@ _CALL_TIMEOUT_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class ModelInfo:
-    """What an engine serves. kv_capacity_tokens: -1 where it does not tell."""
+    """What an engine serves. kv_capacity_tokens: -1 where it does not tell. num_ranks: data-parallel ones."""
 
     name: str
     max_model_len: int
     kv_capacity_tokens: int
+    num_ranks: int = 1
 
 
 class EngineClient:
@@ -382,11 +397,13 @@ class EngineClient:
             models = (await self._json("GET", "/v1/models"))["data"]
             if not models:
                 raise RequestRefused(f"{self.base_url}: it serves no model", 200)
-            metrics = await self._http.read("GET", "/metrics", timeout_s=_CALL_TIMEOUT_S)
+            page = await self._http.read("GET", "/metrics", timeout_s=_CALL_TIMEOUT_S)
+            metrics = page.decode(errors="replace")
             self._model = ModelInfo(
                 name=models[0]["id"],
                 max_model_len=int(models[0].get("max_model_len") or 0),
-                kv_capacity_tokens=kv_capacity_tokens(metrics.decode(errors="replace")),
+                kv_capacity_tokens=kv_capacity_tokens(metrics),
+                num_ranks=_num_ranks(metrics),
             )
         return self._model
 
@@ -456,15 +473,16 @@ class EngineClient:
         await self._need("derender")
         return first_call(await self._json("POST", DERENDER, derender_body(request)), self.base_url)
 
-    async def score(self, token_ids: Sequence[int], request_id: str = "score") -> list[float]:
+    async def score(
+        self, token_ids: Sequence[int], request_id: str = "score", dp_rank: int | None = None
+    ) -> list[float]:
         """Log-prob of each token but the first, given those before it, under the weights that it serves now."""
         if (await self.features()).generate:
-            answer = await self._json("POST", _GENERATE, score_body(token_ids, request_id))
+            path, body = _GENERATE, score_body(token_ids, request_id)
         else:
             name = (await self.model_info()).name
-            answer = await self._json(
-                "POST", _COMPLETIONS, score_completions_body(token_ids, request_id, name)
-            )
+            path, body = _COMPLETIONS, score_completions_body(token_ids, request_id, name)
+        answer = await self._http.json("POST", path, timeout_s=_CALL_TIMEOUT_S, body=body, dp_rank=dp_rank)
         return read_scores(answer, token_ids)
 
     # -- weights ------------------------------------------------------------------------------------------

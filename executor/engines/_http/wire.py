@@ -34,6 +34,7 @@ class GenerateRequest:
     kv_transfer: what a KV connector is told (`executor.engines.vllm_plugins.kv_files`). stop: strings that end the
     turn.
     routed_experts_from: the first position whose routed experts are wanted; None wants none.
+    dp_rank: the attention rank that is to serve it; None leaves that to the engine.
     """
 
     request_id: str
@@ -50,6 +51,7 @@ class GenerateRequest:
     stop: tuple[str, ...] = ()
     routed_experts_from: int | None = None
     top_k: int = 0
+    dp_rank: int | None = None
 
 
 @dataclass(frozen=True, slots=True)

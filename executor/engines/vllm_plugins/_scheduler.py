@@ -12,8 +12,9 @@ from typing import Any, Final
 REQUEST_PREFIX: Final = "libra-tokens-"
 """Begins the engine's id of every request that came by the token route."""
 LOGPROBS_KEY: Final = "libra_logprobs"
-"""A step's request ids (None for those last sent), the first row of each (None for one row each) and log-probs travel
-under this key, with the route's first output of the step. They are in `kv_transfer_params`, which takes any data."""
+"""A step's attention rank, request ids (None for those that this rank last sent), the first row of each (None for one
+row each) and log-probs travel under this key, with the route's first output of the step. They are in
+`kv_transfer_params`, which takes any data."""
 
 
 def make_scheduler(*args: Any, vllm_config: Any, **kwargs: Any) -> Any:
@@ -30,7 +31,8 @@ def make_scheduler(*args: Any, vllm_config: Any, **kwargs: Any) -> Any:
         "new_logprobs",
         "kv_transfer_params",
     } <= set(EngineCoreOutput.__struct_fields__):
-        scheduler.update_from_output = _BatchedUpdate(scheduler.update_from_output)
+        rank = vllm_config.parallel_config.data_parallel_rank
+        scheduler.update_from_output = _BatchedUpdate(scheduler.update_from_output, rank)
     return scheduler
 
 
@@ -47,8 +49,9 @@ class _OthersOnly:
 class _BatchedUpdate:
     """Wraps the scheduler's `update_from_output`. Most steps have the requests of the step before, in its order."""
 
-    def __init__(self, update: Callable[[Any, Any], Any]) -> None:
+    def __init__(self, update: Callable[[Any, Any], Any], rank: int = 0) -> None:
         self._update = update
+        self._rank = rank
         self._names: list[str] = []
         self._others: set[int] = set()
         self._told: set[int] = set()  # the API servers that have `_names`
@@ -71,5 +74,6 @@ class _BatchedUpdate:
                 names = None if client in self._told else self._names
                 self._told.add(client)
                 sampled = table.logprobs[:, 0].tolist()
-                first.kv_transfer_params = {LOGPROBS_KEY: (names, table.cu_num_generated_tokens, sampled)}
+                rows = table.cu_num_generated_tokens
+                first.kv_transfer_params = {LOGPROBS_KEY: (self._rank, names, rows, sampled)}
         return by_client

@@ -18,6 +18,8 @@ import numpy as np
 from executor.engines.vllm_plugins._scheduler import LOGPROBS_KEY, REQUEST_PREFIX
 
 PATH: Final = "/libra/v1/generate"
+RANK_HEADER: Final = "x-data-parallel-rank"
+"""Names the attention rank that is to serve a request, on this route and on vLLM's own."""
 
 _Receive = Callable[[], Awaitable[dict[str, Any]]]
 _Send = Callable[[dict[str, Any]], Awaitable[None]]
@@ -37,7 +39,8 @@ class TokenRoute:
             response = _Response(send)
             try:
                 self._server = self._server or _Server(scope["app"].state.engine_client)
-                await self._server.serve(receive, response)
+                rank = dict(scope.get("headers", ())).get(RANK_HEADER.encode())
+                await self._server.serve(receive, response, None if rank is None else int(rank))
             except Exception as error:
                 await response.fail(error)
             return
@@ -149,14 +152,14 @@ class _Server:
         self._interval: int = engine.vllm_config.scheduler_config.stream_interval
         self._turns: dict[str, _Turn] = {}
         self._logprobs: list[float] = []  # of the current step, which may come in several calls
-        self._names: list[str] = []
+        self._names: dict[int, list[str]] = {}  # by attention rank
         self._rows: dict[str, int] = {}
         processor = engine.output_processor
         self._states: dict[str, Any] = processor.request_states
         self._process = processor.process_outputs
         processor.process_outputs = self._process_outputs
 
-    async def serve(self, receive: _Receive, response: _Response) -> None:
+    async def serve(self, receive: _Receive, response: _Response, rank: int | None = None) -> None:
         """Stream one turn. If the client disconnects, the engine aborts it."""
         body = self._decode(await _read_body(receive))
         name, sampling = REQUEST_PREFIX + body.request_id, body.sampling_params
@@ -168,7 +171,7 @@ class _Server:
             raise ValueError(f"{PATH} takes n=1 and logprobs=0 only; use /inference/v1/generate")
         sampling.output_kind, sampling.skip_clone = self._final_only, True
         turn = self._turns[name] = _Turn(bool(sampling.stop))
-        generating = asyncio.create_task(self._generate(name, body))
+        generating = asyncio.create_task(self._generate(name, body, rank))
         disconnect = asyncio.ensure_future(receive())
         for task in (generating, disconnect):
             task.add_done_callback(lambda _: turn.due.set())
@@ -190,9 +193,12 @@ class _Server:
             generating.cancel()
             disconnect.cancel()
 
-    async def _generate(self, name: str, body: Any) -> Any:
+    async def _generate(self, name: str, body: Any, rank: int | None) -> Any:
         prompt, final = {"type": "token", "prompt_token_ids": body.token_ids}, None
-        async for output in self._engine.generate(prompt, body.sampling_params, name, priority=body.priority):
+        outputs = self._engine.generate(
+            prompt, body.sampling_params, name, priority=body.priority, data_parallel_rank=rank
+        )
+        async for output in outputs:
             final = output
         return final
 
@@ -204,9 +210,9 @@ class _Server:
         states, turns, passed_on = self._states, self._turns, []
         for output in outputs:
             if output.kv_transfer_params and LOGPROBS_KEY in output.kv_transfer_params:
-                names, rows, self._logprobs = output.kv_transfer_params[LOGPROBS_KEY]
-                self._names = names or self._names
-                self._rows = dict(zip(self._names, rows or range(len(self._names)), strict=False))
+                rank, names, rows, self._logprobs = output.kv_transfer_params[LOGPROBS_KEY]
+                names = self._names[rank] = names or self._names.get(rank, [])
+                self._rows = dict(zip(names, rows or range(len(names)), strict=False))
             state = states.get(output.request_id)
             turn = None if state is None else turns.get(state.external_req_id)
             if state is None or turn is None:

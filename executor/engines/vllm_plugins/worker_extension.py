@@ -1,6 +1,6 @@
 """What Libra adds to vLLM's workers on a CPU: a weight-transfer backend over gloo, tied output layers and experts
-that follow a reload, experts beside LoRA, rotary embeddings of latent attention, seeds for long prompts, and the
-temperature of drafted tokens.
+that follow a reload, experts beside LoRA and across data-parallel ranks, rotary embeddings of latent attention, seeds
+for long prompts, and the temperature of drafted tokens.
 
 vLLM imports this module in every worker when it is named by `--worker-extension-cls`, before the workers look for
 their weight-transfer backend; importing it registers `libra_gloo`. GPUs use vLLM's own `nccl`. The engine's HTTP
@@ -32,6 +32,7 @@ from vllm.model_executor.layers.vocab_parallel_embedding import UnquantizedEmbed
 from vllm.model_executor.model_loader.reload import finalize_layerwise_reload, initialize_layerwise_reload
 from vllm.v1.sample import rejection_sampler
 
+from executor.engines.vllm_plugins._cpu_experts import add_uneven_collectives, follow_expert_maps
 from executor.engines.vllm_plugins._weight_sync import WeightSyncExtension
 from executor.trainer._communicators import GlooCommunicator
 from executor.trainer.buckets import buckets
@@ -215,6 +216,8 @@ def _register() -> None:
     with contextlib.suppress(ValueError):  # it is there: this worker was forked from one that had it
         WeightTransferEngineFactory.register_engine(BACKEND, GlooTransfer)
     torch.Generator = CpuGenerator
+    add_uneven_collectives()
+    follow_expert_maps()
     _share_tied_kernels()
     _repack_reloaded_experts()
     _keep_cpu_experts_with_lora()

@@ -361,7 +361,18 @@ class PublishedWeights:
 
     async def _disagreement(self, probe: Probe, client: EngineClient, in_bfloat16: float = 0.0) -> str:
         """Compare each sample's last tokens, which lie beyond any window. in_bfloat16: a wider tolerance for it."""
-        found = [await client.score(sample.tokens.tolist()) for sample in probe.samples]
+        num_ranks = (await client.model_info()).num_ranks
+        if num_ranks == 1:
+            return self._gap(
+                probe, [await client.score(each.tokens.tolist()) for each in probe.samples], in_bfloat16
+            )
+        for rank in range(num_ranks):  # Each has its own copy of all weights but the experts.
+            found = [await client.score(each.tokens.tolist(), dp_rank=rank) for each in probe.samples]
+            if gap := self._gap(probe, found, in_bfloat16):
+                return f"on attention rank {rank}, {gap}"
+        return ""
+
+    def _gap(self, probe: Probe, found: list[list[float]], in_bfloat16: float) -> str:
         pairs = zip(found, probe.expected, strict=True)
         errors = np.concatenate([np.abs(own - expected[1:])[-PROBE_TOKENS:] for own, expected in pairs])
         by_mean = self._tolerance >= MAX_PROBE_ERROR["bfloat16"]

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from executor.sharing.colocation._in_place import arriving_weights, loading_in_place
+from executor.sharing.colocation._place import device_index
 from executor.sharing.colocation.buffers import mapped
 
 
@@ -20,7 +21,7 @@ class BucketLoader:
     def libra_open_handover(self: Any, handles: str) -> dict[str, str]:
         """Connect to the trainer rank on this worker's device and map its buffer. handles: JSON, by worker."""
         self.libra_close_handover()
-        handle = json.loads(handles)[self.rank]
+        handle = json.loads(handles)[device_index(self)]
         with ExitStack() as stack:
             try:
                 trainer = stack.enter_context(socket.socket(socket.AF_UNIX))

@@ -6,6 +6,7 @@ from typing import Any
 
 import torch
 
+from executor.sharing.colocation._place import device_index
 from executor.sharing.colocation.buffers import Entry, mapped
 
 
@@ -22,7 +23,7 @@ class SnapshotLoader:
         entries = [Entry(*row) for row in given["entries"]]
         with ExitStack() as stack:
             try:
-                buffer = stack.enter_context(mapped(given["handles"][self.rank], self.device))
+                buffer = stack.enter_context(mapped(given["handles"][device_index(self)], self.device))
             except OSError as error:
                 return {"error": str(error)}
             self.reload_weights(weights_iterator=((entry.name, entry.view(buffer)) for entry in entries))

@@ -9,7 +9,6 @@ from libra.config._frameworks.settings import Changes, Settings
 
 _LISTS: Final = r"(cuda.graph.bs|cuda_?graph_(capture_)?sizes)$"
 _LARGEST: Final = r"(cuda.graph.max.bs(.decode)?|max_cudagraph_capture_size)$"
-_RANKS: Final = ("dp-size", "dp_size", "sglang-data-parallel-size", "rollout.data_parallel_size")
 _SWITCHES: Final = r"(disable.cuda.graph|(vllm|vllm_kwargs)\.enforce_eager)$"
 
 
@@ -26,14 +25,10 @@ def _disabling(settings: Settings, engines: Engines) -> list[str]:
 
 
 def with_graphs(engines: Engines, settings: Settings) -> Engines:
-    """Return the engines with these options. A list of sizes beats a largest one, and an unknown one stays unread.
-
-    So does that of an engine with data parallelism, which limits each rank's part of a batch.
-    """
+    """Return the engines with these options. A list of sizes beats a largest one, and an unknown one stays unread."""
     limit, disabling = 0, _disabling(settings, engines)
-    ranks = (settings.peek(key) for key in settings.entries if key.endswith(_RANKS))
     keys = _keys(settings, engines, _LARGEST) + _keys(settings, engines, _LISTS)
-    for key in keys if set(ranks) <= {"", "1"} else ():
+    for key in keys:
         text = settings.peek(key)
         if re.fullmatch(r"(\d{1,6}\b|[\s,\[\]()'\"]|\$\(seq)+", text):
             limit, settings.used[key] = max(map(int, re.findall(r"\d+", text)), default=0), text

@@ -67,6 +67,8 @@ def hosted_notes(resolved: Resolved) -> list[str]:
         notes.append(f"not priced: {'; '.join(usual)}")
     if any(each and each.model not in ("", job.model) for each in (job.critic, job.reward_model)):
         notes.append("the critic and the reward model are priced with the policy's shape")
+    if job.deployment.engines.dp > 1 and hosted.hardware and hosted.model:
+        notes += hosted.pricing(job).layout_assumptions()
     steps_s = steps_of(record).steps_s
     if len(steps_s) and job.deployment.mode.staleness == 0 and not resolved.experiment.cost.fitted_sizes:
         notes.append(
@@ -82,6 +84,8 @@ def hosted_warnings(resolved: Resolved) -> list[str]:
         return []
     job = played[0].job()
     unusual = [each for each in _unpriced(played[0]) if not each.startswith(_USUAL)]
+    if job.drafts_by_mtp and not resolved.experiment.model.has_mtp_head:
+        unusual.append("speculative decoding (the model's shape has no MTP head)")
     warnings = [f"the recorded job has what is not priced: {'; '.join(unusual)}"] if unusual else []
     if job.filters:
         warnings.append(

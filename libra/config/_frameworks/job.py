@@ -3,7 +3,7 @@
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, Literal, Protocol
 
@@ -19,6 +19,7 @@ MAX_STEPS: Final = 100_000_000
 MAX_STALENESS: Final = 64
 MAX_TURNS: Final = 1_000_000
 UNLIMITED_TURNS: Final = 0
+PIPELINE_AS_TP: Final = "an engine with pipeline parallelism is priced as one TP group"
 BATCHED_TOKENS: Final = "heterogeneous_rollout.engine.max_num_batched_tokens"
 OFFLOADING: Final = {"param_offload": "weights", "optimizer_offload": "optimizer"}
 DYNAMIC: Final = "dynamic batching"
@@ -64,7 +65,8 @@ class Trainer:
 class Engines:
     """The rollout engines. tp: GPUs of one replica. memory_share: of the whole GPU.
 
-    graph_limit: the largest batch with a CUDA graph; 0 for the engine's default.
+    graph_limit: the largest batch of a rank with a CUDA graph; 0 for the engine's default. dp: the data-parallel
+    attention ranks among a replica's GPUs. max_num_seqs: of each such rank in vLLM, and of all together in SGLang.
     """
 
     tp: int
@@ -73,6 +75,17 @@ class Engines:
     eager: bool = False
     graph_limit: int = 0
     is_sglang: bool = False
+    dp: int = 1
+
+    @property
+    def ranks_in_limit(self) -> int:
+        """The attention ranks that share `max_num_seqs` and the token budget."""
+        return self.dp if self.is_sglang else 1
+
+    @property
+    def rank_seqs(self) -> int:
+        """The sequences that one attention rank runs at most."""
+        return -(-self.max_num_seqs // self.ranks_in_limit)
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,8 +190,8 @@ class Job:
     and of tokens, the power of a micro-batch's samples per token by which the loss weighs its tokens; 0 if the loss
     is a mean over the whole mini-batch. reference_stays: on the GPU. bf16_state: FSDP keeps its weights and optimizer
     in bfloat16. dense_attention: it spans all sequences of a packed micro-batch. step_tokens: unless 0, a step takes
-    as many samples as have so many tokens. draft_model: an EAGLE-3 draft, without which n-grams draft.
-    with_vllm: the settings that give a job without an engine one.
+    as many samples as have so many tokens. draft_model: an EAGLE-3 draft. drafts_by_mtp: the model's own head
+    drafts. Without either, n-grams do. with_vllm: the settings that give a job without an engine one.
     """
 
     model: str
@@ -228,6 +241,12 @@ class Job:
     draft_model: str = ""
     own_pool: Mode | None = None
     with_vllm: Changes = field(default_factory=dict)
+    drafts_by_mtp: bool = False
+
+    @property
+    def draft_method(self) -> str:
+        """The `speculation.method` that prices its drafts."""
+        return "mtp" if self.drafts_by_mtp else "eagle3" if self.draft_model else "ngram"
 
     def shares_gpus(self, mode: Mode) -> bool:
         """Return whether the trainer's GPUs hold engines in this mode."""
@@ -307,21 +326,58 @@ def changed_fields(before: object, after: object, keys: Mapping[str, str]) -> Ch
     }
 
 
+def use_all(settings: Settings, *prefixes: str) -> None:
+    """Count the keys that begin so as read."""
+    settings.used |= {key: settings.peek(key) for key in settings.entries if key.startswith(prefixes)}
+
+
 def ngram_draft_tokens(settings: Settings, prefix: str, method: str, length: str) -> int:
     """Return the draft length of n-gram speculation; else 0."""
     if not settings.peek(prefix + method).lower().startswith("ngram"):
         return 0
-    settings.used |= {key: settings.peek(key) for key in settings.entries if key.startswith(prefix)}
+    use_all(settings, prefix)
     return settings.count(prefix + length, 4, 32)
 
 
 def draft_fields(settings: Settings, prefix: str) -> dict[str, Any]:
-    """Return the job's fields for vLLM's `speculative_config`, of which n-grams and EAGLE-3 are priced."""
+    """Return the job's fields for vLLM's `speculative_config`, of which n-grams, EAGLE-3 and MTP are priced."""
     length = "num_speculative_tokens"
+    if settings.peek(f"{prefix}method").strip("'\"").lower().endswith("mtp"):  # as in deepseek_mtp
+        use_all(settings, prefix)
+        return {"draft_tokens": settings.count(prefix + length, 1, 32), "drafts_by_mtp": True}
     if settings.peek(f"{prefix}method").lower() != "eagle3" or not (path := settings.peek(f"{prefix}model")):
         return {"draft_tokens": ngram_draft_tokens(settings, prefix, "method", length)}
-    settings.used |= {key: settings.peek(key) for key in settings.entries if key.startswith(prefix)}
+    use_all(settings, prefix)
     return {"draft_tokens": settings.count(prefix + length, 3, 32), "draft_model": path.strip("'\"")}
+
+
+def sglang_draft_fields(settings: Settings, prefix: str, joint: str = "-") -> dict[str, Any]:
+    """Return the job's fields for SGLang's options of speculation. joint: what joins the words of their names.
+
+    Without a draft's path, SGLang's EAGLE runs the model's own head. A tree of drafts is not priced.
+    """
+
+    def key(name: str) -> str:
+        return prefix + name.replace("-", joint)
+
+    algorithm, path = settings.peek(key("algorithm")).upper(), settings.peek(key("draft-model-path"))
+    is_mtp = algorithm in ("EAGLE", "NEXTN") and not path
+    if not (is_mtp or (algorithm == "EAGLE3" and path)) or settings.peek(key("eagle-topk")) not in ("", "1"):
+        length = "num-draft-tokens".replace("-", joint)
+        return {"draft_tokens": ngram_draft_tokens(settings, prefix, "algorithm", length)}
+    use_all(settings, prefix)
+    return {
+        "draft_tokens": settings.count(key("num-steps"), 3, 32),
+        "draft_model": path,
+        "drafts_by_mtp": is_mtp,
+    }
+
+
+def with_ranks(engines: Engines, dp: int, settings: Settings, key: str) -> Engines:
+    """Return the engines with so many attention ranks, which `key` gave. Raises UserError."""
+    if engines.tp % dp:
+        raise settings.error(key, f"{dp} ranks do not divide an engine's {engines.tp} GPUs; give a divisor")
+    return replace(engines, dp=dp)
 
 
 def lora_settings(rank: int, targets: str, alpha: float = 32.0) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from libra.config._executor.engines import EnginesConfig
 from libra.config._runnable.vllm import Installed
 from libra.config.job._engines.state_blocks import state_blocks
 from libra.config.schema import ExperimentConfig
+from libra.core._layouts import layout_name
 from libra.core.errors import UserError
 from libra.cost.hardware import GIB, Model, find_gpu
 
@@ -38,17 +39,19 @@ def check_caches(
 
 def _shortage(experiment: ExperimentConfig, model: Model, tp: int, cache_bytes: float) -> str:
     rollout = experiment.heterogeneous_rollout
-    tokens = max(0, int(cache_bytes - model.state_bytes(tp)) // model.kv_bytes_per_token(tp))
+    dp = model.dp_of(tp)
+    tokens = max(0, int(cache_bytes / dp - model.state_bytes(tp)) // model.kv_bytes_per_token(tp))
+    engine = f"{'a rank of ' * (dp > 1)}an engine of {layout_name(tp, dp)}"
     if tokens < rollout.max_model_len:
         return (
-            f"heterogeneous_rollout.max_model_len: {rollout.max_model_len:,}, but the cache of an engine of TP {tp} "
+            f"heterogeneous_rollout.max_model_len: {rollout.max_model_len:,}, but the cache of {engine} "
             f"holds about {tokens:,} tokens, and vLLM needs room for one whole sequence; lower it, or use a larger tp"
         )
     blocks = state_blocks(model, tp, cache_bytes, rollout.engine)
     if blocks is not None and blocks < rollout.engine.max_num_seqs:
         return (
             f"heterogeneous_rollout.engine.max_num_seqs: {rollout.engine.max_num_seqs}, but vLLM needs a cache block "
-            f"for each sequence of a model with recurrent layers, and an engine of TP {tp} has about {blocks}; set "
+            f"for each sequence of a model with recurrent layers, and {engine} has about {blocks}; set "
             f"it to {max(1, blocks // 2)}, or use a larger tp"
         )
     return ""

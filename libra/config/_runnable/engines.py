@@ -7,6 +7,7 @@ from libra.config._runnable.caches import check_caches
 from libra.config._runnable.fp8 import as_served
 from libra.config._runnable.vllm import Device, Installed
 from libra.config.resolve import Resolved
+from libra.core._layouts import layout_name
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
 from libra.cost.colocation import share_beside_trainer
@@ -17,11 +18,16 @@ _INSTANCES = "heterogeneous_rollout.instances"
 
 
 def check_engine_tp(sizes: Iterable[int], model: Model) -> None:
-    """Raise UserError for a TP size that vLLM cannot start with this model's KV heads."""
+    """Raise UserError for a TP size that vLLM cannot start with this model's KV heads or experts."""
     for tp in sorted(set(sizes)):
+        if model.dp_of(tp) > 1 and not model.num_experts:  # The trained model may differ from the priced one.
+            raise UserError(
+                f"dp needs a mixture of experts, and {model.name} is dense; leave it out", key=_INSTANCES
+            )
         if not shares_kv_heads(model, tp):
             raise UserError(
-                f"tp {tp} is incompatible with the {model.num_kv_heads} KV heads of {model.name}; use a divisor",
+                f"tp {model.rank_tp(tp)} is incompatible with the {model.num_kv_heads} KV heads of {model.name}; "
+                "use a divisor",
                 key=_INSTANCES,
             )
 
@@ -32,8 +38,9 @@ def check_nodes(resolved: Resolved) -> None:
     sizes = experiment.heterogeneous_rollout.tp_list()
     per_node = experiment.cluster.gpus_per_node
     if max(sizes) > per_node:
+        widest = layout_name(max(sizes), experiment.model.dp_of(max(sizes))).lower()
         raise UserError(
-            f"tp {max(sizes)} spans several nodes, which is simulated only; use a divisor of {per_node}",
+            f"{widest} spans several nodes, which is simulated only; use a divisor of {per_node}",
             key=_INSTANCES,
         )
     if not (experiment.training and abilities_of(resolved.executor.launcher).spans_nodes):

@@ -30,12 +30,13 @@ def fp8_keys(experiment: ExperimentConfig) -> list[str]:
 
 
 def as_served(model: Model, experiment: ExperimentConfig) -> Model:
-    """Return the trained model in the precision of the engines."""
+    """Return the trained model in the precision and layout of the engines."""
     engine = experiment.heterogeneous_rollout.engine
     weights, cache = (
         "fp8" if each == "fp8" else "bf16" for each in (engine.quantization, engine.kv_cache_dtype)
     )
-    return replace(model, weight_dtype=weights, kv_dtype=cache)
+    ranks = experiment.heterogeneous_rollout.attention_dp
+    return replace(model, weight_dtype=weights, kv_dtype=cache, attention_dp=ranks)
 
 
 def check_fp8(experiment: ExperimentConfig, config: ExecutorConfig, installed: Installed | None) -> None:
@@ -78,7 +79,7 @@ def check_widths(experiment: ExperimentConfig, installed: Installed | None, mode
         *experiment.heterogeneous_rollout.tp_list(),
         *experiment.global_resource_planner.force_rollout_tp_list,
     }
-    for tp in sorted(sizes):
+    for tp in sorted(map(as_served(model, experiment).rank_tp, sizes)):
         widths = (each for layer, _ in model.kinds for each in _outputs_of_rank(layer, tp).items())
         for name, width in widths:
             if width % _ALIGNMENT:

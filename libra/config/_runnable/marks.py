@@ -42,6 +42,8 @@ def simulated_only(resolved: Resolved, errors: list[UserError]) -> list[str]:
         reasons.append(f"the profile {cost.profile}")
     elif cost.sync.mode == "host" and resolved.experiment.training:
         reasons.append("host sync")
+    if max(resolved.experiment.heterogeneous_rollout.tp_list()) > resolved.experiment.cluster.gpus_per_node:
+        reasons.append("engines over several nodes")
     if not resolved.executor.model_path:
         reasons.append(_NO_MODEL)
     return list(dict.fromkeys(reasons))

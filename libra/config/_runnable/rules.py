@@ -13,7 +13,16 @@ from functools import partial
 from typing import TypeAlias
 
 from libra.config._launchers import abilities_of
-from libra.config._runnable import engines, fp8, planning, sampling, speculation, tasks, trainer
+from libra.config._runnable import (
+    data_parallel,
+    engines,
+    fp8,
+    planning,
+    sampling,
+    speculation,
+    tasks,
+    trainer,
+)
 from libra.config._runnable.vllm import Device, Installed, check_block_size, vllm_on_paper
 from libra.config.job._algorithm import SECTION
 from libra.config.job._executor_block import lacks_sync_waiver
@@ -54,10 +63,10 @@ def setup_obstacles(resolved: Resolved) -> list[UserError]:
 def engine_obstacles(resolved: Resolved) -> list[UserError]:
     """Return those of `obstacles` that keep vLLM from starting, whichever framework starts it."""
     model = find_model(resolved.experiment.model_arch_config)
-    rules: list[Rule] = [
-        partial(engines.check_engine_tp, resolved.experiment.heterogeneous_rollout.tp_list(), model)
-    ]
     rollout = resolved.experiment.heterogeneous_rollout
+    rules: list[Rule] = [
+        partial(engines.check_engine_tp, rollout.tp_list(), fp8.as_served(model, resolved.experiment))
+    ]
     if rollout.engine.speculation.draft_model:
         draft = rollout.engine.speculation
         rules.append(
@@ -118,6 +127,7 @@ def _of_settings(resolved: Resolved) -> Iterator[Rule]:
     yield partial(sampling.check_sampling, executor.sampling, executor.engines, executor.trainer.grpo)
     yield partial(engines.check_nodes, resolved)
     yield partial(engines.check_launcher, resolved)
+    yield partial(data_parallel.check_data_parallel, resolved)
     yield partial(planning.check_engines_can_change, resolved)
     yield partial(planning.check_gpus_to_lend, resolved)
     yield partial(trainer.check_seed, resolved)
@@ -132,7 +142,7 @@ def _of_settings(resolved: Resolved) -> Iterator[Rule]:
 def _of_model_and_engines(resolved: Resolved, model: Model, installed: Installed | None) -> Iterator[Rule]:
     experiment, executor = resolved.experiment, resolved.executor
     rollout = experiment.heterogeneous_rollout
-    yield partial(engines.check_engine_tp, rollout.tp_list(), model)
+    yield partial(engines.check_engine_tp, rollout.tp_list(), fp8.as_served(model, experiment))
     yield partial(trainer.check_routing_replay, executor.trainer, model)
     yield partial(fp8.check_fp8, experiment, executor, installed)
     yield partial(fp8.check_widths, experiment, installed, model)

@@ -7,6 +7,7 @@ from typing import Any, Final
 from libra.config.document import Document
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import value_at
+from libra.core._layouts import name_of
 from libra.cost._accuracy import cost_error
 from libra.cost.hardware import find_gpu
 from libra.cost.serving.step_time import ReplicaCost
@@ -55,7 +56,7 @@ def margin_percent(configs: tuple[dict[str, Any], dict[str, Any]], error: Mappin
     if any(value_at(first, key) != value_at(second, key) for key in _LAYOUTS):
         return round(_PLACEMENT_SHARE * error["percent"])
     sizes = [
-        {each["tp"] for each in value_at(document, "heterogeneous_rollout.instances") or ()}
+        {name_of(each) for each in value_at(document, "heterogeneous_rollout.instances") or ()}
         for document in (first, second)
     ]
     return _TP_SHARE * error["engine_percent"] if sizes[0] != sizes[1] else 0.0

@@ -11,7 +11,12 @@ from libra.cost.hardware import catalogue, catalogue_twin, find_gpu
 PROFILE: Final = "cost.profile"
 _UNFITTED: Final = {"cost.rollout.estimates": "tables", "cost.train.compute.scales_by_gpu": False}
 _COMPUTE: Final = "cost.train.compute"
-_ADDED: Final = ((_COMPUTE, "fused_kernels"), (_COMPUTE, "bounded"), ("cost.rollout", "bounded"))
+_ADDED: Final = (
+    (_COMPUTE, "fused_kernels"),
+    (_COMPUTE, "bounded"),
+    ("cost.rollout", "bounded"),
+    ("cost.rollout", "slow_kernels"),
+)
 """Switches that are on by default, and were off in effect before they existed."""
 
 

@@ -85,7 +85,10 @@ def sample_long_record(document: Document) -> None:
 
 
 def _read_settings(document: Document, hosted: "HostedJob", folder: Path) -> dict[str, Any]:
-    """Return the settings that verl's reader gives, for the experiment's own GPU, model, batch and staleness."""
+    """Return the settings that verl's reader gives, with the experiment's own number of samples in flight.
+
+    The experiment's GPU and model stand in where the record lacks them.
+    """
     from libra.config._frameworks.hosted_experiment import settings_of
 
     if hosted.hardware is None:
@@ -97,9 +100,8 @@ def _read_settings(document: Document, hosted: "HostedJob", folder: Path) -> dic
     recorded = settings["batch_size"] * (settings["max_head_offpolicyness"] + 1)
     batch_size = given_size(document, "batch_size") or settings["batch_size"]
     staleness = given_size(document, "max_head_offpolicyness", settings["max_head_offpolicyness"])
-    if staleness or _is_given(
-        document, f"{_ADMISSION}.kind"
-    ):  # Only the synchronous trainer refills in waves.
+    # Only the synchronous trainer refills in waves.
+    if staleness or _is_given(document, f"{_ADMISSION}.kind"):
         settings = {key: value for key, value in settings.items() if not key.startswith(_ADMISSION)}
     in_flight = settings["max_concurrent_rollouts"] * batch_size * (staleness + 1) // recorded
     return settings | {"max_concurrent_rollouts": max(in_flight, settings["n_samples"])}

@@ -5,6 +5,7 @@ from typing import Any, Final, TypeAlias
 
 from libra.config.job._origins import choices_of, is_chosen
 from libra.config.resolve import Resolved
+from libra.core._layouts import gpus_of, name_of
 
 Stated: TypeAlias = tuple[Mapping[str, Any], Mapping[str, Any]]
 """A job's resolved configuration, and its `marks_of`, which the records of earlier releases lack."""
@@ -50,13 +51,13 @@ def job_lines(jobs: Sequence[Stated]) -> list[str]:
 def placement_of(config: Mapping[str, Any]) -> str:
     """Describe the replicas and the trainer's GPUs of a resolved configuration."""
     instances = config["heterogeneous_rollout"]["instances"]
-    replicas = " + ".join(f"{each['count']} x TP {each['tp']}" for each in instances)
+    replicas = " + ".join(f"{each['count']} x {name_of(each)}" for each in instances)
     train_gpus = config["train_gpus"]
     if not train_gpus:
         return f"{replicas}, no trainer"
     if not config.get("colocate"):
         return f"{replicas} and {train_gpus} training GPU{'s' * (train_gpus > 1)}"
-    is_whole = train_gpus == sum(each["count"] * each["tp"] for each in instances)
+    is_whole = train_gpus == sum(each["count"] * gpus_of(each) for each in instances)
     return f"{replicas}, colocated" if is_whole else f"{replicas}, colocated on {train_gpus} GPUs"
 
 

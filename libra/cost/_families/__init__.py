@@ -15,6 +15,7 @@ from libra.cost._families import (
     gemma,
     glm,
     gpt_oss,
+    minimax,
     mistral,
     nemotron_h,
     olmo,
@@ -26,7 +27,7 @@ from libra.cost.model_config import QUANTIZATION_KEYS, ModelConfig
 
 _LAYERS: Final = {
     model_type: family.layers
-    for family in (deepseek, gemma, glm, gpt_oss, mistral, nemotron_h, olmo, phi, qwen3_next)
+    for family in (deepseek, gemma, glm, gpt_oss, minimax, mistral, nemotron_h, olmo, phi, qwen3_next)
     for model_type in family.MODEL_TYPES
 }
 _TRAINABLE: Final = {
@@ -129,7 +130,7 @@ def _weight_dtype(config: ModelConfig) -> str:
     is_float8 = formats and all((each.get("type"), each.get("num_bits")) == ("float", 8) for each in formats)
     if "fp8" in method or is_float8:
         return "fp8"
-    if method != "mxfp4":
+    if method not in ("mxfp4", "int4"):
         config.refuse_kind(
             key,
             f"{method[:40]} is not supported, only fp8 and mxfp4 are",

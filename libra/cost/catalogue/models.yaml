@@ -362,6 +362,7 @@ DeepSeek-V3:
     n_routed_experts: 256, num_experts_per_tok: 8, moe_intermediate_size: 2048, n_shared_experts: 1,
     quantization_config: {quant_method: fp8}}
 Kimi-K2:
+  released_in_int4: [Kimi-K2-Thinking]
   source: config.json of moonshotai/Kimi-K2-Instruct
   config: {
     model_type: deepseek_v3, num_hidden_layers: 61, hidden_size: 7168, num_attention_heads: 64,
@@ -410,6 +411,13 @@ GLM-5:
     qk_rope_head_dim: 64, v_head_dim: 256, index_n_heads: 32, index_head_dim: 128, index_topk: 2048,
     intermediate_size: 12288, first_k_dense_replace: 3, n_routed_experts: 256, num_experts_per_tok: 8,
     moe_intermediate_size: 2048, n_shared_experts: 1}
+MiniMax-M2:
+  source: config.json of MiniMaxAI/MiniMax-M2.5, as copied in aiconfigurator-core 0.12.0
+  aliases: [MiniMax-M2.1, MiniMax-M2.5, MiniMax-M2.7]
+  config: {
+    model_type: minimax_m2, num_hidden_layers: 62, hidden_size: 3072, num_attention_heads: 48, num_key_value_heads: 8,
+    head_dim: 128, vocab_size: 200064, intermediate_size: 1536, num_local_experts: 256, num_experts_per_tok: 8,
+    quantization_config: {quant_method: fp8}}
 gpt-oss-20b:
   source: config.json of openai/gpt-oss-20b
   config: {

@@ -36,10 +36,11 @@ def with_adapter(cost: ReplicaCost, gpu: Gpu, model: Model) -> ReplicaCost:
         products += count * len({FUSED_WITH.get(each.name, each.name) for each in adapted})
         numbers += count * sum(each.inputs + 2 * each.outputs for each in adapted)
     bandwidth = gpu.memory_bytes_per_s * SHARES.weights_share * cost.tp
-    step_s = products * _KERNELS_S + model.adapter_params * BF16_BYTES / bandwidth
+    adapter_bytes = cost.attention_ranks * model.adapter_params * BF16_BYTES
+    step_s = products * _KERNELS_S + adapter_bytes / bandwidth
     token_s = numbers * BF16_BYTES / bandwidth
     token_s += 2 * model.adapter_params / (gpu.peak_bf16_flops * SHARES.gemm_share * cost.tp)
-    lost_tokens = model.adapter_params * BF16_BYTES // (cost.tp * model.kv_bytes_per_token(cost.tp))
+    lost_tokens = adapter_bytes // (cost.tp * model.kv_bytes_per_token(cost.tp))
     return replace(
         cost,
         decode_base_s=cost.decode_base_s + step_s,

@@ -22,7 +22,8 @@ def unread_params(model: Model) -> int:
 
 def dense_read_bytes(model: Model, tp: int) -> float:
     """Return the weights that each of `tp` GPUs reads in every step, which leaves out the routed experts."""
-    return model.served_bytes(tp) - model.served_expert_bytes(tp) - unread_params(model) * BF16_BYTES / tp
+    unread_bytes = unread_params(model) * BF16_BYTES / model.rank_tp(tp)
+    return model.served_bytes(tp) - model.served_expert_bytes(tp) - unread_bytes
 
 
 def prefilled_params(model: Model) -> int:

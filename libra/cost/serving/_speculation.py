@@ -231,10 +231,11 @@ def with_speculation(
 ) -> ReplicaCost:
     """Return the cost of a replica that speculates. `cost` has its CUDA graphs set already.
 
-    served: its GPU and model, which a trained draft needs.
+    max_num_seqs, budget_tokens: of each attention rank. served: its GPU and model, which a trained draft needs.
     """
     if cost.capture_tokens:
-        cost = replace(cost, capture_tokens=captured_tokens(max_num_seqs * (config.longest + 1)))
+        each = captured_tokens(max_num_seqs * (config.longest + 1))
+        cost = replace(cost, capture_tokens=cost.attention_ranks * each)
     draft = None
     if config.is_trained:
         if served is None:
@@ -252,7 +253,7 @@ def with_speculation(
 def schedule_of(cost: ReplicaCost) -> list[tuple[int, int, int]]:
     """Return the draft lengths as rows of first batch size, last batch size and length, as vLLM takes them."""
     rows: list[tuple[int, int, int]] = []
-    for length, same in groupby(step.length for step in cost.draft_steps[1:]):
+    for length, same in groupby(step.length for step in cost.draft_steps[1 :: cost.attention_ranks]):
         before = rows[-1][1] if rows else 0
         rows.append((before + 1, before + len(list(same)), length))
     return rows
@@ -269,14 +270,17 @@ def step_ratio(cost: ReplicaCost, batch: int, context_tokens: int) -> tuple[floa
 def _draft_steps(
     cost: ReplicaCost, config: SpeculationConfig, max_num_seqs: int, budget_tokens: int, drafting: _Drafting
 ) -> tuple[DraftStep, ...]:
+    ranks = cost.attention_ranks
+
     def step(batch: int, length: int) -> DraftStep:
-        return _draft_step(cost, config, batch, length, drafting)
+        """batch: of each attention rank."""
+        return _draft_step(cost, config, ranks * batch, length, drafting)
 
     def fastest(first: int, last: int) -> int:
         best, best_s = 0, float("inf")
         for length in range(min(config.longest, budget_tokens // last - 1) + 1):
             token_s = sum(
-                step(batch, length).token_s(batch * config.acceptance.context_tokens)
+                step(batch, length).token_s(ranks * batch * config.acceptance.context_tokens)
                 for batch in (first, (first + last) // 2, last)
             )
             if token_s < (1 - _LEAST_GAIN) * best_s:
@@ -290,7 +294,9 @@ def _draft_steps(
     lengths = {
         batch: length for first, last, length in rows for batch in range(first, min(last, max_num_seqs) + 1)
     }
-    return tuple(step(batch, lengths.get(batch, 0)) for batch in range(max_num_seqs + 1))
+    even = [step(batch, lengths.get(batch, 0)) for batch in range(max_num_seqs + 1)]
+    fullest = ((even[cost.fullest(batch)], cost.crowding(batch)) for batch in range(ranks * max_num_seqs + 1))
+    return tuple(each._replace(context_s=each.context_s * crowding) for each, crowding in fullest)
 
 
 def _draft_step(

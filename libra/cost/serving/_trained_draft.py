@@ -54,11 +54,11 @@ def beside_draft(cost: ReplicaCost, model: Model, method: str, *, has_fixed_cach
     """Return the cost with the KV cache that the draft's weights and its own layer leave. Raises UserError."""
     require_head(model, method)
     draft, tp = draft_of(model, method), cost.tp
-    shared = draft.embedding_params * BF16_BYTES / tp if method == "mtp" else 0
+    shared = draft.embedding_params * BF16_BYTES / model.rank_tp(tp) if method == "mtp" else 0
     cache_bytes = cost.kv_capacity_tokens * model.kv_bytes_per_token(tp)
     cache_bytes -= 0 if has_fixed_cache else draft.served_bytes(tp) - shared
     tokens = int(cache_bytes // (model.kv_bytes_per_token(tp) + draft.kv_bytes_per_token(tp)))
-    if tokens <= model.state_tokens(tp):
+    if tokens // cost.attention_ranks <= model.state_tokens(tp):
         raise UserError(
             f"the {method} draft leaves {model.name} no KV cache at tp {tp}; use a larger tp or "
             "gpu_memory_utilization"

@@ -10,12 +10,13 @@
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 from libra.cost.collectives import CollectiveConfig, Fabric
 from libra.cost.hardware import BF16_BYTES, Gpu, Model
-from libra.cost.serving import _fp8
+from libra.cost.serving import _fp8, _slow_kernels
+from libra.cost.serving._data_parallel import across_ranks
 from libra.cost.serving._peak import dense_read_bytes, prefilled_params, unread_params
 from libra.cost.serving.step_time import ReplicaCost
 
@@ -52,11 +53,17 @@ class AnalyticShares:
     routed_passes: as decode_routed_passes, in a prefill. half_width: the columns of an expert's slice on one GPU at
         which reading it takes twice as long.
 
+    Fitted by `python -m benchmarks.engines` to decode steps of SGLang:
+
+    exchange_layer_s: what sending tokens to their experts and back adds to a layer under data-parallel attention,
+        whatever the batch.
+
     batch_share: a decoding sequence costs at least this share of its matrix products. The rest hides behind the
         reading of the weights until the batch is bound by compute.
     is_fitted: false leaves out that bound, the GPU's own factors, FP8's overheads, and all that an all-reduce costs a
         decode step beyond a fixed latency.
     is_bounded: false leaves out the experts' products, and lets FP8 sustain the share of its peak that bf16 does.
+    has_slow_kernels: false leaves out what `libra.cost.serving._slow_kernels` adds.
     """
 
     weights_share: float = 0.91
@@ -84,6 +91,8 @@ class AnalyticShares:
     half_width: float = 40.0
     is_fitted: bool = True
     is_bounded: bool = True
+    exchange_layer_s: float = 71e-6
+    has_slow_kernels: bool = True
 
     def host_per_seq_s(self, tp: int) -> float:
         """At TP > 1 launching is the workers' and scheduling the engine's own process, which work side by side."""
@@ -130,7 +139,14 @@ def analytic_cost(
     *,
     expert_parallel: bool = False,
 ) -> ReplicaCost:
-    """Coefficients of a replica of `tp` GPUs. expert_parallel: each GPU holds whole experts, not a slice of each."""
+    """Coefficients of a replica of `tp` GPUs. expert_parallel: each GPU holds whole experts, not a slice of each.
+
+    With data-parallel attention (`Model.attention_dp`), it always does.
+    """
+    if model.dp_of(tp) > 1:
+        alone = replace(model, attention_dp=())
+        rank = analytic_cost(gpu, alone, model.rank_tp(tp), kv_capacity_tokens, shares, expert_parallel=True)
+        return across_ranks(rank, gpu, model, tp, shares.exchange_layer_s, GPUS_PER_NODE)
     sustained = gpu.sustained_factor if shares.is_fitted else 1.0
     bandwidth = gpu.memory_bytes_per_s * (gpu.engine_bandwidth_factor if shares.is_fitted else 1.0)
     peak = gpu.peak_bf16_flops * sustained
@@ -151,6 +167,12 @@ def analytic_cost(
     narrow = 1.0 + shares.half_width * (1 if expert_parallel else tp) / model.ffn
     context_bytes, context_flops, state_bytes = model.decode_work(tp)
     base_s = weights_s + _kernels_s(model, shares) + latency_s + fp8.step_s
+    experts_bandwidth = weights_bandwidth * shares.experts_share
+    scans_s = 0.0
+    if shares.is_fitted and shares.has_slow_kernels:
+        scans_s = _slow_kernels.scans_s(model)
+        base_s += _slow_kernels.indexers_s(gpu, model)
+        experts_bandwidth = min(experts_bandwidth, _slow_kernels.most_expert_bytes_per_s(gpu, model))
     return ReplicaCost(
         gpu=gpu.name,
         model=model.name,
@@ -172,7 +194,8 @@ def analytic_cost(
         + model.mixer_flops / (tp * peak * shares.attention_share)
         + link_s
         + shares.routed_passes * routed_s
-        + fp8.prefilled_s,
+        + fp8.prefilled_s
+        + scans_s,
         prefill_per_attention_s=attention_s(gpu, model, tp) / sustained,
         graph_host_s=model.num_layers * shares.graph_layer_s,
         eager_host_s=model.num_layers * shares.eager_layer_s,
@@ -181,7 +204,7 @@ def analytic_cost(
         admission_s=shares.admission_s,
         admission_per_seq_s=shares.admission_seq_s,
         dispersed_kv_factor=shares.dispersed_kv_factor,
-        experts_s=model.served_expert_bytes(tp) / (weights_bandwidth * shares.experts_share) * narrow,
+        experts_s=model.served_expert_bytes(tp) / experts_bandwidth * narrow,
         num_experts=model.num_experts,
         experts_per_token=model.experts_per_token,
         source="analytic: datasheet and shape (libra.cost.serving.analytic)",

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
 
 from libra.core.errors import UserError
-from libra.cost._architectures import reference_of
+from libra.cost._architectures import is_cpu, reference_of
 from libra.cost.hardware import (
     GIB,
     Gpu,
@@ -40,7 +40,7 @@ from libra.cost.hardware import (
 from libra.cost.serving._adapter import with_adapter
 from libra.cost.serving._peak import with_physical_slope, within_peak
 from libra.cost.serving._transfer import capacity_in_precision, transferred, without_fp8
-from libra.cost.serving.analytic import SHARES, UNFITTED_SHARES, analytic_cost
+from libra.cost.serving.analytic import SHARES, UNFITTED_SHARES, AnalyticShares, analytic_cost
 from libra.cost.serving.calibration import Calibration, load_calibration, parse_calibration
 from libra.cost.serving.step_time import ReplicaCost
 from libra.system.bounded_yaml import load_shipped
@@ -83,6 +83,8 @@ class RolloutCostConfig:
     """Keep every step within the GPU's peak FLOP/s and bandwidth. Records that predate this key replay with false."""
     max_graph_tokens: int | None = None
     """Price steps of more tokens without a CUDA graph; null is vLLM's default: twice `max_num_seqs`, up to 512."""
+    slow_kernels: bool = True
+    """Price sparse attention, recurrences and 4-bit experts as their kernels were timed; old records have false."""
 
     def __post_init__(self) -> None:
         if self.max_graph_tokens is not None and self.max_graph_tokens < 1:
@@ -191,6 +193,8 @@ def _from_one_source(
     the_gpu, the_model = find_gpu(gpu), find_model(model)
     wanted = sorted(set(degrees))
     capacity = {tp: kv_capacity_tokens(the_gpu, the_model, tp, gpu_memory_utilization) for tp in wanted}
+    if any(the_model.dp_of(tp) > 1 for tp in wanted):
+        return _with_ranks(the_gpu, the_model, capacity, config)
     named = [load_calibration(Path(path)) for path in config.calibrations]
     if named:
         return _named(named, the_gpu, the_model, wanted, capacity, gpu_memory_utilization, config)
@@ -204,6 +208,26 @@ def _from_one_source(
         )
     method = next(method for method, costs in found.items() if set(wanted) <= set(costs))
     return {tp: found[method][tp] for tp in wanted}
+
+
+def _with_ranks(
+    gpu: Gpu, model: Model, capacity: Mapping[int, int], config: RolloutCostConfig
+) -> dict[int, ReplicaCost]:
+    """Costs of replicas of which some have data-parallel attention. No calibration or table describes those."""
+    if config.calibrations or config.estimates == "tables":
+        raise UserError(
+            "dp is priced only by the fitted model; leave it out, or remove cost.rollout.calibrations and "
+            "estimates: tables"
+        )
+    shares = UNFITTED_SHARES if is_cpu(gpu) else _fitted_shares(config)
+    return {
+        tp: analytic_cost(gpu, model, tp, tokens, shares, expert_parallel=config.expert_parallel)
+        for tp, tokens in capacity.items()
+    }
+
+
+def _fitted_shares(config: RolloutCostConfig) -> AnalyticShares:
+    return replace(SHARES, is_bounded=config.bounded, has_slow_kernels=config.slow_kernels)
 
 
 def _known_as(gpu: Gpu, model: Model) -> tuple[str, str]:
@@ -231,7 +255,7 @@ def _by_method(
                 replace(each, cost=fit), (reference, plain), (gpu, model), utilization, config
             )
     uses_tables = config.estimates == "tables" or known_as[0] == "CPU"
-    shares = UNFITTED_SHARES if uses_tables else replace(SHARES, is_bounded=config.bounded)
+    shares = UNFITTED_SHARES if uses_tables else _fitted_shares(config)
     return {
         "measured": measured,
         "table": {

@@ -110,6 +110,9 @@ class ReplicaCost:
         them. least_per_seq_s: all its products at the GPUs' peak, which bounds every step from below.
     resubmission_s: the host's time for a request that continues a turn, as after a chunk, beyond its admission and
         prefill. The default is an estimate from the H200 traces (docs/reference/costs.md).
+    attention_ranks: the data-parallel ranks among the engine's `tp` GPUs. The coefficients then hold for work that is
+        spread evenly over them, and `capture_tokens` is their sum. prefill_per_rank_token_s: the part of
+        `prefill_per_token_s` that a token's own rank has to do.
     """
 
     gpu: str
@@ -147,6 +150,26 @@ class ReplicaCost:
     experts_per_seq_s: float = 0.0
     least_per_seq_s: float = 0.0
     resubmission_s: float = 0.2e-3
+    attention_ranks: int = 1
+    prefill_per_rank_token_s: float = 0.0
+
+    @property
+    def rank_capacity_tokens(self) -> int:
+        """The KV cache of one attention rank, which a sequence cannot exceed."""
+        return self.kv_capacity_tokens // self.attention_ranks
+
+    def fullest(self, count: int) -> int:
+        """Of so many sequences, those on the fullest attention rank if they are spread as evenly as they can be."""
+        return -(-count // self.attention_ranks)
+
+    def crowding(self, count: int) -> float:
+        """The work of the fullest attention rank over that of the mean one, for so many equal sequences."""
+        return self.fullest(count) * self.attention_ranks / count if count else 1.0
+
+    def crowded_prefill_s(self, num_prompts: int, prefill_tokens: int, attention: float) -> float:
+        """What `prefill_gpu_s` leaves out where so many prompts do not occupy all attention ranks alike."""
+        own_s = self.prefill_per_rank_token_s * prefill_tokens + self.prefill_per_attention_s * attention
+        return (self.crowding(num_prompts) - 1.0) * own_s
 
     def captured(
         self, max_num_seqs: int, enforce_eager: bool, max_tokens: int | None = None
@@ -157,9 +180,8 @@ class ReplicaCost:
         """
         if not self.capture_tokens:
             return self
-        return replace(
-            self, capture_tokens=0 if enforce_eager else max_tokens or captured_tokens(max_num_seqs)
-        )
+        tokens = 0 if enforce_eager else max_tokens or captured_tokens(max_num_seqs)
+        return replace(self, capture_tokens=tokens * self.attention_ranks)
 
     def slowed(
         self,
@@ -185,11 +207,15 @@ class ReplicaCost:
         return replace(self, source=f"{self.source}, times {shown}", **times)
 
     def padded(self, batch: int) -> int:
-        """Sequences of the CUDA graph that runs a decode step of `batch`: vLLM captures 1, 2, 4, 8, 16, 24, ..."""
+        """Sequences of the CUDA graph that runs a decode step of `batch`: vLLM captures 1, 2, 4, 8, 16, 24, ...
+
+        Every attention rank runs the graph of the fullest one.
+        """
+        each, ranks = self.fullest(batch), self.attention_ranks
         if batch > self.capture_tokens:
-            return batch
-        step = 16 if batch > 256 else 8
-        return next((size for size in (0, 1, 2, 4) if batch <= size), -(-batch // step) * step)
+            return ranks * each
+        step = 16 if each > 256 else 8
+        return ranks * next((size for size in (0, 1, 2, 4) if each <= size), -(-each // step) * step)
 
     def experts_read_s(self, tokens: int) -> float:
         """Reading the experts that `tokens` tokens are expected to be routed to.
@@ -220,7 +246,8 @@ class ReplicaCost:
 
     def decode_s(self, batch: int, context_tokens: int) -> float:
         """A pure decode step of `batch` sequences with `context_tokens` in all, KV blocks freshly laid out."""
-        return self.decode_fixed_s(batch) + self.decode_per_context_token_s * context_tokens
+        context_s = self.decode_per_context_token_s * self.crowding(batch)
+        return self.decode_fixed_s(batch) + context_s * context_tokens
 
     @property
     def mixed_per_seq_s(self) -> float:
@@ -268,9 +295,10 @@ class ReplicaCost:
         before, head_start_s = 0, 0.0
         while before < prompt_tokens:
             chunk = min(chunk_tokens, prompt_tokens - before)
-            gpu_s = self.prefill_gpu_s(0, 0, chunk, chunk * (before + chunk / 2))
+            attention = chunk * (before + chunk / 2)
+            gpu_s = self.prefill_gpu_s(0, 0, chunk, attention) + self.crowded_prefill_s(1, chunk, attention)
             # The host launches the next chunk while the one before runs: rule E6 of `sim.model.engine.base`.
-            wait_s = self.host_s(chunk, 1) - head_start_s
+            wait_s = self.host_s(chunk * self.attention_ranks, self.attention_ranks) - head_start_s
             step_s = max(gpu_s, wait_s)
             if self.async_scheduling:
                 head_start_s = step_s - max(0.0, wait_s)

@@ -135,9 +135,16 @@ def _by_name(parts: Iterable[str]) -> str:
     }
     for part in parts:
         if found := max((each for each in names if each in _tokens(part)), key=len, default=""):
-            is_fp8 = "-fp8-" in _tokens(part) and find_model(names[found]).weight_dtype == "bf16"
-            return names[found] + "-FP8" * is_fp8
+            return _in_precision(names[found], _tokens(part))
     return ""
+
+
+def _in_precision(name: str, tokens: str) -> str:
+    """Return the catalogue's model in the precision that the tokens of a checkpoint's name imply."""
+    model, released = find_model(name), catalogue("models")[name].get("released_in_int4", ())
+    if model.num_experts and ("-int4-" in tokens or any(tokens.endswith(_tokens(each)) for each in released)):
+        return f"{name}-INT4"
+    return f"{name}-FP8" if "-fp8-" in tokens and model.weight_dtype == "bf16" else name
 
 
 def _has_shape(model: Model, shape: Mapping[str, Any]) -> bool:
@@ -170,7 +177,7 @@ def _by_size(path: str, job: Job) -> str:
         for model in map(find_model, model_names())
         if not model.layers
         and bool(model.num_experts) == is_moe
-        and model.num_heads % math.lcm(trainer.tp, engines.tp) == 0
+        and model.num_heads % math.lcm(trainer.tp, engines.tp // engines.dp) == 0
     }
     nearest = min(distances, key=distances.__getitem__, default="")
     return nearest if nearest and distances[nearest] <= math.log(2.1) else ""

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._choosing_dp import with_best_layouts
 from libra.config._sources.arguments import say
 from libra.config._workload_facts import with_mean_skipping
 from libra.config.document import Document, apply_overrides
@@ -101,11 +102,12 @@ def plan(args: argparse.Namespace) -> int:
     source = None if args.history else opened_workload(resolved)[0]
     history = None if args.history is None else RecordedSource(last_attempt(args.history))
     resolved = with_mean_skipping(resolved, history)
-    problem = problem_of(resolved, num_gpus=args.gpus or 0)
+    given = problem_of(resolved, num_gpus=args.gpus or 0)
+    problem = with_best_layouts(resolved, given, sizes)
     if experiment.global_resource_planner.ignored:
         print(f"note: {experiment.global_resource_planner.ignored}", file=sys.stderr)
     decide = _plan_colocated if experiment.colocate else _plan_split
-    best, content = decide(args, resolved, problem, sizes, current)
+    best, content = decide(args, resolved, problem, sizes, current, given)
     planned = _planned(resolved, problem, best)
     findings = findings_of(planned, source)
     for note in notes:
@@ -159,16 +161,27 @@ def _is_configured(resolved: Resolved) -> bool:
 
 
 def _plan_split(
-    args: argparse.Namespace, resolved: Resolved, problem: Problem, sizes: TrajectorySizes, current: Plan
+    args: argparse.Namespace,
+    resolved: Resolved,
+    problem: Problem,
+    sizes: TrajectorySizes,
+    current: Plan,
+    given: Problem,
 ) -> tuple[Option, dict[str, Any]]:
-    """Print the best split beside the configured one, and return it with the content of the JSON file."""
+    """Print the best split beside the configured one, and return it with the content of the JSON file.
+
+    given: the problem with the engines' layouts as configured.
+    """
     began_s = time.process_time()
     fits = (
         _is_configured(resolved)
         and current.num_gpus <= problem.num_gpus
         and _fits_in_memory(problem, current)
     )
-    solution = solve(problem, sizes, current if fits else None, num_best=max(1, args.simulate))
+    rival = current if fits and _has_layouts_of(current, problem) else None
+    solution = solve(problem, sizes, rival, num_best=max(1, args.simulate))
+    if fits and rival is None:
+        solution = replace(solution, current=StepModel(given, sizes).predict(current))
     solve_cpu_s = time.process_time() - began_s
     best = Option("best", solution.plan, solution.prediction, {})
     others = [] if solution.current is None else [Option("configured", current, solution.current, {})]
@@ -177,21 +190,27 @@ def _plan_split(
     _print_shared(problem, sizes, best)
     content = {**_content(solution, problem), "solve_cpu_s": solve_cpu_s}
     if args.simulate:
-        chosen, content["simulated"] = simulate_best(
-            resolved, problem, sizes, solution, current if fits else None
-        )
+        chosen, content["simulated"] = simulate_best(resolved, problem, sizes, solution, rival)
         best = replace(best, plan=chosen)
     return best, content
 
 
 def _plan_colocated(
-    args: argparse.Namespace, resolved: Resolved, problem: Problem, sizes: TrajectorySizes, current: Plan
+    args: argparse.Namespace,
+    resolved: Resolved,
+    problem: Problem,
+    sizes: TrajectorySizes,
+    current: Plan,
+    given: Problem,
 ) -> tuple[Option, dict[str, Any]]:
     """Print the best split beside the colocated plans, and return the fastest with the content of the JSON file."""
     began_s = time.process_time()
     fits = current.rollout_gpus <= problem.num_gpus and _fits_in_memory(problem, current)
     name = "configured" if _is_configured(resolved) else "colocated"
-    options = colocated_options(problem, sizes, current if fits else None, name)
+    rival = current if fits and _has_layouts_of(current, problem) else None
+    options = colocated_options(problem, sizes, rival, name)
+    if fits and rival is None:
+        options.append(Option(name, current, SharedModel(given, sizes).predict(current), {"colocate": True}))
     solution = best_split(problem, sizes, max(1, args.simulate))
     content: dict[str, Any] = {"solve_cpu_s": time.process_time() - began_s}
     if isinstance(solution, Solution):
@@ -228,6 +247,11 @@ def _plan_colocated(
     return best, content | _option_content(best, problem) | {"configured": next(configured, None)}
 
 
+def _has_layouts_of(plan: Plan, problem: Problem) -> bool:
+    """Whether the problem prices the plan's replicas in the plan's own layouts."""
+    return replace(plan, attention_dp=problem.model.attention_dp) == plan
+
+
 def _warnings(resolved: Resolved, problem: Problem, sizes: TrajectorySizes, best: Option) -> Iterator[str]:
     """Yield what the plan rests on without the table showing it."""
     yield from plan_warnings(resolved, best.plan, sizes, _cluster(problem) | best.further)
@@ -241,6 +265,8 @@ def _warnings(resolved: Resolved, problem: Problem, sizes: TrajectorySizes, best
     yield from queue_warnings(resolved, min(cap, window), len(best.plan.rollout_tp))
     if cap >= window:
         return
+    if not _has_layouts_of(best.plan, problem):
+        problem = problem_of(resolved, num_gpus=problem.num_gpus)
     lifted = replace(problem, max_concurrent_rollouts=window)
     found = (SharedModel if best.further.get("colocate") else StepModel)(lifted, sizes).predict(best.plan)
     plan = best.plan

@@ -58,6 +58,11 @@ E8. Speculative decoding. A step of B decoding sequences adds `accepted[B]` to t
 E9. A resubmission is a request that continues a turn. In E5 and E6, its prompt takes `resubmission_token` ticks a
     token in place of `admission_token`. It also adds `resubmission` ticks to `host` of the next step with prefill,
     and without `lag` to the whole of that step.
+E10. Data-parallel attention. The `ranks` of an engine are one scheduler with the sum of their limits and blocks.
+    Its sequences count as spread over the ranks as evenly as whole ones can be, and a step waits for the fullest
+    rank. The cost table holds that for decoding. In a step with prefill, n prompts occupy ceil(n / ranks) places on
+    every rank, and the work that a prompt's own rank has to do is stretched by the empty places. n counts the step's
+    chunks, and the waiting requests too if the budget is spent, since each rank has a budget of its own.
 
 A running request also holds `state_blocks` private blocks, from its admission until it ends or is preempted.
 

@@ -24,6 +24,8 @@ class CostTable:
 
     With speculative decoding (rule E8), a step gives each of B sequences `accepted[B]` parts of a token more. A step
     with prefill then holds `drafted[B]` tokens more, and takes `drafting[B]` ticks longer.
+
+    With `ranks` attention ranks (rule E10), `rank_token` is the part of `prefill_token` that one rank does alone.
     """
 
     __slots__ = (
@@ -47,6 +49,8 @@ class CostTable:
         "per_context",
         "prefill_base",
         "prefill_token",
+        "rank_token",
+        "ranks",
         "resubmission",
         "resubmission_token",
         "seq",
@@ -78,7 +82,11 @@ class CostTable:
         drafting: list[int] | None = None,
         resubmission: int = 0,
         resubmission_token: int | None = None,
+        ranks: int = 1,
+        rank_token: int = 0,
     ) -> None:
+        self.ranks = ranks
+        self.rank_token = rank_token
         self.base = base
         self.per_context = per_context
         self.seq = seq
@@ -117,7 +125,7 @@ class CostTable:
             )
         single = (seq, prefill_token, attention, admission, least, host_seq, admission_seq, admission_token)
         drafts = (*self.accepted, *self.drafted, *self.drafting) if self.speculates else ()
-        again = (resubmission, self.resubmission_token)
+        again = (resubmission, self.resubmission_token, rank_token)
         if min(*single, *again, *drafts, *self.prefill_base, *self.decode_host, *per_context, *base) < 0:
             raise UserError("engine cost: a coefficient is negative; give integers of 0 or more")
 
@@ -136,7 +144,7 @@ class CostTable:
         return cls(
             base=[max(1, round(seconds * scale)) for seconds in fixed_s],
             per_context=[PARTS * round(step.context_s * scale / PARTS) for step in steps]
-            or [context] * (max_num_seqs + 1),
+            or [round(context * cost.crowding(batch)) for batch in batches],
             seq=round(cost.mixed_per_seq_s * scale),
             prefill_base=[round((cost.prefill_base_s + cost.experts_read_s(n)) * scale) for n in sizes],
             prefill_token=per_token,
@@ -157,6 +165,8 @@ class CostTable:
             drafting=[round(step.extra_s * scale) for step in steps],
             resubmission=round(cost.resubmission_s * scale),
             resubmission_token=round(cost.resubmission_per_token_s * scale),
+            ranks=cost.attention_ranks,
+            rank_token=round(cost.prefill_per_rank_token_s * scale),
         )
 
     def mixed(self, batch: int, context_tokens: int, prefill_tokens: int, attention_x2: int) -> int:
@@ -173,6 +183,12 @@ class CostTable:
             linear = self.least
         linear += self.drafting[batch]
         return linear + self.per_context[batch] * context_tokens + self.attention * attention_x2 // 2000
+
+    def crowded(self, num_prompts: int, prefill_tokens: int, attention_x2: int) -> int:
+        """The ticks by which the rank with the most of so many prompts takes longer than `mixed` (rule E10)."""
+        idle_places = -num_prompts % self.ranks
+        own = self.rank_token * prefill_tokens + self.attention * attention_x2 // 2000
+        return own * idle_places // num_prompts
 
     def beyond_decode(self, duration: int, batch: int, context_tokens: int) -> int:
         """The part of a step with prefill that its decoding sequences would not have taken by themselves."""

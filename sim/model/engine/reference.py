@@ -596,6 +596,7 @@ class ReferenceEngine(EngineShell):
                 tokens += chunk
                 attention_x2 += chunk * (2 * seq.computed + chunk)
             gpu = self._cost.mixed(batch, context, tokens, attention_x2)
+            gpu += self._crowded(batch, tokens, attention_x2, len(self._prefilling))
             tokens += self._cost.drafted[batch]
             duration = self._with_host(gpu, batch + tokens, batch + len(self._prefilling), self._prefilling)
             self.counters.prefill_t += self._cost.beyond_decode(duration, batch, context)

@@ -462,6 +462,12 @@ class EngineShell(ABC):
             if self._arriving:
                 self._await_arrival()
 
+    def _crowded(self, batch: int, tokens: int, attention_x2: int, num_chunks: int) -> int:
+        """Rule E10: ticks that the fullest attention rank adds to a step with prefill."""
+        is_budget_spent = batch + tokens >= self._spec.max_num_batched_tokens
+        num_prompts = num_chunks + len(self._waiting) if is_budget_spent else num_chunks
+        return self._cost.crowded(num_prompts, tokens, attention_x2)
+
     def _with_host(self, gpu: int, tokens: int, num_seqs: int, chunks: list[Any]) -> int:
         """Rule E6: ticks of a step with prefill that begins now; what the host has left of it, it has for the
         next. `chunks` are the step's (sequence, tokens).

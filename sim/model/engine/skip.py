@@ -803,6 +803,8 @@ class SkipEngine(EngineShell):
             attention_x2 += chunk * (2 * seq.computed + chunk)
         batch = self._num_decoding
         gpu = self._cost.mixed(batch, self._context + batch, tokens, attention_x2)
+        if self._cost.ranks > 1:
+            gpu += self._crowded(batch, tokens, attention_x2, num_prefills)
         tokens += self._cost.drafted[batch]
         duration = self._with_host(gpu, batch + tokens, batch + num_prefills, self._prefilling)
         self.counters.prefill_t += self._cost.beyond_decode(duration, batch, self._context + batch)

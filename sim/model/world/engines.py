@@ -87,7 +87,8 @@ class SimEngines:
         is_limited = 0 < action.max_tokens < output_tokens
         if is_limited:
             output_tokens = action.max_tokens
-        request = TurnRequest(action_id, action.prompt_tokens, output_tokens, episode.path, action.priority)
+        path = episode.path if replica.plan.cost.ranks == 1 else replica.path_on_rank(episode)
+        request = TurnRequest(action_id, action.prompt_tokens, output_tokens, path, action.priority)
         request.is_limited = is_limited
         request.is_resubmission = generated > 0
         request.action_id = action_id

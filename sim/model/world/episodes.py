@@ -42,7 +42,7 @@ class Episode:
     """One trajectory: its columns, where it stands, and the chains that its context consists of.
 
     row: index of turn 0 in `columns`. num_generated: tokens of the current turn that failed attempts have
-    left in the context.
+    left in the context. rank: its attention rank on the replica `ranked_on`, the last one that has several.
     """
 
     __slots__ = (
@@ -53,6 +53,8 @@ class Episode:
         "num_generated",
         "num_turns",
         "path",
+        "rank",
+        "ranked_on",
         "reward",
         "row",
         "start_latency_s",
@@ -81,6 +83,8 @@ class Episode:
         self.num_generated = 0
         self.dropped = False
         self.forked_tokens = 0
+        self.rank = 0
+        self.ranked_on = -1
 
 
 class Forks:

@@ -9,8 +9,9 @@ from libra.core.errors import UserError
 from libra.core.ids import ActionId, FailureKind, ReplicaId
 from libra.core.ports import Emit, turn_unserved
 from sim.model.clock import to_seconds
-from sim.model.engine.base import Engine
+from sim.model.engine.base import Engine, Path
 from sim.model.engine.cost import CostTable
+from sim.model.world.episodes import Episode
 from sim.model.world.plan import ReplicaPlan
 from sim.model.world.turn_request import TurnRequest, failed_event
 
@@ -48,18 +49,39 @@ def went_down(action_id: ActionId, kind: FailureKind) -> ev.ActionFailed:
 class Replica:
     """A replica over its lives."""
 
-    __slots__ = ("engine", "plan", "present", "ready_s", "since_s", "slow", "starting", "totals", "unnoticed")
+    __slots__ = (
+        "engine",
+        "num_ranked",
+        "plan",
+        "present",
+        "ready_s",
+        "since_s",
+        "slow",
+        "starting",
+        "totals",
+        "unnoticed",
+    )
 
     def __init__(self, plan: ReplicaPlan) -> None:
         self.plan = plan
         self.engine: Engine | None = None  # None while down
         self.unnoticed: Unnoticed | None = None  # from its death until that is known
+        self.num_ranked = 0  # trajectories that were given one of its attention ranks
         self.slow = False
         self.starting = False
         self.totals: list[tuple[float, float, Engine]] = []  # (ready, gone, engine) of each life
         self.ready_s = 0.0
         self.since_s: float | None = None  # there since; None before it came and once it was stopped
         self.present: list[tuple[float, float]] = []  # (came, was stopped), over losses, once that has ended
+
+    def path_on_rank(self, episode: Episode) -> Path:
+        """The trajectory's context under chain ids that only its own attention rank knows. The ranks take turns."""
+        ranks = self.plan.cost.ranks
+        if episode.ranked_on != self.plan.replica_id:
+            episode.ranked_on = self.plan.replica_id
+            episode.rank = self.num_ranked % ranks
+            self.num_ranked += 1
+        return tuple([(chain * ranks + episode.rank, blocks) for chain, blocks in episode.path])
 
     def check_start(self, action: StartReplica) -> None:
         """Raise UserError where it cannot be started now."""

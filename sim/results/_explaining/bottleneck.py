@@ -183,7 +183,8 @@ def _rollout(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck:
     cap, batch = setting(run, _CAP, 0), metrics["decode_batch_mean"]
     window = min(setting(run, _STALENESS, 0) + 1, metrics["num_train_steps"]) * setting(run, "batch_size", 0)
     at_cap = metrics["in_flight_mean"] >= BUSY_SHARE * cap
-    is_full = batch >= 0.5 * setting(run, f"{_ROLLOUT}.engine.max_num_seqs", nan) or prefill >= 0.5
+    ranks = max((each.get("dp", 1) for each in setting(run, f"{_ROLLOUT}.instances", [])), default=1)
+    is_full = batch >= 0.5 * ranks * setting(run, f"{_ROLLOUT}.engine.max_num_seqs", nan) or prefill >= 0.5
     if is_full and metrics["rollout_busy_share"] >= BUSY_SHARE:
         cause = f"the engines are saturated ({batch:.0f} sequences a step, {_percent(prefill)} prefill)"
         return Bottleneck("engines", f"{lead} because {cause}", advice=f"more GPUs in {_ROLLOUT}.instances")

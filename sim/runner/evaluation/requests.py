@@ -116,7 +116,8 @@ def answer_to(text: str, source: str, folder: Path) -> str:
     for i, asked in enumerate(request.plans):
         with _at(source, f"plans.{i}"):
             layout = resolved.experiment.train_layout().with_numbers(asked.train_layout)
-            plans.append(Plan(layout, tuple(sorted(asked.rollout_tp, reverse=True))))
+            replicas = tuple(sorted(asked.rollout_tp, reverse=True))
+            plans.append(Plan(layout, replicas, resolved.experiment.heterogeneous_rollout.attention_dp))
     simulate, step_s = StepSimulator(resolved), list[float | None]()
     for i, plan in enumerate(plans):
         with _at(source, f"plans.{i}"):

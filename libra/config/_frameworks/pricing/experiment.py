@@ -18,9 +18,11 @@ from libra.config._frameworks.job import (
 )
 from libra.config._frameworks.pricing.memory import buffers_of
 from libra.config._frameworks.pricing.stages import Stages
+from libra.config._frameworks.settings import holding
 from libra.config.document import Document, apply_overrides
 from libra.config.job._profiles import with_profile
 from libra.config.validate import validate
+from libra.core._layouts import instances_of
 from libra.core.errors import UserError
 from libra.cost._lora import target_names
 from libra.cost.config import CostConfig
@@ -34,6 +36,7 @@ from libra.planner.history import TrajectorySizes
 
 _LOGITS_CHUNK_TOKENS: Final = 1024
 _ENGINE: Final = "heterogeneous_rollout.engine."
+_SPREAD: Final = "cost.rollout.expert_parallel"
 _COMPUTE: Final = "cost.train.compute."
 _BALANCED_FLOPS_PER_BYTE: Final = 150.0
 """That of an A100. A GPU with fewer, such as the H20, waits less for its memory and comes nearer to its peak."""
@@ -98,6 +101,41 @@ class Pricing:
             weight_dtype=job.priced.get(f"{_ENGINE}quantization", self.model.weight_dtype),
             kv_dtype=job.priced.get(f"{_ENGINE}kv_cache_dtype", self.model.kv_dtype),
         )
+        engines = job.deployment.engines
+        if engines.dp > 1 and self.model.num_experts:
+            size = self.priced_tp(engines.tp)
+            redundant = -self.model.num_experts % size
+            self.served = replace(
+                self.served, attention_dp=((size, engines.dp),), redundant_experts=redundant
+            )
+
+    @property
+    def draft_tokens(self) -> int:
+        """The length of the drafts that are priced. A head that the model's shape lacks cannot be."""
+        return 0 if self.job.drafts_by_mtp and not self.model.has_mtp_head else self.job.draft_tokens
+
+    def unpriced(self) -> list[str]:
+        """Return the topics that were read, but that this model cannot be priced with."""
+        if self.job.draft_tokens and not self.draft_tokens:
+            return [f"speculative decoding (the shape of {self.model.name} has no MTP head)"]
+        return []
+
+    def layout_assumptions(self) -> list[str]:
+        """Return where engines with data parallelism are priced otherwise than they are written."""
+        dp, redundant = self.job.deployment.engines.dp, self.served.redundant_experts
+        if dp == 1:
+            return []
+        if not self.model.num_experts:
+            return [
+                f"the {dp} data-parallel ranks of a dense model's engine are priced as replicas of their own"
+            ]
+        facts = {
+            "engines with data-parallel attention are priced with expert parallelism": not self.job.priced[
+                _SPREAD
+            ],
+            f"{redundant} redundant experts let an engine's GPUs divide them": redundant,
+        }
+        return list(holding(facts))
 
     def _common(self, job: Job) -> Document:
         settings: dict[str, Any] = {
@@ -107,7 +145,7 @@ class Pricing:
             "trainer.mini_batches": min(job.mini_batches, (job.generated or job.batch_size) // job.n_samples),
             "trainer.logits_chunk_tokens": _LOGITS_CHUNK_TOKENS,
         }
-        settings["cost.rollout.expert_parallel"] &= self.model.num_experts > 0
+        settings[_SPREAD] &= self.model.num_experts > 0
         if settings.get(f"{_COMPUTE}scales_by_gpu") is False:
             settings |= _efficiencies(self.gpu, settings)
         if lora := settings.get("trainer.lora"):
@@ -164,13 +202,21 @@ class Pricing:
         return sum(self.stages.seconds(layout).values())
 
     def priced_tp(self, tp: int) -> int:
-        """Return the TP size at which an engine of `tp` GPUs is priced.
+        """Return the GPUs of the replicas as which an engine of `tp` GPUs is priced.
 
-        One with data-parallel attention or a pipeline need not divide the heads, and then counts as several replicas.
+        A pipeline need not divide the heads, and then counts as several replicas, as do a dense model's ranks.
         """
         if "rollout_tp" not in self.job.fixed:
             return tp
-        return math.gcd(tp, *(layer.mixer.heads for layer, _ in self.model.kinds))
+        given = self.job.deployment.engines
+        dp = given.dp if tp == given.tp else 1
+        rank_tp = math.gcd(tp // dp, *(layer.mixer.heads for layer, _ in self.model.kinds))
+        return rank_tp * dp if self.model.num_experts else rank_tp
+
+    def holds_longest(self, engines: Engines) -> bool:
+        """Return whether each attention rank's KV cache has room for the longest sample."""
+        ranks = self.served.dp_of(self.priced_tp(engines.tp))
+        return self.kv_tokens(engines.tp, engines.memory_share) // ranks >= self.job.max_model_len
 
     def kv_tokens(self, tp: int, memory_share: float) -> int:
         """Return the tokens that a replica's KV cache holds; 0 if the model does not fit."""
@@ -187,7 +233,7 @@ class Pricing:
     def engine_costs(self, engines: Engines) -> dict[str, Any]:
         """Return the keys of `cost.rollout` that depend on the engines. SGLang's graphs hold a batch's drafts too."""
         is_moe = self.model.num_experts > 0
-        tokens = self.graph_limit(engines) * (self.job.draft_tokens + 1 if engines.is_sglang else 1)
+        tokens = self.graph_limit(engines) * (self.draft_tokens + 1 if engines.is_sglang else 1)
         return {
             "max_graph_tokens": tokens or None,
             "eager_factor": self.job.host.eager[is_moe] * eager_factor(self.model, engines.tp),
@@ -235,7 +281,11 @@ class Pricing:
         kv_capacity_tokens(self.gpu, self.served, engines.tp, engines.memory_share)
         per_node = min(job.gpus_per_node, deployment.num_gpus)
         in_flight = job.max_in_flight or trajectories_in_flight(job, deployment)
-        step_tokens = max(engines.max_num_seqs, job.priced[BATCHED_TOKENS])
+        drafts = self.draft_tokens
+        # SGLang's budget limits only prefills, so its drafts always have room.
+        decoded = engines.rank_seqs * (drafts + 1 if engines.is_sglang else 1)
+        step_tokens = max(decoded, job.priced[BATCHED_TOKENS] // engines.ranks_in_limit)
+        replicas = [engines.tp] * (deployment.rollout_gpus // engines.tp)
         settings = {
             **{f"cost.rollout.{key}": value for key, value in self.engine_costs(engines).items()},
             "name": "advice",
@@ -246,26 +296,26 @@ class Pricing:
             "max_concurrent_rollouts": in_flight,
             "sim.metrics_period_s": 0,
             "trainer.expert_tensor_parallel_size": 1,  # in place of the 0 that stands for the trainer's TP
-            "heterogeneous_rollout.instances": [
-                {"tp": engines.tp, "count": deployment.rollout_gpus // engines.tp}
-            ],
+            "heterogeneous_rollout.instances": instances_of(replicas, self.served.attention_dp),
             "heterogeneous_rollout.max_model_len": job.max_model_len,
             "heterogeneous_rollout.gpu_memory_utilization": engines.memory_share,
             "heterogeneous_rollout.scheduling": {
                 "scheduler_type": "load_balance",
                 "max_queue_length": in_flight,
             },
-            f"{_ENGINE}max_num_seqs": engines.max_num_seqs,
+            f"{_ENGINE}max_num_seqs": engines.rank_seqs,
             BATCHED_TOKENS: step_tokens,
             f"{_ENGINE}enforce_eager": engines.eager,
         }
-        if job.draft_tokens:  # a framework drafts at every batch size that its steps have room for
-            most = min(engines.max_num_seqs, step_tokens // (job.draft_tokens + 1))
+        if self.served.redundant_experts:
+            settings[f"{_ENGINE}num_redundant_experts"] = self.served.redundant_experts
+        if drafts:  # a framework drafts at every batch size that its steps have room for
+            most = min(engines.rank_seqs, step_tokens // (drafts + 1))
             settings[f"{_ENGINE}speculation"] = {
                 "enabled": True,
-                "method": "eagle3" if job.draft_model else "ngram",
-                "num_speculative_tokens": job.draft_tokens,
-                "num_speculative_tokens_per_batch_size": [[1, max(1, most), job.draft_tokens]],
+                "method": job.draft_method,
+                "num_speculative_tokens": drafts,
+                "num_speculative_tokens_per_batch_size": [[1, max(1, most), drafts]],
             }
         document = self._common(job)
         apply_overrides(document, settings, "the job")

@@ -2,6 +2,7 @@
 
 import math
 import re
+from typing import Any
 
 from libra.config._frameworks import job as jobs
 from libra.config._frameworks.graphs import with_graphs
@@ -83,19 +84,34 @@ def read_trainer(settings: Settings, strategy: str) -> Trainer:
 
 
 def read_engines(settings: Settings) -> Engines:
-    others = [settings.degree(ROLLOUT + key) for key in ("data_parallel_size", keys.SIZES["pp"])]
+    dp, pp = (settings.degree(ROLLOUT + key) for key in ("data_parallel_size", keys.SIZES["pp"]))
     minor = minor_of(settings)
     most = settings.count(keys.ENGINE_KEYS["max_num_seqs"], 1024 if minor < 9 else 256, 65_536)
     is_sglang = settings.setting(f"{ROLLOUT}name").startswith("sglang")
     ignores_eager = is_sglang and (minor < 6 or settings.setting(f"{ROLLOUT}mode") == "sync")
     engines = Engines(
-        settings.count(keys.ENGINE_KEYS["tp"], 2, jobs.MAX_GPUS) * math.prod(others),
+        settings.count(keys.ENGINE_KEYS["tp"], 2, jobs.MAX_GPUS) * dp * pp,
         settings.number(keys.ENGINE_KEYS["memory_share"], 0.5, 1),
         most if minor >= 6 else 1024 if minor >= 4 else 256,  # before, vLLM's default on an 80 GB GPU
         settings.flag(keys.ENGINE_KEYS["eager"], minor < 6) and not ignores_eager,
         is_sglang=is_sglang,
+        dp=dp,
     )
     return with_graphs(engines, settings)
+
+
+def read_drafts(settings: Settings, engines: Engines) -> dict[str, Any]:
+    """Return the job's fields for speculation: by verl's own switch for the MTP head, or by the engine's options."""
+    mtp = f"{MODEL}mtp."
+    if not (settings.is_on(f"{mtp}enable") and settings.is_on(f"{mtp}enable_rollout")):
+        if engines.is_sglang:
+            return jobs.sglang_draft_fields(settings, f"{ROLLOUT}engine_kwargs.sglang.speculative_", "_")
+        return jobs.draft_fields(settings, keys.SPECULATION)
+    if engines.is_sglang and settings.peek(f"{mtp}speculative_eagle_topk") not in ("", "1"):
+        return {}
+    jobs.use_all(settings, f"{mtp}enable_rollout", f"{mtp}speculative_", f"{mtp}method")
+    key, default = ("speculative_num_steps", 3) if engines.is_sglang else ("num_speculative_tokens", 1)
+    return {"draft_tokens": settings.count(mtp + key, default, 32), "drafts_by_mtp": True}
 
 
 def fixed_settings(settings: Settings, strategy: str) -> frozenset[str]:

@@ -15,6 +15,7 @@ from libra.config._frameworks.verl.deployment import (
     is_padded,
     prompts_in_flight,
     read_deployment,
+    read_drafts,
 )
 from libra.config._frameworks.verl.keys import (
     ACTOR,
@@ -88,7 +89,7 @@ def read(settings: Settings) -> Job:
         max_in_flight=prompts_in_flight(settings, deployment, prompts) * n_samples
         if program == "fully_async"
         else 0,
-        **jobs.draft_fields(settings, keys.SPECULATION),
+        **read_drafts(settings, deployment.engines),
         priced=_priced(settings, program),
         learning=read_learning(settings),
         objective=read_objective(settings),
@@ -308,8 +309,6 @@ def _assumptions(settings: Settings, program: str, strategy: str, deployment: De
         f"the {strategy} trainer is priced as Megatron or FSDP": strategy not in ("megatron", "fsdp"),
         f"{settings.peek(ENTRY)} steps like main_ppo, and has no asynchronous mode": program == "recipe",
         "CUDA graphs need vLLM 0.7 or newer": minor_of(settings) in (3, 4) and deployment.engines.eager,
-        "an engine with data or pipeline parallelism is priced as one TP group": any(
-            settings.peek(ROLLOUT + key) not in ("", "1") for key in ("data_parallel_size", keys.SIZES["pp"])
-        ),
+        jobs.PIPELINE_AS_TP: settings.peek(ROLLOUT + keys.SIZES["pp"]) not in ("", "1"),
     }
     return list(holding(facts))

@@ -15,6 +15,7 @@ from libra.config.resolve import Resolved, resolve
 from libra.config.schema import ClusterConfig
 from libra.config.unchecked import origin_at, value_at
 from libra.config.validate import validate
+from libra.core._layouts import gpus_of
 from libra.core._parts import Key
 from libra.core.errors import UserError
 
@@ -61,7 +62,7 @@ def candidates(document: Document, cluster: ClusterConfig, sizes: Sequence[int])
 def _beside_given_replicas(document: Document, cluster: ClusterConfig) -> Iterator[Settings]:
     """Yield the trainer on the GPUs that the replicas leave, or on a part of them, and then on the replicas' own."""
     try:
-        used = sum(int(each["tp"]) * int(each.get("count", 1)) for each in value_at(document, INSTANCES))
+        used = sum(gpus_of(each) * int(each.get("count", 1)) for each in value_at(document, INSTANCES))
     except (KeyError, TypeError, ValueError):
         used = 1  # Validation reports them.
     colocate = value_at(document, "colocate")
@@ -112,7 +113,7 @@ def fitting(document: Document, settings: Mapping[str, Any]) -> Settings:
     check_engine_tp(rollout.tp_list(), model)
     longest = rollout.max_model_len
     tokens = {tp: cost.kv_capacity_tokens for tp, cost in experiment.rollout_costs().items()}
-    if any(each - model.state_tokens(tp) < longest for tp, each in tokens.items()):
+    if any(each // model.dp_of(tp) - model.state_tokens(tp) < longest for tp, each in tokens.items()):
         is_real = experiment.workload.kind == "environment"
         limit = Key("executor.sampling.max_new_tokens" if is_real else "heterogeneous_rollout.max_model_len")
         raise UserError(

@@ -23,6 +23,7 @@ from libra.config.job._completing.real_job import (
     is_smallest_job,
     share_prompts_on_cpu,
 )
+from libra.config.job._completing.remedies import REMEDIES
 from libra.config.job._completing.table import TABLE_KEYS, fill_from_table, has_table
 from libra.config.job._origins import PLANNED, RESUMED, fill
 from libra.config.job._recorded_job import fill_from_record, sample_long_record
@@ -141,5 +142,7 @@ def _keep_choices(
         keys += [*TABLE_KEYS, IN_FLIGHT]
         keys += [QUEUE] if "max_queue_length" in router_defaults(document) else []
     before = Document(dict(stored))
+    if not is_placed:
+        keys += [key for key, value in REMEDIES.items() if value_at(before, key) == value]
     fill(document, {key: value_at(before, key) for key in keys if value_at(before, key) is not None}, RESUMED)
     return [f"note: {KEPT_RULES}"] if keep_earlier_rules(document, stored) else []

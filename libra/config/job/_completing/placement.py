@@ -2,7 +2,9 @@
 
 from contextlib import suppress
 from dataclasses import replace
+from operator import attrgetter
 
+from libra.config._choosing_dp import with_best_layouts
 from libra.config._sampling import keep_file_order
 from libra.config._workload_facts import with_mean_skipping
 from libra.config.document import Document
@@ -15,7 +17,7 @@ from libra.config.job._completing.candidates import (
     tried,
 )
 from libra.config.job._completing.real_job import INSTANCES
-from libra.config.job._completing.refusal import first_fitting
+from libra.config.job._completing.remedies import REMEDIES, with_remedies
 from libra.config.job._origins import PLANNED, fill
 from libra.config.planning import plan_settings, problem_of, workload_sizes
 from libra.config.schema import EngineConfig, ExperimentConfig
@@ -30,7 +32,7 @@ def fill_placement(document: Document) -> None:
     """Fill in `colocate`, `train_gpus`, the replicas and the trainer's layout, where open. Raises UserError."""
     cluster = cluster_of(document)
     within, across = replica_sizes(cluster)
-    first = first_fitting(document, candidates(document, cluster, [*within, *across]))
+    first = with_remedies(document, list(candidates(document, cluster, [*within, *across])))
     is_open = value_at(document, INSTANCES) is None
     plans = _planned(document, first) if is_open and cluster.num_gpus > 1 else []
     for settings in plans:
@@ -52,7 +54,7 @@ def _planned(document: Document, first: Settings) -> list[Settings]:
     try:
         resolved = with_mean_skipping(tried(neutral, first))
         sizes = workload_sizes(resolved)
-        problem = problem_of(resolved)
+        problem = with_best_layouts(resolved, problem_of(resolved), sizes)
     except UserError:  # There are no lengths to plan with, or more GPUs than the planner takes.
         return []
     if not callable(getattr(resolved.policies["routing"].config, "check_replicas", None)):
@@ -74,12 +76,14 @@ def _planned(document: Document, first: Settings) -> list[Settings]:
 def placement_note(experiment: ExperimentConfig) -> str:
     """Return the note that says which setup was chosen."""
     rollout, gpu = experiment.heterogeneous_rollout, find_gpu(experiment.hardware_config)
-    engines = " and ".join(f"{each.count} x TP {each.tp}" for each in rollout.instances)
+    engines = " and ".join(f"{each.count} x {each}" for each in rollout.instances)
     if rollout.engine.max_num_seqs != EngineConfig().max_num_seqs:
         engines += f" of {rollout.engine.max_num_seqs} sequences"
+    saving = [key.rpartition(".")[2] for key in REMEDIES if attrgetter(key)(experiment)]
+    remedies = f" with {' and '.join(saving)}" if saving else ""
     return (
         f"note: chose {experiment.cluster.num_gpus} x {gpu.name}; engines {engines}; "
-        f"trainer {experiment.train_layout()}, "
+        f"trainer {experiment.train_layout()}{remedies}, "
         f"{'colocated' if experiment.colocate else 'on its own GPUs'}; "
         f"staleness {experiment.max_head_offpolicyness}; a context of {rollout.max_model_len:,} tokens; "
         "--show-config lists the keys"

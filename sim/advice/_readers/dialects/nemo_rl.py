@@ -156,7 +156,12 @@ def read(settings: Settings) -> Job:
         priced=_priced(settings, is_megatron),
         learning=_learning(settings, is_megatron),
         objective=_objective(settings, estimator),
-        assumptions=holding({f"{backend} generation is priced as vLLM": backend != "vllm"}),
+        assumptions=holding(
+            {
+                f"{backend} generation is priced as vLLM": backend != "vllm",
+                jobs.PIPELINE_AS_TP: settings.peek(f"{_VLLM}pipeline_parallel_size") not in ("", "1"),
+            }
+        ),
         algorithm=estimator,
         turns=Turns(settings.own_turns() or settings.count("grpo.max_rollout_turns", 0, 2**63) or 1),
         generated=round(batch_size * settings.number("grpo.batch_multiplier", 1.0)) if filters else 0,
@@ -198,12 +203,19 @@ def _trainer(settings: Settings, is_megatron: bool, default_tokens: int) -> Trai
 
 def _engines(settings: Settings, trainer: Trainer) -> Engines:
     if (backend := _backend(settings)) == "vllm":
+        tp, key = settings.count(_ENGINE_KEYS["tp"], 1, jobs.MAX_GPUS), f"{_VLLM}expert_parallel_size"
+        ep = settings.degree(key)
+        if ep > 1 and ep % tp:
+            raise settings.error(
+                key, f"NeMo RL needs a multiple of the engines' TP size, {tp}; give one, or 1"
+            )
+        dp = max(1, ep // tp)  # It spreads the experts beyond a TP group by vLLM's data parallelism.
         return Engines(
-            settings.count(_ENGINE_KEYS["tp"], 1, jobs.MAX_GPUS)
-            * settings.degree(f"{_VLLM}pipeline_parallel_size"),
+            tp * dp * settings.degree(f"{_VLLM}pipeline_parallel_size"),
             settings.number(_ENGINE_KEYS["memory_share"], 0.6, 1),
             settings.count(_ENGINE_KEYS["max_num_seqs"], 1024, 65_536),
             settings.flag(_ENGINE_KEYS["eager"]),
+            dp=dp,
         )
     if backend == "megatron":
         return Engines(max(trainer.tp, trainer.ep) * trainer.pp, 0.8, 1024)
@@ -212,7 +224,10 @@ def _engines(settings: Settings, trainer: Trainer) -> Engines:
     key = next((section + name for name in names if section + name in settings), _ENGINE_KEYS["tp"])
     share = settings.number(_SGLANG_KEYS["memory_share"], 0.7, 1)
     most = settings.count(_SGLANG_KEYS["max_num_seqs"], 1024, 65_536)
-    return Engines(settings.count(key, 1, jobs.MAX_GPUS), share, most, is_sglang=backend == "sglang")
+    engines = Engines(settings.count(key, 1, jobs.MAX_GPUS), share, most, is_sglang=backend == "sglang")
+    if not (engines.is_sglang and settings.flag(f"{_SGLANG}enable_dp_attention")):
+        return engines
+    return jobs.with_ranks(engines, settings.degree(f"{_SGLANG}dp_size"), settings, f"{_SGLANG}dp_size")
 
 
 def _has_fp8_cache(settings: Settings) -> bool:

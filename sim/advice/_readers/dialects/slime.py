@@ -26,7 +26,6 @@ NOT_MODELLED: dict[str, str] = {
     "checkpoints": r"^--save-interval=",
     "speculative decoding": r"^--sglang-speculative-algorithm=",
     "multi-token prediction": r"^--enable-mtp-training=",
-    "data-parallel attention": r"^--sglang-enable-dp-attention=",
     "DeepEP": r"deepep",
     "separate prefill": r"^--prefill-num-servers=|^--sglang-config=",
     "routing replay": r"routing-replay=",
@@ -95,6 +94,13 @@ _TRAINER_KEYS: Final = {
 _ENGINE_KEYS: Final = {"tp": "--rollout-num-gpus-per-engine", "memory_share": "--sglang-mem-fraction-static"}
 _LIMITS: Final = ("--sglang-server-concurrency", "--sglang-max-running-requests")
 _ENGINE_WIDTHS: Final = r"--sglang-((ep|dp|pp|\w+-parallel)-size|enable-ep-moe|config)|--prefill-num-servers"
+_PRICED_WITH_RANKS: Final = (
+    "--sglang-enable-dp-lm-head",
+    "--sglang-moe-dense-tp-size",
+    "--sglang-moe-a2a-backend",
+    "--sglang-deepep-mode",
+)
+"""Data-parallel attention is priced as these options usually set it up."""
 _SHAPE: Final = {
     "hidden_size": "--hidden-size",
     "num_attention_heads": "--num-attention-heads",
@@ -144,6 +150,9 @@ def read(settings: Settings) -> Job:
     estimator = settings.text("--advantage-estimator", "grpo")
     facts = {
         "SGLang is priced as vLLM": True,
+        jobs.PIPELINE_AS_TP: any(
+            settings.peek(f"--sglang-{name}-size") not in ("", "1") for name in ("pp", "pipeline-parallel")
+        ),
         f"prompts have at most {_PROMPT_ROOM:,} tokens": not (prompt or context),
         "the critic has the actor's layout and shares its GPUs": estimator == "ppo",
         "a rollout function of your own may take several turns (--mean-turns)": _has(
@@ -174,9 +183,7 @@ def read(settings: Settings) -> Job:
         fsdp=settings.text("--train-backend") == "fsdp",
         micro_batch_size=micro.samples,
         fixed=_fixed(settings),
-        draft_tokens=jobs.ngram_draft_tokens(
-            settings, "--sglang-speculative-", "algorithm", "num-draft-tokens"
-        ),
+        **jobs.sglang_draft_fields(settings, "--sglang-speculative-"),
         priced=_priced(settings, mini_batches),
         learning=jobs.learning_settings(settings, _LEARNING, lr=1e-6),
         shape=_shape(settings),
@@ -213,10 +220,18 @@ def _deployment(settings: Settings) -> Deployment:
         min(settings.count(_LIMITS[0], 512), settings.count(_LIMITS[1], 0) or 65_536),
         is_sglang=True,
     )
-    engines = with_graphs(engines, settings)
+    engines = with_graphs(_with_ranks(engines, settings), settings)
     rollout_gpus = train_gpus if colocate else settings.count("--rollout-num-gpus", None, jobs.MAX_GPUS)
     trainer = Trainer(tp, pp, cp, ep, jobs.recompute_of(granularity), tokens)
     return Deployment(mode, train_gpus, rollout_gpus, trainer, engines)
+
+
+def _with_ranks(engines: Engines, settings: Settings) -> Engines:
+    if not _has(settings, "--sglang-enable-dp-attention"):
+        return engines
+    key = "--sglang-data-parallel-size" if "--sglang-data-parallel-size" in settings else "--sglang-dp-size"
+    jobs.use_all(settings, *_PRICED_WITH_RANKS)
+    return jobs.with_ranks(engines, settings.degree(key), settings, key)
 
 
 def _fixed(settings: Settings) -> frozenset[str]:
@@ -244,7 +259,10 @@ def _priced(settings: Settings, mini_batches: int) -> dict[str, Any]:
         "trainer.expert_tensor_parallel_size": settings.count("--expert-tensor-parallel-size", 0),
         "trainer.optimizer.optimizer_cpu_offload": _has(settings, "--optimizer-cpu-offload"),
         "trainer.optimizer.use_precision_aware_optimizer": _has(settings, "--use-precision-aware-optimizer"),
-        "cost.rollout.expert_parallel": settings.count("--sglang-ep-size", 0) > 1,
+        "cost.rollout.expert_parallel": max(
+            settings.count(f"--sglang-{name}-size", 0) for name in ("ep", "expert-parallel")
+        )
+        > 1,
         jobs.BATCHED_TOKENS: 8192,
         f"{engine}enable_prefix_caching": not _has(settings, "--sglang-disable-radix-cache"),
     }

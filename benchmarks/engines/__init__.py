@@ -1,0 +1,1 @@
+"""Scores the engine model on published measurements: `python -m benchmarks.engines FOLDER`."""

@@ -1,0 +1,100 @@
+"""Chooses between plain TP and data-parallel attention for each size of replica, before a plan is searched.
+
+A planning problem has one layout for each size. The one that generates a step's trajectories soonest is taken, on
+equal replicas that fill half of the GPUs, or all of them beside a colocated trainer.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Final
+
+import numpy as np
+
+from libra.config._engine_layouts import spreads_experts
+from libra.config._runnable.data_parallel import dp_obstacle
+from libra.config.problem import ROLLOUT_TP, with_replicas
+from libra.config.resolve import Resolved
+from libra.core.errors import UserError
+from libra.cost._architectures import is_cpu
+from libra.cost.hardware import Model, shares_kv_heads
+from libra.cost.serving.sources import rollout_costs
+from libra.cost.serving.step_time import ReplicaCost
+from libra.planner.history import TrajectorySizes
+from libra.planner.problem import Problem
+from libra.planner.step_model import StepModel
+
+_LEAST_GAIN: Final = 0.05
+"""Data-parallel attention is priced from fewer measurements than plain TP, so it must save this share of the time."""
+
+Layouts = Mapping[int, list[ReplicaCost]]
+"""By size, the cost of each layout that a replica may have, from the fewest attention ranks to the most."""
+
+
+def layouts_of(resolved: Resolved, problem: Problem) -> Layouts:
+    """Return the layouts that a plan or a search may choose among; empty if they stay as the job has them."""
+    if not _is_open(resolved, problem):
+        return {}
+    sizes = {cost.tp for cost in problem.replicas}
+    if max(sizes) > problem.gpus_per_node:  # Plain TP may not divide the heads at every such size.
+        sizes |= {problem.gpus_per_node * nodes for nodes in (2, 4, 8) if nodes <= problem.num_nodes}
+    found = {size: list(_layouts(resolved, problem, size)) for size in sorted(sizes)}
+    return {size: costs for size, costs in found.items() if costs}
+
+
+def with_best_layouts(resolved: Resolved, problem: Problem, sizes: TrajectorySizes) -> Problem:
+    """Return the problem with the fastest layout of each size, as far as the job leaves that open."""
+    layouts = layouts_of(resolved, problem)
+    share = 1.0 if resolved.experiment.colocate else 0.5
+
+    def seconds(cost: ReplicaCost) -> float:
+        alone = replace(problem, model=_model_with(resolved, [cost]), replicas=(cost,))
+        count = max(1.0, share * problem.num_gpus / cost.tp)
+        step_s = StepModel(alone, sizes).prediction(0.0, np.array([count])).step_s
+        return step_s * (1 - _LEAST_GAIN) if cost.attention_ranks == 1 else step_s
+
+    best = {cost.tp: cost for cost in problem.replicas}
+    best |= {size: min(costs, key=seconds) for size, costs in layouts.items()}
+    if list(best.values()) == list(problem.replicas):
+        return problem
+    chosen = replace(problem, model=_model_with(resolved, list(best.values())))
+    return with_replicas(
+        chosen, tuple(best.values()), resolved.experiment, resolved.policies["routing"].config
+    )
+
+
+def _is_open(resolved: Resolved, problem: Problem) -> bool:
+    """Whether the job neither names its sizes nor has a setting that data-parallel attention would break."""
+    experiment = resolved.experiment
+    if not problem.model.num_experts or problem.constraints.named_tp or is_cpu(problem.gpu):
+        return False
+    costs = experiment.cost
+    if costs.rollout.calibrations or costs.rollout.estimates == "tables" or costs.rollout.step_time_factors:
+        return False
+    if experiment.kv_transfer or experiment.heterogeneous_rollout.engine.num_redundant_experts:
+        return False
+    is_executors = experiment.trainer.implementation == "libra"
+    return not (is_executors and dp_obstacle(resolved))
+
+
+def _layouts(resolved: Resolved, problem: Problem, size: int) -> Iterator[ReplicaCost]:
+    experiment = resolved.experiment
+    rollout, config = experiment.heterogeneous_rollout, experiment.cost.rollout
+    ranks = {1, problem.model.dp_of(size)}
+    if spreads_experts(problem.model, size):
+        ranks |= {size // tp for tp in ROLLOUT_TP if size % tp == 0}
+    for dp in sorted(ranks):
+        model = replace(problem.model, attention_dp=((size, dp),) if dp > 1 else ())
+        with suppress(UserError):  # It does not fit, or its TP does not divide the heads.
+            costs = rollout_costs(
+                experiment.hardware_config, model, [size], rollout.gpu_memory_utilization, config
+            )
+            cost = rollout.engine.applied(costs, config, (problem.gpu, model))[size]
+            has_room = cost.rank_capacity_tokens >= rollout.max_model_len + model.state_tokens(size)
+            if has_room and shares_kv_heads(model, size):
+                yield cost
+
+
+def _model_with(resolved: Resolved, costs: list[ReplicaCost]) -> Model:
+    ranks = sorted((cost.tp, cost.attention_ranks) for cost in costs if cost.attention_ranks > 1)
+    return replace(resolved.experiment.model, attention_dp=tuple(ranks))
