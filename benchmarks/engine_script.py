@@ -285,6 +285,8 @@ def scaled(cost: CostTable, factor: int) -> CostTable:
         accepted=cost.accepted if cost.speculates else None,
         drafted=cost.drafted,
         drafting=[factor * ticks for ticks in cost.drafting],
+        ranks=cost.ranks,
+        rank_token=factor * cost.rank_token,
         resubmission=factor * cost.resubmission,
         resubmission_token=factor * cost.resubmission_token,
     )

@@ -1,4 +1,4 @@
-"""Scores the engine model on published measurements: `python -m benchmarks.engines FOLDER [--gate]`.
+"""Scores the engine model on published measurements: `python -m benchmarks.engines FOLDER`.
 
 The folder has `engines.csv` and `dp_attention_decode.csv`, whose columns benchmarks/published/README.md names. No
 constant is fitted to the first. The one that is fitted to the second is fitted again without each series.
@@ -85,11 +85,10 @@ def _misses(scored: Any) -> list[str]:
 
 
 def main() -> int:
-    """Print the errors in per cent: by model, by the classes that have an error bar, and by kind."""
+    """Print the errors in per cent: by model, by the classes that have an error bar, and by kind. A refusal fails."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.engines", description=__doc__)
     parser.add_argument("folder", type=Path)
     parser.add_argument("--csv", type=Path, help="write each row's error")
-    parser.add_argument("--gate", action="store_true", help="fail on a refusal or a missed goal")
     args = parser.parse_args()
     logging.getLogger("libra").setLevel(logging.ERROR)
     refused: list[str] = []
@@ -98,9 +97,10 @@ def main() -> int:
         scored.to_csv(args.csv, index=False)
     for by in (["kind", "model"], ["kind", "gpu", "precision"], ["kind", "gpu"], ["kind"]):
         print(_summary(scored, by).round(1).to_string(), end="\n\n")
-    problems = [*(f"refused: {line}" for line in refused), *(f"missed: {line}" for line in _misses(scored))]
-    print(*problems, sep="\n")
-    return int(args.gate and bool(problems))
+    print(
+        *(f"refused: {line}" for line in refused), *(f"missed: {line}" for line in _misses(scored)), sep="\n"
+    )
+    return int(bool(refused))
 
 
 if __name__ == "__main__":

@@ -149,12 +149,6 @@ def check_engines(
         given = re.split(r"[=.\s]", arg, maxsplit=1)[0]
         name = flag_name(given)
         # argparse takes the beginning of a flag for the whole of it
-        if given == "-dp" or (len(name) > len("--data-p") and "--data-parallel-size".startswith(name)):
-            raise UserError(
-                f"{given} would start ranks that the driver does not know",
-                key="executor.engines.extra_args",
-                fix=("give dp in ", Key("heterogeneous_rollout.instances")),
-            )
         if given.startswith("-tp") or (len(name) > 2 and any(flag.startswith(name) for flag in taken)):
             raise UserError(f"{given} is set by the driver; leave it out", key="executor.engines.extra_args")
     if not engine.keep_prefix_cache_on_load and (cache := _LASTING_CACHE.search(" ".join(config.extra_args))):

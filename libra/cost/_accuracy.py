@@ -24,8 +24,8 @@ _DENSE: Final = {
 _MOE: Final = {"H100": {1: 9.0, 2: 9.0, 4: 9.0, 8: 9.0}}
 _DENSE_IN_FP8: Final = {"H100": 14.0, "H200": 15.0, "B200": 20.0}
 _ANY_MOE: Final = {"H100": 16.0, "H200": 16.0, "B200": 22.0}
-"""These two come from `python -m benchmarks.engines`, whose rows were in no fit and reach TP 8. Its dense rows on B200
-stand for bfloat16 too, and its mixtures on H200 for those on H100."""
+"""These two come from `python -m benchmarks.engines`, whose rows were in no fit and reach TP 8. Its dense rows on
+B200 stand for bfloat16 too, and its mixtures on H200 for those on H100."""
 _MOST_CHECKED_TP: Final = 8
 _WITH_RANKS: Final = _ANY_MOE | {"GB200": _ANY_MOE["B200"]}
 """Of data-parallel attention. Its decode steps have a smaller error there, but they are all that was measured."""

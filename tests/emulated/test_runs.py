@@ -41,6 +41,17 @@ def test_colocated_with_tp_2_in_trainer_and_engine(tmp_path, model):
     assert_trained_as_on_the_cpu(out, model)
 
 
+@pytest.mark.parametrize("placement", ["colocated", "split"])
+def test_an_engine_with_two_attention_ranks_follows_the_trainer(tmp_path, placement):
+    # Every token takes all four experts, because in bfloat16 engine and trainer would sometimes choose other ones.
+    model, ranks = tiny_model(tmp_path / "moe", num_experts=4, experts_per_token=4), "[{tp: 1, dp: 2}]"
+    shared = ("cluster.gpus_per_node=2", "train_gpus=2", f"heterogeneous_rollout.instances={ranks}")
+    sets = shared if placement == "colocated" else on_gpus(4, train=1, instances=ranks)
+    out = finished(model, tmp_path / "run", *sets, f"model_arch_config={model}")
+    assert re.search(r"EP Rank 0/2.*2/4", (out / "logs/replica_0.log").read_text())
+    assert_engines_follow(out)
+
+
 def test_split_with_pp_2_and_direct_sync_resumes_after_a_killed_rank(tmp_path, model):
     sets = (*on_gpus(3, train=2, instances="[{tp: 1}]"), "trainer.train_pp_size=2", ENDLESS)
     with running(model, out := tmp_path / "run", *sets) as command:

@@ -42,3 +42,11 @@ def test_skip_equals_reference_with_a_state_per_sequence(script: Script, share: 
 def test_skip_equals_reference_with_speculation(script: Script, seed: int) -> None:
     script = with_drafts(script, seed)
     assert Run(script, "skip").finish().visible() == Run(script, "reference").finish().visible()
+
+
+@settings(max_examples=examples(200), deadline=None, suppress_health_check=list(HealthCheck))
+@given(SCRIPTS, st.sampled_from([2, 3, 8]))
+def test_skip_equals_reference_with_attention_ranks(script: Script, ranks: int) -> None:
+    for cost in script.costs:
+        cost.ranks, cost.rank_token = ranks, cost.prefill_token + 1
+    assert Run(script, "skip").finish().visible() == Run(script, "reference").finish().visible()

@@ -21,7 +21,7 @@ from libra.config._executor.trainer import GrpoConfig
 from libra.config._runnable.sampling import check_sampling
 from libra.core._parts import Place
 from libra.core.errors import UserError
-from libra.cost.hardware import model_names
+from libra.cost.hardware import find_model, model_names
 from sim import api
 from sim.cli.main import main
 from tests.support.examples import examples
@@ -273,6 +273,9 @@ REAL_SETTINGS = {
 def real_jobs(draw):
     num_nodes = draw(st.sampled_from([1, 2, 8]))
     total, tp = 8 * num_nodes, draw(st.sampled_from([1, 2, 4, 8, 16]))
+    model = draw(st.sampled_from(model_names()))
+    dp = min(tp, draw(st.sampled_from([1, 2, 8]))) if find_model(model).num_experts else 1
+    layout = {"tp": tp // dp, "dp": dp}
     placement = draw(
         st.sampled_from(
             [
@@ -280,16 +283,16 @@ def real_jobs(draw):
                 {
                     "colocate": True,
                     "train_gpus": total,
-                    INSTANCES: [{"tp": tp, "count": max(1, total // tp)}],
+                    INSTANCES: [layout | {"count": max(1, total // tp)}],
                 },
-                {"train_gpus": total // 2, INSTANCES: [{"tp": tp, "count": max(1, total // 2 // tp)}]},
+                {"train_gpus": total // 2, INSTANCES: [layout | {"count": max(1, total // 2 // tp)}]},
             ]
         )
     )
     job = {
         "hardware_config": draw(st.sampled_from(["H100", "H200", "A800"])),
         "cluster": {"num_nodes": num_nodes, "gpus_per_node": 8},
-        "model_arch_config": draw(st.sampled_from(model_names())),
+        "model_arch_config": model,
         "executor.model_path": "a_folder_on_the_cluster",
         "workload": {"kind": "environment", "environment": {"kind": "dapo_math"}},
         "workload.simulated": {"kind": "preset", "preset": "polytrace_math", "num_prompts": 64},

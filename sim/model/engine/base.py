@@ -62,7 +62,8 @@ E10. Data-parallel attention. The `ranks` of an engine are one scheduler with th
     Its sequences count as spread over the ranks as evenly as whole ones can be, and a step waits for the fullest
     rank. The cost table holds that for decoding. In a step with prefill, n prompts occupy ceil(n / ranks) places on
     every rank, and the work that a prompt's own rank has to do is stretched by the empty places. n counts the step's
-    chunks, and the waiting requests too if the budget is spent, since each rank has a budget of its own.
+    chunks, and the waiting requests too if the budget is spent, since each rank has a budget of its own. Those would
+    be prefilled side by side, so n does not fall until a step with prefill has left some budget.
 
 A running request also holds `state_blocks` private blocks, from its admission until it ends or is preempted.
 

@@ -80,6 +80,7 @@ class EngineShell(ABC):
         "_step_began_t",
         "_stop_kind",
         "_waiting",
+        "_wave",
         "counters",
         "weight_version",
     )
@@ -126,6 +127,7 @@ class EngineShell(ABC):
         self._launched_t = -1
         self._host_owed = 0  # ticks that prompts took from that launch
         self._resubmitted = 0  # ticks of resubmissions that no step has taken yet (rule E9)
+        self._wave = 0  # prompts that the attention ranks prefill side by side (rule E10)
         # Rule E8, in parts of a token: what each step in flight adds, and what has not yet made a whole token.
         self._accepted = 0
         self._carry = 0
@@ -465,7 +467,8 @@ class EngineShell(ABC):
     def _crowded(self, batch: int, tokens: int, attention_x2: int, num_chunks: int) -> int:
         """Rule E10: ticks that the fullest attention rank adds to a step with prefill."""
         is_budget_spent = batch + tokens >= self._spec.max_num_batched_tokens
-        num_prompts = num_chunks + len(self._waiting) if is_budget_spent else num_chunks
+        num_prompts = max(self._wave, num_chunks + len(self._waiting) if is_budget_spent else num_chunks)
+        self._wave = num_prompts if is_budget_spent else 0
         return self._cost.crowded(num_prompts, tokens, attention_x2)
 
     def _with_host(self, gpu: int, tokens: int, num_seqs: int, chunks: list[Any]) -> int:

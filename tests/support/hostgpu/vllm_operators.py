@@ -98,22 +98,24 @@ def _missing(name, *_, **__):
     raise NotImplementedError(f"the stand-in GPU has no values for {name}; add them to {__file__}")
 
 
-def _experts(out, x, first, second, weights, chosen, scales):
+def _experts(out, x, first, second, weights, chosen, scales, own_ids):
     """scales: of the input and both matrices, or None without FP8."""
     x, first, second = (
         each.float() if scale is None else each.float() * scale
         for each, scale in zip((x, first, second), scales, strict=True)
     )
     total = torch.zeros(out.shape)
+    if own_ids is not None:  # With expert parallelism, the experts of other ranks are -1 there.
+        chosen = own_ids[chosen.long()]
     for expert in range(len(first)):
         rows, places = (chosen == expert).nonzero().unbind(1)
         total[rows] += _gated(x[rows] @ first[expert].T) @ second[expert].T * weights[rows, places, None]
     out.copy_(total)
 
 
-def _apply_experts(self, output, hidden_states, w1, w2, topk_weights, topk_ids, a1q_scale, **_):
+def _apply_experts(self, output, hidden_states, w1, w2, topk_weights, topk_ids, a1q_scale, expert_map, **_):
     scales = (a1q_scale, self.w1_scale, self.w2_scale)
-    launch(_experts, output, hidden_states, w1, w2, topk_weights, topk_ids, scales)
+    launch(_experts, output, hidden_states, w1, w2, topk_weights, topk_ids, scales, expert_map)
 
 
 def _adapt(out, x, firsts, seconds, adapters, widths):

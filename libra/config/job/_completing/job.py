@@ -117,7 +117,7 @@ def complete(
     if is_smallest:
         share_prompts_on_cpu(document)
     if not is_placed:
-        notes.append(placement_note(resolve(document, {}).experiment))
+        notes.append(placement_note(document))
     if runs or has_lengths:
         return [*notes, *warnings]
     return [*notes, *assumed, *fill_episode_lengths(document), *warnings]

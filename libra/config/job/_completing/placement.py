@@ -2,7 +2,6 @@
 
 from contextlib import suppress
 from dataclasses import replace
-from operator import attrgetter
 
 from libra.config._choosing_dp import with_best_layouts
 from libra.config._sampling import keep_file_order
@@ -18,10 +17,11 @@ from libra.config.job._completing.candidates import (
 )
 from libra.config.job._completing.real_job import INSTANCES
 from libra.config.job._completing.remedies import REMEDIES, with_remedies
-from libra.config.job._origins import PLANNED, fill
+from libra.config.job._origins import PLANNED, RESUMED, fill
 from libra.config.planning import plan_settings, problem_of, workload_sizes
-from libra.config.schema import EngineConfig, ExperimentConfig
-from libra.config.unchecked import value_at
+from libra.config.resolve import resolve
+from libra.config.schema import EngineConfig
+from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu
 from libra.planner.search import solve
@@ -73,13 +73,14 @@ def _planned(document: Document, first: Settings) -> list[Settings]:
     return [settings for _, settings in sorted(found, key=lambda each: each[0])]
 
 
-def placement_note(experiment: ExperimentConfig) -> str:
-    """Return the note that says which setup was chosen."""
+def placement_note(document: Document) -> str:
+    """Return the note that says which setup was chosen. Raises UserError."""
+    experiment = resolve(document, {}).experiment
     rollout, gpu = experiment.heterogeneous_rollout, find_gpu(experiment.hardware_config)
     engines = " and ".join(f"{each.count} x {each}" for each in rollout.instances)
     if rollout.engine.max_num_seqs != EngineConfig().max_num_seqs:
         engines += f" of {rollout.engine.max_num_seqs} sequences"
-    saving = [key.rpartition(".")[2] for key in REMEDIES if attrgetter(key)(experiment)]
+    saving = [key.rpartition(".")[2] for key in REMEDIES if origin_at(document, key) in (PLANNED, RESUMED)]
     remedies = f" with {' and '.join(saving)}" if saving else ""
     return (
         f"note: chose {experiment.cluster.num_gpus} x {gpu.name}; engines {engines}; "

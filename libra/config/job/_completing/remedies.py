@@ -12,7 +12,7 @@ from libra.core.errors import UserError
 
 REMEDIES: Final[Settings] = {
     "trainer.optimizer.optimizer_cpu_offload": True,
-    "trainer.optimizer.use_precision_aware_optimizer": True,
+    "trainer.logits_chunk_tokens": 1024,
 }
 """Neither changes what is learnt. They are switched on in this order, until a placement fits."""
 

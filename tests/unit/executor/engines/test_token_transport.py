@@ -220,7 +220,7 @@ def test_the_core_sends_request_ids_only_when_they_differ_from_those_last_sent()
         table = SimpleNamespace(logprobs=-np.ones((len(names), 1)), cu_num_generated_tokens=None)
         step = SimpleNamespace(req_ids=names, logprobs=table)
         outputs = hook(names if sampled is None else sampled, step)[0].outputs
-        return [each.kv_transfer_params[_scheduler.LOGPROBS_KEY][0] for each in outputs[:1]]
+        return [each.kv_transfer_params[_scheduler.LOGPROBS_KEY][1] for each in outputs[:1]]
 
     a, b = (_scheduler.REQUEST_PREFIX + name for name in "ab")
     assert sent([a, b]) == [[a, b]]

@@ -5,7 +5,7 @@ cluster: gpus_per_node num_nodes
 cost: fitted_sizes profile
 cost.migration: latency_s network_share node_share
 cost.rollout: allow_mixed async_scheduling bounded calibrations eager_factor estimates expert_parallel
-  host_per_token_s max_graph_tokens step_time_factors
+  host_per_token_s max_graph_tokens step_time_factors slow_kernels
 cost.sync: d2h_gib_per_s h2d_gib_per_s handover_fixed_s load_fixed_s network_gib_per_s nic_gib_per_s publish_fixed_s
   sharded storage_read_gib_per_s storage_write_gib_per_s stream_gib_per_s tensor_s
 cost.train: adam_efficiency collectives.copy_floor_s collectives.copy_latency_s collectives.floor_s collectives.hop_s
@@ -42,7 +42,7 @@ global_resource_planner: allocation_granularity_gpus allowed_rollout_tp allowed_
   warmup_steps
 heterogeneous_rollout: enabled instances max_model_len
 heterogeneous_rollout.engine: block_size enable_prefix_caching enforce_eager keep_prefix_cache_on_load kv_transfer
-  kv_watermark_fraction max_num_batched_tokens num_gpu_blocks_override scheduling_policy
+  kv_watermark_fraction max_num_batched_tokens num_gpu_blocks_override num_redundant_experts scheduling_policy
 heterogeneous_rollout.scheduling: backlog_power care cmlfq_ageing_s cmlfq_buckets cmlfq_cost_care
   cmlfq_cost_constant_tokens cmlfq_cost_min_gain cmlfq_cost_quantile cmlfq_cost_turn_min_gain cmlfq_cost_turn_moves
   cmlfq_cost_use_unfinished cmlfq_default_bucket cmlfq_level_tokens cmlfq_min_support cmlfq_payload_large_chars

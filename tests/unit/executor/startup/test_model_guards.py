@@ -12,6 +12,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
+from executor.engines._http.client import ModelInfo
 from executor.engines.errors import EngineUnreachable
 from executor.engines.vllm_plugins._adapter import AdapterLoader
 from executor.runtime.results._gap import GapWatch
@@ -100,6 +101,9 @@ class Sides:
 
     async def logprobs(self, samples, trial_adapter=""):
         return [np.full(len(sample.tokens), -4.0 if trial_adapter else -1.0) for sample in samples]
+
+    async def model_info(self):
+        return ModelInfo("model", 4096, -1)
 
     async def score(self, tokens):
         if self.error == "dead":

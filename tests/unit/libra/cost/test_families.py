@@ -34,8 +34,8 @@ from libra.planner.placement import first_fit
 
 H100, GB200 = find_gpu("H100"), find_gpu("GB200")
 UNKNOWN = {
-    "architectures": ["MiniMaxM2ForCausalLM"],
-    "model_type": "minimax_m2",
+    "architectures": ["FutureForCausalLM"],
+    "model_type": "future",
     "num_hidden_layers": 62,
     "hidden_size": 3072,
     "num_attention_heads": 48,

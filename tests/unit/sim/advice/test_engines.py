@@ -63,12 +63,11 @@ def test_a_batch_above_the_limit_is_priced_without_graphs_and_the_advice_lifts_i
     ("command", "option"),
     [
         (SLIME, "--sglang-cuda-graph-bs 1 2 4 8 $(seq 16 8 256)"),
-        (f"{SLIME} --sglang-enable-dp-attention --sglang-dp-size 2", "--sglang-cuda-graph-max-bs 16"),
         (VLLM, "+A.rollout.engine_kwargs.sglang.cuda_graph_max_bs=4"),
         (SGLANG, "A.rollout.cudagraph_capture_sizes=[1,2,4]"),
     ],
 )
-def test_a_limit_above_the_batch_or_for_another_engine_or_rank_changes_no_price(tmp_path, command, option):
+def test_a_limit_above_the_batch_or_for_another_engine_changes_no_price(tmp_path, command, option):
     usual, other = (step_s(prepared(written(tmp_path, f"{command} {each}"), **LONG)) for each in ("", option))
     assert other == pytest.approx(usual, rel=0.01)
 

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from executor.engines._http.client import ModelInfo
 from executor.engines.launch import ReplicaPlan
 from executor.engines.replica import VersionBringer
 from executor.engines.weights import BroadcastUpdate, DiskUpdate
@@ -269,8 +270,13 @@ def test_a_probe_is_of_the_version_that_was_loaded_also_when_a_newer_one_is_publ
     scores = {}
 
     class Client:
-        async def score(self, tokens):
-            return scores["right"](tokens)
+        num_ranks = 1
+
+        async def model_info(self):
+            return ModelInfo("model", 4096, -1, self.num_ranks)
+
+        async def score(self, tokens, dp_rank=0):
+            return [each - dp_rank for each in scores["right"](tokens)]
 
     async def body():
         weights = Weights(tmp_path, num_probes=2)
@@ -284,6 +290,10 @@ def test_a_probe_is_of_the_version_that_was_loaded_also_when_a_newer_one_is_publ
             UserError, match=r"replica 0: serves other weights than version 2: .* up to 0\.1 "
         ):
             await weights.source.verify(0, 2, Client())
+        with_ranks = Client()
+        with_ranks.num_ranks = 2
+        with pytest.raises(UserError, match="other weights than version 1: on attention rank 1,"):
+            await weights.source.verify(0, 1, with_ranks)
         scores["right"] = lambda tokens: [float("nan")] * (len(tokens) - 1)
         with pytest.raises(UserError, match="up to nan"):
             await weights.source.verify(0, 1, Client())

@@ -1,0 +1,58 @@
+"""What the driver and the API server do for an engine with data-parallel attention."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from executor.engines._http.client import read_metrics
+from executor.engines._ranks import RankBalancer
+from executor.engines.command import EngineSpec, Installed, engine_command
+from executor.engines.vllm_plugins._all_ranks import answer_for_all
+from executor.sharing.colocation._place import device_index
+from libra.config._executor.engines import EnginesConfig
+from libra.config.schema import EngineConfig
+
+
+def test_the_command_splits_the_gpus_into_ranks():
+    spec = EngineSpec("model", 8, 1, 128, dp=4)
+    line = " ".join(engine_command(Installed("vllm", "0.26.0"), EnginesConfig(), EngineConfig(), spec).argv)
+    assert "--tensor-parallel-size 2 " in line
+    assert "--data-parallel-size 4 --enable-expert-parallel " in line
+
+
+def test_a_trajectory_keeps_its_rank_and_a_new_one_gets_the_emptiest():
+    ranks = RankBalancer(3)
+    assert [ranks.enter(each) for each in range(6)] == [0, 1, 2, 0, 1, 2]
+    ranks.leave(1)
+    ranks.leave(1)
+    ranks.leave(2)
+    assert ranks.enter(2) == 2
+    assert [ranks.enter(each) for each in (6, 7)] == [1, 1]
+    assert RankBalancer(1).enter(0) is None
+
+
+def test_the_counters_of_ranks_add_up_and_their_caches_are_averaged():
+    page = "".join(
+        f'vllm:num_requests_running{{engine="{rank}"}} 3.0\nvllm:kv_cache_usage_perc{{engine="{rank}"}} {used}\n'
+        for rank, used in enumerate((0.9, 0.7))
+    )
+    found = read_metrics(page)
+    assert (found.num_running, found.kv_used_fraction) == (6, pytest.approx(0.8))
+
+
+def test_a_failure_on_a_later_rank_is_reported():
+    answers = {"collective_rpc": [[{}], [{"error": "torn"}]], "reset_prefix_cache": [True, False]}
+
+    async def call_one(method, *arguments, engine):
+        return answers[method][engine]
+
+    core = SimpleNamespace(core_engines=[0, 1], _call_utility_async=call_one)
+    answer_for_all(core)
+    assert asyncio.run(core.call_utility_async("collective_rpc", "any")) == [{}, {"error": "torn"}]
+    assert asyncio.run(core.call_utility_async("reset_prefix_cache")) is False
+
+
+def test_a_worker_takes_the_weights_of_the_trainer_rank_on_its_own_device():
+    parallel = SimpleNamespace(data_parallel_index=1, world_size=2)
+    assert device_index(SimpleNamespace(parallel_config=parallel, rank=1)) == 3
