@@ -11,6 +11,7 @@ import numpy as np
 import sim
 from benchmarks.published.models import model_of
 from benchmarks.published.rows import Prediction, Row, turn_table
+from libra.config._engine_layouts import block_tokens
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu, find_model, kv_capacity_tokens
 
@@ -145,7 +146,8 @@ def _rollout(row: Row, model: str | dict[str, Any], in_flight: int) -> dict[str,
     engine["enforce_eager"] = bool(row.assume("enforce_eager", 0))
     # A framework's share is of the whole GPU, and Libra's of what a colocated trainer leaves: fix the cache's size.
     share = row.assume("gpu_memory_utilization", 0.8)
-    engine["num_gpu_blocks_override"] = kv_capacity_tokens(*shapes, tp, share) // 16
+    block = block_tokens(shapes[1], tp, 16)
+    engine["num_gpu_blocks_override"] = kv_capacity_tokens(*shapes, tp, share) // block
     return {
         "gpu_memory_utilization": 1.0,
         "instances": [{"tp": tp, "count": row.count("rollout_gpus") // tp}],

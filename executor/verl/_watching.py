@@ -62,9 +62,8 @@ class WatchedSample:
         answer, self._answer, self._prompt_tokens = self._answer, None, None
         if answer is not None and answer.output_tokens:
             self._tell(answer)
-        elif (
-            answer is not None
-        ):  # It has failed or was aborted at once, and a workload cannot have an empty turn.
+        elif answer is not None:
+            # It has failed or was aborted at once, and a workload cannot have an empty turn.
             self._leave(Answered(self._key, "failed"))
 
     def end(self, reward: float | None = None) -> None:

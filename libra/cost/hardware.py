@@ -599,8 +599,9 @@ def kv_capacity_tokens(
     tokens = int((available_gib - needed_gib) * GIB // model.kv_bytes_per_token(tp, kv_dtype))
     if tokens // model.dp_of(tp) <= model.state_tokens(tp):
         layout = layout_name(tp, model.dp_of(tp)).lower()
+        other = "dp" if model.dp_of(tp) > 1 else "gpu_memory_utilization"
         raise UserError(
             f"{model.name} at {layout} needs {needed_gib:.1f} GiB on each {gpu.name} before any KV cache and "
-            f"{available_gib:.1f} GiB are available; use a larger tp or gpu_memory_utilization"
+            f"{available_gib:.1f} GiB are available; use a larger tp or {other}"
         )
     return tokens

@@ -494,18 +494,22 @@ class TurnTableSource:
             self.notes += _copies_note(self._group_ids(self._groups_by_step)[: config.limit], n_samples)
         self._arrangement = config, seed, n_samples
         self._trained_groups = trained_groups
+        self._fit_to_run(config, n_samples, trained_groups)
+        self._next = 0
+        self._next_trajectory = 0
+
+    def _fit_to_run(self, config: TurnTableWorkload, n_samples: int, trained_groups: int | None) -> None:
+        """Say which of the trace's steps the run plays, and repeat formed groups if it needs more of them."""
         if trained_groups and self._steps is not None and self.supply is Supply.PULL:
             self.notes += share_notes(
                 self._steps[[each[0] for each in self._groups]], trained_groups, config.order
             )
         if not self.has_groups and (trained_groups or 0) > len(self._groups) * config.num_epochs:
             self._repeat_groups(n_samples)
-        if not trace.has_batches and self.step_size():
+        if not self._has_batches and self.step_size():
             self.notes.append(
                 f"the dump's steps are no batches, but what finished meanwhile: about {self.step_size():,} rollouts"
             )
-        self._next = 0
-        self._next_trajectory = 0
 
     def _form_groups(self, n_samples: int) -> None:
         """Copies of one row would give every replica the same lengths, and hide what a router is there to mend."""

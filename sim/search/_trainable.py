@@ -39,6 +39,8 @@ def best_trainable(
                 setup,
                 f"the best that the executor can train is {TRAINABLE_FILE}, with {rate:,.0f} tokens/s: {setup}",
             )
+    # Another sync mode is no way out, so the reason is what remains with it.
+    obstacle = _obstacle(space, next(_with_real_syncs(ranking))) or obstacle
     return None, f"the executor can train none of these setups: {obstacle}"
 
 

@@ -12,7 +12,7 @@ from libra.config._workload_facts import opened_workload, start_latencies, train
 from libra.config.document import Document
 from libra.config.job._completing.table import trial_steps
 from libra.config.job._engines.fast_rollouts import fp8_problem
-from libra.config.job._origins import FROM_TABLE
+from libra.config.job._origins import FROM_TABLE, PLANNED
 from libra.config.planning import problem_of, workload_sizes
 from libra.config.resolve import Resolved, resolve
 from libra.config.unchecked import origin_at, value_at
@@ -119,6 +119,10 @@ class Space:
         self.model = StepModel(problem, self._sizes)
         self.splits = placements.splits(self.model)
         self._whole_layouts = placements.layouts_on(problem.num_gpus, self.model)
+        if experiment.colocate and origin_at(document, "train_gpus") == PLANNED:
+            # The planner's trainer comes first, since it was chosen with the handover of its weights in view.
+            planned = experiment.train_layout().numbers
+            self._whole_layouts.sort(key=lambda layout: layout.numbers != planned)
         self.colocations = placements.colocations(self._whole_layouts, self.model)
         streams = "streaming" in self._kept and experiment.stream_training
         self._always = frozenset([STREAMING] if streams else [])

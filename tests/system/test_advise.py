@@ -183,12 +183,12 @@ def test_an_absurd_size_is_refused_before_the_simulator_is_loaded(tmp_path):
     )
 
 
-def test_an_engine_with_data_parallel_attention_need_not_divide_the_heads(tmp_path):
+def test_the_data_parallel_ranks_of_a_dense_model_are_replicas_and_need_not_divide_the_heads(tmp_path):
     sets = {"actor_rollout_ref.rollout.data_parallel_size": "8"}  # Qwen2.5-7B has 28 heads
-    four = {"engine_tp": "4"}
+    replicas = {"engine_tp": "1"}
     times = [
         step_as_given(FIXTURES / "verl.sh", tmp_path, mean_response_tokens=300, sets=each)
-        for each in (sets, four)
+        for each in (sets, replicas)
     ]
     assert times[0] == times[1]
 

@@ -101,7 +101,8 @@ def test_an_unknown_profile_is_refused_and_the_executor_refuses_other_frameworks
         ("H200", "Qwen3-14B", "measured", "engines measured"),
         ("H100", "Qwen3-14B", "checked", "checked against published"),
         ("H800", "Qwen3-14B", "unchecked", "never checked for H800"),
-        ("H200", "Qwen3-30B-A3B", "unchecked", "never checked for this kind of model on H200"),
+        ("H200", "Qwen3-30B-A3B", "checked", "checked against published"),
+        ("A100", "Qwen3-30B-A3B", "unchecked", "never checked for this kind of model on A100"),
     ],
 )
 def test_a_result_says_how_sure_it_is(tmp_path, gpu, model, basis, said):

@@ -60,7 +60,7 @@ def test_policies_see_one_replica_with_the_limits_and_caches_of_all_ranks():
     tokens = 8 * ((0.9 * 79.18 - 4.05) * GIB - weights) / (48 * 2 * 4 * 128 * 2)
     assert (ready(run).tp, ready(run).max_num_seqs) == (8, 8 * 256)
     assert ready(run).kv_capacity_tokens == pytest.approx(tokens, rel=0.001)
-    assert "1 x TP 1 x DP 8" in str(run)
+    assert "1 x TP 1 x DP 8" in run.job_summary
     assert replay(run.directory).difference == ""
 
 
@@ -126,6 +126,11 @@ def test_an_engine_over_several_nodes_is_marked():
     )
 
 
+def test_a_setting_that_real_ranks_lack_is_marked_with_its_cause():
+    job = rollout_job({"tp": 1, "dp": 8}, [(100, 10)], **{f"{ENGINE}.num_redundant_experts": 8})
+    assert f"{ENGINE}.num_redundant_experts with dp" in sim.check(job).simulated_only
+
+
 def four_keys(model, num_nodes, prompts=4):
     rows = [
         f"{s},{s * prompts + p},200,{500 + 1900 * i + 7 * p}"
@@ -169,6 +174,24 @@ def test_a_plan_chooses_ranks_for_a_latent_cache_and_simulation_agrees(capsys):
     assert plan["predicted"]["step_s"] < plan["configured"]["step_s"]
     planned, given = (sim.run(each).summary["makespan_s"] for each in ("planned.yaml", "job.yaml"))
     assert planned < 0.8 * given
+
+
+def test_a_simulated_plan_is_compared_with_the_configured_ranks():
+    job = four_keys("Qwen3-30B-A3B", 2) | {"train_gpus": 8, INSTANCES: [{"tp": 1, "dp": 8}]}
+    Path("job.yaml").write_text(yaml.safe_dump(job))
+    assert main(["plan", "job.yaml", "--simulate", "2", "--json", "plan.json"]) == 0
+    report = json.loads(Path("plan.json").read_text())
+    configured = report["simulated"]["plans"][-1]
+    assert configured["settings"][INSTANCES][0]["dp"] == 8
+    assert configured["predicted_step_s"] == report["configured"]["step_s"]
+    assert configured["simulated_step_s"] == pytest.approx(configured["predicted_step_s"], rel=0.1)
+
+
+def test_colocated_replicas_get_a_trainer():
+    job = four_keys("Qwen3-30B-A3B", 2) | {"colocate": True, INSTANCES: [{"tp": 1, "dp": 16}]}
+    values = sim.check(job).values["value"]
+    assert values["train_gpus"] == 16
+    assert values[INSTANCES][0]["dp"] == 16
 
 
 def test_named_tp_sizes_keep_a_plan_from_choosing_ranks():

@@ -61,6 +61,14 @@ def test_a_dataframe_is_played_like_its_file(table):
         assert "groups: 16 of 4 rollouts, 64 in all" in notes_of(run)
 
 
+def test_a_folder_of_steps_is_named_without_a_slash(table):
+    Path("steps").mkdir()
+    for step, rows in table.groupby("step"):
+        rows.to_csv(f"steps/{step}.csv", index=False)
+    summaries = [sim.check(JOB | {"workload": each}).job_summary for each in ("steps", "rollouts.csv")]
+    assert summaries[0] == summaries[1]
+
+
 @pytest.mark.parametrize("cell", ["", "NaN", "n/a", "#DIV/0!"])
 @pytest.mark.parametrize("number", ["{}", "{}.0"])
 def test_one_step_that_is_not_a_number_is_named(table, number, cell):

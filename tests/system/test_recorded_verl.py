@@ -153,7 +153,7 @@ def test_an_asynchronous_record_is_fitted_by_advice_and_not_by_calibrate(tmp_pat
             "trainer.train_tp_size",
             4,
         ),
-        ({f"{ROLLOUT}.data_parallel_size": 2}, "heterogeneous_rollout.instances.0.count", 4),
+        ({f"{ROLLOUT}.data_parallel_size": 2}, "heterogeneous_rollout.instances.0.count", 8),
     ],
     ids=["LoRA", "FP8", "Megatron", "data parallel"],
 )

@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from libra.config._runnable.data_parallel import dp_obstacle
 from libra.config._runnable.rules import engine_obstacles, obstacles, setup_obstacles
 from libra.config.job._profiles import PROFILE
 from libra.config.job.trainer_spec import SYNC_MODE
@@ -44,6 +45,8 @@ def simulated_only(resolved: Resolved, errors: list[UserError]) -> list[str]:
         reasons.append("host sync")
     if max(resolved.experiment.heterogeneous_rollout.tp_list()) > resolved.experiment.cluster.gpus_per_node:
         reasons.append("engines over several nodes")
+    if resolved.experiment.heterogeneous_rollout.attention_dp and (found := dp_obstacle(resolved)):
+        reasons = [*(each for each in reasons if each != found.key), f"{found.key} with dp"]
     if not resolved.executor.model_path:
         reasons.append(_NO_MODEL)
     return list(dict.fromkeys(reasons))

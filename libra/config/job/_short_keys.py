@@ -4,6 +4,7 @@ A workload may likewise be the path of a table or a record. The module works on 
 because loading a document needs it.
 """
 
+import os
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -33,13 +34,17 @@ def is_record(path: Path) -> bool:
         return False
 
 
+def _is_folder(folder: Path, name: str) -> bool:
+    return bool(name) and os.path.isdir(folder / name)
+
+
 def expand_table(document: "Document") -> None:
     """Give a workload that is only a path, or has a `path` and no `kind`, the kind `turns` or `run`, in place."""
     for key in ("workload", "workload.simulated"):
         section, _, name = key.rpartition(".")
         value = (_section(document, section) if section else document.tree).get(name)
         folder = document.folder_of((*key.split("."), "path"))
-        if isinstance(value, str) and ("." in value or "/" in value or is_record(folder / value)):
+        if isinstance(value, str) and ("." in value or "/" in value or _is_folder(folder, value)):
             document.replace(key, {"path": value}, document.origin(tuple(key.split("."))))
         workload = _section(document, key)
         # An override may have replaced the path from which the kind was taken.

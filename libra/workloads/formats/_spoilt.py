@@ -40,20 +40,21 @@ class Faults:
 def without_spoilt(table: Table) -> tuple[Table, list[str], list[str]]:
     """Return a turn table without the trajectories that lack a length, with notes and warnings. Raises UserError."""
     table, notes = _with_sound_rewards(table)
-    faults = Faults()
+    errors: list[UserError] = []
     is_spoilt = np.zeros(table.num_rows, dtype=np.bool_)
     for name in TOKEN_COLUMNS:
         try:
             table.ints(name)
         except UserError as error:
             is_spoilt |= _is_no_numeral(table, name)
-            faults.add(error, 0)
+            errors.append(error)
     if not is_spoilt.any():  # Reading the turns refuses what is left.
         return table, notes, []
     owners = (
         table.codes("trajectory_id")[1] if table.has("trajectory_id", "turn") else np.arange(table.num_rows)
     )
-    faults.count = len(np.unique(owners[is_spoilt]))
+    faults = Faults()
+    faults.add(errors[0], len(np.unique(owners[is_spoilt])))
     warnings = faults.excused(int(owners.max()) + 1, "rollouts have a spoilt length, and are left out")
     return table.take(np.flatnonzero(~np.isin(owners, owners[is_spoilt]))), notes, warnings
 
@@ -73,9 +74,8 @@ def _with_sound_rewards(table: Table) -> tuple[Table, list[str]]:
     table = table.with_columns(**{name: np.array(texts, dtype=object)[codes]})
     if (error := _reward_error(table, name)) is None:
         return table, []
-    is_spoilt = np.array([bool(text) and not _NUMERAL.fullmatch(text.removeprefix("-")) for text in texts])[
-        codes
-    ]
+    is_word = [bool(text) and not _NUMERAL.fullmatch(text.removeprefix("-")) for text in texts]
+    is_spoilt = np.array(is_word)[codes]
     if not is_spoilt.any():
         raise error
     faults = Faults()

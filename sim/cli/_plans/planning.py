@@ -190,7 +190,9 @@ def _plan_split(
     _print_shared(problem, sizes, best)
     content = {**_content(solution, problem), "solve_cpu_s": solve_cpu_s}
     if args.simulate:
-        chosen, content["simulated"] = simulate_best(resolved, problem, sizes, solution, rival)
+        chosen, content["simulated"] = simulate_best(
+            resolved, problem, sizes, solution, current if fits else None
+        )
         best = replace(best, plan=chosen)
     return best, content
 

@@ -44,7 +44,9 @@ def simulate_best(
     found = simulated(StepSimulator(resolved, cluster), plans, sizes)
     cpu_s = time.process_time() - began_s
     model = StepModel(problem, sizes)
-    predicted_s = [model.predict(plan).step_s for plan in found.plans]
+    # The problem may have another layout for the present plan's replicas.
+    known = {current: solution.current}
+    predicted_s = [(known.get(plan) or model.predict(plan)).step_s for plan in found.plans]
     ratio = resolved.experiment.global_resource_planner.evaluate_min_gain_ratio
     choice = found.plans.index(found.choice(ratio))
     order = sorted(range(len(found.plans)), key=found.step_s.__getitem__)

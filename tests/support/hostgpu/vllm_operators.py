@@ -174,7 +174,8 @@ def install():
     sampler.gumbel_sample = _gumbel_sample
     topk_topp_sampler.apply_top_k_top_p_triton = topk_topp_sampler.apply_top_k_top_p_pytorch
     PunicaWrapperGPU.add_lora_linear, TritonExperts.apply = _add_lora_linear, _apply_experts
-    for name in ("ncclAllReduce", "ncclAllGather"):  # Graphs capture these too.
+    # Graphs capture the collectives too.
+    for name in ("ncclAllReduce", "ncclAllGather", "ncclReduceScatter", "ncclReduce", "ncclBroadcast"):
         setattr(NCCLLibrary, name, partialmethod(_launched, getattr(NCCLLibrary, name)))
     shm_broadcast.sched_yield = partial(time.sleep, 0.002)  # Workers would spin on the cores that compute.
     cumem.libcudart = type(cumem.libcudart)("libcudart.so.13")  # torch also loads the real one, by its path.

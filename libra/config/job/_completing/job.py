@@ -89,7 +89,8 @@ def complete(
     """Fill in the document in place, and return notes. A complete one stays as it is. Raises UserError.
 
     runs: the executor reads it, and so needs no lengths to simulate.
-    frees_trainer: a search or a plan is to size the trainer. Otherwise replicas without `train_gpus` only roll out.
+    frees_trainer: a search or a plan is to size the trainer. Otherwise replicas without `train_gpus` or
+    `colocate` only roll out.
     has_lengths: the caller brings lengths of its own, so no preset needs to stand in for real episodes.
     stored: the configuration of the run that it resumes, whose choices stay.
     """
@@ -128,7 +129,8 @@ def _is_placed(document: Document, frees_trainer: bool) -> bool:
     train_gpus = value_at(document, "train_gpus")
     if "workload" not in document.tree or train_gpus == 0:
         return True
-    return value_at(document, INSTANCES) is not None and (train_gpus is not None or not frees_trainer)
+    wants_trainer = frees_trainer or value_at(document, "colocate") is True
+    return value_at(document, INSTANCES) is not None and (train_gpus is not None or not wants_trainer)
 
 
 def _keep_choices(
