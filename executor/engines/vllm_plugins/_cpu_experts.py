@@ -44,7 +44,7 @@ def _all_gatherv(self: Any, input_: Any, dim: int = 0, sizes: list[int] | None =
     """Join the ranks' rows, of which each has as many as `sizes` says. A list of tensors gives a list."""
     if not isinstance(input_, Tensor):
         return [_all_gatherv(self, each, dim, sizes) for each in input_]
-    sizes = sizes or [input_.shape[dim]] * self.world_size
+    sizes = sizes or [input_.shape[dim]] * int(self.world_size)
     shape = list(input_.shape)
     shape[dim] = sum(sizes)
     # gloo gathers only equal parts, so each rank adds its rows to zeros.
