@@ -12,7 +12,8 @@ from typing import Any, Protocol, TypeAlias
 import numpy as np
 import pandas as pd
 
-from libra.record._summary.metrics import SummaryBuilder, plan_changes, publication_s, tail_share
+from libra.record._summary.changes import plan_changes
+from libra.record._summary.metrics import SummaryBuilder, publication_s, tail_share
 from libra.record.derived._waits import waits_of
 from libra.record.derived.columns import Columns
 from libra.record.schema import DERIVED
@@ -57,7 +58,10 @@ def frame_columns(name: str, frame: Frame) -> Columns:
 
 
 def summary(tables: Tables) -> dict[str, float]:
-    """Every figure of `METRICS`, from the tables alone; equals the summary made while recording."""
+    """Every figure of `METRICS`, from the tables alone; equals the summary made while recording.
+
+    Only a simulator's own summary has the bounds, and a realised gain from twin runs.
+    """
     builder = SummaryBuilder()
     builder.add_turns(frame_columns("turns", tables.turns))
     builder.add_trajectories(frame_columns("trajectories", tables.trajectories))
@@ -166,7 +170,7 @@ def plans_in_force(tables: Tables) -> pd.DataFrame:
 def changes_of_plan(tables: Tables) -> pd.DataFrame:
     """Per change of the plan, index plan_id: what it was to bring and what it brought.
 
-    Columns of `libra.record._summary.metrics.plan_changes`. Empty without a change.
+    Columns of `libra.record._summary.changes.plan_changes`. Empty without a change.
     """
     names = ("plans", "train_steps", "pools")
     columns = plan_changes(*(frame_columns(name, getattr(tables, name)) for name in names))

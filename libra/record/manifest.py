@@ -34,7 +34,8 @@ class RunInfo:
     (`libra.system.compiled`; results are the same). notes: what ran otherwise than configured, one line each. cell:
     point and seed in a sweep, None outside of one. cost_methods: TP degree to `ReplicaCost.method`. warnings: why
     the result may not hold on real hardware, one line each. cost_error: the expected error of a simulation's costs.
-    job: which of the job's main values Libra chose, and why the job is simulated only.
+    job: which of the job's main values Libra chose, and why the job is simulated only. twins: what its
+    changes of plan and loans gained against simulated runs without them; None if no twin ran.
     """
 
     world: World
@@ -54,6 +55,7 @@ class RunInfo:
     warnings: tuple[str, ...] = ()
     cost_error: Mapping[str, Any] | None = None
     job: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    twins: Mapping[str, Any] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,6 +137,7 @@ def manifest(
         "cost_methods": dict(info.cost_methods),
         "cost_error": None if info.cost_error is None else dict(info.cost_error),
         "job": dict(info.job),
+        **({"twins": dict(info.twins)} if info.twins else {}),
         "policies": dict(info.policies),
         "packages": dict(info.packages),
         "config_sha256": config_sha256(info.config),

@@ -2,13 +2,16 @@
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from libra.config.resolve import Resolved
 from libra.core.ids import EndReason
 from libra.record.host import HostClock
 from sim.runner.simulation import simulate
 from sim.sweeps._removable import check_removable
+
+_MAX_TWINS: Final = 4
+"""Each twin takes as long as the run itself."""
 
 
 def simulate_into(
@@ -22,6 +25,12 @@ def simulate_into(
         check_removable(directory, "manifest.json")
     problems: list[str] = []
     reason, figures = simulate(
-        resolved, directory, overwrite=fresh, host=HostClock().info, on_problem=problems.append, **options
+        resolved,
+        directory,
+        overwrite=fresh,
+        host=HostClock().info,
+        on_problem=problems.append,
+        max_twins=_MAX_TWINS,
+        **options,
     )
     return reason, figures, problems

@@ -43,7 +43,7 @@ _NAMES: Final[dict[str, str]] = {
     "step_resize_s": "changes of the trainer per step",
     "step_train_s": "training per step",
     "plan_gain_predicted": "gain of a change of plan, predicted",
-    "plan_gain_realised": "gain of a change of plan, realised",
+    "plan_gain_realised": "net gain of changes, realised",
     "sync_s": "sync time",
     "train_busy_share": "trainer busy",
     "gpu_time_s": "GPU time",

@@ -12,6 +12,7 @@ from libra.record.results._arguments import folder_of, refuse
 from libra.record.results.run import RecordedRun
 from sim.results._comparing import leading_first
 from sim.results._explaining.bottleneck import Bottleneck
+from sim.results._explaining.changes import change_lines
 from sim.results._explaining.conditions import costs_line, job_statement
 from sim.results._explaining.explanation import mean_bottleneck
 from sim.results._explaining.summary import closing_lines, run_warnings, wrapped
@@ -87,7 +88,7 @@ class RunResult(RecordedRun):
     def _repr_html_(self) -> str:
         rows = [list(row) for row in self.figures().itertuples(index=False)]
         notes = [*(f"warning: {line}" for line in self.warnings), self.costs, str(self.bottleneck or "")]
-        return paragraphs([*job_statement([self.record]), *notes]) + markup(
+        return paragraphs([*job_statement([self.record]), *change_lines(self.record), *notes]) + markup(
             ["metric", "value", "meaning"], rows, caption=self.name
         )
 

@@ -34,6 +34,7 @@ from sim.model.cluster import build_world
 from sim.model.driver import SimDriver, World
 from sim.model.world.engines import SimEngines
 from sim.runner._as_asked import RunCheck
+from sim.runner._twins import ChangeLog, judge
 from sim.runner.assembly import both, evidence_of, make_driver, warm_evidence
 from sim.runner.endings import ending_problem
 from sim.runner.evaluation.steps import StepSimulator
@@ -65,6 +66,7 @@ def simulate(
     on_note: Callable[[str], None] = lambda note: None,
     evidence: Sequence[CompletedTrajectory] | None = None,
     watch: Watcher | None = None,
+    max_twins: int = 0,
 ) -> tuple[EndReason, dict[str, float]]:
     """Run the experiment and write `directory`. Returns why it ended and its summary figures.
 
@@ -74,8 +76,11 @@ def simulate(
     drops everything; otherwise nothing stays, and the last two raise UserError. `on_problem` hears why a kept run is
     unfinished (`sim.runner.endings`); one that was cut off at `sim.max_sim_s` is always kept. `on_note` hears what
     else a person should know. evidence: for policies that ask, in place of the experiment's; then none is written.
+    max_twins: how many further runs may judge the changes of plan and loans (`sim.runner._twins`); not with `world`.
     """
     known = provenance or Provenance()
+    if max_twins and world is not None:
+        raise ValueError("a twin needs a world of its own; leave out world or max_twins")
     if world is None:
         evaluate = StepSimulator(resolved)
         resolved = with_initial_plan(resolved, evaluate)
@@ -95,7 +100,12 @@ def simulate(
         _add_inputs(writer, resolved, learnt, level, on_note)
         demand = Demand(experiment, world.workload.supply, lambda: driver.view)
         record = both(both(check.observing(writer.append), demand.observer), watch.on_step if watch else None)
-        driver = make_driver(resolved, world, record, on_progress, learnt)
+        log, plans = ChangeLog(), "planning" in resolved.policies
+        driver = make_driver(
+            resolved, world, both(record, log.on_step if plans else None), on_progress, learnt
+        )
+        if plans:
+            log.begin(resolved, driver)
         if watch is not None:
             watch.begin(driver)
         try:
@@ -116,7 +126,13 @@ def simulate(
             on_problem(problem)
         learnt.close()
         ended = info(reason, [*notes, *learnt.notes], demand.most())
-        figures = _close(resolved, writer, driver, check, ended, _host(host, resolved))
+        ended = replace(ended, warnings=(*ended.warnings, *log.warnings))
+        gains: dict[str, float] = {}
+        if log.changes and max_twins and not problem:
+            verdict = judge(resolved, driver, log.changes, max_twins, warm, on_progress)
+            ended = replace(ended, twins=verdict.entry, warnings=(*ended.warnings, *verdict.warnings))
+            gains["plan_gain_realised"] = verdict.gain
+        figures = _close(resolved, writer, driver, check, ended, _host(host, resolved), gains)
     for note in notes:
         on_note(note)
     return reason, figures
@@ -138,7 +154,13 @@ def _host(host: Callable[[], HostInfo], resolved: Resolved) -> HostInfo:
 
 
 def _close(
-    resolved: Resolved, writer: RunWriter, driver: SimDriver, check: RunCheck, ended: RunInfo, host: HostInfo
+    resolved: Resolved,
+    writer: RunWriter,
+    driver: SimDriver,
+    check: RunCheck,
+    ended: RunInfo,
+    host: HostInfo,
+    gains: dict[str, float],
 ) -> dict[str, float]:
     replicas = most_at_once((each.plan, each.present) for each in driver.engines.replicas.values())
     done = replace(driver.done(), samples=_samples(resolved, writer, driver))
@@ -150,7 +172,7 @@ def _close(
         replace(ended, warnings=(*ended.warnings, *differences, *_idle(resolved, driver))),
         host,
         _usage(driver.engines),
-        bounds,
+        {**bounds, **gains},
     )
 
 

@@ -246,6 +246,7 @@ def _simulate_cell(output: Output, cell: Cell) -> None:
             provenance=replace(output.provenance, cell={"point": dict(cell.point), "seed": cell.seed}),
             host=host,
             keep_stalled=False,
+            max_twins=1,  # the net gain alone
             overwrite=final.is_dir() and not is_finished(output.directory, cell.name),
         )
 

@@ -15,6 +15,7 @@ from libra.core.ids import NO_ACTION
 from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.planner.transition import STEP_OF_PLAN
+from libra.record._summary.changes import predicted_loss
 
 _STEPS = (act.DrainReplica, act.StopReplica, act.StartReplica, act.ResizeTrainer)
 
@@ -40,6 +41,7 @@ class PlanHistory:
         self.at_rest = asyncio.Event()
         self.at_rest.set()
         self._found: StoredPlan | None = None
+        self._loss = ""  # what the plan that was found is predicted to lose
         self._change: tuple[Entry, StoredPlan, float] | None = None  # under way, and since when
         self._pending: set[int] = set()
         self._failure = ""
@@ -54,6 +56,7 @@ class PlanHistory:
         self._num_searches -= isinstance(self._view.closed, act.SolvePlan)
         if isinstance(event, ev.PlanReady):
             self._found = StoredPlan(event.train_layout, event.rollout_tp)
+            self._loss = predicted_loss(event.current_step_s, event.step_s)
         elif isinstance(event, ev.TrainStepFinished):
             self._fallback = None
         elif self._pending and getattr(event, "closes", NO_ACTION) in self._pending:
@@ -102,6 +105,8 @@ class PlanHistory:
             entry = Entry("under way", self._version, str(self._found), self._reason)
             self._change, self._failure = (entry, self._found, now_s), ""
             self._add(entry)
+            if self._loss:
+                self._show(f"warning: {self._loss}")
 
     def _step_ended(self, event: ev.Event) -> None:
         assert self._change is not None

@@ -134,7 +134,8 @@ METRICS: Final[dict[str, Metric]] = {
     "plan_gain_realised": Metric(
         "1",
         "higher",
-        "By what share it did, up to ten steps before against up to ten after; lengths that drift count as well.",
+        "Share of the run's time that changes of plan saved, pauses included. A simulation compares with a twin run, "
+        "and counts loans too. A real run compares steps on each side, and has no value if they are not comparable.",
     ),
     "queue_mean_s": Metric(
         "s",

@@ -2,9 +2,6 @@
 
 Full and summary-only records feed the same columns to `SummaryBuilder`, so their metrics are equal. It keeps sums
 and, for medians, seven numbers a turn and eight a trajectory. nan means that a metric does not apply.
-
-The gain of a plan change compares up to `NEAR_STEPS` steps before the plan was found with those after it took effect.
-Lengths drift, so more distant steps would compare workloads and not plans.
 """
 
 from array import array
@@ -18,65 +15,15 @@ import numpy.typing as npt
 from libra.core._averages import mean, percentile
 from libra.core.ids import FailureKind
 from libra.cost.hardware import GIB
+from libra.record._summary.changes import NEAR_STEPS as NEAR_STEPS  # released under this module
+from libra.record._summary.changes import NO_CHANGES as NO_CHANGES
+from libra.record._summary.changes import change_figures as change_figures
+from libra.record._summary.changes import plan_changes as plan_changes
 from libra.record._summary.figures import BOUNDS, METRICS, OF_MIGRATIONS, OF_STEPS, RANKS, TP_DEGREES
 from libra.record._summary.training_data import TrainingData
 from libra.record.derived._waits import Attempts
-from libra.record.derived.cluster import ROLES
-from libra.record.derived.columns import FINISHED_PLACES, SUMMARY_FIELDS, Columns
+from libra.record.derived.columns import FINISHED_PLACES, SUMMARY_FIELDS
 from libra.record.derived.gpu_time import gpu_time, streamed_s
-
-NEAR_STEPS: Final = 10
-
-NO_CHANGES: Final = {"num_plan_changes": 0.0, "plan_gain_predicted": nan, "plan_gain_realised": nan}
-"""What a summary says of changes where there was none."""
-
-
-def plan_changes(plans: Mapping[str, Any], steps: Mapping[str, Any], pools: Mapping[str, Any]) -> Columns:
-    """One entry a change, in order; columns of the tables as `libra.record.derived.columns` has them.
-
-    plan_id; ready_s, applied_s: when it was found and came into force; predicted_before_s, predicted_after_s: seconds
-    of a step, as the decision had them; before_s, after_s: as they were, nan for no step; lost_s: GPU time in
-    transition meanwhile, as seconds of the whole cluster.
-    """
-    applied = np.flatnonzero((plans["status"] == "applied") & (plans["plan_id"] > 0))
-    out: Columns = {name: plans[name][applied] for name in ("plan_id", "ready_s", "applied_s")}
-    out |= {
-        "predicted_before_s": plans["current_step_s"][applied],
-        "predicted_after_s": plans["step_s"][applied],
-    }
-    ready_s, applied_s = out["ready_s"], out["applied_s"]
-    finished_s = steps["finished_s"]
-    began_s = np.append(0.0, finished_s[:-1])  # a step lasts from the end of the one before
-    num = len(applied)
-    before_s, after_s, lost_s = (np.full(num, nan) for _ in range(3))
-    for i in range(num):
-        since_s, until_s = applied_s[i - 1] if i else 0.0, ready_s[i + 1] if i + 1 < num else np.inf
-        before = (began_s >= since_s) & (finished_s <= ready_s[i])
-        after = (began_s >= applied_s[i]) & (finished_s <= until_s)
-        lengths_s = finished_s - began_s
-        before_s[i] = mean(lengths_s[before][-NEAR_STEPS:])
-        after_s[i] = mean(lengths_s[after][:NEAR_STEPS])
-        lost_s[i] = _in_transition_s(pools, ready_s[i], applied_s[i])
-    return out | {"before_s": before_s, "after_s": after_s, "lost_s": lost_s}
-
-
-def change_figures(changes: Columns) -> dict[str, float]:
-    """The same figures where there were some; a gain is nan where no change has steps on both sides."""
-    predicted = 1.0 - changes["predicted_after_s"] / changes["predicted_before_s"]
-    realised = 1.0 - changes["after_s"] / changes["before_s"]
-    known = realised == realised
-    gains = (float(len(known)), mean(predicted[known]), mean(realised[known]))
-    return dict(zip(NO_CHANGES, gains, strict=True))
-
-
-def _in_transition_s(pools: Mapping[str, Any], begin_s: float, end_s: float) -> float:
-    """Between these times, GPU seconds in transition over all GPUs."""
-    if not len(pools["t_s"]):
-        return nan
-    bounds = np.clip(np.append(pools["t_s"], np.inf), begin_s, end_s)
-    num_gpus = sum(pools[f"{role}_gpus"][0] for role in ROLES)
-    return float(np.diff(bounds) @ pools["transition_gpus"]) / num_gpus
-
 
 Floats = npt.NDArray[np.float64]
 TAIL_FRACTION: Final = 0.9
@@ -241,7 +188,7 @@ class SummaryBuilder:
     def result(self, end_s: float, bounds: Mapping[str, float] | None = None) -> dict[str, float]:
         """Name to figure for every metric, in the order of `METRICS`.
 
-        end_s: when the run ended, in s. bounds: those of `BOUNDS` that the world knows.
+        end_s: when the run ended, in s. bounds: figures that only the world knows, such as those of `BOUNDS`.
         """
         self._end_s = end_s
         figures = self._train() | self._rollout() | self._turns() | self._waits() | self._moves

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from libra.record._summary.data_text import describe_data
 from libra.record._summary.figures import METRICS
 from libra.record.reader import Run
+from sim.results._explaining.changes import change_lines
 from sim.results._explaining.conditions import costs_line, job_statement, setting, setup_line
 from sim.results._explaining.explanation import mean_bottleneck
 from sim.results._explaining.unused import unused_settings
@@ -43,6 +44,7 @@ def conclusion_lines(run: Run, *, hint: bool = True) -> list[str]:
         lines[0] += f", with {setting(run, 'cost.sync.mode')} weight sync".replace("none weight", "no weight")
     lines.append(f"setup: {setup_line([run])}")
     lines += job_statement([run])
+    lines += change_lines(run)
     if found := mean_bottleneck([run], simulate=hint):
         lines.append(f"bottleneck: {found if hint else found.cause}")
     return lines + _data_lines(run)
@@ -71,10 +73,11 @@ def metric_lines(run: Run) -> list[str]:
 
 
 def closing_lines(run: Run) -> list[str]:
-    """The run's job, its training data, the source of its costs, and its bottleneck."""
+    """The run's job, the gain of its changes, its training data, the source of its costs, and its bottleneck."""
     bottleneck = mean_bottleneck([run])
     lines = (
         *job_statement([run]),
+        *change_lines(run),
         *_data_lines(run),
         costs_line([run]),
         bottleneck and f"bottleneck: {bottleneck}",

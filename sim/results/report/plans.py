@@ -8,6 +8,7 @@ import numpy as np
 from libra.record.derived.cluster import ROLLED_BACK
 from libra.record.frames import Frame, changes_of_plan
 from sim.results import RunResult
+from sim.results._explaining.changes import change_lines
 from sim.results.labels import number
 from sim.results.report import page
 from sim.results.text import markup
@@ -20,7 +21,7 @@ _HEAD: Final = (
     "predicted",
     "step after [s]",
     "predicted",
-    "gain [%]",
+    "gain a step [%]",
     "predicted",
     "switching [s]",
     "trainer paused [s]",
@@ -49,12 +50,13 @@ def plan_sections(run: RunResult) -> Iterator[str]:
     """Changes of the plan, plans declined, what simulating was good for, and loans; nothing where there was none."""
     changes, plans = changes_of_plan(run.record), run.plans.set_index("plan_id")
     resizes = _resizes(run)
-    notes: list[str] = []
+    notes = [line.strip() for line in change_lines(run.record)]
     if len(changes):
         lost = float(np.sum(changes["lost_s"].to_numpy())) / run.record.end_s
         notes.append(
-            "Before and after are means of up to ten steps on either side; lengths that drift are part of the "
-            f"difference. GPUs that were on their way meanwhile are {number(100 * lost)} % of the run's GPU time."
+            "Before and after are means of three to ten steps that were generated under one plan; lengths that "
+            f"drift are part of the difference. GPUs that were on their way meanwhile are "
+            f"{number(100 * lost)} % of the run's GPU time."
         )
     declined = plans[plans["declined"].notna()]
     notes += [_why_not(plan) for _, plan in declined.iterrows()]

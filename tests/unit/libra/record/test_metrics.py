@@ -66,6 +66,7 @@ def hand_made():
             "train_steps": {
                 "version": column(1, 2),
                 "num_tokens": column(400, 600),
+                "staleness_max": column(0.0, 0.0),
                 "started_s": column(20.0, 32.0),
                 "finished_s": column(26.0, 36.0),
                 "rollout_wait_s": column(20.0, 6.0),
@@ -165,7 +166,7 @@ EXPECTED = {
     "gpu_lent_share": 30 / 400,
     "num_plan_changes": 1,
     "plan_gain_predicted": 1 - 12 / 20,
-    "plan_gain_realised": 1 - 10 / 26,
+    "plan_gain_realised": math.nan,  # one step on each side
     "queue_mean_s": 3.5,
     "queue_p95_s": 5.75,
     "turn_latency_p50_s": 9.0,

@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from libra.record._summary.metrics import NO_CHANGES, change_figures, plan_changes
+from libra.record._summary.changes import NO_CHANGES, change_figures, plan_changes
 
 POOLS = {
     "t_s": np.array([0.0, 45.0, 65.0]),
@@ -17,8 +17,12 @@ POOLS = {
 }
 
 
-def steps(*finished_s):
-    return {"finished_s": np.array(finished_s, dtype=float)}
+def steps(*finished_s, staleness=0.0, tokens=100):
+    return {
+        "finished_s": np.array(finished_s, dtype=float),
+        "staleness_max": np.broadcast_to(staleness, len(finished_s)),
+        "num_tokens": np.broadcast_to(tokens, len(finished_s)),
+    }
 
 
 def plans(*rows):
@@ -36,16 +40,18 @@ START = ("applied", 0.0, 0.0, math.nan, math.nan)
 
 def test_steps_before_are_compared_with_steps_after_and_those_between_count_to_neither():
     table = plans(START, ("dropped", 10.0, math.nan, 20.0, 19.0), ("applied", 45.0, 65.0, 20.0, 15.0))
-    changes = plan_changes(table, steps(10, 30, 50, 62, 72, 82, 92), POOLS)
+    changes = plan_changes(table, steps(9, 20, 32, 45, 70, 75, 80, 85), POOLS)
     expected = {
         "plan_id": 2,
         "ready_s": 45.0,
         "applied_s": 65.0,
         "predicted_before_s": 20.0,
         "predicted_after_s": 15.0,
-        "before_s": 15.0,  # 10 and 20; the step that ended at 50 saw the change
-        "after_s": 10.0,  # as did the one that ended at 72
+        "before_s": 12.0,  # The first step fills the pipeline.
+        "after_s": 5.0,  # The step that ended at 70 saw the change.
         "lost_s": 20.0 * 4 / 8,
+        "saved_s": 4 * 12.0 - (85 - 45),
+        "saved_share": 8 / 93,
     }
     assert {name: column.tolist() for name, column in changes.items()} == {
         k: [v] for k, v in expected.items()
@@ -53,7 +59,7 @@ def test_steps_before_are_compared_with_steps_after_and_those_between_count_to_n
     assert change_figures(changes) == {
         "num_plan_changes": 1.0,
         "plan_gain_predicted": pytest.approx(0.25),
-        "plan_gain_realised": pytest.approx(1 / 3),
+        "plan_gain_realised": pytest.approx(8 / 93),
     }
 
 
@@ -67,7 +73,24 @@ def test_a_step_belongs_to_one_side_of_one_change_and_only_the_nearest_count():
 
 def test_without_steps_on_both_sides_there_is_no_gain_to_tell():
     changes = plan_changes(plans(START, ("applied", 45.0, 65.0, 20.0, 15.0)), steps(10, 30), POOLS)
-    assert change_figures(changes) == pytest.approx(NO_CHANGES | {"num_plan_changes": 1.0}, nan_ok=True)
+    expected = NO_CHANGES | {"num_plan_changes": 1.0, "plan_gain_predicted": 0.25}
+    assert change_figures(changes) == pytest.approx(expected, nan_ok=True)
+
+
+def test_batches_that_piled_up_during_a_pause_are_no_gain():
+    table = plans(START, ("applied", 60.0, 100.0, 10.0, 9.0))
+    ends = [10, 20, 30, 40, 50, 60, 101, 102, 103, 113, 123, 133]
+    changes = plan_changes(table, steps(*ends, staleness=2.0), POOLS)
+    assert (changes["before_s"][0], changes["after_s"][0], changes["saved_s"][0]) == (10.0, 10.0, -13.0)
+    too_short = plan_changes(table, steps(*ends[:-1], staleness=2.0), POOLS)
+    assert math.isnan(change_figures(too_short)["plan_gain_realised"])
+
+
+def test_smaller_batches_are_no_gain():
+    table = plans(START, ("applied", 40.0, 40.0, 10.0, 9.0))
+    changes = plan_changes(table, steps(10, 20, 30, 40, 45, 50, 55, tokens=[100] * 4 + [50] * 3), POOLS)
+    assert changes["after_s"][0] == 5.0
+    assert math.isnan(change_figures(changes)["plan_gain_realised"])
 
 
 def test_a_run_that_never_changed_has_nothing_new():

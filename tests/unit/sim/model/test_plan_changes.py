@@ -139,12 +139,12 @@ def test_what_the_change_was_to_bring_stands_beside_what_it_brought(run):
     change = changes_of_plan(run).loc[1]
     assert (change["predicted_before_s"], change["predicted_after_s"]) == (90.0, 60.0)  # as the solver said
     plan = run.plans.loc[1]
-    ends_s = run.train_steps["finished_s"]
-    before = ends_s[ends_s <= plan["ready_s"]]
-    assert change["before_s"] == pytest.approx(before.iloc[-1] / len(before))
+    assert (run.train_steps["finished_s"] <= plan["ready_s"]).sum() <= 3  # and the first is not comparable
+    assert np.isnan(change["before_s"])
     assert 0 < change["lost_s"] < plan["applied_s"] - plan["ready_s"]
     assert run.summary["plan_gain_predicted"] == pytest.approx(1 / 3)
-    assert run.summary["plan_gain_realised"] == pytest.approx(1 - change["after_s"] / change["before_s"])
+    assert np.isnan(run.summary["plan_gain_realised"])
+    assert "cannot tell what 1 change of plan gained" in RunResult(run.directory).table()
 
 
 def test_a_world_replay_keeps_the_first_plan_and_says_so(run):
