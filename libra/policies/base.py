@@ -35,6 +35,7 @@ SHARED_SETTINGS: Final = frozenset(
         "partial_rollout",
         "rollout_weight_reload_strategy",
         "stream_training",
+        "streaming_rule",
         "sync_interval",
         "total_steps",
         "training",

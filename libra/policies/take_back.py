@@ -31,6 +31,10 @@ _LEAD: Final = 1.5
 """GPUs taken for each one that the complete groups would fill for a given wait, because more groups will complete."""
 _CHUNK_SHARE: Final = 0.3
 """Of the time that the batch is expected to need still, the most that one chunk should take."""
+_FIRST_LOAD: Final = 0.25
+"""In the first step, the replicas left awake get at most this share of a batch's load on each."""
+_FIRST_KV_SHARE: Final = 0.05
+"""They also fill at most this share of their KV caches, since long contexts slow decoding most."""
 
 
 class _Point(NamedTuple):
@@ -46,7 +50,10 @@ def _no_estimate(view: ClusterView) -> float | None:
 
 
 class TakeBack:
-    """See the module. wait_s: a policy's own estimate of the time until the batch is complete, or None."""
+    """See the module. wait_s: a policy's own estimate of the time until the batch is complete, or None.
+
+    guesses: on-policy, it also takes GPUs in the first step, when there is nothing to estimate from.
+    """
 
     def __init__(
         self,
@@ -54,8 +61,11 @@ class TakeBack:
         group_size: int,
         max_staleness: int,
         wait_s: Callable[[ClusterView], float | None] = _no_estimate,
+        *,
+        guesses: bool = False,
     ) -> None:
         self._wait_s = wait_s
+        self._guesses = guesses and not max_staleness
         self._groups_per_step, self._max_staleness = groups_per_step, max_staleness
         self._batch_size = groups_per_step * group_size
         self._progress = [_Point(0.0, 0, 0)]  # since the last step
@@ -144,6 +154,8 @@ class TakeBack:
             return (
                 _LEAD * self._token_gpu_s * sum([group.num_tokens for group in waiting]) / max(wait_s, 1e-9)
             )
+        if self._guesses and not self._token_gpu_s:
+            return self._guessed_gpus(view)
         finished = self._progress[-1].finished
         if not self._remaining_s[finished] > 0:
             return 0.0
@@ -155,6 +167,14 @@ class TakeBack:
             arriving = self._remaining_tokens[finished] - np.fmax(self._remaining_tokens[finished:-1], 0.0)
             tokens_per_s = float(((tokens + np.maximum(arriving, 0.0)) / np.maximum(until_s, 1e-9)).min())
         return self._token_gpu_s * tokens_per_s / (1 + _CAUTION * view.num_active / self._batch_size)
+
+    def _guessed_gpus(self, view: ClusterView) -> float:
+        """As many as leave the other replicas so lightly loaded that they decode hardly slower."""
+        unfinished = self._batch_size - view.count(Place.FINISHED) - view.count(Place.TRAINING)
+        ready = shared_in(view, _READY)
+        polled = sum([each.sampled.kv_used_fraction * each.tp for each in ready if each.sampled])
+        by_count = _train_gpus(view) * max(0, unfinished) / (_FIRST_LOAD * self._batch_size)
+        return _train_gpus(view) - max(by_count, polled / _FIRST_KV_SHARE)
 
     def _point(self, now: float, view: ClusterView) -> _Point:
         tokens = (

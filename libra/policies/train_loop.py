@@ -25,11 +25,11 @@ A colocated trainer puts the replicas to sleep once it has a batch, and wakes th
 
 With `stream_training` an idle trainer accumulates the gradients of complete groups (`libra.policies.streaming`). A
 colocated one takes its GPUs back for that as the tail drains (`libra.policies.take_back`), and keeps them until the
-step is published.
+step is published. It takes the last replica once only rewards are outstanding (`libra.policies._tail`).
 """
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import chain
 from typing import Literal, get_args
 
@@ -50,6 +50,7 @@ from libra.core.actions import (
 )
 from libra.core.ids import DropReason, FailureKind, GroupId, Place, ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView, GroupView
+from libra.policies._tail import Tail
 from libra.policies.colocation import (
     Spreading,
     free_dp_ranks,
@@ -92,6 +93,7 @@ class TrainLoopConfig:
     """Stop the run when dynamic sampling drops this many groups in a row; null means ten batches, and at least
     200."""
     stream_training: bool = False
+    streaming_rule: Literal["large_parts", "small_parts"] = field(default="large_parts", kw_only=True)
 
     def __post_init__(self) -> None:
         if self.min_group_size < 1:
@@ -129,10 +131,19 @@ class TrainLoop:
         limit = config.max_filtered_groups or max(200, 10 * self._groups_per_step)
         self._sampling = DynamicSampling(limit) if config.dynamic_sampling else None
         self._take_back: TakeBack | None = None
+        self._tail: Tail | None = None
+        self._hears_turns_for_tail = False
         if config.stream_training:
+            # A subclass may bring a config class of its own, which lacks the field.
+            has_large_parts = getattr(config, "streaming_rule", "large_parts") == "large_parts"
+            bound = config.max_head_offpolicyness
             self._take_back = TakeBack(
-                self._groups_per_step, config.n_samples, config.max_head_offpolicyness, self.batch_wait_s
+                self._groups_per_step, config.n_samples, bound, self.batch_wait_s, guesses=has_large_parts
             )
+            if has_large_parts and config.training:
+                self._tail = Tail(self._groups_per_step, bound)
+                self._hears_turns_for_tail = ev.TurnFinished in self.ignores
+                self.ignores = frozenset(self.ignores) - {ev.TurnFinished}
         self._spreading = Spreading()
         self._has_taken = False  # replicas sleep for the next step's gradients, not since the last step
 
@@ -140,6 +151,10 @@ class TrainLoop:
         """Drive steps, publications and loads; drop what has become too old."""
         if not self._config.training:
             return ()
+        if self._tail is not None and view.trainer.colocated:
+            self._tail.note(event)
+        if self._hears_turns_for_tail and isinstance(event, ev.TurnFinished):
+            return self._advance(view) if self._awaits_only_rewards(view) else ()
         if self._take_back is not None and view.trainer.colocated:
             self._take_back.note(now, event, view)
         match event:
@@ -271,6 +286,9 @@ class TrainLoop:
             if waiting:
                 yield accumulate(waiting, view)
             return
+        if self._awaits_only_rewards(view):
+            yield from self._stream_on_all(waiting, view)
+            return
         if not view.trainer.accumulated and not (self._has_taken and waiting and _is_serving(view)):
             self._has_taken = False
             if shared_in(view, ReplicaStatus.ASLEEP):
@@ -284,10 +302,33 @@ class TrainLoop:
             yield accumulate(waiting, view)
         elif waiting and not taken and (ranks := free_dp_ranks(view)):
             tokens = self._take_back.chunk_tokens(len(ranks), view)
-            yield accumulate(first_groups(waiting, len(ranks), tokens), view, ranks)
+            yield from self._stream_on_some(waiting, ranks, tokens, view)
         elif view.trainer.accumulated and not _is_serving(view):
             self._has_taken = False
             yield AccumulateGradients((), (), "no replica is left to complete the batch")
+
+    def _awaits_only_rewards(self, view: ClusterView) -> bool:
+        # Dynamic sampling may yet drop a group, and its replacement would cost all accumulated gradients.
+        if self._tail is None or self._sampling is not None or not view.trainer.colocated:
+            return False
+        return self._tail.awaits_only_rewards(view)
+
+    def _stream_on_all(self, waiting: list[GroupView], view: ClusterView) -> Iterator[Action]:
+        if not trainer_may_step(view):
+            self._has_taken = True
+            yield from sleep_replicas(view)
+        elif self._tail is not None and self._tail.repays_overhead(waiting, view):
+            yield accumulate(waiting, view)
+
+    def _stream_on_some(
+        self, waiting: list[GroupView], ranks: tuple[int, ...], tokens: float, view: ClusterView
+    ) -> Iterator[Action]:
+        if self._tail is not None:
+            # Without a replica, the part leads to the discarding of the gradients, and so to a wake-up.
+            if _is_serving(view) and not self._tail.repays_overhead(waiting, view):
+                return
+            tokens = self._tail.part_tokens(waiting, len(ranks), tokens, view)
+        yield accumulate(first_groups(waiting, len(ranks), tokens), view, ranks)
 
     def _lend(self, view: ClusterView) -> Iterator[Action]:
         """Give an idle trainer's GPUs to rollout, unless a trajectory could mix versions there."""

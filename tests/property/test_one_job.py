@@ -302,6 +302,7 @@ def real_jobs(draw):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1800)
 @settings(max_examples=examples(400), phases=UNSHRUNK)
 @given(real_jobs())
 def test_the_executor_accepts_what_a_simulation_accepts_without_a_mark(job):

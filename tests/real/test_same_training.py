@@ -1,4 +1,4 @@
-"""One greedy job on real vLLM and Megatron trains the same under four schedules, at staleness 0."""
+"""One greedy job on real vLLM and Megatron trains the same under five schedules, at staleness 0."""
 
 import json
 
@@ -22,9 +22,13 @@ pytestmark = [
 
 STOPS = [" of the", " in the", ",\n", " is a"]
 FILES = {
-    "rows.jsonl": "".join(json.dumps({"prompt": each, "answer": ""}) + "\n" for each in QUESTIONS),
+    "rows.jsonl": "".join(
+        json.dumps({"prompt": each, "answer": "" if i % 5 else "slow"}) + "\n"
+        for i, each in enumerate(QUESTIONS)
+    ),
     "own.py": (
-        "def score(response, answer):\n    return len(response) / 100\n"
+        "import time\n"
+        "def score(response, answer):\n    time.sleep(10 * bool(answer))\n    return len(response) / 100\n"
         # Greedy samples of a group are equal, so GRPO's advantages would be 0, and no weight would change.
         "def advantage(rewards):\n    return rewards - 0.5\n"
         "advantage.skips_equal_rewards = False\n"
@@ -45,6 +49,12 @@ METHODS = {
     "laminar": (
         f"{ROUTER}={{scheduler_type: 'libra.methods.laminar:Laminar', replica_batch: 3}}",
         f"{TRAINING}={{kind: 'libra.methods.laminar:LaminarTraining'}}",
+    ),
+    "streaming": (
+        "colocate=true",
+        "stream_training=true",
+        "train_gpus=2",
+        "executor.weight_sync.mode=direct",
     ),
     "pace": (
         f"{ROUTER}={{scheduler_type: 'libra.methods.pace:PaceRouter', tolerance: 0.001}}",
@@ -100,3 +110,8 @@ def test_a_method_trains_the_samples_and_weights_of_the_default_policies(tmp_pat
     assert samples == expected
     assert apart < 1e-3 * moved
     assert num_cuts or method != "seer"
+    if method == "streaming":
+        actions = Run.open(*attempts_of(tmp_path / "run")).actions
+        sizes = [len(ranks) for ranks in actions.query("type == 'AccumulateGradients'")["dp_ranks"]]
+        print(f"ranks of each part, 0 for all: {sizes}")
+        assert 0 in sizes

@@ -113,6 +113,8 @@ def as_recorded(config: Tree, roles: Container[str]) -> Tree:
     """Return a stored configuration as its run read it. The first release could ignore a planner, and `cmlfq`
     had other defaults. Both releases had other cost models, which measured steps did not correct."""
     config = with_stored_rules(with_recorded_costs(config))
+    if config.get("stream_training") and config.get("colocate"):
+        config = {"streaming_rule": "small_parts", **config}  # No release up to 0.5 stored this key.
     if isinstance(config.get(_PLANNER), dict):
         config = {**config, _PLANNER: {"correct_by_measured_steps": False, **config[_PLANNER]}}
     if "planning" in roles or not isinstance(config.get("policies"), dict):
