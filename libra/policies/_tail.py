@@ -54,13 +54,11 @@ class Tail:
         """Return whether these complete groups are enough for a part."""
         return bool(waiting) and _tokens(waiting) >= _LEAST_SHARE * self._batch_tokens(view)
 
-    def part_tokens(
-        self, waiting: Sequence[GroupView], num_ranks: int, least_tokens: float, view: ClusterView
-    ) -> float:
+    def part_tokens(self, waiting: Sequence[GroupView], num_ranks: int, view: ClusterView) -> float:
         """Return how many of the waiting tokens to give to some of the data-parallel ranks."""
         all_ranks = view.trainer.layout[3]
         step_share = _PART_SHARE * sqrt(num_ranks / max(1, all_ranks - num_ranks))
-        tokens = max(least_tokens, step_share * num_ranks / all_ranks * self._batch_tokens(view))
+        tokens = step_share * num_ranks / all_ranks * self._batch_tokens(view)
         return _tokens(waiting) if _tokens(waiting) < _SLACK * tokens else tokens
 
     def _batch_tokens(self, view: ClusterView) -> float:

@@ -301,8 +301,13 @@ class TrainLoop:
         if waiting and trainer_may_step(view):
             yield accumulate(waiting, view)
         elif waiting and not taken and (ranks := free_dp_ranks(view)):
-            tokens = self._take_back.chunk_tokens(len(ranks), view)
-            yield from self._stream_on_some(waiting, ranks, tokens, view)
+            if self._tail is None:
+                tokens = self._take_back.chunk_tokens(len(ranks), view)
+            elif self._tail.repays_overhead(waiting, view) or not _is_serving(view):
+                tokens = self._tail.part_tokens(waiting, len(ranks), view)
+            else:
+                return
+            yield accumulate(first_groups(waiting, len(ranks), tokens), view, ranks)
         elif view.trainer.accumulated and not _is_serving(view):
             self._has_taken = False
             yield AccumulateGradients((), (), "no replica is left to complete the batch")
@@ -319,16 +324,6 @@ class TrainLoop:
             yield from sleep_replicas(view)
         elif self._tail is not None and self._tail.repays_overhead(waiting, view):
             yield accumulate(waiting, view)
-
-    def _stream_on_some(
-        self, waiting: list[GroupView], ranks: tuple[int, ...], tokens: float, view: ClusterView
-    ) -> Iterator[Action]:
-        if self._tail is not None:
-            # Without a replica, the part leads to the discarding of the gradients, and so to a wake-up.
-            if _is_serving(view) and not self._tail.repays_overhead(waiting, view):
-                return
-            tokens = self._tail.part_tokens(waiting, len(ranks), tokens, view)
-        yield accumulate(first_groups(waiting, len(ranks), tokens), view, ranks)
 
     def _lend(self, view: ClusterView) -> Iterator[Action]:
         """Give an idle trainer's GPUs to rollout, unless a trajectory could mix versions there."""
