@@ -31,6 +31,7 @@ from libra.config.job._statement import marks_of
 from libra.core._parts import Option
 from libra.core.errors import UserError
 from libra.core.ids import EndReason
+from libra.record._summary.changes import describe_changes
 from libra.record._summary.data_text import describe_data
 from libra.record.host import HostClock, code_hash, git_state
 from libra.record.manifest import RECORDED_PACKAGES, RunInfo, package_versions
@@ -221,6 +222,8 @@ def _tell(ending: Ending, first_error: str, root: Path, error_file: Path | None 
         for name in _FIGURES:
             if name in outcome.figures:
                 print(f"{name:32s} {outcome.figures[name]:16,.4g}", flush=True)
+        if changes := describe_changes(outcome.figures):
+            say(changes)
         if data := describe_data([outcome.figures]):
             say(f"in this attempt, {data}")
         say(f"{outcome.reason}; record in {outcome.attempt}, steps in {root / 'steps.jsonl'}")

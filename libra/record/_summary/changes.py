@@ -17,7 +17,7 @@ from libra.record.derived.cluster import ROLES
 from libra.record.derived.columns import Columns
 
 NEAR_STEPS: Final = 10
-FEWEST_STEPS: Final = 3
+_FEWEST_STEPS: Final = 3
 _TOKENS_WITHIN: Final = 0.15
 """Batches whose sizes differ by a larger share would compare workloads, and not plans."""
 
@@ -47,9 +47,9 @@ def plan_changes(plans: Mapping[str, Any], steps: Mapping[str, Any], pools: Mapp
         before = _comparable(steps, since_s[i], ready_s)[-NEAR_STEPS:]
         after = _comparable(steps, applied_s, until_s[i])[:NEAR_STEPS]
         lost_s[i] = _in_transition_s(pools, ready_s, applied_s)
-        if len(before) >= FEWEST_STEPS:
+        if len(before) >= _FEWEST_STEPS:
             before_s[i] = mean(lengths_s[before])
-        if len(after) >= FEWEST_STEPS:
+        if len(after) >= _FEWEST_STEPS:
             after_s[i] = mean(lengths_s[after])
         # The steps cannot tell a loan's effect from that of a plan.
         if np.isnan(before_s[i] + after_s[i]) or np.any(pools["lent_gpus"]):
@@ -70,6 +70,36 @@ def change_figures(changes: Columns) -> dict[str, float]:
     predicted = 1.0 - changes["predicted_after_s"] / changes["predicted_before_s"]
     figures = (float(len(predicted)), mean(predicted), float(changes["saved_share"].sum()))
     return dict(zip(NO_CHANGES, figures, strict=True))
+
+
+def describe_changes(figures: Mapping[str, float]) -> str:
+    """Return what the changes of a run without twins gained, or an empty text if it had none."""
+    if figures.get("gpu_lent_share", 0) > 0:
+        return "the run cannot tell what its loans gained; simulate it, or repeat it without them"
+    if not figures.get("num_plan_changes", 0) > 0:
+        return ""
+    subject, gain = counted(int(figures["num_plan_changes"]), 0), figures["plan_gain_realised"]
+    if gain != gain:
+        return (
+            f"the run cannot tell what {subject} gained; that takes {_FEWEST_STEPS} comparable steps on each side, "
+            "with batches of similar size"
+        )
+    return (
+        f"{subject} {saved_or_cost(gain)} about {100 * abs(gain):.1f} % of the time, pauses included, "
+        "going by the steps on each side"
+    )
+
+
+def counted(num_changes: int, num_loans: int) -> str:
+    """Return these numbers of changes of plan and of loans in words."""
+    changes = "1 change of plan" if num_changes == 1 else f"{num_changes} changes of plan"
+    loans = "1 loan" if num_loans == 1 else f"{num_loans} loans"
+    return " and ".join(text for text, count in ((changes, num_changes), (loans, num_loans)) if count)
+
+
+def saved_or_cost(saved: float) -> str:
+    """Return the verb for a gain of this sign."""
+    return "saved" if saved >= 0 else "cost"
 
 
 def predicted_loss(current_step_s: float, step_s: float) -> str:

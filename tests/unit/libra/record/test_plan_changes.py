@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from libra.record._summary.changes import NO_CHANGES, change_figures, plan_changes
+from libra.record._summary.changes import NO_CHANGES, change_figures, describe_changes, plan_changes
 
 POOLS = {
     "t_s": np.array([0.0, 45.0, 65.0]),
@@ -82,8 +82,19 @@ def test_batches_that_piled_up_during_a_pause_are_no_gain():
     ends = [10, 20, 30, 40, 50, 60, 101, 102, 103, 113, 123, 133]
     changes = plan_changes(table, steps(*ends, staleness=2.0), POOLS)
     assert (changes["before_s"][0], changes["after_s"][0], changes["saved_s"][0]) == (10.0, 10.0, -13.0)
+    assert describe_changes(change_figures(changes)).startswith(
+        "1 change of plan cost about 10.8 % of the time"
+    )
     too_short = plan_changes(table, steps(*ends[:-1], staleness=2.0), POOLS)
     assert math.isnan(change_figures(too_short)["plan_gain_realised"])
+
+
+def test_a_loan_hides_what_a_plan_gained():
+    table, ends = plans(START, ("applied", 40.0, 40.0, 10.0, 9.0)), steps(10, 20, 30, 40, 45, 50, 55)
+    assert plan_changes(table, ends, POOLS)["saved_s"][0] == 15.0
+    figures = change_figures(plan_changes(table, ends, POOLS | {"lent_gpus": np.array([0, 0, 2])}))
+    assert math.isnan(figures["plan_gain_realised"])
+    assert "cannot tell what its loans gained" in describe_changes(figures | {"gpu_lent_share": 0.1})
 
 
 def test_smaller_batches_are_no_gain():
