@@ -125,6 +125,8 @@ def modules(tmp_path, monkeypatch):
     def write(**sources):
         for name, source in sources.items():
             (tmp_path / f"{name}.py").write_text(source)
+        for name in sources.keys() - names:
+            sys.modules.pop(name, None)  # Another test may have left a module of this name.
         names.update(sources)
         importlib.invalidate_caches()
 
