@@ -11,7 +11,7 @@ from typing import Final
 
 import numpy as np
 
-from libra.config._engine_layouts import spreads_experts
+from libra.config._engine_layouts import spreads_experts, wide_sizes
 from libra.config._runnable.data_parallel import dp_obstacle
 from libra.config.problem import ROLLOUT_TP, with_replicas
 from libra.config.resolve import Resolved
@@ -37,7 +37,7 @@ def layouts_of(resolved: Resolved, problem: Problem) -> Layouts:
         return {}
     sizes = {cost.tp for cost in problem.replicas}
     if max(sizes) > problem.gpus_per_node:  # Plain TP may not divide the heads at every such size.
-        sizes |= {problem.gpus_per_node * nodes for nodes in (2, 4, 8) if nodes <= problem.num_nodes}
+        sizes.update(wide_sizes(problem.gpus_per_node, problem.num_nodes))
     found = {size: list(_layouts(resolved, problem, size)) for size in sorted(sizes)}
     return {size: costs for size, costs in found.items() if costs}
 

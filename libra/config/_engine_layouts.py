@@ -41,6 +41,11 @@ def spread_sizes(model: Model, gpus_per_node: int) -> Iterator[int]:
             yield size
 
 
+def wide_sizes(gpus_per_node: int, num_nodes: int) -> list[int]:
+    """Return the sizes of replicas over several nodes that a plan may try."""
+    return [gpus_per_node * nodes for nodes in (2, 4, 8) if nodes <= num_nodes]
+
+
 def block_tokens(model: Model, tp: int, block_size: int) -> int:
     """Return the tokens of a cache block in an engine of `tp` GPUs that was asked for blocks of `block_size`.
 

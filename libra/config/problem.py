@@ -5,6 +5,7 @@ from dataclasses import replace
 from itertools import combinations
 from typing import Any, Final
 
+from libra.config._engine_layouts import wide_sizes
 from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
 from libra.core.errors import UserError
 from libra.cost.hardware import Gpu, Model, find_gpu, kv_capacity_tokens, shares_kv_heads
@@ -158,8 +159,10 @@ def _replicas(
     degrees = {*named, *rollout.tp_list()}
     if not planner.allowed_rollout_tp:
         degrees |= {tp for tp in ROLLOUT_TP if _succeeds(lambda tp=tp: priced([tp]))}
-        wide = _wide_sizes(experiment, gpus_per_node)
-        degrees |= {tp for tp in wide if _succeeds(lambda tp=tp: priced([tp]))}
+        # Replicas over several nodes are tried only if the experiment has such a replica.
+        if max(rollout.tp_list()) > gpus_per_node:
+            wide = wide_sizes(gpus_per_node, experiment.cluster.num_nodes)
+            degrees |= {tp for tp in wide if _succeeds(lambda tp=tp: priced([tp]))}
     # A size that vLLM cannot start is planned with only if the experiment itself asks for it.
     degrees = {tp for tp in degrees if shares_kv_heads(model, tp) or tp in (*named, *rollout.tp_list())}
     utilization = rollout.gpu_memory_utilization
@@ -168,13 +171,6 @@ def _replicas(
     ]
     costs = priced(fitting or degrees)  # if none fits, that says why
     return tuple(rollout.engine.applied(costs, experiment.cost.rollout, (gpu, model)).values())
-
-
-def _wide_sizes(experiment: ExperimentConfig, gpus_per_node: int) -> list[int]:
-    """The sizes of replicas over several nodes, which are tried only if the experiment has such a replica."""
-    if max(experiment.heterogeneous_rollout.tp_list()) <= gpus_per_node:
-        return []
-    return [gpus_per_node * nodes for nodes in (2, 4, 8) if nodes <= experiment.cluster.num_nodes]
 
 
 def _succeeds(attempt: Callable[[], object]) -> bool:

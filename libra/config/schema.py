@@ -508,6 +508,7 @@ class ExperimentConfig:
             where = "cost.rollout" if self.cost.rollout.calibrations else "heterogeneous_rollout.instances"
             raise ValueError(f"{where}: {error}") from None
         sized_in_bytes = self.cost.rollout.kv_cache_bytes and not rollout.engine.num_gpu_blocks_override
+        block = self.block_tokens
         for tp, cost in costs.items():
             if sized_in_bytes and cost.rank_capacity_tokens < rollout.max_model_len:
                 raise ValueError(
@@ -515,9 +516,9 @@ class ExperimentConfig:
                     f"max_model_len {rollout.max_model_len:,} tokens; raise it, or in a real job "
                     "executor.engines.kv_cache_memory_bytes (both are in bytes)"
                 )
-            if cost.rank_capacity_tokens < self.block_tokens:
+            if cost.rank_capacity_tokens < block:
                 raise ValueError(
-                    f"heterogeneous_rollout.engine.block_size: {self.block_tokens} tokens exceed the KV "
+                    f"heterogeneous_rollout.engine.block_size: {block} tokens exceed the KV "
                     f"cache of a replica of tp {tp} ({cost.rank_capacity_tokens:,} tokens); the usual size is 16"
                 )
 

@@ -14,7 +14,7 @@ from libra.config.resolve import Resolved
 from libra.core import actions as act
 from libra.core import events as ev
 from libra.core.errors import PolicyError, UserError
-from libra.core.ids import EndReason, ReplicaStatus
+from libra.core.ids import ReplicaStatus
 from libra.core.invariants import InvariantViolation
 from libra.core.step import Step
 from libra.core.views import ClusterView
@@ -27,13 +27,13 @@ from sim.model.clock import to_seconds
 from sim.model.cluster import build_world
 from sim.model.driver import SimDriver
 from sim.runner.assembly import make_driver
+from sim.runner.endings import FINISHED
 from sim.runner.evaluation.steps import StepSimulator
 
 _CHANGING: Final = (act.DrainReplica, act.StopReplica, act.StartReplica, act.SleepReplica, act.ResizeTrainer)
 _ON_THEIR_WAY: Final = frozenset(
     {ReplicaStatus.STARTING, ReplicaStatus.DRAINING, ReplicaStatus.DRAINED, ReplicaStatus.STOPPING}
 )
-_FINISHED: Final = (EndReason.STEPS_DONE, EndReason.COMPLETED)
 _NOTABLE_LOSS: Final = 0.01
 
 
@@ -155,7 +155,7 @@ def _twin_s(
     except (PolicyError, InvariantViolation, UserError):
         # The run itself has finished, and must not fail for a course that it never took.
         return nan
-    has_finished = reason in _FINISHED and driver.view.trainer.version == num_steps
+    has_finished = reason.value in FINISHED and driver.view.trainer.version == num_steps
     return to_seconds(driver.clock.now) if has_finished else nan
 
 
