@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from libra.record._summary.changes import counted, describe_changes, saved_or_cost
+from libra.record.frames import changes_of_plan
 from libra.record.reader import Run
 from sim.results.labels import number
 
@@ -12,7 +13,13 @@ def change_lines(run: Run) -> list[str]:
     """Return the net gain, and that of each change if twins tell them apart. A run without changes has no lines."""
     if twins := run.manifest.get("twins"):
         return _by_twins(twins, run.summary["makespan_s"])
-    return [f"changes: {text}"] if (text := describe_changes(run.summary)) else []
+    figures = dict(run.summary)
+    if figures.get("num_plan_changes", 0) > 0:
+        # Releases up to 0.5 stored a gain that leaves out the pause, so only the tables can be trusted.
+        if run.manifest.get("level") != "full":
+            return ["changes: a record without tables or twins cannot tell what its changes gained"]
+        figures["plan_gain_realised"] = float(changes_of_plan(run)["saved_share"].to_numpy().sum())
+    return [f"changes: {text}"] if (text := describe_changes(figures)) else []
 
 
 def _by_twins(twins: Mapping[str, Any], with_s: float) -> list[str]:

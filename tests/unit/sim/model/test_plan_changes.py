@@ -15,6 +15,7 @@ from libra.record.timeline import trace
 from sim.model.cluster import build_world
 from sim.model.config import SimConfig
 from sim.results import RunResult
+from sim.results._explaining.changes import change_lines
 from sim.results.report.build import write_report
 from sim.runner.simulation import simulate
 from sim.validation.replay import replay
@@ -145,6 +146,13 @@ def test_what_the_change_was_to_bring_stands_beside_what_it_brought(run):
     assert run.summary["plan_gain_predicted"] == pytest.approx(1 / 3)
     assert np.isnan(run.summary["plan_gain_realised"])
     assert "cannot tell what 1 change of plan gained" in RunResult(run.directory).table()
+
+
+def test_a_gain_that_an_earlier_release_stored_is_not_repeated(run, monkeypatch):
+    stored = run.summary | {"plan_gain_realised": 0.96}
+    monkeypatch.setattr(Run, "summary", property(lambda self: stored))
+    (line,) = change_lines(run)
+    assert "cannot tell what 1 change of plan gained" in line
 
 
 def test_a_world_replay_keeps_the_first_plan_and_says_so(run):
