@@ -362,11 +362,14 @@ class PublishedWeights:
     async def _disagreement(self, probe: Probe, client: EngineClient, in_bfloat16: float = 0.0) -> str:
         """Compare each sample's last tokens, which lie beyond any window. in_bfloat16: a wider tolerance for it."""
         num_ranks = (await client.model_info()).num_ranks
-        # Each attention rank has its own copy of all weights but the experts.
-        for rank in range(num_ranks) if num_ranks > 1 else [None]:
+        if num_ranks == 1:
+            return self._gap(
+                probe, [await client.score(each.tokens.tolist()) for each in probe.samples], in_bfloat16
+            )
+        for rank in range(num_ranks):  # Each has its own copy of all weights but the experts.
             found = [await client.score(each.tokens.tolist(), dp_rank=rank) for each in probe.samples]
             if gap := self._gap(probe, found, in_bfloat16):
-                return gap if rank is None else f"on attention rank {rank}, {gap}"
+                return f"on attention rank {rank}, {gap}"
         return ""
 
     def _gap(self, probe: Probe, found: list[list[float]], in_bfloat16: float) -> str:

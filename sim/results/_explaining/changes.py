@@ -4,7 +4,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from libra.record._summary.changes import counted, describe_changes, saved_or_cost
-from libra.record.frames import changes_of_plan
 from libra.record.reader import Run
 from sim.results.labels import number
 
@@ -18,6 +17,8 @@ def change_lines(run: Run) -> list[str]:
         # Releases up to 0.5 stored a gain that leaves out the pause, so only the tables can be trusted.
         if run.manifest.get("level") != "full":
             return ["changes: a record without tables or twins cannot tell what its changes gained"]
+        from libra.record.frames import changes_of_plan  # loads pandas, which a summary alone does not need
+
         figures["plan_gain_realised"] = float(changes_of_plan(run)["saved_share"].to_numpy().sum())
     return [f"changes: {text}"] if (text := describe_changes(figures)) else []
 
