@@ -15,9 +15,6 @@ heterogeneous_rollout:
   scheduling:
     scheduler_type: cmlfq
     max_queue_length: 128 # a third of the rollouts: beyond it short ones spill over to TP 4
-    cmlfq_buckets: # `long` takes TP 2 too, so that a pool of 2:2 serves all lengths
-      - {name: short, tp: [2], max_tokens: 5000}
-      - {name: long, tp: [4, 2], max_tokens: 32768}
 global_resource_planner:
   enabled: true
   initial_allocation_strategy: configured

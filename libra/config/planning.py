@@ -6,7 +6,7 @@ from dataclasses import fields, replace
 from functools import partial
 from typing import Any, Final
 
-from libra.config._workload_facts import opened_workload, trained_share
+from libra.config._workload_facts import opened_workload, with_mean_skipping
 from libra.config._workload_facts import (
     preset_for_episodes as preset_for_episodes,  # released under this module
 )
@@ -61,8 +61,8 @@ def with_initial_plan(resolved: Resolved, evaluate: Evaluator | None = None) -> 
     if not (planner.enabled and planner.initial_allocation_strategy == "grp"):
         return resolved
     evaluation, problem = _evaluation(resolved.experiment, evaluate), problem_of(resolved)
-    if (share := trained_share(resolved)) < 1:
-        whole, problem = problem, replace(problem, train_scale=share)
+    if (skipping := with_mean_skipping(resolved)) is not resolved:
+        whole, problem = problem, problem_of(skipping)
         evaluation = evaluation and with_correction(evaluation, whole, problem)
     found, simulated = solve_and_simulate(problem, workload_sizes(resolved), None, evaluation)
     plan = found.plan if simulated is None else simulated.choice(planner.evaluate_min_gain_ratio)

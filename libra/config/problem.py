@@ -13,6 +13,7 @@ from libra.cost.serving.sources import rollout_costs
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.sync import SyncCost
 from libra.planner.problem import Problem, Routing, TrainerAbilities
+from libra.policies.routing.cmlfq_config import CmlfqConfig
 
 ROLLOUT_TP: Final = (1, 2, 4, 8)
 """TP degrees of replicas that are looked at where nobody says which."""
@@ -66,7 +67,7 @@ def planning_problem(
         max_num_seqs=rollout.engine.max_num_seqs,
         longest_sequence_tokens=rollout.max_model_len,
         abilities=replace(abilities, transformer_engine=splits),
-        routing=_routing(rollout.scheduling),
+        routing=_routing(rollout.scheduling, router),
         constraints=replace(limits, mixes=_mixes(router, [cost.tp for cost in replicas], rollout.enabled)),
         whole_node_gpus=experiment.cluster.gpus_per_node,
         stream_training=experiment.stream_training,
@@ -101,13 +102,12 @@ def _nodes(experiment: ExperimentConfig, num_gpus: int) -> tuple[int, int]:
     return num_gpus // cluster.gpus_per_node, cluster.gpus_per_node
 
 
-def _routing(scheduling: dict[str, Any]) -> Routing:
+def _routing(scheduling: dict[str, Any], router: Any) -> Routing:
     """How the experiment's router shares trajectories."""
     kind = scheduling.get("scheduler_type", DEFAULT_KINDS["routing"])
     if kind == "load_balance":
         return "by_size" if scheduling.get("load_balance_strategy") == "weighted" else "evenly"
-    spills = scheduling.get("cmlfq_spill_ratio", 1) is not None and scheduling.get("enable_fallback", True)
-    if kind == "cmlfq" and spills:
+    if isinstance(router, CmlfqConfig) and router.cmlfq_spill_ratio is not None and router.enable_fallback:
         return "by_size"
     return ROUTING.get(str(kind), "by_size")
 

@@ -14,7 +14,7 @@ H200 (vLLM 0.26.0; Qwen3-4B at TP 1 and Qwen3-14B at TP 1 and 2, whose weights t
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, fields
 from typing import Literal
 
 from libra.core.errors import UserError
@@ -185,7 +185,7 @@ class TransitionCost:
         so some leave and some join. Anything else is another model on each GPU: all ranks start again, from a
         checkpoint.
         """
-        if not self.decoupled or replace(before, dp=after.dp) != after:
+        if not self.decoupled or not _differ_in_dp_only(before, after):
             return self.restart()
         if after.dp < before.dp:
             return JoinTime(0.0, self.config.leave_s)
@@ -227,6 +227,12 @@ class TransitionCost:
     def checkpoint_load_s(self) -> float:
         """And back."""
         return self.config.checkpoint_fixed_s + self.checkpoint_gib / self.sync.config.storage_read_gib_per_s
+
+
+def _differ_in_dp_only(before: TrainLayout, after: TrainLayout) -> bool:
+    """Compare field by field, since one layout's experts may not divide the other's DP."""
+    names = (each.name for each in fields(TrainLayout) if each.name != "dp")
+    return all(getattr(before, name) == getattr(after, name) for name in names)
 
 
 def _check_tp(tp: int) -> None:

@@ -123,6 +123,9 @@ class PlannerConfig(ElasticHybridConfig):
     """Join lent ranks outside the trainer's own process groups; with false a loan costs a restart, as a swap does."""
     correct_by_measured_steps: bool | None = None
     """Scale the predictions for plans and loans to the run's own step times; null does so in real jobs only."""
+    plain_gain_ratio: float | None = 0.08
+    """A plan that saves this share of a step may repay its change over the whole rest of the run; null gives every
+    plan only as many steps as the current one has lasted."""
 
     def __post_init__(self) -> None:
         ElasticHybridConfig.__post_init__(self)
@@ -161,8 +164,8 @@ class PlannerConfig(ElasticHybridConfig):
             raise ValueError(
                 f"max_history ({self.max_history}) must be at least min_history_size ({self.min_history_size})"
             )
-        for name in ("min_gain_ratio", "evaluate_min_gain_ratio"):
-            if not 0 <= getattr(self, name) < 1:
+        for name in ("min_gain_ratio", "evaluate_min_gain_ratio", "plain_gain_ratio"):
+            if not 0 <= (getattr(self, name) or 0) < 1:
                 raise ValueError(f"{name} must lie in [0, 1), got {getattr(self, name)}")
         for name in _NOT_NEGATIVE:
             if (getattr(self, name) or 0) < 0:

@@ -30,9 +30,18 @@ def with_stored_rules(stored: Mapping[str, Any]) -> dict[str, Any]:
 
     The first release spilled only from a full bucket, and had no key for that.
     """
+    return _with_defaults(stored, {_MARK: False, "cmlfq_predict_start": True, "cmlfq_spill_ratio": None})
+
+
+def with_fixed_buckets(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a stored configuration for a replay. In no release up to 0.5 did the buckets follow the plan."""
+    return _with_defaults(stored, {"cmlfq_buckets_follow_plan": False})
+
+
+def _with_defaults(stored: Mapping[str, Any], defaults: Mapping[str, Any]) -> dict[str, Any]:
     if (router := _cmlfq_of(Document(dict(stored)))) is None:
         return dict(stored)
-    scheduling = {_MARK: False, "cmlfq_predict_start": True, "cmlfq_spill_ratio": None, **router}
+    scheduling = {**defaults, **router}
     return {**stored, "heterogeneous_rollout": {**stored["heterogeneous_rollout"], "scheduling": scheduling}}
 
 

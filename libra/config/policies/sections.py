@@ -5,7 +5,7 @@ from typing import Any, Final, cast
 
 from libra.config.document import Document, KeyPath, Tree
 from libra.config.job._profiles import with_recorded_costs
-from libra.config.policies._earlier_rules import with_stored_rules
+from libra.config.policies._earlier_rules import with_fixed_buckets, with_stored_rules
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
 from libra.policies.registry import ROUTER_ALIASES, Role
@@ -112,11 +112,12 @@ def check_unused_planner(document: Document) -> None:
 def as_recorded(config: Tree, roles: Container[str]) -> Tree:
     """Return a stored configuration as its run read it. The first release could ignore a planner, and `cmlfq`
     had other defaults. Both releases had other cost models, which measured steps did not correct."""
-    config = with_stored_rules(with_recorded_costs(config))
+    config = with_fixed_buckets(with_stored_rules(with_recorded_costs(config)))
     if config.get("stream_training") and config.get("colocate"):
         config = {"streaming_rule": "small_parts", **config}  # No release up to 0.5 stored this key.
     if isinstance(config.get(_PLANNER), dict):
-        config = {**config, _PLANNER: {"correct_by_measured_steps": False, **config[_PLANNER]}}
+        earlier = {"correct_by_measured_steps": False, "plain_gain_ratio": None}
+        config = {**config, _PLANNER: {**earlier, **config[_PLANNER]}}
     if "planning" in roles or not isinstance(config.get("policies"), dict):
         return dict(config)
     return {**config, "policies": {**cast(Tree, config["policies"]), "planning": {}}}

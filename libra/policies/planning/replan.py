@@ -14,6 +14,7 @@ is applied (`plan_change`) if it gains `min_gain_ratio` and
     (step time now - step time then) * steps until the next change  >  cost of the change
 
 A split that lasted n steps is expected to last n more, at least `plan_interval` and at most to the end of the run.
+A gain of `plain_gain_ratio` is too large for noise or drift to undo, so it counts until the end.
 The cost covers the transition and the recomputed contexts. A real job prices the transition by the
 times that it has measured (`measured`), and steps likewise (`_step_times`). No search starts during a change, a
 replica's restart, or a search whose plan may be applied. A layout under which the trainer failed to start twice
@@ -55,6 +56,7 @@ from libra.policies.planning.plan_change import PlanChange, all_serve
 _LEAST_FOR_DRIFT: Final = 16
 """Groups since the last look, below which a mean of them says nothing."""
 _MAX_FAILED_STARTS: Final = 2
+_MOSTLY_KNOWN: Final = 0.75
 
 
 class _Mean:
@@ -226,6 +228,7 @@ class Replan:
         self._costs = costs
         self._transitions = transitions
         self._layout = train_layout
+        self._first_batches = problem.cycle.num_steps
         self._triggers = Triggers(self._planner, config.max_concurrent_rollouts, config.batch_size)
         self._borrower = Borrower(self._planner, problem, transitions, config.total_steps)
         self._measured = Measurements(transitions) if train_layout.implementation == "libra" else None
@@ -358,7 +361,7 @@ class Replan:
             return (DeclinePlan(str(error)),)
         if transition.touched and not planner.runtime_manage_rollout_processes:
             return (DeclinePlan("runtime_manage_rollout_processes rules it out"),)
-        steps = self._steps_to_gain(view, changes.applied_at)
+        steps = self._steps_to_gain(view, changes.applied_at, gain_s / event.current_step_s)
         cost_s = self._cost_s(transition, leaving)
         if not forced and gain_s * steps <= cost_s:
             why = f"it gains {gain_s * steps:.1f} s in {steps} steps, and costs {cost_s:.1f} s (predicted)"
@@ -369,9 +372,21 @@ class Replan:
         turn_tokens = self._triggers.history.mean_turn_tokens
         return drains(view, self._costs, turn_tokens, self._planner.runtime_drain_timeout_s)
 
-    def _steps_to_gain(self, view: ClusterView, changed_at: int) -> int:
+    def _steps_to_gain(self, view: ClusterView, changed_at: int, gain_ratio: float) -> int:
+        remaining = self._config.total_steps - view.trainer.version
+        plain = self._planner.plain_gain_ratio
+        if plain is not None and gain_ratio >= plain and self._knows_most_lengths(view):
+            return remaining
         lasted = max(self._planner.plan_interval, view.trainer.version - changed_at)
-        return min(lasted, self._config.total_steps - view.trainer.version)
+        return min(lasted, remaining)
+
+    def _knows_most_lengths(self, view: ClusterView) -> bool:
+        """Whether most of the batches that began together have finished. Before that, only short ones are known.
+
+        The trainer then waits for the stragglers, so this is also when a restart costs least.
+        """
+        num_trained = view.trainer.version - view.first_version
+        return self._triggers.history.is_settled or num_trained >= _MOSTLY_KNOWN * self._first_batches
 
     def _cost_s(self, change: Transition, leaving: Drains) -> float:
         if self._planner.reconfiguration_cost_s is not None:

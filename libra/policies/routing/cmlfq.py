@@ -151,6 +151,7 @@ class Cmlfq:
         buckets = config.cmlfq_buckets
         self._names = [bucket.name for bucket in buckets]
         self._tps = [bucket.tp for bucket in buckets]
+        self._bucket_sizes = config.bucket_sizes
         self._limits = [bucket.max_tokens for bucket in buckets]
         self._level_tokens = config.cmlfq_level_tokens
         self._start = config.start_bucket()
@@ -176,8 +177,10 @@ class Cmlfq:
         match event:
             case ev.TrajectoryFinished():
                 self._jobs.pop(event.trajectory_id, None)
-            case ev.ReplicaReady() if others_are_waking(view):
-                return ()
+            case ev.ReplicaReady() | ev.ReplicaStopped():
+                self._tps = self._bucket_sizes({each.tp for each in view.replicas.values() if each.wanted})
+                if type(event) is ev.ReplicaReady and others_are_waking(view):
+                    return ()
             case _:
                 ready = became_ready(event, view)
                 if ready is not None:

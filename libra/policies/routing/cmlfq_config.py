@@ -8,6 +8,7 @@ from typing import Final, Literal
 
 from libra.policies.causal.signals import CHARACTERS_PER_TOKEN, SignalConfig
 from libra.policies.causal.tree import TreeConfig
+from libra.policies.routing._bucket_sizes import derived_sizes
 from libra.policies.routing.buckets import DEFAULT_BUCKETS, Bucket, check_buckets
 
 _SMALL_TOKENS: Final = 500
@@ -71,6 +72,9 @@ class CmlfqConfig:
     """Count the tools' outputs in the remaining length, beside the generated tokens."""
     cmlfq_predict_start: bool = False
     """Start a trajectory in the bucket of the total length that the trees predict, if they agree on one."""
+    cmlfq_buckets_follow_plan: bool | None = None
+    """Take the buckets' TP sizes from the replicas whenever a bucket would have none; null does so for the default
+    buckets only."""
 
     def __post_init__(self) -> None:
         check_buckets(self.cmlfq_buckets, "cmlfq_buckets")
@@ -100,13 +104,14 @@ class CmlfqConfig:
 
     def check_replicas(self, tp_degrees: Collection[int]) -> None:
         """Raise ValueError where the replicas that a run begins with leave a bucket, or a replica, without work."""
-        named = {tp for bucket in self.cmlfq_buckets for tp in bucket.tp}
-        for bucket in self.cmlfq_buckets:
-            if not set(bucket.tp) & set(tp_degrees):
+        sizes = self.bucket_sizes(tp_degrees)
+        named = {tp for tps in sizes for tp in tps}
+        for bucket, tps in zip(self.cmlfq_buckets, sizes, strict=True):
+            if not set(tps) & set(tp_degrees):
                 raise ValueError(
                     f"cmlfq_buckets: bucket {bucket.name} has tp {_listed(bucket.tp)}, and there are replicas "
                     f"of tp {_listed(tp_degrees)} only; fix its tp, or add an instance to "
-                    "heterogeneous_rollout.instances"
+                    "heterogeneous_rollout.instances, or set cmlfq_buckets_follow_plan: true"
                 )
         left = set(tp_degrees) - named
         if left and not self.enable_fallback:
@@ -114,6 +119,15 @@ class CmlfqConfig:
                 f"cmlfq_buckets: no bucket has tp {_listed(left)}, so these replicas would stay idle; name it "
                 "in a bucket, or set enable_fallback: true"
             )
+
+    def bucket_sizes(self, tp_degrees: Collection[int]) -> list[tuple[int, ...]]:
+        """Return the TP sizes of each bucket, in a pool with replicas of these sizes."""
+        follows = self.cmlfq_buckets_follow_plan
+        if follows is None:
+            follows = tuple(self.cmlfq_buckets) == DEFAULT_BUCKETS
+        if follows:
+            return derived_sizes(self.cmlfq_buckets, tp_degrees)
+        return [bucket.tp for bucket in self.cmlfq_buckets]
 
     def start_bucket(self) -> int:
         """Index of the bucket in which a trajectory starts that nothing is known of."""
