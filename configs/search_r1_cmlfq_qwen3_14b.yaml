@@ -10,6 +10,7 @@ workload:
   environment: {kind: search_r1, dialogue: {max_turns: 5}}
 executor:
   sampling: {max_new_tokens: 2048}
-  # Engines started by hand, of TP 4, 2 and 2; VLLM_ENDPOINTS names others. `--launcher local|slurm` starts its own.
+  # Four engines of TP 4, started by hand; VLLM_ENDPOINTS names others. `--launcher local|slurm` starts its own.
   launcher: static
-  engines: {endpoints: ["http://127.0.0.1:8000", "http://127.0.0.1:8001", "http://127.0.0.1:8002"]}
+  engines:
+    endpoints: ["http://127.0.0.1:8000", "http://127.0.0.1:8001", "http://127.0.0.1:8002", "http://127.0.0.1:8003"]

@@ -1,7 +1,8 @@
-# What the jobs of docs/reference/cluster_manual.md share: three nodes of eight GPUs, two that train and one with three engines.
+# What the jobs of docs/reference/cluster_manual.md share: three nodes of eight GPUs.
+# Each job starts from the split that `libra search --static` finds for it on H200.
 # MODEL_PATH names the model; docs/reference/environment.md lists the other variables that override this file.
 cluster: {num_nodes: 3, gpus_per_node: 8}
-train_gpus: 16
+train_gpus: 8
 trainer: {recompute: auto, logits_chunk_tokens: 4096}
 total_steps: 100
 batch_size: 192
@@ -10,11 +11,11 @@ max_concurrent_rollouts: 384
 max_head_offpolicyness: 4
 heterogeneous_rollout:
   enabled: true
-  instances: [{tp: 4}, {tp: 2, count: 2}]
+  instances: [{tp: 4, max_count: 4}] # fewer beside a larger TRAIN_GPUS
   max_model_len: 32768
   scheduling:
     scheduler_type: cmlfq
-    max_queue_length: 128 # a third of the rollouts: beyond it short ones spill over to TP 4
+    max_queue_length: 128 # a third of the rollouts: beyond it a bucket spills over to the others
 global_resource_planner:
   enabled: true
   initial_allocation_strategy: configured

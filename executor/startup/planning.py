@@ -22,6 +22,7 @@ from libra.config._launchers import abilities_of
 from libra.config._runnable.planning import abilities_of_trainer, check_plan_exists
 from libra.config._runnable.planning import forced_plan as forced_plan  # released under this module
 from libra.config.document import Document, Tree
+from libra.config.job._bucket_cost import bucket_warnings
 from libra.config.planning import (
     PLANNED,
     PLANNED_BEFORE,
@@ -172,6 +173,7 @@ def planning_note(resolved: Resolved) -> str:
     """What a person should know of the planning of this run, in one line; empty where there is none."""
     ignored = resolved.experiment.global_resource_planner.ignored.replace("global_resource_planner.", "")
     notes = (_lending_note(resolved), _plans_note(resolved), *_missing_settings(resolved), ignored)
+    notes += tuple(bucket_warnings(resolved))
     return "; ".join(filter(None, notes))
 
 

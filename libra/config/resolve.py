@@ -20,6 +20,7 @@ from libra.config.job._backend import with_real_backend
 from libra.config.job._engines.api_server import with_real_api_server
 from libra.config.job._engines.kv_cache import with_real_kv_cache
 from libra.config.job._executor_block import executor_settings, with_derived_settings
+from libra.config.job._max_count import expand_max_counts, has_max_count
 from libra.config.job._origins import with_choices_named
 from libra.config.job._profiles import with_profile
 from libra.config.job.trainer_spec import SYNC_MODE, is_stored, unified, without_aliases
@@ -230,6 +231,9 @@ def _resolved(document: Document, blocks: Mapping[str, type[Any]]) -> Resolved:
     runs = "executor" in blocks
     if not is_stored(document):
         check_sizes(document)
+    if has_max_count(document):  # Programs may resolve a file that no command has completed.
+        document = document.copy()
+        expand_max_counts(document)
     document = with_profile(document, runs=runs)
     document = unified(with_implied_settings(document), runs=runs)
     tree = dict(document.tree)

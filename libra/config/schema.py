@@ -183,7 +183,7 @@ class InstanceConfig:
     tp: int
     """Tensor-parallel size."""
     count: int = 1
-    """Number of replicas of this size."""
+    """Number of replicas of this size. With `max_count` in its place, as many of them as fit beside the trainer."""
     dp: int = 1
     """Data-parallel attention ranks of `tp` GPUs each, over all of which a mixture's experts are spread."""
 

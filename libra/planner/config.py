@@ -124,8 +124,10 @@ class PlannerConfig(ElasticHybridConfig):
     correct_by_measured_steps: bool | None = None
     """Scale the predictions for plans and loans to the run's own step times; null does so in real jobs only."""
     plain_gain_ratio: float | None = 0.08
-    """A plan that saves this share of a step may repay its change over the whole rest of the run; null gives every
-    plan only as many steps as the current one has lasted."""
+    """A plan that saves this share of a step may repay its change over the rest of the run, unless lengths drift;
+    null gives every plan only as many steps as the current one has lasted."""
+    length_trend: Literal["linear", "exponential"] = "linear"
+    """How growing lengths are expected to continue."""
 
     def __post_init__(self) -> None:
         ElasticHybridConfig.__post_init__(self)

@@ -11,6 +11,7 @@ from typing import Protocol
 
 import numpy as np
 
+from libra.config.job._bucket_cost import bucket_warnings
 from libra.config.job._concurrency import concurrency_warnings
 from libra.config.job._margins import error_of
 from libra.config.planning import with_initial_plan
@@ -222,7 +223,11 @@ def _run_info(
             code_hash=known.code_hash,
             compiled=compiled.in_use,
             notes=tuple(notes),
-            warnings=(*findings.warnings, *concurrency_warnings(resolved, wanted)),
+            warnings=(
+                *findings.warnings,
+                *bucket_warnings(resolved),
+                *concurrency_warnings(resolved, wanted),
+            ),
             job=findings.marks,
             cell=known.cell,
             calibration_id=known.calibration_id or priced_by(resolved),

@@ -116,7 +116,11 @@ def as_recorded(config: Tree, roles: Container[str]) -> Tree:
     if config.get("stream_training") and config.get("colocate"):
         config = {"streaming_rule": "small_parts", **config}  # No release up to 0.5 stored this key.
     if isinstance(config.get(_PLANNER), dict):
-        earlier = {"correct_by_measured_steps": False, "plain_gain_ratio": None}
+        earlier = {
+            "correct_by_measured_steps": False,
+            "plain_gain_ratio": None,
+            "length_trend": "exponential",
+        }
         config = {**config, _PLANNER: {**earlier, **config[_PLANNER]}}
     if "planning" in roles or not isinstance(config.get("policies"), dict):
         return dict(config)

@@ -14,7 +14,7 @@ Memory: the last `_LOOK_BACK` x `most` trajectories, and a sum for each group un
 
 from collections import deque
 from dataclasses import dataclass
-from math import exp, log
+from math import exp, inf, log
 from typing import Final, NamedTuple, TypeAlias
 
 import numpy as np
@@ -105,12 +105,26 @@ class Trend:
         sure = 1.0 - _CLEAR**2 * error_squared / slope**2
         return steps * slope * sure * _USUAL_SLOPE**2 / (_USUAL_SLOPE**2 + error_squared)
 
+    def _level(self, step: float) -> float:
+        """Return the length at a step, relative to that at the middle of the fit.
+
+        Published runs grow about linearly, so the line through logarithms would overshoot. Below the middle it is
+        kept, since a length cannot fall to zero.
+        """
+        change = self.change(step - self._step)
+        return 1.0 + change if change > 0.0 else exp(change)
+
+    def linear_factor(self, start: float, end: float) -> float:
+        """Return the factor by which lengths change between two steps."""
+        return self._level(end) / self._level(start)
+
 
 class LengthHistory:
     """See the module. most: trajectories that the planner is given. ahead_steps: batches beyond the newest for which
-    lengths are expected. batch_size: trajectories of a train step."""
+    lengths are expected. batch_size: trajectories of a train step. is_linear: trends continue as straight lines."""
 
-    def __init__(self, most: int, ahead_steps: float, batch_size: int) -> None:
+    def __init__(self, most: int, ahead_steps: float, batch_size: int, is_linear: bool = False) -> None:
+        self._is_linear = is_linear
         self._batch_size = batch_size
         self._most = most
         self._ahead_steps = ahead_steps
@@ -135,6 +149,12 @@ class LengthHistory:
         """Generated in a turn."""
         turns = sum(done.num_turns for _, done in self._recent)
         return sum(done.output_tokens for _, done in self._recent) / turns if turns else 0.0
+
+    def steps_to_change_by(self, factor: float) -> float:
+        """Return the steps in which the fastest clear trend changes its quantity by this factor; inf without one."""
+        trends = (self._trend, self._payload_trend, self._latency_trend)
+        slope = max(abs(trend.change(1.0)) for trend in trends)
+        return log(factor) / slope if slope else inf
 
     def on_event(self, event: ev.Event, view: ClusterView) -> list[float]:
         """Follow trajectories; to be called with every event. Returns mean log outputs of groups newly counted."""
@@ -215,7 +235,7 @@ class LengthHistory:
         prompts, contexts, outputs, turns, waits_s = zip(*finished, strict=True)
         until = self._position + self._ahead_steps
         factors, payload_factors, latency_factors = (
-            {position: exp(trend.change(until - position)) for position in set(positions)}
+            {position: self._factor(trend, position, until) for position in set(positions)}
             for trend in (self._trend, self._payload_trend, self._latency_trend)
         )
         longest = _context_limit(contexts, view)
@@ -231,6 +251,9 @@ class LengthHistory:
             longer.append(context + min(round(payloads * (payload_factors[position] - 1.0)), room))
         waits = tuple(wait_s * latency_factors[at] for at, wait_s in zip(positions, waits_s, strict=True))
         return prompts, tuple(longer), tuple(grown), turns, waits
+
+    def _factor(self, trend: Trend, start: float, end: float) -> float:
+        return trend.linear_factor(start, end) if self._is_linear else exp(trend.change(end - start))
 
     def sizes(self, view: ClusterView) -> TrajectorySizes:
         """The same for the model of a step. Raises UserError for lengths that none can have."""

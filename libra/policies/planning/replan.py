@@ -14,7 +14,7 @@ is applied (`plan_change`) if it gains `min_gain_ratio` and
     (step time now - step time then) * steps until the next change  >  cost of the change
 
 A split that lasted n steps is expected to last n more, at least `plan_interval` and at most to the end of the run.
-A gain of `plain_gain_ratio` is too large for noise or drift to undo, so it counts until the end.
+A gain of `plain_gain_ratio` is too large to be noise, so it counts until the lengths' trend could undo it.
 The cost covers the transition and the recomputed contexts. A real job prices the transition by the
 times that it has measured (`measured`), and steps likewise (`_step_times`). No search starts during a change, a
 replica's restart, or a search whose plan may be applied. A layout under which the trainer failed to start twice
@@ -57,6 +57,8 @@ _LEAST_FOR_DRIFT: Final = 16
 """Groups since the last look, below which a mean of them says nothing."""
 _MAX_FAILED_STARTS: Final = 2
 _MOSTLY_KNOWN: Final = 0.75
+_OTHER_LENGTHS: Final = 1.5
+"""Factor by which lengths must change before a plainly better plan may stop being so."""
 
 
 class _Mean:
@@ -86,7 +88,8 @@ class Triggers:
     def __init__(self, config: PlannerConfig, max_concurrent_rollouts: int, batch_size: int) -> None:
         self._config = config
         self._max_concurrent_rollouts = max_concurrent_rollouts
-        self.history = LengthHistory(config.max_history, config.plan_interval / 2, batch_size)
+        is_linear = config.length_trend == "linear"
+        self.history = LengthHistory(config.max_history, config.plan_interval / 2, batch_size, is_linear)
         # Log outputs of groups since the last look, and those that it had.
         self._since, self._before = _Mean(), _Mean()
         self._looked_at = -1  # train step
@@ -373,12 +376,11 @@ class Replan:
         return drains(view, self._costs, turn_tokens, self._planner.runtime_drain_timeout_s)
 
     def _steps_to_gain(self, view: ClusterView, changed_at: int, gain_ratio: float) -> int:
-        remaining = self._config.total_steps - view.trainer.version
+        lasts: float = max(self._planner.plan_interval, view.trainer.version - changed_at)
         plain = self._planner.plain_gain_ratio
         if plain is not None and gain_ratio >= plain and self._knows_most_lengths(view):
-            return remaining
-        lasted = max(self._planner.plan_interval, view.trainer.version - changed_at)
-        return min(lasted, remaining)
+            lasts = max(lasts, self._triggers.history.steps_to_change_by(_OTHER_LENGTHS))
+        return int(min(lasts, self._config.total_steps - view.trainer.version))
 
     def _knows_most_lengths(self, view: ClusterView) -> bool:
         """Whether most of the batches that began together have finished. Before that, only short ones are known.

@@ -13,6 +13,7 @@ from libra.config._choosing_dp import with_best_layouts
 from libra.config._sources.arguments import say
 from libra.config._workload_facts import with_mean_skipping
 from libra.config.document import Document, apply_overrides
+from libra.config.job._bucket_cost import bucket_cost
 from libra.config.job._completing.candidates import cluster_of
 from libra.config.job._completing.job import Job, job_of
 from libra.config.job._completing.real_job import INSTANCES
@@ -257,6 +258,7 @@ def _has_layouts_of(plan: Plan, problem: Problem) -> bool:
 def _warnings(resolved: Resolved, problem: Problem, sizes: TrajectorySizes, best: Option) -> Iterator[str]:
     """Yield what the plan rests on without the table showing it."""
     yield from plan_warnings(resolved, best.plan, sizes, _cluster(problem) | best.further)
+    yield from bucket_cost(resolved, problem, sizes)
     longest = problem.longest_sequence_tokens
     if count := int((sizes.context_tokens > longest).sum()):
         yield (

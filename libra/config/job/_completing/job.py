@@ -25,6 +25,7 @@ from libra.config.job._completing.real_job import (
 )
 from libra.config.job._completing.remedies import REMEDIES
 from libra.config.job._completing.table import TABLE_KEYS, fill_from_table, has_table
+from libra.config.job._max_count import expand_max_counts
 from libra.config.job._origins import PLANNED, RESUMED, fill
 from libra.config.job._recorded_job import fill_from_record, sample_long_record
 from libra.config.job._short_keys import expand_short_keys
@@ -97,6 +98,7 @@ def complete(
     if is_stored(document):  # A run stored it with every value, and the files that it names may be gone.
         return []
     expand_short_keys(document)
+    expand_max_counts(document)
     fill_from_record(document)
     sample_long_record(document)
     fill_name(document)

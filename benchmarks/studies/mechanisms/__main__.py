@@ -1,0 +1,62 @@
+"""Simulate the whole comparison, print its ratios, and write its table and picture.
+
+    python -m benchmarks.studies.mechanisms [--jobs N] [--out runs/mechanisms] [--publish]
+
+It takes about an hour of CPU time, and resumes where it stopped.
+"""
+
+import argparse
+import shutil
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Final
+
+import pandas as pd
+
+from benchmarks.studies.mechanisms import setups
+from benchmarks.studies.mechanisms.measuring import Study
+from benchmarks.studies.mechanisms.picture import draw, ratios
+from libra.core.errors import UserError
+from libra.record.host import cpu_count
+
+_TABLE: Final = setups.ROOT / "benchmarks/studies/mechanisms/throughput.csv"
+_PICTURE: Final = setups.ROOT / "docs/assets/against_static.png"
+
+
+def main() -> int:
+    """Command line."""
+    parser = argparse.ArgumentParser(
+        prog="python -m benchmarks.studies.mechanisms",
+        description="Mechanisms against the best static split.",
+    )
+    parser.add_argument("--jobs", type=int, default=cpu_count(), help="simulations at a time")
+    parser.add_argument("--out", type=Path, default=Path("runs/mechanisms"))
+    parser.add_argument("--publish", action="store_true", help="also replace the manual's table and picture")
+    args = parser.parse_args()
+    try:
+        table = pd.concat(_tables(Study(args.out, jobs=args.jobs)), ignore_index=True)
+    except UserError as error:
+        print(f"error: {error}", file=sys.stderr)
+        return 2
+    print(ratios(table).to_string(index=False, float_format="{:.3f}".format))
+    table.to_csv(args.out / _TABLE.name, index=False, float_format="%.6g")
+    draw(table).savefig(args.out / _PICTURE.name, dpi=110)
+    print(f"table and picture: {args.out}", file=sys.stderr)
+    for path in (_TABLE, _PICTURE) if args.publish else ():
+        shutil.copy(args.out / path.name, path)
+    return 0
+
+
+def _tables(study: Study) -> Iterator[pd.DataFrame]:
+    splits = {job: study.best_split(job) for job in setups.JOBS}
+    for job, split in splits.items():
+        yield (table := study.from_best_split(job, split))
+        if job == setups.GROWING:
+            yield study.foresight(table)
+    yield study.from_wrong_guess(splits[setups.SEARCH_R1])
+    yield study.pipelines()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
