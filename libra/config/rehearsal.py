@@ -4,6 +4,7 @@ from typing import Any, Final, cast
 
 from libra.config._sources.env_table import CPU_SCALE, PLANNER, ROLLOUT, ROUTER
 from libra.config.document import Document, Tree
+from libra.config.job._origins import fill
 from libra.config.resolve import to_plain
 from libra.config.schema import ClusterConfig
 from libra.config.unchecked import origin_at, router_defaults, value_at
@@ -49,6 +50,9 @@ _CHOICES: Final = (f"{PLANNER}.allowed_rollout_tp", f"{PLANNER}.allowed_train_tp
 """Lists in which a degree stands once."""
 
 
+_BUCKETS: Final = f"{ROUTER}.cmlfq_buckets"
+
+
 def shrink(document: Document, scale: int) -> None:
     """Divide every TP degree and number of GPUs, whoever gave it; none falls below 1, and 0 stays 0."""
     buckets = {
@@ -56,6 +60,9 @@ def shrink(document: Document, scale: int) -> None:
         for name, default in router_defaults(document).items()
         if name.endswith("_buckets") and isinstance(default, tuple)
     }
+    if _BUCKETS in buckets and value_at(document, _BUCKETS) is None:
+        # Once they are divided, the default buckets would pass for given ones.
+        fill(document, {f"{_BUCKETS}_follow_plan": True}, CPU_SCALE.origin)
     defaults = {_NODE: ClusterConfig().gpus_per_node, **buckets}
     for key in (*_SIZES, *_CHOICES, *buckets):
         value, origin = value_at(document, key), origin_at(document, key)

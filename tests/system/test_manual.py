@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import re
 from functools import partial
 
 import pytest
@@ -113,15 +114,17 @@ def test_section_4_swaps_as_written(rehearse):
     "job", [manual.R2E_FIXED, manual.SEARCH_R1, manual.DAPO_MATH], ids=lambda job: job.config
 )
 def test_section_4_can_lend_as_written_and_names_what_is_missing(job, export, monkeypatch):
-    def note():
+    def note(*sets):
         return planning_note(
-            load(argparse.Namespace(experiment=manual.ROOT / job.config, sets=[], launcher="local"))
+            load(argparse.Namespace(experiment=manual.ROOT / job.config, sets=list(sets), launcher="local"))
         )
 
     export(manual.blocks("4.")[0].exports | manual.blocks("4.")[2].exports)
-    assert note().startswith("lends the trainer up to 4 GPUs, beside its process groups; changes replicas")
-    export({"GRP_INITIAL_ROLLOUT_TP_LIST": "4:2:2"})
-    assert note().startswith("can lend nothing under this split: the router's buckets")
+    assert re.match(r"lends the trainer up to \d+ GPUs, beside its process groups; changes replicas", note())
+    export({"GRP_INITIAL_ROLLOUT_TP_LIST": "4:2:2", "TRAIN_GPUS": "16"})
+    assert note().startswith("lends the trainer up to 4 GPUs")
+    fixed = "heterogeneous_rollout.scheduling.cmlfq_buckets_follow_plan=false"
+    assert note(fixed).startswith("can lend nothing under this split: the router's buckets")
     for name in ("GRP_DYNAMIC_RECONFIG_ENABLED", "GRP_ELASTIC_HYBRID_PLANNING_ENABLED"):
         monkeypatch.delenv(name)
         assert f"also set {name}=1" in note()

@@ -177,6 +177,8 @@ def test_a_job_with_cmlfq_and_no_replicas_is_planned_with_a_replica_for_each_buc
     job |= {"heterogeneous_rollout": {"max_model_len": 16384, "scheduling": {"scheduler_type": "cmlfq"}}}
     job |= {"workload": {"kind": "preset", "preset": "polytrace_search", "max_context_tokens": 16384}}
     assert main(["plan", written(job), "--write", "planned.yaml"]) == 0
+    job["heterogeneous_rollout"]["scheduling"]["cmlfq_buckets_follow_plan"] = False
+    assert main(["plan", written(job), "--write", "planned.yaml"]) == 0
     assert len(sim.check("planned.yaml").values.loc["heterogeneous_rollout.instances", "value"]) > 1
 
 

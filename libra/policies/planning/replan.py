@@ -231,7 +231,6 @@ class Replan:
         self._costs = costs
         self._transitions = transitions
         self._layout = train_layout
-        self._first_batches = problem.cycle.num_steps
         self._triggers = Triggers(self._planner, config.max_concurrent_rollouts, config.batch_size)
         self._borrower = Borrower(self._planner, problem, transitions, config.total_steps)
         self._measured = Measurements(transitions) if train_layout.implementation == "libra" else None
@@ -388,7 +387,8 @@ class Replan:
         The trainer then waits for the stragglers, so this is also when a restart costs least.
         """
         num_trained = view.trainer.version - view.first_version
-        return self._triggers.history.is_settled or num_trained >= _MOSTLY_KNOWN * self._first_batches
+        is_settled = self._triggers.history.is_settled
+        return is_settled or num_trained >= _MOSTLY_KNOWN * self._borrower.problem.cycle.num_steps
 
     def _cost_s(self, change: Transition, leaving: Drains) -> float:
         if self._planner.reconfiguration_cost_s is not None:

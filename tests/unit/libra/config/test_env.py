@@ -68,6 +68,7 @@ EXAMPLES = {
 def test_each_row_sets_keys_that_exist(row):
     text = EXAMPLES.get(row.name) or EXAMPLES.get(row.kind) or row.kind.wanted.split()[-1]
     beside = {"MODEL_ARCH_CONFIG": "Qwen3-4B", "R2E_DATA_PATH": "x", "SEARXNG_URL": "http://b"}
+    beside |= {"TRAIN_GPUS": "16", "GRP_INITIAL_ROLLOUT_TP_LIST": "4:2:2"}
     resolved, notes = loaded(file=CONFIGS[row.workload or "dapo_math"], **(beside | {row.name: text}))
     find_environment(resolved.experiment.workload.environment, resolved.document)
     assert set(row.keys.split()) <= {key for key, _, origin in resolved.origins() if origin == row.origin}
@@ -107,7 +108,7 @@ def test_a_tp_list_keeps_its_order(text):
         ("GRP_INITIAL_ROLLOUT_TP_LIST", "4::2", "such as 4:2:2"),
         ("GRP_INITIAL_ROLLOUT_TP_LIST", "4:0", "such as 4:2:2"),
         ("GRP_INITIAL_ROLLOUT_TP_LIST", "3:2", "TP 3 does not divide a node of 8"),
-        ("GRP_INITIAL_ROLLOUT_TP_LIST", "4:4:2", "10 GPUs do not fit on 3 nodes of 8 beside 16 that train"),
+        ("GRP_INITIAL_ROLLOUT_TP_LIST", "8:8:4:2", "22 GPUs do not fit on 3 nodes of 8 beside 4 that train"),
         ("GRP_FORCE_ROLLOUT_TP_LIST", "16", "TP 16 does not divide"),
         ("GRP_FORCE_ROLLOUT_TP_LIST", "8:8:8:2", "26 GPUs do not fit"),
         ("GRP_INTERVALL", "1", "the nearest is GRP_INTERVAL "),
@@ -173,7 +174,8 @@ def test_a_rehearsal_divides_all_sizes_and_shows_it():
         [1, 1],
         [1],
     )
-    assert [bucket["tp"] for bucket in values[f"{ROUTER}.cmlfq_buckets"][0]] == [[1], [1]]
+    assert [bucket["tp"] for bucket in values[f"{ROUTER}.cmlfq_buckets"][0]] == [[1], [1, 2]]
+    assert values[f"{ROUTER}.cmlfq_buckets_follow_plan"] == (True, "$LIBRA_CPU_SCALE")
     by_default = shown(SCHEDULER_TYPE="la_mlfq", LIBRA_CPU_SCALE="2")[f"{ROUTER}.la_mlfq_buckets"][0]
     assert [bucket["tp"] for bucket in by_default] == [[1], [2, 4]]
 
@@ -181,7 +183,7 @@ def test_a_rehearsal_divides_all_sizes_and_shows_it():
 def test_a_pool_that_is_not_heterogeneous_has_one_degree_in_plans_too():
     off = "heterogeneous_rollout.enabled=false"
     with pytest.raises(UserError, match="enabled is false, and instances differ in tp"):
-        loaded(off)
+        loaded(off, GRP_INITIAL_ROLLOUT_TP_LIST="4:2:2")
     resolved, _ = loaded(off, GRP_INITIAL_ROLLOUT_TP_LIST="2:2", SCHEDULER_TYPE="load_balance")
     assert problem_of(resolved).constraints.mixes == ((2,), (4,))
 

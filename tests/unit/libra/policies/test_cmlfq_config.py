@@ -99,7 +99,7 @@ def test_a_bucket_without_replicas_is_refused_when_the_experiment_is_loaded():
     with pytest.raises(
         UserError, match=r"scheduling\.cmlfq_buckets: bucket long has tp 4, 8, and there are"
     ) as error:
-        experiment((1, 2))
+        experiment((1, 2), cmlfq_buckets_follow_plan=False)
     assert "replicas of tp 1, 2 only; fix its tp, or add an instance to" in str(error.value)
     assert "\n" not in str(error.value)
 
