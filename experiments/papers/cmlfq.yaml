@@ -1,4 +1,4 @@
-# The fourth rung of ../ablation_ladder.yaml with `cmlfq`, set as in configs/base/cluster_24gpu.yaml. The published
+# The fourth rung of ../ablation_ladder.yaml with `cmlfq`, whose long bucket also takes small replicas. The published
 # figures come from digests of arXiv 2606.03077, not from the paper. The ladder's 1.15 was known beforehand.
 base_config: ../ablation_ladder.yaml
 name: papers_cmlfq

@@ -203,6 +203,11 @@ def test_a_trainer_changes_its_size_by_replicas_and_its_layout_by_a_checkpoint()
     assert cost.resize(layout, TrainLayout(tp=8, dp=2)) == JoinTime(0.0, restart_s)
 
 
+def test_a_trainer_may_shrink_below_the_gpus_that_its_experts_had():
+    cost = change(model="Qwen3-30B-A3B")
+    assert cost.resize(TrainLayout(dp=16, ep=4), TrainLayout(tp=2, cp=2, dp=2, ep=8)) == cost.restart()
+
+
 def test_checkpoints_by_bytes():
     cost = change()
     gib = 14 * cost.sync.model.num_params / GIB

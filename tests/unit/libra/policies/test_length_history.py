@@ -162,3 +162,12 @@ def test_a_straight_line_is_followed():
     for step in range(10):
         trend.add(step, 3.0 + 0.5 * step)
     assert trend.change(4) == pytest.approx(2.0)
+
+
+def test_linear_growth_is_carried_on_without_overshooting():
+    trend, rng = Trend(), np.random.default_rng(0)
+    for step in np.repeat(np.arange(20), 64):
+        trend.add(step, np.log(500 + 95 * step) + rng.normal(0, 0.3))
+    true = (500 + 95 * 33) / (500 + 95 * 10)
+    assert trend.linear_factor(10, 33) == pytest.approx(true, rel=0.15)
+    assert np.exp(trend.change(23)) > 1.8 * true

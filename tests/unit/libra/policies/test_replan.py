@@ -49,9 +49,10 @@ def test_the_next_plan_may_use_its_gpus():
     [
         ({"min_gain_ratio": 0.6}, "it gains 1.0 s a step (predicted), and the least gain is 1.2 s"),
         (
-            {"reconfiguration_cost_s": 99.0, "plan_interval": 20},
+            {"reconfiguration_cost_s": 99.0, "plan_interval": 20, "plain_gain_ratio": 0.6},
             "it gains 20.0 s in 20 steps, and costs 99.0 s (predicted)",
         ),
+        ({"reconfiguration_cost_s": 99.0}, "it gains 96.0 s in 96 steps, and costs 99.0 s (predicted)"),
         ({"runtime_manage_rollout_processes": False}, "runtime_manage_rollout_processes rules it out"),
         ({"runtime_rollout_reconfigure_strategy": "blue_green"}, "blue_green needs spare GPUs"),
     ],
