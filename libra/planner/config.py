@@ -128,6 +128,8 @@ class PlannerConfig(ElasticHybridConfig):
     null gives every plan only as many steps as the current one has lasted."""
     length_trend: Literal["linear", "exponential"] = "linear"
     """How growing lengths are expected to continue."""
+    spread_after_change: bool = True
+    """After a change, the router places again what has gathered on the replicas that were up meanwhile."""
 
     def __post_init__(self) -> None:
         ElasticHybridConfig.__post_init__(self)

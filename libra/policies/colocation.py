@@ -5,7 +5,7 @@ weights. Turns in flight when a replica goes to sleep keep their tokens. They re
 GPUs of its own and never sleeps, or after the wake-up.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from math import ceil
 
 from libra.core._bookkeeping.ranks import dp_ranks_by_replica
@@ -63,19 +63,24 @@ def free_dp_ranks(view: ClusterView) -> tuple[int, ...]:
 
 
 class Spreading:
-    """After a wake-up, hands the trajectories that have gathered on the dedicated replicas back to the router."""
+    """Hands the trajectories that have gathered on some replicas, while others were down, back to the router."""
 
-    def __init__(self) -> None:
+    def __init__(self, reason: str = _SPREAD) -> None:
+        self._reason = reason
         self._aborted: set[TrajectoryId] = set()
 
     def after_wake(self, view: ClusterView) -> Iterator[Action]:
         """Once all are up, each dedicated replica keeps its share by GPUs, of long and short contexts alike."""
         if any(each.status is not ReplicaStatus.READY for each in shared_replicas(view)):
             return
+        yield from self.from_replicas(view.trainer.dedicated_replicas, view)
+
+    def from_replicas(self, replica_ids: Iterable[ReplicaId], view: ClusterView) -> Iterator[Action]:
+        """Each of these ready replicas keeps its share by GPUs, of long and short contexts alike."""
         self._aborted.clear()
         ready = [each for each in view.replicas.values() if each.status is ReplicaStatus.READY]
         per_gpu = sum(each.num_resident for each in ready) / sum(each.tp for each in ready)
-        for replica_id in view.trainer.dedicated_replicas:
+        for replica_id in replica_ids:
             here = [each for each in view.trajectories.values() if each.replica_id == replica_id]
             kept = per_gpu * view.replicas[replica_id].tp / max(1, len(here))
             for i, trajectory in enumerate(sorted(here, key=lambda each: -each.prompt_tokens)):
@@ -83,13 +88,13 @@ class Spreading:
                     continue
                 if trajectory.place is Place.GENERATING:
                     self._aborted.add(trajectory.trajectory_id)
-                    yield AbortTurn(trajectory.trajectory_id, trajectory.submit_id, _SPREAD)
+                    yield AbortTurn(trajectory.trajectory_id, trajectory.submit_id, self._reason)
                 else:
-                    yield EvictTrajectory(trajectory.trajectory_id, _SPREAD)
+                    yield EvictTrajectory(trajectory.trajectory_id, self._reason)
 
     def after_turn(self, trajectory_id: TrajectoryId, view: ClusterView) -> Iterator[Action]:
         """A turn has failed, perhaps because it was aborted here."""
         if trajectory_id in self._aborted:
             self._aborted.remove(trajectory_id)
             if trajectory_id in view.trajectories:
-                yield EvictTrajectory(trajectory_id, _SPREAD)
+                yield EvictTrajectory(trajectory_id, self._reason)

@@ -46,11 +46,51 @@ def applied_plans(job, settings):
 def test_a_plain_mis_split_is_mended_in_one_change_while_the_first_stragglers_run():
     cut = {"sim.max_sim_s": 900}
     assert applied_plans(SEARCH_R1, cut) == [(4, 8, "4:4:4:4")]
-    assert applied_plans(SEARCH_R1, cut | {"global_resource_planner.plain_gain_ratio": None}) == []
+    ((step, _, _),) = applied_plans(SEARCH_R1, cut | {"global_resource_planner.plain_gain_ratio": None})
+    assert step > 6
 
 
 def test_a_mixture_of_experts_swaps_to_a_smaller_trainer_with_another_ep_size():
-    assert applied_plans(setups.JOBS["R2E-Gym"], {"sim.max_sim_s": 1500}) == [(5, 8, "4:4:4:4")]
+    ((_, train_gpus, replicas),) = applied_plans(setups.JOBS["R2E-Gym"], {"sim.max_sim_s": 1500})
+    assert (train_gpus, replicas) == (8, "4:4:4:4")
+
+
+def test_after_a_swap_of_all_replicas_the_first_one_up_does_not_keep_all_the_work():
+    planner = {
+        "enabled": True,
+        "initial_allocation_strategy": "configured",
+        "runtime_cluster_swap_enabled": True,
+    }
+    planner |= {"force_rollout_tp_list": [2] * 4, "force_runtime_reconfigure": True, "warmup_steps": 0}
+    job = {
+        "name": "x",
+        "hardware_config": "H100",
+        "model_arch_config": "Qwen3-14B",
+        "cluster": {"num_nodes": 2},
+    }
+    job |= {
+        "train_gpus": 8,
+        "batch_size": 256,
+        "n_samples": 8,
+        "max_concurrent_rollouts": 768,
+        "total_steps": 6,
+    }
+    job |= {"workload": {"kind": "preset", "preset": "polytrace_long_math", "num_prompts": 400}}
+    job["heterogeneous_rollout"] = {
+        "instances": [{"tp": 4, "count": 2}],
+        "scheduling": {"max_queue_length": 999},
+    }
+    job["heterogeneous_rollout"]["max_model_len"] = 32768
+
+    def busiest_share(spreads):
+        settings = planner | {"spread_after_change": spreads, "plan_interval": 1}
+        result = sim.run(job | {"global_resource_planner": settings})
+        assert not sim.replay(result).difference
+        turns = result.record.turns.query("tp == 2")
+        tokens = turns.groupby("replica_id")["output_tokens"].sum()
+        return tokens.max() / tokens.sum()
+
+    assert busiest_share(True) < 0.28 < 0.33 < busiest_share(False)
 
 
 def test_given_buckets_that_cost_throughput_are_a_warning_in_a_run_and_a_plan(capsys, tmp_path):

@@ -120,6 +120,7 @@ def as_recorded(config: Tree, roles: Container[str]) -> Tree:
             "correct_by_measured_steps": False,
             "plain_gain_ratio": None,
             "length_trend": "exponential",
+            "spread_after_change": False,
         }
         config = {**config, _PLANNER: {**earlier, **config[_PLANNER]}}
     if "planning" in roles or not isinstance(config.get("policies"), dict):

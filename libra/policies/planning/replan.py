@@ -35,7 +35,7 @@ import numpy as np
 from libra.core import events as ev
 from libra.core.actions import Action, DeclinePlan, SolvePlan
 from libra.core.errors import UserError
-from libra.core.ids import ReplicaId
+from libra.core.ids import ReplicaId, ReplicaStatus
 from libra.core.views import ClusterView
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.training.layout import TrainLayout
@@ -46,6 +46,7 @@ from libra.planner.placement import Placement, adopt
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.transition import Transition, plan_transition
+from libra.policies.colocation import Spreading
 from libra.policies.planning._step_times import StepTimes
 from libra.policies.planning.borrowing import Borrower
 from libra.policies.planning.lending import Drains, Lending, drains
@@ -56,6 +57,9 @@ from libra.policies.planning.plan_change import PlanChange, all_serve
 _LEAST_FOR_DRIFT: Final = 16
 """Groups since the last look, below which a mean of them says nothing."""
 _MAX_FAILED_STARTS: Final = 2
+_CROWDED: Final = 1.5
+_FEW: Final = 8
+"""So many trajectories decode nearly as fast as one."""
 _MOSTLY_KNOWN: Final = 0.75
 _OTHER_LENGTHS: Final = 1.5
 """Factor by which lengths must change before a plainly better plan may stop being so."""
@@ -211,10 +215,17 @@ class _Cluster:
     gpus_per_node: int
 
 
+def _crowded(view: ClusterView) -> list[ReplicaId]:
+    """Return the replicas that took the others' work, because they stayed up or came up first."""
+    ready = view.replicas_in(ReplicaStatus.READY)
+    per_gpu = sum(each.num_resident for each in ready) / max(1, sum(each.tp for each in ready))
+    return [each.replica_id for each in ready if each.num_resident > max(_FEW, _CROWDED * per_gpu * each.tp)]
+
+
 class Replan:
     """See the module."""
 
-    ignores = frozenset({ev.TurnFinished, ev.TrajectoryArrived, ev.TurnFailed})
+    ignores = frozenset({ev.TurnFinished, ev.TrajectoryArrived})
 
     def __init__(
         self,
@@ -238,10 +249,13 @@ class Replan:
         corrects = self._measured is not None if corrects is None else corrects
         self._step_times = StepTimes(problem, train_layout) if corrects else None
         self._searching = False
+        self._spreading = Spreading("the new replicas serve")
         self._changes: PlanChange | None = None  # from the first train step with all replicas up
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
         """Look for a better plan after a train step, or for replicas to lend; apply a plan that is found."""
+        if isinstance(event, ev.TurnFailed):
+            return self._spreading.after_turn(event.trajectory_id, view)
         self._triggers.on_event(event, view)
         if self._step_times is not None:
             self._step_times.on_event(event, view)
@@ -267,6 +281,8 @@ class Replan:
         yield from changes.lending.on_event(now, event, view)
         if changes.is_under_way:
             yield from changes.on_event(now, event, view)
+            if self._planner.spread_after_change and not changes.is_under_way and (crowded := _crowded(view)):
+                yield from self._spreading.from_replicas(crowded, view)
         else:
             yield from self._answer(now, event, view, changes)
 
