@@ -1,12 +1,14 @@
 """Write the results that version 2 of the benchmark ships, and check that its scenarios and rankings hold.
 
-    python -m benchmarks.suite write [--reference NAME] [--jobs N]
+    python -m benchmarks.suite setups [--scenario NAME] [--jobs N]
+    python -m benchmarks.suite write [--reference NAME] [--scenario NAME] [--jobs N]
+    python -m benchmarks.suite seeds [--scenario NAME] [--jobs N]
     python -m benchmarks.suite halves
-    python -m benchmarks.suite seeds
 
-`write` simulates the references, and rewrites `experiments/benchmark/v2/references.json` and the manual's plot.
-`halves` runs the default policies of each scenario on half of its GPUs. `seeds` runs the ranked references on five
-other seeds, and lists the pairs that the shipped results call apart and that change places there.
+`setups` compares each scenario's setups with the winner of a search, and stores the winner for `sync`. `write`
+simulates the references, and rewrites `experiments/benchmark/v2/references.json` and the manual's plot. `seeds` runs
+the ranked references on four other seeds and at three times the steps. It stores the pairs that are no longer apart
+as ties, and fails if one changes places. `halves` runs the default policies of each scenario on half of its GPUs.
 The exit status is 1 if a check fails.
 """
 
@@ -15,24 +17,24 @@ import logging
 import sys
 import tempfile
 import warnings
-from collections.abc import Iterable, Mapping
-from itertools import combinations
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from statistics import geometric_mean
 from typing import Any, Final
 
-import sim
+from benchmarks._suite_setups import check_setups, throughput
+from benchmarks._suite_ties import check_pairs
 from libra.core.errors import ResultWarning
 from libra.record.results._plots.style import png_bytes
 from sim._benchmark import shipped, suite
-from sim._benchmark.ratios import THROUGHPUT, paired_ratio
+from sim._benchmark.ratios import THROUGHPUT
 from sim._benchmark.result import BenchmarkResult, Outcome
 from sim._benchmark.runner import Simulations
+from sim._benchmark.suite import Scenario
 from sim.runner.provenance import provenance
 from sim.sweeps.execute import LocalProcesses
 
 PLOT: Final = Path(__file__).resolve().parents[1] / "docs" / "assets" / "benchmark.png"
-OTHER_SEEDS: Final = range(9300, 9305)
 MOST_ON_HALF: Final = 0.9
 """Of a scenario's throughput, the most that half of its GPUs may give."""
 _INSTANCES: Final = "heterogeneous_rollout.instances"
@@ -44,24 +46,29 @@ def shipped_outcomes() -> list[Outcome]:
     return [each for outcomes in stored.values() for each in outcomes]
 
 
-def write(methods: Iterable[str], jobs: int) -> int:
-    """Simulate these references, and store their outcomes."""
-    scenarios, references = list(suite.read_scenarios("v2").values()), suite.read_references()
+def write(methods: Iterable[str], jobs: int, scenarios: Sequence[Scenario] = ()) -> int:
+    """Simulate these references, by default in all scenarios, and store their outcomes."""
+    known = list(suite.read_scenarios("v2").values())
+    chosen, references = scenarios or known, suite.references_for(known)
     with tempfile.TemporaryDirectory() as folder:
-        simulations = Simulations(Path(folder), provenance(print), LocalProcesses(jobs), fresh=False)
         for method in methods:
-            sweep = suite.accepted_setups(method, references[method], scenarios)
-            shipped.write(simulations.outcomes(method, sweep, scenarios))
-    result = BenchmarkResult(shipped_outcomes(), "", Path())
+            sweep = suite.accepted_setups(method, references[method], chosen)
+            shipped.write(_simulations(folder, jobs).outcomes(method, sweep, chosen))
+    result = BenchmarkResult(shipped_outcomes(), "", Path(), ties=shipped.read_ties())
     PLOT.write_bytes(png_bytes(result.plot()))
     print(result)
     return 0
 
 
-def throughput(settings: Mapping[str, Any], seeds: Iterable[int]) -> float:
-    """Return the geometric mean over the seeds."""
-    runs = (sim.run({}, set=settings, seed=seed, record="summary") for seed in seeds)
-    return geometric_mean(run.record.summary[THROUGHPUT] for run in runs)
+def other_seeds(scenarios: Sequence[Scenario] = (), jobs: int = 1) -> int:
+    """Print how many pairs are called apart, and each that is not so on other seeds and in longer runs."""
+    outcomes = [each for each in shipped_outcomes() if not scenarios or each.scenario in scenarios]
+    with tempfile.TemporaryDirectory() as folder:
+        return check_pairs(outcomes, _simulations(folder, jobs))
+
+
+def _simulations(folder: str, jobs: int) -> Simulations:
+    return Simulations(Path(folder), provenance(print), LocalProcesses(jobs), fresh=False)
 
 
 def halved(setup: Mapping[str, Any]) -> dict[str, Any]:
@@ -87,49 +94,24 @@ def halves() -> int:
     return int(worst > MOST_ON_HALF)
 
 
-def other_seeds() -> int:
-    """Print how many pairs are called apart, and each that has the other order on other seeds."""
-    outcomes, references = shipped_outcomes(), suite.read_references()
-    verdicts = BenchmarkResult(outcomes, "", Path()).frame["verdict"]
-    ranked = [
-        each for each, verdict in zip(outcomes, verdicts, strict=True) if verdict not in ("", "not ranked")
-    ]
-    num_reversed = 0
-    for name in suite.read_scenarios("v2"):
-        own = [each for each in ranked if each.scenario.name == name]
-        speeds = {
-            each.method: throughput(
-                {**each.scenario.setups[each.setup], **references[each.method]}, OTHER_SEEDS
-            )
-            for each in own
-        }
-        pairs = [(a.method, b.method, paired_ratio([(a.runs, b.runs)])) for a, b in combinations(own, 2)]
-        apart = [(a, b, ratio.mean) for a, b, ratio in pairs if ratio.verdict in ("won", "lost")]
-        print(f"{name}: {len(apart)} of {len(pairs)} pairs are called apart", flush=True)
-        for first, second, mean in apart:
-            if (mean > 1) != (speeds[first] > speeds[second]):
-                num_reversed += 1
-                print(
-                    f"  {first} over {second} is {mean:.3f}, and {speeds[first] / speeds[second]:.3f} on other seeds"
-                )
-    print(f"{num_reversed} of them are reversed")
-    return int(num_reversed > 0)
-
-
 def main() -> int:
-    """Run one of the three parts."""
+    """Run one of the parts."""
+    known = suite.read_scenarios("v2")
+    references = list(suite.references_for(known.values()))
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("part", choices=["write", "halves", "seeds"])
-    parser.add_argument(
-        "--reference", action="append", choices=list(suite.read_references()), help="write only this"
-    )
-    parser.add_argument("--jobs", type=int, default=1, help="cells at a time, for write")
+    parser.add_argument("part", choices=["setups", "write", "seeds", "halves"])
+    parser.add_argument("--reference", action="append", choices=references, help="write only this")
+    parser.add_argument("--scenario", action="append", choices=list(known), help="only this; not for halves")
+    parser.add_argument("--jobs", type=int, default=1, help="cells at a time")
     args = parser.parse_args()
     logging.disable(logging.WARNING)
     warnings.simplefilter("ignore", ResultWarning)
+    scenarios = [known[name] for name in args.scenario or known]
+    if args.part == "setups":
+        return check_setups(scenarios, args.jobs)
     if args.part == "write":
-        return write(args.reference or suite.read_references(), args.jobs)
-    return halves() if args.part == "halves" else other_seeds()
+        return write(args.reference or references, args.jobs, scenarios)
+    return halves() if args.part == "halves" else other_seeds(scenarios, args.jobs)
 
 
 if __name__ == "__main__":

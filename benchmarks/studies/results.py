@@ -25,15 +25,12 @@ from libra.config.document import Document, apply_sets, load_document
 from libra.config.policies.sections import section_key
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
-from libra.core.ids import NodeId, ReplicaId
-from libra.cost.training.step_time import TrainCost
 from libra.planner.plan import Plan
-from libra.planner.train_options import train_layouts
 from libra.policies.routing.buckets import DEFAULT_BUCKETS
 from libra.record.host import cpu_count
 from libra.system import atomic, compiled
-from sim.model.bounds.any_setup import SetupBounds, setup_bounds
-from sim.model.cluster import build_world
+from sim._benchmark import bound
+from sim.model.bounds.any_setup import SetupBounds
 from sim.runner.simulation import simulate
 from sim.search.halving import fresh_seeds, rounds_of, search
 from sim.search.placements import layouts_on
@@ -104,20 +101,8 @@ def half_acceptance(document: Document) -> dict[str, Any]:
 
 def bounds_of(space: Space, trials: Trials, seed: int) -> SetupBounds:
     """Bounds on the makespan under any setup. Replicas are priced as in the experiment, not as in a winner."""
-    experiment, problem = space.given.experiment, space.model.problem
-    resolved = trials.cell(Trial("bounds", {}, experiment.total_steps, seed)).resolve()
-    world = build_world(resolved)
-    assert world.cluster is not None
-    return setup_bounds(
-        world.workload,
-        [world.cluster.replica(ReplicaId(0), cost.tp, NodeId(0)) for cost in problem.replicas],
-        [
-            TrainCost(problem.gpu, problem.model, layout, problem.train_cost, problem.gpus_per_node)
-            for layout in train_layouts(problem, problem.num_gpus)
-        ],
-        experiment,
-        tool_timeout_s=resolved.private["sim"].tool_timeout_s,
-    )
+    resolved = trials.cell(Trial("bounds", {}, space.given.experiment.total_steps, seed)).resolve()
+    return bound.bounds_of(resolved, space.model.problem)
 
 
 def timed_settings(space: Space, colocated: Setup) -> Iterator[tuple[str, dict[str, Any]]]:

@@ -173,8 +173,10 @@ class Resolved:
                 "name a planner under policies.planning, or as planner= in Python"
             )
         asked = {name: known[name] for name in chosen.entry.asks}
+        own_seed = self.experiment.policies.seed
+        seed = self.experiment.seed if own_seed is None else own_seed
         try:
-            return policy(chosen.config, stream(self.experiment.seed, f"policy.{role}"), **asked)
+            return policy(chosen.config, stream(seed, f"policy.{role}"), **asked)
         except (Exception, SystemExit) as error:
             what = described(error, policy.__module__)
             raise PolicyError(f"policy {chosen.entry.kind} failed when it was constructed: {what}") from error

@@ -274,6 +274,12 @@ class PoliciesConfig:
     """The policy that changes the GPU split."""
     recovery: dict[str, Any] = field(default_factory=dict[str, Any])
     """The policy that handles failures."""
+    seed: int | None = None
+    """Seed of every policy's `rng`; null takes the run's `seed`, which also draws the workload."""
+
+    def __post_init__(self) -> None:
+        if self.seed is not None and self.seed < 0:
+            raise ValueError(f"seed must not be negative, got {self.seed}")
 
 
 @dataclass(frozen=True, slots=True)

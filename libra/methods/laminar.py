@@ -65,6 +65,13 @@ class Laminar:
             yield from self.repack(dict(zip(event.replica_ids, event.kv_used_fraction, strict=True)), view)
         if view.num_active <= len(self.homes) and view.serving_version == view.trainer.published_version:
             return  # No trajectory waits, and no replica is behind.
+        # The first replica to wake would take the others' batches too.
+        if not (view.trainer.colocated and view.replicas_in(api.ReplicaStatus.STARTING)):
+            yield from self.fill(event, view)
+
+    def fill(self, event: api.Event, view: api.ClusterView) -> Iterator[api.Action]:
+        """Let each replica without a batch load the newest weights, and then give it a new batch."""
+        ready = view.replicas_in(api.ReplicaStatus.READY)
         idle = [r for r in ready if r.replica_id not in self.batches]
         for i, r in enumerate(idle):
             if r.loading or r.num_turns:

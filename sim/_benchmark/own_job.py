@@ -1,12 +1,12 @@
 """Turns the user's own job or trace into scenarios of the benchmark."""
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 from urllib.parse import quote
 
 from libra.config._sampling import sample_trace
@@ -26,6 +26,7 @@ from sim.search.space import Space
 from sim.search.trials import opened_trials
 from sim.sweeps.execute import Backend
 
+_Setups: TypeAlias = dict[str, dict[str, Any]]
 _SETUPS_PER_PLACEMENT: Final = 2
 _INSTANCES: Final = "heterogeneous_rollout.instances"
 _IN_FLIGHT: Final = "max_concurrent_rollouts"
@@ -54,7 +55,7 @@ def scenarios_of(
     limit = limit or max(2, job.max_head_offpolicyness + 1) * job.batch_size
     shared = {_IN_FLIGHT: limit, STALENESS: job.max_head_offpolicyness}
     shared |= {"total_steps": space.trial_steps, "batch_size": job.batch_size}
-    by_placement: dict[bool, dict[str, dict[str, Any]]] = {}
+    by_placement: dict[bool, _Setups] = {}
     label = f"job-{quote(job.name, safe='')}"
     setups: Iterable[tuple[str, bool, dict[str, Any]]] = [("given", job.colocate, {})]
     if not has_setup:
@@ -72,10 +73,17 @@ def scenarios_of(
             trees,
             seeds,
             track_of(is_colocated, job.max_head_offpolicyness),
+            _of_other_placement(by_placement, is_colocated),
         )
         for is_colocated, trees in by_placement.items()
     ]
     return {each.name: each for each in scenarios}, label, notes
+
+
+def _of_other_placement(by_placement: Mapping[bool, _Setups], is_colocated: bool) -> _Setups:
+    """Return the setups that the baseline tries too, so that all ratios are against the best synchronous one."""
+    suffix = "split" if is_colocated else "colocated"
+    return {f"{name}-{suffix}": tree for name, tree in by_placement.get(not is_colocated, {}).items()}
 
 
 def _remove_method(document: Document) -> list[str]:

@@ -1,61 +1,19 @@
-"""Reads from a run's record whether a method kept the scenario's rules, and whether its mechanisms acted."""
+"""Reads from a run's record whether a method's mechanisms acted, and what it did to the order of the prompts."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import numpy as np
 
-from libra.config.policies._start_ahead import ahead_limits
 from libra.config.resolve import Resolved
-from libra.core._bookkeeping.apply import apply
-from libra.core._bookkeeping.reduce import reduce
-from libra.core.ids import ActionId
-from libra.core.invariants import InvariantViolation
-from libra.core.state import ClusterState
 from libra.policies.train_loop import TrainLoop
-from libra.record.evidence import GIVEN_FILE
+from libra.record.frames import Frame
 from libra.record.reader import Run
-from libra.workloads._shaping.groups import size_range
-from sim._benchmark.suite import STALENESS
 from sim.results._explaining.summary import run_warnings
 from sim.results._explaining.unused import NEVER_ACTED, stored_warnings, unused_settings
 
 _RESIZING: Final = ["StartReplica", "ResizeTrainer"]
-
-
-def broken_rules(run: Run, setup: Mapping[str, Any]) -> Iterator[str]:
-    """Yield each way in which a run differs from its scenario. setup: the scenario's settings, not the method's."""
-    sizes = run.train_steps["num_trajectories"].to_numpy()
-    if len(sizes) != setup["total_steps"]:
-        yield f"it made {len(sizes)} of the {setup['total_steps']} updates"
-    if (sizes != setup["batch_size"]).any():
-        yield f"its updates had {size_range(sizes)} samples, not batch_size={setup['batch_size']}"
-    if (staleness := run.summary["staleness_max"]) > setup[STALENESS]:
-        yield f"its staleness reached {staleness:g}, above the bound of {setup[STALENESS]}"
-    if GIVEN_FILE in run.manifest["files"]:
-        yield "it was given the trajectories of earlier runs, which no other method knows"
-
-
-def forged_actions(run: Run, resolved: Resolved) -> Iterator[str]:
-    """Yield a line if the recorded actions are illegal in a state that no policy has touched.
-
-    A run checks actions against the view, so a policy that writes to it can get any action through.
-    """
-    experiment = resolved.experiment
-    limits = ahead_limits(experiment)
-    state = ClusterState(
-        training=True,
-        max_head_offpolicyness=experiment.max_head_offpolicyness,
-        max_environments=limits.max_live if limits else 0,
-    )
-    try:
-        for step in run.steps():
-            reduce(state, step.now_s, step.event)
-            for action_id, action in enumerate(step.actions, step.first_action_id):
-                apply(state, ActionId(action_id), action)
-    except InvariantViolation as error:
-        yield f"a policy wrote to its view or to an event, without which the run breaks invariant {error}"
 
 
 def idle_mechanisms(runs: Sequence[Run], resolved: Resolved) -> Iterator[str]:
@@ -89,6 +47,30 @@ def step_length_spread(run: Run) -> float:
     trained = run.trajectories.query("place == 'trained'")
     means = np.asarray(trained.groupby("train_step")["output_tokens"].mean(), float)
     return float(means.max() / means.min())
+
+
+def reordering(run: Run) -> dict[str, float]:
+    """Compare the batches in the order in which groups were started with those in the workload's own order.
+
+    `order_spread` is the ratio of their spreads of mean lengths. `order_tail` is the ratio of their sums of longest
+    trajectories, inverted, since gathering stragglers in one step shortens all others. Both are 1 for the same order.
+    """
+    trained = run.trajectories.query("place == 'trained'")
+    starts = run.actions.query("type == 'StartTrajectory'").groupby("trajectory_id")["action_id"].max()
+    started = trained.assign(start=trained["trajectory_id"].map(starts))
+    groups = started.groupby("group_id").agg(
+        start=("start", "min"), mean=("output_tokens", "mean"), longest=("output_tokens", "max")
+    )
+    num_steps = len(run.train_steps)
+    own_spread, own_tail = _batch_lengths(groups.sort_values("start"), num_steps)
+    given_spread, given_tail = _batch_lengths(groups, num_steps)
+    return {"order_spread": own_spread / given_spread, "order_tail": given_tail / own_tail}
+
+
+def _batch_lengths(groups: Frame, num_steps: int) -> tuple[float, float]:
+    batches = groups.groupby(np.arange(len(groups)) * num_steps // len(groups))
+    means = batches["mean"].mean()
+    return float(means.max() / means.min()), float(batches["longest"].max().sum())
 
 
 def all_warnings(run: Run) -> list[str]:

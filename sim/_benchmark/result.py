@@ -1,10 +1,9 @@
 """The benchmark's table and plot."""
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import cycle
-from math import ceil, nan
+from math import nan
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -14,8 +13,8 @@ from matplotlib.figure import Figure
 
 from libra.core.errors import UserError
 from libra.record.frames import Frame
-from libra.record.results._plots import style
 from sim._benchmark import text
+from sim._benchmark.plot import plot_ratios
 from sim._benchmark.ratios import THROUGHPUT, Ratio, are_same_runs, paired_ratio
 from sim._benchmark.suite import BASELINE, DEFAULTS, Scenario
 from sim.results._explaining.unused import NEVER_ACTED
@@ -23,7 +22,7 @@ from sim.results._naming import name_of
 from sim.results._verdicts import benchmark_distortion, discarded_share
 from sim.results.text import columns_of_text, markup, paragraphs
 
-_GAP: Final = "schedule_bound_gap"
+BOUND: Final = "bound_tokens_per_s"
 AVERAGED: Final = [
     "num_trained",
     "num_dropped",
@@ -32,12 +31,15 @@ AVERAGED: Final = [
     "length_bias",
     "staleness_mean",
     "step_length_spread",
-    _GAP,
+    "order_spread",
+    "order_tail",
+    BOUND,
     "train_busy_share",
 ]
 _UNEVEN: Final = 1.2
 """A method's steps count as uneven where their spread of lengths is this many times the baseline's."""
-_MARKERS: Final = "osD^vP<>Xph"
+_SHORTER_TAILS: Final = 1.03
+"""An order of prompts counts as sorted where it shortens the steps' longest trajectories by this ratio."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +77,9 @@ class BenchmarkResult:
         notes: Sequence[str] = (),
         *,
         is_own_job: bool = False,
+        ties: Collection[tuple[str, str, str]] = (),
     ) -> None:
+        self._ties = ties
         self._is_own_job = is_own_job
         self._outcomes, self.entry, self.directory, self._about = outcomes, entry, directory, notes
         self._scenarios = list(dict.fromkeys(each.scenario.name for each in outcomes))
@@ -95,7 +99,8 @@ class BenchmarkResult:
         track: the placement and staleness bound, which are ranked apart from others; it is empty in version 1. In a
         track, dropped samples count as untrained even if others replaced them.
         changes_setup: the method chose its own replicas or trainer, so nobody is compared with it.
-        bound_share: its throughput over the most that any comparable method's lower bound allows on the same seed.
+        bound_share: its throughput over the most that the scenario allows on the same seed, whoever enters.
+        is_sorted: it started prompts in an order that follows their lengths, which counts as distortion.
         train_share: the share of the makespan in which the trainer computed.
         caveats: what else may explain its ratio, one line each.
         """
@@ -103,7 +108,9 @@ class BenchmarkResult:
         frame["is_ranked"] = ~frame["method"].isin(
             [each.method for each in self._outcomes if each.broken_rule]
         )
-        frame["bound_share"] = self._bound_shares(_comparable(frame))
+        fair = _comparable(frame)
+        shares = [self._bound_share(*key) for key in zip(fair["method"], fair["scenario"], strict=True)]
+        frame["bound_share"] = pd.Series(shares, fair.index, dtype=float)
         highest = _highest(frame)
         frame["verdict"] = [
             self._verdict(row, highest.get(row["scenario"])) for row in frame.to_dict("records")
@@ -127,7 +134,7 @@ class BenchmarkResult:
             "length_bias": means["length_bias"],
             "untrained": untrained,
             "distortion": distortion,
-            "is_undistorted": is_undistorted and not outcome.broken_rule,
+            "is_undistorted": is_undistorted and not (outcome.broken_rule or _is_sorted(outcome)),
             "is_oracle": outcome.is_oracle,
             "cause": "\n".join(outcome.causes),
             "speedup_low": ratio.low,
@@ -141,24 +148,12 @@ class BenchmarkResult:
             "changes_setup": outcome.changes_setup,
             "train_share": means["train_busy_share"],
             "caveats": "\n".join(self._caveats(outcome)),
+            "is_sorted": _is_sorted(outcome),
         }
 
-    def _bound_shares(self, fair: Frame) -> pd.Series:
-        """Return each row's throughput over the most that the lower bound of any of these methods allows."""
-        shares: dict[Any, float] = {}
-        for scenario, part in fair.groupby("scenario"):
-            runs = [
-                self._runs[method, str(scenario)].reindex(columns=[THROUGHPUT, _GAP])
-                for method in part["method"]
-            ]
-            most = np.fmax.reduce(
-                [each[THROUGHPUT].to_numpy(float) * (1 + each[_GAP].to_numpy(float)) for each in runs]
-            )
-            shares |= {
-                index: _geometric_mean(each[THROUGHPUT] / most)
-                for index, each in zip(part.index, runs, strict=True)
-            }
-        return pd.Series(shares, dtype=float)
+    def _bound_share(self, method: str, scenario: str) -> float:
+        most = self._runs.get((BASELINE, scenario), pd.DataFrame()).reindex(columns=[BOUND])[BOUND]
+        return _geometric_mean(self._runs[method, scenario][THROUGHPUT] / most)
 
     def _caveats(self, outcome: Outcome) -> Iterator[str]:
         """Yield what a method did, within the rules, that can raise throughput and is not scheduling."""
@@ -168,7 +163,9 @@ class BenchmarkResult:
             yield f"a policy read {', '.join(files)}, which may tell it the lengths"
         both = outcome.runs, self._runs.get((BASELINE, outcome.scenario.name), pd.DataFrame())
         own, baseline = (runs.reindex(columns=AVERAGED)["step_length_spread"].mean() for runs in both)
-        if own > _UNEVEN * baseline:
+        if _is_sorted(outcome):
+            yield "it sorts prompts by length across steps, which changes what each step trains on"
+        elif own > _UNEVEN * baseline:
             yield f"the steps differ more in length than {BASELINE}'s (see Spread), which may change what is learned"
 
     def _ratio(self, method: str, rivals: Mapping[str, str]) -> Ratio | None:
@@ -183,6 +180,8 @@ class BenchmarkResult:
             return "not ranked"
         if highest is None or row["is_oracle"] or row["changes_setup"] or not row["is_undistorted"]:
             return ""
+        if (row["scenario"], *sorted([row["method"], highest])) in self._ties:
+            return "tied"
         ratio = self._ratio(row["method"], {row["scenario"]: highest})
         return ratio.verdict if ratio and row["method"] != highest else "highest"
 
@@ -282,40 +281,14 @@ class BenchmarkResult:
     def _repr_html_(self) -> str:
         return "".join(markup(head, rows) for head, *rows in self._tables()) + paragraphs(self._notes())
 
-    @style.styled
     def plot(self) -> Figure:
-        """Plot throughput against distortion, with one panel for each scenario."""
-        frame, num_columns = self.frame, min(3, len(self._scenarios))
-        num_rows = ceil(len(self._scenarios) / num_columns)
-        figure = style.new_chart(9.0, 0.8 + 2.7 * num_rows)
-        methods = list(frame["method"].unique())
-        colours, markers = style.colours_of(methods), dict(zip(methods, cycle(_MARKERS), strict=False))
-        scenarios = [each.scenario for each in self._outcomes]
-        kinds = {each.name: each.track or f"staleness {each.staleness}" for each in scenarios}
-        handles: dict[str, Any] = {}
-        for number, scenario in enumerate(self._scenarios):
-            ax = figure.add_subplot(num_rows, num_columns, number + 1)
-            ax.axhline(1, color=style.IDLE, linewidth=1)
-            for row in frame[frame["scenario"] == scenario].dropna(subset="speedup").to_dict("records"):
-                method = row["method"]
-                label = method + " (oracle)" * row["is_oracle"] + " (not ranked)" * (not row["is_ranked"])
-                label += " (own setup)" * row["changes_setup"]
-                ends = row["speedup_low"], row["speedup_high"]
-                ax.vlines(100 * row["distortion"], *ends, color=colours[method], linewidth=1)
-                (handles[label],) = ax.plot(
-                    100 * row["distortion"],
-                    row["speedup"],
-                    markers[method],
-                    color=colours[method],
-                    fillstyle="none",
-                    markersize=8,
-                    markeredgewidth=1.4,
-                )
-            widest = max(10.0, ax.get_xlim()[1])
-            ax.set(title=f"{scenario}, {kinds[scenario]}", xlim=(-widest / 12, widest))
-            ax.set(xlabel="Distortion of the data, %", ylabel=f"Throughput over {BASELINE}")
-        style.legend_below(figure, list(handles.values()), list(handles), 9.0)
-        return figure
+        """Plot each method's ratio with its interval and its distortion, with one panel for each scenario."""
+        return plot_ratios(self.frame)
+
+
+def _is_sorted(outcome: Outcome) -> bool:
+    means = outcome.runs.reindex(columns=AVERAGED).mean()
+    return bool(means["order_spread"] > _UNEVEN or means["order_tail"] > _SHORTER_TAILS)
 
 
 def _comparable(frame: Frame) -> Frame:

@@ -8,14 +8,17 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+import pandas as pd
+
 from libra.config.resolve import Resolved
 from libra.core.errors import UserError
 from libra.record.frames import Frame
 from libra.record.reader import Run
-from sim._benchmark import records
+from sim._benchmark import records, rules
+from sim._benchmark.bound import least_makespan_s
 from sim._benchmark.ratios import THROUGHPUT
-from sim._benchmark.result import Outcome
-from sim._benchmark.suite import AXIS, MethodSweep, Scenario
+from sim._benchmark.result import BOUND, Outcome
+from sim._benchmark.suite import AXIS, BASELINE, MethodSweep, Scenario, as_given
 from sim.results._explaining.conditions import job_statement
 from sim.results._progress import progress_bar
 from sim.results.sweep import SweepResult
@@ -57,6 +60,11 @@ class Simulations:
         directory = self.folder / ("entries" if is_entry else "references") / _folder_name(method)
         with _opened(directory, sweep, grid, self.code, self.fresh) as output:
             yield _Runner(method, sweep, grid, output, self.backend, is_entry=is_entry)
+
+
+def _broken_rules(run: Run, setup: Mapping[str, Any], resolved: Resolved) -> str:
+    lines = [*rules.broken_rules(run, setup), *rules.broken_by_actions(run, resolved)]
+    return f"{'; '.join(lines)} (seed {run.config['seed']})" if lines else ""
 
 
 def _folder_name(method: str) -> str:
@@ -133,24 +141,30 @@ class _Runner:
         case, runs = reported.index[0][0], reported.droplevel(AXIS)
         setup, resolved = sweep.cases[case][1], sweep.resolved[list(sweep.cases).index(case)]
         recorded = [self._record(case, seed) for seed in runs.index]
-        broken = (self._broken_rules(run, scenario.setups[setup], resolved) for run in recorded)
+        broken = (_broken_rules(run, scenario.setups_of(self._method)[setup], resolved) for run in recorded)
+        runs = runs.join(pd.DataFrame([self._further_figures(run, scenario) for run in recorded], runs.index))
         return outcome(
             "finished",
             setup,
-            runs.assign(step_length_spread=[records.step_length_spread(run) for run in recorded]),
+            runs,
             causes,
             broken_rule=next(filter(None, broken), ""),
             never_acted=list(records.idle_mechanisms(recorded, resolved)),
             warnings=warned,
-            changes_setup=bool(scenario.track) and any(map(records.changes_setup, recorded)),
+            changes_setup=bool(scenario.track)
+            and not scenario.is_open
+            and any(map(records.changes_setup, recorded)),
             files=records.files_read(recorded),
             job=job_statement(recorded),
         )
 
-    def _broken_rules(self, run: Run, setup: Mapping[str, Any], resolved: Resolved) -> str:
-        has_own_code = self._is_entry and any(each.is_own for each in entries_of([resolved]))
-        forged = records.forged_actions(run, resolved) if has_own_code else ()
-        return "; ".join([*records.broken_rules(run, setup), *forged])
+    def _further_figures(self, run: Run, scenario: Scenario) -> dict[str, float]:
+        """Return what a run's summary lacks. The baseline's runs carry the scenario's bound."""
+        figures = {"step_length_spread": records.step_length_spread(run), **records.reordering(run)}
+        if self._method == BASELINE:
+            least_s = least_makespan_s(as_given(scenario, run.config["seed"]))
+            figures[BOUND] = run.summary[THROUGHPUT] * run.summary["makespan_s"] / least_s
+        return figures
 
     def _record(self, case: str, seed: int) -> Run:
         return Run.open(self._output.directory / CELLS / self._cells[case, seed].name)

@@ -17,6 +17,7 @@ from libra.policies.registry import Role
 from libra.system._usercode.edits import reload_edited
 from sim._benchmark import shipped
 from sim._benchmark import suite as suites
+from sim._benchmark.citation import citation
 from sim._benchmark.own_job import scenarios_of, searched_setup
 from sim._benchmark.result import BenchmarkResult, Outcome
 from sim._benchmark.runner import Simulations
@@ -75,7 +76,7 @@ def benchmark(
     fixed, label = _scenarios(suite, experiment, best_static)
     known = fixed if seeds is None else suites.with_seeds(fixed, seeds)
     chosen = [known[each] for each in _some_of(list(known), scenarios, "scenario")]
-    methods = suites.read_references()
+    methods = suites.references_for(chosen)
     names = list(dict.fromkeys([BASELINE, *_some_of(list(methods), references, "reference")]))
     roles: dict[Role, Policy | None] = {
         "routing": policy,
@@ -83,7 +84,7 @@ def benchmark(
         "planning": planner,
         "training": training,
     }
-    settings, entry = _entry_of(roles, config, set, name)
+    settings, entry = _entry_of(roles, config, set, name, is_open=any(each.is_open for each in chosen))
     if entry in methods:
         raise UserError(f"{entry}: a reference has this name; give your method another")
     folder = Path(out) / label
@@ -91,11 +92,14 @@ def benchmark(
         folder /= f"seeds-{hash_tree([each.seeds for each in known.values()])[:8]}"
     code = provenance(partial(warnings.warn, stacklevel=2))
     simulations = Simulations(folder, code, LocalProcesses(jobs), fresh, entry)
+    is_superseded = (suite or "v1") == "v1" and experiment is None
+    if is_superseded and suite is None:
+        say([f"note: {_SUPERSEDED}"])
     # The user's comes first, so that a mistake in it shows before the references run.
     own = (
         simulations.outcomes(entry, suites.sweep_of(entry, settings, known.values()), chosen) if entry else []
     )
-    stored, notes = {}, [_SUPERSEDED] if (suite or "v1") == "v1" and experiment is None else []
+    stored, notes = {}, [_SUPERSEDED] if is_superseded else []
     if suite == "v2" and known == fixed and not fresh:
         stored, note = shipped.reproduced(simulations, known, chosen)
         notes.append(note)
@@ -105,7 +109,22 @@ def benchmark(
             method, suites.accepted_setups(method, methods[method], known.values()), chosen
         )
     notes += _left_out(fixed, chosen, [each for each in methods if each not in names])
-    return BenchmarkResult([*outcomes, *own], entry, folder, notes, is_own_job=experiment is not None)
+    arguments = {
+        "admission": admission,
+        "planner": planner,
+        "training": training,
+        "config": config,
+        "set": set,
+    }
+    arguments |= {"name": name, "suite": label if experiment is None else None, "experiment": experiment}
+    arguments |= {"scenarios": None if scenarios is None else [each.name for each in chosen]}
+    arguments |= {"references": None if references is None else names}
+    arguments |= {"seeds": None if seeds is None else list(chosen[0].seeds[1:])}
+    notes += citation(label if experiment is None else "", policy, arguments)
+    ties = shipped.read_ties() if suite == "v2" else ()
+    return BenchmarkResult(
+        [*outcomes, *own], entry, folder, notes, is_own_job=experiment is not None, ties=ties
+    )
 
 
 def _scenarios(
@@ -151,7 +170,12 @@ def _some_of(known: list[str], given: Iterable[str] | None, what: str) -> list[s
 
 
 def _entry_of(
-    roles: Mapping[Role, Policy | None], config: Any, overrides: Mapping[str, Any] | None, name: str | None
+    roles: Mapping[Role, Policy | None],
+    config: Any,
+    overrides: Mapping[str, Any] | None,
+    name: str | None,
+    *,
+    is_open: bool,
 ) -> tuple[dict[str, Any], str]:
     """Return the settings of the user's method and its name, which is empty if there is none."""
     if overrides is not None and not isinstance(overrides, Mapping):
@@ -164,7 +188,7 @@ def _entry_of(
     if "planning" in given:
         settings["global_resource_planner.enabled"] = True
     settings |= plain(overrides or {}, "set=")
-    suites.check_method_keys(settings)
+    suites.check_method_keys(settings, is_open=is_open)
     if not settings:
         if name:
             raise UserError(f"{name}: has no policy and no setting; give one, or leave the name out")

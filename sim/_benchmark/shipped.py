@@ -27,7 +27,7 @@ def file() -> Path:
 
 def read(scenarios: Sequence[Scenario]) -> dict[str, list[Outcome]]:
     """Return the outcomes of each reference that has them for its present settings in all of these scenarios."""
-    stored, references = _stored(), suite.read_references()
+    stored, references = _stored(), suite.references_for(scenarios)
     found: dict[str, list[Outcome]] = {}
     for method in references:
         rows = [stored.get(_key(method, each, references)) for each in scenarios]
@@ -38,11 +38,28 @@ def read(scenarios: Sequence[Scenario]) -> dict[str, list[Outcome]]:
 
 def write(outcomes: Iterable[Outcome]) -> None:
     """Store these outcomes, one on each line, and keep the others whose settings are still the suite's."""
-    references, scenarios = suite.read_references(), suite.read_scenarios("v2").values()
+    scenarios = suite.read_scenarios("v2").values()
+    references = suite.references_for(scenarios)
     stored = _stored() | {_key(each.method, each.scenario, references): _row(each) for each in outcomes}
     keys = [_key(method, each, references) for method in references for each in scenarios]
     lines = [f"{json.dumps(key)}: {json.dumps(stored[key])}" for key in keys if key in stored]
     atomic.write_file(file(), "{\n" + ",\n".join(lines) + "\n}\n")
+
+
+def ties_file() -> Path:
+    """Return the place of the pairs whose difference vanishes in longer runs."""
+    return suite.RECORDED_SUITE / "ties.json"
+
+
+def read_ties() -> set[tuple[str, str, str]]:
+    """Return the scenario and the two references, in alphabetical order, of each such pair."""
+    listed: list[list[str]] = json.loads(ties_file().read_bytes()) if ties_file().exists() else []
+    return {(scenario, first, second) for scenario, first, second in listed}
+
+
+def digest() -> str:
+    """Return what tells one release's shipped results from another's."""
+    return hash_tree(_stored())[:8]
 
 
 def reproduced(
@@ -70,7 +87,7 @@ def differences(
 ) -> list[str]:
     """Run the first reported seed of one reference's outcomes, and return the scenarios in which it differs."""
     method = outcomes[0].method
-    sweep = suite.sweep_of(method, suite.read_references()[method], known.values())
+    sweep = suite.sweep_of(method, suite.references_for(known.values())[method], known.values())
     keys = [(f"{each.scenario.name}-{each.setup}", each.scenario.seeds[1]) for each in outcomes]
     cells = simulations.cells(method, sweep, keys)
     return [
@@ -89,7 +106,7 @@ def _stored() -> dict[str, Any]:
 
 
 def _key(method: str, scenario: Scenario, references: Mapping[str, Any]) -> str:
-    digest = hash_tree([references[method], scenario.setups, scenario.seeds])
+    digest = hash_tree([references[method], scenario.setups_of(method), scenario.seeds])
     return f"{method} {scenario.name} {digest[:8]}"
 
 

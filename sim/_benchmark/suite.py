@@ -1,5 +1,6 @@
 """Reads the suite's scenarios and reference methods, and builds the sweep of one method."""
 
+import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import islice
@@ -10,17 +11,25 @@ from typing import Any, Final
 from libra.config._sources.examples import EXAMPLES
 from libra.config.cells import points_of
 from libra.config.document import Document, apply_overrides, load_document
+from libra.config.job._completing.job import job_of
+from libra.config.job._origins import fill
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved
 from libra.config.unchecked import router_defaults, value_at
 from libra.core._parts import option
 from libra.core.errors import UserError
+from sim.model.config import SimConfig
 from sim.sweeps.grid import expand
 
 SUITE: Final = EXAMPLES / "benchmark" / "v1"
 RECORDED_SUITE: Final = EXAMPLES / "benchmark" / "v2"
 """Its workloads are fitted to recorded runs, and each of its scenarios is in one track."""
 METHODS: Final = EXAMPLES / "benchmark" / "methods.yaml"
+LAYOUT_METHODS: Final = EXAMPLES / "benchmark" / "layout_methods.yaml"
+OPEN_LAYOUT: Final = "open_layout"
+"""The folder of the scenarios in which a method may choose its layout."""
+SYNC_SETUPS: Final = "sync_setups.json"
+"""By scenario, the further setups that only the baseline tries. `benchmarks.suite setups` finds them."""
 BASELINE: Final = "sync"
 DEFAULTS: Final = "pipelinerl"
 """The reference that has the default policies and the scenario's staleness bound."""
@@ -39,6 +48,14 @@ METHOD_KEYS: Final = (
     STALENESS,
 )
 """What a method may set. Everything else belongs to the scenario."""
+LAYOUT_KEYS: Final = (
+    "colocate",
+    "train_gpus",
+    "heterogeneous_rollout.instances",
+    *(f"trainer.train_{each}_size" for each in ("tp", "pp", "cp", "ep", "dp")),
+)
+"""What it may also set where the layout is open."""
+_POLICY_SEED: Final = "policies.seed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +63,8 @@ class Scenario:
     """setups: every setting of each setup. seeds: the first chooses a method's setup, and the others are reported.
 
     track: its placement and staleness bound, which are ranked apart from others. Version 1 has no tracks.
+    sync_setups: further setups on the same GPUs, which only the baseline tries. is_open: a method may choose and
+    change its layout.
     """
 
     name: str
@@ -54,6 +73,12 @@ class Scenario:
     setups: Mapping[str, Mapping[str, Any]]
     seeds: tuple[int, ...]
     track: str = ""
+    sync_setups: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    is_open: bool = False
+
+    def setups_of(self, method: str) -> Mapping[str, Mapping[str, Any]]:
+        """Return the setups that a method tries."""
+        return {**self.setups, **self.sync_setups} if method == BASELINE else self.setups
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,18 +103,25 @@ def folder_of(suite: object) -> Path:
 
 
 def read_scenarios(suite: str = "v1") -> dict[str, Scenario]:
-    """Return the scenarios of a suite, on-policy ones first."""
+    """Return the scenarios of a suite: on-policy ones first, and those with an open layout last."""
+    folder = folder_of(suite)
+    searched = json.loads((folder / SYNC_SETUPS).read_bytes()) if (folder / SYNC_SETUPS).exists() else {}
     found: list[Scenario] = []
-    for path in sorted(folder_of(suite).glob("*.yaml")):
+    for path in sorted(folder.rglob("*.yaml")):
         document = load_document(path)
         tree = document.copy().tree
         sweep = tree.pop("sweep")
         points = points_of("setup", sweep["axes"]["setup"], document)
         setups = {name: tree | own for name, own in points.items()}
         size = tree["total_steps"] * tree["batch_size"]
+        is_open = path.parent.name == OPEN_LAYOUT
         track = "" if suite == "v1" else track_of(tree.get("colocate", False), tree[STALENESS])
-        found.append(Scenario(path.stem, tree[STALENESS], size, setups, tuple(sweep["seeds"]), track))
-    return {each.name: each for each in sorted(found, key=lambda each: each.staleness)}
+        if is_open:
+            track = f"open layout, staleness {tree[STALENESS]}"
+        sync_setups = {name: tree | own for name, own in searched.get(path.stem, {}).items()}
+        seeds = tuple(sweep["seeds"])
+        found.append(Scenario(path.stem, tree[STALENESS], size, setups, seeds, track, sync_setups, is_open))
+    return {each.name: each for each in sorted(found, key=lambda each: (each.is_open, each.staleness))}
 
 
 def track_of(is_colocated: bool, staleness: int) -> str:
@@ -113,16 +145,27 @@ def with_seeds(scenarios: Mapping[str, Scenario], seeds: int | Iterable[int]) ->
 
 
 def read_references() -> dict[str, dict[str, Any]]:
-    """Return the settings of each reference method."""
-    document = load_document(METHODS)
+    """Return the settings of each reference method that every suite has."""
+    return _methods_in(METHODS)
+
+
+def references_for(scenarios: Iterable[Scenario]) -> dict[str, dict[str, Any]]:
+    """Return those, and the methods that change the layout if any of the scenarios allows that."""
+    is_open = any(each.is_open for each in scenarios)
+    return read_references() | (_methods_in(LAYOUT_METHODS) if is_open else {})
+
+
+def _methods_in(path: Path) -> dict[str, dict[str, Any]]:
+    document = load_document(path)
     return points_of("method", document.tree["sweep"]["axes"]["method"], document)
 
 
-def check_method_keys(keys: Iterable[str]) -> None:
-    """Raise UserError for a key that belongs to the scenario."""
+def check_method_keys(keys: Iterable[str], *, is_open: bool = False) -> None:
+    """Raise UserError for a key that belongs to the scenario. is_open: its layout does not."""
+    allowed = (*METHOD_KEYS, *LAYOUT_KEYS) if is_open else METHOD_KEYS
     for key in keys:
-        if not any(f"{key}.".startswith(f"{allowed}.") for allowed in METHOD_KEYS):
-            raise UserError(f"{key}: the benchmark fixes this; a method may set {', '.join(METHOD_KEYS)}")
+        if not any(f"{key}.".startswith(f"{each}.") for each in allowed):
+            raise UserError(f"{key}: the benchmark fixes this; a method may set {', '.join(allowed)}")
 
 
 def sweep_of(name: str, settings: Mapping[str, Any], scenarios: Iterable[Scenario]) -> MethodSweep:
@@ -141,14 +184,20 @@ def accepted_setups(name: str, settings: Mapping[str, Any], scenarios: Iterable[
     refused: dict[str, str] = {}
     lost: dict[str, list[str]] = {}
     seeds: set[int] = set()
+    changes_layout = name in _methods_in(LAYOUT_METHODS) or not set(settings).isdisjoint(LAYOUT_KEYS)
     for scenario in scenarios:
         seeds.update(scenario.seeds)
         reasons: dict[str, str] = {}
-        for setup, own in scenario.setups.items():
+        setups = scenario.setups_of(name)
+        for setup, own in setups.items():
             document = Document({})
             apply_overrides(document, own, scenario.name)
             try:
+                if changes_layout and not scenario.is_open:
+                    raise UserError("it runs only in the scenarios with an open layout")
                 apply_overrides(document, settings, name)
+                # Given the run's seed, a policy could draw the workload again and know every length.
+                fill(document, {_POLICY_SEED: 0}, scenario.name)
                 _keep_queue_limit(document, scenario, own)
                 resolved.append(_resolved(document, scenario, is_baseline=name == BASELINE))
             except UserError as error:
@@ -156,12 +205,19 @@ def accepted_setups(name: str, settings: Mapping[str, Any], scenarios: Iterable[
                 continue
             points[f"{scenario.name}-{setup}"] = document.tree
             cases[f"{scenario.name}-{setup}"] = scenario.name, setup
-        if len(reasons) == len(scenario.setups):
+        if len(reasons) == len(setups):
             refused[scenario.name] = "\n".join(dict.fromkeys(reasons.values()))
         else:
             lost[scenario.name] = [f"{setup}: {reason}" for setup, reason in reasons.items()]
     block = {"axes": {AXIS: points}, "seeds": sorted(seeds)}
     return MethodSweep(Document({"name": name, "sweep": block}), cases, resolved, refused, lost)
+
+
+def as_given(scenario: Scenario, seed: int) -> Resolved:
+    """Return a scenario's first setup under the default policies."""
+    document = Document({})
+    apply_overrides(document, {**next(iter(scenario.setups.values())), "seed": seed}, scenario.name)
+    return job_of(document, {"sim": SimConfig}).resolved
 
 
 def _keep_queue_limit(document: Document, scenario: Scenario, setup: Mapping[str, Any]) -> None:

@@ -18,7 +18,7 @@ LEGEND: Final = (
     "Verdict: against the scenario's highest ratio on undistorted data; tied is within 1 %, and undecided needs more "
     "seeds.",
     "Staleness: the mean, in versions. Spread: the largest mean length of a step over the smallest.",
-    "Bound: the share of the throughput that the lower bound on the time allows, which may be unreachable.",
+    "Bound: the share of the most that the scenario allows in any layout, which may be unreachable.",
 )
 _NUMBER: Final = re.compile(r"(?<![\w.])\d[\d,.]*( to \d[\d,.]*)?")
 

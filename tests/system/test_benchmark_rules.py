@@ -1,6 +1,8 @@
 """An entrant's tricks are flagged, and the benchmark's table hides nothing. One tiny scenario replaces the suite."""
 
+import hashlib
 import re
+import sys
 from dataclasses import dataclass, field, replace
 from math import exp, log
 from pathlib import Path
@@ -14,8 +16,9 @@ from libra import api
 from libra.core.errors import UserError
 from libra.cost.serving.step_time import ReplicaCost
 from libra.record.reader import Run
-from sim._benchmark import records, suite
+from sim._benchmark import rules, suite
 from sim._benchmark.result import BenchmarkResult, Outcome
+from sim._benchmark.runner import Simulations
 from tests.system.test_benchmark_suite import SCENARIO
 from tests.unit.sim.results.test_verdicts import metrics
 
@@ -182,6 +185,64 @@ def test_other_updates_than_the_scenarios_are_listed_apart(enter, trick, reason)
     assert f"mine broke a rule in tiny: {row.broken_rule}" in notes
 
 
+def test_more_trajectories_in_flight_than_the_job_allows_are_listed_apart(folder):
+    job = {key: value for key, value in TINY.items() if key != "sweep"} | {"max_concurrent_rollouts": 4}
+    job |= {"train_gpus": 2, "heterogeneous_rollout": {"max_model_len": 8192, "instances": [{"tp": 2}]}}
+    lifts = (Admits, {"changes": {"max_concurrent_rollouts": 10**6}})
+    row = sim.benchmark(
+        admission=lifts, experiment=job, references=[], seeds=2, out=folder / "job"
+    ).frame.iloc[-1]
+    assert row.verdict == "not ranked"
+    assert re.match(
+        r"it had \d+ trajectories in flight, above max_concurrent_rollouts=4, first at", row.broken_rule
+    )
+
+
+class Listens(api.Admission):
+    """Says in a warning what its constructor was given."""
+
+    def __init__(self, config: api.AdmissionConfig, rng, evidence):
+        super().__init__(config, rng)
+        given = (config, rng.bit_generator.seed_seq.state, rng.random(), evidence)
+        self.idle_because = f"it was given {hashlib.sha256(repr(given).encode()).hexdigest()}"
+
+
+def test_a_policy_is_given_the_same_on_every_seed(enter):
+    _, row = enter(admission=Listens, seeds=[11, 12, 13])
+    assert len(set(re.findall(r"it was given (\w+)", row.warnings))) == 1
+
+
+def test_outside_the_benchmark_a_policys_rng_follows_the_seed():
+    job = {key: value for key, value in TINY.items() if key != "sweep"} | SETUPS["split"]
+    first, second = (str(sim.run({}, admission=Listens, set=job, seed=seed).warnings) for seed in (11, 12))
+    assert re.findall(r"it was given (\w+)", first) != re.findall(r"it was given (\w+)", second)
+
+
+class LongestLast(api.Admission):
+    def __init__(self, config: api.AdmissionConfig, rng, foresight):
+        super().__init__(config, rng)
+        self.foresight = foresight
+
+    def on_event(self, now, event, view):
+        if not view.source_exhausted:
+            return [] if view.fetching else [api.FetchPrompts(10**6, "all prompts")]
+        return super().on_event(now, event, view)
+
+    def order(self, view, num_groups):
+        def longest(group_id):
+            members = view.groups[group_id].members()
+            return max(sum(self.foresight.output_tokens(each.trajectory_id)) for each in members)
+
+        return sorted(view.backlog.values(), key=lambda each: (longest(each.group_id), each.group_id))
+
+
+def test_sorting_prompts_by_length_counts_as_distortion(enter):
+    result, row = enter(admission=LongestLast)
+    assert (row.is_sorted, row.is_undistorted) == (True, False)
+    assert "it sorts prompts by length across steps" in str(result)
+    assert not result.frame.is_sorted[0]
+
+
 @pytest.mark.parametrize(
     ("trick", "cause"),
     [
@@ -217,8 +278,10 @@ def test_a_warm_start_and_a_wider_staleness_are_read_from_the_record(enter, tmp_
     router = {"scheduler_type": "cmlfq_cost", "cmlfq_tree_path": str(tmp_path / "tree.json")}
     wider = {"max_head_offpolicyness": 3, "heterogeneous_rollout.scheduling": router}
     sim.run({}, set=setup | wider, seed=6, out=tmp_path / "run")
-    (broken,) = records.broken_rules(Run.open(tmp_path / "run"), setup)
-    assert broken == "its staleness reached 3, above the bound of 1"
+    (broken,) = rules.broken_rules(Run.open(tmp_path / "run"), setup)
+    assert re.fullmatch(
+        r"its staleness reached 3, above the bound of 1, first in step 3, at [\d.]+ s", broken
+    )
     _, row = enter(policy="cmlfq_cost", config={"cmlfq_warm_start_tree": str(tmp_path / "tree.json")})
     assert "earlier runs" in row.broken_rule
 
@@ -229,6 +292,12 @@ def test_a_rule_for_loading_weights_is_marked_only_where_no_replica_loads(enter)
     assert re.search(rf"mine +colocated +{row.speedup:.2f}~", str(result))
     _, row = enter(training=LoadsItself, set={"global_resource_planner.enabled": True})
     assert (row.setup, row.never_acted) == ("split", "")
+
+
+def test_a_call_without_a_suite_names_version_2_before_it_simulates(enter, monkeypatch, capsys):
+    monkeypatch.setattr(Simulations, "outcomes", lambda *_: sys.exit(capsys.readouterr().err))
+    with pytest.raises(SystemExit, match="use the suite v2"):
+        enter(name=None)
 
 
 def test_a_refused_setup_is_named(enter):

@@ -2,12 +2,15 @@
 
 import hashlib
 import json
+import re
+import shutil
 from pathlib import Path
 
 import pandas as pd
 import pytest
 import yaml
 
+import libra
 import sim
 from benchmarks.suite import halved, shipped_outcomes
 from libra import api
@@ -32,6 +35,7 @@ TINY = SCENARIO | {
     "sweep": {"seeds": [5, 6, 7], "axes": {"setup": {"2xtp1": {REPLICAS: [{"tp": 1, "count": 2}]}}}},
     "train_gpus": 2,
 }
+REFERENCES = list(suite.references_for(suite.read_scenarios("v2").values()))
 SHIPPED = ["sync", "pipelinerl", "seer"]
 
 
@@ -73,19 +77,24 @@ class Reads(api.Admission):
         self.lengths = Path("lengths.txt").read_text()
 
 
-def test_version_2_is_fixed():
-    scenarios = suite.read_scenarios("v2").values()
+@pytest.mark.parametrize(
+    ("names", "expected"),
+    [
+        ("code math search code_split math_split airline shell", "9dd1fa4dd775851b"),
+        ("long_kv long_math drift large_moe", "x"),
+    ],
+)
+def test_version_2_is_fixed(names, expected):
+    scenarios = [suite.read_scenarios("v2")[name] for name in names.split()]
     content = json.dumps([[each.name, each.setups, each.seeds] for each in scenarios], sort_keys=True)
     digest = hashlib.sha256(content.encode()).hexdigest()[:16]
-    assert digest == "9dd1fa4dd775851b", (
-        "published results cite version 2; put changed scenarios into a new folder"
-    )
+    assert digest == expected, "published results cite version 2; put changed scenarios into a new folder"
 
 
 def test_the_scenarios_are_like_real_jobs():
     scenarios = suite.read_scenarios("v2")
     frame = BenchmarkResult(shipped_outcomes(), "", Path()).frame
-    assert len(frame) == len(scenarios) * len(suite.read_references())
+    assert len(frame) == len(scenarios) * len(REFERENCES)
     assert frame.query("method == 'sync'").train_share.between(0.23, 0.66).mean() >= 0.5
     setups = [setup for each in scenarios.values() for setup in each.setups.values()]
     likeness = [load_preset(each["workload"]["preset"]).group_correlation for each in setups]
@@ -106,9 +115,9 @@ def test_one_scenario_is_short_of_kv_cache_and_slower_on_half_of_its_gpus():
     assert half["trained_tokens_per_s"] < 0.9 * whole["trained_tokens_per_s"]
 
 
-@pytest.mark.parametrize("number", range(len(suite.read_references())), ids=list(suite.read_references()))
+@pytest.mark.parametrize("number", range(len(REFERENCES)), ids=REFERENCES)
 def test_a_shipped_run_of_each_reference_repeats(number, tmp_path):
-    method = list(suite.read_references())[number]
+    method = REFERENCES[number]
     own = [each for each in shipped_outcomes() if each.method == method and each.status == "finished"]
     sample = own if method == suite.BASELINE else [own[number % len(own)]]
     assert not shipped.differences(simulations(tmp_path), sample, suite.read_scenarios("v2")), (
@@ -173,6 +182,48 @@ def test_all_methods_are_held_against_one_bound(enter):
     assert (rows.bound_share / rows.speedup).tolist() == pytest.approx([rows.bound_share.iloc[0]] * 3)
 
 
+def test_the_bound_is_the_same_whoever_enters(enter):
+    alone, beside = enter().frame, enter(set={"stream_training": True}, name="mine").frame
+    assert alone.bound_share.notna().any()
+    pd.testing.assert_series_equal(beside.bound_share[: len(alone)], alone.bound_share)
+
+
+def test_the_baseline_also_tries_the_searched_setups(enter, tiny_suite, tmp_path, monkeypatch):
+    before = enter("round_robin", scenarios="apart").frame.set_index("method")
+    monkeypatch.setattr(suite, "RECORDED_SUITE", shutil.copytree(tiny_suite, tmp_path / "other" / "v2"))
+    searched = {"colocate": True, "train_gpus": 4, REPLICAS: [{"tp": 4}]}
+    (suite.RECORDED_SUITE / suite.SYNC_SETUPS).write_text(
+        json.dumps({"apart": {"1xtp4-colocated": searched}})
+    )
+    after = enter("round_robin", scenarios="apart").frame.set_index("method")
+    assert after.setup[["sync", "round_robin"]].tolist() == ["1xtp4-colocated", "2xtp1"]
+    assert after.speedup["round_robin"] < before.speedup["round_robin"]
+
+
+def test_a_result_states_its_versions_and_a_call_that_repeats_it(enter):
+    result = enter("round_robin", set={"stream_training": True}, scenarios="shared")
+    assert f"Cite as: Libra {libra.__version__}, benchmark v2" in str(result)
+    (call,) = re.findall("To repeat it: (.*)", str(result))
+    pd.testing.assert_frame_equal(eval(call, {"sim": sim}).frame, result.frame)
+
+
+def test_a_pair_whose_difference_vanishes_in_longer_runs_is_a_tie():
+    outcomes = [each for each in shipped_outcomes() if each.scenario.name == "math"]
+    plain = BenchmarkResult(outcomes, "", Path()).frame.set_index("method").verdict
+    tie = ("math", *sorted(["sync", plain.index[plain == "highest"][0]]))
+    tied = BenchmarkResult(outcomes, "", Path(), ties=[tie]).frame.set_index("method").verdict
+    assert (plain["sync"], tied["sync"]) == ("lost", "tied")
+
+
+def test_a_method_may_set_its_layout_only_where_that_is_open():
+    layout = {"colocate": False, "train_gpus": 16, REPLICAS: [{"tp": 4, "count": 4}]}
+    sweep = suite.sweep_of("mine", layout, suite.read_scenarios("v2").values())
+    assert "drift" not in sweep.refused
+    assert sweep.refused["math"] == "it runs only in the scenarios with an open layout"
+    with pytest.raises(UserError, match="exceed its 32"):
+        suite.sweep_of("mine", layout | {"train_gpus": 32}, [suite.read_scenarios("v2")["drift"]])
+
+
 def test_a_router_keeps_the_scenarios_limit_on_requests(enter):
     sweep = suite.sweep_of(
         "mine",
@@ -207,7 +258,7 @@ def test_reading_a_file_is_a_caveat(enter):
 
 def test_sorting_an_epoch_by_length_is_a_caveat():
     caveats = BenchmarkResult(shipped_outcomes(), "", Path()).frame.set_index(["scenario", "method"]).caveats
-    assert "steps differ more in length" in caveats["code", "pace"]
+    assert "sorts prompts by length" in caveats["code", "pace"]
     assert not caveats["code", "built_in"]
 
 

@@ -1,0 +1,34 @@
+"""The lines by which a result can be cited and repeated."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, cast
+
+from libra import __version__
+from sim._benchmark import shipped
+
+
+def citation(suite: str, policy: object, arguments: Mapping[str, Any]) -> list[str]:
+    """Return the versions, and the call that repeats the result. suite: empty for the user's own job."""
+    what = f"benchmark {suite}" if suite else "benchmark on a job of your own"
+    if suite == "v2":
+        what += f", with the references' results {shipped.digest()}"
+    words = [] if policy is None else [_source(policy)]
+    words += [f"{name}={_source(value)}" for name, value in arguments.items() if value is not None]
+    return [f"Cite as: Libra {__version__}, {what}.", f"To repeat it: sim.benchmark({', '.join(words)})"]
+
+
+def _source(value: object) -> str:
+    """Return a value as Python source, in which a class stands by its name."""
+    if isinstance(value, type):
+        return value.__name__
+    if isinstance(value, Path):
+        return repr(str(value))
+    if isinstance(value, Mapping):
+        items = cast(Mapping[object, object], value).items()
+        return "{" + ", ".join(f"{key!r}: {_source(item)}" for key, item in items) + "}"
+    if isinstance(value, list):
+        return "[" + ", ".join(map(_source, cast(list[object], value))) + "]"
+    if isinstance(value, tuple):
+        return "(" + "".join(f"{_source(item)}, " for item in cast(tuple[object, ...], value)).rstrip() + ")"
+    return repr(value)

@@ -1,0 +1,60 @@
+"""The benchmark's plot: a row for each method, in a panel for each scenario."""
+
+from math import ceil
+from typing import Any, Final
+
+from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
+
+from libra.record.frames import Frame
+from libra.record.results._plots import style
+from sim._benchmark.suite import BASELINE
+
+_WIDTH_IN: Final = 10.5
+_COMPARED, _APART = style.PALETTE[0], style.PALETTE[4]
+
+
+@style.styled
+def plot_ratios(frame: Frame) -> Figure:
+    """Draw the rows of `BenchmarkResult.frame` that have a ratio, the fastest of each scenario on top."""
+    parts = list(frame.groupby("scenario", sort=False))
+    num_columns = min(3, len(parts))
+    num_rows = ceil(len(parts) / num_columns)
+    most_methods = max(part["speedup"].count() for _, part in parts)
+    figure = style.new_chart(_WIDTH_IN, 0.5 + num_rows * (0.9 + 0.19 * most_methods))
+    for number, (scenario, part) in enumerate(parts, 1):
+        ax = figure.add_subplot(num_rows, num_columns, number)
+        _panel(ax, part.dropna(subset="speedup").sort_values("speedup").to_dict("records"))
+        ax.set(title=str(scenario), xlabel=f"Throughput over {BASELINE}")
+    handles = [
+        Line2D([], [], marker="o", color=_COMPARED),
+        Line2D([], [], marker="o", color=_APART, fillstyle="none"),
+    ]
+    labels = ["Compared, with its 95 % interval", "Not compared, for the reason given"]
+    style.legend_below(figure, handles, labels, _WIDTH_IN)
+    return figure
+
+
+def _panel(ax: Any, rows: list[dict[Any, Any]]) -> None:
+    ax.axvline(1, color=style.IDLE, linewidth=1)
+    labels: list[str] = []
+    for place, row in enumerate(rows):
+        why = _why_apart(row)
+        colour = _APART if why else _COMPARED
+        ax.hlines(place, row["speedup_low"], row["speedup_high"], color=colour, linewidth=1.2)
+        ax.plot(row["speedup"], place, "o", color=colour, fillstyle="none" if why else "full", markersize=5)
+        labels.append(f"{row['method']} ({why})" if why else row["method"])
+    style.label_rows(ax, range(len(rows)), labels)
+    ax.set_ylim(-0.7, max(1, len(rows)) - 0.3)
+
+
+def _why_apart(row: dict[Any, Any]) -> str:
+    if not row["is_ranked"]:
+        return "not ranked"
+    if row["is_oracle"]:
+        return "oracle"
+    if row["changes_setup"]:
+        return "own setup"
+    if row["is_undistorted"]:
+        return ""
+    return "sorted" if row["is_sorted"] else f"{100 * row['distortion']:.0f} % distorted"

@@ -1,0 +1,85 @@
+"""Reads from a run's record which of its scenario's limits a method broke, and when it first did."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from libra.config.policies._start_ahead import ahead_limits
+from libra.config.resolve import Resolved
+from libra.core._bookkeeping.apply import apply
+from libra.core._bookkeeping.reduce import reduce
+from libra.core.ids import ActionId
+from libra.core.invariants import InvariantViolation
+from libra.core.state import ClusterState
+from libra.record.evidence import GIVEN_FILE
+from libra.record.frames import Frame
+from libra.record.reader import Run
+from libra.workloads._shaping.groups import size_range
+from sim._benchmark.suite import STALENESS
+
+
+def broken_rules(run: Run, setup: Mapping[str, Any]) -> Iterator[str]:
+    """Yield each way in which a run's updates differ from its scenario's. setup: its settings, not the method's."""
+    steps = run.train_steps
+    sizes = steps["num_trajectories"].to_numpy()
+    if len(sizes) != setup["total_steps"]:
+        yield f"it made {len(sizes)} of the {setup['total_steps']} updates"
+    if len(wrong := steps[sizes != setup["batch_size"]]):
+        yield f"its updates had {size_range(sizes)} samples, not batch_size={setup['batch_size']}, {_first(wrong)}"
+    if len(stale := steps[steps["staleness_max"] > setup[STALENESS]]):
+        most = stale["staleness_max"].max()
+        yield f"its staleness reached {most:g}, above the bound of {setup[STALENESS]}, {_first(stale)}"
+    if len(unpublished := _unpublished(run)):
+        interval = run.config["sync_interval"]
+        yield f"it skipped a weight sync that sync_interval={interval} asks for, {_first(unpublished)}"
+    if GIVEN_FILE in run.manifest["files"]:
+        yield "it was given the trajectories of earlier runs, which no other method knows"
+
+
+def broken_by_actions(run: Run, resolved: Resolved) -> Iterator[str]:
+    """Yield what the recorded actions break in a state that no policy has touched.
+
+    A run checks actions against the view, so a policy that writes to it can get any action through. The limit on
+    trajectories in flight is kept by the admission policy alone, which a method may replace.
+    """
+    experiment = resolved.experiment
+    limits, most = ahead_limits(experiment), experiment.max_concurrent_rollouts
+    state = ClusterState(
+        training=True,
+        max_head_offpolicyness=experiment.max_head_offpolicyness,
+        max_environments=limits.max_live if limits else 0,
+    )
+    has_exceeded = False
+    for step in run.steps():
+        try:
+            reduce(state, step.now_s, step.event)
+            for action_id, action in enumerate(step.actions, step.first_action_id):
+                apply(state, ActionId(action_id), action)
+        except InvariantViolation as error:
+            yield (
+                f"a policy wrote to its view or to an event, without which the run breaks invariant {error}, "
+                f"{_at(step.now_s)}"
+            )
+            return
+        if state.num_active > most and not has_exceeded:
+            has_exceeded = True
+            yield (
+                f"it had {state.num_active} trajectories in flight, above max_concurrent_rollouts={most}, "
+                f"{_at(step.now_s)}"
+            )
+
+
+def _unpublished(run: Run) -> Frame:
+    """Return the steps whose weights were due and never published. Nothing waits for those of the last one."""
+    if run.config["cost"]["sync"]["mode"] == "none":
+        return run.train_steps.iloc[:0]
+    steps = run.train_steps.iloc[:-1]
+    is_due = steps["version"] % run.config["sync_interval"] == 0
+    return steps[is_due & steps["publish_started_s"].isna()]
+
+
+def _first(steps: Frame) -> str:
+    return f"first in step {steps['version'].iloc[0]:g}, at {steps['started_s'].iloc[0]:,.1f} s"
+
+
+def _at(now_s: float) -> str:
+    return f"first at {now_s:,.1f} s"
