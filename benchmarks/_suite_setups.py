@@ -48,8 +48,9 @@ def _searched(
 ) -> dict[str, Any]:
     """Print the winner's gain over the scenario's best setup, and return its layout by its name if it has any."""
     setups = [{**each, **method} for each in scenario.setups.values()]
-    # Given sizes would bind the search.
-    free = {key: value for key, value in setups[0].items() if not key.startswith("trainer.train_")}
+    # Given sizes would bind the search, and without them only the largest trainer may fit.
+    largest = max(setups, key=lambda each: each["train_gpus"])
+    free = {key: value for key, value in largest.items() if not key.startswith("trainer.train_")}
     with tempfile.TemporaryDirectory() as folder, redirect_stdout(StringIO()):
         found = sim.search(
             {}, set=free, static=True, keep=kept, candidates=16, seeds=1, jobs=jobs, out=folder

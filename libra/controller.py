@@ -26,6 +26,7 @@ from libra.core.invariants import InvariantViolation
 from libra.core.state import ClusterState
 from libra.core.step import Step
 from libra.core.views import ClusterView
+from libra.policies._answers import check_action, is_users
 from libra.policies.base import Policy
 from libra.policies.guard import NOTHING_YET, Guard, asking, columns_asked_by, ignored_by, raise_policy_error
 
@@ -45,7 +46,7 @@ class Controller:
     def __init__(self, config: ControllerConfig, policies: Sequence[Policy]) -> None:
         self._config = config
         self._policies = list(policies)
-        self._asked: dict[type, list[tuple[OnEvent, str]]] = {}  # by event type, filled as types occur
+        self._asked: dict[type, list[tuple[OnEvent, str, bool]]] = {}  # by event type, filled as types occur
         self._state = ClusterState(
             training=config.training,
             max_head_offpolicyness=config.max_head_offpolicyness,
@@ -87,8 +88,9 @@ class Controller:
         asked = self._asked.get(type(event))
         if asked is None:
             asked = self._asked[type(event)] = self._who_answers(type(event))
-        for on_event, name in asked:
+        for on_event, name, is_checked in asked:
             action: Any = NOTHING_YET
+            actions: Any = None
             try:
                 actions = on_event(now, event, state)
                 if actions is _NONE:  # there is one empty tuple
@@ -96,6 +98,8 @@ class Controller:
                 if taken is None:
                     taken = []
                 for action in actions:
+                    if is_checked:
+                        check_action(_policy_of(on_event), actions, action)
                     if type(action) in _DROPPING:
                         has_drops = True
                         for implied in implied_by(state, action):
@@ -111,7 +115,7 @@ class Controller:
                 raise
             except InvariantViolation as error:
                 error.args = (f"{error}; {remedy(error.number, action)}",)
-                error.add_note(asking(_policy_of(on_event), self._next_seq, now, event))
+                error.add_note(asking(_policy_of(on_event), self._next_seq, now, event, actions))
                 raise
             except BaseException as error:  # SystemExit too: a policy does not end the program
                 raise_policy_error(error, action, _policy_of(on_event), self._next_seq, now, event)
@@ -124,10 +128,10 @@ class Controller:
         self.follow_up = _drops_among(decided) if has_drops else None
         return Step(seq, now, event, first, decided, names)
 
-    def _who_answers(self, event_type: type) -> list[tuple[OnEvent, str]]:
+    def _who_answers(self, event_type: type) -> list[tuple[OnEvent, str, bool]]:
         asked = [p for p in self._policies if event_type not in ignored_by(p)]
         calls: list[OnEvent] = [Guard(p, self._state) if self._config.debug else p.on_event for p in asked]
-        return [(call, type(_policy_of(call)).__name__) for call in calls]
+        return [(call, type(_policy_of(call)).__name__, is_users(_policy_of(call))) for call in calls]
 
     def is_at_rest(self) -> bool:
         """Nothing is under way, or the run is over: worth asking `end_reason` and `is_stalled`. Cheap."""

@@ -1,14 +1,15 @@
 """The simulator's Python interface, for notebooks and scripts.
 
     result = sim.run("quickstart", policy=MyRouter)
-    result.summary, result.turns, result.plot_gantt()
+    result.summary, result.turns, result.plot_steps()
 
     sweep = sim.sweep("quickstart", policies=["least_connections", (MyRouter, {"k": 2})], seeds=5, jobs=2)
     sweep.comparison(), sweep.plot_throughput()
 
 A policy is a class (also from a notebook cell), a built-in name, a `package.module:Class` string, a mapping as in an
-experiment file, or a pair of a class or name and its settings. Without `out`, results live in a temporary folder as
-long as they are referenced. Bad input raises `libra.core.errors.UserError`.
+experiment file, or a pair of a class or name and its settings. A method's name, such as `pace`, can stand where a
+router does. Without `out`, results live in a temporary folder as long as they are referenced.
+Bad input raises `libra.core.errors.UserError`.
 """
 
 import shutil
@@ -55,11 +56,12 @@ from sim.results import RunResult
 from sim.results._comparing import Comparison as Comparison
 from sim.results._comparing import comparison_of
 from sim.results._progress import simulated_time
+from sim.results._report_folder import temporary_folders
 from sim.runner.provenance import provenance
+from sim.search._result import SearchResult as SearchResult
 from sim.search._searching import SearchOptions, prepared_search, run_search
-from sim.search._searching import SearchResult as SearchResult
 from sim.search.halving import DEFAULT_CANDIDATES
-from sim.search.setups import KEEPABLE
+from sim.search.setups import KEEPABLE, keepable_name
 from sim.sweeps._carrying import with_policies
 from sim.sweeps._choices import Begun
 from sim.sweeps._workers.choice import open_backend
@@ -175,9 +177,9 @@ def sweep(
     policies, admissions, planners, trainings: policies of each role, as lists or mappings by name. They become the
     axes `policy`, `admission`, `planner` and `training`. None among planners means no planner. The others are
     compared with the first entry of the first of these axes, unless `baseline` is or names another. The experiment's
-    other axes stay. seeds: a number or a list. An `out` that holds this sweep is completed, not repeated; one that
-    was made from other settings, files or code is refused, unless `fresh` replaces it. To keep cells that other code
-    made (that of the policies included), pass `allow_code_change`.
+    other axes stay. seeds: a number or a list. In an `out` that holds a sweep, only the cells whose job, policy code
+    or seed is new are simulated, and all others are kept. fresh: delete them first. allow_code_change: also use
+    cells that another version of Libra or of a policy made.
 
     backend: `local`, `slurm`, `ray`, or a mapping such as `{"kind": "slurm", "partition": "cpu"}` or `{"kind": "ray",
     "address": "head:6379"}`. On a cluster, `out` must be shared, and is `runs/NAME` by default. jobs: cells at a
@@ -207,10 +209,12 @@ def sweep(
     directory = folder / "sweep" if temporary else folder
     options: dict[str, Any] = {"level": record, "fresh": fresh, "allow_code_change": allow_code_change}
     try:
-        opened = opened_sweep(directory, grid, document, resolved, provenance(_warn), warn=_warn, **options)
-        with opened as output:
+        code = provenance(_warn)
+        with opened_sweep(
+            directory, grid, document, resolved, code, warn=_warn, grows=True, **options
+        ) as output:
             _, failed = run_sweep(output, grid.cells, where)
-        result = SweepJob(directory)
+            result = SweepJob(directory)
     except BaseException:
         _discard(temporary)
         raise
@@ -268,7 +272,7 @@ def search(
     """
     chosen = chosen_backend(backend, _BACKENDS)
     jobs = _num_jobs(jobs, chosen)
-    kept = [keep] if isinstance(keep, str) else list(keep)
+    kept = [keepable_name(name) for name in ([keep] if isinstance(keep, str) else keep)]
     if unknown := [name for name in kept if name not in KEEPABLE]:
         raise UserError(f"keep=: {unknown[0]!r} is not searched; give some of {', '.join(KEEPABLE)}")
     if static and planner is not None:
@@ -324,12 +328,14 @@ def _folder(out: str | Path | None) -> tuple[Path, Path | None]:
     if out is not None:
         return Path(out), None
     temporary = Path(tempfile.mkdtemp(prefix="libra-"))
+    temporary_folders.add(temporary)
     return temporary, temporary
 
 
 def _discard(temporary: Path | None) -> None:
     if temporary is not None:
         shutil.rmtree(temporary, ignore_errors=True)
+        temporary_folders.discard(temporary)
 
 
 def _keep_while(temporary: Path | None, holders: Sequence[object]) -> None:

@@ -1,6 +1,8 @@
 """A real run as Python sees it: its results, and a handle on its job while that is queued or running."""
 
 import os
+import subprocess
+import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +20,7 @@ from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
 from libra.record.reader import Run
 from libra.record.results._attempts import attempts_of
 from libra.record.results.run import RecordedRun
+from libra.system._usercode.shadowing import module_command
 from libra.system.slurm._pending import PendingReasons
 from libra.system.slurm._waiting import wait_while
 
@@ -112,6 +115,16 @@ class TrainedRun(RecordedRun):
         if status == "failed":
             raise UserError(state.first_error + (f" (log: {state.log})" if state.log else ""))
         return self
+
+    def report(self, out: str | Path | None = None) -> Path:
+        """Write `report.html` into `out`, by default the run's folder, and return its path. Raises UserError."""
+        target = self.folder if out is None else Path(out)
+        # The report is the simulator's, which the executor does not import.
+        command = [*module_command(sys.executable, "sim"), "report", str(self.folder), "--out", str(target)]
+        ended = subprocess.run(command, capture_output=True, text=True, check=False)
+        if ended.returncode:
+            raise UserError(ended.stderr.strip().rpartition("\n")[2].removeprefix("error: "))
+        return target / "report.html"
 
     def cancel(self, *, now: bool = False) -> None:
         """Take the job out of the queue, or stop the run after its current step, with a checkpoint.

@@ -43,7 +43,7 @@ from libra.policies.planning.replan import ReplanConfig
 from libra.policies.planning.splitter import Splitter
 from libra.policies.registry import PolicyEntry, Role, find_policy, source_of
 from libra.record.manifest import config_sha256
-from libra.system._usercode.digest import code_of
+from libra.system._usercode.digest import all_digests, code_of
 from libra.system.slurm.config import SlurmConfig
 from libra.workloads._shaping.prompt_columns import workload_columns
 
@@ -302,7 +302,7 @@ def _source_hash(entry: PolicyEntry) -> str:
 
 def _differs(entry: PolicyEntry, recorded: str) -> bool:
     """The first release hashed the source of the user's policies too."""
-    if recorded == policy_hash(entry):
+    if recorded in all_digests(policy_hash(entry)):
         return False
     try:
         return recorded != _source_hash(entry)

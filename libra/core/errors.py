@@ -14,13 +14,14 @@ from contextlib import contextmanager
 from pathlib import PurePath
 from typing import TypeAlias, cast
 
+from libra.core._notebooks import ShownBriefly
 from libra.core._parts import ALSO, ANOTHER_OUT, Option, Part, Place, Subject, in_python
 
 Text: TypeAlias = "Part | UserError | tuple[Text, ...]"
 """A piece of a message, or several in a row. An error among them keeps its parts."""
 
 
-class UserError(Exception):
+class UserError(ShownBriefly):
     """One line, `place: key: problem; fix`, of which only the problem is required.
 
     place: a file, `file:line` or an option. key: the path of the setting that is wrong. also: further errors.
@@ -128,8 +129,10 @@ class RunFinished(UserError):
     difference = ""
 
 
-class PolicyError(Exception):
+class PolicyError(ShownBriefly):
     """One line: which policy failed, when, on which event, and what it raised where. Its cause is what was raised."""
+
+    _is_caused_by_users_code = True
 
 
 class ResultWarning(UserWarning):

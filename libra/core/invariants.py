@@ -31,6 +31,7 @@ I12 Environments: with `start_ahead`, the trajectories in flight and the environ
 
 from typing import Final
 
+from libra.core._notebooks import ShownBriefly
 from libra.core.ids import Place
 
 MOVES: Final[dict[Place, frozenset[Place]]] = {
@@ -49,7 +50,7 @@ MOVES: Final[dict[Place, frozenset[Place]]] = {
 nobody waits for it."""
 
 
-class InvariantViolation(AssertionError):
+class InvariantViolation(ShownBriefly, AssertionError):
     """A breach of a numbered invariant: a defect of a policy, a driver or the controller, never of input."""
 
     def __init__(self, number: int, message: str) -> None:

@@ -6,8 +6,11 @@ code. That takes time linear in the live state. Exception reports cost nothing u
 
 from collections.abc import Callable, Iterable, Iterator
 from copy import copy
+from dataclasses import is_dataclass
+from difflib import get_close_matches
 from inspect import isdatadescriptor
 from operator import attrgetter
+from traceback import walk_tb
 from typing import Any, Final, NoReturn, TypeAlias, cast, get_args
 
 from libra.core._bookkeeping.entities import Group, Replica, Trainer, Trajectory
@@ -17,6 +20,7 @@ from libra.core.events import Event
 from libra.core.invariants import InvariantViolation
 from libra.core.state import ClusterState
 from libra.core.views import ClusterView
+from libra.policies._answers import WrongAnswer, place_of, place_of_answer
 from libra.system._usercode.classes import described
 
 _ACTIONS: tuple[type[Any], ...] = get_args(Action)
@@ -28,9 +32,11 @@ def name_of(policy: type[Any]) -> str:
     return f"{policy.__module__}:{policy.__qualname__}"
 
 
-def asking(policy: object, seq: int, now_s: float, event: Event) -> str:
-    """Which policy was asked, and about what."""
-    return f"policy {name_of(type(policy))} at seq {seq}, t={now_s:.6g}s, on {type(event).__name__}"
+def asking(policy: object, seq: int, now_s: float, event: Event, answer: object = None) -> str:
+    """Which policy was asked, and about what. With its answer, also the user's line that gave it."""
+    asked = f"policy {name_of(type(policy))} at seq {seq}, t={now_s:.6g}s, on {type(event).__name__}"
+    place = "" if answer is None else place_of_answer(policy, answer)
+    return f"{asked}, in {place}" if place else asked
 
 
 def raise_policy_error(
@@ -42,8 +48,31 @@ def raise_policy_error(
     """
     raise PolicyError(
         f"policy {name_of(type(policy))} failed at seq {seq}, t={now_s:.6g}s, on {type(event).__name__}: "
-        f"{_bad_answer(error, action) or described(error, type(policy).__module__)}"
+        f"{_what_failed(error, action, policy)}"
     ) from error
+
+
+def _what_failed(error: BaseException, action: object, policy: object) -> str:
+    """Say what was raised or wrongly returned, at the user's line and not at one of Libra's."""
+    if isinstance(error, WrongAnswer):
+        return str(error)
+    if bad := _bad_answer(error, action):
+        place = place_of(getattr(policy, "on_event", policy))
+        return f"{bad} ({place})" if place else bad
+    text = described(error, type(policy).__module__, place_of_answer(policy, None))
+    return text + _attribute_hint(error, policy) if isinstance(error, AttributeError) else text
+
+
+def _attribute_hint(error: AttributeError, policy: object) -> str:
+    """Suggest a similar name, or what a subclass of one of Libra's policies owes its base."""
+    bases = [each for each in type(policy).__mro__[1:] if each.__module__.startswith("libra.policies.")]
+    *_, (frame, _) = walk_tb(error.__traceback__)
+    is_in_base = str(frame.f_globals.get("__name__")).startswith("libra.policies.")
+    if bases and is_in_base and (error.obj is policy or is_dataclass(error.obj)):
+        base = bases[0].__name__
+        return f"; a subclass of {base} must call super().__init__(config, rng), with a config that extends {base}'s"
+    similar = get_close_matches(error.name or "", dir(error.obj), n=1)
+    return f"; did you mean {similar[0]}?" if similar else ""
 
 
 def ignored_by(policy: object) -> frozenset[type]:

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
 
 from libra.core.errors import UserError
+from libra.policies._answers import place_of, takes
 from libra.policies._verl_refill import VerlRefill, VerlRefillConfig
 from libra.policies.admission import Admission, AdmissionConfig
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE
@@ -166,8 +167,11 @@ def entry_for_class(role: Role, policy: type[Any], kind: str) -> PolicyEntry:
             f"{kind}: the constructor's annotations cannot be read ({type(error).__name__}: {error}); "
             "name the config's class there"
         ) from error
+    place = place_of(policy.__init__)
     if config is None:
-        raise UserError(f"{kind}: the constructor must be (self, config: <a dataclass>, rng)")
+        fix = f"; annotate config with a class that has @dataclass ({place})" if place else ""
+        raise UserError(f"{kind}: the constructor must be (self, config: <a dataclass>, rng){fix}")
+    _check_methods(policy, kind)
     asks = _asks(policy)
     if not asks <= GIVEN.keys():
         unknown = ", ".join(sorted(asks - GIVEN.keys()))
@@ -179,6 +183,21 @@ def entry_for_class(role: Role, policy: type[Any], kind: str) -> PolicyEntry:
             f"{kind}: asks for splitter, so it is a planner; give it as policies.planning (in Python: planner=)"
         )
     return PolicyEntry(kind, role, policy, config, asks)
+
+
+def _check_methods(policy: type[Any], kind: str) -> None:
+    """Raise UserError for a method of the user's that Libra could not call."""
+    called = {"on_event": "now, event, view"}
+    if not _asks(policy):  # What it asks for comes by keyword.
+        called["__init__"] = "config, rng"
+    if policy.on_event is Admission.on_event:
+        called["order"] = "view, num_groups"
+    if policy.on_event is TrainLoop.on_event:
+        called["choose_batch"] = "view"
+    for name, parameters in called.items():
+        method = inspect.getattr_static(policy, name)
+        if inspect.isfunction(method) and not takes(method, f"self, {parameters}"):
+            raise UserError(f"{kind}: {name} must take (self, {parameters}) ({place_of(method)})")
 
 
 def source_of(entry: PolicyEntry) -> str:

@@ -31,7 +31,7 @@ step is published. It takes the last replica once only rewards are outstanding (
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import Literal, get_args
+from typing import Literal, cast, get_args
 
 import numpy as np
 
@@ -50,6 +50,7 @@ from libra.core.actions import (
 )
 from libra.core.ids import DropReason, FailureKind, GroupId, Place, ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView, GroupView
+from libra.policies._answers import WrongAnswer
 from libra.policies._tail import Tail
 from libra.policies.colocation import (
     Spreading,
@@ -249,6 +250,10 @@ class TrainLoop:
         if busy or trainer.version >= self._config.total_steps:
             return
         batch = self.choose_batch(view)
+        if isinstance(cast(object, batch), list) and batch and not hasattr(batch[0], "group_id"):
+            raise WrongAnswer.of(
+                self.choose_batch, batch, "it must return a list of view.complete_groups.values()"
+            )
         if not batch:
             if self._config.stream_training:
                 yield from self._stream(view)

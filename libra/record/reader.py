@@ -9,7 +9,7 @@ version, an incomplete one or a damaged file is a `UserError` that names the fil
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import cached_property
 from math import nan
 from pathlib import Path
@@ -51,8 +51,44 @@ class Run:
     """A finished run. Tables are read when first asked for and then kept."""
 
     def __init__(self, directory: Path, manifest: dict[str, Any]) -> None:
-        self.directory = directory
+        self._directory = directory
         self.manifest = manifest
+        self._opened = _file_identity(directory / "manifest.json")
+        self._other_places: Callable[[], Iterable[Path]] = tuple
+
+    @property
+    def directory(self) -> Path:
+        """Where the run lies."""
+        if not self._is_in(self._directory):
+            self._directory = next(filter(self._is_in, self._other_places()), self._directory)
+        return self._directory
+
+    @directory.setter
+    def directory(self, directory: Path) -> None:
+        self._directory = directory
+
+    def may_move_to(self, places: Callable[[], Iterable[Path]]) -> None:
+        """Say where to look for the run once its directory no longer holds it."""
+        self._other_places = places
+
+    def _is_in(self, directory: Path) -> bool:
+        """Whether a directory holds this run, or one that wrote the same manifest."""
+        file = directory / "manifest.json"
+        if self._opened is None or _file_identity(file) == self._opened:
+            return True
+        try:
+            return read_json(file) == self.manifest
+        except UserError:
+            return False
+
+    def _file(self, name: str) -> Path:
+        """Return the path of one of the run's files. Raises UserError if another run has taken its place."""
+        directory = self.directory
+        if not self._is_in(directory) and (directory / "manifest.json").exists():
+            raise UserError(
+                f"{directory}: another run has replaced this one; to keep both, give each its own folder"
+            )
+        return directory / name
 
     @classmethod
     def open(cls, directory: Path | str) -> Run:
@@ -126,12 +162,12 @@ class Run:
     @cached_property
     def host(self) -> dict[str, Any]:
         """Wall times and host shape."""
-        return read_json(self.directory / "host.json")
+        return read_json(self._file("host.json"))
 
     @cached_property
     def summary(self) -> dict[str, float]:
         """The figures computed when the run was recorded (`libra.record._summary.metrics.METRICS`)."""
-        content = read_json(self.directory / "summary.json")
+        content = read_json(self._file("summary.json"))
         return {name: nan if value is None else float(value) for name, value in content.items()}
 
     @cached_property
@@ -207,7 +243,7 @@ class Run:
                 yield Step(seq, now_s, event, ActionId(first), taken, policies)
 
     def _parquet(self, name: str, schema: Any) -> Any:
-        path = self.directory / f"{name}.parquet"
+        path = self._file(f"{name}.parquet")
         if self.manifest.get("level") != "full":
             raise UserError(f"{path}: not recorded, the run has only its summary; record with level full")
         try:
@@ -251,6 +287,15 @@ class Run:
         frame = self._table(name, derived_schema(name)).to_pandas()
         nullable = [c.name for c in DERIVED[name] if c.nullable and c.python is int]
         return frame.astype(dict.fromkeys(nullable, "Int64"))
+
+
+def _file_identity(path: Path) -> tuple[int, int, int] | None:
+    """Return what stays the same when a file's folder is renamed, and changes when the file is written anew."""
+    try:
+        status = path.stat()
+    except OSError:
+        return None
+    return status.st_ino, status.st_mtime_ns, status.st_size
 
 
 def _displaced(actions: Any, action_id: int, before: int, after: int) -> str:

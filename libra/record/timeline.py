@@ -1,164 +1,164 @@
-# pandas ships no types: what comes out of it is unknown to the type checker in this file.
-# pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportUnknownArgumentType=false
-# pyright: reportMissingTypeStubs=false, reportUnknownParameterType=false
+# pyright: standard
 """One run as a trace for ui.perfetto.dev or chrome://tracing.
 
-Follows the JSON object form of Google's Trace Event Format: complete events (`X`) for what one track does
-alone, async pairs (`b`, `e`) for the turns of a replica, which overlap, counters (`C`) for running turns and
-KV use, and metadata (`M`) for names. Times are microseconds. Events are sorted by time, so equal runs give equal
-files.
+Follows the JSON object form of Google's Trace Event Format. There is a process for the trainer and for each replica,
+and one each for the groups, the tool calls and the policies' decisions. A move is a flow between two replicas.
 """
 
 import json
 from collections.abc import Iterator
-from math import isnan
 from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
 import pandas as pd
 
+from libra.record._moves import moves
+from libra.record._trace_events import Entries, as_json, entries, overlapping, slices
 from libra.record.frames import Frame, Tables
 
 TRAINER_PID: Final = 1
 FIRST_REPLICA_PID: Final = 10
+_GROUPS_PID, _TOOLS_PID, _DECISIONS_PID = 2, 3, 4
+_MOVES_TID: Final = 3
+_SPAN: Final = ["started_s", "finished_s"]
+_SUBJECTS: Final = ["trajectory_id", "group_id", "replica_id"]
 
 Entry = dict[str, Any]
-_ENDS_FIRST: Final = {"M": 0, "e": 1, "C": 3}
-"""At the same time an interval ends before the next begins, and a counter shows the outcome."""
 
 
-def _us(seconds: float) -> float:
-    return round(seconds * 1e6, 3)
+def trace(tables: Tables, events: Frame, actions: Frame | None = None) -> dict[str, Any]:
+    """The trace object of a run.
 
-
-def _span(name: str, pid: int, tid: int, start_s: float, end_s: float, args: Entry) -> Iterator[Entry]:
-    if not (isnan(start_s) or isnan(end_s)):
-        yield {
-            "ph": "X",
-            "cat": "trainer",
-            "name": name,
-            "pid": pid,
-            "tid": tid,
-            "ts": _us(start_s),
-            "dur": max(0.0, _us(end_s) - _us(start_s)),
-            "args": args,
-        }
-
-
-def _name(pid: int, name: str, order: int) -> Iterator[Entry]:
-    for kind, args in (("process_name", {"name": name}), ("process_sort_index", {"sort_index": order})):
-        yield {"ph": "M", "name": kind, "pid": pid, "tid": 0, "ts": 0.0, "args": args}
-
-
-def _turns(turns: Frame) -> Iterator[Entry]:
-    columns = ["trajectory_id", "turn", "attempt", "replica_id", "prompt_tokens", "output_tokens"]
-    columns += ["cached_tokens", "submitted_s", "finished_s", "status"]
-    for number, row in enumerate(turns[columns].itertuples(index=False)):
-        shared = {
-            "cat": "turn",
-            "name": f"trajectory {row.trajectory_id} turn {row.turn}",
-            "id": str(number),
-            "pid": FIRST_REPLICA_PID + int(row.replica_id),
-            "tid": 1,
-        }
-        args: Entry = {
-            name: int(getattr(row, name))
-            for name in ("attempt", "prompt_tokens", "output_tokens", "cached_tokens")
-        }
-        yield {**shared, "ph": "b", "ts": _us(row.submitted_s), "args": {**args, "status": str(row.status)}}
-        yield {**shared, "ph": "e", "ts": _us(row.finished_s)}
-
-
-def _running(turns: Frame) -> Iterator[Entry]:
-    for replica_id, group in turns.groupby("replica_id"):
-        changes: Frame = pd.concat(
-            [pd.Series(1, index=group["submitted_s"]), pd.Series(-1, index=group["finished_s"])]
-        )
-        levels = changes.groupby(level=0).sum().sort_index().cumsum()
-        for time_s, level in levels.items():
-            yield {
-                "ph": "C",
-                "name": "turns on the replica",
-                "pid": FIRST_REPLICA_PID + int(replica_id),
-                "tid": 0,
-                "ts": _us(time_s),
-                "args": {"turns": int(level)},
-            }
-
-
-def _kv_use(events: Frame) -> Iterator[Entry]:
-    polls = events[events["type"] == "MetricsSampled"]
-    for row in polls[["t_s", "replica_ids", "kv_used_fraction"]].itertuples(index=False):
-        for replica_id, fraction in zip(row.replica_ids, row.kv_used_fraction, strict=True):
-            if not isnan(fraction):
-                yield {
-                    "ph": "C",
-                    "name": "KV cache in use",
-                    "pid": FIRST_REPLICA_PID + int(replica_id),
-                    "tid": 0,
-                    "ts": _us(row.t_s),
-                    "args": {"percent": round(100 * float(fraction), 2)},
-                }
-
-
-def _trainer(steps: Frame) -> Iterator[Entry]:
-    for row in steps.itertuples(index=False):
-        args = {"version": int(row.version), "num_tokens": int(row.num_tokens)}
-        title = f"step {row.version}"
-        yield from _span(title, TRAINER_PID, 1, row.started_s, row.finished_s, args)
-        published = f"publish {row.version}"
-        yield from _span(published, TRAINER_PID, 2, row.publish_started_s, row.publish_finished_s, args)
-
-
-def _resizes(events: Frame) -> Iterator[Entry]:
-    resizes = events[events["type"] == "TrainerResized"]
-    for row in resizes[["started_s", "finished_s", "node_gpus"]].itertuples(index=False):
-        args = {"num_gpus": int(sum(row.node_gpus))}
-        yield from _span("another layout", TRAINER_PID, 1, row.started_s, row.finished_s, args)
-
-
-def _accumulations(events: Frame) -> Iterator[Entry]:
-    parts = events[events["type"] == "GradientsAccumulated"]
-    for row in parts[["started_s", "finished_s"]].itertuples(index=False):
-        yield from _span("accumulate", TRAINER_PID, 1, row.started_s, row.finished_s, {})
-
-
-def _pools(pools: Frame) -> Iterator[Entry]:
-    for row in pools.to_dict("records"):
-        args = {name.removesuffix("_gpus"): int(count) for name, count in row.items() if name != "t_s"}
-        yield {"ph": "C", "name": "GPUs", "pid": TRAINER_PID, "tid": 0, "ts": _us(row["t_s"]), "args": args}
-
-
-def _loads(events: Frame) -> Iterator[Entry]:
-    loads = events[events["type"] == "WeightsLoaded"]
-    for row in loads[["replica_id", "version", "started_s", "finished_s"]].itertuples(index=False):
-        pid = FIRST_REPLICA_PID + int(row.replica_id)
-        yield from _span(
-            f"load {row.version}", pid, 2, row.started_s, row.finished_s, {"version": int(row.version)}
-        )
-
-
-def trace(tables: Tables, events: Frame) -> dict[str, Any]:
-    """The trace object of a run: one process per replica, one for the trainer.
-
-    `events` (the wide table) gives the weight loads and the polled KV use of each replica.
+    `events` and `actions` are the wide tables. Without `actions`, the trace has no decisions and no moves.
     """
-    entries = list(_name(TRAINER_PID, "trainer", 0))
-    for row in tables.replicas.itertuples(index=False):
-        pid = FIRST_REPLICA_PID + int(row.replica_id)
-        entries += _name(pid, f"replica {row.replica_id} (TP {row.tp}, node {row.node_id})", pid)
-    entries += _trainer(tables.train_steps)
-    entries += _resizes(events)
-    entries += _accumulations(events)
-    entries += _pools(tables.pools)
-    entries += _loads(events)
-    entries += _turns(tables.turns)
-    entries += _running(tables.turns)
-    entries += _kv_use(events)
-    entries.sort(key=lambda entry: (entry["ts"], _ENDS_FIRST.get(entry["ph"], 2)))
-    return {"displayTimeUnit": "ms", "traceEvents": entries}
+    return json.loads(trace_json(tables, events, actions))
 
 
-def write_trace(tables: Tables, events: Frame, path: Path) -> None:
+def write_trace(tables: Tables, events: Frame, path: Path, actions: Frame | None = None) -> None:
     """Write `trace` as JSON."""
-    path.write_text(json.dumps(trace(tables, events), allow_nan=False) + "\n", encoding="utf-8")
+    path.write_text(trace_json(tables, events, actions), encoding="utf-8")
+
+
+def trace_json(tables: Tables, events: Frame, actions: Frame | None = None) -> str:
+    """Return `trace` as JSON."""
+    parts = [*_names(tables.replicas), *_trainer(tables, events), *_replicas(tables.turns, events)]
+    parts += [*_turns(tables, actions), *_tools(tables.turns), *_groups(tables.trajectories)]
+    if actions is not None:
+        parts += [*_decisions(actions), *_moves(moves(actions))]
+    return as_json(parts)
+
+
+def _names(replicas: Frame) -> Iterator[Entries]:
+    names = {TRAINER_PID: "trainer", _GROUPS_PID: "groups", _TOOLS_PID: "tools", _DECISIONS_PID: "decisions"}
+    for row in replicas.itertuples():
+        names[FIRST_REPLICA_PID + row.replica_id] = (
+            f"replica {row.replica_id} (TP {row.tp}, node {row.node_id})"
+        )
+    pids, at_s = list(names), np.zeros(len(names))
+    yield entries("M", at_s, pd.DataFrame({"name": names.values()}), name="process_name", pid=pids, tid=0)
+    yield entries("M", at_s, pd.DataFrame({"sort_index": pids}), name="process_sort_index", pid=pids, tid=0)
+
+
+def _trainer(tables: Tables, events: Frame) -> Iterator[Entries]:
+    shared = {"cat": "trainer", "pid": TRAINER_PID}
+    for tid, (word, span) in enumerate(
+        (("step", _SPAN), ("publish", [f"publish_{end}" for end in _SPAN])), 1
+    ):
+        steps = tables.train_steps.dropna(subset=span)
+        names = [f"{word} {version}" for version in steps["version"]]
+        yield slices(steps[span], steps[["version", "num_tokens"]], name=names, tid=tid, **shared)
+    resizes = events[events["type"] == "TrainerResized"]
+    sizes = pd.DataFrame({"num_gpus": [sum(each) for each in resizes["node_gpus"]]})
+    yield slices(resizes[_SPAN], sizes, name="another layout", tid=1, **shared)
+    yield slices(
+        events.loc[events["type"] == "GradientsAccumulated", _SPAN], name="accumulate", tid=1, **shared
+    )
+    gpus = tables.pools.drop(columns="t_s").rename(columns=lambda name: name.removesuffix("_gpus"))
+    yield entries("C", tables.pools["t_s"], gpus, name="GPUs", pid=TRAINER_PID, tid=0)
+
+
+def _replicas(turns: Frame, events: Frame) -> Iterator[Entries]:
+    """Yield the weight loads, and the counters of turns and of the KV cache."""
+    loads = events[events["type"] == "WeightsLoaded"]
+    names = [f"load {version}" for version in loads["version"]]
+    yield slices(
+        loads[_SPAN], loads[["version"]], cat="trainer", name=names, pid=_pids(loads["replica_id"]), tid=2
+    )
+    for replica_id, own in turns.groupby("replica_id"):
+        changes = pd.concat([pd.Series(1, index=own["submitted_s"]), pd.Series(-1, index=own["finished_s"])])
+        levels = changes.groupby(level=0).sum().cumsum()
+        pid = FIRST_REPLICA_PID + int(replica_id)
+        yield entries(
+            "C", levels.index, levels.to_frame("turns"), name="turns on the replica", pid=pid, tid=0
+        )
+    polled = ["replica_ids", "kv_used_fraction"]
+    polls = events.loc[events["type"] == "MetricsSampled", ["t_s", *polled]].explode(polled).dropna()
+    used = pd.DataFrame({"percent": [round(100 * float(each), 2) for each in polls["kv_used_fraction"]]})
+    yield entries("C", polls["t_s"], used, name="KV cache in use", pid=_pids(polls["replica_ids"]), tid=0)
+
+
+def _turns(tables: Tables, actions: Frame | None) -> list[Entries]:
+    turns = tables.turns.merge(tables.trajectories[["trajectory_id", "group_id", "train_step"]], how="left")
+    shown = ["attempt", "prompt_tokens", "output_tokens", "cached_tokens", "status", "group_id", "train_step"]
+    if actions is not None:
+        turns = turns.assign(reason=_reasons(turns, actions))
+        shown.append("reason")
+    pairs = zip(turns["trajectory_id"].tolist(), turns["turn"].tolist(), strict=True)
+    names = [f"trajectory {trajectory_id} turn {turn}" for trajectory_id, turn in pairs]
+    spans, pids = turns[["submitted_s", "finished_s"]], _pids(turns["replica_id"])
+    return overlapping(spans, turns[shown], cat="turn", name=names, pid=pids, tid=1)
+
+
+def _reasons(turns: Frame, actions: Frame) -> Any:
+    """Return the router's reason for each turn: a trajectory's n-th attempt follows from its n-th `SubmitTurn`."""
+    asked = actions.loc[actions["type"] == "SubmitTurn", ["trajectory_id", "reason"]]
+    asked = asked.assign(number=asked.groupby("trajectory_id").cumcount())
+    numbers = turns.sort_values("seq").groupby("trajectory_id").cumcount()
+    return turns[["trajectory_id"]].assign(number=numbers).merge(asked, how="left")["reason"].to_numpy()
+
+
+def _tools(turns: Frame) -> list[Entries]:
+    calls = turns[turns["tool_latency_s"] > 0]
+    spans = calls[["finished_s"]].assign(returned_s=calls["finished_s"] + calls["tool_latency_s"])
+    names = calls["tool_name"].astype(object).fillna("").replace("", "end of the episode")
+    args = calls[["trajectory_id", "turn", "tool_status"]]
+    return overlapping(spans, args, cat="tool", name=names, pid=_TOOLS_PID, tid=1)
+
+
+def _groups(trajectories: Frame) -> list[Entries]:
+    by_group = trajectories.dropna(subset=_SPAN).groupby("group_id", as_index=False)
+    groups = by_group.agg(
+        started_s=("started_s", "min"),
+        finished_s=("finished_s", "max"),
+        prompt_id=("prompt_id", "first"),
+        train_step=("train_step", "max"),
+        longest_tokens=("output_tokens", "max"),
+    )
+    return overlapping(
+        groups[_SPAN], groups.drop(columns=_SPAN), cat="group", name="group", pid=_GROUPS_PID, tid=1
+    )
+
+
+def _decisions(actions: Frame) -> Iterator[Entries]:
+    """Yield a track for each policy. A turn's own decision is among that turn's arguments."""
+    others = actions[actions["type"] != "SubmitTurn"]
+    policies = others["policy"].astype(object).fillna("policies")
+    for tid, (policy, own) in enumerate(others.groupby(policies), 1):
+        shared = {"pid": _DECISIONS_PID, "tid": tid}
+        yield entries("M", [0.0], pd.DataFrame({"name": [policy]}), name="thread_name", **shared)
+        args = own[["reason", *_SUBJECTS]].dropna(axis="columns", how="all")
+        yield entries("i", own["t_s"], args, cat="decision", name=own["type"], s="t", **shared)
+
+
+def _moves(moved: Frame) -> Iterator[Entries]:
+    """A flow binds to a slice on each side, so each move gets two that take no time."""
+    args = moved.drop(columns="t_s")
+    for phase, end, name in (("s", "source", "moves away"), ("f", "target", "moves here")):
+        shared = {"cat": "move", "pid": _pids(moved[end]), "tid": _MOVES_TID}
+        yield slices(moved[["t_s", "t_s"]], args, name=name, **shared)
+        yield entries(phase, moved["t_s"], name="move", id=np.arange(len(moved)), bp="e", **shared)
+
+
+def _pids(replica_ids: Any) -> Any:
+    return FIRST_REPLICA_PID + np.asarray(replica_ids, np.int64)

@@ -3,6 +3,7 @@
 from math import ceil
 from typing import Any, Final
 
+import numpy as np
 from matplotlib.figure import Figure
 from matplotlib.lines import Line2D
 
@@ -15,15 +16,19 @@ _COMPARED, _APART = style.PALETTE[0], style.PALETTE[4]
 
 
 @style.styled
-def plot_ratios(frame: Frame) -> Figure:
+def plot_ratios(frame: Frame, axes: Any = None) -> Figure:
     """Draw the rows of `BenchmarkResult.frame` that have a ratio, the fastest of each scenario on top."""
     parts = list(frame.groupby("scenario", sort=False))
     num_columns = min(3, len(parts))
     num_rows = ceil(len(parts) / num_columns)
     most_methods = max(part["speedup"].count() for _, part in parts)
-    figure = style.new_chart(_WIDTH_IN, 0.5 + num_rows * (0.9 + 0.19 * most_methods))
-    for number, (scenario, part) in enumerate(parts, 1):
-        ax = figure.add_subplot(num_rows, num_columns, number)
+    heights_in = [0.9 + 0.19 * most_methods] * num_rows
+    if np.size(axes) > 1:  # The caller has laid out a panel for each scenario.
+        heights_in, num_columns = [1.0] * len(parts), 1
+    figure, panels = style.panels(axes, heights_in, _WIDTH_IN, num_columns)
+    for spare in panels[len(parts) :]:
+        spare.remove()
+    for ax, (scenario, part) in zip(panels, parts, strict=False):
         _panel(ax, part.dropna(subset="speedup").sort_values("speedup").to_dict("records"))
         ax.set(title=str(scenario), xlabel=f"Throughput over {BASELINE}")
     handles = [
@@ -31,7 +36,7 @@ def plot_ratios(frame: Frame) -> Figure:
         Line2D([], [], marker="o", color=_APART, fillstyle="none"),
     ]
     labels = ["Compared, with its 95 % interval", "Not compared, for the reason given"]
-    style.legend_below(figure, handles, labels, _WIDTH_IN)
+    style.legend_below(figure, handles, labels, _WIDTH_IN, panels[len(parts) - 1])
     return figure
 
 

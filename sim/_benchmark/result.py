@@ -1,6 +1,6 @@
 """The benchmark's table and plot."""
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from math import nan
@@ -9,17 +9,25 @@ from typing import Any, Final, Literal
 
 import numpy as np
 import pandas as pd
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from libra.core.errors import UserError
 from libra.record.frames import Frame
+from libra.record.reader import Run
+from libra.record.results._plots.steps import plot_steps
 from sim._benchmark import text
 from sim._benchmark.plot import plot_ratios
 from sim._benchmark.ratios import THROUGHPUT, Ratio, are_same_runs, paired_ratio
 from sim._benchmark.suite import BASELINE, DEFAULTS, Scenario
 from sim.results._explaining.unused import NEVER_ACTED
 from sim.results._naming import name_of
+from sim.results._report_folder import report_folder
 from sim.results._verdicts import benchmark_distortion, discarded_share
+from sim.results.report import page
+from sim.results.report._parts import explanation, render, write_page
+from sim.results.report.files import csv_bytes
+from sim.results.report.pictures import Picture
 from sim.results.text import columns_of_text, markup, paragraphs
 
 BOUND: Final = "bound_tokens_per_s"
@@ -48,7 +56,7 @@ class Outcome:
 
     broken_rule: on the first reported seed that breaks one. warnings: of all its runs, each after its setup and seed.
     changes_setup: in a track, it did not keep the scenario's replicas and trainer. files: that its runs read.
-    job: the lines that state the job of its best setup.
+    job: the lines that state the job of its best setup. record: opens its run on the first reported seed.
     """
 
     method: str
@@ -64,6 +72,7 @@ class Outcome:
     changes_setup: bool = False
     files: Sequence[str] = ()
     job: Sequence[str] = ()
+    record: Callable[[], Run] | None = None
 
 
 class BenchmarkResult:
@@ -281,9 +290,58 @@ class BenchmarkResult:
     def _repr_html_(self) -> str:
         return "".join(markup(head, rows) for head, *rows in self._tables()) + paragraphs(self._notes())
 
-    def plot(self) -> Figure:
+    def plot(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
         """Plot each method's ratio with its interval and its distortion, with one panel for each scenario."""
-        return plot_ratios(self.frame)
+        return plot_ratios(self.frame, ax)
+
+    def plot_steps(
+        self,
+        method: str | type | None = None,
+        scenario: str | None = None,
+        *,
+        against: str | type = BASELINE,
+        window_s: tuple[float, float] | None = None,
+        ax: Axes | Sequence[Axes] | None = None,
+    ) -> Figure:
+        """Two methods on one seed, as `SweepResult.plot_steps` draws them. A shipped reference is simulated for it.
+
+        By default, these are your method and `sync`, in the first scenario.
+        """
+        scenario = self._scenarios[0] if scenario is None else scenario
+        if scenario not in self._scenarios:
+            raise UserError(f"{scenario}: is not in this table; it has {', '.join(self._scenarios)}")
+        methods = [self._method(against), self._method(method or self._featured(scenario))]
+        return plot_steps(self._records(methods, scenario), window_s=window_s, ax=ax)
+
+    def report(self, out: str | Path | None = None) -> Path:
+        """Write `report.html` into `out`, by default the result's folder, and return its path.
+
+        It explains your method, or else the fastest, against `sync` in each scenario.
+        """
+        files = {"tables/benchmark.csv": csv_bytes(self.frame)}
+        caption = "Each method's throughput over that of the best synchronous setup."
+        sections = [render(Picture("benchmark", caption, self.plot()), files), self._repr_html_()]
+        for scenario in self._scenarios:
+            methods = [
+                each for each in (BASELINE, self._featured(scenario)) if (each, scenario) in self._runs
+            ]
+            parts = explanation(self._records(methods, scenario), files, f"_{scenario}")
+            sections.append(page.section(f"Steps in {scenario}", *parts))
+        return write_page(
+            report_folder(out, self.directory, "benchmark"), page.page("Benchmark", sections), files
+        )
+
+    def _featured(self, scenario: str) -> str:
+        return self.entry or _highest(self.frame).get(scenario, BASELINE)
+
+    def _records(self, methods: Sequence[str], scenario: str) -> dict[str, Run]:
+        outcomes = {each.method: each for each in self._outcomes if each.scenario.name == scenario}
+        records: dict[str, Run] = {}
+        for each in map(outcomes.__getitem__, methods):
+            if each.record is None:
+                raise UserError(f"{each.method}: has no run in {scenario}, where it is {each.status}")
+            records[f"{each.method} on {each.setup}"] = each.record()
+        return records
 
 
 def _is_sorted(outcome: Outcome) -> bool:

@@ -54,6 +54,12 @@ class Simulations:
         with self._runner(method, sweep) as runner:
             return runner.run(keys, "checking")
 
+    def record(self, method: str, sweep: MethodSweep, key: tuple[str, int]) -> Run:
+        """Return the run of one cell, which is simulated unless it is there."""
+        with self._runner(method, sweep) as runner:
+            runner.run([key], "recording")
+            return runner.record(*key)
+
     @contextmanager
     def _runner(self, method: str, sweep: MethodSweep) -> Iterator["_Runner"]:
         is_entry, grid = method == self.entry, expand(sweep.document)
@@ -132,7 +138,7 @@ class _Runner:
         for (case, seed), row in cells.iterrows():
             place = f"{sweep.cases[case][1]}, seed {seed}"
             if row["status"] == "finished":
-                warned += [(place, line) for line in records.all_warnings(self._record(case, seed))]
+                warned += [(place, line) for line in records.all_warnings(self.record(case, seed))]
             else:
                 causes.append(f"{place}: {row['error'] or 'cut off at sim.max_sim_s'}")
         reported = cells.drop(index=scenario.seeds[0], level="seed")
@@ -140,9 +146,10 @@ class _Runner:
             return outcome("failed", causes=causes, warnings=warned)
         case, runs = reported.index[0][0], reported.droplevel(AXIS)
         setup, resolved = sweep.cases[case][1], sweep.resolved[list(sweep.cases).index(case)]
-        recorded = [self._record(case, seed) for seed in runs.index]
+        recorded = [self.record(case, seed) for seed in runs.index]
         broken = (_broken_rules(run, scenario.setups_of(self._method)[setup], resolved) for run in recorded)
         runs = runs.join(pd.DataFrame([self._further_figures(run, scenario) for run in recorded], runs.index))
+        first = self.record(case, runs.index[0])  # opened anew, so that the outcome holds no tables
         return outcome(
             "finished",
             setup,
@@ -156,6 +163,7 @@ class _Runner:
             and any(map(records.changes_setup, recorded)),
             files=records.files_read(recorded),
             job=job_statement(recorded),
+            record=lambda: first,
         )
 
     def _further_figures(self, run: Run, scenario: Scenario) -> dict[str, float]:
@@ -166,7 +174,8 @@ class _Runner:
             figures[BOUND] = run.summary[THROUGHPUT] * run.summary["makespan_s"] / least_s
         return figures
 
-    def _record(self, case: str, seed: int) -> Run:
+    def record(self, case: str, seed: int) -> Run:
+        """Open a finished cell."""
         return Run.open(self._output.directory / CELLS / self._cells[case, seed].name)
 
     def run(self, keys: Sequence[tuple[str, int]], phase: str) -> Frame:

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from libra.config._sources.arguments import Experiment, Policy, plain, put_policies, say
 from libra.config.document import Document
+from libra.config.policies._methods import method_settings
 from libra.config.policies.sections import kind_key, section_key
 from libra.config.resolve import hash_tree
 from libra.config.unchecked import value_at
@@ -181,6 +182,10 @@ def _entry_of(
     if overrides is not None and not isinstance(overrides, Mapping):
         raise UserError(f"set=: give a mapping of key paths to values, not {overrides!r}")
     document = Document({})
+    if method_settings(method := roles["routing"]) is not None:
+        raise UserError(
+            f"{method}: is a whole method, and no router; give it as a reference, or enter its settings"
+        )
     put_policies(document, roles, config)
     given: list[Role] = [role for role, policy in roles.items() if policy is not None]
     settings = {section_key(role): value_at(document, section_key(role)) for role in given}

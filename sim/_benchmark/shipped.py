@@ -3,13 +3,14 @@
 import json
 import sys
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import fields
+from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any, Final
 
 import pandas as pd
 
 from libra.config.resolve import hash_tree
+from libra.record.reader import Run
 from libra.system import atomic
 from sim._benchmark import suite
 from sim._benchmark.ratios import COMPARED, are_same_runs
@@ -17,7 +18,7 @@ from sim._benchmark.result import AVERAGED, Outcome
 from sim._benchmark.runner import Simulations
 from sim._benchmark.suite import BASELINE, Scenario
 
-_IMPLIED: Final = ("method", "scenario", "runs")
+_IMPLIED: Final = ("method", "scenario", "runs", "record")
 
 
 def file() -> Path:
@@ -71,7 +72,10 @@ def reproduced(
     differing = differences(simulations, baseline, known) if baseline else [each.name for each in chosen]
     if not differing:
         return (
-            stored,
+            {
+                method: [_with_record(each, simulations, known) for each in own]
+                for method, own in stored.items()
+            },
             f"The references' results are the shipped ones; {BASELINE} was run again here, and gave the same.",
         )
     note = (
@@ -87,14 +91,30 @@ def differences(
 ) -> list[str]:
     """Run the first reported seed of one reference's outcomes, and return the scenarios in which it differs."""
     method = outcomes[0].method
-    sweep = suite.sweep_of(method, suite.references_for(known.values())[method], known.values())
-    keys = [(f"{each.scenario.name}-{each.setup}", each.scenario.seeds[1]) for each in outcomes]
-    cells = simulations.cells(method, sweep, keys)
+    keys = [_first_cell(each) for each in outcomes]
+    cells = simulations.cells(method, _sweep_of(method, known), keys)
     return [
         each.scenario.name
         for each, (case, seed) in zip(outcomes, keys, strict=True)
         if not are_same_runs(cells.loc[[(case, seed)]].droplevel(0), each.runs)
     ]
+
+
+def _with_record(outcome: Outcome, simulations: Simulations, known: Mapping[str, Scenario]) -> Outcome:
+    """Return an outcome that simulates its first run when that is asked for."""
+
+    def record() -> Run:
+        return simulations.record(outcome.method, _sweep_of(outcome.method, known), _first_cell(outcome))
+
+    return replace(outcome, record=record) if outcome.status == "finished" else outcome
+
+
+def _sweep_of(method: str, known: Mapping[str, Scenario]) -> suite.MethodSweep:
+    return suite.sweep_of(method, suite.references_for(known.values())[method], known.values())
+
+
+def _first_cell(outcome: Outcome) -> tuple[str, int]:
+    return f"{outcome.scenario.name}-{outcome.setup}", outcome.scenario.seeds[1]
 
 
 def _stored() -> dict[str, Any]:

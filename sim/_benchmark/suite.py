@@ -13,6 +13,7 @@ from libra.config.cells import points_of
 from libra.config.document import Document, apply_overrides, load_document
 from libra.config.job._completing.job import job_of
 from libra.config.job._origins import fill
+from libra.config.policies._methods import LAYOUT_METHODS, METHODS, methods_in
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved
 from libra.config.unchecked import router_defaults, value_at
@@ -24,8 +25,6 @@ from sim.sweeps.grid import expand
 SUITE: Final = EXAMPLES / "benchmark" / "v1"
 RECORDED_SUITE: Final = EXAMPLES / "benchmark" / "v2"
 """Its workloads are fitted to recorded runs, and each of its scenarios is in one track."""
-METHODS: Final = EXAMPLES / "benchmark" / "methods.yaml"
-LAYOUT_METHODS: Final = EXAMPLES / "benchmark" / "layout_methods.yaml"
 OPEN_LAYOUT: Final = "open_layout"
 """The folder of the scenarios in which a method may choose its layout."""
 SYNC_SETUPS: Final = "sync_setups.json"
@@ -146,18 +145,13 @@ def with_seeds(scenarios: Mapping[str, Scenario], seeds: int | Iterable[int]) ->
 
 def read_references() -> dict[str, dict[str, Any]]:
     """Return the settings of each reference method that every suite has."""
-    return _methods_in(METHODS)
+    return methods_in(METHODS)
 
 
 def references_for(scenarios: Iterable[Scenario]) -> dict[str, dict[str, Any]]:
     """Return those, and the methods that change the layout if any of the scenarios allows that."""
     is_open = any(each.is_open for each in scenarios)
-    return read_references() | (_methods_in(LAYOUT_METHODS) if is_open else {})
-
-
-def _methods_in(path: Path) -> dict[str, dict[str, Any]]:
-    document = load_document(path)
-    return points_of("method", document.tree["sweep"]["axes"]["method"], document)
+    return read_references() | (methods_in(LAYOUT_METHODS) if is_open else {})
 
 
 def check_method_keys(keys: Iterable[str], *, is_open: bool = False) -> None:
@@ -184,7 +178,7 @@ def accepted_setups(name: str, settings: Mapping[str, Any], scenarios: Iterable[
     refused: dict[str, str] = {}
     lost: dict[str, list[str]] = {}
     seeds: set[int] = set()
-    changes_layout = name in _methods_in(LAYOUT_METHODS) or not set(settings).isdisjoint(LAYOUT_KEYS)
+    changes_layout = name in methods_in(LAYOUT_METHODS) or not set(settings).isdisjoint(LAYOUT_KEYS)
     for scenario in scenarios:
         seeds.update(scenario.seeds)
         reasons: dict[str, str] = {}

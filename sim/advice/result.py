@@ -11,6 +11,7 @@ from libra.core._layouts import AttentionDp, counted_layouts
 from libra.record.results._arguments import folder_of
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from sim.advice._wording import change_text, diagnosis_table, gains_text, legend_of, number, summary_of
+from sim.results._report_folder import report_folder
 from sim.results.text import columns_of_text
 
 _WIDTH: Final = 118
@@ -106,6 +107,12 @@ class Advice:
         from sim.advice._report import write_advice  # here, because it imports this module
 
         write_advice(self, folder_of("folder", folder), self._files, self._inputs)
+
+    def report(self, out: str | Path | None = None) -> Path:
+        """Call `write`, by default on its folder or on `runs/advice-report`, and return the path of the page."""
+        folder = report_folder(out, self.folder, "advice")
+        self.write(folder)
+        return folder / "report.html"
 
     def table(self) -> list[list[str]]:
         """Return the options as rows of text, after a row of headings."""

@@ -5,6 +5,7 @@ import sys
 from pathlib import Path
 
 from libra.config._shipped import manual_page
+from libra.config.policies._methods import named_methods
 from libra.cost.config import CostConfig
 from libra.cost.hardware import find_gpu, find_model, gpu_names, model_names
 from libra.cost.stamped import stamped_values
@@ -20,7 +21,7 @@ from sim.validation.replay import runs_below
 
 
 def report(args: argparse.Namespace) -> int:
-    """Write and print the report of a run or sweep."""
+    """Write and print the report of a run, a sweep or a search."""
     write_and_print_report(args.directory, args.out, details=getattr(args, "details", False))
     return 0
 
@@ -30,7 +31,13 @@ def write_and_print_report(directory: Path, out: Path | None, *, details: bool =
     from sim.results import RunResult, open_result
     from sim.results._explaining.learning import Learning
     from sim.results.report import write_report
+    from sim.search._result import RESULT_FILE, SearchResult
 
+    if (directory / RESULT_FILE).is_file():
+        found = SearchResult(directory)
+        print(f"report: {found.report(out)}", file=sys.stderr)
+        print(found.details() if details else found)
+        return
     if is_fleet(record := last_attempt(directory), world="executor"):  # a simulated one comes with its page
         from sim.fleet.report import report_record
 
@@ -162,6 +169,7 @@ def _policies() -> list[tuple[str, str]]:
             (f"routing: {name}", f"load_balance with the strategy {each}")
             for name, each in ROUTER_ALIASES.items()
         ),
+        *((f"method: {name}", f"sets {', '.join(keys)}") for name, keys in named_methods().items()),
         ("file.py:Class", "your own, from a file"),
         ("package.module:Class", "your own, from any importable module"),
     ]

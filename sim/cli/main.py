@@ -118,7 +118,9 @@ def _parser(chosen: str, prog: str) -> argparse.ArgumentParser:
     add_from("evaluating", "evaluate", "simulate plans for a few train steps: JSON in, step times out")
     add_from("fleet", "fleet", "simulate several pipelines on one pool of GPUs, and compare allocators")
 
-    report = verbs.add_parser("report", help="write report.html, plots and timeline.json for a run or sweep")
+    report = verbs.add_parser(
+        "report", help="write report.html, plots and timeline.json for a run, sweep or search"
+    )
     report.add_argument(
         "directory", type=Path, help="run or sweep directory, or folder of a real run (its last attempt)"
     )
@@ -248,10 +250,23 @@ def _add_calibrate(verbs: Any) -> None:
     calibrate.set_defaults(verb=_verb("fidelity", "calibrate_verb"))
 
 
+_ARMS = {
+    "policy": "a router or a method of `libra list policies`, or file.py:Class",
+    "admission": "an admission policy",
+    "planner": "a planner, or none",
+    "training": "a training policy",
+}
+
+
 def _add_sweep(verbs: Any) -> None:
     sweep = verbs.add_parser("sweep", help="simulate a grid of experiments x seeds, then report")
     _add_experiment(sweep)
     sweep.add_argument("--out", type=Path, help="sweep directory (default: runs/NAME)")
+    for flag, what in _ARMS.items():
+        sweep.add_argument(
+            f"--{flag}", action="append", metavar="NAME", help=f"an arm: {what}; may be repeated"
+        )
+    sweep.add_argument("--seeds", type=int, metavar="N", help="how many seeds (default: the experiment's)")
     _add_record(sweep)
     _add_cell_options(sweep, "sweep")
     sweep.add_argument("--shard", default="0/1", help="i/n: run only every n-th cell, from cell i (0-based)")

@@ -5,7 +5,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-from libra.config._sources.arguments import say
+from libra.config._sources.arguments import put_sweep, say
 from libra.config._sources.backends import ChosenBackend
 from libra.config._sources.examples import EXAMPLES, find_experiment
 from libra.config.document import Document
@@ -35,10 +35,12 @@ def sweep(args: argparse.Namespace) -> int:
     """Run what is missing of a sweep, then report on it."""
     args.experiment = _quickstart(args.experiment, args.out)
     document, said = gather(args)
+    _put_arms(document, args)
     directory = args.out or Path("runs") / sweep_name(document)
     begun = Begun() if args.fresh else Begun.read(directory, document)
     if begun.is_earlier:
         document, said = gather(args, priced_only=True)
+        _put_arms(document, args)
     document = begun.identified(document)
     grid = expand(document, begun)
     resolved = [cell.resolve() for cell in grid.cells]  # every mistake shows before the first cell runs
@@ -59,24 +61,38 @@ def sweep(args: argparse.Namespace) -> int:
         fresh=args.fresh,
         allow_code_change=getattr(args, "allow_code_change", False),
         warn=lambda warning: print(f"warning: {warning}", file=sys.stderr),
+        grows=True,
     ) as output:
         for note in notes:
             print(f"note: workload: {note}", file=sys.stderr)
         outcome, _ = run_sweep(output, cells, backend, prints_failures=True)
-    print(
-        f"{outcome.num_done} cells done, {outcome.num_skipped} were finished before, "
-        f"{outcome.num_failed} failed; {directory}",
-        file=sys.stderr,
-    )
-    if not args.no_report:
-        from sim.cli.inspect import write_and_print_report
+        print(
+            f"{outcome.num_done} cells done, {outcome.num_skipped} were finished before, "
+            f"{outcome.num_failed} failed; {directory}",
+            file=sys.stderr,
+        )
+        if not args.no_report:
+            from sim.cli.inspect import write_and_print_report
 
-        write_and_print_report(directory, None, details=getattr(args, "details", False))
-    mine = [directory / CELLS / cell.name for cell in cells]
-    cut_off = cells_cut_off(mine)
+            write_and_print_report(directory, None, details=getattr(args, "details", False))
+        mine = [directory / CELLS / cell.name for cell in cells]
+        cut_off = cells_cut_off(mine)
     if cut_off:
         print(f"unfinished: {cut_off_message(cut_off, len(mine))}", file=sys.stderr)
     return 1 if outcome.num_failed or cut_off else 0
+
+
+def _put_arms(document: Document, args: argparse.Namespace) -> None:
+    """Apply --policy, its siblings and --seeds, which a program that builds the arguments itself may lack."""
+    policies, admissions, planners, trainings, seeds = (
+        getattr(args, name, None) for name in ("policy", "admission", "planner", "training", "seeds")
+    )
+    if not (policies or admissions or planners or trainings or seeds is not None):
+        return
+    planners = planners and [None if each == "none" else each for each in planners]
+    put_sweep(
+        document, policies, None, seeds, None, admissions=admissions, planners=planners, trainings=trainings
+    )
 
 
 def _quickstart(given: Path, out: Path | None) -> Path:

@@ -9,11 +9,11 @@ from typing import Any
 from libra.config._sources.arguments import say
 from sim.cli.loading import gather
 from sim.cli.running import backend_for, show_config
-from sim.search._searching import BEST_FILE as BEST_FILE  # released under this module
-from sim.search._searching import RESULT_FILE as RESULT_FILE
+from sim.search._result import BEST_FILE as BEST_FILE  # released under this module
+from sim.search._result import RESULT_FILE as RESULT_FILE
 from sim.search._searching import SearchOptions, begun_search, prepared_search, run_search
 from sim.search.halving import DEFAULT_CANDIDATES, DEFAULT_STEPS
-from sim.search.setups import KEEPABLE
+from sim.search.setups import KEEPABLE, keepable_name
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -38,6 +38,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--keep",
         action="append",
         default=[],
+        type=keepable_name,
         choices=list(KEEPABLE),
         help="leave this as the experiment has it; may be repeated",
     )

@@ -18,9 +18,9 @@ from libra.record.results._plots.style import IDLE, PALETTE, empty, legend_below
 MAX_LANES: Final = 64
 """GPUs that are drawn; of more, every n-th."""
 
-_SHADES: Final = {Use.TRAINING: -0.35, Use.BUILDING: -0.35, Use.SERVING: 0.25, Use.AWAKE: 0.75}
+_SHADES: Final = {Use.TRAINING: -0.35, Use.SERVING: 0.25, Use.AWAKE: 0.75}
 """Towards black (below 0) or white."""
-_MOVING: Final = "#222222"
+_MOVING: Final = "#777777"
 
 
 @styled
@@ -61,7 +61,7 @@ def plot_gpus(
     )
     patches = [Patch(color=_shade(colours[name], 0.0)) for name in names]
     patches += [Patch(color=_MOVING), Patch(color=IDLE)]
-    legend_below(figure, patches, [*names, "waking, sleeping, stopping", "idle"], width)
+    legend_below(figure, patches, [*names, "starting, waking, sleeping, stopping", "idle"], width, ax)
     return figure
 
 

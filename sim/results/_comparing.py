@@ -1,20 +1,25 @@
 """Sets single runs side by side, and says where they differ in setup, length or data."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import isfinite, nan
+from pathlib import Path
 from typing import Any, ClassVar, Final
 
 import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 
 from libra.config._sources.env_table import TASKS, VARIABLES
 from libra.core._layouts import gpus_of, name_of
 from libra.record._summary.metrics import METRICS
 from libra.record.reader import Run
 from libra.record.results._gpu_time import run_metrics
+from libra.record.results._plots.steps import plot_steps
 from sim.results._explaining.cause import cause
 from sim.results._explaining.conditions import played_workload, setting, setup_parts
 from sim.results._explaining.summary import wrapped
+from sim.results._report_folder import report_folder
 from sim.results._verdicts import LENGTH_TOLERANCE
 from sim.results.labels import change_in_words, label, number
 from sim.results.text import fit_columns, markup, paragraphs
@@ -30,9 +35,25 @@ _MORE: Final = "more: details() or .loc[metric] in Python, --details in a comman
 class Comparison(pd.DataFrame):
     """A frame of all metrics, which prints as the leading ones, its `warnings`, and the difference with its cause."""
 
-    _metadata: ClassVar[list[str]] = ["warnings", "_conclusions"]  # pyright: ignore[reportIncompatibleVariableOverride]
+    _metadata: ClassVar[list[str]] = ["warnings", "_conclusions", "_runs"]  # pyright: ignore[reportIncompatibleVariableOverride]
     warnings: list[str]
     _conclusions: list[str]
+    _runs: Mapping[str, Run]
+
+    def plot_steps(
+        self, *, window_s: tuple[float, float] | None = None, ax: Axes | Sequence[Axes] | None = None
+    ) -> Figure:
+        """Each run's replicas, trainer and stragglers over time, on shared scales."""
+        return plot_steps(self._runs, window_s=window_s, ax=ax)
+
+    def report(self, out: str | Path | None = None) -> Path:
+        """Write `report.html` into `out`, by default `runs/comparison-report`, and return its path."""
+        from sim.results.report import _parts, page  # The report imports this module.
+
+        files: dict[str, bytes] = {}
+        sections = [self._repr_html_(), page.section("Steps", *_parts.explanation(self._runs, files))]
+        html = page.page(" and ".join(map(str, self._runs)), sections)
+        return _parts.write_page(report_folder(out, None, "comparison"), html, files)
 
     def details(self) -> str:
         """Every metric as text."""
@@ -74,6 +95,7 @@ def comparison_of(runs: Mapping[str, Run], base: str) -> Comparison:
     ]
     lines = (line for name in others for line in _conclusion(runs, base, name, unlike[name]))
     found._conclusions = list(lines)  # pyright: ignore[reportPrivateUsage]
+    found._runs = {str(name): run for name, run in runs.items()}  # pyright: ignore[reportPrivateUsage]
     return found
 
 

@@ -4,13 +4,14 @@ import itertools
 import json
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
 from libra.core.errors import UserError
 from libra.record.versions import stored_version
 from sim.results.run import RunResult
-from sim.sweeps.config import SWEEP_VERSION
+from sim.sweeps.config import CELLS, EARLIER, SWEEP_VERSION
 
 SWEEP_SCHEMA_VERSION: Final = SWEEP_VERSION
 
@@ -88,6 +89,7 @@ def finished_cells(directory: Path, file: SweepFile) -> dict[CellKey, RunResult]
         if not any((path / name).exists() for name in ("manifest.json", "summary.json")):
             continue  # only the user's files, which --fresh has kept
         run = RunResult(path)
+        run.record.may_move_to(partial(_places_of, directory, path.name))
         cell = run.manifest.get("cell")
         if not isinstance(cell, dict):
             raise UserError(f"{path / 'manifest.json'}: names no cell of a sweep; remove {path}")
@@ -95,6 +97,11 @@ def finished_cells(directory: Path, file: SweepFile) -> dict[CellKey, RunResult]
         found[file.key(cell.get("point", {}), cell.get("seed"), path)] = run
     grid = ((*point.values(), seed) for point in file.points() for seed in file.seeds)
     return {key: found[key] for key in grid if key in found}
+
+
+def _places_of(directory: Path, name: str) -> list[Path]:
+    """Return the folders to which a growing sweep may move a cell."""
+    return [folder / name for folder in (directory / CELLS, *(directory / EARLIER).glob("*"))]
 
 
 def read_failed(directory: Path, file: SweepFile) -> list[FailedCell]:

@@ -16,6 +16,7 @@ from sim.results._explaining.changes import change_lines
 from sim.results._explaining.conditions import costs_line, job_statement
 from sim.results._explaining.explanation import mean_bottleneck
 from sim.results._explaining.summary import closing_lines, run_warnings, wrapped
+from sim.results._report_folder import report_folder
 from sim.results.labels import label, number
 from sim.results.text import MAX_WIDTH, columns_of_text, markup, paragraphs
 from sim.runner.attempts import last_attempt
@@ -70,6 +71,15 @@ class RunResult(RecordedRun):
         lines = columns_of_text([["metric", "value"], *rows], left=1, max_cell=MAX_WIDTH)
         notes = [*closing_lines(self.record), *(f"warning: {line}" for line in self.warnings)]
         return "\n".join([head, *wrapped(self._real_lines()), *lines, *wrapped(notes)])
+
+    def report(self, out: str | Path | None = None) -> Path:
+        """Write `report.html` with its figures, tables and traces, and return its path.
+
+        out: by default the result's folder, or `runs/NAME-report` if it has none of its own.
+        """
+        from sim.results.report.build import report_of  # It imports this module.
+
+        return report_of(self, self.directory, report_folder(out, self.directory, self.name))
 
     def _real_lines(self) -> list[str]:
         """Say what a real run earned, and whether it was killed."""

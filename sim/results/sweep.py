@@ -18,6 +18,7 @@ from typing import Any, cast
 
 import numpy as np
 import pandas as pd
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from libra.config.job._cell_files import cell_name, existing_cell_file
@@ -46,6 +47,7 @@ from sim.results._explaining.conditions import (
 )
 from sim.results._explaining.unused import NEVER_ACTED, same_outcome, stored_warnings, unused_settings
 from sim.results._naming import Arm, points_of
+from sim.results._report_folder import report_folder
 from sim.results._verdicts import DataDifference, as_one_seed, copies_warning, final_verdict, seeds_are_copies
 from sim.results.labels import label
 from sim.results.reading import CellKey, FailedCell, SweepFile, finished_cells, read_failed, read_sweep_file
@@ -55,6 +57,7 @@ from sim.results.stats import PairedDifference, paired_difference
 from sim.results.table import ordered_points, sweep_footnotes, sweep_rows
 from sim.results.work import Work, unequal_work, work_warnings
 from sim.runner.endings import FINISHED
+from sim.sweeps.config import CELLS
 
 
 class SweepResult:
@@ -191,7 +194,7 @@ class SweepResult:
         """Why two arms cannot be ranked by `metric`; empty if they can."""
         return unequal_work(self._pairs(first, second), self._metric(metric))
 
-    def _arm_key(self, point: Arm) -> CellKey:
+    def _arm_key(self, point: Arm | None) -> CellKey:
         return tuple(self.complete_point(point).values())
 
     @cached_property
@@ -346,6 +349,11 @@ class SweepResult:
         Raises UserError unless the sweep is of a real job.
         """
         name = cell_name(self.complete_point(point), self._seed(seed))
+        run = self._cells.get((*self._arm_key(point), self._seed(seed)))
+        if run is not None and run.directory.parent.name != CELLS:
+            raise UserError(
+                f"{self.directory}: now holds another sweep; run this one again, which reuses its cells"
+            )
         return existing_cell_file(self.directory, name)
 
     def complete_point(self, point: Arm | None = None) -> dict[str, str]:
@@ -423,10 +431,20 @@ class SweepResult:
             refuse("seed", seed, f"give one of the sweep's seeds, {reprlib.repr(self.file.seeds)}")
         return int(seed)
 
+    def report(self, out: str | Path | None = None) -> Path:
+        """Write `report.html` with its figures, tables and traces, and return its path.
+
+        out: by default the result's folder, or `runs/NAME-report` if it has none of its own.
+        """
+        from sim.results.report.build import report_of  # It imports this module.
+
+        own = self.directory if read_sweep_file(self.directory) == self.file else None
+        return report_of(self, self.directory, report_folder(out, own, self.name))
+
     def _colours(self, axis: str) -> dict[str, str]:
         return plots.colours_of(self.file.axes.get(axis, [self.name]))
 
-    def plot_differences(self, metric: str | None = None) -> Figure:
+    def plot_differences(self, metric: str | None = None, *, ax: Axes | None = None) -> Figure:
         """Each arm's paired difference from the baseline, with its interval and a dot for each seed."""
         chosen = self._metric(metric)
         rows = self.differences(chosen)
@@ -438,23 +456,36 @@ class SweepResult:
         colours = [self._colours(row.axis)[row.point] for row in rows]
         remarks = [self._data_difference(*row.points).brief() for row in rows]
         return plots.plot_differences(
-            rows, seeds, colours, shown.name, unit=shown.unit, scale=shown.scale, remarks=remarks
+            rows, seeds, colours, shown.name, unit=shown.unit, scale=shown.scale, remarks=remarks, ax=ax
         )
 
-    def plot_steps(self, point: Arm | None = None, seed: int | None = None) -> Figure:
-        """The train steps and stragglers of an arm under its baseline's. By default, the verdict's arm."""
+    def plot_steps(
+        self,
+        point: Arm | None = None,
+        seed: int | None = None,
+        *,
+        against: Arm | None = None,
+        window_s: tuple[float, float] | None = None,
+        ax: Axes | Sequence[Axes] | None = None,
+    ) -> Figure:
+        """Two arms on one seed: each replica's load, the trainer's work, and each step's straggler with its moves.
+
+        By default, these are the verdict's arm and its baseline.
+        """
         row = explanation.featured(self)
         arm = self.complete_point(row.points[1] if row and point is None else point)
         baseline = row.points[0] if row and point is None else arm | dict(self.file.baseline)
+        if against is not None:
+            baseline = arm | points_of(against, self.file.axes)
         runs = (self.run(each, seed) for each in (baseline, arm))
-        return plot_steps({run.cell: run.stragglers for run in runs})
+        return plot_steps({run.cell: run.record for run in runs}, window_s=window_s, ax=ax)
 
-    def plot_gpu_time(self, points: Sequence[Arm] | Arm | None = None) -> Figure:
+    def plot_gpu_time(self, points: Sequence[Arm] | Arm | None = None, *, ax: Axes | None = None) -> Figure:
         """`gpu_time` as stacked bars."""
         frame = self.gpu_time(points)
-        return plots.plot_gpu_time(frame, *explanation.gpu_time_unit(frame))
+        return plots.plot_gpu_time(frame, *explanation.gpu_time_unit(frame), ax=ax)
 
-    def plot_throughput(self, metric: str | None = None) -> Figure:
+    def plot_throughput(self, metric: str | None = None, *, ax: Axes | None = None) -> Figure:
         """Bars of a metric, by default the sweep's own, with intervals over seeds (`sim.results.plots.plot_bars`)."""
         chosen = self._metric(metric)
         shown = label(chosen)
@@ -468,9 +499,10 @@ class SweepResult:
             scale=shown.scale,
             baseline_point=self.file.baseline.get(self.axis, ""),
             colours=self._colours(self.axis),
+            ax=ax,
         )
 
-    def plot_regret(self) -> Figure:
+    def plot_regret(self, *, ax: Axes | None = None) -> Figure:
         """Bars of the makespan: the lower bound, the oracle, the policies. Raises UserError without a policy axis."""
         axis = policy_axis(self)
         if not axis:
@@ -485,9 +517,10 @@ class SweepResult:
             others,
             baseline_point=self.file.baseline.get(axis, ""),
             colours=self._colours(axis),
+            ax=ax,
         )
 
-    def plot_latency_cdf(self, **others: str) -> Figure:
+    def plot_latency_cdf(self, *, ax: Axes | None = None, **others: str) -> Figure:
         """Turn latency of each point of the compared axis, all seeds together, at one point of the other axes.
 
         `others`: axis=point; axes left out stand at the baseline, else at their first point. Cells recorded as
@@ -503,7 +536,7 @@ class SweepResult:
                 parts[name] = np.concatenate(found)
         place = ", ".join(f"{axis}: {name}" for axis, name in at.items())
         title = f"Turn latency, {place}" if place else ""
-        return plots.plot_latency_cdf(parts, title=title, colours=self._colours(self.axis))
+        return plots.plot_latency_cdf(parts, title=title, colours=self._colours(self.axis), ax=ax)
 
     def __repr__(self) -> str:
         return f"SweepResult({str(self.directory)!r})"

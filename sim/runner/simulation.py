@@ -21,6 +21,7 @@ from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
 from libra.core.step import Step
+from libra.policies._answers import stall_hint
 from libra.policies.causal.history import CompletedTrajectory
 from libra.record.derived.replicas import ReplicaUsage
 from libra.record.evidence import GIVEN_FILE, RunEvidence
@@ -120,6 +121,10 @@ def simulate(
                 error.args = (f"{error}; what happened is in {directory}",)
             raise
         problem = ending_problem(reason, driver.view, training=experiment.training, max_sim_s=limit_s)
+        if reason is EndReason.STALLED:
+            problem += stall_hint(
+                dict(zip(resolved.policies, driver.controller.policies, strict=False)), driver.view
+            )
         problem = check.explained(problem)
         if problem and not keep_stalled and reason is not EndReason.TIME_LIMIT:
             raise UserError(problem)

@@ -10,8 +10,6 @@ from numbers import Integral
 from pathlib import Path
 from typing import Any, Final
 
-import pandas as pd
-
 from libra.config._sampling import sample_trace
 from libra.config._sources.arguments import say
 from libra.config.document import Document
@@ -20,16 +18,13 @@ from libra.config.policies._earlier_rules import keep_earlier_rules
 from libra.config.policies._snapshots import move_to_files
 from libra.core._parts import ANOTHER_OUT, option
 from libra.core.errors import UserError
-from libra.record.directory import read_json
-from libra.record.results._arguments import folder_of
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.system import atomic
-from sim.results._explaining.summary import wrapped
 from sim.results._progress import progress_bar
 from sim.results._writing import write_whole
-from sim.results.text import paragraphs
 from sim.search._notes import search_notes
-from sim.search._report import ranking_lines, rates_of, report
+from sim.search._report import rates_of, report
+from sim.search._result import BEST_FILE, RESULT_FILE, TRIALS, SearchResult
 from sim.search._same_data import SameData
 from sim.search._trainable import TRAINABLE_FILE, best_trainable
 from sim.search.halving import DEFAULT_STEPS, Standings, fresh_seeds, rounds_of, search
@@ -42,9 +37,6 @@ from sim.sweeps.execute import Backend
 from sim.sweeps.grid import sweep_name
 from sim.sweeps.inputs import Inputs
 
-BEST_FILE: Final = "best.yaml"
-RESULT_FILE: Final = "search.json"
-_TRIALS: Final = "trials"
 _HEADER: Final = "# Written by `python -m sim search`"
 _AS_GIVEN: Final = "as given"
 _MOST: Final = {"candidates": 10_000, "seeds": 1_000}
@@ -66,48 +58,6 @@ class SearchOptions:
     allow_other_data: bool
 
 
-class SearchResult:
-    """A finished search. winner: its setup in words. job: its experiment file, for `sim.run` or `executor.run`.
-
-    ranking: a row for each setup, the winner first, with its settings and the throughput of each round that it ran.
-    confirmation: the winner's throughput on fresh seeds, that of the experiment as given, the `verdict` and its
-    `cause`. Printing the result gives the winner, the verdict and the cause.
-    """
-
-    def __init__(self, directory: Path | str) -> None:
-        self.directory = folder_of("directory", directory)
-        content = read_json(self.directory / RESULT_FILE)
-        self.job = self.directory / BEST_FILE
-        self.winner: str = content["ranking"][0]["setup"]
-        self.ranking = pd.DataFrame(content["ranking"]).set_index("setup")
-        self.confirmation: dict[str, Any] = content["confirmation"]
-
-    def details(self) -> str:
-        """Every setup with its throughput in each round, the winner's training data, and the source of the costs."""
-        notes = [self.confirmation.get(key, "") for key in ("training_data", "costs")]
-        table = ranking_lines(list(self.ranking["tokens_per_s"].items()), len(self.ranking))
-        return "\n".join([*table, *wrapped(notes)])
-
-    def _answer(self) -> list[str]:
-        """The files of earlier releases have only the verdict."""
-        found = self.confirmation
-        caveats = [f"warning: {found[key]}" for key in ("caveat", "data_difference") if key in found]
-        caveats += [f"warning: {line}" for line in found.get("warnings", ())]
-        comparison = found.get("comparison", found.get("verdict", ""))
-        winner = [f"winner: {self.winner}", found.get("policies", ""), found.get("tie", "")]
-        winner += [*found.get("job", ()), found.get("trainable", "")]
-        return [*caveats, *winner, comparison, found.get("cause", "")]
-
-    def __str__(self) -> str:
-        return "\n".join(wrapped(self._answer()))
-
-    def _repr_html_(self) -> str:
-        return paragraphs(self._answer())
-
-    def __repr__(self) -> str:
-        return f"SearchResult({str(self.directory)!r})"
-
-
 def space_of(document: Document, args: SearchOptions) -> Space:
     """Check the options, and return the setups that they leave to search. Raises UserError."""
     document.tree.pop("sweep", None)
@@ -118,7 +68,7 @@ def space_of(document: Document, args: SearchOptions) -> Space:
 def begun_search(document: Document, args: SearchOptions) -> Begun:
     """Return how the search that these options resume completed its experiment."""
     return (
-        Begun() if args.fresh else Begun.read(_folder_of(document, args) / _TRIALS, _without_sweep(document))
+        Begun() if args.fresh else Begun.read(_folder_of(document, args) / TRIALS, _without_sweep(document))
     )
 
 
@@ -163,7 +113,7 @@ def run_search(
     with (
         progress_bar("step", total=total) as bar,
         opened_trials(
-            directory / _TRIALS,
+            directory / TRIALS,
             document,
             space.given,
             backend,
@@ -179,17 +129,22 @@ def run_search(
         standings = search(space, trials if args.allow_other_data else same_data, rounds)
         winner = standings.ranking()[0]
         arms = [as_given, (str(winner), space.settings(winner))]
-        found = trials.run([Trial(name, keys, num_steps, seed) for name, keys in arms for seed in seeds])
+        shown = {name: Trial(name, keys, num_steps, seeds[0]) for name, keys in arms}
+        first = trials.recording_all().run(list(shown.values()))
+        found = trials.run([Trial(name, keys, num_steps, seed) for name, keys in arms for seed in seeds[1:]])
         trainable, on_training = best_trainable(space, standings, trials, num_steps, seeds)
-    given, best = found[: len(seeds)], found[len(seeds) :]
+    given, best = [first[0], *found[: len(seeds) - 1]], [first[1], *found[len(seeds) - 1 :]]
     if error := next((each.cause or each.error for each in best if each.error), ""):
         raise UserError((f"the winner ({winner}) failed on a fresh seed: ", error))
     _write_setup(directory / BEST_FILE, space, winner)
     if trainable is not None:
         _write_setup(directory / TRAINABLE_FILE, space, trainable)
     confirmation = report(space, standings, given, best, num_steps, directory / BEST_FILE, notes, on_training)
+    confirmation["cells"] = {name: trial.name for name, trial in shown.items()}
     _write_result(directory, space, standings, {"seeds": seeds, "num_steps": num_steps, **confirmation})
-    return SearchResult(directory)
+    result = SearchResult(directory)
+    print(f"report: {result.report()}", file=sys.stderr)
+    return result
 
 
 def _check_numbers(args: SearchOptions) -> None:
@@ -243,9 +198,9 @@ def _write_beside_earlier(path: Path, text: str) -> None:
 def _write_setup(file: Path, space: Space, setup: Setup) -> None:
     directory = file.parent
     original = space.document.copy()
-    if not began_in_file_order(directory / _TRIALS):
+    if not began_in_file_order(directory / TRIALS):
         sample_trace(original)
-    if began_under_earlier_rules(directory / _TRIALS):
+    if began_under_earlier_rules(directory / TRIALS):
         keep_earlier_rules(original)
     for name, pickled in move_to_files(original, directory, by_hash=True).items():
         atomic.write_file(directory / name, pickled)

@@ -72,6 +72,13 @@ KEEPABLE: Final = {
     "start_ahead": START_AHEAD,
 }
 """What a search can leave as the experiment has it, and the mechanism that is then not switched."""
+_KEPT_AS: Final = {KV_AWARE.name: "admission", _SHOWN[LENDING]: "colocate", "colocated": "colocate"}
+_KEPT_AS.update({each.name: "router" for each in ROUTERS})
+
+
+def keepable_name(name: str) -> str:
+    """Return the name in `KEEPABLE` for a word that a setup is printed with."""
+    return _KEPT_AS.get(name, name)
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,7 +3,7 @@ a search that is started again, even with a larger budget, finds what it has alr
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import ceil, nan
 from pathlib import Path
 
@@ -40,6 +40,10 @@ class Trials:
     inputs: Inputs
     backend: Callable[[Inputs], Backend]
     on_trial: Callable[[Trial, str], None]
+
+    def recording_all(self) -> "Trials":
+        """Return the same trials, whose new cells keep their tables and not only their summaries."""
+        return replace(self, output=replace(self.output, level="full"))
 
     def run(self, trials: Sequence[Trial]) -> list[Measurement]:
         """Simulate those that are not finished, and return the measurement of each. Raises UserError."""

@@ -12,6 +12,7 @@ from libra.config.job._completing import released
 from libra.config.job._completing.job import complete
 from libra.config.job._origins import fill
 from libra.config.resolve import hash_tree
+from libra.system._usercode.reads import digest_of
 from sim.sweeps.config import SWEEP_FILE
 
 CHOSEN: Final = "chosen"
@@ -37,11 +38,13 @@ class Begun:
     @classmethod
     def read(cls, directory: Path, document: Document) -> "Begun":
         """Read the folder in which this experiment is to be swept. Another experiment's choices do not count."""
-        with suppress(OSError, TypeError, ValueError):  # `check_same` explains a file that cannot be read.
+        with suppress(OSError, KeyError, TypeError, ValueError):  # Opening the sweep explains such a file.
             described = {**json.loads((directory / SWEEP_FILE).read_bytes())}
             if CHOSEN not in described:
                 return cls(is_earlier=True)
-            if described.get("experiment_hash") == hash_tree(without_site(document)):
+            files = dict(described["inputs"]["files"])
+            has_same_files = all(digest_of(path) == digest for path, digest in files.items())
+            if has_same_files and described.get("experiment_hash") == hash_tree(without_site(document)):
                 return cls(chosen={arm: dict(each) for arm, each in dict(described[CHOSEN]).items()})
         return cls()
 

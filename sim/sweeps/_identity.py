@@ -1,4 +1,4 @@
-"""Identifies a sweep by all that its cells are computed from, and refuses a folder that was made from anything else.
+"""Identifies a sweep and its arms by all that their cells are computed from.
 
 `sweep.json` has what is known at the start: each arm's settings, the files that resolving it reads, in their order,
 and the code. A cell's `host.json` has the files that turned up only while it ran, such as a policy's own table.
@@ -6,20 +6,24 @@ and the code. A cell's `host.json` has the files that turned up only while it ra
 
 import json
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
 from libra.config._key_tree import dotted, leaves
 from libra.config.document import Document
+from libra.config.job._cell_files import cell_name
+from libra.config.job._completing.model import name_of
 from libra.config.resolve import Resolved, hash_tree, policy_hash
 from libra.core._parts import ANOTHER_OUT, FRESH, option
 from libra.core.errors import Text, UserError
 from libra.record.directory import read_json
-from libra.record.versions import stored_version
+from libra.record.versions import VERSION_KEY, stored_version
 from libra.system._usercode.reads import Reads, digest_of, watching_reads
+from sim.sweeps._choices import CHOSEN
 from sim.sweeps._choices import without_site as without_site  # released under this module
 from sim.sweeps.config import CELLS, SWEEP_FILE, SWEEP_VERSION
 from sim.sweeps.grid import Cell, Grid, declared_files, entries_of
@@ -28,6 +32,8 @@ SAMPLES_TRACES: Final = "samples_traces"
 """A key of `sweep.json`. A sweep without it began with traces in file order."""
 AUTHORS_RULES: Final = "cmlfq_has_its_authors_rules"
 """Another. A sweep without it began under the earlier defaults of `cmlfq`."""
+STAMPS: Final = "stamps"
+"""Another: the stamp of each arm. A sweep without it was begun by a release up to 0.5, or is a search."""
 _BEGIN_ANEW: Final = (ANOTHER_OUT, ", or ", FRESH, ", which deletes its finished cells")
 
 
@@ -44,23 +50,77 @@ class Identity:
     files: Mapping[str, str] = field(default_factory=dict)
 
 
-def identity_of(grid: Grid, document: Document) -> Identity:
-    """Describe the inputs as they are now. The seeds of an arm share them. Raises UserError."""
-    arms: dict[str, list[str]] = {}
-    files: dict[str, str] = {}
-    resolved: list[Resolved] = []
-    for cell in grid.cells:
-        if cell.seed != grid.cells[0].seed:
-            continue
-        with watching_reads() as reads:
-            resolved.append(cell.resolve())
-        own = dict.fromkeys([*reads.files(), *_declared(resolved[-1])])
-        files |= {path: digest_of(path) for path in own if path not in files}
-        arms[cell.name] = [hash_tree(without_site(cell.document)), *(files[path] for path in own)]
-    policies = {each.kind: policy_hash(each) for each in entries_of(resolved) if each.is_own}
-    return Identity(
-        hash_tree([arms, dict(grid.baseline)]), dict(_settings(without_site(document))), policies, files
-    )
+@dataclass(frozen=True, slots=True)
+class Arm:
+    """What the seeds of an arm share. files: the digest of each file that resolving it reads, in their order."""
+
+    first: Cell
+    resolved: Resolved
+    files: Mapping[str, str]
+
+    def stamp(self, level: str, policies: Mapping[str, str] | None = None) -> str:
+        """Return `JOB-CODE`, two digests. policies: hashes by role, in place of those of the loaded code."""
+        settings = {key: value for key, value in without_site(self.first.document).items() if key != "seed"}
+        hashes = policies or self.resolved.policy_hashes()
+        job = hash_tree([settings, list(self.files.values()), level])
+        return f"{job[:16]}-{hash_tree(self.of_own_policies(hashes))[:16]}"
+
+    def of_own_policies(self, hashes: Mapping[str, str]) -> dict[str, str]:
+        """Return those of these hashes by role that belong to the user's own policies."""
+        chosen = self.resolved.policies
+        return {role: hashes.get(role, "") for role in chosen if chosen[role].entry.is_own}
+
+
+def arm_name(cell: Cell) -> str:
+    """Return the name under which `sweep.json` knows a cell's arm."""
+    return cell_name(cell.point, "")
+
+
+def arms_of(cells: Sequence[Cell]) -> dict[str, Arm]:
+    """Describe the inputs of each arm as they are now. Raises UserError."""
+    arms: dict[str, Arm] = {}
+    digest = cache(digest_of)
+    for cell in cells:
+        if arm_name(cell) not in arms:
+            with watching_reads() as reads:
+                resolved = cell.resolve()
+            files = {path: digest(path) for path in (*reads.files(), *_declared(resolved))}
+            arms[arm_name(cell)] = Arm(cell, resolved, files)
+    return arms
+
+
+def identity_of(arms: Collection[Arm], baseline: Mapping[str, str], document: Document) -> Identity:
+    """Describe the inputs of a whole sweep."""
+    digests = {
+        arm.first.name: [hash_tree(without_site(arm.first.document)), *arm.files.values()] for arm in arms
+    }
+    files = {path: digest for arm in arms for path, digest in arm.files.items()}
+    entries = entries_of(arm.resolved for arm in arms)
+    policies = {each.kind: policy_hash(each) for each in entries if each.is_own}
+    settings = dict(_settings(without_site(document)))
+    return Identity(hash_tree([digests, dict(baseline)]), settings, policies, files)
+
+
+def description(
+    grid: Grid, document: Document, code_hash: str, trace_hash: str, level: str, identity: Identity
+) -> dict[str, Any]:
+    """Return the content of `sweep.json`."""
+    return {
+        VERSION_KEY: SWEEP_VERSION,
+        "name": name_of(document),
+        "axes": dict(grid.axes),
+        "seeds": grid.seeds,
+        "baseline": dict(grid.baseline),
+        "metric": grid.config.metric,
+        "experiment_hash": hash_tree(without_site(document)),
+        "code_hash": code_hash,
+        "trace_hash": trace_hash,
+        "level": level,
+        SAMPLES_TRACES: True,
+        AUTHORS_RULES: True,
+        CHOSEN: dict(grid.chosen),
+        "inputs": asdict(identity),
+    }
 
 
 def began_in_file_order(directory: Path) -> bool:
@@ -95,6 +155,19 @@ def further_files(resolved: Resolved, reads: Reads, frozen: Mapping[str, str], s
 
 def check_same(file: Path, described: Mapping[str, Any], grid: Grid, allow_code_change: bool) -> str:
     """Raise UserError unless `file` describes this sweep. Returns a warning about other code, or an empty string."""
+    found = read_description(file)
+    check_same_inputs(file.parent, found, described)
+    if path := _changed_further_file(file.parent):
+        raise UserError(f"holds the sweep of another content of {path}", place=file.parent, fix=_BEGIN_ANEW)
+    if found.get("code_hash") == described["code_hash"]:
+        return ""
+    before, now = (Identity(**each.get("inputs", {})) for each in (found, described))
+    is_allowed = allow_code_change or all(_is_up_to_date(file.parent, cell) for cell in grid.cells)
+    return other_code_warning(file.parent, _first_change(before.policies, now.policies), is_allowed)
+
+
+def read_description(file: Path) -> dict[str, Any]:
+    """Read `sweep.json`. Raises UserError."""
     try:
         found = {**json.loads(file.read_bytes())}
     except (OSError, TypeError, ValueError) as error:
@@ -102,15 +175,22 @@ def check_same(file: Path, described: Mapping[str, Any], grid: Grid, allow_code_
             "cannot be read as JSON", place=file, fix=("remove the folder or ", ANOTHER_OUT)
         ) from error
     stored_version(found, file, newest=SWEEP_VERSION)
+    return found
+
+
+def check_same_inputs(directory: Path, found: Mapping[str, Any], described: Mapping[str, Any]) -> None:
+    """Raise UserError if two descriptions differ in their settings or files."""
     before, now = (Identity(**each.get("inputs", {})) for each in (found, described))
-    if what := _other_input(found, described, before, now) or _changed_further_file(file.parent):
-        raise UserError(("holds the sweep of ", what), place=file.parent, fix=_BEGIN_ANEW)
-    if found.get("code_hash") == described["code_hash"]:
-        return ""
-    other_code = f"{file.parent}: holds the sweep of another version of the code"
-    if edited := _first_change(before.policies, now.policies):
+    if what := _other_input(found, described, before, now):
+        raise UserError(("holds the sweep of ", what), place=directory, fix=_BEGIN_ANEW)
+
+
+def other_code_warning(directory: Path, edited: str, is_allowed: bool) -> str:
+    """Return the warning that cells of other code are kept, or raise UserError. edited: a policy, if it is one."""
+    other_code = f"{directory}: holds the sweep of another version of the code"
+    if edited:
         other_code += f" ({edited} was edited)"
-    if allow_code_change or all(_is_up_to_date(file.parent, cell) for cell in grid.cells):
+    if is_allowed:
         return f"{other_code}; its finished cells are kept and do not reflect later changes"
     raise UserError(
         other_code,
@@ -140,7 +220,7 @@ def _changed_further_file(directory: Path) -> str:
     recorded = dict.fromkeys(entry for host in hosts for entry in read_json(host).get("files", {}).items())
     for path, digest in recorded:
         if digest_of(path) != digest:
-            return f"another content of {path}"
+            return path
     return ""
 
 

@@ -8,6 +8,8 @@ from libra.core.errors import UserError
 
 DEFAULT_ELEMENTS = 100
 CELLS = "cells"
+EARLIER = "earlier"
+"""In a sweep's directory: numbered folders with the cells that its present grid does not show."""
 SWEEP_FILE = "sweep.json"
 SWEEP_VERSION = 1
 """The format of `sweep.json` and of the notes in `failed/`."""

@@ -14,20 +14,17 @@ from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from concurrent.futures import as_completed
 from concurrent.futures.process import BrokenProcessPool
 from contextlib import closing, suppress
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Protocol
 
 from libra.config.document import Document
-from libra.config.job._completing.model import name_of
 from libra.config.policies._snapshots import check_can_travel
-from libra.config.resolve import hash_tree
 from libra.core._parts import ANOTHER_OUT
 from libra.core.errors import PolicyError, UserError
 from libra.core.invariants import InvariantViolation
 from libra.policies.guard import breach
 from libra.record.manifest import HostInfo
-from libra.record.versions import VERSION_KEY
 from libra.record.writer import Level
 from libra.system import atomic
 from libra.system._usercode.reads import watching_reads
@@ -36,20 +33,20 @@ from sim.runner.locks import BusyError, wait_for_writer
 from sim.runner.provenance import Provenance
 from sim.runner.simulation import simulate
 from sim.sweeps._carrying import snapshots_of, with_snapshots
-from sim.sweeps._choices import CHOSEN
 from sim.sweeps._identity import (
-    AUTHORS_RULES,
-    SAMPLES_TRACES,
+    STAMPS,
     Identity,
+    arm_name,
     check_same,
+    description,
     further_files,
-    without_site,
+    read_description,
 )
+from sim.sweeps._identity import without_site as without_site  # released under this module
 from sim.sweeps._isolation import isolated
 from sim.sweeps._workers.processes import worker_pool
 from sim.sweeps.config import CELLS as CELLS
 from sim.sweeps.config import SWEEP_FILE as SWEEP_FILE
-from sim.sweeps.config import SWEEP_VERSION
 from sim.sweeps.grid import Cell, Grid
 
 FAILED = "failed"
@@ -80,13 +77,15 @@ class SweepOutcome:
 class Output:
     """Where and how the cells of a sweep are recorded.
 
-    directory: the sweep's own. files: the SHA-256 by path of the files that it began with.
+    directory: the sweep's own. files: the SHA-256 by path of the files that it began with. stamps: what each arm's
+    cells are marked with, in a sweep that may grow.
     """
 
     directory: Path
     level: Level
     provenance: Provenance
     files: Mapping[str, str] = field(default_factory=dict)
+    stamps: Mapping[str, str] = field(default_factory=dict)
 
 
 class Backend(Protocol):
@@ -138,29 +137,17 @@ def prepare(
     allow_code_change: bool = False,
     beside_others: bool = False,
     identity: Identity | None = None,
+    stamps: Mapping[str, str] | None = None,
 ) -> str:
     """Make the sweep's directory, or check that an existing one belongs to this sweep. Raises UserError.
 
     code_hash, trace_hash: of what the cells are made from, see `sim.sweeps.grid`. level: of their record.
     allow_code_change: resume a sweep that other code began. Returns a warning about that, or an empty string.
-    beside_others: begin in a directory that holds other files. identity: see `sim.sweeps._identity`.
+    beside_others: begin in a directory that holds other files. identity, stamps: see `sim.sweeps._identity`.
     """
-    described: dict[str, Any] = {
-        VERSION_KEY: SWEEP_VERSION,
-        "name": name_of(document),
-        "axes": dict(grid.axes),
-        "seeds": grid.seeds,
-        "baseline": dict(grid.baseline),
-        "metric": grid.config.metric,
-        "experiment_hash": hash_tree(without_site(document)),
-        "code_hash": code_hash,
-        "trace_hash": trace_hash,
-        "level": level,
-        SAMPLES_TRACES: True,
-        AUTHORS_RULES: True,
-        CHOSEN: dict(grid.chosen),
-        "inputs": asdict(identity or Identity()),
-    }
+    described = description(grid, document, code_hash, trace_hash, level, identity or Identity())
+    if stamps:
+        described[STAMPS] = dict(stamps)
     file = directory / SWEEP_FILE
     if file.exists():
         return check_same(file, described, grid, allow_code_change)
@@ -233,22 +220,34 @@ def run_cell(output: Output, cell: Cell) -> CellResult:
 
 def _simulate_cell(output: Output, cell: Cell) -> None:
     final = output.directory / CELLS / cell.name
+    place: dict[str, Any] = {"point": dict(cell.point), "seed": cell.seed}
+    if output.stamps:
+        place["stamp"] = output.stamps[arm_name(cell)]
     with watching_reads() as reads, isolated(cell) as own:
 
         def host() -> HostInfo:  # It is asked before the cell gets its name, so an error leaves no cell.
             files = further_files(own.resolved, reads, output.files, output.directory)
+            if output.stamps:
+                _check_still_wanted(output, cell)
             return HostInfo(files=files, warnings=own.warnings())
 
         simulate(
             own.resolved,
             final,
             level=output.level,
-            provenance=replace(output.provenance, cell={"point": dict(cell.point), "seed": cell.seed}),
+            provenance=replace(output.provenance, cell=place),
             host=host,
             keep_stalled=False,
             max_twins=1,  # the net gain alone
             overwrite=final.is_dir() and not is_finished(output.directory, cell.name),
         )
+
+
+def _check_still_wanted(output: Output, cell: Cell) -> None:
+    """Where locks do not work, or a worker outlives its sweep, another sweep may have taken the folder."""
+    described, arm = read_description(output.directory / SWEEP_FILE), arm_name(cell)
+    if described.get(STAMPS, {}).get(arm) != output.stamps[arm]:
+        raise UserError(f"{output.directory}: another sweep has taken this folder; start this one again")
 
 
 def is_finished(directory: Path, name: str) -> bool:

@@ -1,7 +1,7 @@
 """What the command line and `sim.sweep` do before the first cell runs."""
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from libra.config._sampling import keep_file_order
@@ -9,10 +9,20 @@ from libra.config.document import Document
 from libra.config.policies._earlier_rules import KEPT_RULES, keep_earlier_rules
 from libra.config.resolve import Resolved, hash_tree, to_plain
 from libra.record.writer import Level
+from libra.system.locks import in_use
 from sim.model.cluster import build_world
 from sim.runner.inputs._defaults import input_notes
 from sim.runner.provenance import Provenance
-from sim.sweeps._identity import began_in_file_order, began_under_earlier_rules, identity_of
+from sim.sweeps._growing import grow, only_opener
+from sim.sweeps._identity import (
+    STAMPS,
+    arms_of,
+    began_in_file_order,
+    began_under_earlier_rules,
+    description,
+    identity_of,
+)
+from sim.sweeps.config import SWEEP_FILE
 from sim.sweeps.execute import Output, prepare
 from sim.sweeps.grid import Grid, hash_files, hash_with_policies
 from sim.sweeps.replacing import replacing_sweep
@@ -49,28 +59,44 @@ def opened_sweep(
     fresh: bool,
     allow_code_change: bool,
     warn: Callable[[str], None],
+    grows: bool = False,
 ) -> Iterator[Output]:
     """Begin, resume or replace the sweep in `directory`; run its cells inside the block. Raises UserError.
 
     The grid's cells get the order of the trace and the routing rules that the sweep began with.
+    grows: accept a folder with another grid, job or policy (`sim.sweeps._growing`).
     """
     if not fresh and began_in_file_order(directory):
         for cell in grid.cells:
             keep_file_order(cell.document)
     code, files = hash_with_policies(known.code_hash, resolved), hash_files(resolved)
-    identity = identity_of(grid, document)
-    with replacing_sweep(directory, identity.files) if fresh else nullcontext():
-        if warning := prepare(
-            directory,
-            grid,
-            document,
-            code,
-            trace_hash=files,
-            level=level,
-            allow_code_change=allow_code_change,
-            beside_others=fresh,
-            identity=identity,
-        ):
+    arms = arms_of(grid.cells)
+    identity = identity_of(arms.values(), grid.baseline, document)
+    stamps = {name: arm.stamp(level) for name, arm in arms.items()} if grows else {}
+    with ExitStack() as stack:
+        if fresh:
+            stack.enter_context(replacing_sweep(directory, identity.files))
+        with only_opener(directory):
+            if grows and (directory / SWEEP_FILE).exists():
+                described = description(grid, document, code, files, level, identity) | {STAMPS: stamps}
+                warning = grow(
+                    directory, grid, document, described, known.code_hash, allow_code_change=allow_code_change
+                )
+            else:
+                warning = prepare(
+                    directory,
+                    grid,
+                    document,
+                    code,
+                    trace_hash=files,
+                    level=level,
+                    allow_code_change=allow_code_change,
+                    beside_others=fresh,
+                    identity=identity,
+                    stamps=stamps,
+                )
+            stack.enter_context(in_use(directory / SWEEP_FILE))
+        if warning:
             warn(warning)
         if began_under_earlier_rules(directory) and sum(
             keep_earlier_rules(cell.document) for cell in grid.cells
@@ -78,4 +104,4 @@ def opened_sweep(
             warn(f"{directory}: {KEPT_RULES}")
         for warning in grid.warnings:
             warn(warning)
-        yield Output(directory, level, known, identity.files)
+        yield Output(directory, level, known, identity.files, stamps)

@@ -162,9 +162,8 @@ def test_an_out_without_permission(refused, tmp_path, verb):
 
 
 def test_a_sweep_made_by_other_code_is_not_continued(refused, copied):
-    path = copied / "sweep" / "sweep.json"
-    described = json.loads(path.read_text(encoding="utf-8"))
-    path.write_text(json.dumps(described | {"code_hash": "0"}), encoding="utf-8")
+    for path in (copied / "sweep" / "cells").glob("*/manifest.json"):
+        path.write_text(json.dumps(json.loads(path.read_bytes()) | {"code_hash": "0"}), encoding="utf-8")
     shutil.rmtree(next((copied / "sweep" / "cells").glob("[!.]*")))
     assert refused("sweep", "tiny.yaml", "--out", "sweep", "--no-report") == (
         "sweep: holds the sweep of another version of the code; add --allow-code-change to keep its cells and run "

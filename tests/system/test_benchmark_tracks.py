@@ -308,3 +308,14 @@ def test_a_wrong_suite_or_job_is_refused_before_anything_is_written(tmp_path, ar
     with pytest.raises(UserError, match=message):
         sim.benchmark(out=tmp_path / "out", **arguments)
     assert not (tmp_path / "out").exists()
+
+
+def test_a_result_explains_an_entry_against_a_shipped_reference(enter):
+    result = enter("round_robin")
+    titles = [ax.get_title(loc="left") for ax in result.plot_steps(scenario="shared", against="seer").axes]
+    assert titles == ["seer on 2xtp1", "round_robin on 2xtp1"]
+    page = result.report().read_text()
+    assert "Steps in shared" in page
+    assert "Steps in apart" in page
+    with pytest.raises(UserError, match="seer: has no run in apart, where it is refused"):
+        result.plot_steps("seer", "apart")

@@ -1,214 +1,226 @@
-"""GPU time adds up, and the setting that a bottleneck suggests does help."""
+"""The picture of the steps, the trace for Perfetto, and the reports that every kind of result has."""
 
+import inspect
+import json
+from collections import Counter
+from dataclasses import dataclass
 from pathlib import Path
+from unittest.mock import Mock
 
+import numpy as np
 import pytest
+from matplotlib.collections import LineCollection
+from matplotlib.figure import Figure
 
 import sim
-from libra.config.document import load_document
-from sim.results._explaining.explanation import mean_bottleneck
-from sim.sweeps.grid import expand
-from tests.system.tiny import TURNS, write_experiment
+from libra.api import Placement
+from libra.config.policies._methods import named_methods
+from libra.core.errors import UserError
+from libra.fleet.gpus import gpu_set
+from libra.record.fleet_runs.timeline import Slice, Use
+from libra.record.results._plots.rows import replica_rows, waiting_rows
+from libra.record.results._plots.style import png_bytes
+from libra.record.timeline import FIRST_REPLICA_PID, trace
+from sim.cli.main import main
+from sim.fleet._plot import plot_gpus
+from sim.search.setups import KEEPABLE, MECHANISMS, Setup, keepable_name
+from tests.system.tiny import EXPERIMENT, write_experiment
 
-AGENT = {
-    "workload": {"kind": "preset", "preset": "search_r1", "num_prompts": 96},
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")]
+
+REASON = '<b>"$x^$" \\ \u2028</b>'
+JOB = EXPERIMENT | {
     "batch_size": 16,
-    "max_concurrent_rollouts": 64,
-    "total_steps": 6,
-}
-MATH = AGENT | {"workload": {"kind": "preset", "preset": "dapo_math", "num_prompts": 96}}
-ROLLOUTS = {"train_gpus": 0, "heterogeneous_rollout.instances": [{"tp": 2, "count": 4}]}
-ENGINE = "heterogeneous_rollout.engine"
-
-
-@pytest.mark.parametrize(
-    "changes",
-    [
-        {},
-        {"train_gpus": 0},
-        {"colocate": True, "cluster.gpus_per_node": 4},
-        {"partial_rollout": False, "sync_interval": 2},
-        {"global_resource_planner": {"enabled": True, "elastic_hybrid_planning_enabled": True}},
-    ],
-    ids=["split", "rollouts", "colocated", "draining", "elastic"],
-)
-def test_the_parts_of_gpu_time_add_up_to_the_cluster(tmp_path, changes):
-    run = sim.run(write_experiment(tmp_path, MATH | changes), record="summary")
-    (spent,) = run.gpu_time().to_dict("records")
-    num_gpus = changes.get("cluster.gpus_per_node", 8)
-    assert sum(spent.values()) == pytest.approx(num_gpus * run.summary["makespan_s"], rel=1e-3)
-    assert spent["decode"] > 10 * spent["prefill"] > 0
-    assert ("training" in spent) == (changes.get("train_gpus") != 0)
-
-
-def test_a_lone_request_spends_its_time_to_first_token_in_prefill(tmp_path):
-    workload = {"kind": "requests", "path": "one.csv"}
-    experiment = write_experiment(tmp_path, ROLLOUTS | {"n_samples": 1, "workload": workload})
-    (tmp_path / "one.csv").write_text("t,prompt_tokens,output_tokens\n0,9000,200\n")
-    run = sim.run(experiment)
-    (turn,), (spent,) = run.turns.itertuples(), run.gpu_time().to_dict("records")
-    assert spent["prefill"] == pytest.approx(2 * (turn.first_token_s - turn.started_s))
-    assert spent["decode"] == pytest.approx(2 * (turn.finished_s - turn.first_token_s))
-    assert "recompute" not in spent
-
-
-def test_without_a_prefix_cache_every_earlier_context_is_recomputed(tmp_path):
-    run = sim.run(write_experiment(tmp_path, ROLLOUTS | AGENT | {f"{ENGINE}.enable_prefix_caching": False}))
-    assert run.summary["lost_prefix_tokens"] == run.turns["prefix_tokens"].sum() > 0
-    spent = run.gpu_time().iloc[0]
-    repeated = run.turns["prefix_tokens"].sum() / run.turns["prompt_tokens"].sum()
-    assert spent["recompute"] / (spent["recompute"] + spent["prefill"]) == pytest.approx(repeated, rel=0.02)
-
-
-LONG_CONTEXTS = {"n_samples": 1, "workload": {"kind": "turns", "path": "long.csv"}}
-SMALL_CACHE = {
-    "heterogeneous_rollout.instances": [{"tp": 1}],
-    "heterogeneous_rollout.gpu_memory_utilization": 0.32,
-    "cluster.gpus_per_node": 1,
-    "train_gpus": 0,
-    "max_concurrent_rollouts": 6,
-    **LONG_CONTEXTS,
+    "total_steps": 3,
+    "max_concurrent_rollouts": 16,
+    "max_head_offpolicyness": 0,
+    "workload": {"kind": "preset", "preset": "search_r1", "num_prompts": 24},
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("kind", "changes"),
-    [
-        ("concurrency", MATH | {"max_concurrent_rollouts": 4}),
-        ("staleness", MATH | {"max_head_offpolicyness": 0}),
-        ("staleness", MATH | {"max_head_offpolicyness": 0, "colocate": True, "cluster.gpus_per_node": 4}),
-        ("sync", {"cost.sync.mode": "disk", "total_steps": 4, "workload.repeat": 8}),
-        ("recompute", ROLLOUTS | LONG_CONTEXTS | {f"{ENGINE}.enable_prefix_caching": False}),
-        ("kv_cache", SMALL_CACHE),
-        ("arrivals", ROLLOUTS | {"n_samples": 1, "workload": {"kind": "requests", "path": "slow.csv"}}),
-        (
-            "imbalance",
-            MATH
-            | ROLLOUTS
-            | {
-                "heterogeneous_rollout.instances": [{"tp": 4}, {"tp": 1, "count": 4}],
-                "max_concurrent_rollouts": 256,
-            },
-        ),
-    ],
-)
-def test_the_suggested_setting_shortens_the_run(tmp_path, kind, changes):
-    experiment = write_experiment(tmp_path, changes)
-    (tmp_path / "slow.csv").write_text("t,prompt_tokens,output_tokens\n0,100,20\n30,100,20\n")
-    turns = [f"{name},{turn},{9000 + 50 * turn},30,shell,0.1" for name in range(24) for turn in range(6)]
-    (tmp_path / "long.csv").write_text("\n".join([TURNS.splitlines()[0], *turns]))
-    before = sim.run(experiment, record="summary")
-    limit = before.bottleneck
-    assert limit.kind == kind, limit
-    assert ("long trajectories" in limit.cause) == (kind == "staleness")
-    assert all(f"{key}=" in str(limit) for key in limit.settings)
-    assert ("kv_aware" in str(limit)) == (kind == "kv_cache")
-    after = sim.run(experiment, set=limit.settings, record="summary")
-    assert after.summary["makespan_s"] < 0.95 * before.summary["makespan_s"], limit
+@dataclass(frozen=True)
+class Config:
+    pass
 
 
-def test_contexts_that_weight_loads_flush_are_not_blamed_on_a_full_cache(tmp_path):
-    short_steps = {
-        "batch_size": 2,
-        "total_steps": 12,
-        "max_head_offpolicyness": 12,
-        "cost.sync.mode": "direct",
-    }
-    replicas = {
-        "heterogeneous_rollout.instances": [{"tp": 2}],
-        "max_concurrent_rollouts": 16,
-        "cluster.gpus_per_node": 6,
-    }
-    experiment = write_experiment(tmp_path, LONG_CONTEXTS | short_steps | replicas)
-    turns = [f"{name},0,30000,{300 + 200 * (name % 16)},," for name in range(40)]
-    (tmp_path / "long.csv").write_text("\n".join([TURNS.splitlines()[0], *turns]))
-    run = sim.run(experiment)
-    crossing = run.turns[run.turns.version_first < run.turns.version_last]
-    assert (crossing.recomputed_tokens >= 30000).all()
-    assert len(crossing) > 10
-    assert run.bottleneck.kind == "recompute", run.bottleneck
-    assert run.bottleneck.settings == {f"{ENGINE}.keep_prefix_cache_on_load": True}
+class Alternates:
+    def __init__(self, config: Config, rng):
+        self.placement = Placement(self.choose, max_tokens=100)
+
+    def on_event(self, now, event, view):
+        return self.placement.on_event(event, view)
+
+    def choose(self, trajectory, view):
+        return view.least_turns() and (int(trajectory.replica_id == 0), REASON)
 
 
-@pytest.mark.parametrize(
-    ("kind", "changes", "named", "applied"),
-    [
-        ("trainer", AGENT | {"cost.train.fixed_s": 300.0}, "train_gpus", None),
-        ("unassigned", AGENT | {"train_gpus": 0}, "instances", ROLLOUTS),
-        (
-            "tail",
-            MATH | ROLLOUTS | {"max_concurrent_rollouts": 256},
-            "larger tp",
-            {"heterogeneous_rollout.instances": [{"tp": 8}]},
-        ),
-    ],
-)
-def test_other_bottlenecks_name_what_to_change(tmp_path, kind, changes, named, applied):
-    experiment = write_experiment(tmp_path, changes)
-    before = sim.run(experiment, record="summary")
-    assert (before.bottleneck.kind, named in before.bottleneck.advice) == (kind, True), before.bottleneck
-    if applied:
-        assert (
-            sim.run(experiment, set=applied, record="summary").summary["makespan_s"]
-            < before.summary["makespan_s"]
-        )
+@pytest.fixture(scope="module")
+def sweep():
+    return sim.sweep(JOB, {"plain": "least_connections", "$a^$ <i>": Alternates}, seeds=1)
 
 
-@pytest.mark.parametrize("changes", [{"max_head_offpolicyness": 0}, {"max_head_offpolicyness": 9}, ROLLOUTS])
-def test_trajectories_of_one_length_are_not_blamed_for_a_tail(tmp_path, changes):
-    workload = {"n_samples": 1, "workload": {"kind": "turns", "path": "even.csv"}, "total_steps": 2}
-    experiment = write_experiment(tmp_path, AGENT | workload | changes)
-    rows = [f"{name},0,100,2000,,0" for name in range(32)]
-    (tmp_path / "even.csv").write_text("\n".join([TURNS.splitlines()[0], *rows]))
-    limit = mean_bottleneck([sim.run(experiment).record], simulate=False)
-    assert limit.kind in ("staleness", "tail")
-    assert "because" not in limit.cause
+@pytest.fixture(scope="module")
+def moving(sweep):
+    return sweep.run("$a^$ <i>")
 
 
-@pytest.mark.slow
-def test_a_sweep_explains_its_winner(tmp_path):
-    sweep = {"seeds": 4, "axes": {"max_concurrent_rollouts": [4, 6, 32]}}
-    text = " ".join(
-        sim.sweep(write_experiment(tmp_path, MATH | {"sweep": sweep}), record="summary").details().split()
+@pytest.fixture(autouse=True)
+def _in_an_empty_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def test_moves_are_the_changes_of_replica_between_turns(moving):
+    replicas = moving.turns.sort_values("submitted_s").groupby("trajectory_id").replica_id
+    assert len(moving.moves) == (replicas.diff().abs() > 0).sum() > 100
+    assert set(moving.moves.reason) == {REASON}
+    assert set(moving.moves.policy) == {"Alternates"}
+
+
+def test_the_rows_hold_all_of_the_turns_time_and_a_continued_turn_does_not_wait(moving):
+    edges = np.linspace(0, moving.record.end_s, 50)
+    served_s = (moving.turns.finished_s - moving.turns.submitted_s).groupby(moving.turns.replica_id).sum()
+    rows = replica_rows(moving.record, edges)
+    assert [row.count @ np.diff(edges) for row in rows] == pytest.approx(served_s.tolist())
+    assert waiting_rows(moving.record, edges)[0].count.max() == pytest.approx(0)
+
+
+def test_both_arms_share_their_scales_and_show_every_straggler(sweep):
+    figure = sweep.plot_steps()
+    assert figure.axes[0].get_xlim() == figure.axes[1].get_xlim()
+    for ax, run in zip(figure.axes, sweep.runs(), strict=True):
+        lines = [each for each in ax.collections if isinstance(each, LineCollection)]
+        ends_s = np.array([segment[1, 0] for each in lines for segment in each.get_segments()])
+        assert all(np.isclose(ends_s, each).any() for each in run.stragglers.finished_s)
+    assert any(text.get_text().startswith('move: <b>"$x^$"') for text in figure.legends[0].get_texts())
+
+
+def test_the_timeline_of_turns_keeps_the_stragglers():
+    run = sim.run("tutorial", set={"total_steps": 2})
+    drawn = np.concatenate(
+        [path.vertices[:, 0] for path in run.plot_gantt().axes[0].collections[1].get_paths()]
     )
-    assert "moved most: rollout wait per step from" in text
-    assert "4 % 32 % difference" in text
-    assert "bottleneck of 4: The trainer waits for rollouts" in text
+    last_turns = run.turns[run.turns.trajectory_id.isin(run.stragglers.trajectory_id)]
+    assert all(np.isclose(drawn, each).any() for each in last_turns.finished_s)
 
 
-def test_the_quickstart_has_a_tuned_baseline_colocation_and_libras_methods():
-    root = Path(__file__).resolve().parents[2]
-    assert "sim sweep quickstart\n" in (root / "Makefile").read_text()
-    grid = expand(load_document(root / "experiments" / "quickstart_methods.yaml"))
-    arms = [cell.resolve().experiment for cell in grid.cells if cell.seed == grid.cells[0].seed]
-    assert [arm.colocate for arm in arms].count(True) == 1
-    assert [arm.global_resource_planner.enabled for arm in arms].count(True) == 3
-    last = arms[-1]
-    assert last.global_resource_planner.elastic_hybrid_planning_enabled
-    assert last.heterogeneous_rollout.scheduling["scheduler_type"] == "cmlfq_cost"
+def test_every_plot_draws_on_the_callers_axes(sweep, moving):
+    plots = [
+        (name, plot)
+        for result in (sweep, moving, sim.compare(sweep.runs()))
+        for name, plot in inspect.getmembers(type(result))
+        if name.startswith("plot_")
+        for plot in [getattr(result, name)]
+    ]
+    assert len(plots) == 13
+    for name, plot in plots:
+        figure = Figure(figsize=(12, 6))
+        mine, other = figure.subplots(1, 2)
+        assert plot(ax=mine) is figure, name
+        assert (mine.has_data(), other.has_data(), figure.legends) == (True, False, []), name
+        assert png_bytes(figure)
+    with pytest.raises(UserError, match="give one matplotlib Axes, or 2 of them"):
+        sweep.plot_steps(ax=Figure().subplots(3))
 
 
-@pytest.mark.parametrize(
-    ("kinds", "changes"),
-    [
-        ({"sync"}, {}),
-        ({"staleness", "tail", "concurrency"}, {"cost.rollout.step_time_factors": {2: 100}}),
-        ({"trainer"}, {"cost.train.fixed_s": 40.0}),
-    ],
-)
-def test_a_slow_disk_is_the_bottleneck_only_while_nothing_is_slower(tmp_path, kinds, changes):
-    disk = {"cost.sync.mode": "disk", "max_head_offpolicyness": 0, "total_steps": 4, "workload.repeat": 4}
-    run = sim.run(write_experiment(tmp_path, disk | changes), record="summary")
-    assert run.summary["sync_s"] > 0.1 * run.summary["step_s"]
-    assert mean_bottleneck([run.record], simulate=False).kind in kinds
+def test_a_pipelines_start_up_is_not_painted_as_training():
+    slices = [
+        Slice("a", "train", use, gpu_set([0]), at, at + 1)
+        for at, use in enumerate((Use.BUILDING, Use.TRAINING))
+    ]
+    building, training = plot_gpus(slices, 1, 2.0).axes[0].collections[0].get_facecolors()
+    assert tuple(building) != tuple(training)
 
 
-def test_recomputation_is_not_blamed_where_replicas_mostly_idle(tmp_path):
-    changes = ROLLOUTS | LONG_CONTEXTS | {f"{ENGINE}.enable_prefix_caching": False}
-    experiment = write_experiment(tmp_path, changes)
-    turns = [f"{name},{turn},{9000 + 50 * turn},30,shell,60" for name in range(24) for turn in range(6)]
-    (tmp_path / "long.csv").write_text("\n".join([TURNS.splitlines()[0], *turns]))
-    run = sim.run(experiment, record="summary")
-    assert run.summary["gpu_recompute_share"] > 0.2 * run.summary["gpu_generation_share"]
-    assert mean_bottleneck([run.record], simulate=False).kind == "concurrency"
+@pytest.fixture(scope="module")
+def entries(moving):
+    return trace(moving.record, moving.record.events, moving.record.actions)["traceEvents"]
+
+
+def test_the_trace_follows_the_trace_event_format(entries):
+    """The rules are those of Google's document of that name."""
+    needed = {
+        "X": {"dur"},
+        "b": {"id", "cat"},
+        "e": {"id", "cat"},
+        "s": {"id", "cat"},
+        "f": {"id", "cat", "bp"},
+    }
+    needed |= {"i": {"s"}, "C": {"args"}, "M": {"args"}}
+    assert {each["ph"] for each in entries} == set(needed)
+    assert [each["ts"] for each in entries] == sorted(each["ts"] for each in entries)
+    slices, unfinished = set(), set()
+    for each in entries:
+        assert {"name", "pid", "tid", "ts", *needed[each["ph"]]} <= each.keys()
+        track, key = (each["pid"], each["tid"], each["ts"]), (each.get("cat"), each.get("id"), each["name"])
+        if each["ph"] == "X":
+            slices.add(track)
+        if each["ph"] in "sf":
+            assert track in slices, "a flow binds to the slice that encloses it"
+        if each["ph"] in "bs":
+            assert key not in unfinished
+            unfinished.add(key)
+        if each["ph"] in "ef":
+            unfinished.remove(key)
+        if each["ph"] == "C":
+            assert all(isinstance(value, int | float) for value in each["args"].values())
+    assert not unfinished
+
+
+def test_the_trace_has_each_turn_tool_call_group_move_and_decision(entries, moving):
+    counts = Counter((each["ph"], each.get("cat")) for each in entries)
+    assert counts["b", "turn"] == len(moving.turns)
+    assert counts["b", "tool"] == (moving.turns.tool_latency_s > 0).sum() > 0
+    assert counts["b", "group"] == 3 * 16 // 2
+    assert counts["i", "decision"] == (moving.record.actions.type != "SubmitTurn").sum()
+    targets = [each["pid"] - FIRST_REPLICA_PID for each in entries if each["ph"] == "f"]
+    assert targets == moving.moves.target.tolist()
+    assert {each["args"]["reason"] for each in entries if (each["ph"], each.get("cat")) == ("b", "turn")} == {
+        REASON
+    }
+
+
+def test_every_result_has_a_report_that_outlives_it(sweep, moving):
+    pages = [sweep.report(), moving.report("one"), sim.compare({"<i>": moving, "b": sweep.run()}).report()]
+    assert pages == [
+        Path(each, "report.html") for each in ("runs/tiny-report", "one", "runs/comparison-report")
+    ]
+    for page in pages:
+        assert "The straggler of each step" in page.read_text()
+        assert "<i>" not in page.read_text()
+        assert json.loads(page.with_name("timeline.json").read_bytes())["traceEvents"]
+
+
+def test_a_search_has_a_report_that_explains_its_winner(capsys):
+    found = sim.search(JOB, candidates=3, seeds=2, out="search")
+    page = Path("search/report.html").read_text()
+    assert found.winner in page
+    assert [ax.get_title(loc="left") for ax in found.plot_steps().axes] == ["as given", found.winner]
+    capsys.readouterr()
+    assert main(["report", "search", "--out", "again"]) == 0
+    assert found.winner in capsys.readouterr().out
+    assert Path("again/report.html").read_text() == page
+
+
+def test_the_names_that_a_search_prints_can_be_passed_back():
+    for each in MECHANISMS:
+        name = str(Setup(Mock(rollout_tp=(1,), attention_dp=()), True, 1, frozenset([each]))).rpartition(
+            ", "
+        )[2]
+        assert name == "fp8" or keepable_name(name) in KEEPABLE
+        assert name in (*named_methods(), "cmlfq_cost", "partial colocation")
+        assert not each.key or each.key.endswith(tuple(map(str, _leaves(named_methods()[name]))))
+
+
+def _leaves(settings):
+    for key, value in settings.items():
+        yield from _leaves(value) if isinstance(value, dict) else [key]
+
+
+def test_the_command_takes_policies_methods_and_seeds(tmp_path, refused):
+    write_experiment(tmp_path)
+    command = ["sweep", "tiny.yaml", "--out", "out", "--jobs", "1", "--no-report"]
+    assert main([*command, "--policy", "round_robin", "--policy", "pace", "--seeds", "2"]) == 0
+    sweep = sim.reopen("out")
+    assert sweep.frame.policy.tolist() == ["round_robin"] * 2 + ["pace"] * 2
+    assert {"PaceRouter", "PaceTraining", "PaceAdmission"} <= set(sweep.run("pace").decisions.policy)
+    assert "'paec' is not a known routing policy" in refused(*command, "--policy", "paec")

@@ -14,7 +14,8 @@ import sim
 from executor.cli.main import main as executor_main
 from libra.core.errors import UserError
 from libra.policies.registry import find_policy
-from libra.system._usercode.digest import code_of
+from libra.system._usercode.digest import _walked, code_of
+from libra.system._usercode.snapshot import differs, identity
 from sim.cli.main import main
 from tests.system.tiny import write_experiment
 
@@ -141,12 +142,10 @@ def replicas(sweep):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("edit", EDITS.values(), ids=EDITS)
-def test_a_sweep_refuses_its_folder_after_an_edit(experiment, notebook, edit):
+def test_a_sweep_simulates_a_policy_again_after_an_edit(experiment, notebook, edit):
     assert replicas(sim.sweep(experiment, [notebook(CELL).Mine], out="out")) == [{0}]
     edited = notebook(CELL.replace(*edit)).Mine
-    with pytest.raises(UserError, match="another version of the code"):
-        sim.sweep(experiment, [edited], out="out")
-    assert replicas(sim.sweep(experiment, [edited], out="out", fresh=True)) == [{1}]
+    assert replicas(sim.sweep(experiment, [edited], out="out")) == [{1}]
 
 
 def test_running_a_cell_again_or_adding_comments_is_no_edit(experiment, notebook):
@@ -267,3 +266,23 @@ def test_a_script_with_a_guard_may_hold_what_cannot_be_pickled(experiment):
     env = {**os.environ, "PYTHONPATH": str(ROOT)}
     done = subprocess.run([sys.executable, "script.py"], env=env, capture_output=True, text=True)
     assert (done.stdout, re.sub(r"note: workload: .*\n", "", done.stderr)) == ("2\n", "")
+
+
+@pytest.mark.parametrize(
+    ("call", "counts_others"),
+    [
+        ("eval(text, {'__builtins__': None}, {})", False),
+        ("eval(text.strip(), dict(x=len(text)))", False),
+        ("eval(text)", True),
+        ("eval(text.replace('^', '**'))", True),
+        ("eval(text, None, {})", True),
+        ("eval(text, globals())", True),
+    ],
+)
+def test_functions_beside_an_eval_count_only_if_it_can_call_them(notebook, call, counts_others):
+    reward = notebook(f"def reward(text): return {call}\ndef other(): return 1").reward
+    before, released = identity(reward)[0], _walked(reward, opens_every_eval=True)[0].digest
+    assert not differs(f"snapshot:{released}", before), "a released run resumes"
+    notebook("def other(): return 2")
+    assert differs(before, identity(reward)[0]) == counts_others
+    assert ("other" in code_of(reward).reads.get(id(reward.__globals__), {})) == counts_others

@@ -10,7 +10,7 @@ from libra.config.document import load_document
 from sim.cli.main import main
 from sim.runner.provenance import Provenance
 from sim.search._report import confirm
-from sim.search._searching import SearchResult
+from sim.search._result import SearchResult
 from sim.search.space import Space
 from sim.search.trials import Measurement
 from tests.support.full_size import ROOT, for_simulator, slurm_plan, write_full_model

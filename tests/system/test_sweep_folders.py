@@ -1,6 +1,7 @@
 """A sweep's folder: whose cells are in it, and several processes that work in it at a time."""
 
 import json
+import re
 import shutil
 
 import pytest
@@ -24,24 +25,25 @@ def folder(tmp_path, monkeypatch):
     return tmp_path
 
 
-def replaced(text: str, what: str) -> str:
-    return f"out: holds the sweep of {what}; give another --out, or --fresh, which deletes its finished cells"
+def num_simulated(capsys, *options):
+    capsys.readouterr()
+    assert main([*SWEEP, *options]) == 0
+    return int(re.search(r"(\d+) cells done", capsys.readouterr().err)[1])
 
 
 @pytest.mark.slow
-def test_an_edited_trace_is_another_sweep(folder, refused, capsys):
+def test_an_edited_trace_is_another_job(folder, capsys):
     assert main(SWEEP) == 0
     (folder / "turns.csv").write_text(TURNS.replace("380,25", "380,26"), encoding="utf-8")
-    assert refused(*SWEEP) == replaced("out", f"another content of {folder}/turns.csv")
+    assert num_simulated(capsys) == 4
     (folder / "turns.csv").write_text(TURNS, encoding="utf-8")
-    assert main(SWEEP) == 0
+    assert num_simulated(capsys) == 0
     (folder / "trajs.csv").write_text("trajectory_id,reward\na,1\n", encoding="utf-8")
-    assert refused(*SWEEP) == replaced("out", f"another content of {folder}/trajs.csv")
-    assert main([*SWEEP, "--fresh"]) == 0
-    assert "4 cells done, 0 were finished before" in capsys.readouterr().err
+    assert num_simulated(capsys) == 4
+    assert num_simulated(capsys, "--fresh") == 4
 
 
-def test_a_recorded_run_as_workload_counts_by_its_tables(folder, refused):
+def test_a_recorded_run_as_workload_counts_by_its_tables(folder, capsys):
     assert main(["run", "tiny.yaml", "--out", "made"]) == 0
     write_experiment(folder, {"workload": {"kind": "run", "path": "made"}, "sweep": {"seeds": 1}})
     assert main(SWEEP) == 0
@@ -55,18 +57,16 @@ def test_a_recorded_run_as_workload_counts_by_its_tables(folder, refused):
         "made",
     ]
     assert main([*again, "--set", "workload.repeat=2"]) == 0
-    assert main(SWEEP) == 0, "the same run has the same tables"
+    assert num_simulated(capsys) == 0, "the same run has the same tables"
     assert main([*again, "--set", "workload.repeat=2", "--set", "batch_size=2"]) == 0
-    assert refused(*SWEEP) == replaced("out", f"another content of {folder}/made/actions.parquet")
+    assert num_simulated(capsys) == 1
 
 
 @pytest.mark.slow
-def test_another_level_of_recording_is_another_sweep(folder, refused):
+def test_another_level_of_recording_is_another_job(folder, capsys):
     assert main(SWEEP) == 0
-    found = refused(*SWEEP, "--record", "summary")
-    assert found == replaced("out", "another level of recording (--record full)")
-    assert main([*SWEEP, "--record", "summary", "--fresh"]) == 0
-    assert refused(*SWEEP) == replaced("out", "another level of recording (--record summary)")
+    assert num_simulated(capsys, "--record", "summary") == 4
+    assert num_simulated(capsys) == 0
 
 
 def test_a_trace_that_is_gone_is_named(folder, refused):

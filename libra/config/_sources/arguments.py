@@ -17,6 +17,7 @@ from libra.config.cells import MAX_CELLS
 from libra.config.document import Document, apply_overrides, load_document, mapping_document
 from libra.config.job._completing.job import complete
 from libra.config.job._short_keys import expand_short_keys
+from libra.config.policies._methods import method_settings
 from libra.config.policies._roles import check_built_in_role, check_role
 from libra.config.policies.sections import kind_key, section_key
 from libra.core.errors import UserError
@@ -177,17 +178,28 @@ def _points(role: Role, arms: Arms) -> dict[str, dict[str, Any]]:
     points: dict[str, dict[str, Any]] = {}
     for policy in arms:
         overrides = _overrides(role, policy, None, argument)
-        settings = dict(overrides[section_key(role)])
-        kind = str(settings.pop(kind_key(role), "none" if role == "planning" else "default"))
-        name = " ".join([kind.rpartition(":")[2], *(f"{key}={value}" for key, value in settings.items())])
+        name = _arm_name(role, policy, overrides)
         if name in points:
             raise UserError(f"{argument}: {name} is listed twice; list it once, or give a mapping of names")
         points[name] = overrides
     return points
 
 
+def _arm_name(role: Role, policy: Policy | None, overrides: Mapping[str, Any]) -> str:
+    if role == "routing" and method_settings(policy) is not None:
+        return str(policy)
+    settings = dict(overrides[section_key(role)])
+    kind = str(settings.pop(kind_key(role), "none" if role == "planning" else "default"))
+    return " ".join([kind.rpartition(":")[2], *(f"{key}={value}" for key, value in settings.items())])
+
+
 def _overrides(role: Role, policy: Policy | None, config: Any, argument: str) -> dict[str, Any]:
-    """None stands for the role's default policy, or for no planner."""
+    """None stands for the role's default policy, or for no planner. A method stands where a router does."""
+    if role == "routing" and (method := method_settings(policy)) is not None:
+        if config:
+            raise UserError(f"config=: {policy} is a method of several settings; change them with set=")
+        say([f"note: {policy} is a method, which sets {', '.join(method)}"])
+        return method
     section = {} if policy is None else _section(role, policy, config, argument)
     _check_role(role, section.get(kind_key(role)), argument)
     return {section_key(role): section} | ({_ENABLED: policy is not None} if role == "planning" else {})

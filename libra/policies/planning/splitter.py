@@ -32,8 +32,13 @@ class Split:
     rollout_tp: Sequence[int]
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "train_gpus", index(self.train_gpus))
-        object.__setattr__(self, "rollout_tp", tuple(sorted(map(index, self.rollout_tp), reverse=True)))
+        try:
+            object.__setattr__(self, "train_gpus", index(self.train_gpus))
+            object.__setattr__(self, "rollout_tp", tuple(sorted(map(index, self.rollout_tp), reverse=True)))
+        except TypeError:
+            raise TypeError(
+                f"{self} needs a whole number and a list of them, as in Split(4, [2, 2])"
+            ) from None
         if self.train_gpus < 1 or min(self.rollout_tp, default=0) < 1:
             raise ValueError(
                 f"{self} needs at least one GPU for the trainer and for each of 1 or more replicas"

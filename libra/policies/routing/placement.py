@@ -7,12 +7,14 @@ which bounds its cost and keeps later arrivals from overtaking.
 
 from collections.abc import Callable, Iterable, Iterator
 from heapq import heappop, heappush
-from typing import Final, Generic, TypeAlias, TypeVar
+from numbers import Integral
+from typing import Any, Final, Generic, TypeAlias, TypeVar, cast
 
 from libra.core import events as ev
 from libra.core.actions import Action, MigrateTrajectory, SubmitTurn
 from libra.core.ids import Place, ReplicaId, ReplicaStatus, TrajectoryId
 from libra.core.views import ClusterView, TrajectoryView
+from libra.policies._answers import WrongAnswer, check_callable
 
 T = TypeVar("T")
 
@@ -58,6 +60,9 @@ Rank: TypeAlias = Callable[[TrajectoryView], int]
 
 _READY: Final = Place.READY
 _SERVING: Final = ReplicaStatus.READY
+_CHOICE: Final = (
+    'it must return the id of a replica and a reason, as in (0, "fewest requests"), or None to wait'
+)
 
 
 class Placement:
@@ -69,6 +74,13 @@ class Placement:
     __slots__ = ("_choose", "_max_tokens", "_rank", "_waiting")
 
     def __init__(self, choose: Choose, rank: Rank | None = None, max_tokens: int = 0) -> None:
+        check_callable("Placement's choose", choose, "trajectory, view")
+        if rank is not None:
+            check_callable("Placement's rank, its second argument,", rank, "trajectory")
+        if not isinstance(cast(object, max_tokens), Integral) or max_tokens < 0:
+            raise ValueError(
+                f"Placement's max_tokens is {max_tokens!r}; give a whole number, or 0 for no limit"
+            )
         self._max_tokens = max_tokens
         self._choose = choose
         self._rank = rank
@@ -110,12 +122,16 @@ class Placement:
 
     def offer(self, trajectory: TrajectoryView, view: ClusterView) -> tuple[Action, ...]:
         """Submit a turn that is ready, or let it wait."""
-        rank = 0 if self._rank is None else self._rank(trajectory)
+        rank = 0
+        if self._rank is not None:
+            rank = self._rank(trajectory)
+            if type(rank) is not int and not isinstance(rank, Integral):
+                raise WrongAnswer.of(self._rank, rank, "a rank must be a whole number")
         # One that is under way goes before those that have not begun: its prefix is in memory.
         if not self._waiting.heap or rank < self._waiting.first_rank or _is_home_ready(trajectory, view):
             chosen = self._choose(trajectory, view)
             if chosen is not None:
-                return (_asked(trajectory, chosen, rank, self._max_tokens),)
+                return (self._asked(trajectory, chosen, rank),)
         self._waiting.add(trajectory.trajectory_id, rank)
         return ()
 
@@ -131,7 +147,26 @@ class Placement:
             if chosen is None:
                 return
             waiting.pop()
-            yield _asked(trajectory, chosen, rank, self._max_tokens)
+            yield self._asked(trajectory, chosen, rank)
+
+    def _asked(self, trajectory: TrajectoryView, chosen: Any, priority: int) -> Action:
+        if isinstance(chosen, MigrateTrajectory):
+            return chosen
+        try:
+            replica_id, reason = chosen
+        except (TypeError, ValueError):
+            raise WrongAnswer.of(self._choose, chosen, _CHOICE) from None
+        if type(replica_id) is not int and not isinstance(replica_id, Integral):
+            raise WrongAnswer.of(self._choose, chosen, _CHOICE)
+        return SubmitTurn(
+            trajectory.trajectory_id,
+            trajectory.turn,
+            cast(ReplicaId, replica_id),
+            trajectory.prompt_tokens,
+            priority,
+            str(reason),
+            self._max_tokens,
+        )
 
 
 def others_are_waking(view: ClusterView) -> bool:
@@ -163,23 +198,3 @@ def became_ready(event: ev.Event, view: ClusterView) -> TrajectoryView | None:
 def _is_home_ready(trajectory: TrajectoryView, view: ClusterView) -> bool:
     home = view.replicas.get(trajectory.replica_id)
     return home is not None and home.status is _SERVING
-
-
-def _asked(
-    trajectory: TrajectoryView,
-    chosen: tuple[ReplicaId, str] | MigrateTrajectory,
-    priority: int,
-    max_tokens: int,
-) -> Action:
-    if isinstance(chosen, MigrateTrajectory):
-        return chosen
-    replica_id, reason = chosen
-    return SubmitTurn(
-        trajectory.trajectory_id,
-        trajectory.turn,
-        replica_id,
-        trajectory.prompt_tokens,
-        priority,
-        reason,
-        max_tokens,
-    )

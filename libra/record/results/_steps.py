@@ -34,6 +34,11 @@ def decisions(actions: Frame) -> Frame:
     }
     texts = pd.DataFrame(columns).astype(object).fillna("").astype(str)
     exact = texts.value_counts(sort=False).reset_index()
-    exact["reason"] = exact["reason"].str.replace(r"(?<![A-Za-z_])\d+([.,]\d+)*", "N", regex=True)
+    exact["reason"] = without_numbers(exact["reason"])
     counts: Frame = exact.groupby(list(columns), as_index=False)["count"].sum()
     return counts.sort_values(["policy", "count"], ascending=[True, False], kind="stable", ignore_index=True)
+
+
+def without_numbers(reasons: pd.Series) -> pd.Series:
+    """Replace each number in the reasons by N."""
+    return reasons.str.replace(r"(?<![A-Za-z_])\d+([.,]\d+)*", "N", regex=True)

@@ -1,12 +1,15 @@
 # pyright: standard
 """The tables, metrics and plots of one record."""
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, get_args
 
 import pandas as pd
+from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from libra.record._moves import moves
 from libra.record.frames import Frame
 from libra.record.reader import Run
 from libra.record.results._arguments import check_window, folder_of, refuse
@@ -92,6 +95,11 @@ class RecordedRun:
         return stragglers(self.trajectories, self.train_steps)
 
     @property
+    def moves(self) -> Frame:
+        """One row per change of replica: t_s, trajectory_id, source, target, and the policy with its reason."""
+        return moves(self.record.actions)
+
+    @property
     def decisions(self) -> Frame:
         """How often each policy took each action for each reason. Records before 0.4 name no policy."""
         return decisions(self.record.actions)
@@ -105,12 +113,14 @@ class RecordedRun:
         """One row of GPU seconds, with a column for each thing that they were spent on."""
         return gpu_time_frame({self.name: [self.record]})
 
-    def plot_gpu_time(self) -> Figure:
+    def plot_gpu_time(self, *, ax: Axes | None = None) -> Figure:
         """`gpu_time` as a stacked bar."""
         frame = self.gpu_time()
-        return plot_gpu_time(frame, *gpu_time_unit(frame))
+        return plot_gpu_time(frame, *gpu_time_unit(frame), ax=ax)
 
-    def plot_gantt(self, *, colour: Colour = "age", window_s: tuple[float, float] | None = None) -> Figure:
+    def plot_gantt(
+        self, *, colour: Colour = "age", window_s: tuple[float, float] | None = None, ax: Axes | None = None
+    ) -> Figure:
         """Turns by replica over time."""
         if not isinstance(colour, str) or colour not in get_args(Colour):
             refuse("colour", colour, f"give {' or '.join(map(repr, get_args(Colour)))}")
@@ -123,24 +133,25 @@ class RecordedRun:
             self.loads,
             colour=colour,
             window_s=window_s,
+            ax=ax,
         )
 
-    def plot_steps(self) -> Figure:
-        """Each train step over time, with its straggler."""
-        return plot_steps({"Steps and their stragglers": self.stragglers})
+    def plot_steps(self, *, window_s: tuple[float, float] | None = None, ax: Axes | None = None) -> Figure:
+        """Each replica's load over time, the trainer's work, and each step's straggler with its moves."""
+        return plot_steps({self.name: self.record}, window_s=window_s, ax=ax)
 
-    def plot_utilisation(self) -> Figure:
+    def plot_utilisation(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
         """Use of the GPUs of each TP degree over time."""
-        return plot_utilisation(self.turns, self.replicas, self.loads, self.outages)
+        return plot_utilisation(self.turns, self.replicas, self.loads, self.outages, ax=ax)
 
-    def plot_pools(self) -> Figure:
+    def plot_pools(self, *, ax: Axes | None = None) -> Figure:
         """Who has the GPUs over time."""
-        return plot_pools(self.record.pools, self.record.plans, self.record.end_s)
+        return plot_pools(self.record.pools, self.record.plans, self.record.end_s, ax=ax)
 
-    def plot_latency_cdf(self) -> Figure:
+    def plot_latency_cdf(self, *, ax: Axes | None = None) -> Figure:
         """Distribution of turn latency, by TP degree and of all turns."""
         parts = {"all turns": turn_latencies(self.turns)}
         degrees = self.turns.groupby("tp", sort=True)
         if degrees.ngroups > 1:
             parts |= {f"TP {tp}": turn_latencies(part) for tp, part in degrees}
-        return plot_latency_cdf(parts)
+        return plot_latency_cdf(parts, ax=ax)

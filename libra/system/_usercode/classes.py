@@ -63,8 +63,8 @@ def is_importable(cls: type[Any]) -> bool:
     return cls.__module__ not in MAIN and getattr(sys.modules.get(cls.__module__), cls.__name__, None) is cls
 
 
-def described(error: BaseException, module: str) -> str:
-    """`ExcType: msg (file:line)`, the place being the last that ran in the module of that name, else the last."""
+def described(error: BaseException, module: str, otherwise: str = "") -> str:
+    """`ExcType: msg (file:line)`, at the last place that ran in that module, else `otherwise`, else the last."""
     lines = str(error).splitlines()
     text = f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
     places = [
@@ -72,5 +72,9 @@ def described(error: BaseException, module: str) -> str:
         for frame, line in traceback.walk_tb(error.__traceback__)
         if not frame.f_code.co_filename.startswith("<frozen")  # the import system's own
     ]
-    own = [place for is_own, place in places if is_own] or [place for _, place in places]
+    others = [otherwise] if otherwise else [place for _, place in places]
+    own = [place for is_own, place in places if is_own] or others
+    own = [
+        place for place in own if not place.startswith("<string>")
+    ] or own  # A dataclass's methods are there.
     return f"{text} ({own[-1]})" if own and not isinstance(error, SyntaxError) else text  # that names its own

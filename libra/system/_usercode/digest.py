@@ -30,6 +30,8 @@ from libra.system._usercode.values import parts_of, sorted_alike
 MAIN: Final = frozenset({"__main__", "__mp_main__"})
 copied_modules: Final[set[str]] = set()
 """The user's modules whose code came to this process in a pickle, and which need not be loaded here."""
+_released_digests: Final[dict[str, str]] = {}
+"""Releases up to 0.5 counted all functions beside any `eval`. These are their digests, by today's."""
 _ATOMS: Final = (type(None), bool, int, float, complex, str, type(...), range)
 _BOOKKEEPING: Final = re.compile(
     r"_abc_\w+|__(dict|weakref|module|doc|annotat\w+|dataclass_\w+|pydantic_\w+|slots|slotnames|signature"
@@ -59,6 +61,19 @@ class Code:
 
 def code_of(root: Any) -> Code:
     """Describe a class with its config class, or any other object, as this process has it."""
+    code, has_closed_eval = _walked(root, opens_every_eval=False)
+    if has_closed_eval and code.digest not in _released_digests:
+        _released_digests[code.digest] = _walked(root, opens_every_eval=True)[0].digest
+    return code
+
+
+def all_digests(digest: str) -> list[str]:
+    """Return a digest from `code_of`, followed by the one that releases gave the same code if that differs."""
+    return list(dict.fromkeys([digest, _released_digests.get(digest, digest)]))
+
+
+def _walked(root: Any, *, opens_every_eval: bool) -> tuple[Code, bool]:
+    """Return the description, and whether the code calls `eval` with globals of its own."""
     inner = innermost(root)
     home = inner.__module__ if inspect.isfunction(inner) else "__main__"
     pending: list[Any] = [root]
@@ -66,7 +81,7 @@ def code_of(root: Any) -> Code:
         home = root.__module__.partition(".")[0]
         with suppress(Exception):  # Whoever loads a policy or an environment reports that.
             pending = [config_class(root), root]
-    walk, digest = _Walk(home), hashlib.sha256()
+    walk, digest = _Walk(home, opens_every_eval), hashlib.sha256()
     while pending or (pending := walk.unread_members()):
         item = pending.pop()
         if type(item) is bytes:
@@ -77,7 +92,8 @@ def code_of(root: Any) -> Code:
             parts = walk.parts(item)
             pending += [*reversed(parts), len(parts)]
     modules, imported = tuple(walk.modules.values()), tuple(walk.imported.values())
-    return Code(digest.hexdigest(), modules, imported, tuple(walk.classes), frozenset(walk.names), walk.reads)
+    code = Code(digest.hexdigest(), modules, imported, tuple(walk.classes), frozenset(walk.names), walk.reads)
+    return code, walk.has_closed_eval
 
 
 def nested_code(code: CodeType) -> Iterator[CodeType]:
@@ -96,7 +112,9 @@ def innermost(function: Any) -> Any:
 class _Walk:
     """Takes objects apart, each one once. home: a module or package that counts even if it is installed."""
 
-    def __init__(self, home: str) -> None:
+    def __init__(self, home: str, opens_every_eval: bool) -> None:
+        self._opens_every_eval = opens_every_eval
+        self.has_closed_eval = False
         self._home = f"{home}."
         self._seen: dict[int, tuple[int, object]] = {}  # holds each object, so that its id stays its own
         self._texts: set[str] = set()
@@ -189,6 +207,8 @@ class _Walk:
             if instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
                 if name in scope and not name.startswith("__"):
                     yield from self._with_members(self._read(scope, name), names, set())
+                elif name == "eval" and not self._opens_every_eval and _is_given_globals(instructions[i:]):
+                    self.has_closed_eval = True
                 elif name in ("globals", "eval"):
                     yield from self._any_of(scope)
             elif instruction.opname == "IMPORT_NAME":
@@ -243,6 +263,31 @@ class _Walk:
         spec = find_spec(name.partition(".")[0])
         places = [] if spec is None else [spec.origin, *(spec.submodule_search_locations or ())]
         return f"{name}.".startswith(self._home) or any(map(is_users_file, places))
+
+
+def _is_given_globals(instructions: list[dis.Instruction]) -> bool:
+    """Return whether the name that the first instruction loads is called with a second argument, and no None."""
+    spans = [_span(each) for each in instructions]
+    calls = (i for i, each in enumerate(instructions) if each.opname == "CALL" and spans[i][0] == spans[0][0])
+    end = next(calls, 0)
+    if not end or spans[0][0][1] < 0 or instructions[end].argval < 2:
+        return False
+    inner = [span for span in spans[1:end] if span != spans[end]]
+    for each, (start, stop) in zip(instructions[1:end], spans[1:end], strict=True):
+        is_nested = any(
+            first <= start and stop <= last and (first, last) != (start, stop) for first, last in inner
+        )
+        if each.opname == "LOAD_CONST" and each.argval is None and not is_nested:
+            return False
+    return True
+
+
+def _span(instruction: dis.Instruction) -> tuple[tuple[int, int], tuple[int, int]]:
+    """Return the line and column at which an instruction's source begins and ends, with -1 for unknown ones."""
+    line, end_line, column, end_column = (
+        -1 if each is None else each for each in instruction.positions or ()
+    )
+    return (line, column), (end_line, end_column)
 
 
 def _code_fields(code: CodeType) -> tuple[object, ...]:

@@ -1,24 +1,29 @@
 """Finds the user's files that a piece of code reads, whichever setting or policy names them.
 
 Python reports each `open` to an audit hook. A library that opens files in native code goes unseen, so the readers of
-workloads also declare their files (`sim.sweeps.grid.file_digests`). Modules count as code, by what was loaded.
+workloads also declare their files (`sim.sweeps.grid.file_digests`). Imported modules count as code, by what was
+loaded, but a Python file that the user's code reads or runs by its path is an input like any other.
 """
 
 import hashlib
 import os
 import sys
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
+from importlib.util import source_from_cache
 from pathlib import Path
 from typing import Any, Final
 
+from libra.system._usercode.shadowing import PACKAGES
 from libra.system._usercode.sources import is_users_file
 
 _NO_INPUTS: Final = ("/proc", "/sys", "/dev", "/etc", "/usr/share", "/usr/lib")
-_CODE: Final = (".py", ".pyc", ".egg-info", ".dist-info", ".compiled")
+_CODE: Final = (".egg-info", ".dist-info", ".compiled")
+_LOADERS: Final = frozenset({"_find_and_load", "updatecache"})
+"""The functions of Python that read source for an import, and for a traceback or `inspect`."""
 _LARGE_BYTES: Final = 1 << 20
 """A smaller file can be written twice within one tick of its time stamps, so its digest is not cached."""
 
@@ -88,10 +93,26 @@ def _on_audit(event: str, arguments: tuple[Any, ...]) -> None:
     if event != "open" or (reads := _current.get()) is None or isinstance(arguments[0], int):
         return
     path = os.path.abspath(os.fsdecode(arguments[0]))
+    if path.endswith((".py", ".pyc")):
+        if not _is_run_by_path():
+            return
+        with suppress(ValueError):
+            path = source_from_cache(path)
     if arguments[2] & (os.O_WRONLY | os.O_RDWR):
         reads.written.add(path)
     elif path not in reads.opened:
         reads.opened[path] = _stamp(path)
+
+
+def _is_run_by_path() -> bool:
+    """Return whether the file that is being opened was asked for by other code than Libra's or an import."""
+    frame = sys._getframe(2)  # pyright: ignore[reportPrivateUsage]
+    while frame is not None and frame.f_code.co_name not in _LOADERS:
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package not in sys.stdlib_module_names or is_users_file(frame.f_globals.get("__file__")):
+            return package not in PACKAGES
+        frame = frame.f_back
+    return False
 
 
 def _stamp(path: str) -> _Stamp | None:

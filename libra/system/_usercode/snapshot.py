@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.core.errors import UserError
-from libra.system._usercode.digest import code_of, copied_modules, innermost
+from libra.system._usercode.digest import all_digests, code_of, copied_modules, innermost
 from libra.system._usercode.loading import load_module, source_of
 from libra.system._usercode.pickling import Call, dumps, loads
 
@@ -70,7 +70,7 @@ class Snapshot:
         with suppress(Exception, SystemExit):  # The files may have been edited in any way.
             for source in self.sources if self.by_import else ():
                 load_module(source)
-            if self.by_import and _digests(objects := load(self.by_import)[0]) == self.expected:
+            if self.by_import and self._is_expected(objects := load(self.by_import)[0]):
                 return objects
         if not self.by_value:
             raise UserError(
@@ -82,12 +82,15 @@ class Snapshot:
         copied_modules.update(set(self.modules) - loaded)
         objects, imported = load(self.by_value)
         sys.modules.update({name: module for name, module in imported.items() if name not in loaded})
-        if (kept := sorted(loaded & imported.keys())) and _digests(objects) != self.expected:
+        if (kept := sorted(loaded & imported.keys())) and not self._is_expected(objects):
             raise UserError(
                 f"{self.names[0]}: imports {kept[0]} when it runs, and this process has loaded another version of "
                 "that; import it at the top of the file"
             )
         return objects
+
+    def _is_expected(self, objects: list[Any]) -> bool:
+        return all(old in all_digests(new) for old, new in zip(self.expected, _digests(objects), strict=True))
 
     def _check_python(self, pickled: bytes) -> None:
         """Another version of Python loads a pickle's bytecode without an error, and crashes when it runs."""
@@ -138,7 +141,8 @@ def identity(function: Any) -> tuple[str, str]:
     digest = _captured[id(function)][1] if id(function) in _captured else code_of(function).digest
     inner = innermost(function)
     code = getattr(inner, "__code__", None) or getattr(type(inner).__call__, "__code__", None)
-    return _FORM + digest, f"{code.co_filename}:{code.co_firstlineno}" if code else ""
+    forms = " ".join(_FORM + each for each in all_digests(digest))
+    return forms, f"{code.co_filename}:{code.co_firstlineno}" if code else ""
 
 
 def is_older(stored: object) -> bool:
@@ -148,7 +152,9 @@ def is_older(stored: object) -> bool:
 
 def differs(stored: object, current: object) -> bool:
     """Return whether a stored value has changed. A function's digest from an earlier release cannot tell."""
-    return stored != current and (is_older(current) or not is_older(stored))
+    if is_older(stored) or is_older(current):
+        return stored != current and is_older(current)
+    return str(stored).split()[0] not in str(current).split()
 
 
 def is_saved(name: str) -> bool:

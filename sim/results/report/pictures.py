@@ -1,12 +1,13 @@
 """Chooses and draws the figures of a report."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Literal, TypeAlias
 
 from matplotlib.figure import Figure
 
+from libra.record.reader import Run
 from libra.record.results._plots.steps import plot_steps
 from sim.results import RunResult, SweepResult
 from sim.results._explaining.explanation import featured
@@ -19,6 +20,10 @@ MAX_CDF_FIGURES: Final = 4
 MAX_GPU_TIME_BARS: Final = 24
 
 Place: TypeAlias = Literal["differences", "gpu_time", "timelines", "figures", "regret", "learning"]
+_STEPS: Final = (
+    "Each replica's requests over time, under the trainer's work. The black line is the trajectory that a step "
+    "waited for, and it is dotted while no replica has it. A white row is a replica that sleeps or is not there."
+)
 _GPU_TIME: Final = (
     "Every GPU counts for the whole run, so a shorter bar is a run that ended sooner. An engine step counts as "
     "decode however small its batch; prefill and recompute are what they add to it."
@@ -98,22 +103,17 @@ def shown_cells(sweep: SweepResult) -> list[tuple[str, str, RunResult]]:
     return [("", f"Cell {shown.cell}. ", shown)] if shown else []
 
 
+def steps_picture(runs: Mapping[str, Run], suffix: str = "") -> Picture:
+    """Return the picture that explains runs, by their titles."""
+    return Picture(f"steps{suffix}", _STEPS, plot_steps(runs), "timelines")
+
+
 def _timelines(cells: list[tuple[str, str, RunResult]]) -> Iterator[Picture]:
-    """Each kind of timeline for every cell in turn; several cells share one time axis."""
+    """The steps of all cells, and then their pools, on one time axis."""
     cells = [cell for cell in cells if len(cell[2].turns)]
     window_s = (0.0, max(run.record.end_s for _, _, run in cells)) if len(cells) > 1 else None
     if cells:
-        steps = plot_steps({which.rstrip(". ") or "Steps": run.stragglers for _, which, run in cells})
-        caption = "Each step's batch over time. The straggler finished last; its length is on the right."
-        yield Picture("steps", caption, steps, "timelines")
-    for suffix, which, run in cells:
-        caption = "Turns by replica; a gap in a lane is a tool call, a bar's colour the trajectory's age."
-        yield Picture(f"gantt{suffix}", which + caption, run.plot_gantt(window_s=window_s), "timelines")
-    for suffix, which, run in cells:
-        caption = "Use of the GPUs of each TP size over time, and turns running and waiting there."
-        yield Picture(
-            f"utilisation{suffix}", which + caption, _until(run.plot_utilisation(), window_s), "timelines"
-        )
+        yield steps_picture({which.rstrip(". ") or run.name: run.record for _, which, run in cells})
     for suffix, which, run in cells:
         if len(run.record.pools) > 1:
             caption = "Who has the GPUs, as that changed."

@@ -55,7 +55,8 @@ import executor, sim
 sweep = sim.sweep("job.yaml", ["least_connections", Counting], seeds=2, backend="slurm")
 real = executor.run("job.yaml", Counting, backend="slurm")
 sim.compare(sweep.run({"policy": "Counting"}), real).to_csv("compared.csv")
-real.plot_gantt()
+real.plot_steps()
+assert real.report().is_file()
 """
 HANDLES = """
 import executor, sim

@@ -141,7 +141,7 @@ def test_a_sweep_pairs_policies_and_keeps_the_other_axes():
     assert (row.point, row.baseline_point, row.metric, row.num_pairs) == ("least", "pin", "makespan_s", 2)
 
 
-def test_a_finished_sweep_is_completed_and_other_code_is_refused(tmp_path, monkeypatch):
+def test_a_finished_sweep_is_completed_and_keeps_other_code_only_if_allowed(tmp_path, monkeypatch):
     out = tmp_path / "grid"
     first = sim.sweep(QUICKSTART, {"pin": Pin}, seeds=1, set=GRID, out=out, record="summary")
     written = {path: path.stat().st_mtime_ns for path in out.rglob("manifest.json")}
@@ -149,12 +149,13 @@ def test_a_finished_sweep_is_completed_and_other_code_is_refused(tmp_path, monke
     assert again.frame.equals(first.frame)
     assert {path: path.stat().st_mtime_ns for path in out.rglob("manifest.json")} == written
     monkeypatch.setattr(Pin, "on_event", Places.on_event)
-    with pytest.raises(UserError, match="another version of the code"):
-        sim.sweep(QUICKSTART, {"pin": Pin}, seeds=1, set=GRID, out=out, record="summary")
     with pytest.warns(UserWarning, match="finished cells are kept"):
         sim.sweep(
             QUICKSTART, {"pin": Pin}, seeds=1, set=GRID, out=out, record="summary", allow_code_change=True
         )
+    assert {path: path.stat().st_mtime_ns for path in out.rglob("manifest.json")} == written
+    edited = sim.sweep(QUICKSTART, {"pin": Pin}, seeds=1, set=GRID, out=out, record="summary")
+    assert edited.run().record.policies != first.run().record.policies
 
 
 def test_two_classes_of_one_name_are_not_compared_with_each_other():

@@ -3,9 +3,11 @@
 
 A trajectory keeps its lane on a replica from its first turn there to its last, so a gap inside a lane is a tool
 call, and white at the end of a replica is a replica out of work. What is too much to draw is left out by a rule
-that the figure states: every n-th trajectory, some replicas of each TP degree, a window of time.
+that the figure states: every n-th trajectory, some replicas of each TP degree, a window of time. Each train
+step's straggler is always drawn.
 """
 
+from collections.abc import Collection
 from dataclasses import dataclass
 from heapq import heappop, heappush
 from typing import Any, Final, Literal, TypeAlias
@@ -32,6 +34,7 @@ from libra.record.results._plots.style import (
     place,
     styled,
 )
+from libra.record.results._steps import stragglers
 
 Colour: TypeAlias = Literal["age", "group"]
 
@@ -57,9 +60,12 @@ class GanttSample:
     remark: str
 
 
-def sample_turns(turns: Frame, replicas: Frame, window_s: tuple[float, float] | None = None) -> GanttSample:
-    """Choose what fits and give every trajectory a lane on each of its replicas."""
-    shown = _some_replicas(replicas)
+def sample_turns(
+    turns: Frame, replicas: Frame, window_s: tuple[float, float] | None = None, always: Collection[int] = ()
+) -> GanttSample:
+    """Choose what fits and give every trajectory a lane on each of its replicas. always: these trajectories stay."""
+    needed = turns[turns["trajectory_id"].isin(always)].sort_values("finished_s")
+    shown = _some_replicas(replicas, needed.drop_duplicates("trajectory_id", keep="last")["replica_id"])
     end_s = float(replicas["end_s"].max()) if len(replicas) else 0.0
     begin = turns["started_s"].fillna(turns["submitted_s"])
     known = turns.assign(begin_s=begin, queued_s=begin - turns["submitted_s"])
@@ -71,14 +77,18 @@ def sample_turns(turns: Frame, replicas: Frame, window_s: tuple[float, float] | 
     ids = firsts.sort_values("replica_id", kind="stable")["trajectory_id"].to_numpy()
     stride, kept = 1, known.assign(lane=0)
     while len(ids):
-        kept = known[known["trajectory_id"].isin(ids[::stride])]
+        kept = known[known["trajectory_id"].isin([*ids[::stride], *always])]
         kept = kept.assign(lane=_lanes(kept))
-        bars = int(kept.groupby("replica_id").size().max())
+        bars = int(kept[kept["trajectory_id"].isin(ids[::stride])].groupby("replica_id").size().max())
         lanes = int(kept["lane"].max()) + 1
         if (bars <= MAX_BARS and lanes <= MAX_LANES) or stride >= len(ids):
             break
         stride = max(stride + 1, int(stride * max(bars / MAX_BARS, lanes / MAX_LANES)))
-    parts = [f"every {_ordinal(stride)} trajectory"] if stride > 1 else []
+    parts = (
+        [f"every {_ordinal(stride)} trajectory{', and the stragglers' * bool(len(always))}"]
+        if stride > 1
+        else []
+    )
     if len(shown) < len(replicas):
         parts.append(f"{len(shown)} of {len(replicas)} replicas")
     if first > 0.0 or last < end_s:
@@ -86,13 +96,13 @@ def sample_turns(turns: Frame, replicas: Frame, window_s: tuple[float, float] | 
     return GanttSample(kept, shown, (first, last), "; ".join(parts))
 
 
-def _some_replicas(replicas: Frame) -> Frame:
+def _some_replicas(replicas: Frame, always: Frame) -> Frame:
     ordered = replicas.sort_values(["tp", "replica_id"], ascending=[False, True], kind="stable")
     if len(ordered) <= MAX_REPLICAS:
         return ordered
     # Evenly over the order by TP degree, and the first of each degree in any case.
     picked = set(np.linspace(0, len(ordered) - 1, MAX_REPLICAS).astype(int).tolist())
-    firsts = ~ordered.duplicated("tp").to_numpy()
+    firsts = (~ordered.duplicated("tp") | ordered["replica_id"].isin(always)).to_numpy()
     return ordered[[i in picked or bool(firsts[i]) for i in range(len(ordered))]]
 
 
@@ -150,7 +160,8 @@ def plot_gantt(
     end) to draw; by default as much of the run as lets single turns be seen. `loads`: weight loads
     (`libra.record.results._plots.utilisation.weight_loads`).
     """
-    sample = sample_turns(turns, replicas, window_s)
+    last = [] if train_steps is None else stragglers(trajectories, train_steps)["trajectory_id"].tolist()
+    sample = sample_turns(turns, replicas, window_s, last)
     bases, height = _bases(sample)
     trains = train_steps is not None and len(train_steps) > 0
     trained_s = float(train_steps["finished_s"].max()) if train_steps is not None and trains else 0.0
@@ -177,7 +188,7 @@ def plot_gantt(
     ax.set_title(title or "Turns by replica")
     said = "a colour per prompt group (they repeat); " if colour == "group" else ""
     note(ax, said + (sample.remark or "all turns"))
-    legend_below(figure, handles, labels, width)
+    legend_below(figure, handles, labels, width, ax)
     return figure
 
 

@@ -65,5 +65,5 @@ def plot_gpu_time(
     ax.set_xlabel(f"GPU time of the whole cluster [{unit}]")
     ax.set_title("Where the GPU time went")
     note(ax, "%: share of the bar")
-    legend_below(figure, handles, list(values.columns), width)
+    legend_below(figure, handles, list(values.columns), width, ax)
     return figure

@@ -52,5 +52,5 @@ def plot_pools(
     ax.set_ylabel("GPUs")
     ax.set_title(title or "GPUs by role")
     note(ax, "a line: a plan is in force" if len(applied) else "the plan of the start stayed in force")
-    legend_below(figure, list(handles), [name for _, name, _ in _ROLES], width)
+    legend_below(figure, list(handles), [name for _, name, _ in _ROLES], width, ax)
     return figure

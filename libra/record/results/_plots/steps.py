@@ -1,61 +1,201 @@
 # pyright: standard
-"""Plots the train steps of one or more runs on one time axis, each with the straggler that ended its rollout."""
+"""Plots why runs took as long as they did: each replica's load, the trainer's work, and every step's straggler.
 
-from collections.abc import Mapping
-from typing import Final
+All runs share the axis of time and the scale of the loads.
+"""
 
+from collections.abc import Mapping, Sequence
+from textwrap import shorten
+from typing import Any, Final
+
+import numpy as np
 from matplotlib.axes import Axes
+from matplotlib.collections import LineCollection
 from matplotlib.figure import Figure
+from matplotlib.lines import Line2D
 from matplotlib.patches import Patch
 
+from libra.record._moves import moves
 from libra.record.frames import Frame
+from libra.record.reader import Run
+from libra.record.results._arguments import check_window
+from libra.record.results._plots import style
 from libra.record.results._plots.fonts import legible
-from libra.record.results._plots.style import PALETTE, empty, legend_below, new_chart, note, styled
+from libra.record.results._plots.rows import Row, is_visible, replica_rows, waiting_rows
+from libra.record.results._plots.style import MUTED, PALETTE
+from libra.record.results._plots.utilisation import Floats
+from libra.record.results._steps import stragglers, without_numbers
 
-_MAX_STEPS: Final = 12
 _WIDTH_IN: Final = 9.5
-_COLOURS: Final = {
-    "until 90 % of the batch has finished": PALETTE[5],
-    "the last 10 %": PALETTE[1],
-    "the straggler": PALETTE[6],
+_NUM_BINS: Final = 900
+_MOST_LABELLED: Final = 12
+"""With more steps in view, the picture leaves out their numbers and the lengths of their stragglers."""
+_HEIGHT: Final = 0.86
+"""Of a full row. Row n lies between n and n + 1, with the trainer's as row 0."""
+_LINE: Final = 0.2
+"""How far the straggler's line is above the floor of its row."""
+_FILLS: Final = {"replica": PALETTE[5], "router": PALETTE[3], "environment": "#B5A36A"}
+_IDLE: Final = "#FBD9A5"
+_TRAINER: Final = {
     "train step": PALETTE[2],
+    "gradients ahead of the step": "#93D8BF",
+    "weight sync": PALETTE[0],
+    "resizing": MUTED,
 }
+_MOVES: Final = (PALETTE[4], "#7B3294", "#8C6D1F")
+"""The colours of the most frequent reasons. Other moves are grey."""
+
+_SPAN: Final = ["started_s", "finished_s"]
+
+_Legend = dict[str, Any]
 
 
-@styled
-def plot_steps(runs: Mapping[str, Frame]) -> Figure:
-    """Draw a panel for each run, by its title and its `stragglers` table."""
-    heights = [0.6 + 0.24 * max(2, min(len(steps), _MAX_STEPS)) for steps in runs.values()]
-    figure = new_chart(_WIDTH_IN, 0.8 + sum(heights))
-    axes = figure.subplots(len(runs), sharex=True, squeeze=False, height_ratios=heights)[:, 0]
-    for ax, (title, steps) in zip(axes, runs.items(), strict=True):
-        ax.set_title(legible(title))
-        if steps.empty:
-            empty(ax, "no trajectory finished")
-            continue
-        _draw(ax, steps.head(_MAX_STEPS))
-        if len(steps) > _MAX_STEPS:
-            note(ax, f"the first {_MAX_STEPS} of {len(steps):,} steps")
-    axes[-1].set_xlim(left=0.0)
+@style.styled
+def plot_steps(
+    runs: Mapping[str, Run], *, window_s: tuple[float, float] | None = None, ax: Any = None
+) -> Figure:
+    """Draw a panel for each run, by its title."""
+    check_window(window_s)
+    longest_s = max(run.end_s for run in runs.values()) or 1.0
+    edges = np.linspace(*(window_s or (0.0, longest_s)), _NUM_BINS + 1)
+    rows = _rows_of(list(runs.values()), edges)
+    figure, axes = style.panels(ax, [0.95 + 0.3 * (len(each) + 1) for each in rows], _WIDTH_IN)
+    most = max([1.0, *(float(row.count.max()) for each in rows for row in each)])
+    moved = [_moves_of(run) for run in runs.values()]
+    colours = _colours_of_reasons(moved)
+    legend: _Legend = {
+        f"requests (a full row is {most:,.0f}; log scale)": Patch(color=_FILLS["replica"]),
+        "awake and idle": Patch(color=_IDLE),
+    }
+    for panel, (title, run), own_rows, own_moves in zip(axes, runs.items(), rows, moved, strict=True):
+        _draw_rows(panel, own_rows, edges, most, legend)
+        _draw_trainer(panel, run, edges, legend)
+        _draw_stragglers(panel, run, own_rows, edges, legend)
+        _draw_moves(panel, run, own_rows, own_moves, colours, legend)
+        _decorate(panel, title, run, own_rows, edges, len(own_moves))
     axes[-1].set_xlabel("time [s]")
-    legend_below(figure, [Patch(color=colour) for colour in _COLOURS.values()], list(_COLOURS), _WIDTH_IN)
+    style.legend_below(figure, list(legend.values()), list(legend), _WIDTH_IN, axes[-1])
     return figure
 
 
-def _draw(ax: Axes, steps: Frame) -> None:
-    rows = range(len(steps))
-    spans = (
-        ("batch_started_s", "batch_p90_s", 0.7),
-        ("batch_p90_s", "finished_s", 0.7),
-        ("started_s", "finished_s", 0.12),
-        ("train_started_s", "train_finished_s", 0.7),
+def _rows_of(runs: Sequence[Run], edges: Floats) -> list[list[Row]]:
+    """Return the rows of each run. A row of waiting trajectories is in all of them, or in none."""
+    waiting = [waiting_rows(run, edges) for run in runs]
+    shown = {row.kind for each in waiting for row in each if is_visible(row)}
+    return [
+        [*replica_rows(run, edges), *(row for row in own if row.kind in shown)]
+        for run, own in zip(runs, waiting, strict=True)
+    ]
+
+
+def _moves_of(run: Run) -> Frame:
+    found = moves(run.actions)
+    return found.assign(reason=without_numbers(found["reason"].astype(str)))
+
+
+def _colours_of_reasons(moved: Sequence[Frame]) -> dict[str, str]:
+    reasons, counts = np.unique(np.concatenate([each["reason"] for each in moved]), return_counts=True)
+    return dict(zip(reasons[np.argsort(-counts, kind="stable")], _MOVES, strict=False))
+
+
+def _draw_rows(ax: Axes, rows: Sequence[Row], edges: Floats, most: float, legend: _Legend) -> None:
+    for number, row in enumerate(rows, 1):
+        floor = number + 1.0
+        layers = [(row.idle, _IDLE), (row.loading, _TRAINER["weight sync"])] if row.kind == "replica" else []
+        layers.insert(1, (np.log1p(row.count.clip(0)) / np.log1p(most), _FILLS[row.kind]))
+        for shares, colour in layers:
+            tops = floor - _HEIGHT * np.append(shares, shares[-1])
+            ax.fill_between(edges, floor, tops, step="post", color=colour, linewidth=0, rasterized=True)
+        ax.axhline(floor, color="#CCCCCC", linewidth=0.5)
+        if row.kind == "replica":
+            idle_s = float(row.idle @ np.diff(edges))
+            _beside(ax, number, f"idle {idle_s:,.0f} s")
+            if row.loading.any():
+                legend["weight sync"] = Patch(color=_TRAINER["weight sync"])
+
+
+def _draw_trainer(ax: Axes, run: Run, edges: Floats, legend: _Legend) -> None:
+    steps, events = run.train_steps, run.events
+    spans = {
+        "train step": steps[_SPAN],
+        "gradients ahead of the step": events.loc[events["type"] == "GradientsAccumulated", _SPAN],
+        "weight sync": steps[["publish_started_s", "publish_finished_s"]].dropna(),
+        "resizing": events.loc[events["type"] == "TrainerResized", _SPAN],
+    }
+    for name, frame in spans.items():
+        if bars := [(begin, end - begin) for begin, end in frame.to_numpy(np.float64) if end > begin]:
+            ax.broken_barh(bars, (1 - _HEIGHT, _HEIGHT), color=_TRAINER[name], linewidth=0)
+            legend[name] = Patch(color=_TRAINER[name])
+    in_view = steps[steps["finished_s"].between(edges[0], edges[-1])]
+    for step in in_view.itertuples() if len(in_view) <= _MOST_LABELLED else ():
+        ax.text(
+            step.finished_s, 0.0, f"step {step.version}", ha="right", va="bottom", fontsize=7.5, color=MUTED
+        )
+
+
+def _draw_stragglers(ax: Axes, run: Run, rows: Sequence[Row], edges: Floats, legend: _Legend) -> None:
+    """Draw each step's last trajectory on the replicas that served it. It is dotted while it is on none."""
+    last = stragglers(run.trajectories, run.train_steps)
+    turns = run.turns[run.turns["trajectory_id"].isin(last["trajectory_id"])].sort_values("submitted_s")
+    if turns.empty:
+        return
+    heights = turns["replica_id"].map(_heights(rows))
+    by_trajectory = turns.assign(height=heights).groupby("trajectory_id")
+    ended_s = turns["trajectory_id"].map(last.set_index("trajectory_id")["finished_s"])
+    until_s = by_trajectory["submitted_s"].shift(-1).fillna(ended_s)
+    _lines(ax, turns["submitted_s"], heights, turns["finished_s"], heights, color="black", linewidth=1.5)
+    _lines(ax, turns["finished_s"], heights, until_s, heights, color="black", linewidth=0.8, linestyle=":")
+    ends = last.assign(height=last["trajectory_id"].map(by_trajectory["height"].last())).dropna(
+        subset="height"
     )
-    for (begin, end, height), colour in zip(spans, _COLOURS.values(), strict=True):
-        ax.barh(rows, (steps[end] - steps[begin]).fillna(0.0), height, steps[begin].fillna(0.0), color=colour)
-    for row, step in enumerate(steps.itertuples()):
-        text = f"{step.output_tokens:,} tokens (median {step.batch_median_tokens:,.0f})"
-        ax.text(1.01, row, text, transform=ax.get_yaxis_transform(), va="center", fontsize=8)
-    ax.set_yticks(rows, [f"step {step}" if step else "rollout" for step in steps.index])
-    ax.tick_params(axis="y", length=0)
-    ax.set_ylim(len(steps) - 0.4, -0.6)
-    ax.grid(axis="x")
+    ends = ends[ends["finished_s"].between(edges[0], edges[-1])]
+    ax.plot(ends["finished_s"], ends["height"], "o", color="black", markersize=3.5)
+    legend["the trajectory that a step waited for"] = Line2D(
+        [], [], color="black", marker="o", markersize=3.5
+    )
+    for end in ends.itertuples() if len(ends) <= _MOST_LABELLED else ():
+        text = f"{end.output_tokens:,} tokens"
+        ax.text(end.finished_s, end.height - 0.14, text, ha="right", va="bottom", fontsize=7, clip_on=True)
+
+
+def _draw_moves(
+    ax: Axes, run: Run, rows: Sequence[Row], moved: Frame, colours: Mapping[str, str], legend: _Legend
+) -> None:
+    """Draw the stragglers' moves as lines between rows, and mark where every other move arrived."""
+    is_straggler = moved["trajectory_id"].isin(stragglers(run.trajectories, run.train_steps)["trajectory_id"])
+    named = moved["reason"].where(moved["reason"].isin(list(colours)), "other reasons")
+    for reason, own in moved.groupby(named):
+        colour = colours.get(str(reason), MUTED)
+        source, target = (own[end].map(_heights(rows)).astype(float) for end in ("source", "target"))
+        ax.plot(own["t_s"], target + _LINE - 0.06, "|", color=colour, markersize=3, rasterized=True)
+        lines = (each[is_straggler[own.index]] for each in (own["t_s"], source, own["t_s"], target))
+        _lines(ax, *lines, color=colour, linewidth=1.1)
+        label = f"move: {shorten(str(reason), 40, placeholder='…')}"
+        legend[label] = Line2D(
+            [], [], color=colour, marker="|", linestyle="", markersize=9, markeredgewidth=1.3
+        )
+
+
+def _decorate(ax: Axes, title: str, run: Run, rows: Sequence[Row], edges: Floats, num_moves: int) -> None:
+    style.label_rows(ax, np.arange(len(rows) + 1) + 0.6, ["trainer", *(row.label for row in rows)])
+    ax.set(xlim=(edges[0], edges[-1]), ylim=(len(rows) + 1.05, -0.45))
+    ax.spines["left"].set_visible(False)
+    ax.axvline(run.end_s, color=MUTED, linewidth=0.8, linestyle="--")
+    ax.set_title(legible(title))
+    style.note(ax, f"ends at {run.end_s:,.0f} s; {num_moves:,} moves")
+
+
+def _heights(rows: Sequence[Row]) -> dict[int, float]:
+    return {each: number + 1 - _LINE for number, row in enumerate(rows, 1) for each in row.replica_ids}
+
+
+def _lines(ax: Axes, *columns: Any, **look: Any) -> None:
+    """Draw a line for each row of the four columns: x and y of its start, and of its end."""
+    ends = np.column_stack([np.asarray(each, np.float64) for each in columns])
+    ax.add_collection(LineCollection(list(ends.reshape(-1, 2, 2)), **look))
+
+
+def _beside(ax: Axes, number: int, text: str) -> None:
+    ax.text(
+        1.008, number + 0.6, text, transform=ax.get_yaxis_transform(), va="center", fontsize=7.5, color=MUTED
+    )

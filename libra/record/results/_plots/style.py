@@ -6,18 +6,22 @@ alone), so a figure looks the same whatever the reader's own settings, and that 
 bytes on one machine (no date, no version in the file).
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import wraps
 from io import BytesIO
 from math import ceil
 from textwrap import fill
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar, cast
 
 import matplotlib as mpl
+import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
+from matplotlib.text import Text
+from matplotlib.transforms import ScaledTranslation
 
+from libra.record.results._arguments import refuse
 from libra.record.results._plots import inline
 from libra.record.results._plots.fonts import DEFAULT_FAMILY, legible, restore_characters, use_fallback_fonts
 
@@ -100,9 +104,40 @@ def place(ax: Axes | None, width_in: float, height_in: float) -> tuple[Figure, A
     if ax is None:
         figure = new_chart(width_in, height_in)
         return figure, figure.add_subplot()
+    if not isinstance(cast(object, ax), Axes):
+        refuse("ax", ax, "give one matplotlib Axes")
     figure = ax.get_figure(root=True)
     assert isinstance(figure, Figure), "the axes belong to no figure"
+    _keep_text_plain(ax)
     return figure, ax
+
+
+def panels(
+    ax: Any, heights_in: Sequence[float], width_in: float, num_columns: int = 1
+) -> tuple[Figure, list[Axes]]:
+    """Return a figure and its axes, row by row. ax: None, one for each panel, or one whose place they divide."""
+    count = len(heights_in) * num_columns
+    if ax is None:
+        ax = new_chart(width_in, 0.8 + sum(heights_in)).add_subplot()
+    given: list[Any] = np.ravel(np.asarray(ax, dtype=object)).tolist()
+    if len(given) not in (1, count) or not all(isinstance(each, Axes) for each in given):
+        refuse("ax", ax, f"give one matplotlib Axes, or {count} of them")
+    figure = place(given[0], width_in, 0.0)[0]
+    if len(given) < count:
+        if (whole := given[0].get_subplotspec()) is None:
+            refuse("ax", ax, f"give an Axes from plt.subplots, or {count} of them")
+        grid = whole.subgridspec(len(heights_in), num_columns, height_ratios=heights_in)
+        given[0].set_subplotspec(grid[0])
+        given += [given[0].figure.add_subplot(grid[number]) for number in range(1, count)]
+    for each in given:
+        _keep_text_plain(each)
+    return figure, given
+
+
+def _keep_text_plain(ax: Axes) -> None:
+    """The caller's axes were made under other settings, by which a `$` in a name would begin a formula."""
+    for text in ax.findobj(Text):
+        text.set_parse_math(False)
 
 
 @styled
@@ -144,13 +179,28 @@ def line_styles() -> Iterator[tuple[str, str]]:
         number += 1
 
 
-def legend_below(figure: Figure, handles: list[Any], labels: list[str], width_in: float) -> None:
-    """A legend under the axes, where it covers nothing; as many columns as the longest label leaves room for."""
+def legend_below(
+    figure: Figure, handles: list[Any], labels: list[str], width_in: float, ax: Axes | None = None
+) -> None:
+    """A legend under the axes, where it covers nothing; as many columns as the longest label leaves room for.
+
+    ax: the axes that get the legend if the figure is the caller's, which may hold other plots.
+    """
     labels = [legible(label) for label in labels]
+    under = None if isinstance(figure, Chart) else ax
+    if under is not None:
+        width_in = under.get_position().width * figure.get_figwidth()
     longest = max((len(label) for label in labels), default=1)
     fitting = max(1, int(width_in * 15 / (longest + 9)))  # 15 characters an inch, 9 for the handle
     rows = ceil(len(labels) / fitting) or 1
-    figure.legend(handles, labels, loc="outside lower center", ncols=ceil(len(labels) / rows) or 1)
+    columns = ceil(len(labels) / rows) or 1
+    if under is None:
+        figure.legend(handles, labels, loc="outside lower center", ncols=columns)
+        return
+    below = under.transAxes + ScaledTranslation(0, -0.45, figure.dpi_scale_trans)
+    under.legend(
+        handles, labels, loc="upper center", bbox_to_anchor=(0.5, 0), bbox_transform=below, ncols=columns
+    )
 
 
 def label_rows(ax: Axes, positions: Iterable[float], names: Iterable[str]) -> None:

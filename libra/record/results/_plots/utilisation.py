@@ -7,6 +7,7 @@ step is not recorded, so it counts as running from its submission. GPUs of a rep
 """
 
 from collections.abc import Iterator
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -24,8 +25,8 @@ from libra.record.results._plots.style import (
     WAITING,
     empty,
     legend_below,
-    new_chart,
     note,
+    panels,
     styled,
 )
 
@@ -143,16 +144,20 @@ def plot_utilisation(
     down: Frame = NO_OUTAGES,
     *,
     title: str = "",
+    ax: Any = None,
 ) -> Figure:
     """A row per TP degree: left the use of its GPUs over time, right the turns running and waiting there."""
     frame = utilisation(turns, replicas, loads, down)
     degrees = sorted(frame["tp"].unique()) if len(frame) else []
     width = 9.5
-    figure = new_chart(width, 0.9 + 1.75 * max(1, len(degrees)))
     if not degrees:
-        empty(figure.add_subplot(), "no replica was there")
+        figure, (only,) = panels(ax, [1.75], width)
+        empty(only, "no replica was there")
         return figure
-    axes = figure.subplots(len(degrees), 2, sharex=True, squeeze=False)
+    figure, flat = panels(ax, [1.75] * len(degrees), width, 2)
+    axes = list(zip(flat[::2], flat[1::2], strict=True))
+    for each in flat[1:]:
+        each.sharex(flat[0])
     handles: list[Artist] = []
     for (left, right), tp in zip(axes, degrees, strict=True):
         part = frame[frame["tp"] == tp]
@@ -162,11 +167,13 @@ def plot_utilisation(
         mean = float((part["running_share"] * there).sum() / there.sum())
         note(left, f"running {100 * mean:.0f} % of the time awake")
         note(right, "turns on all of them")
-    for ax in axes[-1]:
-        ax.set_xlabel("time [s]")
+    for each in axes[-1]:
+        each.set_xlabel("time [s]")
     if title:
         figure.suptitle(title, fontsize=10, fontweight="bold", x=0.01, ha="left")
-    legend_below(figure, handles, ["running", "waiting for a first step", "weight load", "idle"], width)
+    legend_below(
+        figure, handles, ["running", "waiting for a first step", "weight load", "idle"], width, flat[-2]
+    )
     return figure
 
 

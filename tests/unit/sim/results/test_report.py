@@ -54,7 +54,7 @@ def test_sweep_report_has_page_figures_and_timeline(sweep_report):
     folder = sweep_report.parent
     assert sweep_report.name == "report.html"
     names = {path.name for path in (folder / "figures").iterdir()}
-    figures = ["differences", "gantt", "gantt_arm", "utilisation", "utilisation_arm", "throughput"]
+    figures = ["differences", "throughput"]
     figures += ["steps", "latency_cdf", "latency_cdf_1"]
     assert names == {f"{name}.{ending}" for name in figures for ending in ("png", "svg")}
     trace = json.loads((folder / "timeline.json").read_text())
@@ -67,7 +67,7 @@ def test_page_stands_alone(sweep_report):
     page = read(sweep_report)
     assert page.open == []
     embedded = [link for link in page.links if link.startswith("data:image/")]
-    assert len(embedded) == len(page.images) == 9
+    assert len(embedded) == len(page.images) == 5
     assert all((sweep_report.parent / link).is_file() for link in page.links if link not in embedded)
     assert not re.search(r"@import|url\(|<script", sweep_report.read_text())
 
@@ -86,7 +86,7 @@ def test_page_tells_verdict_failure_and_provenance(sweep_report):
 def test_same_inputs_same_bytes(sweep_dir, sweep_report, tmp_path):
     again = write_report(sweep_dir, tmp_path)
     assert again.read_bytes() == sweep_report.read_bytes()
-    for name in ("timeline.json", "figures/gantt.png", "figures/gantt.svg", "tables/cells.csv"):
+    for name in ("timeline.json", "figures/steps.png", "figures/steps.svg", "tables/cells.csv"):
         assert (again.parent / name).read_bytes() == (sweep_report.parent / name).read_bytes()
 
 
@@ -96,7 +96,7 @@ def test_a_report_removes_its_own_old_files_and_keeps_the_users(make_run, tmp_pa
     (paper / "figures").mkdir(parents=True)
     (paper / "figures" / "mine.png").write_bytes(b"mine")
     write_report(make_run(tmp_path / "full"), paper)
-    assert (paper / "figures" / "gantt.png").is_file()
+    assert (paper / "figures" / "steps.png").is_file()
     summary = make_run(tmp_path / "summary", level="summary")
     write_report(summary, paper)
     assert [path.name for path in (paper / "figures").iterdir()] == ["mine.png"]
@@ -141,8 +141,8 @@ def test_exported_differences_are_those_of_the_sweep(sweep_dir, sweep_report):
 
 
 def test_timelines_show_the_winner_beside_its_baseline(sweep_report):
-    captions = [text for text in read(sweep_report).images if "Turns by replica" in text]
-    assert [text.partition(". ")[0] for text in captions] == [
+    picture = (sweep_report.parent / "figures" / "steps.svg").read_text()
+    assert re.findall(r">((?:Baseline|Winner), [^<]*)<", picture) == [
         "Baseline, policy=slow, layout=mixed, seed=0",
         "Winner, policy=fast, layout=mixed, seed=0",
     ]
@@ -159,7 +159,7 @@ def test_run_report_goes_beside_the_data_by_default(make_run, tmp_path):
     assert "a <b> & c" in text
     assert "ended after" in text
     assert "rollout wait [s]" in text
-    assert len(page.images) == 4
+    assert len(page.images) == 2
     assert (run / "timeline.json").is_file()
 
 

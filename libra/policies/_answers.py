@@ -1,0 +1,141 @@
+"""Checks what a user's policy returns, and finds the line of the user's code that an error should name."""
+
+import inspect
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import fields, is_dataclass
+from enum import StrEnum
+from functools import cache
+from numbers import Integral, Real
+from typing import Any, Final, TypeAlias, cast, get_args, get_origin, get_type_hints
+
+from libra.core.actions import Action
+from libra.core.ids import Place
+from libra.core.views import ClusterView
+from libra.system._usercode.shadowing import PACKAGES
+
+_ACTIONS: Final = get_args(Action)
+_KINDS: Final[dict[type, tuple[type, str]]] = {
+    int: (Integral, "a whole number"),
+    float: (Real, "a number"),
+    str: (str, "text"),
+}
+_HOOKS: Final = ("choose", "choose_batch", "order", "on_event", "__init__")
+"""The methods that a user's policy may define, by how likely each is to be behind a wrong action."""
+
+_Check: TypeAlias = tuple[Any, Callable[[Any], bool], str]
+"""The type that needs no test, a test for other values, and what passes it, in words."""
+
+
+class WrongAnswer(TypeError):
+    """A user's function returned something else than Libra expects. The message is complete, with its place."""
+
+    @classmethod
+    def of(cls, function: Any, answer: object, expected: str, place: str = "") -> "WrongAnswer":
+        """Return the error. place: by default that of the function."""
+        name, place = getattr(function, "__name__", "the function"), place or place_of(function)
+        return cls(f"{name}() returned {answer!r:.160}, but {expected}" + (f" ({place})" if place else ""))
+
+
+def is_users(policy: object) -> bool:
+    """Return whether a policy's class is none of Libra's."""
+    return not _is_libras(type(policy).__module__)
+
+
+def place_of(function: Any) -> str:
+    """Return `file:line` of a user's function, and an empty string for any other."""
+    code = getattr(inspect.unwrap(getattr(function, "func", function)), "__code__", None)
+    if code is None or _is_libras(getattr(function, "__module__", "")):
+        return ""
+    return f"{code.co_filename}:{code.co_firstlineno}"
+
+
+def place_of_answer(policy: object, answer: object) -> str:
+    """Return the user's line that is most likely behind an action of this answer of `on_event`."""
+    frame = getattr(answer, "gi_frame", None)
+    if frame is not None and not _is_libras(frame.f_globals.get("__name__")):
+        return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+    places = (place_of(getattr(policy, name, None)) for name in _HOOKS)
+    return next(filter(None, places), "")
+
+
+def check_action(policy: Any, answer: object, action: object) -> None:
+    """Raise WrongAnswer if this is an action with a field that cannot be recorded."""
+    for name, (plain, fits, kind) in _checks_of(type(action)):
+        value = getattr(action, name)
+        if type(value) is not plain and not fits(value):
+            expected = f"its {name} must be {kind}"
+            raise WrongAnswer.of(policy.on_event, action, expected, place_of_answer(policy, answer))
+
+
+def check_callable(what: str, function: Any, parameters: str) -> None:
+    """Raise TypeError unless a function can be called with these parameters, which are separated by commas."""
+    if not callable(function):
+        raise TypeError(f"{what} is {function!r:.60}; give a function of ({parameters})")
+    if not takes(function, parameters):
+        found = inspect.signature(function, follow_wrapped=False)
+        raise TypeError(f"{what} takes {found}, but is called with ({parameters}); a method also needs self")
+
+
+def takes(function: Any, parameters: str) -> bool:
+    """Return whether a function accepts that many positional arguments. One without a signature counts as such."""
+    try:
+        signature = inspect.signature(function, follow_wrapped=False)
+    except (TypeError, ValueError):
+        return True
+    try:
+        signature.bind(*parameters.split(","))
+    except TypeError:
+        return False
+    return True
+
+
+def stall_hint(policies: Mapping[str, object], view: ClusterView) -> str:
+    """Name the user's policy that a stalled run waits for, and what it should do. policies: by role."""
+    for role, is_awaited, expected in (
+        (
+            "routing",
+            view.count(Place.READY),
+            "submit the ready turns, as Placement does if choose() names a replica",
+        ),
+        (
+            "training",
+            view.complete_groups,
+            "train on view.complete_groups, as TrainLoop does with choose_batch()",
+        ),
+        (
+            "admission",
+            view.backlog,
+            "start trajectories of view.backlog, as Admission does with those of order()",
+        ),
+    ):
+        if is_awaited and role in policies and is_users(policies[role]):
+            name, place = type(policies[role]).__name__, place_of_answer(policies[role], None)
+            return f"; {name} ({place}) must return actions that {expected}"
+    return ""
+
+
+def _is_libras(module: object) -> bool:
+    return str(module).partition(".")[0] in PACKAGES
+
+
+@cache
+def _checks_of(kind: type) -> list[tuple[str, _Check]]:
+    if not (issubclass(kind, _ACTIONS) and is_dataclass(kind)):
+        return []  # The controller refuses it.
+    hints = get_type_hints(kind)
+    return [(each.name, _check_of(hints[each.name])) for each in fields(kind)]
+
+
+def _check_of(hint: Any) -> _Check:
+    hint = getattr(hint, "__supertype__", hint)
+    if get_origin(hint) is tuple:
+        return None, _is_numbers, "a tuple of numbers"
+    if issubclass(hint, StrEnum):
+        return hint, lambda value: value in list(hint), f"a {hint.__name__}"
+    accepted, kind = _KINDS[hint]
+    return hint, lambda value: isinstance(value, accepted), kind
+
+
+def _is_numbers(value: Any) -> bool:
+    is_series = hasattr(value, "__len__") and not isinstance(value, str)
+    return is_series and all(isinstance(each, Real) for each in cast(Iterable[object], value))

@@ -1,0 +1,27 @@
+# pyright: standard
+"""Finds where trajectories changed their replica, with the reason that a policy gave."""
+
+from typing import Final
+
+from libra.record.frames import Frame
+
+_CAUSES: Final = ["AbortTurn", "EvictTrajectory", "MigrateTrajectory"]
+_COLUMNS: Final = ["t_s", "trajectory_id", "source", "target", "policy", "reason"]
+
+
+def moves(actions: Frame) -> Frame:
+    """Return a row for each turn that was submitted to another replica than its trajectory's turn before.
+
+    The reason is that of the abort, eviction or migration just before it, and otherwise that of the submission.
+    """
+    steering = actions.loc[actions["type"].isin(["SubmitTurn", *_CAUSES]), ["type", "replica_id", *_COLUMNS]]
+    steering = steering.astype({"type": object, "policy": object, "reason": object})
+    before = steering.groupby("trajectory_id")[["type", "policy", "reason"]].shift()
+    has_cause = before["type"].isin(_CAUSES)
+    steering.loc[has_cause, ["policy", "reason"]] = before.loc[has_cause, ["policy", "reason"]]
+    turns = steering[steering["type"] == "SubmitTurn"]
+    turns = turns.assign(
+        source=turns.groupby("trajectory_id")["replica_id"].shift(), target=turns["replica_id"]
+    )
+    moved = turns[(turns["source"] != turns["target"]).fillna(False)]
+    return moved[_COLUMNS].fillna({"policy": "", "reason": ""}).reset_index(drop=True)

@@ -1,0 +1,93 @@
+# pyright: standard
+"""Computes the rows of the picture of steps: each replica's requests over time, and who waited elsewhere."""
+
+from dataclasses import dataclass, field
+from typing import Final, Literal
+
+import numpy as np
+
+from libra.record.frames import Frame
+from libra.record.reader import Run
+from libra.record.results._plots.utilisation import Floats, outages, time_mean, weight_loads
+
+_MOST_REPLICA_ROWS: Final = 16
+"""More replicas share rows."""
+_VISIBLE_SHARE: Final = 0.02
+"""A row of waiting trajectories is drawn if it holds any for this share of the time."""
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """Values by interval of time. count: of requests or trajectories. idle, loading: shares of the interval."""
+
+    kind: Literal["replica", "router", "environment"]
+    label: str
+    count: Floats
+    replica_ids: tuple[int, ...] = ()
+    idle: Floats = field(default_factory=lambda: np.zeros(0))
+    loading: Floats = field(default_factory=lambda: np.zeros(0))
+
+
+def replica_rows(run: Run, edges: Floats) -> list[Row]:
+    """Return a row for each replica, the largest first. Where several share one, it has their mean."""
+    replicas = run.replicas.sort_values(["tp", "replica_id"], ascending=[False, True])
+    turns = dict(iter(run.turns[["replica_id", "submitted_s", "finished_s"]].groupby("replica_id")))
+    loads, away = weight_loads(run.events), outages(run.events)
+    rows: list[Row] = []
+    for places in np.array_split(np.arange(len(replicas)), min(len(replicas), _MOST_REPLICA_ROWS) or 1):
+        members = replicas.iloc[places]
+        if len(members):
+            parts = [
+                _of_replica(each, turns.get(each.replica_id, run.turns.iloc[:0]), loads, away, edges)
+                for each in members.itertuples()
+            ]
+            count, idle, loading = np.mean(parts, axis=0)
+            rows.append(Row("replica", _label(members), count, tuple(members["replica_id"]), idle, loading))
+    return rows
+
+
+def waiting_rows(run: Run, edges: Floats) -> list[Row]:
+    """Return the rows of trajectories that wait for a replica, and of those in their environments."""
+    turns, started = run.turns, run.trajectories.dropna(subset="started_s")
+    begins = np.concatenate([turns["finished_s"], started["started_s"]])
+    lasts = np.concatenate([turns["tool_latency_s"], started["start_latency_s"]])
+    ends = begins + np.nan_to_num(lasts)
+    # An environment that was started ahead takes less than its own latency.
+    first_ready = started["trajectory_id"].map(turns.groupby("trajectory_id")["ready_s"].min())
+    ends[len(turns) :] = np.fmin(ends[len(turns) :], first_ready.to_numpy(np.float64))
+    # A turn that was aborted is ready again when that attempt ends.
+    ordered = turns.sort_values("submitted_s")
+    before_s = ordered.groupby("trajectory_id")["finished_s"].shift()
+    queued = ordered.assign(ready_s=np.fmax(ordered["ready_s"], before_s)).dropna(subset="ready_s")
+    return [
+        Row("router", "waiting for a replica", _mean(queued, "ready_s", "submitted_s", edges)),
+        Row("environment", "in tools or starting", time_mean(begins, ends, edges)),
+    ]
+
+
+def is_visible(row: Row) -> bool:
+    """Return whether a row of waiting trajectories is worth its place."""
+    return bool((row.count >= 0.5).mean() >= _VISIBLE_SHARE)
+
+
+def _of_replica(replica: Frame, turns: Frame, loads: Frame, away: Frame, edges: Floats) -> list[Floats]:
+    """Return a replica's requests, its share of idle time, and its share of time in weight loads."""
+    own_loads, own_away = (each[each["replica_id"] == replica.replica_id] for each in (loads, away))
+    there = time_mean(np.array([replica.ready_s]), np.array([replica.end_s]), edges)
+    there -= _mean(own_away[own_away["started_s"] < replica.end_s], "started_s", "finished_s", edges)
+    begins = np.concatenate([turns["submitted_s"], own_loads["started_s"]])
+    ends = np.concatenate([turns["finished_s"], own_loads["finished_s"]])
+    idle = np.clip(there - time_mean(begins, ends, edges, cap=1.0), 0.0, 1.0)
+    loading = _mean(own_loads, "started_s", "finished_s", edges)
+    return [_mean(turns, "submitted_s", "finished_s", edges), idle, loading]
+
+
+def _mean(spans: Frame, begin: str, end: str, edges: Floats) -> Floats:
+    return time_mean(spans[begin].to_numpy(np.float64), spans[end].to_numpy(np.float64), edges)
+
+
+def _label(members: Frame) -> str:
+    sizes = "/".join(map(str, members["tp"].unique()))
+    if len(members) == 1:
+        return f"replica {members['replica_id'].iloc[0]}, TP {sizes}"
+    return f"mean of {len(members)} replicas, TP {sizes}"

@@ -1,0 +1,91 @@
+"""What the reports of runs, sweeps, searches, comparisons and the benchmark have in common."""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+from libra.core.errors import UserError
+from libra.record.reader import Run
+from libra.record.results._plots.style import fix_layout, png_bytes, svg_bytes
+from libra.record.results._steps import stragglers
+from libra.record.timeline import trace_json
+from sim.results.labels import number
+from sim.results.report import page
+from sim.results.report.files import PAGE, TIMELINE, write_files
+from sim.results.report.pictures import Picture, steps_picture
+from sim.results.text import markup
+
+MAX_TIMELINE_TURNS: Final = 150_000
+"""More make a file that trace viewers do not open (about 900 bytes a turn)."""
+_STRAGGLER_COLUMNS: Final = {
+    "trajectory_id": "trajectory",
+    "output_tokens": "its tokens",
+    "batch_median_tokens": "the batch's median",
+    "num_turns": "turns",
+    "batch_p90_s": "90 % had finished [s]",
+    "finished_s": "it finished [s]",
+    "train_started_s": "the step began [s]",
+}
+
+
+def render(picture: Picture, files: dict[str, bytes]) -> str:
+    """Add the picture's files and return its HTML. The page shows SVG, except for the dense timelines."""
+    png, svg = (f"figures/{picture.name}.{ending}" for ending in ("png", "svg"))
+    fix_layout(picture.figure)
+    files[png] = png_bytes(picture.figure)
+    files[svg] = svg_bytes(picture.figure)
+    width = int(picture.figure.get_size_inches()[0] * 100)
+    return page.figure(
+        files[png if picture.place == "timelines" else svg], picture.caption, width, (svg, png)
+    )
+
+
+def stragglers_table(title: str, run: Run) -> str:
+    """Return every step's straggler as a table that is folded away."""
+    if not _is_full(run) or run.train_steps.empty:
+        return ""
+    found = stragglers(run.trajectories, run.train_steps)[list(_STRAGGLER_COLUMNS)]
+    rows = [[step, trajectory, *map(number, rest)] for step, trajectory, *rest in found.itertuples(name=None)]
+    table = markup(["step", *_STRAGGLER_COLUMNS.values()], rows)
+    return page.details(f"The straggler of each step: {title}", page.scroll(table))
+
+
+def traces(runs: Mapping[str, Run]) -> dict[str, bytes]:
+    """Return the files for Perfetto, by name."""
+    return {
+        name: trace_json(run, run.events, run.actions).encode()
+        for name, run in runs.items()
+        if _is_full(run) and len(run.turns) <= MAX_TIMELINE_TURNS
+    }
+
+
+def explanation(runs: Mapping[str, Run], files: dict[str, bytes], suffix: str = "") -> list[str]:
+    """Add the picture and the traces of some runs to `files`, and return their HTML. suffix: of the files' names."""
+    if not runs or not all(map(_is_full, runs.values())):
+        return [
+            page.notes(["The runs were recorded as summaries only, so there is no picture of their steps."])
+        ]
+    picture = steps_picture(runs, suffix)
+    ends = ["", "_arm", *(f"_arm{place}" for place in range(2, len(runs)))]
+    names = [TIMELINE.replace(".", f"{suffix}{end}.") for end in ends]
+    traced = traces(dict(zip(names, runs.values(), strict=False)))
+    files |= traced
+    tables = [stragglers_table(title, run) for title, run in runs.items()]
+    return [
+        render(picture, files),
+        *tables,
+        f"<p>For ui.perfetto.dev, in this order: {page.links(traced)}</p>",
+    ]
+
+
+def write_page(target: Path, html: str, files: Mapping[str, bytes]) -> Path:
+    """Replace the report in a folder, and return the path of its page. Raises UserError."""
+    try:
+        write_files(target, {**files, PAGE: html.encode()})
+    except OSError as error:
+        raise UserError(f"{target}: cannot be written ({error.strerror}); give another --out") from error
+    return target / PAGE
+
+
+def _is_full(run: Run) -> bool:
+    return run.manifest.get("level") == "full"

@@ -1,0 +1,97 @@
+"""A finished search: its winner, its ranking, and its report."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from libra.core.errors import UserError
+from libra.record.directory import read_json
+from libra.record.reader import Run
+from libra.record.results._arguments import folder_of
+from libra.record.results._plots.steps import plot_steps
+from sim.results._explaining.summary import wrapped
+from sim.results._report_folder import report_folder
+from sim.results.report import page
+from sim.results.report._parts import explanation, write_page
+from sim.results.text import markup, paragraphs
+from sim.search._report import ranking_lines
+from sim.sweeps.config import CELLS
+
+BEST_FILE: Final = "best.yaml"
+RESULT_FILE: Final = "search.json"
+TRIALS: Final = "trials"
+
+
+class SearchResult:
+    """A finished search. winner: its setup in words. job: its experiment file, for `sim.run` or `executor.run`.
+
+    ranking: a row for each setup, the winner first, with its settings and the throughput of each round that it ran.
+    confirmation: the winner's throughput on fresh seeds, that of the experiment as given, the `verdict` and its
+    `cause`. Printing the result gives the winner, the verdict and the cause.
+    """
+
+    def __init__(self, directory: Path | str) -> None:
+        self.directory = folder_of("directory", directory)
+        content = read_json(self.directory / RESULT_FILE)
+        self.job = self.directory / BEST_FILE
+        self.winner: str = content["ranking"][0]["setup"]
+        self.ranking = pd.DataFrame(content["ranking"]).set_index("setup")
+        self.confirmation: dict[str, Any] = content["confirmation"]
+        self._runs: dict[str, Run] = {}
+        for name, cell in self.confirmation.get("cells", {}).items():
+            if (self.directory / TRIALS / CELLS / cell / "turns.parquet").exists():
+                self._runs[name] = Run.open(self.directory / TRIALS / CELLS / cell)
+
+    def details(self) -> str:
+        """Every setup with its throughput in each round, the winner's training data, and the source of the costs."""
+        notes = [self.confirmation.get(key, "") for key in ("training_data", "costs")]
+        table = ranking_lines(list(self.ranking["tokens_per_s"].items()), len(self.ranking))
+        return "\n".join([*table, *wrapped(notes)])
+
+    def plot_steps(
+        self, *, window_s: tuple[float, float] | None = None, ax: Axes | Sequence[Axes] | None = None
+    ) -> Figure:
+        """The experiment as given and the winner on one fresh seed, as `SweepResult.plot_steps` draws them."""
+        if not self._runs:
+            raise UserError(
+                f"{self.directory}: has only the summaries of its runs; search again, in a new folder"
+            )
+        return plot_steps(self._runs, window_s=window_s, ax=ax)
+
+    def report(self, out: str | Path | None = None) -> Path:
+        """Write `report.html` into `out`, by default the search's folder, and return its path."""
+        rates = self.ranking["tokens_per_s"].items()
+        rows = [[setup, *(f"{rate:,.0f}" for rate in own), *[""] * (3 - len(own))] for setup, own in rates]
+        table = markup(["setup", "round 1", "round 2", "round 3"], rows, caption="Trained tokens/s")
+        files: dict[str, bytes] = {}
+        sections = [
+            page.lead(self.confirmation.get("costs", "")),
+            paragraphs([*self._answer(), self.confirmation.get("training_data", "")]),
+            page.section("Why, on one seed", *explanation(self._runs, files)),
+            page.section("Setups", page.scroll(table)),
+        ]
+        html = page.page(self.directory.absolute().name, sections)
+        return write_page(report_folder(out, self.directory, "search"), html, files)
+
+    def _answer(self) -> list[str]:
+        """The files of earlier releases have only the verdict."""
+        found = self.confirmation
+        caveats = [f"warning: {found[key]}" for key in ("caveat", "data_difference") if key in found]
+        caveats += [f"warning: {line}" for line in found.get("warnings", ())]
+        comparison = found.get("comparison", found.get("verdict", ""))
+        winner = [f"winner: {self.winner}", found.get("policies", ""), found.get("tie", "")]
+        winner += [*found.get("job", ()), found.get("trainable", "")]
+        return [*caveats, *winner, comparison, found.get("cause", "")]
+
+    def __str__(self) -> str:
+        return "\n".join(wrapped(self._answer()))
+
+    def _repr_html_(self) -> str:
+        return paragraphs(self._answer())
+
+    def __repr__(self) -> str:
+        return f"SearchResult({str(self.directory)!r})"

@@ -1,0 +1,97 @@
+"""Gives stamps to the cells of a sweep that a release up to 0.5 wrote.
+
+Such a folder knows its experiment only by one hash. So the present experiment is cut down to the folder's seeds and
+arms, and must then have that hash.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+from typing import Any, cast
+
+from libra.config.cells import value_name
+from libra.config.document import Document
+from libra.config.job._cell_files import cell_name
+from libra.config.resolve import hash_tree
+from libra.record.directory import read_json
+from sim.sweeps._identity import (
+    Arm,
+    arm_name,
+    arms_of,
+    check_same_inputs,
+    description,
+    identity_of,
+    without_site,
+)
+from sim.sweeps.config import CELLS
+from sim.sweeps.grid import Cell, Grid, hash_files
+
+
+def adopted_stamps(
+    directory: Path, found: Mapping[str, Any], grid: Grid, document: Document, level: str
+) -> dict[str, str]:
+    """Return the stamp of each finished cell by its name. Raises UserError for the sweep of another job."""
+    begun, cells = document, grid.cells
+    with suppress(LookupError, TypeError, StopIteration):  # The check below then finds another experiment.
+        versions = _smaller_versions(document, found)
+        begun = next(each for each in versions if hash_tree(without_site(each)) == found["experiment_hash"])
+        cells = _first_cells(grid, found)
+    arms = arms_of(cells)
+    identity = identity_of(arms.values(), found.get("baseline", {}), begun)
+    files = hash_files(arm.resolved for arm in arms.values())
+    check_same_inputs(directory, found, description(grid, begun, "", files, level, identity))
+    stamps: dict[str, str] = {}
+    for arm, seed in product(arms.values(), found["seeds"]):
+        name = cell_name(arm.first.point, seed)
+        if (file := directory / CELLS / name / "manifest.json").exists():
+            stamps[name] = _stamp(arm, level, read_json(file).get("policies", {}))
+    return stamps
+
+
+def _stamp(arm: Arm, level: str, recorded: Mapping[str, str]) -> str:
+    own = arm.of_own_policies(recorded)
+    return arm.stamp(level, own if arm.resolved.changed_policies(own) else None)
+
+
+def _smaller_versions(document: Document, found: Mapping[str, Any]) -> Iterator[Document]:
+    """Yield the experiment, and then each way of writing it with the folder's seeds, arms, baseline and metric."""
+    yield document
+    block: dict[str, Any] = document.tree.get("sweep") or {}
+    axes = {axis: _only(given, found["axes"][axis]) for axis, given in block.get("axes", {}).items()}
+    ways: dict[str, list[Any]] = {
+        "axes": [axes, None],
+        "seeds": [len(found["seeds"]), found["seeds"], None],
+        "baseline": [block.get("baseline"), found["baseline"], None],
+        "metric": [block.get("metric"), found["metric"], None],
+    }
+    for values in product(*ways.values()):
+        smaller = document.copy()
+        smaller.tree["sweep"] = {
+            key: each for key, each in zip(ways, values, strict=True) if each is not None
+        }
+        yield smaller
+        if not smaller.tree["sweep"]:
+            del smaller.tree["sweep"]
+            yield smaller
+
+
+def _only(axis: Any, names: list[str]) -> Any:
+    """Return an axis with just these points, in their order."""
+    if isinstance(axis, list):
+        values = {value_name(each): each for each in cast(list[Any], axis)}
+        return [values[name] for name in names]
+    return {name: overrides for name, overrides in axis.items() if str(name) in names}
+
+
+def _first_cells(grid: Grid, found: Mapping[str, Any]) -> list[Cell]:
+    """Return a cell for each of the folder's arms, on its first seed."""
+    seed = found["seeds"][0]
+    cells: list[Cell] = []
+    for cell in {arm_name(each): each for each in grid.cells}.values():
+        if all(name in found["axes"][axis] for axis, name in cell.point.items()):
+            document = cell.document.copy()
+            document.replace("seed", seed, "the sweep")
+            cells.append(replace(cell, name=cell_name(cell.point, seed), seed=seed, document=document))
+    return cells

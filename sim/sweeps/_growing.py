@@ -1,0 +1,202 @@
+"""Brings a sweep's folder to another grid, other settings or edited policies, and keeps every cell.
+
+Each cell's manifest has a stamp of its job and of its policies' code. `cells/` holds those that the present grid
+asks for. All others move to `earlier/`, from where a later grid takes them back. They leave before `sweep.json` is
+replaced, and return after it, so a kill at any moment leaves cells missing but none stale.
+"""
+
+import json
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+from libra.config._sources.arguments import say
+from libra.config.document import Document
+from libra.core._parts import ANOTHER_OUT
+from libra.core.errors import UserError
+from libra.record.directory import read_json
+from libra.record.own_files import remove, report_files
+from libra.system import atomic
+from libra.system._usercode.reads import digest_of
+from libra.system.locks import is_in_use, wait_until_free
+from sim.runner.locks import BusyError, only_writer, wait_for_writer
+from sim.sweeps._adopting import adopted_stamps
+from sim.sweeps._choices import CHOSEN
+from sim.sweeps._identity import (
+    AUTHORS_RULES,
+    SAMPLES_TRACES,
+    STAMPS,
+    arm_name,
+    other_code_warning,
+    read_description,
+)
+from sim.sweeps._jobs import job_files
+from sim.sweeps._workers.slurm_array import ARRAYS, check_no_array
+from sim.sweeps.config import CELLS, EARLIER, SWEEP_FILE
+from sim.sweeps.execute import FAILED
+from sim.sweeps.grid import Grid
+
+_ADOPTED: Final = "adopted"
+"""A key of `sweep.json`: the stamps of the cells whose manifests have none, by name."""
+_SHOWN: Final = ("name", "axes", "seeds", "baseline", "metric", "experiment_hash")
+"""The keys of `sweep.json` that are kept up to date even if no cell is new."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Stored:
+    """A finished cell. libra: the hash of Libra's code. has_same_files: as its policies read while it ran."""
+
+    folder: Path
+    stamp: str
+    libra: str
+    has_same_files: bool
+
+
+@dataclass(frozen=True, slots=True)
+class _Change:
+    """described: the new `sweep.json`, or None if the folder can stay as it is."""
+
+    described: Mapping[str, Any] | None
+    leaving: Sequence[Path]
+    returning: Sequence[Path]
+    warning: str
+
+
+@contextmanager
+def only_opener(directory: Path) -> Iterator[None]:
+    """Wait until no other process is beginning or changing the sweep, and keep others from doing so."""
+    with ExitStack() as stack:
+        while True:
+            try:
+                stack.enter_context(only_writer(directory / SWEEP_FILE))
+            except BusyError:
+                wait_for_writer(directory / SWEEP_FILE)
+                continue
+            except UserError:
+                pass  # A finished sweep may be read-only. Whoever has to write there explains it.
+            break
+        yield
+
+
+def grow(
+    directory: Path,
+    grid: Grid,
+    document: Document,
+    described: Mapping[str, Any],
+    libra_code: str,
+    *,
+    allow_code_change: bool,
+) -> str:
+    """Make the folder that of the described sweep. Returns a warning about other code, or an empty string.
+
+    Needs `only_opener`. It waits for a sweep that runs there on another grid. Raises UserError.
+    """
+    file = directory / SWEEP_FILE
+    change = _change(directory, grid, document, described, libra_code, allow_code_change)
+    if change.described is None:
+        return change.warning
+    check_no_array(directory)
+    if is_in_use(file):
+        say([f"note: waiting for the sweep that is running in {directory}"])
+        wait_until_free(file)
+        change = _change(directory, grid, document, described, libra_code, allow_code_change)
+    try:
+        _apply(directory, change)
+    except OSError as error:
+        raise UserError(f"cannot be written ({error.strerror})", place=directory, fix=ANOTHER_OUT) from error
+    return change.warning
+
+
+def _change(
+    directory: Path,
+    grid: Grid,
+    document: Document,
+    described: Mapping[str, Any],
+    libra_code: str,
+    allow_code_change: bool,
+) -> _Change:
+    found = read_description(directory / SWEEP_FILE)
+    adopted: Mapping[str, str] = found.get(_ADOPTED, {})
+    if STAMPS not in found:
+        adopted = adopted_stamps(directory, found, grid, document, described["level"])
+    stored = _stored_cells(directory, adopted)
+    wanted = {cell.name: described[STAMPS][arm_name(cell)] for cell in grid.cells}
+    kept = _usable(directory, stored, wanted, libra_code, allow_code_change)
+    is_complete = len(kept) == len(wanted)
+    warning = ""
+    if any(each.libra != libra_code or each.stamp != wanted[name] for name, each in kept.items()):
+        warning = other_code_warning(directory, "", allow_code_change or is_complete)
+    shown = {each.folder for each in stored if each.folder.parent == directory / CELLS}
+    needed = {each.folder for each in kept.values()}
+    compared = _SHOWN if is_complete else (*_SHOWN, STAMPS)
+    if shown == needed and all(found.get(key) == described[key] for key in compared):
+        return _Change(None, (), (), warning)
+    # A sweep stays under the defaults that it began with.
+    newer = {SAMPLES_TRACES, AUTHORS_RULES, CHOSEN} - found.keys()
+    updated = {key: value for key, value in described.items() if key not in newer}
+    if adopted:
+        updated[_ADOPTED] = adopted
+    return _Change(updated, sorted(shown - needed), sorted(needed - shown), warning)
+
+
+def _stored_cells(directory: Path, adopted: Mapping[str, str]) -> list[_Stored]:
+    """Return all finished cells, those of the present grid first."""
+    digest = cache(digest_of)
+    manifests = sorted((directory / CELLS).glob("[!.]*/manifest.json"))
+    manifests += sorted((directory / EARLIER).glob("*/*/manifest.json"))
+    stored: list[_Stored] = []
+    for file in manifests:
+        manifest, folder = read_json(file), file.parent
+        place: dict[str, Any] = manifest.get("cell") or {}
+        files: dict[str, str] = read_json(folder / "host.json").get("files", {})
+        stamp = place.get("stamp") or adopted.get(folder.name, "")
+        has_same_files = all(digest(path) == before for path, before in files.items())
+        stored.append(_Stored(folder, stamp, manifest.get("code_hash", ""), has_same_files))
+    return stored
+
+
+def _usable(
+    directory: Path,
+    stored: Sequence[_Stored],
+    wanted: Mapping[str, str],
+    libra_code: str,
+    allow_code_change: bool,
+) -> dict[str, _Stored]:
+    """Return the stored cell that stands for each wanted one, by name."""
+    usable: dict[str, _Stored] = {}
+    for each in stored:
+        name, place = each.folder.name, directory / CELLS / each.folder.name
+        if name not in wanted or name in usable or not each.has_same_files:
+            continue
+        is_same = each.stamp == wanted[name]
+        if each.folder == place:
+            is_same_job = each.stamp.partition("-")[0] == wanted[name].partition("-")[0]
+            is_usable = is_same or (allow_code_change and is_same_job)
+        else:
+            has_users_files = place.exists() and not (place / "manifest.json").exists()
+            is_usable = is_same and not has_users_files and (allow_code_change or each.libra == libra_code)
+        if is_usable:
+            usable[name] = each
+    return usable
+
+
+def _apply(directory: Path, change: _Change) -> None:
+    if change.described is None:
+        return
+    moved = {each.name for each in (*change.leaving, *change.returning)}
+    outdated = [each for each in job_files(directory) if each.stem in moved]
+    outdated += [*report_files(directory), *(directory / FAILED).glob("*seed=*.json")]
+    remove([*outdated, *(directory / ARRAYS).glob("*/[0-9]*.cells")], directory)
+    if change.leaving:
+        numbers = [int(each.name) for each in (directory / EARLIER).glob("*") if each.name.isdecimal()]
+        aside = directory / EARLIER / str(max(numbers, default=0) + 1)
+        aside.mkdir(parents=True)
+        for folder in change.leaving:
+            folder.rename(aside / folder.name)
+        say([f"note: {len(change.leaving)} cells do not belong to this grid or code, and move to {aside}"])
+    atomic.write_file(directory / SWEEP_FILE, json.dumps(change.described, indent=2) + "\n")
+    for folder in change.returning:
+        folder.rename(directory / CELLS / folder.name)

@@ -1,0 +1,136 @@
+"""A mistake in a policy gets one line with the user's own file and line, which is also all that IPython shows."""
+
+import re
+import sys
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from IPython.core.interactiveshell import InteractiveShell
+
+import sim
+from libra.core.errors import PolicyError, UserError
+from libra.core.invariants import InvariantViolation
+from tests.system.tiny import EXPERIMENT
+
+pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
+
+JOB = EXPERIMENT | {
+    "workload": {"kind": "preset", "preset": "single_turn", "num_prompts": 8, "length_scale": 0.02}
+}
+HEAD = """from dataclasses import dataclass
+from libra.api import *
+
+@dataclass(frozen=True)
+class Config:
+    k: int = 1
+
+"""
+ROUTER = """class Mine:
+    def __init__(self, config: Config, rng):
+        self.placement = Placement(self.choose)
+    def on_event(self, now, event, view):
+        return self.placement.on_event(event, view)
+    def choose(self, trajectory, view):
+        return view.least_turns() and (view.least_turns()[0], "fewest")
+"""
+CHOICE = 'view.least_turns() and (view.least_turns()[0], "fewest")'
+ANSWER = "return self.placement.on_event(event, view)"
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def run(source, role="policy"):
+        Path("mine.py").write_text(HEAD + source)
+        return sim.run(JOB, **{role: "mine.py:Mine"})
+
+    return run
+
+
+def said(run, source, role="policy"):
+    """Return the error's line, and the line of the source that it names."""
+    with pytest.raises((UserError, PolicyError, InvariantViolation)) as caught:
+        run(source, role)
+    line = caught.value._render_traceback_()[-1]
+    assert "\n" not in line
+    assert "/libra/" not in line.replace(str(Path.cwd()), "")
+    (number,) = re.findall(r"mine\.py:(\d+)", line)
+    return line, (HEAD + source).splitlines()[int(number) - 1]
+
+
+@pytest.mark.parametrize(
+    ("right", "wrong", "message", "place"),
+    [
+        (
+            CHOICE,
+            "0",
+            "choose() returned 0, but it must return the id of a replica and a reason",
+            "def choose",
+        ),
+        (CHOICE, '"x", 0', "choose() returned ('x', 0), but", "def choose"),
+        (CHOICE, '99, "x"', "names an unknown replica", "def choose"),
+        (CHOICE, "None", "must return actions that submit the ready turns", "def choose"),
+        (CHOICE, "view.least_turn()", "did you mean least_turns?", "least_turn()"),
+        (ANSWER, "yield SetTimer('a', None, '')", "its at_s must be a number", "yield"),
+        (ANSWER, "yield SetTimer('a', now - 1, '')", "set the timer for `now` or later", "yield"),
+        (ANSWER, "return None", "on_event must return an iterable", "def on_event"),
+        ("now, event, view", "event, view", "on_event must take (self, now, event, view)", "def on_event"),
+        ("self, trajectory, view", "trajectory, view", "a method also needs self", "Placement("),
+        ("(self.choose)", "(self.choose, 4096)", "its second argument, is 4096", "Placement("),
+        ("(self.choose)", "(self.choose, max_tokens=0.5)", "max_tokens is 0.5", "Placement("),
+        ("(self.choose)", "(self.choose, lambda each: 0.5)", "a rank must be a whole number", "Placement("),
+        ("config: Config", "config", "annotate config with a class", "def __init__"),
+        ("Config, rng", "Config", "__init__ must take (self, config, rng)", "def __init__"),
+        ("self.placement = Placement(self.choose)", "config.k = 2", "cannot assign to field", "config.k"),
+    ],
+)
+def test_a_mistake_in_a_router(run, right, wrong, message, place):
+    line, named = said(run, ROUTER.replace(right, wrong))
+    assert message in line
+    assert place in named
+
+
+@pytest.mark.parametrize(
+    ("role", "method", "message"),
+    [
+        ("admission", "order(self, view, n): return list(view.backlog)", "order() returned 0 as an item"),
+        ("admission", "order(self, view): return []", "order must take (self, view, num_groups)"),
+        ("admission", "order(self, view, n): return []", "start trajectories of view.backlog"),
+        ("admission", "__init__(self, config: AdmissionConfig, rng): pass", "must call super().__init__"),
+        (
+            "training",
+            "choose_batch(self, view): return list(view.complete_groups)",
+            "choose_batch() returned [",
+        ),
+        ("training", "choose_batch(self, view): pass", "train on view.complete_groups"),
+    ],
+)
+def test_a_mistake_in_a_subclass(run, role, method, message):
+    base = "Admission" if role == "admission" else "TrainLoop"
+    line, named = said(run, f"class Mine({base}):\n    def {method}\n", role)
+    assert message in line
+    assert method in named
+
+
+def test_a_reason_that_is_no_text_becomes_text(run):
+    result = run(ROUTER.replace(CHOICE, "view.least_turns()"))
+    assert set(result.decisions.query("policy == 'Mine'").reason) == {"N"}
+
+
+def test_ipython_shows_the_users_frames_and_none_of_libras(run):
+    shown = []
+    # Creating a shell would replace `__main__` and the hooks of this process.
+    shell = Mock(_showtraceback=lambda kind, error, lines: shown.append("\n".join(lines)), call_pdb=False)
+    for call in (lambda: sim.run("tutoral"), lambda: run(ROUTER.replace(CHOICE, "1 / 0"))):
+        try:
+            call()
+        except (UserError, PolicyError):
+            shell._get_exc_info.return_value = sys.exc_info()
+            InteractiveShell.showtraceback(shell)
+    assert re.fullmatch("UserError: .*tutorial.*", shown[0])
+    assert re.findall(r'File ".*/(.*)", line \d+, in (\w+)', shown[1]) == [
+        ("mine.py", "on_event"),
+        ("mine.py", "choose"),
+    ]
