@@ -76,7 +76,7 @@ $(STAMPS)/compiled: pyproject.toml | $(VENV)/bin/python
 	@mkdir -p $(STAMPS) && touch $@ $(STAMPS)/base
 
 # Types are checked before torch is installed. Most installed modules are never imported, so each is compiled at its first import.
-test:  ## lint, types, import contracts, all tests, notebooks, real engines; ends with the time of each stage
+test:  ## lint, types, import contracts, the tests outside soak, notebooks, real engines; ends with the time of each stage
 	+@PYTHONDONTWRITEBYTECODE= BYTECODE=true tools/stages.sh install:100+install-system:100 types:250+lint:30,notebooks:170 \
 	  install-real:100 test-fast:1000,test-engines:750+test-slurm:1200
 

@@ -39,7 +39,8 @@ from libra.config.document import Document
 from libra.config.policies._snapshots import check_can_travel, is_from_main
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved
-from libra.core.errors import ResultWarning, UserError, worded_for_python
+from libra.core._keywords import explains_keywords
+from libra.core.errors import ResultWarning, UserError
 from libra.core.ids import EndReason
 from libra.record.results.run import RecordedRun
 from libra.record.writer import Level
@@ -64,6 +65,7 @@ from sim.search.halving import DEFAULT_CANDIDATES
 from sim.search.setups import KEEPABLE, keepable_name
 from sim.sweeps._carrying import with_policies
 from sim.sweeps._choices import Begun
+from sim.sweeps._isolation import global_random_state
 from sim.sweeps._workers.choice import open_backend
 from sim.sweeps.execute import Backend, LocalProcesses
 from sim.sweeps.grid import Cell, entries_of, expand, sweep_name
@@ -71,6 +73,10 @@ from sim.sweeps.inputs import Inputs
 from sim.sweeps.opening import check_worlds, opened_sweep
 
 SCHEDULING = section_key("routing")
+_GLOBAL_RANDOM = (
+    "a policy drew from the global random generator, so the same seed will not repeat this run; draw from the rng "
+    "that its constructor gets"
+)
 _BACKENDS = ("local", "slurm", "ray")
 
 
@@ -97,7 +103,7 @@ def check_processes(resolved: Iterable[Resolved]) -> None:
                 check_can_travel(capture({entry.kind: entry.policy}), "use jobs=1")
 
 
-@worded_for_python()
+@explains_keywords
 def run(
     experiment: Experiment,
     policy: Policy | None = None,
@@ -128,6 +134,7 @@ def run(
     job = given_job(experiment, policy, config, set, seed, admission, planner, training)
     folder, temporary = _folder(out)
     directory = folder / "run" if temporary else folder
+    random_state = global_random_state()
     try:
         with simulated_time() as on_progress:
             reason, _, problems = simulate_into(
@@ -147,12 +154,14 @@ def run(
         raise UserError(f"{problems[0]}; what happened is in {directory}")
     if problems:
         warnings.warn(problems[0], stacklevel=3)
+    if global_random_state() != random_state and any(each.is_own for each in entries_of([job.resolved])):
+        warnings.warn(_GLOBAL_RANDOM, ResultWarning, stacklevel=3)
     _keep_while(temporary, [result.record])
     warn_of_run(result)
     return result
 
 
-@worded_for_python()
+@explains_keywords
 def sweep(
     experiment: Experiment,
     policies: Arms | None = None,
@@ -238,7 +247,7 @@ def _sweep_backend(
     return open_backend(chosen, jobs, document, Inputs.of(resolved), follows=False)
 
 
-@worded_for_python()
+@explains_keywords
 def search(
     experiment: Experiment,
     policy: Policy | None = None,

@@ -136,7 +136,7 @@ def before_allocation(plan: RunPlan, text: str) -> list[Verdict]:
 async def _on_nodes(plan: RunPlan, allocation: Allocation | None, root: Path) -> list[Verdict]:
     async with open_launcher(plan, allocation, uuid.uuid4().hex, say) as launcher:
         verdicts = [*await check_nodes(plan, launcher, root), *await check_kernels(plan, launcher)]
-        return [*verdicts, *await _check_links(launcher), await check_collective(plan, launcher)]
+        return [*verdicts, *await _check_links(launcher), await check_collective(plan, launcher, out=root)]
 
 
 def described_job(plan: RunPlan) -> list[str]:

@@ -381,6 +381,10 @@ def _choose(
         if name in SHARED_SETTINGS:
             raise at(f"set {name} at the top of the experiment; every policy shares it")
         if name not in declared:
+            if hasattr(entry.config, name):
+                raise at(
+                    f"is no field of {entry.config.__name__}; give it a type there, as in `{name}: int = 1`"
+                )
             offered = sorted(declared - SHARED_SETTINGS - {key})
             raise at(f"unknown key of {entry.kind}{nearest_hint(name, offered)}")
     for name in declared & SHARED_SETTINGS:

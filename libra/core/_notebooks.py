@@ -3,7 +3,7 @@
 import traceback
 from typing import Final
 
-_PACKAGES: Final = ("libra", "sim", "executor")
+_PACKAGES: Final = frozenset({"libra", "sim", "executor", "typing", "contextlib"})
 
 
 class ShownBriefly(Exception):

@@ -1,7 +1,7 @@
 """Checks what a user's policy returns, and finds the line of the user's code that an error should name."""
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from dataclasses import fields, is_dataclass
 from enum import StrEnum
 from functools import cache
@@ -9,8 +9,6 @@ from numbers import Integral, Real
 from typing import Any, Final, TypeAlias, cast, get_args, get_origin, get_type_hints
 
 from libra.core.actions import Action
-from libra.core.ids import Place
-from libra.core.views import ClusterView
 from libra.system._usercode.shadowing import PACKAGES
 
 _ACTIONS: Final = get_args(Action)
@@ -19,7 +17,7 @@ _KINDS: Final[dict[type, tuple[type, str]]] = {
     float: (Real, "a number"),
     str: (str, "text"),
 }
-_HOOKS: Final = ("choose", "choose_batch", "order", "on_event", "__init__")
+_HOOKS: Final = ("choose", "choose_batch", "order", "on_event")
 """The methods that a user's policy may define, by how likely each is to be behind a wrong action."""
 
 _Check: TypeAlias = tuple[Any, Callable[[Any], bool], str]
@@ -54,8 +52,25 @@ def place_of_answer(policy: object, answer: object) -> str:
     frame = getattr(answer, "gi_frame", None)
     if frame is not None and not _is_libras(frame.f_globals.get("__name__")):
         return f"{frame.f_code.co_filename}:{frame.f_lineno}"
-    places = (place_of(getattr(policy, name, None)) for name in _HOOKS)
+    places = (place_of(getattr(policy, name, None)) for name in (*_HOOKS, *overrides_of(policy), "__init__"))
     return next(filter(None, places), "")
+
+
+def own_methods(policy: object) -> dict[str, Any]:
+    """Return the public functions that the user's classes of a policy define, by name."""
+    classes = [each for each in reversed(type(policy).__mro__) if not _is_libras(each.__module__)]
+    members = {name: member for each in classes for name, member in vars(each).items()}
+    return {name: each for name, each in members.items() if inspect.isfunction(each) and name[0] != "_"}
+
+
+def libras_base(policy: object) -> type[Any] | None:
+    """Return the class of Libra's that a user's policy extends, if any."""
+    return next((each for each in type(policy).__mro__[1:] if _is_libras(each.__module__)), None)
+
+
+def overrides_of(policy: object) -> list[str]:
+    """Return the names of the methods of that class which the user has replaced."""
+    return [name for name in own_methods(policy) if hasattr(libras_base(policy), name)]
 
 
 def check_action(policy: Any, answer: object, action: object) -> None:
@@ -87,31 +102,6 @@ def takes(function: Any, parameters: str) -> bool:
     except TypeError:
         return False
     return True
-
-
-def stall_hint(policies: Mapping[str, object], view: ClusterView) -> str:
-    """Name the user's policy that a stalled run waits for, and what it should do. policies: by role."""
-    for role, is_awaited, expected in (
-        (
-            "routing",
-            view.count(Place.READY),
-            "submit the ready turns, as Placement does if choose() names a replica",
-        ),
-        (
-            "training",
-            view.complete_groups,
-            "train on view.complete_groups, as TrainLoop does with choose_batch()",
-        ),
-        (
-            "admission",
-            view.backlog,
-            "start trajectories of view.backlog, as Admission does with those of order()",
-        ),
-    ):
-        if is_awaited and role in policies and is_users(policies[role]):
-            name, place = type(policies[role]).__name__, place_of_answer(policies[role], None)
-            return f"; {name} ({place}) must return actions that {expected}"
-    return ""
 
 
 def _is_libras(module: object) -> bool:

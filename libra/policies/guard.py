@@ -4,13 +4,10 @@ Views are the state's own objects, so under `debug` the guard compares them befo
 code. That takes time linear in the live state. Exception reports cost nothing until a policy raises.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from copy import copy
-from dataclasses import is_dataclass
-from difflib import get_close_matches
 from inspect import isdatadescriptor
 from operator import attrgetter
-from traceback import walk_tb
 from typing import Any, Final, NoReturn, TypeAlias, cast, get_args
 
 from libra.core._bookkeeping.entities import Group, Replica, Trainer, Trajectory
@@ -21,6 +18,7 @@ from libra.core.invariants import InvariantViolation
 from libra.core.state import ClusterState
 from libra.core.views import ClusterView
 from libra.policies._answers import WrongAnswer, place_of, place_of_answer
+from libra.policies._hints import error_hint
 from libra.system._usercode.classes import described
 
 _ACTIONS: tuple[type[Any], ...] = get_args(Action)
@@ -60,19 +58,7 @@ def _what_failed(error: BaseException, action: object, policy: object) -> str:
         place = place_of(getattr(policy, "on_event", policy))
         return f"{bad} ({place})" if place else bad
     text = described(error, type(policy).__module__, place_of_answer(policy, None))
-    return text + _attribute_hint(error, policy) if isinstance(error, AttributeError) else text
-
-
-def _attribute_hint(error: AttributeError, policy: object) -> str:
-    """Suggest a similar name, or what a subclass of one of Libra's policies owes its base."""
-    bases = [each for each in type(policy).__mro__[1:] if each.__module__.startswith("libra.policies.")]
-    *_, (frame, _) = walk_tb(error.__traceback__)
-    is_in_base = str(frame.f_globals.get("__name__")).startswith("libra.policies.")
-    if bases and is_in_base and (error.obj is policy or is_dataclass(error.obj)):
-        base = bases[0].__name__
-        return f"; a subclass of {base} must call super().__init__(config, rng), with a config that extends {base}'s"
-    similar = get_close_matches(error.name or "", dir(error.obj), n=1)
-    return f"; did you mean {similar[0]}?" if similar else ""
+    return text + error_hint(error, policy)
 
 
 def ignored_by(policy: object) -> frozenset[type]:
@@ -114,6 +100,9 @@ def _bad_answer(error: BaseException, action: object) -> str:
         return f"it did not return an iterable ({error}){mend}"
     if action is NOTHING_YET or isinstance(action, _ACTIONS):
         return ""
+    if isinstance(action, tuple | list | Generator):
+        series = repr(cast(object, action))[:80]
+        return f"it gave {series} as one action; pass on a series of actions with `yield from` or `return`"
     return f"it returned {repr(action)[:80]}, which is not an action{mend}"
 
 
@@ -183,7 +172,8 @@ class Guard:
     def _check(self, before: Shown, told: Event, event: Event) -> None:
         changes = _changes("view", before, shown(self._state))
         change = next(changes, None)
-        if change is None and told != event:
+        # From Python 3.13 on, an event that holds nan does not equal its copy.
+        if change is None and told != event and repr(told) != repr(event):
             change = f"the event from {told} to {event}"
         if change is not None:
             raise InvariantViolation(

@@ -75,9 +75,18 @@ def in_use(path: Path) -> Generator[None, None, None]:
 
 def is_in_use(path: Path) -> bool:
     """Whether any process is `in_use` of the file."""
-    file = os.open(path, os.O_RDONLY)
+    try:
+        file = os.open(
+            path, os.O_RDWR
+        )  # NFS gives an exclusive lock only on a file that is open for writing.
+    except OSError:  # It is a folder, or read-only.
+        file = os.open(path, os.O_RDONLY)
     try:
         return not _flock(file, fcntl.LOCK_EX)
+    except OSError as error:
+        if error.errno != errno.EBADF:
+            raise
+        return not _flock(file, fcntl.LOCK_SH)  # This sees at least those who hold it alone.
     finally:
         os.close(file)
 

@@ -12,8 +12,9 @@ from libra.config.policies._methods import method_settings
 from libra.config.policies.sections import kind_key, section_key
 from libra.config.resolve import hash_tree
 from libra.config.unchecked import value_at
+from libra.core._keywords import explains_keywords
 from libra.core._parts import option
-from libra.core.errors import UserError, worded_for_python
+from libra.core.errors import UserError
 from libra.policies.registry import Role
 from libra.system._usercode.edits import reload_edited
 from sim._benchmark import shipped
@@ -34,7 +35,7 @@ _SUPERSEDED: Final = (
 )
 
 
-@worded_for_python()
+@explains_keywords
 def benchmark(
     policy: Policy | None = None,
     *,

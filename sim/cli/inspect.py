@@ -11,6 +11,7 @@ from libra.cost.hardware import find_gpu, find_model, gpu_names, model_names
 from libra.cost.stamped import stamped_values
 from libra.policies.registry import BUILT_IN, ROUTER_ALIASES
 from libra.record._summary.metrics import METRICS
+from sim.cli._policy_list import DESCRIPTIONS
 from sim.cli.checking import check as check
 from sim.cli.examples import described_experiments
 from sim.fleet.replay import is_fleet
@@ -160,7 +161,7 @@ def _hardware() -> list[tuple[str, str]]:
 
 def _policies() -> list[tuple[str, str]]:
     rows = [
-        (f"{role}: {kind}", entry.summary + (" (simulator only)" if entry.is_simulated_only else ""))
+        (f"{role}: {kind}", DESCRIPTIONS[kind] + (" (simulator only)" if entry.is_simulated_only else ""))
         for (role, kind), entry in BUILT_IN.items()
     ]
     return [

@@ -89,6 +89,11 @@ def _put_arms(document: Document, args: argparse.Namespace) -> None:
     )
     if not (policies or admissions or planners or trainings or seeds is not None):
         return
+    for name in (*(policies or ()), *(admissions or ()), *(planners or ()), *(trainings or ())):
+        if "," in name and not Path(name.rpartition(":")[0]).is_file():
+            raise UserError(
+                f"{name}: names several arms; repeat the option for each, as in --policy A --policy B"
+            )
     planners = planners and [None if each == "none" else each for each in planners]
     put_sweep(
         document, policies, None, seeds, None, admissions=admissions, planners=planners, trainings=trainings

@@ -21,7 +21,7 @@ from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
 from libra.core.step import Step
-from libra.policies._answers import stall_hint
+from libra.policies._hints import misspelt_overrides, stall_hint
 from libra.policies.causal.history import CompletedTrajectory
 from libra.record.derived.replicas import ReplicaUsage
 from libra.record.evidence import GIVEN_FILE, RunEvidence
@@ -190,8 +190,8 @@ def _samples(resolved: Resolved, writer: RunWriter, driver: SimDriver) -> Sample
 
 
 def _idle(resolved: Resolved, driver: SimDriver) -> list[str]:
-    """Return a warning for each policy that says that it never acted."""
-    return [
+    """Return a warning for each policy that says that it never acted, and for each method that is never called."""
+    return [line for policy in driver.controller.policies for line in misspelt_overrides(policy)] + [
         f"{chosen.entry.kind} never acted, because {reason}"
         for chosen, policy in zip(resolved.policies.values(), driver.controller.policies, strict=False)
         if (reason := getattr(policy, "idle_because", ""))

@@ -30,6 +30,7 @@ from sim.sweeps._identity import (
     SAMPLES_TRACES,
     STAMPS,
     arm_name,
+    first_difference,
     other_code_warning,
     read_description,
 )
@@ -63,6 +64,7 @@ class _Change:
     leaving: Sequence[Path]
     returning: Sequence[Path]
     warning: str
+    difference: str = ""
 
 
 @contextmanager
@@ -139,7 +141,9 @@ def _change(
     updated = {key: value for key, value in described.items() if key not in newer}
     if adopted:
         updated[_ADOPTED] = adopted
-    return _Change(updated, sorted(shown - needed), sorted(needed - shown), warning)
+    return _Change(
+        updated, sorted(shown - needed), sorted(needed - shown), warning, first_difference(found, described)
+    )
 
 
 def _stored_cells(directory: Path, adopted: Mapping[str, str]) -> list[_Stored]:
@@ -196,7 +200,8 @@ def _apply(directory: Path, change: _Change) -> None:
         aside.mkdir(parents=True)
         for folder in change.leaving:
             folder.rename(aside / folder.name)
-        say([f"note: {len(change.leaving)} cells do not belong to this grid or code, and move to {aside}"])
+        changed = change.difference or "an input"
+        say([f"note: {changed} has changed, so {len(change.leaving)} cells move to {aside}"])
     atomic.write_file(directory / SWEEP_FILE, json.dumps(change.described, indent=2) + "\n")
     for folder in change.returning:
         folder.rename(directory / CELLS / folder.name)

@@ -185,6 +185,17 @@ def check_same_inputs(directory: Path, found: Mapping[str, Any], described: Mapp
         raise UserError(("holds the sweep of ", what), place=directory, fix=_BEGIN_ANEW)
 
 
+def first_difference(found: Mapping[str, Any], described: Mapping[str, Any]) -> str:
+    """Name a policy, file or setting in which two descriptions differ, or return an empty string."""
+    before, now = (Identity(**each.get("inputs", {})) for each in (found, described))
+    edited = (kind for kind, digest in now.policies.items() if before.policies.get(kind, digest) != digest)
+    return (
+        next(edited, "")
+        or _first_change(before.files, now.files)
+        or _first_change(before.settings, now.settings)
+    )
+
+
 def other_code_warning(directory: Path, edited: str, is_allowed: bool) -> str:
     """Return the warning that cells of other code are kept, or raise UserError. edited: a policy, if it is one."""
     other_code = f"{directory}: holds the sweep of another version of the code"

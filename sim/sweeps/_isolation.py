@@ -7,6 +7,7 @@ import random  # noqa: TID251
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from typing import Any
 
 import numpy as np
 
@@ -52,6 +53,12 @@ def isolated(cell: Cell) -> Iterator[Isolated]:
 
 def _own(resolved: Resolved) -> list[PolicyEntry]:
     return [chosen.entry for chosen in resolved.policies.values() if chosen.entry.is_own]
+
+
+def global_random_state() -> object:
+    """Return what changes when code draws from `random` or from numpy's global generator."""
+    state: Any = np.random.get_state()  # noqa: NPY002
+    return random.getstate(), state[1].tobytes(), state[2]
 
 
 @contextmanager

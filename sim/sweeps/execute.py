@@ -292,7 +292,8 @@ def _forget_failures(directory: Path, cells: Iterable[Cell]) -> None:
 
 def _is_foreign(path: Path) -> bool:
     """Whether a file is none of those that a sweep puts into its folder before `sweep.json`."""
-    return path.name != CELLS and not path.name.startswith(f".{SWEEP_FILE}.")
+    # NFS keeps a lock file that was removed while another process has it open, as `.nfsXXXX`.
+    return path.name != CELLS and not path.name.startswith((f".{SWEEP_FILE}.", ".nfs"))
 
 
 def _publish(part: Path, file: Path) -> None:

@@ -9,7 +9,7 @@ import pytest
 from IPython.core.interactiveshell import InteractiveShell
 
 import sim
-from libra.core.errors import PolicyError, UserError
+from libra.core.errors import PolicyError, ResultWarning, UserError
 from libra.core.invariants import InvariantViolation
 from tests.system.tiny import EXPERIMENT
 
@@ -71,7 +71,11 @@ def said(run, source, role="policy"):
         ),
         (CHOICE, '"x", 0', "choose() returned ('x', 0), but", "def choose"),
         (CHOICE, '99, "x"', "names an unknown replica", "def choose"),
-        (CHOICE, "None", "must return actions that submit the ready turns", "def choose"),
+        (CHOICE, "None", "choose(), which returned None for the waiting turns", "def choose"),
+        (CHOICE, "min(view.replicas, key=lambda each: each.num_turns)", "loop over their .values()", "min("),
+        (CHOICE, "setattr(trajectory, 'visits', 1)", "keep your own state on self", "setattr"),
+        ("on_event(event, view)", "on_event(view, event)", "placement.on_event(event, view)", "def on_event"),
+        (ANSWER, ANSWER.replace("return", "yield"), "with `yield from`", "def on_event"),
         (CHOICE, "view.least_turn()", "did you mean least_turns?", "least_turn()"),
         (ANSWER, "yield SetTimer('a', None, '')", "its at_s must be a number", "yield"),
         (ANSWER, "yield SetTimer('a', now - 1, '')", "set the timer for `now` or later", "yield"),
@@ -97,14 +101,16 @@ def test_a_mistake_in_a_router(run, right, wrong, message, place):
     [
         ("admission", "order(self, view, n): return list(view.backlog)", "order() returned 0 as an item"),
         ("admission", "order(self, view): return []", "order must take (self, view, num_groups)"),
-        ("admission", "order(self, view, n): return []", "start trajectories of view.backlog"),
-        ("admission", "__init__(self, config: AdmissionConfig, rng): pass", "must call super().__init__"),
+        ("admission", "order(self, view, n): return []", "must return StartTrajectory"),
+        ("admission", "__init__(self, config: AdmissionConfig, rng): pass", "call super().__init__"),
         (
             "training",
             "choose_batch(self, view): return list(view.complete_groups)",
             "choose_batch() returned [",
         ),
-        ("training", "choose_batch(self, view): pass", "train on view.complete_groups"),
+        ("training", "choose_batch(self, view): pass", "must return StartTrainStep"),
+        ("training", "load_weights(self, view): pass", "load_weights returned None"),
+        ("admission", "on_event(self, now, event, view): return ()", "must return FetchPrompts"),
     ],
 )
 def test_a_mistake_in_a_subclass(run, role, method, message):
@@ -112,6 +118,18 @@ def test_a_mistake_in_a_subclass(run, role, method, message):
     line, named = said(run, f"class Mine({base}):\n    def {method}\n", role)
     assert message in line
     assert method in named
+
+
+def test_mistakes_that_raise_nothing_are_warned_of(run):
+    with pytest.warns(ResultWarning, match=r"Mine.select_batch .*mine.py:9. is never called.* choose_batch"):
+        run("class Mine(TrainLoop):\n    def select_batch(self, view): return []\n", "training")
+    with pytest.warns(ResultWarning, match="drew from the global random generator"):
+        run("import random\n" + ROUTER.replace("view.least_turns()[0]", "random.randrange(2)"))
+
+
+def test_a_misspelt_keyword_is_named_with_the_right_one():
+    with pytest.raises(TypeError, match=r"training=: sweep.. has no such argument; did you mean trainings="):
+        sim.sweep(JOB, training=None)
 
 
 def test_a_reason_that_is_no_text_becomes_text(run):

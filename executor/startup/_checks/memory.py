@@ -7,10 +7,11 @@ from typing import Final, Literal, NamedTuple
 
 from executor.startup.plan import RunPlan
 from executor.trainer.spec import running_layout
+from libra.config._runnable.fp8 import as_served
 from libra.config.job._engines.kv_cache import CPU_KV_BYTES
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
-from libra.cost.hardware import GIB, Model
+from libra.cost.hardware import GIB, Model, find_gpu, kv_capacity_tokens
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.layout_search import working_layout
 from libra.cost.training.memory import footprint_of, state_bytes, train_memory
@@ -65,6 +66,27 @@ def trainer_fit(plan: RunPlan, gpu_gib: float = 0.0) -> Verdict:
     else:
         fix = _advice(plan, gpu_gib) or "no layout fits; add nodes, or shorten the context (MAX_MODEL_LEN)"
     raise UserError(f"{found} at {_layout(plan)} ({memory.parts()}); {fix}", key="trainer")
+
+
+def smaller_gpu_fit(plan: RunPlan, name: str, gpu_gib: float) -> list[Verdict]:
+    """Warn of GPUs with less memory than `hardware_config` says. Raises UserError if the job cannot fit them."""
+    experiment = plan.resolved.experiment
+    named = find_gpu(experiment.hardware_config)
+    # The trainer may have GPUs of another kind, which `trainer_fit` checks.
+    if gpu_gib >= _OTHER_GPU * min(named.memory_gib, experiment.trainer_pool.gpu.memory_gib):
+        return []
+    found = f"the job is sized for {named.name} with {named.memory_gib:g} GiB, but finds {name} with {gpu_gib:.1f}"
+    fix = "name the GPU in use there, and size the job for it"
+    if plan.memory.total_gib > gpu_gib:
+        problem = f"{found}, and a trainer rank needs about {plan.memory.total_gib:.1f}"
+        raise UserError(problem, key="hardware_config", fix=fix)
+    actual = replace(named, name=name, memory_gib=gpu_gib)
+    for tp in sorted({replica.tp for replica in plan.replicas}) if plan.installed else ():
+        try:
+            kv_capacity_tokens(actual, as_served(experiment.model, experiment), tp, plan.engine_memory_share)
+        except UserError as error:
+            raise UserError((f"{found}, and ", error.statement), key="hardware_config", fix=fix) from None
+    return [Verdict("hardware_config", "warning", f"{found}, so its predictions and plans are off; {fix}")]
 
 
 def check_host_memory(plan: RunPlan, node_id: NodeId, name: str, available_gib: float) -> None:

@@ -14,7 +14,7 @@ import shutil
 import tempfile
 import time
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Final, TypeAlias
@@ -34,6 +34,7 @@ from executor.startup._checks.memory import (
     check_host_memory,
     host_parts_gib,
     lendable_gpus,
+    smaller_gpu_fit,
     trainer_fit,
 )
 from executor.startup._checks.prompts import NUM_PROMPTS_LOOKED_AT as NUM_PROMPTS_LOOKED_AT
@@ -48,6 +49,7 @@ from executor.system.launchers._containers import uses_container
 from executor.system.launchers.agent import Agent
 from executor.system.launchers.base import Launcher, Node, Process, Program, last_words
 from executor.system.launchers.port_pool import check_host
+from executor.system.launchers.steps import is_withheld
 from executor.tasks._prompts.chat import ChatTokens, import_tokenizers_only
 from executor.tasks.environments._deadline import OverdueError, await_in_time
 from executor.tasks.environments._lifetime import close_environment as _close_environment
@@ -150,6 +152,13 @@ def check_settings(plan: RunPlan) -> list[Verdict]:
         *_check_concurrency(plan),
         *caches,
         *check_engine_settings(plan),
+        *(
+            Verdict(
+                "slurm.keep_env", "warning", f"{name} is not passed on, since it describes one step or rank"
+            )
+            for name in plan.slurm.keep_env
+            if is_withheld(name)
+        ),
     ]
 
 
@@ -392,7 +401,8 @@ def check_gpus(plan: RunPlan, facts: Facts) -> list[Verdict]:
             gpus.append(gpu)
     kinds = ", ".join(sorted({gpu["name"] for gpu in gpus}))
     smallest_gib = min(gpu["total_gib"] for gpu in gpus)
-    return [Verdict("GPUs", "ok", f"{len(gpus)} x {kinds}, all free"), trainer_fit(plan, smallest_gib)]
+    found = Verdict("GPUs", "ok", f"{len(gpus)} x {kinds}, all free")
+    return [found, trainer_fit(plan, smallest_gib), *smaller_gpu_fit(plan, kinds, smallest_gib)]
 
 
 async def check_kernels(plan: RunPlan, launcher: Launcher) -> list[Verdict]:
@@ -434,11 +444,12 @@ async def _probe_gpu(plan: RunPlan, node: Node, log_path: Path) -> str:
 
 
 async def check_collective(
-    plan: RunPlan, launcher: Launcher, num_gpus: Mapping[Node, int] | None = None
+    plan: RunPlan, launcher: Launcher, num_gpus: Mapping[Node, int] | None = None, out: Path | None = None
 ) -> Verdict:
     """An all-reduce with a rank on each GPU or node, in the trainer's interpreter, and its versions there.
 
     num_gpus: the nodes and how many GPUs of each take part; by default all that the run may use.
+    out: the run's folder, beside which the logs of a failure stay; by default they stay in a temporary folder.
     """
     counts = num_gpus or dict.fromkeys(launcher.nodes, _gpus_needed(plan))
     nodes, on_gpus = list(counts), plan.layout.on_gpus
@@ -452,12 +463,12 @@ async def check_collective(
     argv += map(str, (port, len(places), "nccl" if on_gpus else "gloo", timeout_s))
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(nodes[0].give_back, port)
-        logs = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        logs = stack.enter_context(_logs_kept_on_failure(out))
         ranks: list[Process] = []
         for rank, (node, local_rank) in enumerate(places):
             name = f"probe on {node.name}" + (f" GPU {local_rank}" if on_gpus else "")
             env = rank_environment(rank, local_rank, on_gpus)
-            ranks.append(await node.start(Program(name, argv, logs / str(rank), env, gpus[node])))
+            ranks.append(await node.start(Program(name, argv, logs / f"rank-{rank}.log", env, gpus[node])))
             stack.push_async_callback(ranks[-1].stop, 0.0)
         try:
             async with asyncio.timeout(timeout_s):
@@ -469,6 +480,24 @@ async def check_collective(
             ) from None
         said = [line for line in ranks[0].log_tail(1000).splitlines() if "all-reduce of" in line]
         return Verdict("collective", "ok", said[-1])
+
+
+@contextlib.contextmanager
+def _logs_kept_on_failure(out: Path | None) -> Generator[Path]:
+    """Yield a new folder. After a UserError it stays, and the error names it."""
+    parent = None if out is None else existing_parent(out.resolve().parent)
+    folder = Path(tempfile.mkdtemp(prefix="libra-check-logs-", dir=parent))
+    is_kept = False
+    try:
+        yield folder
+    except UserError as error:
+        is_kept = True
+        raise UserError(
+            error.statement, fix=(error.fix, " " if error.fix else "", f"(logs: {folder})")
+        ) from None
+    finally:
+        if not is_kept:
+            shutil.rmtree(folder, ignore_errors=True)
 
 
 async def _succeeds(rank: Process) -> None:

@@ -122,5 +122,7 @@ def thread_variables(count: int) -> dict[str, str]:
 def last_words(process: Process) -> str:
     """One line for a process that has ended: its name, its status and the last thing that it said."""
     lines = [line.strip() for line in process.log_tail().splitlines() if line.strip()]
+    # After a rank's traceback, torch warns of the process group that was left open.
+    lines = [line for line in lines if "destroy_process_group() was not called" not in line] or lines
     said = lines[-1] if lines else "it said nothing"
     return f"{process.name} ended with status {process.returncode}: {said} (log: {process.log_path})"

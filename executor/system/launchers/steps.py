@@ -43,7 +43,7 @@ KEPT: Final = (
         "MKL_*",
         "OPENBLAS_*",
     ),
-    *("APPTAINER*", "SINGULARITY*", "ENROOT_*"),
+    *("APPTAINER*", "SINGULARITY*", "ENROOT_*", "MELLANOX_*", "FLASHINFER_*"),
 )
 """Variables that steps inherit, beside those of `slurm.keep_env`."""
 _FOR_SRUN: Final = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTER_NAME", "SLURM_NETWORK")
@@ -53,6 +53,8 @@ _NEVER: Final = (
     *("RANK", "LOCAL_RANK", "GROUP_RANK", "NODE_RANK", "*WORLD_SIZE", "ROLE_*", "MASTER_*", "TORCHELASTIC_*"),
 )
 """They describe the driver's own step: srun would take them for options, and torch for its rank."""
+_FOR_CONTAINERS: Final = ("NVIDIA_VISIBLE_DEVICES", "MELLANOX_VISIBLE_DEVICES")
+"""Exceptions from these, since enroot's hooks give a container its GPUs and InfiniBand devices by them."""
 
 _IMMEDIATE_S: Final = 60
 _KILL_WAIT_S: Final = 10.0
@@ -62,15 +64,21 @@ _UNSEEN: Final = 137
 
 def step_environment(environ: Mapping[str, str], keep: Sequence[str]) -> dict[str, str]:
     """What steps get of the driver's environment. keep: `slurm.keep_env`."""
-
-    def among(name: str, patterns: Sequence[str]) -> bool:
-        return any(fnmatchcase(name, pattern) for pattern in patterns)
-
+    wanted = (*KEPT, *keep)
     return {
         name: value
         for name, value in environ.items()
-        if name in _FOR_SRUN or (among(name, (*KEPT, *keep)) and not among(name, _NEVER))
+        if name in _FOR_SRUN or (_is_among(name, wanted) and not is_withheld(name))
     }
+
+
+def is_withheld(name: str) -> bool:
+    """Whether steps never inherit a variable, even if `slurm.keep_env` names it."""
+    return _is_among(name, _NEVER) and name not in (*_FOR_SRUN, *_FOR_CONTAINERS)
+
+
+def _is_among(name: str, patterns: Sequence[str]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
 
 
 def srun_command(job_id: str, node: AllocatedNode, name: str) -> list[str]:

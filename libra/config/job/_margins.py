@@ -41,7 +41,7 @@ def describe_error(error: Mapping[str, Any], *, training: bool) -> str:
         "checked": "engines checked against published measurements",
         "unchecked": f"never checked for {error['unchecked']}",
     }[error["basis"]]
-    steps = f"{error['percent']:g} % in a training step and " if training else ""
+    steps = f"{error['percent']:g} % in a whole RL step and " if training else ""
     return f"expect errors of {steps}{error['engine_percent']:g} % in the engines ({basis})"
 
 

@@ -64,8 +64,9 @@ def plot_steps(
     moved = [_moves_of(run) for run in runs.values()]
     colours = _colours_of_reasons(moved)
     legend: _Legend = {
-        f"requests (a full row is {most:,.0f}; log scale)": Patch(color=_FILLS["replica"]),
+        f"requests (every row: 0 to {most:,.0f}, log scale)": Patch(color=_FILLS["replica"]),
         "awake and idle": Patch(color=_IDLE),
+        "starting, asleep or down": Patch(facecolor="white", edgecolor="#CCCCCC"),
     }
     for panel, (title, run), own_rows, own_moves in zip(axes, runs.items(), rows, moved, strict=True):
         _draw_rows(panel, own_rows, edges, most, legend)
@@ -153,6 +154,8 @@ def _draw_stragglers(ax: Axes, run: Run, rows: Sequence[Row], edges: Floats, leg
     legend["the trajectory that a step waited for"] = Line2D(
         [], [], color="black", marker="o", markersize=3.5
     )
+    if (until_s - turns["finished_s"]).max() > (edges[-1] - edges[0]) / 200:
+        legend["the same, on no replica"] = Line2D([], [], color="black", linewidth=0.8, linestyle=":")
     for end in ends.itertuples() if len(ends) <= _MOST_LABELLED else ():
         text = f"{end.output_tokens:,} tokens"
         ax.text(end.finished_s, end.height - 0.14, text, ha="right", va="bottom", fontsize=7, clip_on=True)

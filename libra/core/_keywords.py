@@ -1,0 +1,32 @@
+"""Explains a misspelt keyword argument of one of Libra's calls in one line."""
+
+from collections.abc import Callable
+from difflib import get_close_matches
+from functools import wraps
+from inspect import signature
+from typing import ParamSpec, TypeVar
+
+from libra.core.errors import UserError, worded_for_python
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class UnknownArgument(UserError, TypeError):
+    """A call got a keyword that it does not take. It is also the TypeError that Python would raise."""
+
+
+def explains_keywords(function: Callable[P, R]) -> Callable[P, R]:
+    """Make a function name the keyword that was probably meant, and word its errors as `worded_for_python` does."""
+    known = list(signature(function).parameters)
+
+    @wraps(function)
+    def checked(*args: P.args, **kwargs: P.kwargs) -> R:
+        for name in (each for each in kwargs if each not in known):
+            similar = get_close_matches(name, known, n=1)
+            fix = f"did you mean {similar[0]}=?" if similar else f"it takes {', '.join(known)}"
+            raise UnknownArgument(f"{name}=: {function.__name__}() has no such argument; {fix}")
+        with worded_for_python():
+            return function(*args, **kwargs)
+
+    return checked

@@ -1,0 +1,96 @@
+"""Suggests what the author of a policy may have meant, when it fails, stalls or never acts."""
+
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import is_dataclass
+from difflib import get_close_matches
+from traceback import walk_tb
+from typing import Final
+
+from libra.core._bookkeeping.entities import Group, Replica, Trajectory
+from libra.core.ids import Place
+from libra.core.views import ClusterView
+from libra.policies._answers import (
+    is_users,
+    libras_base,
+    overrides_of,
+    own_methods,
+    place_of,
+    place_of_answer,
+)
+from libra.policies.routing.placement import Placement
+
+_OF_A_VIEW: Final = re.compile(r"'(Trajectory|Group|Replica|Trainer|ClusterState)' object")
+
+
+def error_hint(error: BaseException, policy: object) -> str:
+    """Return a remark to append to what a policy raised, or an empty string."""
+    *_, (frame, _) = walk_tb(error.__traceback__)
+    base = libras_base(policy)
+    is_in_base = base is not None and str(frame.f_globals.get("__name__")).startswith("libra.policies.")
+    if is_in_base and isinstance(error, TypeError) and "'NoneType' object is not iterable" in str(error):
+        return f"; {' or '.join(overrides_of(policy)) or 'a method'} returned None, so return () for nothing"
+    if not isinstance(error, AttributeError):
+        return ""
+    if base is not None and is_in_base and (error.obj is policy or is_dataclass(error.obj)):
+        return f"; call super().__init__(config, rng), with a config that extends that of {base.__name__}"
+    if isinstance(error.obj, int) and any(
+        hasattr(each, error.name or "") for each in (Replica, Trajectory, Group)
+    ):
+        return "; the view's mappings have ids as keys, so loop over their .values()"
+    if similar := get_close_matches(error.name or "", dir(error.obj), n=1):
+        return f"; did you mean {similar[0]}?"
+    if _OF_A_VIEW.match(str(error)):
+        return "; the view is read-only and has only its documented fields, so keep your own state on self"
+    return ""
+
+
+def stall_hint(policies: Mapping[str, object], view: ClusterView) -> str:
+    """Name the user's policy that a stalled run waits for, and what it should do. policies: by role."""
+    for role, is_awaited, expected in (
+        ("routing", view.count(Place.READY), "SubmitTurn for the ready turns"),
+        (
+            "training",
+            view.complete_groups,
+            "StartTrainStep, as TrainLoop does once choose_batch() returns groups",
+        ),
+        ("admission", view.backlog, "StartTrajectory, as Admission does for the trajectories of order()"),
+        ("admission", not view.source_exhausted, "FetchPrompts too, which is among Admission's actions"),
+    ):
+        policy = policies.get(role)
+        if is_awaited and policy is not None and is_users(policy):
+            problem = _of_placement(policy) if role == "routing" else ""
+            return f"; {type(policy).__name__} {problem or f'must return {expected}'} ({_place(policy, problem)})"
+    return ""
+
+
+def misspelt_overrides(policy: object) -> Iterator[str]:
+    """For a subclass that overrides nothing, yield a warning for each method that nothing of it calls."""
+    base, methods = libras_base(policy), own_methods(policy)
+    if base is None or overrides_of(policy):
+        return
+    members = [member for each in type(policy).__mro__ for member in vars(each).values()]
+    called = {name for each in members for name in getattr(getattr(each, "__code__", None), "co_names", ())}
+    known = [name for name in dir(base) if name[0] != "_" and callable(getattr(base, name))]
+    for name in sorted(methods.keys() - called - {"state_dict", "load_state_dict"}):
+        yield (
+            f"{type(policy).__name__}.{name} ({place_of(methods[name])}) is never called, because {base.__name__} "
+            f"has no such method; it has {', '.join(known)}"
+        )
+
+
+def _of_placement(policy: object) -> str:
+    """Say what is wrong with a router that has a `choose`, or return an empty string."""
+    placements = [each for each in getattr(policy, "__dict__", {}).values() if isinstance(each, Placement)]
+    if any(map(len, placements)):
+        return "must return a replica from choose(), which returned None for the waiting turns"
+    if placements:
+        return "must return the actions of placement.on_event(event, view) for every event"
+    if hasattr(policy, "choose"):
+        return "must keep one Placement, made in __init__, and return its actions"
+    return ""
+
+
+def _place(policy: object, problem: str) -> str:
+    on_event = place_of(getattr(policy, "on_event", None))
+    return on_event if on_event and "choose()" not in problem else place_of_answer(policy, None)
