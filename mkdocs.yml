@@ -31,6 +31,8 @@ plugins:
   - search
   - redirects: # the addresses of earlier versions
       redirect_maps:
+        repository/notebooks/04_cmlfq_and_mixed_tp.md: repository/notebooks/04_mechanisms.md
+        repository/notebooks/06_shared_pool.md: repository/notebooks/04_mechanisms.md
         advise.md: how-to/advice.md
         agents.md: how-to/agents.md
         api.md: reference/api.md
@@ -102,9 +104,8 @@ nav:
       - repository/notebooks/01_first_sweep.md
       - repository/notebooks/02_own_policy.md
       - repository/notebooks/03_own_planner.md
-      - repository/notebooks/04_cmlfq_and_mixed_tp.md
+      - repository/notebooks/04_mechanisms.md
       - repository/notebooks/05_calibrate_and_validate.md
-      - repository/notebooks/06_shared_pool.md
   - Develop:
       - repository/CONTRIBUTING.md
       - repository/ARCHITECTURE.md

@@ -155,7 +155,9 @@ def _engines(hosted: HostedJob, costs: Document) -> Document:
 
 def _with_policy(document: Document, settings: Settings) -> Document:
     apply_overrides(document, deepcopy(_ROUTING_ONLY), "verl's settings")
-    put_policies(document, {"routing": settings.policy}, settings.config)
+    # As a pair, a name stands for a router alone, and not for a whole method, which verl could not run.
+    router = None if settings.policy is None else (settings.policy, None)
+    put_policies(document, {"routing": router}, settings.config)
     if entries := own_policies(document):
         captured = CapturedPolicies(entries)
         check_can_travel(captured.snapshot)

@@ -30,7 +30,7 @@ Entry = dict[str, Any]
 def trace(tables: Tables, events: Frame, actions: Frame | None = None) -> dict[str, Any]:
     """The trace object of a run.
 
-    `events` and `actions` are the wide tables. Without `actions`, the trace has no decisions and no moves.
+    `events` and `actions` are the wide tables. Without `actions`, it has only the trainer and the replicas.
     """
     return json.loads(trace_json(tables, events, actions))
 
@@ -43,18 +43,24 @@ def write_trace(tables: Tables, events: Frame, path: Path, actions: Frame | None
 def trace_json(tables: Tables, events: Frame, actions: Frame | None = None) -> str:
     """Return `trace` as JSON."""
     parts = [*_names(tables.replicas), *_trainer(tables, events), *_replicas(tables.turns, events)]
-    parts += [*_turns(tables, actions), *_tools(tables.turns), *_groups(tables.trajectories)]
+    parts += _turns(tables, actions)
     if actions is not None:
+        parts += _processes({_GROUPS_PID: "groups", _TOOLS_PID: "tools", _DECISIONS_PID: "decisions"})
+        parts += [*_tools(tables.turns), *_groups(tables.trajectories)]
         parts += [*_decisions(actions), *_moves(moves(actions))]
     return as_json(parts)
 
 
 def _names(replicas: Frame) -> Iterator[Entries]:
-    names = {TRAINER_PID: "trainer", _GROUPS_PID: "groups", _TOOLS_PID: "tools", _DECISIONS_PID: "decisions"}
+    names = {TRAINER_PID: "trainer"}
     for row in replicas.itertuples():
         names[FIRST_REPLICA_PID + row.replica_id] = (
             f"replica {row.replica_id} (TP {row.tp}, node {row.node_id})"
         )
+    return _processes(names)
+
+
+def _processes(names: dict[int, str]) -> Iterator[Entries]:
     pids, at_s = list(names), np.zeros(len(names))
     yield entries("M", at_s, pd.DataFrame({"name": names.values()}), name="process_name", pid=pids, tid=0)
     yield entries("M", at_s, pd.DataFrame({"sort_index": pids}), name="process_sort_index", pid=pids, tid=0)

@@ -161,7 +161,10 @@ def _hardware() -> list[tuple[str, str]]:
 
 def _policies() -> list[tuple[str, str]]:
     rows = [
-        (f"{role}: {kind}", DESCRIPTIONS[kind] + (" (simulator only)" if entry.is_simulated_only else ""))
+        (
+            f"{role}: {kind}",
+            DESCRIPTIONS.get(kind, entry.summary) + (" (simulator only)" if entry.is_simulated_only else ""),
+        )
         for (role, kind), entry in BUILT_IN.items()
     ]
     return [

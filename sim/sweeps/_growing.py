@@ -201,7 +201,7 @@ def _apply(directory: Path, change: _Change) -> None:
         for folder in change.leaving:
             folder.rename(aside / folder.name)
         changed = change.difference or "an input"
-        say([f"note: {changed} has changed, so {len(change.leaving)} cells move to {aside}"])
+        say([f"note: {changed} has changed, so {len(change.leaving)} of the cells go to {aside}"])
     atomic.write_file(directory / SWEEP_FILE, json.dumps(change.described, indent=2) + "\n")
     for folder in change.returning:
         folder.rename(directory / CELLS / folder.name)

@@ -188,12 +188,10 @@ def check_same_inputs(directory: Path, found: Mapping[str, Any], described: Mapp
 def first_difference(found: Mapping[str, Any], described: Mapping[str, Any]) -> str:
     """Name a policy, file or setting in which two descriptions differ, or return an empty string."""
     before, now = (Identity(**each.get("inputs", {})) for each in (found, described))
-    edited = (kind for kind, digest in now.policies.items() if before.policies.get(kind, digest) != digest)
-    return (
-        next(edited, "")
-        or _first_change(before.files, now.files)
-        or _first_change(before.settings, now.settings)
-    )
+    # A path that only one of them has may be the same file in a project that has moved.
+    known, present = {**before.policies, **before.files}, {**now.policies, **now.files}
+    edited = (name for name, digest in present.items() if known.get(name, digest) != digest)
+    return next(edited, "") or _first_change(before.settings, now.settings)
 
 
 def other_code_warning(directory: Path, edited: str, is_allowed: bool) -> str:

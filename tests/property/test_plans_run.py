@@ -85,6 +85,8 @@ def test_the_written_file_is_priced_as_the_winner_and_runs_from_anywhere(tmp_pat
     base.write_text(f"base_config: {ROOT / 'configs/search_r1_cmlfq_qwen3_14b.yaml'}\nseed: 1\n")
     source.write_text(
         "base_config: base.yaml\ndescription: '1e6'\ntotal_steps: 2\n"
+        "heterogeneous_rollout: {instances: [{tp: 2, count: 4}]}\n"
+        "cost: {rollout: {api_server_per_token_s: 1.0e-5}}\n"  # Engines that are started by hand have a slower route.
         "global_resource_planner: {initial_allocation_strategy: grp, fixed_train_gpus: 16}\n"
         "workload: {environment: {data_path: data/questions.jsonl}}\n"
         "executor: {model_path: Qwen3-14B, trainer: {train_tp_size: 4, micro_batch_size: 2}}\n"

@@ -1,6 +1,7 @@
 """The planning policy of runs, told how many replicas to borrow, in a world whose actions the test ends."""
 
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 
 from libra.controller import Controller
 from libra.core import actions as act
@@ -40,6 +41,7 @@ class Told:
     wants: int = 0
     planned_train_gpus: int = 0
     in_last_steps: bool = False
+    problem = SimpleNamespace(cycle=SimpleNamespace(num_steps=1))  # Each step has a batch of its own.
 
     def signal(self, step, pool, sizes, pressure, view, *, settled):
         ready = [r for r in view.replicas.values() if r.status is ReplicaStatus.READY]

@@ -204,7 +204,7 @@ MISTAKES = {
         "engine.scheduling_policy: load_balance gives every turn the same priority; use fcfs, or a router",
     ),
     "bucket without replicas": (
-        {f"{ROUTER}.scheduler_type": "cmlfq"},
+        {f"{ROUTER}.scheduler_type": "cmlfq", f"{ROUTER}.cmlfq_buckets_follow_plan": False},
         "tiny.yaml:17: heterogeneous_rollout.scheduling.cmlfq_buckets: ",
         "bucket long has tp 4, 8, and there are replicas of tp 2 only; fix its tp, or add an instance to",
     ),

@@ -111,11 +111,6 @@ OUT = {
         "holds no manifest.json, so --fresh does not remove",
     ),
     "fresh run over a file": (["run", "--fresh"], "turns.csv", "holds no manifest.json"),
-    "sweep of another experiment": (
-        ["sweep", "--set", "seed=5"],
-        "sweep",
-        "another experiment (seed differs); give another --out",
-    ),
     "sweep into a run": (["sweep"], "run", "is not empty and holds no sweep; give another --out"),
     "sweep over a file": (["sweep"], "turns.csv", "is not empty and holds no sweep; give another --out"),
     "sweep below a file": (["sweep"], "turns.csv/x", "cannot be written (Not a directory)"),
@@ -164,8 +159,7 @@ def test_an_out_without_permission(refused, tmp_path, verb):
 def test_a_sweep_made_by_other_code_is_not_continued(refused, copied):
     for path in (copied / "sweep" / "cells").glob("*/manifest.json"):
         path.write_text(json.dumps(json.loads(path.read_bytes()) | {"code_hash": "0"}), encoding="utf-8")
-    shutil.rmtree(next((copied / "sweep" / "cells").glob("[!.]*")))
-    assert refused("sweep", "tiny.yaml", "--out", "sweep", "--no-report") == (
+    assert refused("sweep", "tiny.yaml", "--out", "sweep", "--no-report", "--seeds", "2") == (
         "sweep: holds the sweep of another version of the code; add --allow-code-change to keep its cells and run "
         "the rest, give another --out, or --fresh, which deletes its finished cells"
     )

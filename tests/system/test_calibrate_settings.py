@@ -132,6 +132,7 @@ CASES = {
     "dynamic sampling": {"policies.training.dynamic_sampling": True},
     "surplus": ASYNC | {"policies.admission": {"kind": "over_provision", "surplus": "drop"}},
     "requeued groups": {"policies.admission.kind": "libra.methods.rollpacker:RollPacker"},
+    "a seed for the policies": {"policies.seed": 1},
     "no sync": {"cost.sync.mode": "none"},
     "several turns": {
         "workload": {"kind": "preset", "preset": "search_r1", "max_context_tokens": 8000},

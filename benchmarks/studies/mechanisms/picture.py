@@ -6,6 +6,7 @@ from typing import Any, Final
 import pandas as pd
 from matplotlib.figure import Figure
 
+from libra.record.results._plots.style import new_chart, styled
 from sim.results.stats import difference_of_pairs
 
 _COLUMNS: Final = 3
@@ -25,12 +26,13 @@ def ratios(table: pd.DataFrame) -> pd.DataFrame:
     return pd.DataFrame(found, columns=["job", "setup", "ratio", "low", "high"])
 
 
+@styled
 def draw(table: pd.DataFrame) -> Figure:
     """Return a panel for each job, on one scale."""
     jobs = list(ratios(table).groupby("job", sort=False))
     num_columns = min(_COLUMNS, len(jobs))
     num_rows = ceil(len(jobs) / num_columns)
-    figure = Figure(figsize=(4.2 * num_columns, 2.6 * num_rows), layout="constrained")
+    figure = new_chart(4.2 * num_columns, 2.6 * num_rows)
     axes = figure.subplots(num_rows, num_columns, sharex=True, squeeze=False).ravel()
     for ax, (job, rows) in zip(axes, jobs, strict=False):
         baseline = table.loc[table["job"] == job, "setup"].iloc[0]

@@ -20,9 +20,8 @@ _MECHANISMS: Final[dict[str, dict[str, Any]]] = {
     "speculation": {f"{_ENGINE}.speculation.enabled": True},
     "group_drafts": {f"{_ENGINE}.speculation.enabled": True, f"{_ENGINE}.speculation.group_drafts": True},
     "fp8": {f"{_ENGINE}.quantization": "fp8", f"{_ENGINE}.kv_cache_dtype": "fp8"},
-    "kv_aware": {"policies.admission": {"kind": "kv_aware"}},
 }
-"""What a search may add to a setup, besides routers and the pool."""
+"""What a search may add to a setup, besides policies and the pool."""
 
 
 def methods_in(path: Path) -> dict[str, dict[str, Any]]:

@@ -20,7 +20,7 @@ from typing import Any, Final
 from libra.system._usercode.shadowing import PACKAGES
 from libra.system._usercode.sources import is_users_file
 
-_NO_INPUTS: Final = ("/proc", "/sys", "/dev", "/etc", "/usr/share", "/usr/lib")
+_NO_INPUTS: Final = ("/proc", "/sys", "/dev", "/etc", "/usr/share", "/usr/lib", f"{sys.base_prefix}/share")
 _CODE: Final = (".egg-info", ".dist-info", ".compiled")
 _LOADERS: Final = frozenset({"_find_and_load", "updatecache"})
 """The functions of Python that read source for an import, and for a traceback or `inspect`."""

@@ -154,8 +154,8 @@ def test_a_finished_sweep_is_completed_and_keeps_other_code_only_if_allowed(tmp_
             QUICKSTART, {"pin": Pin}, seeds=1, set=GRID, out=out, record="summary", allow_code_change=True
         )
     assert {path: path.stat().st_mtime_ns for path in out.rglob("manifest.json")} == written
-    edited = sim.sweep(QUICKSTART, {"pin": Pin}, seeds=1, set=GRID, out=out, record="summary")
-    assert edited.run().record.policies != first.run().record.policies
+    with pytest.raises(UserError, match="stalled"):  # The edit runs, and it breaks the policy.
+        sim.sweep(QUICKSTART, {"pin": Pin}, seeds=1, set=GRID, out=out, record="summary")
 
 
 def test_two_classes_of_one_name_are_not_compared_with_each_other():

@@ -40,7 +40,7 @@ global_resource_planner: allocation_granularity_gpus allowed_rollout_tp allowed_
   runtime_prewarm_no_spare_fallback_strategy runtime_queue_pressure_threshold runtime_reconfigure_training
   runtime_rejected_rollout_delta_threshold runtime_replan_cooldown_steps runtime_rollout_reconfigure_strategy
   runtime_rollout_train_imbalance_threshold runtime_training_pool_plan_only runtime_training_pool_target_gpus
-  warmup_steps
+  length_trend plain_gain_ratio spread_after_change warmup_steps
 heterogeneous_rollout: enabled instances max_model_len
 heterogeneous_rollout.engine: block_size enable_prefix_caching enforce_eager keep_prefix_cache_on_load kv_transfer
   kv_watermark_fraction max_num_batched_tokens num_gpu_blocks_override num_redundant_experts scheduling_policy
@@ -49,7 +49,7 @@ heterogeneous_rollout.scheduling: backlog_power care cmlfq_ageing_s cmlfq_bucket
   cmlfq_cost_use_unfinished cmlfq_default_bucket cmlfq_level_tokens cmlfq_min_support cmlfq_payload_large_chars
   cmlfq_payload_large_tokens cmlfq_payload_small_chars cmlfq_payload_small_tokens cmlfq_rebuild_interval
   cmlfq_spill_ratio cmlfq_tree_path cmlfq_use_outcome cmlfq_use_payload cmlfq_use_prompt_id cmlfq_use_tool
-  cmlfq_count_tool_tokens cmlfq_predict_start la_mlfq_rule rotate_ties
+  cmlfq_buckets_follow_plan cmlfq_count_tool_tokens cmlfq_predict_start la_mlfq_rule rotate_ties
   cmlfq_use_turn cmlfq_warm_start_tree enable_fallback id_turn_buckets la_mlfq_buckets la_mlfq_history_ttl
   la_mlfq_migration_threshold la_mlfq_scout_timeout_s length_thresholds.long length_thresholds.medium
   length_thresholds.short load_balance_strategy max_queue_length min_gain order power rebalance_ratio reroute
@@ -57,6 +57,7 @@ heterogeneous_rollout.scheduling: backlog_power care cmlfq_ageing_s cmlfq_bucket
   routing_rules.long.preferred_tp routing_rules.medium.fallback_tp routing_rules.medium.preferred_tp
   routing_rules.short.fallback_tp routing_rules.short.preferred_tp rule scheduler_type sticky turn_min_gain turn_moves
   weights
+policies: seed
 policies.admission: beyond_last_step kept_groups kind kv_budget_fraction over_provision_factor prefetch_trajectories surplus
   tail_quantile
 policies.planning: kind
