@@ -18,6 +18,7 @@ from executor.runtime.store.run_state import Exit, RunState
 from libra.core.errors import UserError, worded_for_python
 from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
 from libra.record.reader import Run
+from libra.record.results._arguments import folder_of
 from libra.record.results._attempts import attempts_of
 from libra.record.results.run import RecordedRun
 from libra.system._usercode.shadowing import module_command
@@ -118,7 +119,7 @@ class TrainedRun(RecordedRun):
 
     def report(self, out: str | Path | None = None) -> Path:
         """Write `report.html` into `out`, by default the run's folder, and return its path. Raises UserError."""
-        target = self.folder if out is None else Path(out)
+        target = self.folder if out is None else folder_of("out", out)
         # The report is the simulator's, which the executor does not import.
         command = [*module_command(sys.executable, "sim"), "report", str(self.folder), "--out", str(target)]
         ended = subprocess.run(command, capture_output=True, text=True, check=False)

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from math import nan
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, cast
 
 import numpy as np
 import pandas as pd
@@ -15,6 +15,7 @@ from matplotlib.figure import Figure
 from libra.core.errors import UserError
 from libra.record.frames import Frame
 from libra.record.reader import Run
+from libra.record.results._arguments import refuse
 from libra.record.results._plots.steps import plot_steps
 from sim._benchmark import text
 from sim._benchmark.plot import plot_ratios
@@ -308,9 +309,12 @@ class BenchmarkResult:
         By default, these are your method and `sync`, in the first scenario.
         """
         scenario = self._scenarios[0] if scenario is None else scenario
-        if scenario not in self._scenarios:
-            raise UserError(f"{scenario}: is not in this table; it has {', '.join(self._scenarios)}")
-        methods = [self._method(against), self._method(method or self._featured(scenario))]
+        if not isinstance(cast(object, scenario), str) or scenario not in self._scenarios:
+            refuse("scenario", scenario, f"give one of {', '.join(self._scenarios)}")
+        methods = [
+            self._method(against),
+            self._method(self._featured(scenario) if method is None else method),
+        ]
         return plot_steps(self._records(methods, scenario), window_s=window_s, ax=ax)
 
     def report(self, out: str | Path | None = None) -> Path:
@@ -318,6 +322,7 @@ class BenchmarkResult:
 
         It explains your method, or else the fastest, against `sync` in each scenario.
         """
+        folder = report_folder(out, self.directory, "benchmark")
         files = {"tables/benchmark.csv": csv_bytes(self.frame)}
         caption = "Each method's throughput over that of the best synchronous setup."
         sections = [render(Picture("benchmark", caption, self.plot()), files), self._repr_html_()]
@@ -327,9 +332,7 @@ class BenchmarkResult:
             ]
             parts = explanation(self._records(methods, scenario), files, f"_{scenario}")
             sections.append(page.section(f"Steps in {scenario}", *parts))
-        return write_page(
-            report_folder(out, self.directory, "benchmark"), page.page("Benchmark", sections), files
-        )
+        return write_page(folder, page.page("Benchmark", sections), files)
 
     def _featured(self, scenario: str) -> str:
         return self.entry or _highest(self.frame).get(scenario, BASELINE)

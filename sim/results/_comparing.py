@@ -50,10 +50,11 @@ class Comparison(pd.DataFrame):
         """Write `report.html` into `out`, by default `runs/comparison-report`, and return its path."""
         from sim.results.report import _parts, page  # The report imports this module.
 
+        folder = report_folder(out, None, "comparison")
         files: dict[str, bytes] = {}
         sections = [self._repr_html_(), page.section("Steps", *_parts.explanation(self._runs, files))]
         html = page.page(" and ".join(map(str, self._runs)), sections)
-        return _parts.write_page(report_folder(out, None, "comparison"), html, files)
+        return _parts.write_page(folder, html, files)
 
     def details(self) -> str:
         """Every metric as text."""

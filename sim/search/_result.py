@@ -64,6 +64,7 @@ class SearchResult:
 
     def report(self, out: str | Path | None = None) -> Path:
         """Write `report.html` into `out`, by default the search's folder, and return its path."""
+        folder = report_folder(out, self.directory, "search")
         rates = self.ranking["tokens_per_s"].items()
         rows = [[setup, *(f"{rate:,.0f}" for rate in own), *[""] * (3 - len(own))] for setup, own in rates]
         table = markup(["setup", "round 1", "round 2", "round 3"], rows, caption="Trained tokens/s")
@@ -75,7 +76,7 @@ class SearchResult:
             page.section("Setups", page.scroll(table)),
         ]
         html = page.page(self.directory.absolute().name, sections)
-        return write_page(report_folder(out, self.directory, "search"), html, files)
+        return write_page(folder, html, files)
 
     def _answer(self) -> list[str]:
         """The files of earlier releases have only the verdict."""

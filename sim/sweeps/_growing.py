@@ -20,7 +20,7 @@ from libra.core.errors import UserError
 from libra.record.directory import read_json
 from libra.record.own_files import remove, report_files
 from libra.system import atomic
-from libra.system._usercode.reads import digest_of
+from libra.system._usercode.reads import digest_of, is_input
 from libra.system.locks import is_in_use, wait_until_free
 from sim.runner.locks import BusyError, only_writer, wait_for_writer
 from sim.sweeps._adopting import adopted_stamps
@@ -157,7 +157,7 @@ def _stored_cells(directory: Path, adopted: Mapping[str, str]) -> list[_Stored]:
         place: dict[str, Any] = manifest.get("cell") or {}
         files: dict[str, str] = read_json(folder / "host.json").get("files", {})
         stamp = place.get("stamp") or adopted.get(folder.name, "")
-        has_same_files = all(digest(path) == before for path, before in files.items())
+        has_same_files = all(digest(path) == before for path, before in files.items() if is_input(path))
         stored.append(_Stored(folder, stamp, manifest.get("code_hash", ""), has_same_files))
     return stored
 

@@ -22,7 +22,7 @@ from libra.core._parts import ANOTHER_OUT, FRESH, option
 from libra.core.errors import Text, UserError
 from libra.record.directory import read_json
 from libra.record.versions import VERSION_KEY, stored_version
-from libra.system._usercode.reads import Reads, digest_of, watching_reads
+from libra.system._usercode.reads import Reads, digest_of, is_input, watching_reads
 from sim.sweeps._choices import CHOSEN
 from sim.sweeps._choices import without_site as without_site  # released under this module
 from sim.sweeps.config import CELLS, SWEEP_FILE, SWEEP_VERSION
@@ -228,7 +228,7 @@ def _changed_further_file(directory: Path) -> str:
     hosts = sorted((directory / CELLS).glob("[!.]*/host.json"))
     recorded = dict.fromkeys(entry for host in hosts for entry in read_json(host).get("files", {}).items())
     for path, digest in recorded:
-        if digest_of(path) != digest:
+        if is_input(path) and digest_of(path) != digest:
             return path
     return ""
 

@@ -173,10 +173,6 @@ def test_a_released_folder_grows(release, archive, name, tmp_path, simulated, re
     options = ["--record", "summary"] if name == "table" else []
     command = ["sweep", f"{name}.yaml", "--out", name, "--jobs", "1", "--no-report", *options]
     (cell,) = Path(name, "cells").iterdir()
-    host = json.loads((cell / "host.json").read_bytes())
-    (cell / "host.json").write_text(
-        json.dumps(host | {"files": {}})
-    )  # It names files of the Python that wrote it.
     before = files_below(cell)
     assert "another experiment" in refused(*command, "--set", "total_steps=1")
     experiment = yaml.safe_load(Path(f"{name}.yaml").read_text())

@@ -70,7 +70,8 @@ def wrong_calls(result):
         right = {key: RIGHT[key] for key in required if key in RIGHT}
         for each in parameters:
             if each.annotation is not bool:  # Any value is true or false.
-                yield from ((method, right | {each.name: value}) for value in WRONG)
+                values = WRONG[1:] if each.name == "out" else WRONG  # Any text names a folder.
+                yield from ((method, right | {each.name: value}) for value in values)
 
 
 def assert_refuses_all(result, least):
@@ -93,7 +94,8 @@ def test_every_method_of_the_other_results_refuses_wrong_arguments(tmp_path):
         "sync", Scenario("tiny", 0, 100, {}, (0, 1)), False, "finished", runs=pd.DataFrame([metrics()])
     )
     assert_refuses_all(BenchmarkResult([outcome], "", tmp_path), 1)
-    assert_refuses_all(object.__new__(SearchResult), 0)
+    (tmp_path / "search.json").write_text('{"ranking": [{"setup": "a"}], "confirmation": {}}')
+    assert_refuses_all(SearchResult(tmp_path), 2)
     fake_run.run_fake(tmp_path)
     assert_refuses_all(executor.reopen(tmp_path / "run"), 2)
     with pytest.raises(UserError, match="folder=3: give a folder"):

@@ -20,7 +20,7 @@ from typing import Any, Final
 from libra.system._usercode.shadowing import PACKAGES
 from libra.system._usercode.sources import is_users_file
 
-_NO_INPUTS: Final = ("/proc", "/sys", "/dev", "/etc", "/usr/share", "/usr/lib", f"{sys.base_prefix}/share")
+_NO_INPUTS: Final = ("/proc", "/sys", "/dev", "/etc", "/usr/share", "/usr/lib")
 _CODE: Final = (".egg-info", ".dist-info", ".compiled")
 _LOADERS: Final = frozenset({"_find_and_load", "updatecache"})
 """The functions of Python that read source for an import, and for a traceback or `inspect`."""
@@ -42,7 +42,7 @@ class Reads:
         return [
             path
             for path, stamp in self.opened.items()
-            if (stamp or not os.path.lexists(path)) and path not in self.written and _is_input(path)
+            if (stamp or not os.path.lexists(path)) and path not in self.written and is_input(path)
         ]
 
     def has_changed(self, path: str) -> bool:
@@ -123,8 +123,10 @@ def _stamp(path: str) -> _Stamp | None:
     return status.st_size, status.st_mtime_ns, status.st_ctime_ns, status.st_ino
 
 
-def _is_input(path: str) -> bool:
+def is_input(path: str) -> bool:
+    """Return whether a file is the user's, and not one of Python, of a package or of the system."""
     file = Path(path)
     is_code = any(part.endswith(_CODE) for part in file.parts)
     is_system = any(map(file.is_relative_to, _NO_INPUTS)) and not file.is_relative_to("/dev/shm")
+    is_system = is_system or "zoneinfo" in file.parts  # conda keeps the time zones beside its Python.
     return not is_code and not is_system and is_users_file(path)

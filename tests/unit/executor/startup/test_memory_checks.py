@@ -15,6 +15,7 @@ from tests.support.full_size import ROOT, slurm_plan, write_full_model
 SECTION_7 = manual.R2E_FIXED.block.exports
 COMMANDS = (["check", "--launcher", "slurm"], ["submit", "--dry-run"])
 HOST = "slurm.options=[--mem=1000G]"
+TWO_NODES = {"TRAIN_GPUS": "16"}
 
 
 @pytest.fixture
@@ -47,13 +48,14 @@ def command(tmp_path, monkeypatch, capsys):
     [
         (manual.R2E_FIXED, "Qwen3-14B", SECTION_7, "TP 4 x PP 1 x DP 2"),
         (manual.R2E_FIXED, "Qwen3-30B-A3B", SECTION_7, "TP 4 x PP 1 x EP 4 x DP 2"),
-        (manual.R2E_FIXED, "Qwen3-30B-A3B", {}, "TP 1 x PP 1 x EP 8 x DP 16"),
-        (manual.R2E_FIXED, "Qwen3-30B-A3B", manual.blocks("3.")[0].exports, "TP 1 x PP 1 x EP 8 x DP 16"),
+        (manual.R2E_FIXED, "Qwen3-30B-A3B", TWO_NODES, "TP 1 x PP 1 x EP 8 x DP 16"),
+        (manual.R2E_FIXED, "Qwen3-30B-A3B", {}, "TP 4 x PP 2 x EP 4 x DP 1"),
+        (manual.R2E_FIXED, "Qwen3-30B-A3B", manual.blocks("3.")[0].exports, "TP 4 x PP 2 x EP 4 x DP 1"),
         (manual.R2E_SWAP, "Qwen3-14B", manual.R2E_SWAP.block.exports, "TP 4 x PP 1 x DP 2"),
         (manual.R2E_SWAP, "Qwen3-30B-A3B", manual.R2E_SWAP.block.exports, "TP 4 x PP 1 x EP 4 x DP 2"),
-        (manual.SEARCH_R1, "Qwen3-14B", {}, "TP 4 x PP 1 x DP 4"),
-        (manual.SEARCH_R1, "Qwen3-14B", {"TRAIN_CP_SIZE": "2"}, "TP 4 x PP 1 x CP 2 x DP 2"),
-        (manual.DAPO_MATH, "Qwen3-4B", {}, "TP 4 x PP 1 x DP 4"),
+        (manual.SEARCH_R1, "Qwen3-14B", {}, "TP 4 x PP 1 x DP 2"),
+        (manual.SEARCH_R1, "Qwen3-14B", TWO_NODES | {"TRAIN_CP_SIZE": "2"}, "TP 4 x PP 1 x CP 2 x DP 2"),
+        (manual.DAPO_MATH, "Qwen3-4B", {}, "TP 4 x PP 1 x DP 1"),
     ],
 )
 def test_check_accepts_the_manuals_jobs_on_24_a800(command, job, model, variables, layout):
@@ -92,20 +94,20 @@ def test_check_accepts_the_manuals_jobs_on_24_a800(command, job, model, variable
     ],
 )
 def test_a_refusal_has_the_numbers_and_a_layout_that_works(command, verb, model, sets, numbers):
-    status, said = command(verb, manual.R2E_FIXED, model, {}, *sets)
+    status, said = command(verb, manual.R2E_FIXED, model, TWO_NODES, *sets)
     (error,) = [line for line in said.splitlines() if line.startswith("error")]
     assert status == 2
     assert re.search(numbers, error), error
     advice = re.search(r"works, with [\d.]+ GiB on each GPU: set (.+)$", error)
     assert advice, error
-    status, said = command(verb, manual.R2E_FIXED, model, {}, *sets, *advice[1].split())
+    status, said = command(verb, manual.R2E_FIXED, model, TWO_NODES, *sets, *advice[1].split())
     assert status == 0, said
     assert "warning: memory" not in said
 
 
 def test_slurms_nodes_limit_host_memory(command, tmp_path, monkeypatch):
     model = write_full_model(tmp_path, "Qwen3-14B")
-    plan = slurm_plan(manual.SEARCH_R1.config, model, "executor.weight_sync.mode=direct")
+    plan = slurm_plan(manual.SEARCH_R1.config, model, "executor.weight_sync.mode=direct", "train_gpus=16")
     parts = host_parts_gib(plan, min(plan.layout.ranks))
     weights_gib = 2 * plan.shape.num_params / 2**30
     assert parts["staged checkpoint"] == pytest.approx(7 * weights_gib / 2)  # on one of two nodes
