@@ -48,12 +48,12 @@ _SHOWN: Final = ("name", "axes", "seeds", "baseline", "metric", "experiment_hash
 
 @dataclass(frozen=True, slots=True)
 class _Stored:
-    """A finished cell. libra: the hash of Libra's code. has_same_files: as its policies read while it ran."""
+    """A finished cell. libra: the hash of Libra's code. changed_file: one that its policies read, or empty."""
 
     folder: Path
     stamp: str
     libra: str
-    has_same_files: bool
+    changed_file: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,9 +141,9 @@ def _change(
     updated = {key: value for key, value in described.items() if key not in newer}
     if adopted:
         updated[_ADOPTED] = adopted
-    return _Change(
-        updated, sorted(shown - needed), sorted(needed - shown), warning, first_difference(found, described)
-    )
+    changed_files = (each.changed_file for each in stored if each.changed_file and each.folder in shown)
+    difference = next(changed_files, "") or first_difference(found, described)
+    return _Change(updated, sorted(shown - needed), sorted(needed - shown), warning, difference)
 
 
 def _stored_cells(directory: Path, adopted: Mapping[str, str]) -> list[_Stored]:
@@ -157,8 +157,8 @@ def _stored_cells(directory: Path, adopted: Mapping[str, str]) -> list[_Stored]:
         place: dict[str, Any] = manifest.get("cell") or {}
         files: dict[str, str] = read_json(folder / "host.json").get("files", {})
         stamp = place.get("stamp") or adopted.get(folder.name, "")
-        has_same_files = all(digest(path) == before for path, before in files.items() if is_input(path))
-        stored.append(_Stored(folder, stamp, manifest.get("code_hash", ""), has_same_files))
+        changed = (path for path, before in files.items() if is_input(path) and digest(path) != before)
+        stored.append(_Stored(folder, stamp, manifest.get("code_hash", ""), next(changed, "")))
     return stored
 
 
@@ -173,7 +173,7 @@ def _usable(
     usable: dict[str, _Stored] = {}
     for each in stored:
         name, place = each.folder.name, directory / CELLS / each.folder.name
-        if name not in wanted or name in usable or not each.has_same_files:
+        if name not in wanted or name in usable or each.changed_file:
             continue
         is_same = each.stamp == wanted[name]
         if each.folder == place:
@@ -200,7 +200,7 @@ def _apply(directory: Path, change: _Change) -> None:
         aside.mkdir(parents=True)
         for folder in change.leaving:
             folder.rename(aside / folder.name)
-        changed = change.difference or "an input"
+        changed = change.difference or "an input or the order of the axes"
         say([f"note: {changed} has changed, so {len(change.leaving)} of the cells go to {aside}"])
     atomic.write_file(directory / SWEEP_FILE, json.dumps(change.described, indent=2) + "\n")
     for folder in change.returning:

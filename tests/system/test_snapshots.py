@@ -156,14 +156,14 @@ def test_a_change_that_cannot_be_copied_is_refused_by_name(
     assert "make the change in the file" in refusal
 
 
-def test_a_sweep_notices_a_file_that_was_missing(experiment, notebook):
+def test_a_sweep_notices_a_file_that_was_missing(experiment, notebook, capsys):
     reads = "try: Path('tuned.txt').read_text()\n        except OSError: pass\n        self.placement ="
     mine = notebook(POLICY.replace("self.placement =", reads)).Mine
     sim.sweep(experiment, [mine], out="out")
     sim.sweep(experiment, [mine], out="out")
     Path("tuned.txt").write_text("1")
-    with pytest.raises(UserError, match=r"another content of .*tuned\.txt"):
-        sim.sweep(experiment, [mine], out="out")
+    sim.sweep(experiment, [mine], out="out")
+    assert "tuned.txt has changed" in capsys.readouterr().err
 
 
 # -- a resume -------------------------------------------------------------------------------------------------

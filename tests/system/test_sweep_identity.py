@@ -2,6 +2,7 @@
 
 import importlib
 import json
+import re
 import shutil
 import sys
 import tempfile
@@ -15,7 +16,7 @@ from hypothesis import strategies as st
 import sim
 from libra.core.errors import ResultWarning, UserError
 from tests.support.examples import examples, soak_except
-from tests.system.tiny import EXPERIMENT, TURNS, files_below
+from tests.system.tiny import EXPERIMENT, TURNS
 
 pytestmark = pytest.mark.slow
 
@@ -140,25 +141,24 @@ NAMED_CHANGES = {
     "a.csv": "swap traces",
     "config.json": ("model/config.json", '"num_hidden_layers": 28', '"num_hidden_layers": 14'),
     "table.json": ("table.json", "1", "2"),
-    "total_steps differs": ("e.yaml", "total_steps: 2", "total_steps: 1"),
-    "order of sweep.axes": "reorder axes",
-    r"\.py:Router was edited": ("NAME.py", '"first"', '"other"'),
-    "Router was edited": ("NAME_helper.py", "0", "1"),
+    "total_steps": ("e.yaml", "total_steps: 2", "total_steps: 1"),
+    "order of the axes": "reorder axes",
+    r"\.py:Router": ("NAME.py", '"first"', '"other"'),
+    "Router": ("NAME_helper.py", "0", "1"),
 }
 
 
 @pytest.mark.parametrize("named", NAMED_CHANGES)
 @pytest.mark.filterwarnings("ignore:.*has no effect")
-def test_a_changed_input_is_refused_by_name_and_loses_no_cell(project, named):
-    before = results(project.sweep("out"))
-    files = files_below(project.folder / "out")
+def test_a_changed_input_is_named_and_simulated_anew_and_loses_no_cell(project, named, capsys):
+    first = project.sweep("out")
+    before = results(first)
     project.change(NAMED_CHANGES[named])
-    with pytest.raises(
-        UserError, match=rf"^[^\n]*{named}[^\n]*give another --out, or --fresh|{named}.*fresh=True"
-    ):
-        project.sweep("out")
-    assert files_below(project.folder / "out") == files
-    assert results(project.sweep("out", fresh=True)) != before
+    capsys.readouterr()
+    after = results(project.sweep("out"))
+    assert re.search(f"note: .*{named} has changed", capsys.readouterr().err)
+    assert results(project.sweep("new")) == after != before
+    assert not any(run.record.verify() for run in first.runs({}))
 
 
 @st.composite
