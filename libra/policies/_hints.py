@@ -5,7 +5,10 @@ from collections.abc import Iterator, Mapping
 from dataclasses import is_dataclass
 from difflib import get_close_matches
 from traceback import walk_tb
+from types import FrameType
 from typing import Final
+
+from numpy.random import Generator
 
 from libra.core._bookkeeping.entities import Group, Replica, Trajectory
 from libra.core.ids import Place
@@ -21,6 +24,11 @@ from libra.policies._answers import (
 from libra.policies.routing.placement import Placement
 
 _OF_A_VIEW: Final = re.compile(r"'(Trajectory|Group|Replica|Trainer|ClusterState)' object")
+_OF_A_KEY: Final = {
+    "columns": "; a group has only the columns that the policy's attribute prompt_columns lists",
+    "costs": "; the keys of costs are TP sizes, as in costs[replica.tp]",
+}
+"""Hints for a KeyError, by a name that the failing function uses."""
 
 
 def error_hint(error: BaseException, policy: object) -> str:
@@ -30,19 +38,29 @@ def error_hint(error: BaseException, policy: object) -> str:
     is_in_base = base is not None and str(frame.f_globals.get("__name__")).startswith("libra.policies.")
     if is_in_base and isinstance(error, TypeError) and "'NoneType' object is not iterable" in str(error):
         return f"; {' or '.join(overrides_of(policy)) or 'a method'} returned None, so return () for nothing"
+    if isinstance(error, KeyError):
+        return next((hint for name, hint in _OF_A_KEY.items() if name in _names_in(frame)), "")
     if not isinstance(error, AttributeError):
         return ""
+    if isinstance(error.obj, Generator):
+        return "; rng is a numpy Generator, with methods such as integers, choice and random"
     if base is not None and is_in_base and (error.obj is policy or is_dataclass(error.obj)):
         return f"; call super().__init__(config, rng), with a config that extends that of {base.__name__}"
     if isinstance(error.obj, int) and any(
         hasattr(each, error.name or "") for each in (Replica, Trajectory, Group)
     ):
         return "; the view's mappings have ids as keys, so loop over their .values()"
-    if similar := get_close_matches(error.name or "", dir(error.obj), n=1):
+    if similar := get_close_matches(error.name or "", dir(error.obj), n=1, cutoff=0.75):
         return f"; did you mean {similar[0]}?"
+    if isinstance(error.obj, Replica | Trajectory | Group):
+        return f"; it has {', '.join(name for name in dir(error.obj) if name[0] != '_')}"
     if _OF_A_VIEW.match(str(error)):
         return "; the view is read-only and has only its documented fields, so keep your own state on self"
     return ""
+
+
+def _names_in(frame: FrameType) -> set[str]:
+    return {*frame.f_code.co_names, *frame.f_code.co_varnames, *frame.f_code.co_freevars}
 
 
 def stall_hint(policies: Mapping[str, object], view: ClusterView) -> str:
@@ -54,7 +72,11 @@ def stall_hint(policies: Mapping[str, object], view: ClusterView) -> str:
             view.complete_groups,
             "StartTrainStep, as TrainLoop does once choose_batch() returns groups",
         ),
-        ("admission", view.backlog, "StartTrajectory, as Admission does for the trajectories of order()"),
+        (
+            "admission",
+            view.backlog,
+            "StartTrajectory for whole groups; in order(), return all trajectories of each",
+        ),
         ("admission", not view.source_exhausted, "FetchPrompts too, which is among Admission's actions"),
     ):
         policy = policies.get(role)
@@ -84,10 +106,8 @@ def _of_placement(policy: object) -> str:
     placements = [each for each in getattr(policy, "__dict__", {}).values() if isinstance(each, Placement)]
     if any(map(len, placements)):
         return "must return a replica from choose(), which returned None for the waiting turns"
-    if placements:
-        return "must return the actions of placement.on_event(event, view) for every event"
-    if hasattr(policy, "choose"):
-        return "must keep one Placement, made in __init__, and return its actions"
+    if placements or hasattr(policy, "choose"):
+        return "must make one Placement in __init__, and always return placement.on_event(event, view)"
     return ""
 
 

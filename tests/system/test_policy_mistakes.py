@@ -2,6 +2,7 @@
 
 import re
 import sys
+from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -9,6 +10,7 @@ import pytest
 from IPython.core.interactiveshell import InteractiveShell
 
 import sim
+from libra.api import Admission
 from libra.core.errors import PolicyError, ResultWarning, UserError
 from libra.core.invariants import InvariantViolation
 from tests.system.tiny import EXPERIMENT
@@ -73,6 +75,8 @@ def said(run, source, role="policy"):
         (CHOICE, '99, "x"', "names an unknown replica", "def choose"),
         (CHOICE, "None", "choose(), which returned None for the waiting turns", "def choose"),
         (CHOICE, "min(view.replicas, key=lambda each: each.num_turns)", "loop over their .values()", "min("),
+        (CHOICE, "view.replicas[0].queue_length", "num_turns", "queue_length"),
+        (CHOICE, "view.groups[0].columns['level']", "prompt_columns", "level"),
         (CHOICE, "setattr(trajectory, 'visits', 1)", "keep your own state on self", "setattr"),
         ("on_event(event, view)", "on_event(view, event)", "placement.on_event(event, view)", "def on_event"),
         (ANSWER, ANSWER.replace("return", "yield"), "with `yield from`", "def on_event"),
@@ -125,6 +129,21 @@ def test_mistakes_that_raise_nothing_are_warned_of(run):
         run("class Mine(TrainLoop):\n    def select_batch(self, view): return []\n", "training")
     with pytest.warns(ResultWarning, match="drew from the global random generator"):
         run("import random\n" + ROUTER.replace("view.least_turns()[0]", "random.randrange(2)"))
+
+
+@dataclass(frozen=True)
+class Chunked:
+    chunk: int = 1
+
+
+class HasChunk(Admission):
+    def __init__(self, config: Chunked, rng):
+        pass
+
+
+def test_a_policys_setting_among_the_experiments_is_named():
+    with pytest.raises(UserError, match=r"chunk: is a setting of the policy.*\(HasChunk, \{'chunk': 8\}\)"):
+        sim.run(JOB, admission=HasChunk, set={"chunk": 8})
 
 
 def test_a_misspelt_keyword_is_named_with_the_right_one():

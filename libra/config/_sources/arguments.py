@@ -20,10 +20,11 @@ from libra.config.job._short_keys import expand_short_keys
 from libra.config.policies._methods import method_settings
 from libra.config.policies._roles import check_built_in_role, check_role
 from libra.config.policies.sections import kind_key, section_key
+from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
 from libra.policies.base import SHARED_SETTINGS
 from libra.policies.registry import BUILT_IN, Role, find_policy
-from libra.system._usercode.loading import located
+from libra.system._usercode.loading import config_class, located
 from libra.system.bounded_yaml import MAX_DEPTH
 from libra.system.tables._frames import is_frame, stored_frame
 
@@ -41,6 +42,7 @@ _AXES: Final[dict[Role, tuple[str, str]]] = {
 }
 """The axis and the argument of `sweep` for each role."""
 _TABLE_KEYS: Final = ("workload", "simulated", "path", "trajectories_path")
+_FURTHER_KEYS: Final = frozenset({"sim", "sweep", "executor", "slurm", "model", "data", "reward"})
 _ENABLED: Final = "global_resource_planner.enabled"
 
 
@@ -121,8 +123,21 @@ def put_policies(document: Document, roles: Mapping[Role, Policy | None], config
     if not is_empty and "routing" not in given and len(given) != 1:
         raise UserError("config= needs policy=: it holds the fields of that policy")
     for role, policy in given.items():
+        _check_own_settings(document, policy)
         own, argument = config if role == "routing" or len(given) == 1 else None, f"{_AXES[role][0]}="
         apply_overrides(document, _overrides(role, policy, own, argument), argument)
+
+
+def _check_own_settings(document: Document, policy: Policy) -> None:
+    """Raise UserError if a field of a policy's config was given as a key of the experiment."""
+    config = None
+    with suppress(Exception):  # Validation explains a class without a config.
+        config = config_class(policy) if isinstance(policy, type) else None
+    known = {field.name for field in dataclasses.fields(ExperimentConfig)} | SHARED_SETTINGS
+    for field in dataclasses.fields(config) if config else ():
+        if field.name in document.tree and field.name not in known | _FURTHER_KEYS:
+            fix = f"give it as ({policy.__name__}, {{{field.name!r}: {document.tree[field.name]!r}}})"
+            raise UserError("is a setting of the policy, and not of the experiment", key=field.name, fix=fix)
 
 
 def put_sweep(
