@@ -30,7 +30,7 @@ def check_pairs(outcomes: Sequence[Outcome], simulations: Simulations) -> int:
     for name in names:
         own = [each for each in ranked if each.scenario.name == name]
         for first, second, is_reversed in _lost_differences(own, simulations):
-            ties.add((name, *sorted([first, second])))
+            ties.add((name, min(first, second), max(first, second)))
             num_reversed += is_reversed
         lines = ",\n".join(json.dumps(each) for each in sorted(ties))
         atomic.write_file(shipped.ties_file(), f"[\n{lines}\n]\n")

@@ -92,7 +92,9 @@ def _replicas(turns: Frame, events: Frame) -> Iterator[Entries]:
         loads[_SPAN], loads[["version"]], cat="trainer", name=names, pid=_pids(loads["replica_id"]), tid=2
     )
     for replica_id, own in turns.groupby("replica_id"):
-        changes = pd.concat([pd.Series(1, index=own["submitted_s"]), pd.Series(-1, index=own["finished_s"])])
+        changes: Frame = pd.concat(
+            [pd.Series(1, index=own["submitted_s"]), pd.Series(-1, index=own["finished_s"])]
+        )
         levels = changes.groupby(level=0).sum().cumsum()
         pid = FIRST_REPLICA_PID + int(replica_id)
         yield entries(

@@ -56,7 +56,7 @@ def reordering(run: Run) -> dict[str, float]:
     trajectories, inverted, since gathering stragglers in one step shortens all others. Both are 1 for the same order.
     """
     trained = run.trajectories.query("place == 'trained'")
-    starts = run.actions.query("type == 'StartTrajectory'").groupby("trajectory_id")["action_id"].max()
+    starts: Frame = run.actions.query("type == 'StartTrajectory'").groupby("trajectory_id")["action_id"].max()
     started = trained.assign(start=trained["trajectory_id"].map(starts))
     groups = started.groupby("group_id").agg(
         start=("start", "min"), mean=("output_tokens", "mean"), longest=("output_tokens", "max")

@@ -43,7 +43,8 @@ def adopted_stamps(
     files = hash_files(arm.resolved for arm in arms.values())
     check_same_inputs(directory, found, description(grid, begun, "", files, level, identity))
     stamps: dict[str, str] = {}
-    for arm, seed in product(arms.values(), found["seeds"]):
+    seeds: list[int] = found["seeds"]
+    for arm, seed in product(arms.values(), seeds):
         name = cell_name(arm.first.point, seed)
         if (file := directory / CELLS / name / "manifest.json").exists():
             stamps[name] = _stamp(arm, level, read_json(file).get("policies", {}))

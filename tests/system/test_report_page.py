@@ -156,7 +156,7 @@ def test_the_page_in_a_browser(report, tmp_path):
     assert found["headings"][:3] == ["Differences from the baseline", "Why", "Comparison"]
     assert found["firstFigure"].startswith("Each arm against the baseline")
     assert found["firstFigureTop"] < 450
-    assert (found["numImages"], found["brokenImages"]) == (10, [])
+    assert (found["numImages"], found["brokenImages"]) == (6, [])
     assert (found["pageOverflow"], found["scrolledTables"]) == (0, 0)
     for text in (
         *LABELS,

@@ -130,9 +130,11 @@ def put_policies(document: Document, roles: Mapping[Role, Policy | None], config
 
 def _check_own_settings(document: Document, policy: Policy) -> None:
     """Raise UserError if a field of a policy's config was given as a key of the experiment."""
+    if not isinstance(policy, type):
+        return
     config = None
     with suppress(Exception):  # Validation explains a class without a config.
-        config = config_class(policy) if isinstance(policy, type) else None
+        config = config_class(policy)
     known = {field.name for field in dataclasses.fields(ExperimentConfig)} | SHARED_SETTINGS
     for field in dataclasses.fields(config) if config else ():
         if field.name in document.tree and field.name not in known | _FURTHER_KEYS:

@@ -39,6 +39,6 @@ def decisions(actions: Frame) -> Frame:
     return counts.sort_values(["policy", "count"], ascending=[True, False], kind="stable", ignore_index=True)
 
 
-def without_numbers(reasons: pd.Series) -> pd.Series:
+def without_numbers(reasons: Frame) -> Frame:
     """Replace each number in the reasons by N."""
     return reasons.str.replace(r"(?<![A-Za-z_])\d+([.,]\d+)*", "N", regex=True)

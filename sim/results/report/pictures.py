@@ -81,7 +81,7 @@ def sweep_pictures(sweep: SweepResult) -> Iterator[Picture]:
         yield Picture(
             f"latency_cdf_{number}" if number else "latency_cdf",
             f"Turn latency by {sweep.axis or 'sweep'}, all seeds together{f', {place}' if place else ''}.",
-            sweep.plot_latency_cdf(**others),
+            sweep.plot_latency_cdf(ax=None, **others),
         )
 
 

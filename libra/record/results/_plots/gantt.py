@@ -64,7 +64,7 @@ def sample_turns(
     turns: Frame, replicas: Frame, window_s: tuple[float, float] | None = None, always: Collection[int] = ()
 ) -> GanttSample:
     """Choose what fits and give every trajectory a lane on each of its replicas. always: these trajectories stay."""
-    needed = turns[turns["trajectory_id"].isin(always)].sort_values("finished_s")
+    needed: Frame = turns[turns["trajectory_id"].isin(always)].sort_values("finished_s")
     shown = _some_replicas(replicas, needed.drop_duplicates("trajectory_id", keep="last")["replica_id"])
     end_s = float(replicas["end_s"].max()) if len(replicas) else 0.0
     begin = turns["started_s"].fillna(turns["submitted_s"])
@@ -102,7 +102,7 @@ def _some_replicas(replicas: Frame, always: Frame) -> Frame:
         return ordered
     # Evenly over the order by TP degree, and the first of each degree in any case.
     picked = set(np.linspace(0, len(ordered) - 1, MAX_REPLICAS).astype(int).tolist())
-    firsts = (~ordered.duplicated("tp") | ordered["replica_id"].isin(always)).to_numpy()
+    firsts = ~ordered.duplicated("tp").to_numpy() | np.isin(ordered["replica_id"], always)
     return ordered[[i in picked or bool(firsts[i]) for i in range(len(ordered))]]
 
 

@@ -48,7 +48,8 @@ def replica_rows(run: Run, edges: Floats) -> list[Row]:
 
 def waiting_rows(run: Run, edges: Floats) -> list[Row]:
     """Return the rows of trajectories that wait for a replica, and of those in their environments."""
-    turns, started = run.turns, run.trajectories.dropna(subset="started_s")
+    turns: Frame = run.turns
+    started: Frame = run.trajectories.dropna(subset="started_s")
     begins = np.concatenate([turns["finished_s"], started["started_s"]])
     lasts = np.concatenate([turns["tool_latency_s"], started["start_latency_s"]])
     ends = begins + np.nan_to_num(lasts)

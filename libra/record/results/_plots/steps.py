@@ -116,7 +116,8 @@ def _draw_rows(ax: Axes, rows: Sequence[Row], edges: Floats, most: float, legend
 
 
 def _draw_trainer(ax: Axes, run: Run, edges: Floats, legend: _Legend) -> None:
-    steps, events = run.train_steps, run.events
+    steps: Frame = run.train_steps
+    events: Frame = run.events
     spans = {
         "train step": steps[_SPAN],
         "gradients ahead of the step": events.loc[events["type"] == "GradientsAccumulated", _SPAN],
@@ -137,7 +138,8 @@ def _draw_trainer(ax: Axes, run: Run, edges: Floats, legend: _Legend) -> None:
 def _draw_stragglers(ax: Axes, run: Run, rows: Sequence[Row], edges: Floats, legend: _Legend) -> None:
     """Draw each step's last trajectory on the replicas that served it. It is dotted while it is on none."""
     last = stragglers(run.trajectories, run.train_steps)
-    turns = run.turns[run.turns["trajectory_id"].isin(last["trajectory_id"])].sort_values("submitted_s")
+    turns: Frame = run.turns
+    turns = turns[turns["trajectory_id"].isin(last["trajectory_id"])].sort_values("submitted_s")
     if turns.empty:
         return
     heights = turns["replica_id"].map(_heights(rows))
