@@ -24,7 +24,11 @@ def explains_keywords(function: Callable[P, R]) -> Callable[P, R]:
     def checked(*args: P.args, **kwargs: P.kwargs) -> R:
         for name in (each for each in kwargs if each not in known):
             similar = get_close_matches(name, known, n=1)
-            fix = f"did you mean {similar[0]}=?" if similar else f"it takes {', '.join(known)}"
+            fix = (
+                f"did you mean {similar[0]}=?"
+                if similar
+                else f"give a setting of the job as set={{{name!r}: ...}}"
+            )
             raise UnknownArgument(f"{name}=: {function.__name__}() has no such argument; {fix}")
         with worded_for_python():
             return function(*args, **kwargs)

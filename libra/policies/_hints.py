@@ -4,6 +4,7 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import is_dataclass
 from difflib import get_close_matches
+from inspect import isgeneratorfunction
 from traceback import walk_tb
 from types import FrameType
 from typing import Final
@@ -106,6 +107,8 @@ def _of_placement(policy: object) -> str:
     placements = [each for each in getattr(policy, "__dict__", {}).values() if isinstance(each, Placement)]
     if any(map(len, placements)):
         return "must return a replica from choose(), which returned None for the waiting turns"
+    if placements and isgeneratorfunction(getattr(policy, "on_event", None)):
+        return "has a yield in on_event, so it must pass on with `yield from placement.on_event(event, view)`"
     if placements or hasattr(policy, "choose"):
         return "must make one Placement in __init__, and always return placement.on_event(event, view)"
     return ""

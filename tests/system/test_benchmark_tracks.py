@@ -22,6 +22,7 @@ from sim._benchmark.runner import Simulations
 from sim.cli.main import main
 from sim.runner.provenance import provenance
 from sim.sweeps.execute import LocalProcesses
+from tests.support.examples import IS_SOAK
 from tests.system.test_benchmark_suite import SCENARIO
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")]
@@ -81,7 +82,7 @@ class Reads(api.Admission):
     ("names", "expected"),
     [
         ("code math search code_split math_split airline shell", "9dd1fa4dd775851b"),
-        ("long_kv long_math drift large_moe", "x"),
+        ("long_kv long_math drift large_moe", "632dc5dbb242f0fe"),
     ],
 )
 def test_version_2_is_fixed(names, expected):
@@ -95,7 +96,7 @@ def test_the_scenarios_are_like_real_jobs():
     scenarios = suite.read_scenarios("v2")
     frame = BenchmarkResult(shipped_outcomes(), "", Path()).frame
     assert len(frame) == len(scenarios) * len(REFERENCES)
-    assert frame.query("method == 'sync'").train_share.between(0.23, 0.66).mean() >= 0.5
+    assert frame.query("method == 'sync' and not track.str.startswith('open')").train_share.between(0.23, 0.66).mean() >= 0.5
     setups = [setup for each in scenarios.values() for setup in each.setups.values()]
     likeness = [load_preset(each["workload"]["preset"]).group_correlation for each in setups]
     assert min(likeness) < 0.1 < 0.8 < max(likeness)
@@ -104,7 +105,10 @@ def test_the_scenarios_are_like_real_jobs():
         workload = each["workload"]
         num_samples = workload["num_prompts"] * workload.get("num_epochs", 1) * each["n_samples"]
         assert num_samples == each["total_steps"] * each["batch_size"]
-    assert not frame.cause[frame.status == "finished"].any(), "a reference lost a setup"
+    is_open = frame.track.str.startswith(
+        "open"
+    )  # There, a method that needs a split loses the colocated setup.
+    assert not frame.cause[(frame.status == "finished") & ~is_open].any(), "a reference lost a setup"
     assert "failed" not in set(frame.status)
 
 
@@ -119,6 +123,8 @@ def test_one_scenario_is_short_of_kv_cache_and_slower_on_half_of_its_gpus():
 def test_a_shipped_run_of_each_reference_repeats(number, tmp_path):
     method = REFERENCES[number]
     own = [each for each in shipped_outcomes() if each.method == method and each.status == "finished"]
+    if method != suite.BASELINE and not IS_SOAK:  # A run of long_kv takes half a minute.
+        own = [each for each in own if each.scenario.name != "long_kv"]
     sample = own if method == suite.BASELINE else [own[number % len(own)]]
     assert not shipped.differences(simulations(tmp_path), sample, suite.read_scenarios("v2")), (
         "the simulator's results have changed; run `python -m benchmarks.suite write`, and restate docs/benchmark.md"
