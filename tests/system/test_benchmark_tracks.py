@@ -96,7 +96,9 @@ def test_the_scenarios_are_like_real_jobs():
     scenarios = suite.read_scenarios("v2")
     frame = BenchmarkResult(shipped_outcomes(), "", Path()).frame
     assert len(frame) == len(scenarios) * len(REFERENCES)
-    assert frame.query("method == 'sync' and not track.str.startswith('open')").train_share.between(0.23, 0.66).mean() >= 0.5
+    shares = frame.query("method == 'sync'").set_index("scenario").train_share
+    as_published = set(shares.index[shares.between(0.23, 0.66)])
+    assert as_published == {"airline", "code", "long_kv", "math", "search"}, "restate docs/benchmark.md"
     setups = [setup for each in scenarios.values() for setup in each.setups.values()]
     likeness = [load_preset(each["workload"]["preset"]).group_correlation for each in setups]
     assert min(likeness) < 0.1 < 0.8 < max(likeness)
@@ -105,9 +107,8 @@ def test_the_scenarios_are_like_real_jobs():
         workload = each["workload"]
         num_samples = workload["num_prompts"] * workload.get("num_epochs", 1) * each["n_samples"]
         assert num_samples == each["total_steps"] * each["batch_size"]
-    is_open = frame.track.str.startswith(
-        "open"
-    )  # There, a method that needs a split loses the colocated setup.
+    # With an open layout, a method that needs a split loses the colocated setup.
+    is_open = frame.track.str.startswith("open")
     assert not frame.cause[(frame.status == "finished") & ~is_open].any(), "a reference lost a setup"
     assert "failed" not in set(frame.status)
 
@@ -222,12 +223,12 @@ def test_a_pair_whose_difference_vanishes_in_longer_runs_is_a_tie():
 
 
 def test_a_method_may_set_its_layout_only_where_that_is_open():
-    layout = {"colocate": False, "train_gpus": 16, REPLICAS: [{"tp": 4, "count": 4}]}
+    layout = {"colocate": False, "train_gpus": 8, REPLICAS: [{"tp": 4, "count": 2}]}
     sweep = suite.sweep_of("mine", layout, suite.read_scenarios("v2").values())
     assert "drift" not in sweep.refused
     assert sweep.refused["math"] == "it runs only in the scenarios with an open layout"
-    with pytest.raises(UserError, match="exceed its 32"):
-        suite.sweep_of("mine", layout | {"train_gpus": 32}, [suite.read_scenarios("v2")["drift"]])
+    with pytest.raises(UserError, match="exceed its 16"):
+        suite.sweep_of("mine", layout | {"train_gpus": 16}, [suite.read_scenarios("v2")["drift"]])
 
 
 def test_a_router_keeps_the_scenarios_limit_on_requests(enter):
