@@ -9,8 +9,6 @@ from traceback import walk_tb
 from types import FrameType
 from typing import Final
 
-from numpy.random import Generator
-
 from libra.core._bookkeeping.entities import Group, Replica, Trajectory
 from libra.core.ids import Place
 from libra.core.views import ClusterView
@@ -43,7 +41,8 @@ def error_hint(error: BaseException, policy: object) -> str:
         return next((hint for name, hint in _OF_A_KEY.items() if name in _names_in(frame)), "")
     if not isinstance(error, AttributeError):
         return ""
-    if isinstance(error.obj, Generator):
+    # The class is known by its module, because the command line checks a file before it imports numpy.
+    if type(error.obj).__module__ == "numpy.random._generator":
         return "; rng is a numpy Generator, with methods such as integers, choice and random"
     if base is not None and is_in_base and (error.obj is policy or is_dataclass(error.obj)):
         return f"; call super().__init__(config, rng), with a config that extends that of {base.__name__}"

@@ -5,8 +5,6 @@ from collections.abc import Mapping, Sequence
 from numbers import Real
 from typing import Any, TypeAlias, cast
 
-from matplotlib.axes import Axes
-
 from libra.core.errors import UserError
 from libra.record.results._arguments import refuse
 
@@ -37,7 +35,7 @@ def points_of(arm: Any, axes: Mapping[str, Sequence[str]]) -> dict[str, str]:
     if isinstance(arm, Mapping):
         given = cast(Mapping[str, Any], arm)
         return {axis: _point_on(axis, point, axes) for axis, point in given.items()}
-    if isinstance(arm, Axes):
+    if type(arm).__module__.startswith("matplotlib.axes"):  # Importing matplotlib would slow every sweep.
         refuse("point", arm, "give matplotlib's axes as ax=")
     found = [{axis: name} for axis, names in axes.items() for name in _matches(arm, names)]
     if len(found) > 1:
