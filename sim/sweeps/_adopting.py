@@ -22,7 +22,7 @@ from sim.sweeps._identity import (
     arms_of,
     check_same_inputs,
     description,
-    identity_of,
+    identity_of_arms,
     without_site,
 )
 from sim.sweeps.config import CELLS
@@ -39,7 +39,7 @@ def adopted_stamps(
         begun = next(each for each in versions if hash_tree(without_site(each)) == found["experiment_hash"])
         cells = _first_cells(grid, found)
     arms = arms_of(cells)
-    identity = identity_of(arms.values(), found.get("baseline", {}), begun)
+    identity = identity_of_arms(arms.values(), found.get("baseline", {}), begun)
     files = hash_files(arm.resolved for arm in arms.values())
     check_same_inputs(directory, found, description(grid, begun, "", files, level, identity))
     stamps: dict[str, str] = {}

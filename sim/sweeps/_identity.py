@@ -89,8 +89,13 @@ def arms_of(cells: Sequence[Cell]) -> dict[str, Arm]:
     return arms
 
 
-def identity_of(arms: Collection[Arm], baseline: Mapping[str, str], document: Document) -> Identity:
-    """Describe the inputs of a whole sweep."""
+def identity_of(grid: Grid, document: Document) -> Identity:
+    """Describe the inputs of a whole sweep as they are now. This is the released form. Raises UserError."""
+    return identity_of_arms(arms_of(grid.cells).values(), grid.baseline, document)
+
+
+def identity_of_arms(arms: Collection[Arm], baseline: Mapping[str, str], document: Document) -> Identity:
+    """Describe the inputs of a whole sweep, whose arms are known."""
     digests = {
         arm.first.name: [hash_tree(without_site(arm.first.document)), *arm.files.values()] for arm in arms
     }

@@ -20,7 +20,7 @@ from sim.sweeps._identity import (
     began_in_file_order,
     began_under_earlier_rules,
     description,
-    identity_of,
+    identity_of_arms,
 )
 from sim.sweeps.config import SWEEP_FILE
 from sim.sweeps.execute import Output, prepare
@@ -71,7 +71,7 @@ def opened_sweep(
             keep_file_order(cell.document)
     code, files = hash_with_policies(known.code_hash, resolved), hash_files(resolved)
     arms = arms_of(grid.cells)
-    identity = identity_of(arms.values(), grid.baseline, document)
+    identity = identity_of_arms(arms.values(), grid.baseline, document)
     stamps = {name: arm.stamp(level) for name, arm in arms.items()} if grows else {}
     with ExitStack() as stack:
         if fresh:
