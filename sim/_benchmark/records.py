@@ -10,12 +10,14 @@ from libra.config.resolve import Resolved
 from libra.policies.train_loop import TrainLoop
 from libra.record.frames import Frame
 from libra.record.reader import Run
+from sim._benchmark.rules import broken_by_actions
 from sim._benchmark.rules import broken_rules as broken_rules  # released under this module
-from sim._benchmark.rules import forged_actions as forged_actions
 from sim.results._explaining.summary import run_warnings
 from sim.results._explaining.unused import NEVER_ACTED, stored_warnings, unused_settings
 
 _RESIZING: Final = ["StartReplica", "ResizeTrainer"]
+
+forged_actions: Final = broken_by_actions  # its released name
 
 
 def idle_mechanisms(runs: Sequence[Run], resolved: Resolved) -> Iterator[str]:
