@@ -45,7 +45,7 @@ def trace_json(tables: Tables, events: Frame, actions: Frame | None = None) -> s
     parts = [*_names(tables.replicas), *_trainer(tables, events), *_replicas(tables.turns, events)]
     parts += _turns(tables, actions)
     if actions is not None:
-        parts += _processes({_GROUPS_PID: "groups", _TOOLS_PID: "tools", _DECISIONS_PID: "decisions"})
+        parts += _process_names({_GROUPS_PID: "groups", _TOOLS_PID: "tools", _DECISIONS_PID: "decisions"})
         parts += [*_tools(tables.turns), *_groups(tables.trajectories)]
         parts += [*_decisions(actions), *_moves(moves(actions))]
     return as_json(parts)
@@ -57,10 +57,10 @@ def _names(replicas: Frame) -> Iterator[Entries]:
         names[FIRST_REPLICA_PID + row.replica_id] = (
             f"replica {row.replica_id} (TP {row.tp}, node {row.node_id})"
         )
-    return _processes(names)
+    return _process_names(names)
 
 
-def _processes(names: dict[int, str]) -> Iterator[Entries]:
+def _process_names(names: dict[int, str]) -> Iterator[Entries]:
     pids, at_s = list(names), np.zeros(len(names))
     yield entries("M", at_s, pd.DataFrame({"name": names.values()}), name="process_name", pid=pids, tid=0)
     yield entries("M", at_s, pd.DataFrame({"sort_index": pids}), name="process_sort_index", pid=pids, tid=0)
