@@ -99,11 +99,11 @@ def test_the_executor_refuses_it_before_anything_starts(tmp_path, capsys, verb):
 
 def test_the_list_marks_what_only_the_simulator_runs(capsys, monkeypatch):
     known = BUILT_IN["routing", "load_balance"]
-    seer = dataclasses.replace(known, kind="seer", asks=frozenset({"costs", "foresight"}))
+    prophet = dataclasses.replace(known, kind="prophet", asks=frozenset({"costs", "foresight"}))
     frugal = dataclasses.replace(known, kind="frugal", asks=frozenset({"costs"}))
-    monkeypatch.setitem(BUILT_IN, ("routing", "seer"), seer)
+    monkeypatch.setitem(BUILT_IN, ("routing", "prophet"), prophet)
     monkeypatch.setitem(BUILT_IN, ("routing", "frugal"), frugal)
     assert main(["list", "policies"]) == 0
     lines = {line.split()[1]: line for line in capsys.readouterr().out.splitlines() if line.strip()}
-    assert lines["seer"].endswith("(simulator only)")
+    assert lines["prophet"].endswith("(simulator only)")
     assert "simulator only" not in lines["frugal"]
