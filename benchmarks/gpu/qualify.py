@@ -2,8 +2,8 @@
 
     python -m benchmarks.gpu.qualify --model-shape qwen3-4b --out runs/host
 
-It checks the trainer, calibrates the engine at each TP size that the host has GPUs for, runs whole steps beside their
-prediction, and checks parallel layouts, weight sync, a swap and a join over NCCL, for which one GPU is enough.
+It checks the trainer, calibrates the engine at each TP size that the host has GPUs for, and runs whole steps beside
+their prediction. `libra executor selftest` tries what needs several GPUs.
 A check that fails does not stop the others. Name OUT/costs.yaml as an experiment's `base_config` to simulate with
 what was measured.
 """
@@ -26,7 +26,8 @@ from benchmarks.gpu.shapes import SHAPES, shape_of
 from benchmarks.gpu.train import catalogue_gpu, own_process
 from benchmarks.gpu.train_step import find_device
 from benchmarks.gpu.whole_run.e2e import write_json
-from benchmarks.gpu.whole_run.multi import _MAX_LOGPROB_DIFF, _count_gpus
+from benchmarks.gpu.whole_run.multi import _count_gpus
+from executor._selftest.runs import MAX_LOGPROB_DIFF
 from libra.core.errors import UserError, refused_by_file_system
 from libra.cost.hardware import GIB, find_gpu, kv_capacity_tokens
 
@@ -100,7 +101,7 @@ class _Host:
             sets = ["--set", f"cost.rollout.calibrations={json.dumps([str(self.calibrations[1])])}"]
         folder = self._phases("steps", "e2e,bare", self.trained_shape, *sets)
         ours, bare = (json.loads((folder / f"{name}.json").read_text()) for name in ("e2e", "bare"))
-        if not (apart := ours["measured"]["logprob_diff_mean"]) <= _MAX_LOGPROB_DIFF:
+        if not (apart := ours["measured"]["logprob_diff_mean"]) <= MAX_LOGPROB_DIFF:
             raise UserError(f"the log-probs of engine and trainer differ by {apart:.3g}")
         if is_own:
             self._run("steps", "sim", "calibrate", "--run", folder / "e2e/run", "--out", folder / "fit.yaml")
@@ -112,13 +113,6 @@ class _Host:
             f"{ours['error_percent']['step_s']:+.0f} %; "
             f"rollout has {bare['libra_over_bare']:.2f} of bare vLLM's throughput"
         )
-
-    def multi(self) -> str:
-        if not self.num_gpus:
-            raise _Skipped("needs a GPU")
-        found = json.loads((self._phases("multi", "multi", _SMALL_SHAPE) / "multi.json").read_text())
-        verdicts = "; ".join(f"{row['check']} {row['verdict']}" for row in found["rows"])
-        return f"{found['note']}: {verdicts}" if "note" in found else verdicts
 
     def write_costs(self) -> Path | None:
         """Write the settings that make a simulation use the measurements, if there are any."""
@@ -173,7 +167,7 @@ def _find_host(args: argparse.Namespace) -> _Host:
 def _run_checks(host: _Host) -> int:
     checks: dict[str, Callable[[], str]] = {"trainer": host.trainer}
     checks |= {f"engine_tp{tp}": partial(host.engine, tp) for tp in (1, 2, 4, 8)}
-    checks |= {"steps": host.steps, "multi": host.multi}
+    checks |= {"steps": host.steps}
     progress, rows, costs = Progress(), list[dict[str, str]](), None
     for name, check in checks.items():
         progress.row(name, f"started; its log is {host.out / name}.log")

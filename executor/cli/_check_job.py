@@ -34,11 +34,8 @@ def check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path, say: Calla
         script.check(plan.slurm, text)
         if has_other_hosts(hosts):
             with_shared_model(plan, folder, say)
-        job_log(folder).parent.mkdir()
-        (folder / "job.sbatch").write_text(text, encoding="utf-8")
-        job_id = script.submit(folder / "job.sbatch")
-        say(f"job {job_id} checks the nodes; waiting for it, and Ctrl-C cancels it")
-        job, log = _until_ended(job_id, stored_cluster(folder), say), job_log(folder, job_id)
+        job_id, job = run_in_job(text, folder, say)
+        log = job_log(folder, job_id)
         lines = log.read_text(errors="replace").splitlines() if log.exists() else []
         if error := handed_over(folder / ERROR_FILE):
             raise changed(error, lambda part: Place(str(root)) if part == Place(str(folder)) else part)
@@ -48,17 +45,34 @@ def check_in_job(plan: RunPlan, args: argparse.Namespace, root: Path, say: Calla
     return 0
 
 
-def _until_ended(job_id: str, cluster: str, say: Callable[[str], None]) -> Job | None:
+def run_in_job(
+    text: str,
+    folder: Path,
+    say: Callable[[str], None],
+    timeout_s: float | None = None,
+    meanwhile: Callable[[], None] = lambda: None,
+) -> tuple[str, Job | None]:
+    """Submit a batch script, and return its job once that has ended. Raises UserError, and then cancels the job."""
+    job_log(folder).parent.mkdir()
+    (folder / "job.sbatch").write_text(text, encoding="utf-8")
+    job_id = script.submit(folder / "job.sbatch")
+    say(f"job {job_id} checks the nodes; waiting for it, and Ctrl-C cancels it")
+    cluster = stored_cluster(folder)
     pending, scancel = PendingReasons(say, cancels=True), ["scancel", *commands.on_cluster(cluster), job_id]
 
     def look() -> Job | None:
         pending.of_job(job := job_on(cluster, job_id))
+        meanwhile()
         return job
 
-    answers = poll(look, f"if job {job_id} is still queued, {' '.join(scancel)} ends it")
+    answers = poll(look, f"if job {job_id} is still queued, {' '.join(scancel)} ends it", timeout_s)
     try:
-        return next(job for job in answers if job is None or job.has_ended)
-    except (KeyboardInterrupt, UserError):
+        return job_id, next(job for job in answers if job is None or job.has_ended)
+    except (KeyboardInterrupt, UserError, TimeoutError) as error:
         with contextlib.suppress(UserError):
             commands.ask(scancel)
+        if isinstance(error, TimeoutError):
+            raise UserError(
+                f"job {job_id} waited too long, and is cancelled; try another partition"
+            ) from None
         raise

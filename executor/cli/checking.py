@@ -24,6 +24,7 @@ from executor.startup._checks.preflight import (
     check_disk,
     check_inputs,
     check_kernels,
+    check_links,
     check_nodes,
     check_settings,
     look_at_environment,
@@ -34,7 +35,6 @@ from executor.startup.plan import RunPlan, make_plan
 from executor.startup.planning import planning_note
 from executor.system.launchers._containers import uses_container
 from executor.system.launchers.allocation import Allocation
-from executor.system.launchers.base import Launcher
 from executor.trainer.spec import running_layout
 from libra.config._launchers import abilities_of
 from libra.config._runnable.fp8 import fp8_keys
@@ -136,7 +136,7 @@ def before_allocation(plan: RunPlan, text: str) -> list[Verdict]:
 async def _on_nodes(plan: RunPlan, allocation: Allocation | None, root: Path) -> list[Verdict]:
     async with open_launcher(plan, allocation, uuid.uuid4().hex, say) as launcher:
         verdicts = [*await check_nodes(plan, launcher, root), *await check_kernels(plan, launcher)]
-        return [*verdicts, *await _check_links(launcher), await check_collective(plan, launcher, out=root)]
+        return [*verdicts, *await check_links(launcher), await check_collective(plan, launcher, out=root)]
 
 
 def described_job(plan: RunPlan) -> list[str]:
@@ -236,8 +236,3 @@ def versions(plan: RunPlan) -> Verdict:
         untested = f"vLLM {plan.installed.version} is outside the tested range, {supported_versions()}"
         return Verdict("versions", "warning", f"{listed}; {untested}, so turns take its slower stock route")
     return Verdict("versions", "ok", listed)
-
-
-async def _check_links(launcher: Launcher) -> list[Verdict]:
-    check = getattr(launcher, "check_links", None)
-    return [Verdict("network", "ok", await check())] if check and len(launcher.nodes) > 1 else []

@@ -155,8 +155,39 @@ def _parser() -> argparse.ArgumentParser:
             help="where to start engines and trainer (overrides executor.launcher)",
         )
 
+    _add_selftest(verbs)
     _add_verbs_on_folders(verbs)
     return parser
+
+
+def _add_selftest(verbs: Any) -> None:
+    selftest = verbs.add_parser(
+        "selftest", help="try a host or a cluster with a tiny model, and write a report"
+    )
+    selftest.set_defaults(verb=("_selftest", "selftest"))
+    selftest.add_argument(
+        "job",
+        type=Path,
+        nargs="?",
+        help="a job file, of which only the hardware, the slurm block and the interpreters are used",
+    )
+    selftest.add_argument("--submit", action="store_true", help="run in a Slurm job, and wait for it")
+    selftest.add_argument(
+        "--set",
+        action="append",
+        default=[],
+        metavar="KEY.PATH=VALUE",
+        dest="sets",
+        help="override one of those keys; may be repeated",
+    )
+    selftest.add_argument(
+        "--launcher", choices=list(LAUNCHERS), help="slurm uses the allocation that this command runs in"
+    )
+    selftest.add_argument(
+        "--only", action="append", default=[], metavar="CHECK,...", help="run only these rows of the table"
+    )
+    selftest.add_argument("--out", type=Path, help="a new or empty folder (default: runs/selftest-TIME)")
+    selftest.add_argument("--in-job", action="store_true", help=argparse.SUPPRESS)
 
 
 def _add_verbs_on_folders(verbs: Any) -> None:

@@ -67,16 +67,18 @@ def job_script(
 
 def check_script(plan: RunPlan, experiment: Path, root: Path, sets: Sequence[str], cell: str | None) -> str:
     """Return the script of a short job that runs `check` on the nodes that the run would ask for."""
-    site = (
-        plan.slurm
-        if 0 < plan.slurm.time_s < _CHECK_S
-        else replace(plan.slurm, time=f"00:{_CHECK_S // 60}:00")
-    )
-    options, site = _node_options([plan], site, plan.resolved.experiment.cluster, root)
-    options.append("--no-requeue")
     argv = _command("check", experiment, root, sets, cell)
     argv.insert(argv.index("check", 1), f"--error-file={root.resolve() / ERROR_FILE}")
-    return script.render(site, f"check {plan.resolved.experiment.name}", job_log(root), options, argv)
+    return short_script(plan, f"check {plan.resolved.experiment.name}", root, argv, _CHECK_S)
+
+
+def short_script(plan: RunPlan, name: str, root: Path, argv: Sequence[str], limit_s: int) -> str:
+    """Return the script of a job that runs a command once on the plan's nodes, for at most this time."""
+    site = plan.slurm
+    if not 0 < site.time_s < limit_s:
+        site = replace(site, time=time.strftime("%H:%M:%S", time.gmtime(limit_s)))
+    options, site = _node_options([plan], site, plan.resolved.experiment.cluster, root)
+    return script.render(site, name, job_log(root), [*options, "--no-requeue"], argv)
 
 
 def _node_options(

@@ -1,30 +1,22 @@
 """Removes secrets from verl's configuration, which a record keeps and its owner may pass on."""
 
-import os
 import re
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
-REMOVED: Final = "<removed>"
-_SECRET_NAME: Final = re.compile(
-    r"secret|passw|passphrase|credential|cookie|bearer|(^|[_-])(pwd|pass|auth|authorization|sig)($|[_-])",
-    re.I,
-)
-_KEY_NAME: Final = re.compile(r"(key|token)s?($|[_-]\d*$)", re.I)
-"""Only a text is a secret under such a name, since verl has many limits on tokens."""
+from executor.system._secrets import KEY_NAME, REMOVED, SECRET_NAME, known_secrets
+
 _COLUMN: Final = re.compile(r"data\.(prompt|reward_fn|image|video|audio)_key")
 _FREE_FORM: Final = re.compile(r"(^|\.)(env|env_vars|\w*headers|reward_kwargs|ray_kwargs|sandbox_fusion)\.")
 """Sections whose keys the user names, so that no name tells what they hold."""
 _SECRET_TEXT: Final = re.compile(
     r"://[^/\s]*@|://\S*\?|\b(sk-|hf_|gh[pos]_)[\w-]{16}|^(?=.*\d)[A-Za-z\d+=]{32,}$"
 )
-_SHORTEST_SECRET: Final = 8
 
 
 def without_secrets(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return a copy in which each value that may be a secret reads `REMOVED`."""
-    names = [name for name in os.environ if _SECRET_NAME.search(name) or _KEY_NAME.search(name)]
-    known = [os.environ[name] for name in names if len(os.environ[name]) >= _SHORTEST_SECRET]
+    known = known_secrets()
     return {key: _cleaned(value, str(key), known) for key, value in config.items()}
 
 
@@ -36,11 +28,12 @@ def _cleaned(value: Any, path: str, known: Collection[str]) -> Any:
         return [_cleaned(each, path, known) for each in value]
     if value is None or isinstance(value, bool):
         return value
-    if any(map(_SECRET_NAME.search, path.split("."))):
+    if any(map(SECRET_NAME.search, path.split("."))):
         return REMOVED
     if isinstance(value, int | float):
         return value
     text = str(value)
-    is_key = _KEY_NAME.search(path.rpartition(".")[2]) and not _COLUMN.fullmatch(path)
+    # Only a text is a secret under such a name, since verl has many limits on tokens.
+    is_key = KEY_NAME.search(path.rpartition(".")[2]) and not _COLUMN.fullmatch(path)
     is_secret = is_key or _FREE_FORM.search(path) or _SECRET_TEXT.search(text)
     return REMOVED if is_secret or any(each in text for each in known) else text

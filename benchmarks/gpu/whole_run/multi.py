@@ -25,6 +25,7 @@ from benchmarks.gpu.whole_run._layouts import LAYOUTS, compare_layout
 from benchmarks.gpu.whole_run._one_gpu import OneGpuLauncher
 from benchmarks.gpu.whole_run.e2e import device_and_model, new_folder, run_until, write_experiment, write_json
 from benchmarks.gpu.whole_run.job import Job
+from executor._selftest.runs import FORCED_LOAN, FORCED_SWAP, MAX_LOGPROB_DIFF
 from executor.config import resolve_for_executor
 from executor.startup.plan import make_plan
 from executor.system.launchers.local import LocalLauncher
@@ -34,8 +35,6 @@ from libra.core.views import ClusterView
 from libra.record.reader import Run
 from sim.validation.replay import replay
 
-_MAX_LOGPROB_DIFF: Final = 0.05
-"""Between engine and trainer, in the mean of a step. The runs are on-policy, so only rounding should part them."""
 _STEPS_AFTER: Final = 3
 _LIMIT_S: Final = 900
 _SHARED_NOTE: Final = "all ranks and engines share one GPU, which shows correctness and no speed"
@@ -44,29 +43,7 @@ _SHARED_GPU: Final = {
     "heterogeneous_rollout.engine.enforce_eager": True,
     "executor.engines.kv_cache_memory_bytes": 2**29,  # vLLM would count the others' memory as its own
 }
-_PLANNER: Final = {"initial_allocation_strategy": "configured", "warmup_steps": 1, "min_history_size": 4}
-_CHANGES: Final[dict[str, dict[str, Any]]] = {
-    "sync": {},
-    "swap": _PLANNER
-    | {
-        "enabled": True,
-        "plan_interval": 1,
-        "runtime_reconfigure_training": True,
-        "runtime_cluster_swap_enabled": True,
-        "force_runtime_reconfigure": True,
-        "force_train_gpus": 2,
-        "force_rollout_tp_list": [1],
-    },
-    "join": _PLANNER
-    | {
-        "elastic_hybrid_planning_enabled": True,
-        "elastic_hybrid_rule": "published",
-        "elastic_hybrid_max_rollout_pressure": 100,
-        "elastic_hybrid_borrow_train_rollout_ratio": 1e-6,
-        "elastic_hybrid_release_train_rollout_ratio": 1e-6,
-        "elastic_hybrid_join_timeout_s": _LIMIT_S,
-    },
-}
+_CHANGES: Final[dict[str, dict[str, Any]]] = {"sync": {}, "swap": FORCED_SWAP, "join": FORCED_LOAN}
 
 
 def run_multi(args: argparse.Namespace, job: Job, out: Path, progress: Progress) -> None:
@@ -157,7 +134,7 @@ def _train(
     if difference := replay(attempt).difference:
         raise UserError(f"{attempt} does not replay: {difference}")
     apart = max(step["figures"]["logprob_diff_mean"] for step in steps)
-    if not apart <= _MAX_LOGPROB_DIFF:
+    if not apart <= MAX_LOGPROB_DIFF:
         raise UserError(f"the log-probs of engine and trainer differ by {apart:.3g}")
     if len(lost := events[events["type"] == "ReplicaLost"]):
         raise UserError(f"engine {lost['replica_id'].iloc[0]} was lost; see {root / 'logs'}")

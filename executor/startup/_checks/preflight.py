@@ -443,13 +443,24 @@ async def _probe_gpu(plan: RunPlan, node: Node, log_path: Path) -> str:
     raise UserError(f"{node.name}: {said[-1] if said else crashed}")
 
 
+async def check_links(launcher: Launcher) -> list[Verdict]:
+    """Connect from every node to every other, if there are several. Raises UserError."""
+    check = getattr(launcher, "check_links", None)
+    return [Verdict("network", "ok", await check())] if check and len(launcher.nodes) > 1 else []
+
+
 async def check_collective(
-    plan: RunPlan, launcher: Launcher, num_gpus: Mapping[Node, int] | None = None, out: Path | None = None
+    plan: RunPlan,
+    launcher: Launcher,
+    num_gpus: Mapping[Node, int] | None = None,
+    out: Path | None = None,
+    logs: Path | None = None,
 ) -> Verdict:
     """An all-reduce with a rank on each GPU or node, in the trainer's interpreter, and its versions there.
 
     num_gpus: the nodes and how many GPUs of each take part; by default all that the run may use.
     out: the run's folder, beside which the logs of a failure stay; by default they stay in a temporary folder.
+    logs: a folder that keeps them in any case.
     """
     counts = num_gpus or dict.fromkeys(launcher.nodes, _gpus_needed(plan))
     nodes, on_gpus = list(counts), plan.layout.on_gpus
@@ -463,7 +474,7 @@ async def check_collective(
     argv += map(str, (port, len(places), "nccl" if on_gpus else "gloo", timeout_s))
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(nodes[0].give_back, port)
-        logs = stack.enter_context(_logs_kept_on_failure(out))
+        logs = logs or stack.enter_context(_logs_kept_on_failure(out))
         ranks: list[Process] = []
         for rank, (node, local_rank) in enumerate(places):
             name = f"probe on {node.name}" + (f" GPU {local_rank}" if on_gpus else "")
@@ -505,5 +516,9 @@ async def _succeeds(rank: Process) -> None:
         words = last_words(rank).partition(" (log: ")[0]
         raise UserError(
             f"collective: {words}",
-            fix=("check ", Key("executor.trainer_python"), " and the network of that node"),
+            fix=(
+                "check ",
+                Key("executor.trainer_python"),
+                ", that node's network, GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME",
+            ),
         )

@@ -16,7 +16,7 @@ from sim.model.config import SimConfig
 
 def test_a_failed_check_stops_no_other_and_the_costs_hold_what_was_measured(tmp_path, monkeypatch, capsys):
     def run(host, check, module, *arguments):
-        if check in ("trainer", "steps", "multi"):
+        if check in ("trainer", "steps"):
             raise UserError(f"{check} broke")
         if module == "benchmarks.gpu":
             settings = dict.fromkeys(
@@ -34,8 +34,8 @@ def test_a_failed_check_stops_no_other_and_the_costs_hold_what_was_measured(tmp_
     monkeypatch.setattr(qualify._Host, "_run", run)
     assert qualify._run_checks(qualify._Host(tmp_path, "H200", 2, "qwen3-14b")) == 1
     rows = json.loads((tmp_path / "verdicts.json").read_text())["rows"]
-    assert [row["verdict"] for row in rows] == ["failed", *["passed"] * 2, *["skipped"] * 2, *["failed"] * 2]
-    assert "multi broke" in capsys.readouterr().out
+    assert [row["verdict"] for row in rows] == ["failed", *["passed"] * 2, *["skipped"] * 2, "failed"]
+    assert "steps broke" in capsys.readouterr().out
 
     (tmp_path / "elsewhere").mkdir()
     file = tmp_path / "elsewhere" / "mine.yaml"

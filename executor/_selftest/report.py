@@ -1,0 +1,86 @@
+"""The self-test's table, and the archive that its owner sends back."""
+
+import io
+import json
+import os
+import shutil
+import tarfile
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from executor.runtime.store.run_folder import SOURCES
+from executor.system._secrets import known_secrets, without_secret_text
+from libra.record.host import git_state
+from libra.record.manifest import package_versions
+from libra.system import atomic
+from libra.system.version import __version__
+
+ARCHIVE: Final = "selftest.tar.gz"
+LOGS: Final = "checks"
+CACHES: Final = "caches"
+_ROWS: Final = "results.json"
+_TEXT: Final = frozenset({".log", ".json", ".jsonl", ".yaml", ".sbatch"})
+_NETWORK_VARIABLES: Final = ("NCCL_", "GLOO_", "UCX_", "FI_")
+
+
+class Row(NamedTuple):
+    """word: ok, warning, skipped or failed."""
+
+    check: str
+    word: str
+    found: str
+    seconds: float = 0.0
+
+    def __str__(self) -> str:
+        return f"{self.check:13}  {self.word:7}  {self.seconds:4.0f} s  {self.found}"
+
+
+def table(rows: Sequence[Row]) -> str:
+    """Return a line for each row, and their sum."""
+    counts = ", ".join(f"{count} {word}" for word, count in Counter(row.word for row in rows).items())
+    return "\n".join([*map(str, rows), "", f"{counts}, in {sum(row.seconds for row in rows):.0f} s"])
+
+
+def store_rows(folder: Path, rows: Sequence[Row]) -> None:
+    """Keep the rows so far. A full disk must not end the checks."""
+    with suppress(OSError):
+        atomic.write_file(folder / _ROWS, json.dumps([row._asdict() for row in rows], indent=1))
+
+
+def stored_rows(folder: Path) -> list[Row]:
+    """Return what `store_rows` has kept."""
+    with suppress(OSError):
+        return [Row(**each) for each in json.loads((folder / _ROWS).read_bytes())]
+    return []
+
+
+def write_archive(folder: Path, rows: Sequence[Row]) -> None:
+    """Pack the table, the versions, the settings and every log, without this process's secrets. Raises OSError."""
+    shutil.rmtree(folder / CACHES, ignore_errors=True)
+    texts = {"table.txt": table(rows) + "\n", "versions.json": json.dumps(_versions(), indent=1)}
+    for path in sorted(folder.rglob("*")):
+        if path.suffix in _TEXT and path.is_file() and not path.name.startswith("tokenizer"):
+            texts[str(path.relative_to(folder))] = path.read_text(encoding="utf-8", errors="replace")
+    secrets, packed = known_secrets(), io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w:gz") as archive:
+        for name, text in texts.items():
+            content = without_secret_text(text, secrets).encode()
+            member = tarfile.TarInfo(f"selftest/{name}")
+            member.size = len(content)
+            archive.addfile(member, io.BytesIO(content))
+    atomic.write_file(folder / ARCHIVE, packed.getvalue())
+
+
+def _versions() -> dict[str, object]:
+    commit, is_dirty = git_state(SOURCES)
+    network = {name: value for name, value in os.environ.items() if name.startswith(_NETWORK_VARIABLES)}
+    return {
+        "libra": __version__,
+        "commit": commit,
+        "has_changes": is_dirty,
+        "packages": package_versions(),
+        "network_variables": network,
+    }

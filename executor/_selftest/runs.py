@@ -1,0 +1,216 @@
+"""The checks that train the tiny model. Each is an ordinary `executor run` that uses one mechanism.
+
+Each takes the site and a folder for its run, and returns a verdict or raises UserError.
+"""
+
+import asyncio
+import json
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+import yaml
+
+from executor._selftest.site import Site
+from executor.runtime.store.plan_file import PlanFile
+from executor.runtime.store.run_state import Exit, RunState, request_stop
+from executor.startup._checks.memory import Verdict
+from executor.system.launchers.local import ManagedProcess, last_lines
+from libra.core.errors import UserError
+from libra.system._usercode.shadowing import module_command
+
+MAX_LOGPROB_DIFF: Final = 0.05
+"""Between engine and trainer, in the mean of a step. The runs are on-policy, so only rounding should part them."""
+_PLANNER: Final = {"initial_allocation_strategy": "configured", "warmup_steps": 1, "min_history_size": 4}
+FORCED_SWAP: Final[dict[str, Any]] = _PLANNER | {
+    "enabled": True,
+    "plan_interval": 1,
+    "runtime_reconfigure_training": True,
+    "runtime_cluster_swap_enabled": True,
+    "force_runtime_reconfigure": True,
+    "force_train_gpus": 2,
+    "force_rollout_tp_list": [1],
+}
+"""The planner's keys that turn one rank and two engines into two ranks and one engine."""
+FORCED_LOAN: Final[dict[str, Any]] = _PLANNER | {
+    "elastic_hybrid_planning_enabled": True,
+    "elastic_hybrid_rule": "published",
+    "elastic_hybrid_max_rollout_pressure": 100,
+    "elastic_hybrid_borrow_train_rollout_ratio": 1e-6,
+    "elastic_hybrid_release_train_rollout_ratio": 1e-6,
+    "elastic_hybrid_join_timeout_s": 900,
+    "elastic_hybrid_signal_ttl_steps": 100_000,  # A rank takes many of these steps to start.
+}
+"""The planner's keys that lend an engine's GPU to the trainer, whatever that gains."""
+_STEPS: Final = 3
+_ENDLESS: Final = 100_000
+_RUN: Final = "run"
+_POLL_S: Final = 0.5
+
+
+class TooSmall(Exception):
+    """The site has too few GPUs for a check."""
+
+
+def _smallest_cluster(site: Site, num_gpus: int, tp: int = 1) -> dict[str, int]:
+    """Return the part of the site that spreads these GPUs over the most nodes. tp: it must divide a node."""
+    layout = site.plan().layout
+    num_gpus = -(-num_gpus // tp) * tp
+    for per_node in range(tp, layout.gpus_per_node + 1, tp):
+        num_nodes = -(-num_gpus // per_node)
+        if num_nodes <= len(layout.train_gpus):
+            return {"num_nodes": num_nodes, "gpus_per_node": per_node}
+    shared = f", with at least {tp} on a node" if tp > 1 else ""
+    raise TooSmall(f"it needs {num_gpus} {'GPUs' if layout.on_gpus else 'processes'}{shared}")
+
+
+def _split(site: Site, sizes: list[int], sync: str = "disk") -> dict[str, Any]:
+    """Return the settings of one rank beside engines of these TP sizes."""
+    return {
+        "cluster": _smallest_cluster(site, 1 + sum(sizes), max(sizes)),
+        "train_gpus": 1,
+        "heterogeneous_rollout.instances": [{"tp": size} for size in sizes],
+        "executor.weight_sync.mode": sync,
+        "total_steps": _STEPS,
+    }
+
+
+def _across_nodes(site: Site) -> dict[str, Any]:
+    """Return the settings of one engine, and of a rank on every other GPU of a cluster that has at least three."""
+    cluster = _smallest_cluster(site, 3)
+    num_ranks = cluster["num_nodes"] * cluster["gpus_per_node"] - 1
+    return _split(site, [1]) | {"cluster": cluster, "train_gpus": num_ranks}
+
+
+def _colocated(site: Site) -> dict[str, Any]:
+    num_gpus = min(2, site.plan().resolved.experiment.cluster.num_gpus)
+    return {
+        "cluster": _smallest_cluster(site, num_gpus),
+        "colocate": True,
+        "train_gpus": num_gpus,
+        "heterogeneous_rollout.instances": [{"tp": 1, "count": num_gpus}],
+        "executor.weight_sync.mode": "direct",
+        "total_steps": _STEPS,
+    }
+
+
+async def engine(site: Site, folder: Path) -> Verdict:
+    """Generate on an engine with TP 2."""
+    return await _train(site, folder, _split(site, [2]), "an engine with TP 2")
+
+
+async def trainer(site: Site, folder: Path) -> Verdict:
+    """Train with data parallelism, across nodes if there are several."""
+    settings = _across_nodes(site)
+    return await _train(site, folder, settings, f"{settings['train_gpus']} ranks")
+
+
+async def disk_sync(site: Site, folder: Path) -> Verdict:
+    """Pass the weights through the shared folder."""
+    return await _train(site, folder, _split(site, [1], "disk"), "a rank and an engine")
+
+
+async def direct_sync(site: Site, folder: Path) -> Verdict:
+    """Broadcast the weights."""
+    return await _train(site, folder, _split(site, [1], "direct"), "a rank and an engine")
+
+
+async def resume(site: Site, folder: Path) -> Verdict:
+    """Go on from a checkpoint. The run of the check `trainer` serves, which saves one start."""
+    try:
+        settings = _across_nodes(site)
+    except TooSmall:
+        settings = _colocated(site)
+    earlier = folder.with_name(trainer.__name__)
+    if RunState.read(earlier / _RUN).exit_status == Exit.DONE:
+        folder = earlier
+    else:
+        await _train(site, folder, settings, "")
+    before = _steps_of(folder)
+    verdict = await _train(site, folder, settings | {"total_steps": 2 * _STEPS}, f"from step {_STEPS}")
+    if _steps_of(folder)[:_STEPS] != before:
+        raise UserError("the run began again instead of resuming", fix="send the archive")
+    return verdict
+
+
+async def colocation(site: Site, folder: Path) -> Verdict:
+    """Let engines sleep while the trainer uses their GPUs."""
+    return await _train(site, folder, _colocated(site), "engines slept during training")
+
+
+async def swap(site: Site, folder: Path) -> Verdict:
+    """Restart the trainer with an engine's GPU."""
+
+    def has_trained_since() -> bool:
+        applied = [each.step for each in PlanFile.read(folder / _RUN).entries if each.kind == "applied"]
+        return bool(applied) and len(_steps_of(folder)) >= applied[0] + _STEPS
+
+    settings = _split(site, [1, 1]) | {"global_resource_planner": FORCED_SWAP, "total_steps": _ENDLESS}
+    return await _train(site, folder, settings, "an engine became a second rank", has_trained_since)
+
+
+async def loan(site: Site, folder: Path) -> Verdict:
+    """Let an engine's GPU join the running trainer."""
+
+    def has_trained_since() -> bool:
+        return sum(step["figures"].get("num_joiners", 0) > 0 for step in _steps_of(folder)) >= _STEPS
+
+    settings = _split(site, [1, 1]) | {"global_resource_planner": FORCED_LOAN, "total_steps": _ENDLESS}
+    return await _train(site, folder, settings, "an engine's GPU joined the trainer", has_trained_since)
+
+
+async def _train(
+    site: Site, folder: Path, settings: dict[str, Any], what: str, is_over: Callable[[], bool] | None = None
+) -> Verdict:
+    """Run to the last step, or until `is_over`, and check that the engines followed the trainer."""
+    file, root, log = folder / "experiment.yaml", folder / _RUN, folder / "driver.log"
+    file.write_text(yaml.safe_dump(site.with_settings(settings).document.tree), encoding="utf-8")
+    argv = [*module_command(sys.executable, "executor"), "run", str(file), "--out", str(root)]
+    process = await ManagedProcess.start("the run", argv, {}, log)
+    expected = Exit.DONE
+    try:
+        while process.returncode is None:
+            await asyncio.sleep(_POLL_S)
+            if is_over and expected == Exit.DONE and is_over():
+                request_stop(root, save=False)
+                expected = Exit.STOPPED
+    finally:
+        await process.stop()
+    if process.returncode != expected:
+        raise UserError(_cause(root, log, process.returncode))
+    if incidents := RunState.read(root).incidents:
+        raise UserError(f"it recovered from a fault: {incidents[0]}")
+    num_nodes = settings["cluster"]["num_nodes"]
+    where = f"on {num_nodes} nodes" if num_nodes > 1 else "on one node"
+    return Verdict("", "ok", f"{what}, {where}; {_compare_logprobs(_steps_of(folder))}")
+
+
+def _cause(root: Path, log: Path, status: int | None) -> str:
+    said = [line for line in last_lines(log) if line.strip()]
+    errors = [line.removeprefix("error: ") for line in said if line.startswith("error: ")]
+    if cause := RunState.read(root).first_error or "".join(errors[-1:]):
+        return cause
+    return f"the run ended with status {status}: {said[-1] if said else 'it said nothing'}"
+
+
+def _compare_logprobs(steps: list[dict[str, Any]]) -> str:
+    if not any(step["figures"]["updated"] for step in steps[:-1]):
+        raise UserError("no step changed the weights, so no sync was tried", fix="send the archive")
+    gaps = [step["figures"]["logprob_diff_mean"] for step in steps if step["figures"]["updated"]]
+    apart = float(np.max(gaps))  # Unlike `max`, this keeps a nan.
+    if not apart <= MAX_LOGPROB_DIFF:
+        raise UserError(
+            f"the log-probs of engine and trainer differ by {apart:.3g}",
+            fix="do not train here, and send the archive",
+        )
+    return f"over {len(steps)} steps, the log-probs of engine and trainer differ by {apart:.1g}"
+
+
+def _steps_of(folder: Path) -> list[dict[str, Any]]:
+    with suppress(FileNotFoundError):
+        lines = (folder / _RUN / "steps.jsonl").read_text(encoding="utf-8").splitlines(keepends=True)
+        return [json.loads(line) for line in lines if line.endswith("\n")]
+    return []

@@ -1,0 +1,166 @@
+"""The hosts under test, and the tiny experiment that runs on them."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any, Final
+
+import yaml
+
+from executor.startup.plan import RunPlan, make_plan
+from executor.system.launchers._containers import uses_container
+from libra.config._launchers import abilities_of
+from libra.config._sources.env import apply_settings
+from libra.config.document import Document, apply_overrides, load_document, locate_files, mapping_document
+from libra.config.job._completing.job import job_of
+from libra.config.job._this_machine import find_gpus, hardware_of
+from libra.config.resolve import REAL_RUN
+from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import UserError
+
+EXPERIMENT: Final = "selftest.yaml"
+MODEL: Final = "model"
+_LAUNCHER: Final = "executor.launcher"
+_ENGINE_KEYS: Final = ("python", "host", "ports", "extra_args", "startup_timeout_s")
+_SITE_KEYS: Final = (
+    "hardware_config",
+    "cluster",
+    "slurm",
+    _LAUNCHER,
+    "executor.trainer_python",
+    "executor.heartbeat_timeout_s",
+    *(f"executor.engines.{key}" for key in _ENGINE_KEYS),
+    "heterogeneous_rollout.engine.enforce_eager",
+)
+_MOST_ON_A_NODE: Final = 4
+"""The GPUs, or processes on a CPU, that the largest check uses on one node."""
+_TINY_JOB: Final[dict[str, Any]] = {
+    "name": "selftest",
+    "model_arch_config": "Qwen3-tiny",
+    "batch_size": 24,
+    "n_samples": 4,
+    "max_concurrent_rollouts": 24,
+    # On-policy, only rounding separates the log-probs of engine and trainer.
+    "max_head_offpolicyness": 0,
+    # Long code words give even a random model some reward in every batch.
+    "workload": {
+        "kind": "environment",
+        "environment": {"kind": "cipher", "num_keys": 2, "answer_length": 16},
+    },
+    "heterogeneous_rollout.max_model_len": 64,
+    "heterogeneous_rollout.engine": {"max_num_seqs": 8, "block_size": 32, "max_num_batched_tokens": 128},
+    "executor.sampling.max_new_tokens": 8,
+    "executor.engines.kv_cache_memory_bytes": 2**25,
+    "executor.trainer": {"max_seq_length_tokens": 64, "optimizer": {"lr": 1e-3}},
+    "executor.weight_sync": {"verify_after_sync": True, "deadline_s": 120},
+    # A fault should be named soon, and no restart may hide it.
+    "executor.max_trainer_restarts": 0,
+    "executor.trainer_timeout_s": 300,
+    "executor.collective_timeout_s": 120,
+}
+_SMALLEST: Final[dict[str, Any]] = {
+    "total_steps": 1,
+    "colocate": True,
+    "train_gpus": 1,
+    "heterogeneous_rollout.instances": [{"tp": 1}],
+}
+
+
+@dataclass(frozen=True)
+class Site:
+    """document: the tiny experiment with the site's settings, but without a placement. folder: the self-test's."""
+
+    document: Document
+    folder: Path
+
+    @classmethod
+    def stored_in(cls, folder: Path) -> "Site":
+        """Read what `store` wrote."""
+        return cls(load_document(folder / EXPERIMENT), folder)
+
+    def store(self) -> None:
+        """Write the experiment into the folder."""
+        (self.folder / EXPERIMENT).write_text(yaml.safe_dump(self.document.tree), encoding="utf-8")
+
+    def with_settings(self, settings: dict[str, Any]) -> "Site":
+        """Return a copy with these values."""
+        document = self.document.copy()
+        apply_overrides(document, settings, "the self-test")
+        return replace(self, document=document)
+
+    def plan(self, settings: dict[str, Any] | None = None) -> RunPlan:
+        """Return a plan, by default of one rank and one engine. It needs no vLLM and no model. Raises UserError."""
+        document = self.with_settings(_SMALLEST | (settings or {})).document
+        return make_plan(job_of(document, REAL_RUN).resolved, on_paper=True)
+
+    def largest_plan(self) -> RunPlan:
+        """Return a plan that needs at least the host memory of any check, for a job that shares its nodes."""
+        num_gpus = min(_MOST_ON_A_NODE, self.plan().layout.gpus_per_node)
+        instances = [{"tp": 1, "count": num_gpus}]
+        return self.plan({"train_gpus": num_gpus, "heterogeneous_rollout.instances": instances})
+
+    def on_this_host(self) -> "Site":
+        """Return what is left to test if the cluster as a whole has a fault. Raises UserError if that is nothing."""
+        plan = self.plan()
+        num_gpus = plan.layout.gpus_per_node
+        if plan.layout.on_gpus:
+            num_gpus = min(num_gpus, len(find_gpus() or []))
+        if not num_gpus:
+            raise UserError("this host has no working GPU; mend the first failure")
+        settings: dict[str, Any] = {"cluster": {"num_nodes": 1, "gpus_per_node": num_gpus}}
+        if not uses_container(plan.slurm):  # Only Slurm's steps enter the container.
+            settings[_LAUNCHER] = "local"
+        return self.with_settings(settings)
+
+
+def read_site(experiment: Path | None, sets: Sequence[str], launcher: str | None, folder: Path) -> Site:
+    """Take the keys that describe the hosts from a job file, the variables and `--set`. Raises UserError."""
+    for assignment in sets:
+        _check_key(assignment.partition("=")[0].strip())
+    given = load_document(experiment) if experiment else Document()
+    if "fleet" in given.tree:
+        raise UserError(
+            "is a fleet", place=str(experiment), fix="name the experiment of one of its pipelines"
+        )
+    apply_settings(given, [*sets, *([f"{_LAUNCHER}={launcher}"] if launcher else [])], "executor")
+    document = mapping_document(_TINY_JOB).copy()
+    document.source, document.directory = given.source, given.directory
+    for key in _SITE_KEYS:
+        if (value := value_at(given, key)) is not None:
+            document.replace(key, value, origin_at(given, key))
+    locate_files(document.tree, document)
+    _fill_hardware(document)
+    dtype = "float32" if value_at(document, "hardware_config") == "CPU" else "bfloat16"
+    own = {"executor.engines.dtype": dtype, "executor.trainer.dtype": dtype, "slurm.max_requeues": 0}
+    site = Site(document, folder).with_settings(own | {"executor.model_path": str(folder / MODEL)})
+    site.plan()
+    return site
+
+
+def _check_key(key: str) -> None:
+    if not any(key == each or key.startswith(f"{each}.") for each in _SITE_KEYS):
+        raise UserError(
+            "the self-test runs a job of its own",
+            place=f"--set {key}",
+            fix=f"set only {', '.join(_SITE_KEYS)}",
+        )
+
+
+def _fill_hardware(document: Document) -> None:
+    abilities = abilities_of(value_at(document, _LAUNCHER))
+    if not abilities.starts_engines:
+        raise UserError("the self-test starts its own engines", key=_LAUNCHER, fix="add --launcher local")
+    missing = [key for key in ("hardware_config", "cluster") if key not in document.tree]
+    if missing and abilities.spans_nodes:
+        raise UserError(
+            "is required on a cluster",
+            key=missing[0],
+            fix="name a job file that has it, such as with hardware_config: H100 and "
+            "cluster: {num_nodes: 2, gpus_per_node: 8}",
+        )
+    gpus = [] if value_at(document, "hardware_config") == "CPU" else find_gpus() or []
+    found = {
+        "hardware_config": hardware_of(gpus[0]["name"], gpus[0]["total_gib"]) if gpus else "CPU",
+        "cluster": {"num_nodes": 1, "gpus_per_node": len(gpus) or _MOST_ON_A_NODE},
+    }
+    apply_overrides(document, {key: found[key] for key in missing}, "this machine")

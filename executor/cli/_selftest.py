@@ -1,0 +1,136 @@
+"""`selftest`: run the checks here or in a Slurm job, and print their table."""
+
+import argparse
+import math
+import os
+import signal
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from executor._selftest import report
+from executor._selftest.checks import CHECKS, run_checks, set_variables, write_model
+from executor._selftest.report import ARCHIVE, Row
+from executor._selftest.site import EXPERIMENT, Site, read_site
+from executor.cli._check_job import run_in_job
+from executor.cli.checking import say
+from executor.runtime._dead_job import not_started
+from executor.runtime.batch_job import job_log, short_script, time_left_s
+from executor.runtime.store.run_state import Exit
+from executor.startup._checks.submitting import check_reach, cluster_hosts
+from executor.system.launchers.allocation import current_allocation
+from libra.config._launchers import abilities_of
+from libra.core._parts import ANOTHER_OUT
+from libra.core.errors import UserError, file_system_error
+from libra.system._usercode.shadowing import module_command
+from libra.system.slurm import commands, script
+from libra.system.slurm.jobs import find_job
+
+_JOB_S: Final = 3600
+_QUEUE_S: Final = 24 * 3600.0
+
+
+def selftest(args: argparse.Namespace) -> int:
+    """Return 0 if no check failed, and 1 otherwise. Raises UserError before any check has run."""
+    names = _chosen(args.only)
+    if args.in_job:
+        return _run_here(Site.stored_in(args.out), names)
+    if args.submit and not abilities_of(args.launcher or "slurm").needs_allocation:
+        raise UserError("--submit: queues a Slurm job; leave out --launcher")
+    folder = (args.out or Path("runs", time.strftime("selftest-%Y%m%d-%H%M%S"))).resolve()
+    if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
+        raise UserError("is not an empty folder", place=folder, fix=ANOTHER_OUT)
+    site = read_site(args.job, args.sets, "slurm" if args.submit else args.launcher, folder)
+    if args.submit:
+        return _run_in_job(site, names)
+    if site.plan().on_slurm and current_allocation(site.plan().slurm.addresses) is None:
+        raise UserError(
+            "slurm runs inside a job", key="executor.launcher", fix="add --submit, or --launcher local"
+        )
+    _prepare(site)
+    return _run_here(site, names)
+
+
+def _chosen(only: Sequence[str]) -> list[str]:
+    wanted = [name for each in only for name in each.split(",")]
+    for name in wanted:
+        if name not in CHECKS:
+            raise UserError("is no check", place=f"--only {name}", fix=f"choose from {', '.join(CHECKS)}")
+    return [name for name in CHECKS if name in wanted or not wanted]
+
+
+def _prepare(site: Site) -> None:
+    site.folder.mkdir(parents=True, exist_ok=True)
+    site.store()
+    write_model(site)
+    say(f"testing with a tiny model in {site.folder}")
+
+
+def _run_here(site: Site, names: Sequence[str]) -> int:
+    plan, rows = site.plan(), list[Row]()
+    set_variables(site.folder)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # A cancelled job leaves its archive too.
+    job_id = os.environ.get("SLURM_JOB_ID") if plan.on_slurm else None
+    ends_s = time.monotonic() + (time_left_s(find_job(job_id)) if job_id else math.inf)
+    try:
+        for row in run_checks(site, names, lambda: ends_s - time.monotonic()):
+            rows.append(row)
+            report.store_rows(site.folder, rows)
+            _tell(row)
+    except KeyboardInterrupt:
+        _conclude(site.folder, _with_rest(rows, names, "the self-test was interrupted"))
+        return Exit.STOPPED
+    return _conclude(site.folder, rows)
+
+
+def _run_in_job(site: Site, names: Sequence[str]) -> int:
+    plan, folder = site.plan(), site.folder
+    if not commands.is_here():
+        raise UserError("--submit: there is no sbatch here; run this on a login node, or leave it out")
+    for warning in check_reach([plan], folder / EXPERIMENT, folder, cluster_hosts(plan.slurm.options)):
+        say(f"warning: {warning.found}")
+    argv = module_command(sys.executable, "executor")
+    argv += ["selftest", "--in-job", "--out", str(folder), "--only", ",".join(names)]
+    text = short_script(site.largest_plan(), "selftest", folder, argv, _JOB_S)
+    script.check(plan.slurm, text)
+    _prepare(site)
+    told: list[Row] = []
+
+    def tell_new_rows() -> None:
+        for row in report.stored_rows(folder)[len(told) :]:
+            told.append(row)
+            _tell(row)
+
+    job_id, job = run_in_job(text, folder, say, timeout_s=_QUEUE_S, meanwhile=tell_new_rows)
+    rows = report.stored_rows(folder)
+    if len(rows) < len(names):
+        ended = f"job {job_id} ended as {job.state if job else 'unknown'}; see {job_log(folder, job_id)}"
+        cause = ended if rows else str(UserError(not_started(job_id, job, job_log(folder, job_id), folder)))
+        rows = _with_rest(rows, names, cause)
+    # The job's own archive is preferred, since only the job knows the secrets that its prologue exports.
+    return _conclude(folder, rows, is_packed=(folder / ARCHIVE).exists())
+
+
+def _tell(row: Row) -> None:
+    say(f"{row.check}: {row.word}")
+
+
+def _with_rest(rows: Sequence[Row], names: Sequence[str], cause: str) -> list[Row]:
+    """Return the rows, with the check that was under way as failed and the later ones as skipped."""
+    rest = names[len(rows) :]
+    failed = [Row(name, "failed", cause) for name in rest[:1]]
+    return [*rows, *failed, *(Row(name, "skipped", "it was not reached") for name in rest[1:])]
+
+
+def _conclude(folder: Path, rows: Sequence[Row], *, is_packed: bool = False) -> int:
+    print(f"\n{report.table(rows)}", flush=True)
+    try:
+        if not is_packed:
+            report.write_archive(folder, rows)
+    except OSError as error:
+        say(f"error: the archive cannot be written: {file_system_error(error)}")
+        return Exit.FAILED
+    print(f"To report a result, send {folder / ARCHIVE}", flush=True)
+    return Exit.FAILED if any(row.word == "failed" for row in rows) else Exit.DONE

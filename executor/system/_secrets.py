@@ -1,0 +1,39 @@
+"""Finds the secrets in this process's environment, and removes them from text that its owner may pass on."""
+
+import os
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from libra.system.slurm.config import SECRET_NAME as _EXPORTED_NAME
+
+REMOVED: Final = "<removed>"
+SECRET_NAME: Final = re.compile(
+    r"secret|passw|passphrase|credential|cookie|bearer|(^|[_-])(pwd|pass|auth|authorization|sig)($|[_-])",
+    re.I,
+)
+KEY_NAME: Final = re.compile(r"(key|token)s?($|[_-]\d*$)", re.I)
+_SHORTEST_SECRET: Final = 8
+_SECRET_TEXT: Final = re.compile(
+    r"(?<=://)[^/\s]+(?=@)|\b(sk-[\w-]{16,}|(hf|gh[pos])_[A-Za-z\d]{20,}|AKIA[A-Z\d]{16})"
+)
+"""A URL's user and password, and the keys of well-known services."""
+
+
+def known_secrets() -> list[str]:
+    """Return the values of the variables that are named like secrets, longest first."""
+    values = {
+        value
+        for name, value in os.environ.items()
+        if SECRET_NAME.search(name) or KEY_NAME.search(name) or _EXPORTED_NAME.fullmatch(name)
+    }
+    # PWD and SSH_AUTH_SOCK are named like secrets too.
+    secrets = [each for each in values if len(each) >= _SHORTEST_SECRET and not os.path.exists(each)]
+    return sorted(secrets, key=len, reverse=True)
+
+
+def without_secret_text(text: str, known: Iterable[str]) -> str:
+    """Return the text with `REMOVED` in place of these values, and of all that looks like a key."""
+    for each in known:
+        text = text.replace(each, REMOVED)
+    return _SECRET_TEXT.sub(REMOVED, text)

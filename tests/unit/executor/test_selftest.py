@@ -1,0 +1,104 @@
+"""The self-test's input, its deadlines, and what it makes of a run's figures."""
+
+import asyncio
+import math
+
+import pytest
+
+from executor._selftest import checks, runs
+from executor._selftest.site import read_site
+from executor.cli.main import main
+from executor.startup._checks.memory import Verdict
+from libra.core.errors import UserError
+
+
+def site_of(folder, num_nodes=1, gpus_per_node=3):
+    sets = ["hardware_config=H100", f"cluster={{num_nodes: {num_nodes}, gpus_per_node: {gpus_per_node}}}"]
+    return read_site(None, sets, "slurm", folder)
+
+
+@pytest.mark.parametrize(
+    ("words", "line"),
+    [
+        (["--only", "swop"], "--only swop: is no check; choose from hosts, "),
+        (["--set", "total_steps=9"], "--set total_steps: the self-test runs a job of its own; set only "),
+        (["--set", "hardware_config=H1OO"], "H100"),
+        (["--set", "slurm.partiton=a"], "partition"),
+        (["--submit"], "hardware_config: is required on a cluster; name a job file"),
+        (["--submit", "--launcher", "local"], "--submit: queues a Slurm job"),
+        (["--launcher", "static"], "the self-test starts its own engines"),
+        (["fleet/two_pipelines"], "is a fleet"),
+        (["missing.yaml"], "missing.yaml"),
+    ],
+)
+def test_bad_input_is_one_line_and_writes_nothing(tmp_path, capsys, words, line):
+    assert main(["selftest", *words, "--out", str(tmp_path / "out")]) == 2
+    (said,) = capsys.readouterr().err.splitlines()
+    assert line in said
+    assert not (tmp_path / "out").exists()
+
+
+def test_a_folder_with_files_is_left_alone(tmp_path, capsys):
+    (tmp_path / "mine").touch()
+    assert main(["selftest", "--out", str(tmp_path)]) == 2
+    assert "is not an empty folder" in capsys.readouterr().err
+    assert [each.name for each in tmp_path.iterdir()] == ["mine"]
+
+
+def test_neither_a_hang_nor_a_crash_stops_the_other_checks(tmp_path, monkeypatch):
+    async def hangs(site, folder):
+        await asyncio.Event().wait()
+
+    async def crashes(site, folder):
+        raise KeyError("x")
+
+    async def passes(site, folder):
+        return Verdict("", "ok", "")
+
+    monkeypatch.setattr(
+        checks, "CHECKS", {each.__name__: checks.Check(each) for each in (hangs, crashes, passes)}
+    )
+    left_s = iter([checks._ARCHIVE_S + 0.01, math.inf, math.inf])
+    rows = list(checks.run_checks(site_of(tmp_path), checks.CHECKS, lambda: next(left_s)))
+    assert [row.word for row in rows] == ["failed", "failed", "ok"]
+    assert "did not end within" in rows[0].found
+    assert "KeyError" in (tmp_path / "checks/crashes/traceback.log").read_text()
+
+
+def test_a_check_that_gets_no_time_fails(tmp_path):
+    (row,) = checks.run_checks(site_of(tmp_path), ["loan"], lambda: 1.0)
+    assert (row.word, "slurm.time" in row.found) == ("failed", True)
+
+
+@pytest.mark.parametrize("size", [(2, 2), (2, 8), (3, 1), (16, 8)])
+def test_the_trainer_spans_nodes_wherever_there_are_several(tmp_path, size):
+    site = site_of(tmp_path, *size)
+    assert len(site.plan(runs._across_nodes(site) | {"colocate": False}).layout.ranks) == 2
+
+
+@pytest.mark.parametrize(
+    ("gaps", "updated", "line"),
+    [
+        ([0.01, 0.3], True, "differ by 0.3"),
+        ([0.01, math.nan], True, "differ by nan"),
+        ([0, 0], False, "no step"),
+    ],
+)
+def test_a_run_whose_engines_did_not_follow_fails(gaps, updated, line):
+    with pytest.raises(UserError, match=line):
+        runs._compare_logprobs(
+            [{"figures": {"updated": updated, "logprob_diff_mean": each}} for each in gaps]
+        )
+
+
+@pytest.mark.parametrize("size", [(1, 1), (1, 2), (1, 3), (1, 6), (2, 1), (2, 2), (2, 3), (4, 1), (16, 8)])
+def test_each_run_is_valid_or_skipped_on_any_cluster(tmp_path, monkeypatch, size):
+    async def plan(site, folder, settings, *_):
+        site.plan({"colocate": False} | settings).as_forced()
+        return Verdict("", "ok", "")
+
+    monkeypatch.setattr(runs, "_train", plan)
+    names = [name for name, check in checks.CHECKS.items() if check.run.__module__ == runs.__name__]
+    rows = list(checks.run_checks(site_of(tmp_path, *size), names, lambda: math.inf))
+    assert [row for row in rows if row.word == "failed"] == []
+    assert {"resume", "colocation"} <= {row.check for row in rows if row.word == "ok"}
