@@ -261,7 +261,8 @@ async def slurm_launcher(
         for error in await asyncio.gather(*opening, return_exceptions=True):
             if isinstance(error, NodeLost):
                 raise UserError(
-                    f"{error}; {sys.executable} must run on every node, or name this one in slurm.exclude"
+                    f"{error}; the nodes must reach each other, and {sys.executable} must run on each; "
+                    "mend that node, or name it in slurm.exclude"
                 )
             if error is not None:
                 raise error

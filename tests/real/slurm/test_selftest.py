@@ -87,10 +87,10 @@ def test_the_archive_has_logs_and_versions_and_no_secret(hosts):
 
 def test_after_a_dead_link_the_runs_use_one_host(hosts):
     assert hosts.run("node2", "ip", "route", "add", "unreachable", ADDRESSES["node1"]).returncode == 0
-    status, rows, _ = selftest(hosts, "--set=executor.heartbeat_timeout_s=20", only="network,direct_sync")
+    status, rows, _ = selftest(hosts, "--set=executor.heartbeat_timeout_s=20", only="network,colocation")
     assert (status, not_ok(rows)) == (1, {"network": "failed"})
-    assert re.match(r"node2 cannot connect to node1 .*; open executor.engines.ports", rows["network"][1])
-    assert re.search("on one node; .*since network failed", rows["direct_sync"][1])
+    assert re.match("node node2 is lost: .*; the nodes must reach each other", rows["network"][1])
+    assert re.search("on one node; .*since network failed", rows["colocation"][1])
 
 
 def test_a_folder_that_one_node_lacks(hosts):
