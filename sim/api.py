@@ -283,7 +283,10 @@ def search(
     jobs = _num_jobs(jobs, chosen)
     kept = [keepable_name(name) for name in ([keep] if isinstance(keep, str) else keep)]
     if unknown := [name for name in kept if name not in KEEPABLE]:
-        raise UserError(f"keep=: {unknown[0]!r} is not searched; give some of {', '.join(KEEPABLE)}")
+        raise UserError(
+            f"keep=: {unknown[0]!r} cannot be kept; give some of {', '.join(KEEPABLE)}, or limit the TP sizes by "
+            "global_resource_planner.allowed_rollout_tp"
+        )
     if static and planner is not None:
         raise UserError("static=True: would switch the planner off; leave out one of them")
     named = {"router": policy, "admission": admission, "colocate": planner}

@@ -38,6 +38,7 @@ _SECTIONS = re.compile(
     r"(executor|trainer|heterogeneous_rollout|workload|policies|cost|sim|slurm|cluster|global_resource_planner)"
     r"(\.(trainer|optimizer|grpo|lora|engines?|sampling|evaluation|logging|environment|simulated|train|rollout))*"
 )
+_TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".parquet")
 _FILE_AND_LINE = re.compile(r"(.*?):\d+(?=:|$)")
 
 
@@ -217,7 +218,9 @@ def parse_file(path: Path) -> Document:
     if node is None:
         raise UserError(f"{path}: the file is empty")
     if not isinstance(node, yaml.MappingNode):
-        raise UserError(f"{path}: an experiment is a mapping of keys to values")
+        is_table = path.suffix.lower() in _TABLE_SUFFIXES
+        fix = f"; name a table in one, as in `workload: {path}`" if is_table else ""
+        raise UserError(f"{path}: an experiment is a mapping of keys to values{fix}")
     document = Document()
     document.tree = _Builder(path, document.origins).build(node, ())
     return document

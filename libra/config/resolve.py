@@ -3,6 +3,7 @@
 import dataclasses
 import hashlib
 import json
+import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
@@ -382,8 +383,10 @@ def _choose(
             raise at(f"set {name} at the top of the experiment; every policy shares it")
         if name not in declared:
             if hasattr(entry.config, name):
+                module = sys.modules.get(entry.config.__module__)
+                where = f" in {file}" if (file := getattr(module, "__file__", None)) else ""
                 raise at(
-                    f"is no field of {entry.config.__name__}; give it a type there, as in `{name}: int = 1`"
+                    f"is no field of {entry.config.__name__}{where}; give it a type there, as in `{name}: int = 1`"
                 )
             offered = sorted(declared - SHARED_SETTINGS - {key})
             raise at(f"unknown key of {entry.kind}{nearest_hint(name, offered)}")

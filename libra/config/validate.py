@@ -44,6 +44,7 @@ _MESSAGES = {
     "list_type": "must be a list",
 }
 
+_SINGLE_VALUES: Final = ("int_type", "float_type", "bool_type")
 _UNKNOWN: Final = "unexpected_keyword_argument"
 _MOST_ERRORS: Final = 10
 _EXAMPLES: Final[dict[str | int, str]] = {
@@ -142,6 +143,10 @@ def _explain_one(container: Any, first: ErrorDetails, document: Document, path: 
     given = f", not {_short(first['input'])}"
     if first["type"] == "missing":
         given = f", for example {path[-1]}: {_EXAMPLES[path[-1]]}" if path[-1] in _EXAMPLES else ""
+    if first["type"] in _SINGLE_VALUES and isinstance(first["input"], list):
+        return at(
+            f"{message}{given}", fix="to compare values, give each an arm of its own, or use sweep.axes"
+        )
     return at(f"{message}{given}")
 
 

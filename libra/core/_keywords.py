@@ -1,4 +1,4 @@
-"""Explains a misspelt keyword argument of one of Libra's calls in one line."""
+"""Explains a misspelt or misplaced argument of one of Libra's calls in one line."""
 
 from collections.abc import Callable
 from difflib import get_close_matches
@@ -13,17 +13,24 @@ R = TypeVar("R")
 
 
 class UnknownArgument(UserError, TypeError):
-    """A call got a keyword that it does not take. It is also the TypeError that Python would raise."""
+    """A call got an argument that it does not take. It is also the TypeError that Python would raise."""
 
 
 def explains_keywords(function: Callable[P, R]) -> Callable[P, R]:
     """Make a function name the keyword that was probably meant, and word its errors as `worded_for_python` does."""
-    known = list(signature(function).parameters)
+    known = signature(function).parameters
+    placed = [name for name, each in known.items() if each.kind is not each.KEYWORD_ONLY]
 
     @wraps(function)
     def checked(*args: P.args, **kwargs: P.kwargs) -> R:
+        if len(args) > len(placed):
+            named = ", ".join(f"{name}=" for name in known if name not in placed)
+            raise UnknownArgument(
+                f"{function.__name__}() takes only {' and '.join(placed)} by position, but got {len(args)} "
+                f"arguments; give the others by name: {named}"
+            )
         for name in (each for each in kwargs if each not in known):
-            similar = get_close_matches(name, known, n=1)
+            similar = get_close_matches(name, list(known), n=1)
             fix = (
                 f"did you mean {similar[0]}=?"
                 if similar

@@ -31,7 +31,7 @@ step is published. It takes the last replica once only rewards are outstanding (
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from itertools import chain
-from typing import Literal, cast, get_args
+from typing import Any, Literal, cast, get_args
 
 import numpy as np
 
@@ -250,10 +250,9 @@ class TrainLoop:
         if busy or trainer.version >= self._config.total_steps:
             return
         batch = self.choose_batch(view)
-        if isinstance(cast(object, batch), list) and batch and not hasattr(batch[0], "group_id"):
-            raise WrongAnswer.of(
-                self.choose_batch, batch, "it must return a list of view.complete_groups.values()"
-            )
+        if batch and not _holds_groups(batch):
+            expected = "it must return a list of view.complete_groups.values(), which may be empty"
+            raise WrongAnswer.of(self.choose_batch, batch, expected)
         if not batch:
             if self._config.stream_training:
                 yield from self._stream(view)
@@ -474,3 +473,10 @@ def _is_serving(view: ClusterView) -> bool:
         each.status is ReplicaStatus.READY or (each.wanted and each.replica_id in dedicated)
         for each in view.replicas.values()
     )
+
+
+def _holds_groups(answer: Any) -> bool:
+    """Whether an answer of `choose_batch` can be a batch. An iterator is not looked into, which would use it up."""
+    if isinstance(answer, Iterator):
+        return True
+    return isinstance(answer, Iterable) and all(hasattr(each, "group_id") for each in cast(Any, answer))

@@ -24,7 +24,9 @@ class RecordDraft:
 
     def __init__(self, directory: Path, *, overwrite: bool = False) -> None:
         if directory.exists() and not overwrite:
-            raise UserError("exists already", place=directory, fix=("give another directory, or ", FRESH))
+            is_record = (directory / "manifest.json").exists()
+            fix = ("give another directory, or ", FRESH) if is_record else "give another directory"
+            raise UserError("exists already", place=directory, fix=fix)
         self._directory = directory
         self._overwrite = overwrite
         try:

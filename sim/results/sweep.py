@@ -14,7 +14,7 @@ from itertools import product
 from math import isfinite
 from numbers import Integral
 from pathlib import Path
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 import numpy as np
 import pandas as pd
@@ -537,6 +537,13 @@ class SweepResult:
         place = ", ".join(f"{axis}: {name}" for axis, name in at.items())
         title = f"Turn latency, {place}" if place else ""
         return plots.plot_latency_cdf(parts, title=title, colours=self._colours(self.axis), ax=ax)
+
+    if not TYPE_CHECKING:  # Type checkers would otherwise accept every name.
+
+        def __getattr__(self, name: str) -> NoReturn:
+            if name.startswith("_") or hasattr(type(self), name) or not hasattr(RunResult, name):
+                return object.__getattribute__(self, name)  # raises Python's own error
+            raise AttributeError(f"{name} belongs to one run of a sweep; use .run(ARM, SEED).{name}")
 
     def __repr__(self) -> str:
         return f"SweepResult({str(self.directory)!r})"

@@ -13,6 +13,7 @@ import sim
 from libra.api import Admission
 from libra.core.errors import PolicyError, ResultWarning, UserError
 from libra.core.invariants import InvariantViolation
+from sim.cli.main import main
 from tests.system.tiny import EXPERIMENT
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
@@ -86,7 +87,7 @@ def said(run, source, role="policy"):
         (ANSWER, "return None", "on_event must return an iterable", "def on_event"),
         ("now, event, view", "event, view", "on_event must take (self, now, event, view)", "def on_event"),
         ("self, trajectory, view", "trajectory, view", "a method also needs self", "Placement("),
-        ("(self.choose)", "(self.choose, 4096)", "its second argument, is 4096", "Placement("),
+        ("(self.choose)", "(self.choose, 4096)", "did you mean max_tokens=4096", "Placement("),
         ("(self.choose)", "(self.choose, max_tokens=0.5)", "max_tokens is 0.5", "Placement("),
         ("(self.choose)", "(self.choose, lambda each: 0.5)", "a rank must be a whole number", "Placement("),
         ("config: Config", "config", "annotate config with a class", "def __init__"),
@@ -149,6 +150,50 @@ def test_a_policys_setting_among_the_experiments_is_named():
 def test_a_misspelt_keyword_is_named_with_the_right_one():
     with pytest.raises(TypeError, match=r"training=: sweep.. has no such argument; did you mean trainings="):
         sim.sweep(JOB, training=None)
+
+
+@pytest.mark.parametrize(
+    "answer", ["True", "view.complete_groups", "next(iter(view.complete_groups.values()), [])"]
+)
+def test_whatever_choose_batch_returns_instead_of_groups_is_named(run, answer):
+    source = f"class Mine(TrainLoop):\n    def choose_batch(self, view): return {answer}\n"
+    with pytest.raises(PolicyError, match=r"choose_batch.. returned .* must return a list .*mine.py:9"):
+        run(source, "training")
+
+
+@pytest.mark.parametrize(
+    ("call", "line"),
+    [
+        (lambda: sim.sweep(JOB, admissions=[HasChunk, {"chunk": 8}]), r"write \(HasChunk, \{'chunk': 8\}\)"),
+        (lambda: sim.sweep(JOB, admissions=[(HasChunk, {"chunk": [8, 9]})]), "give each an arm of its own"),
+        (lambda: sim.run(JOB, ["round_robin", "cmlfq"]), "sim.sweep compares several"),
+        (lambda: sim.benchmark("quickstart", HasChunk), "takes only policy by position"),
+    ],
+)
+def test_arguments_in_the_wrong_shape_are_named_with_the_right_one(call, line):
+    with pytest.raises(UserError, match=line):
+        call()
+
+
+def test_a_runs_table_is_found_from_its_sweep():
+    result = sim.sweep(JOB, ["round_robin"], seeds=1)
+    with pytest.raises(AttributeError, match=r"use .run\(ARM, SEED\).trajectories"):
+        _ = result.trajectories
+    assert len(result.run("round_robin", result.file.seeds[0]).trajectories)
+
+
+@pytest.mark.parametrize(
+    ("words", "line"),
+    [
+        (["table.csv"], "as in `workload: table.csv`"),
+        (["quickstart", "--set", "seed", "1"], "key.path=value"),
+    ],
+)
+def test_a_command_in_the_wrong_shape(tmp_path, monkeypatch, capsys, words, line):
+    monkeypatch.chdir(tmp_path)
+    Path("table.csv").write_text("prompt_tokens,output_tokens\n1,2\n")
+    assert main(["run", *words]) == 2
+    assert line in capsys.readouterr().err
 
 
 def test_a_reason_that_is_no_text_becomes_text(run):

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from enum import Enum
-from itertools import islice
+from itertools import islice, pairwise
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -132,14 +132,16 @@ def _check_own_settings(document: Document, policy: Policy) -> None:
     """Raise UserError if a field of a policy's config was given as a key of the experiment."""
     if not isinstance(policy, type):
         return
-    config = None
+    known = {field.name for field in dataclasses.fields(ExperimentConfig)} | SHARED_SETTINGS | _FURTHER_KEYS
+    for name in sorted(_own_settings(policy) & document.tree.keys() - known):
+        fix = f"give it as ({policy.__name__}, {{{name!r}: {document.tree[name]!r}}})"
+        raise UserError("is a setting of the policy, and not of the experiment", key=name, fix=fix)
+
+
+def _own_settings(policy: type) -> set[str]:
     with suppress(Exception):  # Validation explains a class without a config.
-        config = config_class(policy)
-    known = {field.name for field in dataclasses.fields(ExperimentConfig)} | SHARED_SETTINGS
-    for field in dataclasses.fields(config) if config else ():
-        if field.name in document.tree and field.name not in known | _FURTHER_KEYS:
-            fix = f"give it as ({policy.__name__}, {{{field.name!r}: {document.tree[field.name]!r}}})"
-            raise UserError("is a setting of the policy, and not of the experiment", key=field.name, fix=fix)
+        return {field.name for field in dataclasses.fields(config_class(policy))}
+    return set()
 
 
 def put_sweep(
@@ -193,13 +195,24 @@ def _points(role: Role, arms: Arms) -> dict[str, dict[str, Any]]:
     if isinstance(arms, (str, type)) or not isinstance(arms, Iterable):
         raise UserError(f"{argument}: give a list, or a mapping of names to policies, not {arms!r:.80}")
     points: dict[str, dict[str, Any]] = {}
-    for policy in arms:
+    for before, policy in pairwise([None, *arms]):
+        _check_not_settings_of(before, policy, kind_key(role), argument)
         overrides = _overrides(role, policy, None, argument)
         name = _arm_name(role, policy, overrides)
         if name in points:
             raise UserError(f"{argument}: {name} is listed twice; list it once, or give a mapping of names")
         points[name] = overrides
     return points
+
+
+def _check_not_settings_of(before: object, policy: object, kind: str, argument: str) -> None:
+    """Raise UserError if an arm is only the settings of the class that is listed before it."""
+    if not (isinstance(before, type) and isinstance(policy, Mapping)) or kind in policy:
+        return
+    if policy and policy.keys() <= _own_settings(before):
+        raise UserError(
+            f"{argument}: a class and its settings are one arm; write ({before.__name__}, {policy!r})"
+        )
 
 
 def _arm_name(role: Role, policy: Policy | None, overrides: Mapping[str, Any]) -> str:
@@ -241,8 +254,10 @@ def _section(role: Role, policy: Any, config: Any, argument: str) -> dict[str, A
     if isinstance(policy, (type, str)):
         policy = {kind_key(role): located(policy, Path()) if isinstance(policy, str) else policy}
     if not isinstance(policy, Mapping):
+        several = "; sim.sweep compares several" if isinstance(policy, list) else ""
         raise UserError(
-            f"{argument}: got a {type(policy).__name__} object; give a class, a name, a mapping, or (class, settings)"
+            f"{argument}: got a {type(policy).__name__} object; give a class, a name, a mapping, or "
+            f"(class, settings){several}"
         )
     return plain(policy, argument) | _settings(config, "config=")
 

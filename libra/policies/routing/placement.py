@@ -75,6 +75,10 @@ class Placement:
 
     def __init__(self, choose: Choose, rank: Rank | None = None, max_tokens: int = 0) -> None:
         check_callable("Placement's choose", choose, "trajectory, view")
+        if isinstance(cast(object, rank), Integral):
+            raise TypeError(
+                f"Placement's rank, its second argument, is {rank}; did you mean max_tokens={rank}?"
+            )
         if rank is not None:
             check_callable("Placement's rank, its second argument,", rank, "trajectory")
         if not isinstance(cast(object, max_tokens), Integral) or max_tokens < 0:
