@@ -76,3 +76,11 @@ sweep:
         heterogeneous_rollout.scheduling: {scheduler_type: "libra.methods.pace:PaceRouter"}
         policies.training: {kind: "libra.methods.pace:PaceTraining"}
         policies.admission: {kind: "libra.methods.pace:PaceAdmission"}
+
+      # Libra's own, for shared GPUs and stale samples. It was tuned at this bound only.
+      overlap:
+        max_head_offpolicyness: 2
+        stream_training: true
+        start_ahead.enabled: true
+        policies.training: {kind: "libra.methods.overlap:OverlapTraining"}
+        policies.admission: {kind: "libra.methods.overlap:ReadyFirst"}

@@ -281,7 +281,7 @@ class BenchmarkResult:
                 f"the best undistorted reference ({', '.join(dict.fromkeys(rivals.values()))}) in the geometric "
                 "mean (95 % interval: "
                 f"{text.interval(mean.low, mean.high)}), and {ratios.min():.2f} in {ratios.idxmin()}"
-                f"{text.ending(own, mean)}"
+                f"{', its worst scenario' if len(scenarios) > 1 else ''}{text.ending(own, mean)}"
             )
 
     def __repr__(self) -> str:

@@ -2,6 +2,7 @@
 
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -98,9 +99,14 @@ def benchmark(
     if is_superseded and suite is None:
         say([f"note: {_SUPERSEDED}"])
     # The user's comes first, so that a mistake in it shows before the references run.
-    own = (
-        simulations.outcomes(entry, suites.sweep_of(entry, settings, known.values()), chosen) if entry else []
-    )
+    own: list[Outcome] = []
+    if entry:
+        sweep = suites.accepted_setups(entry, settings, known.values())
+        if not sweep.cases:
+            raise UserError(sweep.refused[chosen[-1].name].splitlines()[-1])
+        own = list(simulations.outcomes(entry, sweep, chosen))
+        if not settings.keys().isdisjoint(suites.LAYOUT_KEYS):
+            own = [replace(each, setup=each.setup and f"{each.setup}, changed") for each in own]
     stored, notes = {}, [_SUPERSEDED] if is_superseded else []
     if suite == "v2" and known == fixed and not fresh:
         stored, note = shipped.reproduced(simulations, known, chosen)

@@ -139,3 +139,15 @@ def test_greso_explores_as_its_target_allows():
         for target in (0, 1)
     )
     assert strict < 0.8 * lax
+
+
+def test_overlap_trains_more_of_a_batch_before_it_is_complete():
+    def ahead_s(method):
+        sets = {"sweep": None, "heterogeneous_rollout.instances": [{"tp": 4, "count": 4}], "total_steps": 5}
+        result = sim.run("benchmark/v2/airline", set=sets | REFERENCES["overlap"] | method)
+        parts = result.record.events.query("type == 'GradientsAccumulated'")
+        steps = result.train_steps.set_index("version")["started_s"]
+        assert len(steps) == 5
+        return (steps.to_numpy()[steps.searchsorted(parts["started_s"])] - parts["started_s"]).max()
+
+    assert ahead_s({}) > ahead_s({"policies.training": {}})

@@ -53,6 +53,10 @@ class Router:
         if self.mistake == "class state":
             self.sent["turns"] += 1
             number = self.sent["turns"] // 7
+        elif self.mistake == "variable":
+            import os
+            os.environ["SENT"] = str(int(os.environ.get("SENT", 0)) + 1)
+            number = int(os.environ["SENT"]) // 7
         elif self.mistake == "global random":
             number = random.randrange(2)
         elif self.mistake:
@@ -224,7 +228,7 @@ def test_cells_that_read_different_contents_of_a_policys_file_are_named(project)
     assert any("table.json changed while the sweep ran" in line for line in sweep.warnings)
 
 
-@pytest.mark.parametrize("mistake", soak_except(["class state", "global random"], 0))
+@pytest.mark.parametrize("mistake", soak_except(["class state", "variable", "global random"], 0, 1))
 def test_a_cell_depends_on_neither_the_workers_nor_the_cells_before_it(project, mistake):
     mistaken = ONE_ARM | {MISTAKE: mistake}
     alone = results(project.sweep("alone", set=mistaken, seeds=[2]))
@@ -234,6 +238,7 @@ def test_a_cell_depends_on_neither_the_workers_nor_the_cells_before_it(project, 
     assert any("Router keeps state on its class" in line for line in one.warnings) == (
         mistake == "class state"
     )
+    assert any("environment variable SENT" in line for line in one.warnings) == (mistake == "variable")
 
 
 def test_a_class_from_an_edited_file_runs_as_loaded_with_a_warning(project, monkeypatch):
