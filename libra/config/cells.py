@@ -1,7 +1,7 @@
 """The points of a `sweep:` block. The simulator runs all their combinations, and the executor one of them."""
 
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Final, cast
 from urllib.parse import quote, unquote
 
 from libra.config._sampling import sample_trace
@@ -14,10 +14,22 @@ _NOT_AN_AXIS = frozenset({"seed", "sweep"})
 """The grid sets the seed itself, and a cell has no grid of its own."""
 
 
+_ROUTER_KEY: Final = "heterogeneous_rollout.scheduling.scheduler_type"
+_NO_KEYS: Final = {
+    **dict.fromkeys(("router", "routers", "policy", "routing"), _ROUTER_KEY),
+    **{role: f"policies.{role}.kind" for role in ("admission", "training")},
+}
+"""Usual names of axes with named points, and the key that a list under such a name means."""
+
+
 def points_of(axis: str, given: Any, document: Document) -> dict[str, dict[str, Any]]:
     """The overrides of each point of an axis, by the point's name. Raises UserError."""
     place = f"{document.origin(('sweep', 'axes', axis))}: sweep.axes.{axis}"
     if isinstance(given, list):
+        if axis in _NO_KEYS:
+            raise UserError(
+                f"{place}: an axis with a list of values is named by its key; write {_NO_KEYS[axis]}"
+            )
         values = cast(list[Any], given)
         points = {value_name(value): {axis: value} for value in values}
         if len(points) != len(values):

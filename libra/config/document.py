@@ -214,16 +214,23 @@ def parse_file(path: Path) -> Document:
     except bounded_yaml.LimitError as error:
         raise UserError(bounded_yaml.explain(error, path)) from None
     except yaml.YAMLError as error:
-        raise UserError(f"{path}: not YAML ({_first_line(error)})") from error
+        raise UserError(f"{path}: not YAML ({_first_line(error)}){_other_kind(path)}") from error
     if node is None:
         raise UserError(f"{path}: the file is empty")
     if not isinstance(node, yaml.MappingNode):
-        is_table = path.suffix.lower() in _TABLE_SUFFIXES
-        fix = f"; name a table in one, as in `workload: {path}`" if is_table else ""
-        raise UserError(f"{path}: an experiment is a mapping of keys to values{fix}")
+        raise UserError(f"{path}: an experiment is a mapping of keys to values{_other_kind(path)}")
     document = Document()
     document.tree = _Builder(path, document.origins).build(node, ())
     return document
+
+
+def _other_kind(path: Path) -> str:
+    """Return a hint for a table or a policy that was given in an experiment's place."""
+    if path.suffix.lower() in _TABLE_SUFFIXES:
+        return f"; name a table in an experiment, as in `workload: {path}`"
+    if path.suffix == ".py":
+        return f"; give an experiment here, and a policy as in `libra sweep quickstart --policy {path}:Class`"
+    return ""
 
 
 class _Builder:

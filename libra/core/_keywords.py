@@ -24,10 +24,9 @@ def explains_keywords(function: Callable[P, R]) -> Callable[P, R]:
     @wraps(function)
     def checked(*args: P.args, **kwargs: P.kwargs) -> R:
         if len(args) > len(placed):
-            named = ", ".join(f"{name}=" for name in known if name not in placed)
             raise UnknownArgument(
                 f"{function.__name__}() takes only {' and '.join(placed)} by position, but got {len(args)} "
-                f"arguments; give the others by name: {named}"
+                f"arguments; {_fix_for_extras(list(known), placed)}"
             )
         for name in (each for each in kwargs if each not in known):
             similar = get_close_matches(name, list(known), n=1)
@@ -41,3 +40,11 @@ def explains_keywords(function: Callable[P, R]) -> Callable[P, R]:
             return function(*args, **kwargs)
 
     return checked
+
+
+def _fix_for_extras(known: list[str], placed: list[str]) -> str:
+    if "policies" in placed:
+        return "put all policies in one list, and give the other arguments by name"
+    if "experiment" in known and "experiment" not in placed:
+        return "give a job as experiment=, and the other arguments by name"
+    return f"give the others by name: {', '.join(f'{name}=' for name in known if name not in placed)}"

@@ -36,7 +36,10 @@ def error_hint(error: BaseException, policy: object) -> str:
     base = libras_base(policy)
     is_in_base = base is not None and str(frame.f_globals.get("__name__")).startswith("libra.policies.")
     if is_in_base and isinstance(error, TypeError) and "'NoneType' object is not iterable" in str(error):
-        return f"; {' or '.join(overrides_of(policy)) or 'a method'} returned None, so return () for nothing"
+        methods = " or ".join(overrides_of(policy)) or "a method"
+        return f"; {methods} returned None; return its actions, or () for none"
+    if isinstance(error, TypeError) and str(error).startswith("Placement.on_event()"):
+        return "; call it as placement.on_event(event, view)"
     if isinstance(error, KeyError):
         return next((hint for name, hint in _OF_A_KEY.items() if name in _names_in(frame)), "")
     if not isinstance(error, AttributeError):

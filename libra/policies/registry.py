@@ -137,6 +137,8 @@ def find_policy(role: Role, kind: str) -> PolicyEntry:
         if saved.role != role:
             raise UserError(f"{kind}: was saved as a {saved.role} policy; name a {role} policy here")
         return saved
+    if kind.endswith(".py") and ":" not in kind:
+        raise UserError(f"{kind!r} names no class; write it as {kind}:Class")
     if ":" not in kind:
         known = ", ".join([*kinds(role), *(ROUTER_ALIASES if role == "routing" else ())])
         raise UserError(

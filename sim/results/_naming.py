@@ -3,6 +3,7 @@
 import dataclasses
 from collections.abc import Mapping, Sequence
 from numbers import Real
+from pathlib import PurePath
 from typing import Any, TypeAlias, cast
 
 from libra.core.errors import UserError
@@ -45,6 +46,8 @@ def points_of(arm: Any, axes: Mapping[str, Sequence[str]]) -> dict[str, str]:
     if isinstance(arm, str) and "=" in arm:  # as in the names of cells and in warnings
         parts = (part.strip().partition("=") for part in arm.split(","))
         return points_of({axis: name for axis, _, name in parts}, axes)
+    if isinstance(arm, str | PurePath) and PurePath(arm).suffix in (".png", ".pdf", ".svg"):
+        refuse("point", arm, f"a plot returns its figure, so save it by .savefig({str(arm)!r})")
     refuse("point", arm, f"give a point's name, or a mapping of axes to points; {_listed(axes)}")
 
 

@@ -167,7 +167,14 @@ def test_whatever_choose_batch_returns_instead_of_groups_is_named(run, answer):
         (lambda: sim.sweep(JOB, admissions=[HasChunk, {"chunk": 8}]), r"write \(HasChunk, \{'chunk': 8\}\)"),
         (lambda: sim.sweep(JOB, admissions=[(HasChunk, {"chunk": [8, 9]})]), "give each an arm of its own"),
         (lambda: sim.run(JOB, ["round_robin", "cmlfq"]), "sim.sweep compares several"),
-        (lambda: sim.benchmark("quickstart", HasChunk), "takes only policy by position"),
+        (lambda: sim.benchmark("quickstart", HasChunk), "give a job as experiment="),
+        (lambda: sim.sweep(JOB, "round_robin", "cmlfq"), "put all policies in one list"),
+        (lambda: sim.run(JOB, "mine.py"), "write it as mine.py:Class"),
+        (
+            lambda: sim.sweep(JOB, set={"sweep.axes.router": ["cmlfq"]}),
+            "write heterogeneous_rollout.scheduling",
+        ),
+        (lambda: sim.sweep(JOB, ["round_robin"], seeds=1).plot_gpu_time("a.png"), r"\.savefig\('a.png'\)"),
     ],
 )
 def test_arguments_in_the_wrong_shape_are_named_with_the_right_one(call, line):
@@ -185,6 +192,7 @@ def test_a_runs_table_is_found_from_its_sweep():
 @pytest.mark.parametrize(
     ("words", "line"),
     [
+        (["mine.py"], "--policy mine.py:Class"),
         (["table.csv"], "as in `workload: table.csv`"),
         (["quickstart", "--set", "seed", "1"], "key.path=value"),
     ],
@@ -192,6 +200,7 @@ def test_a_runs_table_is_found_from_its_sweep():
 def test_a_command_in_the_wrong_shape(tmp_path, monkeypatch, capsys, words, line):
     monkeypatch.chdir(tmp_path)
     Path("table.csv").write_text("prompt_tokens,output_tokens\n1,2\n")
+    Path("mine.py").write_text(HEAD + ROUTER)
     assert main(["run", *words]) == 2
     assert line in capsys.readouterr().err
 

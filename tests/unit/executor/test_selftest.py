@@ -5,7 +5,7 @@ import math
 
 import pytest
 
-from executor._selftest import checks, runs
+from executor._selftest import checks, hosts, runs
 from executor._selftest.site import read_site
 from executor.cli.main import main
 from executor.startup._checks.memory import Verdict
@@ -102,3 +102,14 @@ def test_each_run_is_valid_or_skipped_on_any_cluster(tmp_path, monkeypatch, size
     rows = list(checks.run_checks(site_of(tmp_path, *size), names, lambda: math.inf))
     assert [row for row in rows if row.word == "failed"] == []
     assert {"resume", "colocation"} <= {row.check for row in rows if row.word == "ok"}
+
+
+def test_transports_are_read_as_nccl_logs_them():
+    lines = [
+        "a:1:2 [0] NCCL INFO Channel 00/0 : 0[0] -> 1[1] via P2P/CUMEM/read",
+        "a:1:2 [0] NCCL INFO Channel 00 : 0[0] -> 1[1] via SHM/direct/direct",
+        "a:1:2 [0] NCCL INFO Channel 00/0 : 4[0] -> 0[0] [receive] via NET/IB/0/GDRDMA",
+        "a:1:2 [0] NCCL INFO Channel 01/0 : 1[1] -> 5[1] [send] via NET/AWS Libfabric/1/GDRDMA",
+        "a:1:2 [0] NCCL INFO NET/Socket : Using [0]eth0",
+    ]
+    assert hosts._TRANSPORT.findall("\n".join(lines)) == ["P2P/CUMEM", "SHM", "NET/IB", "NET/AWS Libfabric"]
