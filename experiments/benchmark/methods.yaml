@@ -77,9 +77,8 @@ sweep:
         policies.training: {kind: "libra.methods.pace:PaceTraining"}
         policies.admission: {kind: "libra.methods.pace:PaceAdmission"}
 
-      # Libra's own, for shared GPUs and stale samples. It was tuned at this bound only.
+      # Libra's own too. It is made for shared GPUs and stale samples, and was tuned at a bound of 2.
       overlap:
-        max_head_offpolicyness: 2
         stream_training: true
         start_ahead.enabled: true
         policies.training: {kind: "libra.methods.overlap:OverlapTraining"}

@@ -53,6 +53,9 @@ CASES = {  # Settings, and a query for actions that show the method at work.
     "seer": ((*COLOCATED, "heterogeneous_rollout.scheduling.chunk_tokens=16"), "policy == 'Seer'"),
     "laminar": ((TWO_REPLICAS,), "type == 'LoadWeights' and policy == 'Laminar'"),
     "greso": (COLOCATED, "type == 'SkipGroup'"),
+    "built_in": (COLOCATED, "type == 'AccumulateGradients'"),
+    "pace": (COLOCATED, "policy == 'PaceAdmission'"),
+    "overlap": (COLOCATED, "policy == 'OverlapTraining'"),
     "cmlfq": (
         ("heterogeneous_rollout.instances=[{tp: 1}, {tp: 2}]",),
         "type == 'SubmitTurn' and replica_id == 1",
