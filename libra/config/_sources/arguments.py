@@ -140,7 +140,8 @@ def _check_own_settings(document: Document, policy: Policy) -> None:
 
 def _own_settings(policy: type) -> set[str]:
     with suppress(Exception):  # Validation explains a class without a config.
-        return {field.name for field in dataclasses.fields(config_class(policy))}
+        if config := config_class(policy):
+            return {field.name for field in dataclasses.fields(config)}
     return set()
 
 
