@@ -2,6 +2,8 @@
 
 import gc
 import os
+import re
+import sys
 
 import pytest
 
@@ -9,7 +11,13 @@ from libra.config._sources.env import is_looked_at
 from tests.support.examples import IS_SOAK, load_profile
 
 
-def pytest_configure():
+def pytest_configure(config):
+    for folder in (str(config.rootpath), sys.prefix):
+        if found := re.search(r"[^A-Za-z0-9_./+-]", folder):
+            raise pytest.UsageError(
+                f"{folder}: the tests write this path into YAML files and shell scripts, where {found[0]!r} breaks "
+                "them; use a folder whose path has only ASCII letters, digits and _ . + -"
+            )
     load_profile()
     # No test, and no process that one starts, sees the variables that were exported for a cluster job.
     for name in list(filter(is_looked_at, os.environ)):

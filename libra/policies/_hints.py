@@ -23,6 +23,9 @@ from libra.policies._answers import (
 from libra.policies.routing.placement import Placement
 
 _OF_A_VIEW: Final = re.compile(r"'(Trajectory|Group|Replica|Trainer|ClusterState)' object")
+_READ_ONLY: Final = (
+    "; the view is read-only and has only its documented fields, so keep your own state on self"
+)
 _OF_A_KEY: Final = {
     "columns": "; a group has only the columns that the policy's attribute prompt_columns lists",
     "costs": "; the keys of costs are TP sizes, as in costs[replica.tp]",
@@ -47,6 +50,9 @@ def error_hint(error: BaseException, policy: object) -> str:
     # The class is known by its module, because the command line checks a file before it imports numpy.
     if type(error.obj).__module__ == "numpy.random._generator":
         return "; rng is a numpy Generator, with methods such as integers, choice and random"
+    # From Python 3.13 on, the error of a write has `obj` too, and would pass for that of a misspelt name.
+    if _OF_A_VIEW.match(str(error)) and "no __dict__" in str(error):
+        return _READ_ONLY
     if base is not None and is_in_base and (error.obj is policy or is_dataclass(error.obj)):
         return f"; call super().__init__(config, rng), with a config that extends that of {base.__name__}"
     if isinstance(error.obj, int) and any(
@@ -58,7 +64,7 @@ def error_hint(error: BaseException, policy: object) -> str:
     if isinstance(error.obj, Replica | Trajectory | Group):
         return f"; it has {', '.join(name for name in dir(error.obj) if name[0] != '_')}"
     if _OF_A_VIEW.match(str(error)):
-        return "; the view is read-only and has only its documented fields, so keep your own state on self"
+        return _READ_ONLY
     return ""
 
 
