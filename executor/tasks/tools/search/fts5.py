@@ -11,6 +11,7 @@ import re
 import sqlite3
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -36,10 +37,18 @@ _QUERY: Final = (
 )
 
 
+class _Index(sqlite3.Connection):
+    """A connection that lives as long as its tool. From Python 3.13 on, one that is dropped while open warns."""
+
+    def __del__(self) -> None:
+        with suppress(sqlite3.Error):  # It may never have opened.
+            self.close()
+
+
 def build_index(pages: Iterable[Hit], path: str | Path = ":memory:") -> sqlite3.Connection:
     """An index of `pages`. Raises UserError for a file that cannot be written."""
     try:
-        connection = sqlite3.connect(path, check_same_thread=False)
+        connection = sqlite3.connect(path, check_same_thread=False, factory=_Index)
         connection.execute(
             "CREATE VIRTUAL TABLE pages USING fts5(title, text, url UNINDEXED, tokenize='porter unicode61')"
         )
@@ -62,7 +71,9 @@ def open_index(path: str | Path) -> sqlite3.Connection:
         raise UserError(
             f"{path}: no such index; make it with `python -m executor.tasks.datasets index CORPUS {path}`"
         )
-    return sqlite3.connect(f"{Path(path).resolve().as_uri()}?mode=ro", uri=True, check_same_thread=False)
+    return sqlite3.connect(
+        f"{Path(path).resolve().as_uri()}?mode=ro", uri=True, check_same_thread=False, factory=_Index
+    )
 
 
 class Fts5Search:
