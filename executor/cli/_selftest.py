@@ -103,7 +103,11 @@ def _run_in_job(site: Site, names: Sequence[str]) -> int:
             told.append(row)
             _tell(row)
 
-    job_id, job = run_in_job(text, folder, say, timeout_s=_QUEUE_S, meanwhile=tell_new_rows)
+    try:
+        job_id, job = run_in_job(text, folder, say, timeout_s=_QUEUE_S, meanwhile=tell_new_rows)
+    except KeyboardInterrupt:
+        say(f"interrupted; the job is cancelled, and what it has found stays in {folder}")
+        return Exit.STOPPED
     rows = report.stored_rows(folder)
     if len(rows) < len(names):
         ended = f"job {job_id} ended as {job.state if job else 'unknown'}; see {job_log(folder, job_id)}"

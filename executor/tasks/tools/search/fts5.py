@@ -71,9 +71,8 @@ def open_index(path: str | Path) -> sqlite3.Connection:
         raise UserError(
             f"{path}: no such index; make it with `python -m executor.tasks.datasets index CORPUS {path}`"
         )
-    return sqlite3.connect(
-        f"{Path(path).resolve().as_uri()}?mode=ro", uri=True, check_same_thread=False, factory=_Index
-    )
+    address = f"{Path(path).resolve().as_uri()}?mode=ro"
+    return sqlite3.connect(address, uri=True, check_same_thread=False, factory=_Index)
 
 
 class Fts5Search:
