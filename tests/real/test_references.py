@@ -44,6 +44,7 @@ JOB = {
 }
 COLOCATED = ("colocate=true", "cluster.gpus_per_node=1")
 TWO_REPLICAS = "heterogeneous_rollout.instances=[{tp: 1, count: 2}]"
+STREAMING = ("colocate=true", "cluster.gpus_per_node=2", "train_gpus=2", TWO_REPLICAS)
 CASES = {  # Settings, and a query for actions that show the method at work.
     "sync": (COLOCATED, "type == 'SleepReplica'"),
     "one_step": ((), "type == 'LoadWeights'"),
@@ -53,9 +54,9 @@ CASES = {  # Settings, and a query for actions that show the method at work.
     "seer": ((*COLOCATED, "heterogeneous_rollout.scheduling.chunk_tokens=16"), "policy == 'Seer'"),
     "laminar": ((TWO_REPLICAS,), "type == 'LoadWeights' and policy == 'Laminar'"),
     "greso": (COLOCATED, "type == 'SkipGroup'"),
-    "built_in": (COLOCATED, "type == 'AccumulateGradients'"),
-    "pace": (COLOCATED, "policy == 'PaceAdmission'"),
-    "overlap": (COLOCATED, "policy == 'OverlapTraining'"),
+    "built_in": (STREAMING, "type == 'AccumulateGradients'"),
+    "pace": (STREAMING, "policy == 'PaceAdmission'"),
+    "overlap": (STREAMING, "policy == 'OverlapTraining'"),
     "cmlfq": (
         ("heterogeneous_rollout.instances=[{tp: 1}, {tp: 2}]",),
         "type == 'SubmitTurn' and replica_id == 1",
