@@ -183,7 +183,7 @@ async def renames(site: Site, logs: Path) -> Verdict:
             atomic.write_file(file, text, sync=True)
             delays_s = list(map(float, await _all(_probe(plan, n, logs, "read", file, text) for n in nodes)))
         except UserError as error:
-            raise UserError(str(error), fix=fix) from None
+            raise UserError(error, fix=fix) from None
     for node in nodes:
         delay_s = await asyncio.to_thread(probe.seconds_until, logs / node.name / probe.CONTENT, text)
         if delay_s is None:

@@ -72,7 +72,7 @@ def check_command(words: Sequence[str]) -> None:
             raise UserError(f"{flag} {text}: must be at most {_LARGEST:,}")
     for flag, key, value in zip(words, words[1:], words[2:], strict=False):
         if flag == "--set" and "=" not in key and not value.startswith("-"):
-            raise UserError(f"--set {key} {value}: write it as key.path=value, without spaces")
+            raise UserError(f"{flag} {key} {value}: write it as key.path=value, without spaces")
     document = Document()
     with suppress(UserError, OSError):
         if len(words) > 1 and words[0] in _READ_AN_EXPERIMENT and _is_experiment(Path(words[1])):

@@ -229,7 +229,7 @@ def _other_kind(path: Path) -> str:
     if path.suffix.lower() in _TABLE_SUFFIXES:
         return f"; name a table in an experiment, as in `workload: {path}`"
     if path.suffix == ".py":
-        return f"; give an experiment here, and a policy as in `libra sweep quickstart --policy {path}:Class`"
+        return f"; give an experiment here, and name a policy by `--policy={path}:Class` in a sweep"
     return ""
 
 

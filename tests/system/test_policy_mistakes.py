@@ -192,7 +192,7 @@ def test_a_runs_table_is_found_from_its_sweep():
 @pytest.mark.parametrize(
     ("words", "line"),
     [
-        (["mine.py"], "--policy mine.py:Class"),
+        (["mine.py"], "--policy=mine.py:Class"),
         (["table.csv"], "as in `workload: table.csv`"),
         (["quickstart", "--set", "seed", "1"], "key.path=value"),
     ],

@@ -19,7 +19,7 @@ COMMANDS_ONLY = (
     "sim/cli/", "sim/validation/", "sim/fleet/", "sim/results/report/", "executor/fleet/", "executor/testing/",
     "executor/cli/_recording.py", "executor/cli/checking.py", "executor/cli/exporting.py", "executor/cli/fleet.py",
     "executor/tasks/_agents/recorder.py", "executor/trainer/checkpoint_weights.py", "libra/config/_sources/env",
-    "sim/sweeps/_workers/element.py",
+    "sim/sweeps/_workers/element.py", "executor/_selftest/", "executor/cli/_selftest.py",
 )  # fmt: skip
 """No Python call raises the errors of these files."""
 WITH_NOTES = (

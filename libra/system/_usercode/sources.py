@@ -20,6 +20,8 @@ from libra.system._usercode.shadowing import PACKAGES, ROOT
 from libra.system._usercode.submitted import as_submitted
 
 _MODULE: Final = re.compile(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)*")
+_STDLIB = Path(sysconfig.get_path("stdlib")).resolve()
+"""Found at import, because `sysconfig` opens files at its first call, which a watcher of reads would hear of."""
 
 
 @cache
@@ -78,7 +80,7 @@ def source_digests(names: Iterable[str], *more_folders: Path) -> dict[str, str |
 
 @cache
 def _folders_of_others() -> list[Path]:
-    return [Path(sysconfig.get_path("stdlib")).resolve(), *(ROOT / name for name in PACKAGES)]
+    return [_STDLIB, *(ROOT / name for name in PACKAGES)]
 
 
 def _files_of(module: str, folders: Iterable[Path]) -> Iterator[Path]:

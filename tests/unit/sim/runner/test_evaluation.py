@@ -139,7 +139,7 @@ def test_another_process_gets_the_same_figures(
     ("change", "said"),
     [
         (lambda r: "no JSON", "stdin: not JSON (Expecting value"),
-        (lambda r: "[" * 100_000, "stdin: not JSON (maximum recursion depth"),
+        (lambda r: "[" * 100_000, "stdin: not JSON ("),  # Each Python words this differently.
         (lambda r: [], "stdin: must be a mapping of keys to values, not []"),
         (lambda r: r | {"schema_version": 2}, "stdin: schema_version: "),
         (lambda r: r | {"plan": []}, "stdin: plan: unknown key; did you mean plans?"),
