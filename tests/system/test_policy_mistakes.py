@@ -11,8 +11,10 @@ from IPython.core.interactiveshell import InteractiveShell
 
 import sim
 from libra.api import Admission
+from libra.config._sources.arguments import _points
 from libra.core.errors import PolicyError, ResultWarning, UserError
 from libra.core.invariants import InvariantViolation
+from libra.methods.overlap import OverlapTraining
 from sim.cli.main import main
 from tests.system.tiny import EXPERIMENT
 
@@ -180,6 +182,10 @@ def test_whatever_choose_batch_returns_instead_of_groups_is_named(run, answer):
 def test_arguments_in_the_wrong_shape_are_named_with_the_right_one(call, line):
     with pytest.raises(UserError, match=line):
         call()
+
+
+def test_settings_of_the_default_policy_may_follow_a_class_that_has_them_too():
+    assert len(_points("training", [OverlapTraining, {"dynamic_sampling": True}])) == 2
 
 
 def test_a_runs_table_is_found_from_its_sweep():

@@ -197,7 +197,7 @@ def _points(role: Role, arms: Arms) -> dict[str, dict[str, Any]]:
         raise UserError(f"{argument}: give a list, or a mapping of names to policies, not {arms!r:.80}")
     points: dict[str, dict[str, Any]] = {}
     for before, policy in pairwise([None, *arms]):
-        _check_not_settings_of(before, policy, kind_key(role), argument)
+        _check_not_settings_of(before, policy, role, argument)
         overrides = _overrides(role, policy, None, argument)
         name = _arm_name(role, policy, overrides)
         if name in points:
@@ -206,11 +206,14 @@ def _points(role: Role, arms: Arms) -> dict[str, dict[str, Any]]:
     return points
 
 
-def _check_not_settings_of(before: object, policy: object, kind: str, argument: str) -> None:
+def _check_not_settings_of(before: object, policy: object, role: Role, argument: str) -> None:
     """Raise UserError if an arm is only the settings of the class that is listed before it."""
-    if not (isinstance(before, type) and isinstance(policy, Mapping)) or kind in policy:
+    if not (isinstance(before, type) and isinstance(policy, Mapping)) or kind_key(role) in policy:
         return
-    if policy and policy.keys() <= _own_settings(before):
+    # Settings that a built-in policy has are a valid arm by themselves.
+    configs = [entry.config for (its_role, _), entry in BUILT_IN.items() if its_role == role]
+    built_in = {field.name for config in configs for field in dataclasses.fields(config)}
+    if policy.keys() <= _own_settings(before) and not policy.keys() <= built_in:
         raise UserError(
             f"{argument}: a class and its settings are one arm; write ({before.__name__}, {policy!r})"
         )
