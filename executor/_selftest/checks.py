@@ -117,7 +117,7 @@ def _outcome(name: str, site: Site, limit_s: float, *, on_one_host: bool) -> tup
     try:
         folder.mkdir(parents=True)
         check = CHECKS[name].run(site.on_this_host() if on_one_host else site, folder)
-        verdict = asyncio.run(_within(check, limit_s))
+        verdict = asyncio.run(asyncio.wait_for(check, limit_s))
     except runs.TooSmall as reason:
         return "skipped", str(reason)
     except UserError as error:
@@ -132,7 +132,3 @@ def _outcome(name: str, site: Site, limit_s: float, *, on_one_host: bool) -> tup
             (folder / "traceback.log").write_text(traceback.format_exc(), encoding="utf-8")
         return "failed", f"Libra raised {error!r}; send the archive"
     return verdict.word, verdict.found
-
-
-async def _within(check: Awaitable[Verdict], limit_s: float) -> Verdict:
-    return await asyncio.wait_for(check, limit_s)

@@ -4,10 +4,8 @@ Each takes the site and a folder for its run, and returns a verdict or raises Us
 """
 
 import asyncio
-import json
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +18,7 @@ from executor.runtime.store.run_state import Exit, RunState, request_stop
 from executor.startup._checks.memory import Verdict
 from executor.system.launchers.local import ManagedProcess, last_lines
 from libra.core.errors import UserError
+from libra.record.derived.curves import STEPS_FILE, read_curve
 from libra.system._usercode.shadowing import module_command
 
 MAX_LOGPROB_DIFF: Final = 0.05
@@ -210,7 +209,4 @@ def _compare_logprobs(steps: list[dict[str, Any]]) -> str:
 
 
 def _steps_of(folder: Path) -> list[dict[str, Any]]:
-    with suppress(FileNotFoundError):
-        lines = (folder / _RUN / "steps.jsonl").read_text(encoding="utf-8").splitlines(keepends=True)
-        return [json.loads(line) for line in lines if line.endswith("\n")]
-    return []
+    return read_curve(folder / _RUN / STEPS_FILE)

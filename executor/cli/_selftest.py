@@ -45,7 +45,8 @@ def selftest(args: argparse.Namespace) -> int:
     site = read_site(args.job, args.sets, "slurm" if args.submit else args.launcher, folder)
     if args.submit:
         return _run_in_job(site, names)
-    if site.plan().on_slurm and current_allocation(site.plan().slurm.addresses) is None:
+    plan = site.plan()
+    if plan.on_slurm and current_allocation(plan.slurm.addresses) is None:
         raise UserError(
             "slurm runs inside a job", key="executor.launcher", fix="add --submit, or --launcher local"
         )

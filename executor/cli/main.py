@@ -172,14 +172,7 @@ def _add_selftest(verbs: Any) -> None:
         help="a job file, of which only the hardware, the slurm block and the interpreters are used",
     )
     selftest.add_argument("--submit", action="store_true", help="run in a Slurm job, and wait for it")
-    selftest.add_argument(
-        "--set",
-        action="append",
-        default=[],
-        metavar="KEY.PATH=VALUE",
-        dest="sets",
-        help="override one of those keys; may be repeated",
-    )
+    _add_sets(selftest, "one of those keys")
     selftest.add_argument(
         "--launcher", choices=list(LAUNCHERS), help="slurm uses the allocation that this command runs in"
     )
@@ -219,14 +212,7 @@ def _add_experiment(parser: argparse.ArgumentParser, *, has_folder: bool) -> Non
     parser.add_argument(
         "experiment", type=Path, help="experiment or fleet file (*.yaml), or the name of an example"
     )
-    parser.add_argument(
-        "--set",
-        action="append",
-        default=[],
-        metavar="KEY.PATH=VALUE",
-        dest="sets",
-        help="override a config key; may be repeated",
-    )
+    _add_sets(parser, "a config key")
     parser.add_argument(
         "--cell",
         metavar="AXIS=POINT,...",
@@ -236,4 +222,15 @@ def _add_experiment(parser: argparse.ArgumentParser, *, has_folder: bool) -> Non
         parser.add_argument("--out", type=Path, help="folder of the run (default: runs/NAME-real)")
     parser.add_argument(
         "--show-config", action="store_true", help="print every value and where it came from, then stop"
+    )
+
+
+def _add_sets(parser: argparse.ArgumentParser, what: str) -> None:
+    parser.add_argument(
+        "--set",
+        action="append",
+        default=[],
+        metavar="KEY.PATH=VALUE",
+        dest="sets",
+        help=f"override {what}; may be repeated",
     )
