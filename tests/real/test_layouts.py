@@ -154,6 +154,10 @@ def test_two_steps_after_a_resume_the_weights_are_those_of_an_undisturbed_run(ro
 )
 def test_sharding_and_offloading_change_no_weight(root, name, other):
     assert_equal_tensors(read(root / name / "trained"), read(root / other / "trained"))
+    # Rounding to bfloat16 hides most differences, but the norm that clips each update shows them.
+    norms = [result["grad_norm"] for result in found_in(root, name)["results"]]
+    wanted = [result["grad_norm"] for result in found_in(root, other)["results"]]
+    assert norms == pytest.approx(wanted, rel=1e-12)
 
 
 def test_compact_master_weights_lose_no_bit_and_round_only_ties_otherwise(root):

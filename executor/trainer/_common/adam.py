@@ -1,15 +1,19 @@
 """The AdamW update of both backends, and the start of their master weights."""
 
+import math
 from collections.abc import Sequence
 from typing import Final
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 from torch.optim.adamw import adamw
 
 from executor.trainer.spec import OptimizerConfig
 
 _DITHER_CHUNK: Final = 2**22
+_NORM_CHUNK: Final = 2**21
+"""Gradient elements that are held in float64 at a time."""
 _GOLDEN: Final = 2654435761
 """2^32 over the golden ratio, whose multiples spread evenly."""
 
@@ -28,6 +32,20 @@ def dither(master: Tensor, first_row: int) -> Tensor:
         bits = part.view(torch.int32)
         bits += offsets * ((bits & 0xFFFF == 0) & (part != 0) & part.isfinite())
     return master
+
+
+def gradient_norm(gradients: Sequence[Tensor], device: torch.device) -> float:
+    """The norm of the gradients of all ranks, which must call this together.
+
+    A sum in float32 would depend on how the ranks cut the gradients, and so would every clipped update.
+    """
+    parts = [part for gradient in gradients for part in gradient.reshape(-1).split(_NORM_CHUNK)]
+    norms = [torch.linalg.vector_norm(part, dtype=torch.float64) for part in parts]
+    squares = torch.zeros(1, dtype=torch.float64, device=device)
+    if norms:
+        squares += torch.stack(norms).square().sum()
+    dist.all_reduce(squares)
+    return math.sqrt(squares.item())  # which also waits for the gradients
 
 
 def adam_update(

@@ -6,12 +6,11 @@ from pathlib import Path
 from typing import Any, Final
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 
 from executor.sharing.colocation.offload import host_tensor
-from executor.trainer._common.adam import adam_update, dither
+from executor.trainer._common.adam import adam_update, dither, gradient_norm
 from executor.trainer._common.blocks import Block, read_blocks
 from executor.trainer._fsdp.loading import local, own_rows
 from executor.trainer.buckets import buckets
@@ -49,11 +48,8 @@ class ShardAdam:
     @torch.no_grad()
     def step(self) -> tuple[bool, float, None]:
         gradients = {n: local(each.grad) for n, each in self._parameters.items() if each.grad is not None}
-        squares = torch.zeros(1, dtype=torch.float64, device=self._device)
-        if gradients:
-            squares += torch.nn.utils.get_total_norm(list(gradients.values())).double().square()
-        dist.all_reduce(squares)
-        if not math.isfinite(norm := math.sqrt(squares.item())):
+        norm = gradient_norm(list(gradients.values()), self._device)
+        if not math.isfinite(norm):
             return False, norm, None
         for names in buckets(gradients, lambda name: gradients[name].numel(), _CHUNK_PARAMS):
             self._update(names, [gradients[name] for name in names], norm)
