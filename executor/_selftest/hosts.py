@@ -8,10 +8,10 @@ import json
 import re
 import sys
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from executor._selftest import facts, probe
 from executor._selftest.site import MODEL, Site
@@ -27,6 +27,7 @@ from executor.startup._checks.preflight import (
 from executor.startup._checks.site import check_mounts
 from executor.startup.launching import allocation_for, open_launcher
 from executor.startup.plan import RunPlan
+from executor.system._awaiting import await_all
 from executor.system.launchers._containers import uses_container
 from executor.system.launchers.base import Launcher, Node, Program, import_path, last_words
 from libra.core._parts import ANOTHER_OUT, OUT
@@ -34,7 +35,6 @@ from libra.core.errors import UserError
 from libra.system import atomic
 from libra.system.locks import take_lock
 
-_Answer = TypeVar("_Answer")
 _DISK_GIB: Final = 1.0
 """For the tiny runs and the compilers' caches."""
 _OLDEST_PYTHON: Final = (3, 11)
@@ -46,16 +46,6 @@ async def _opened(site: Site) -> AsyncIterator[tuple[RunPlan, Launcher]]:
     plan = site.plan()
     async with open_launcher(plan, allocation_for(plan), uuid.uuid4().hex, lambda _: None) as launcher:
         yield plan, launcher
-
-
-async def _all(calls: Iterable[Awaitable[_Answer]]) -> list[_Answer]:
-    """Await every call, so that none is left running, and then raise the first error."""
-    answers: list[_Answer] = []
-    for each in await asyncio.gather(*calls, return_exceptions=True):
-        if isinstance(each, BaseException):
-            raise each
-        answers.append(each)
-    return answers
 
 
 async def _answer_of(node: Node, argv: Sequence[str], log: Path) -> str:
@@ -102,7 +92,7 @@ async def _versions(nodes: Sequence[Node], key: str, interpreter: str, logs: Pat
     argv = [interpreter, "-c", Path(facts.__file__).read_text(encoding="utf-8")]
     fix = "name a Python that `make install-gpu` or `make install-real` has set up, at a path that all nodes have"
     try:
-        answers = await _all(_answer_of(node, argv, logs / f"{key}-{node.name}.log") for node in nodes)
+        answers = await await_all(_answer_of(node, argv, logs / f"{key}-{node.name}.log") for node in nodes)
         found = [_described(node, key, json.loads(each)) for node, each in zip(nodes, answers, strict=True)]
     except (UserError, ValueError) as error:
         raise UserError(f"{interpreter}: {error}", key=key, fix=fix) from None
@@ -139,7 +129,7 @@ async def shared_folder(site: Site, logs: Path) -> Verdict:
     """Read the new model on every node, and inside its container."""
     paths = [str(site.folder / MODEL / "config.json")]
     async with _opened(site) as (plan, launcher):
-        found = await _all(node.look(paths) for node in launcher.nodes)
+        found = await await_all(node.look(paths) for node in launcher.nodes)
         if blind := [node.name for node, each in zip(launcher.nodes, found, strict=True) if each["missing"]]:
             raise UserError(
                 f"{site.folder} cannot be read on {', '.join(blind)}",
@@ -157,7 +147,7 @@ async def locks(site: Site, logs: Path) -> Verdict:
     try:
         async with _opened(site) as (plan, launcher):
             nodes = launcher.nodes
-            answers = await _all(_probe(plan, node, logs, "lock", path) for node in nodes)
+            answers = await await_all(_probe(plan, node, logs, "lock", path) for node in nodes)
     finally:
         held.let_go()
     if free := [node.name for node, answer in zip(nodes, answers, strict=True) if answer != probe.HELD]:
@@ -178,10 +168,11 @@ async def renames(site: Site, logs: Path) -> Verdict:
         try:
             # The nodes first read the old file, so that their caches hold it.
             atomic.write_file(file, "old", sync=True)
-            await _all(_probe(plan, node, logs, "read", file, "old") for node in nodes)
-            await _all(_probe(plan, node, logs, "write", logs / node.name, text) for node in nodes)
+            await await_all(_probe(plan, node, logs, "read", file, "old") for node in nodes)
+            await await_all(_probe(plan, node, logs, "write", logs / node.name, text) for node in nodes)
             atomic.write_file(file, text, sync=True)
-            delays_s = list(map(float, await _all(_probe(plan, n, logs, "read", file, text) for n in nodes)))
+            reads = await await_all(_probe(plan, node, logs, "read", file, text) for node in nodes)
+            delays_s = list(map(float, reads))
         except UserError as error:
             raise UserError(error, fix=fix) from None
     for node in nodes:
@@ -195,7 +186,7 @@ async def renames(site: Site, logs: Path) -> Verdict:
 async def gpus(site: Site, logs: Path) -> Verdict:
     """Count each node's free GPUs, and run a kernel on one."""
     async with _opened(site) as (plan, launcher):
-        found = await _all(node.look(()) for node in launcher.nodes)
+        found = await await_all(node.look(()) for node in launcher.nodes)
         counted, *_ = check_gpus(plan, dict(zip(launcher.nodes, found, strict=True)))
         kernels = await check_kernels(plan, launcher)
     if not kernels:

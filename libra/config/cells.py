@@ -7,29 +7,32 @@ from urllib.parse import quote, unquote
 from libra.config._sampling import sample_trace
 from libra.config._sizes import MAX_CELLS as MAX_CELLS
 from libra.config.document import Document, apply_overrides
+from libra.config.policies.sections import kind_key, section_key
 from libra.config.validate import nearest_hint
 from libra.core.errors import UserError
+from libra.policies.registry import Role
 
 _NOT_AN_AXIS = frozenset({"seed", "sweep"})
 """The grid sets the seed itself, and a cell has no grid of its own."""
 
-
-_ROUTER_KEY: Final = "heterogeneous_rollout.scheduling.scheduler_type"
-_NO_KEYS: Final = {
-    **dict.fromkeys(("router", "routers", "policy", "routing"), _ROUTER_KEY),
-    **{role: f"policies.{role}.kind" for role in ("admission", "training")},
+_ROLES_OF_AXES: Final[dict[str, Role]] = {
+    "router": "routing",
+    "routers": "routing",
+    "policy": "routing",
+    "routing": "routing",
+    "admission": "admission",
+    "training": "training",
 }
-"""Usual names of axes with named points, and the key that a list under such a name means."""
+"""Usual names of axes with named points, and the role whose policies a list under such a name means."""
 
 
 def points_of(axis: str, given: Any, document: Document) -> dict[str, dict[str, Any]]:
     """The overrides of each point of an axis, by the point's name. Raises UserError."""
     place = f"{document.origin(('sweep', 'axes', axis))}: sweep.axes.{axis}"
     if isinstance(given, list):
-        if axis in _NO_KEYS:
-            raise UserError(
-                f"{place}: an axis with a list of values is named by its key; write {_NO_KEYS[axis]}"
-            )
+        if role := _ROLES_OF_AXES.get(axis):
+            key = f"{section_key(role)}.{kind_key(role)}"
+            raise UserError(f"{place}: an axis with a list of values is named by its key; write {key}")
         values = cast(list[Any], given)
         points = {value_name(value): {axis: value} for value in values}
         if len(points) != len(values):

@@ -45,6 +45,7 @@ from executor.startup._start_adapter import start_tokens
 from executor.startup.model_source import ModelSource
 from executor.startup.plan import PROCESSED_LOGPROBS, RunPlan
 from executor.startup.planning import swaps_trainer
+from executor.system._awaiting import await_all
 from executor.system.launchers._containers import uses_container
 from executor.system.launchers.agent import Agent
 from executor.system.launchers.base import Launcher, Node, Process, Program, last_words
@@ -412,11 +413,8 @@ async def check_kernels(plan: RunPlan, launcher: Launcher) -> list[Verdict]:
     nodes = [launcher.node(node_id) for node_id in plan.layout.used_nodes]
     with tempfile.TemporaryDirectory() as logs:
         probes = [_probe_gpu(plan, node, Path(logs, str(i))) for i, node in enumerate(nodes)]
-        found = await asyncio.gather(*probes, return_exceptions=True)
-    for each in found:
-        if isinstance(each, BaseException):
-            raise each
-    lines = sorted(set(map(str, found)))
+        found = await await_all(probes)
+    lines = sorted(set(found))
     return [
         Verdict("kernels", "warning" if any(SLOW_PATH in each for each in lines) else "ok", "; ".join(lines))
     ]
