@@ -3,7 +3,6 @@
 import dataclasses
 import hashlib
 import json
-import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
@@ -36,6 +35,7 @@ from libra.controller import Controller, ControllerConfig
 from libra.core._parts import Subject
 from libra.core.errors import PolicyError, UserError
 from libra.core.streams import stream
+from libra.policies._answers import place_of_class
 from libra.policies._start_ahead import StartAhead
 from libra.policies.base import GIVEN, GIVEN_EVERYWHERE, SHARED_SETTINGS, Policy
 from libra.policies.guard import described
@@ -383,8 +383,7 @@ def _choose(
             raise at(f"set {name} at the top of the experiment; every policy shares it")
         if name not in declared:
             if hasattr(entry.config, name):
-                module = sys.modules.get(entry.config.__module__)
-                where = f" in {file}" if (file := getattr(module, "__file__", None)) else ""
+                where = f" in {line}" if (line := place_of_class(entry.config)) else ""
                 raise at(
                     f"is no field of {entry.config.__name__}{where}; give it a type there, as in `{name}: int = 1`"
                 )

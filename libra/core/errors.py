@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from pathlib import PurePath
 from typing import TypeAlias, cast
 
-from libra.core._notebooks import ShownBriefly
 from libra.core._parts import ALSO, ANOTHER_OUT, Option, Part, Place, Subject, in_python
+from libra.core._tracebacks import ShownBriefly
 
 Text: TypeAlias = "Part | UserError | tuple[Text, ...]"
 """A piece of a message, or several in a row. An error among them keeps its parts."""

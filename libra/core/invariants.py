@@ -31,7 +31,7 @@ I12 Environments: with `start_ahead`, the trajectories in flight and the environ
 
 from typing import Final
 
-from libra.core._notebooks import ShownBriefly
+from libra.core._tracebacks import ShownBriefly
 from libra.core.ids import Place
 
 MOVES: Final[dict[Place, frozenset[Place]]] = {

@@ -47,6 +47,14 @@ def place_of(function: Any) -> str:
     return f"{code.co_filename}:{code.co_firstlineno}"
 
 
+def place_of_class(cls: type[Any]) -> str:
+    """Return `file:line` of a user's class, and an empty string if its source is not known, as in a notebook."""
+    try:
+        return f"{inspect.getfile(cls)}:{inspect.getsourcelines(cls)[1]}"
+    except (OSError, TypeError):
+        return ""
+
+
 def place_of_answer(policy: object, answer: object) -> str:
     """Return the user's line that is most likely behind an action of this answer of `on_event`."""
     frame = getattr(answer, "gi_frame", None)

@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Iterator, Mapping
-from dataclasses import is_dataclass
 from difflib import get_close_matches
 from inspect import isgeneratorfunction
 from traceback import walk_tb
@@ -21,6 +20,7 @@ from libra.policies._answers import (
     place_of_answer,
 )
 from libra.policies.routing.placement import Placement
+from libra.system._usercode.loading import config_class
 
 _OF_A_VIEW: Final = re.compile(r"'(Trajectory|Group|Replica|Trainer|ClusterState)' object")
 _READ_ONLY: Final = (
@@ -33,11 +33,32 @@ _OF_A_KEY: Final = {
 """Hints for a KeyError, by a name that the failing function uses."""
 
 
+def incomplete_subclass(error: BaseException, policy: object) -> str:
+    """Say what a subclass failed to set up, if that is why Libra's base class missed an attribute."""
+    base = libras_base(policy)
+    if base is None or not (isinstance(error, AttributeError) and _is_in_libras_policy(error)):
+        return ""
+    constructor = type(policy).__init__
+    place = place_of(constructor)
+    if not place:
+        return ""
+    if error.obj is policy:
+        return f"{constructor.__qualname__} must call super().__init__(config, rng) ({place})"
+    given, needed = type(error.obj), config_class(base)
+    if needed is not None and given is config_class(type(policy)) and not issubclass(given, needed):
+        return f"its config, {given.__name__}, has no {error.name}; let it extend {needed.__name__} ({place})"
+    return ""
+
+
+def _is_in_libras_policy(error: BaseException) -> bool:
+    *_, (frame, _) = walk_tb(error.__traceback__)
+    return str(frame.f_globals.get("__name__")).startswith("libra.policies.")
+
+
 def error_hint(error: BaseException, policy: object) -> str:
     """Return a remark to append to what a policy raised, or an empty string."""
     *_, (frame, _) = walk_tb(error.__traceback__)
-    base = libras_base(policy)
-    is_in_base = base is not None and str(frame.f_globals.get("__name__")).startswith("libra.policies.")
+    is_in_base = libras_base(policy) is not None and _is_in_libras_policy(error)
     if is_in_base and isinstance(error, TypeError) and "'NoneType' object is not iterable" in str(error):
         methods = " or ".join(overrides_of(policy)) or "a method"
         return f"; {methods} returned None; return its actions, or () for none"
@@ -53,8 +74,6 @@ def error_hint(error: BaseException, policy: object) -> str:
     # From Python 3.13 on, the error of a write has `obj` too, and would pass for that of a misspelt name.
     if _OF_A_VIEW.match(str(error)) and "no __dict__" in str(error):
         return _READ_ONLY
-    if base is not None and is_in_base and (error.obj is policy or is_dataclass(error.obj)):
-        return f"; call super().__init__(config, rng), with a config that extends that of {base.__name__}"
     if isinstance(error.obj, int) and any(
         hasattr(each, error.name or "") for each in (Replica, Trajectory, Group)
     ):

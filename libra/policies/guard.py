@@ -18,7 +18,7 @@ from libra.core.invariants import InvariantViolation
 from libra.core.state import ClusterState
 from libra.core.views import ClusterView
 from libra.policies._answers import WrongAnswer, place_of, place_of_answer
-from libra.policies._hints import error_hint
+from libra.policies._hints import error_hint, incomplete_subclass
 from libra.system._usercode.classes import described
 
 _ACTIONS: tuple[type[Any], ...] = get_args(Action)
@@ -57,6 +57,8 @@ def _what_failed(error: BaseException, action: object, policy: object) -> str:
     if bad := _bad_answer(error, action):
         place = place_of(getattr(policy, "on_event", policy))
         return f"{bad} ({place})" if place else bad
+    if incomplete := incomplete_subclass(error, policy):
+        return incomplete
     text = described(error, type(policy).__module__, place_of_answer(policy, None))
     return text + error_hint(error, policy)
 

@@ -24,6 +24,7 @@ from libra.config.resolve import Resolved
 from libra.core.errors import PolicyError, UserError, worded_for_python
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
+from libra.policies._answers import place_of_class
 from libra.policies._state import has_state_dict
 from libra.policies.guard import breach
 from libra.policies.recovery import Recovery
@@ -163,7 +164,7 @@ class _Check:
         first = self._simulate("an ordinary run", resolved, self._checkpoint)
         after = _shared_state(own)
         if changed := [name for name in after if after[name] != before.get(name)]:
-            raise self._failure("an ordinary run", _shared_state_problem(changed[0]))
+            raise self._failure("an ordinary run", _shared_state_problem(changed[0], own))
         self._repeat(first)
         with suppress(EnoughSeen):
             self._simulate("a guarded run", self._resolved({"sim.debug": True}))
@@ -283,12 +284,15 @@ def _shared_state(entries: list[PolicyEntry]) -> dict[str, object]:
     return state
 
 
-def _shared_state_problem(name: str) -> str:
+def _shared_state_problem(name: str, entries: list[PolicyEntry]) -> str:
     if name == _GENERATORS:
         return (
             "nondeterminism: a policy drew from random or numpy.random; use the rng that its constructor gets"
         )
+    classes = (cls for entry in entries for cls in code_of(entry.policy).classes)
+    place = next((place_of_class(cls) for cls in classes if name.startswith(f"{cls.__name__}.")), "")
+    where = f" ({place})" if place else ""
     return (
-        f"class-level state: the run changed {name}, which later runs in this process would inherit; "
+        f"class-level state: the run changed {name}{where}, which later runs in this process would inherit; "
         "create it in __init__"
     )

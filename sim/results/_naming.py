@@ -1,7 +1,8 @@
-"""Finds the arm of a sweep that a caller names."""
+"""Finds the arm or the metric of a sweep that a caller names."""
 
 import dataclasses
 from collections.abc import Mapping, Sequence
+from difflib import get_close_matches
 from numbers import Real
 from pathlib import PurePath
 from typing import Any, TypeAlias, cast
@@ -65,6 +66,16 @@ def _matches(point: Any, names: Sequence[str]) -> list[str]:
         return []
     exact = [each for each in (name, str(point), name.rpartition(":")[2]) if each in names]
     return exact[:1] or [each for each in names if each.startswith(f"{name} ") and "=" in each]
+
+
+def meant_metric(name: str, known: Sequence[str]) -> str:
+    """Return the fix for a name that is none of the known metrics."""
+    listed = "the result's .metrics has all names, and `libra list metrics` explains them"
+    word = "tokens_per_s" if "throughput" in name.lower() else name.lower()
+    similar = [each for each in known if word in each] or get_close_matches(word, known, n=1)
+    if not similar:
+        return listed
+    return f"did you mean {' or '.join(similar[:3])}? Otherwise, {listed}"
 
 
 def _listed(axes: Mapping[str, Sequence[str]]) -> str:

@@ -46,7 +46,7 @@ from sim.results._explaining.conditions import (
     setup_line,
 )
 from sim.results._explaining.unused import NEVER_ACTED, same_outcome, stored_warnings, unused_settings
-from sim.results._naming import Arm, points_of
+from sim.results._naming import Arm, meant_metric, points_of
 from sim.results._report_folder import report_folder
 from sim.results._verdicts import DataDifference, as_one_seed, copies_warning, final_verdict, seeds_are_copies
 from sim.results.labels import label
@@ -421,7 +421,7 @@ class SweepResult:
             refuse("metric", metric, f"give one name, such as {self.file.metric!r}")
         chosen = metric or self.file.metric
         if chosen not in self.frame.columns[len(self.axes) + 3 :]:
-            raise UserError(f"{self.directory}: no metric {chosen}; the sweep has {', '.join(self.metrics)}")
+            raise UserError(f"{self.directory}: no metric {chosen}", fix=meant_metric(chosen, self.metrics))
         return chosen
 
     def _seed(self, seed: int | None) -> int:

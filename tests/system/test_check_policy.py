@@ -150,7 +150,7 @@ class FetchesForEver(api.Admission):
 @pytest.mark.parametrize(
     ("policy", "expected"),
     [
-        (Tally, r"class-level state: the run changed Tally\.sent.*__init__"),
+        (Tally, r"class-level state: the run changed Tally\.sent .*test_check_policy.py:\d+.*__init__"),
         (Dice, "nondeterminism: a policy drew from random"),
         (ReadsAClock, r"nondeterminism: at seq \d+ policy ReadsAClock answered"),
         (IgnoresLosses, "in a run with faults: invariant I7: .* is lost; submit a READY"),

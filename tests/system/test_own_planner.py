@@ -48,7 +48,7 @@ def test_a_named_planner_starts_from_the_written_split_and_gets_its_own(experime
         ((Always, {"train_gpus": 12}), "needs 20 GPUs, and the cluster has 16"),
         ((Always, {"rollout_tp": [3]}), "must divide a node's 8 GPUs"),
         ((Always, {"rollout_tp": []}), "needs at least one GPU"),
-        (NoSplit, "return a Split"),
+        (NoSplit, r"choose.. returned .* must return a Split.*test_own_planner.py:"),
     ],
 )
 def test_an_impossible_split_is_the_planners_error(experiment, planner, message):

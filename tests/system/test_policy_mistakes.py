@@ -1,6 +1,7 @@
 """A mistake in a policy gets one line with the user's own file and line, which is also all that IPython shows."""
 
 import re
+import subprocess
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -127,6 +128,20 @@ def test_a_mistake_in_a_subclass(run, role, method, message):
     assert method in named
 
 
+@pytest.mark.parametrize(
+    ("body", "message"),
+    [
+        ("pass", "Mine.__init__ must call super().__init__(config, rng)"),
+        ("super().__init__(config, rng)", "let it extend AdmissionConfig"),
+    ],
+)
+def test_a_subclass_that_is_not_set_up_is_named_at_its_constructor(run, body, message):
+    source = f"class Mine(Admission):\n    def __init__(self, config: Config, rng): {body}\n"
+    line, named = said(run, source + "    def order(self, view, n): return []\n", "admission")
+    assert message in line
+    assert "__init__" in named
+
+
 def test_mistakes_that_raise_nothing_are_warned_of(run):
     with pytest.warns(ResultWarning, match=r"Mine.select_batch .*mine.py:9. is never called.* choose_batch"):
         run("class Mine(TrainLoop):\n    def select_batch(self, view): return []\n", "training")
@@ -176,6 +191,11 @@ def test_whatever_choose_batch_returns_instead_of_groups_is_named(run, answer):
             lambda: sim.sweep(JOB, set={"sweep.axes.router": ["cmlfq"]}),
             "write heterogeneous_rollout.scheduling",
         ),
+        (
+            lambda: sim.sweep(JOB, ["round_robin"], seeds=1).differences("throughput"),
+            "did you mean .*output_tokens_per_s",
+        ),
+        (lambda: sim.run(JOB, f"{__file__}:HasChunks"), "it defines Chunked, HasChunk"),
         (lambda: sim.sweep(JOB, ["round_robin"], seeds=1).plot_gpu_time("a.png"), r"\.savefig\('a.png'\)"),
     ],
 )
@@ -231,3 +251,33 @@ def test_ipython_shows_the_users_frames_and_none_of_libras(run):
         ("mine.py", "on_event"),
         ("mine.py", "choose"),
     ]
+
+
+@pytest.mark.slow
+def test_a_script_shows_the_users_frames_and_none_of_libras(tmp_path):
+    script = tmp_path / "mine.py"
+    script.write_text(HEAD + ROUTER.replace(CHOICE, "1 / 0") + f"import sim\nsim.run({JOB!r}, Mine)\n")
+    done = subprocess.run([sys.executable, script], cwd=tmp_path, capture_output=True, text=True)
+    assert done.returncode == 1
+    assert re.findall(r'File ".*/(.*)", line \d+, in (.*)', done.stderr) == [
+        ("mine.py", "<module>"),
+        ("mine.py", "on_event"),
+        ("mine.py", "choose"),
+    ]
+    assert re.match(r"PolicyError: .*division by zero .*mine.py:14", done.stderr.splitlines()[-1])
+
+
+@pytest.mark.parametrize(
+    ("options", "first", "call"),
+    [
+        (["-X", "dev"], "", "load_class('?')"),
+        ([], "sys.excepthook = traceback.print_exception", "load_class('?')"),
+        ([], "", "UserError.worded(None)"),
+    ],
+    ids=["development mode", "a hook of the user's", "an error that Libra has not explained"],
+)
+def test_a_script_can_still_get_all_frames(options, first, call):
+    imports = "from libra.core.errors import UserError\nfrom libra.system._usercode.classes import load_class"
+    code = f"import sys, traceback\n{first}\n{imports}\n{call}"
+    done = subprocess.run([sys.executable, *options, "-c", code], capture_output=True, text=True)
+    assert re.search(r'File ".*/libra/', done.stderr)

@@ -21,6 +21,7 @@ from libra.cost.training.layout import TrainLayout
 from libra.cost.transitions import TransitionCost
 from libra.planner.history import TrajectorySizes
 from libra.planner.problem import Problem
+from libra.policies._answers import WrongAnswer
 from libra.policies.planning.replan import Replan, ReplanConfig
 
 
@@ -92,20 +93,18 @@ class _ChosenPlans(Replan):
         chosen = self.choose(current, TrajectorySizes(*(np.array(column) for column in columns)), view)
         if chosen is None or chosen == current:
             return ()
-        _check(chosen, view)
+        _check(self.choose, chosen, view)
         wanted = chosen.train_gpus, tuple(chosen.rollout_tp)
         return (SolvePlan(*columns, layout, tuple(current.rollout_tp), "chosen", *wanted),)
 
 
-def _check(chosen: object, view: ClusterView) -> None:
+def _check(choose: ChooseSplit, chosen: object, view: ClusterView) -> None:
     """Raise for a split that no state of this cluster allows, which is a defect of the policy."""
     if not isinstance(chosen, Split):
-        raise TypeError(
-            f"the planner returned {chosen!r:.80}; return a Split(train_gpus, rollout_tp), or None"
-        )
+        raise WrongAnswer.of(choose, chosen, "it must return a Split(train_gpus, rollout_tp), or None")
     per_node = view.gpus_per_node
     needed, present = chosen.train_gpus + sum(chosen.rollout_tp), len(view.free_gpus) * per_node
     if needed > present:
-        raise ValueError(f"{chosen} needs {needed} GPUs, and the cluster has {present}")
+        raise WrongAnswer.of(choose, chosen, f"that needs {needed} GPUs, and the cluster has {present}")
     if any(per_node % tp for tp in chosen.rollout_tp):
-        raise ValueError(f"{chosen}: every TP size must divide a node's {per_node} GPUs")
+        raise WrongAnswer.of(choose, chosen, f"every TP size must divide a node's {per_node} GPUs")

@@ -3,6 +3,7 @@
 import sys
 import traceback
 from pathlib import Path
+from types import ModuleType
 from typing import Any, Final
 
 from libra.core.errors import UserError
@@ -40,7 +41,7 @@ def load_class(name: str) -> type[Any]:
     remember(module.__name__)
     found = getattr(module, class_name, None)
     if not isinstance(found, type):
-        fix = ""
+        fix = _classes_in(module)
         if source in MAIN:
             fix = (
                 "; a class from a notebook or script is known only there: save its code as my_policy.py and name "
@@ -61,6 +62,12 @@ def is_as_imported(name: str, digest: str) -> bool:
 def is_importable(cls: type[Any]) -> bool:
     """Return whether a class is the one that its module has, and neither a copy nor from a notebook or script."""
     return cls.__module__ not in MAIN and getattr(sys.modules.get(cls.__module__), cls.__name__, None) is cls
+
+
+def _classes_in(module: ModuleType) -> str:
+    classes = (each for each in vars(module).values() if isinstance(each, type))
+    names = [each.__name__ for each in classes if each.__module__ == module.__name__]
+    return f"; it defines {', '.join(names)}" if names else ""
 
 
 def described(error: BaseException, module: str, otherwise: str = "") -> str:

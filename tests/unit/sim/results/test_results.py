@@ -66,7 +66,7 @@ def test_comparison_is_paired_and_counts_the_failed_cell(sweep_dir):
 
 
 def test_an_unknown_metric_is_refused_by_name(sweep_dir):
-    with pytest.raises(UserError, match="no metric speed; the sweep has makespan_s"):
+    with pytest.raises(UserError, match=r"no metric speed; .*libra list metrics"):
         SweepResult(sweep_dir).comparison("speed")
 
 

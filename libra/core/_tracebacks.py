@@ -1,0 +1,46 @@
+"""What notebooks and scripts show of an error that Libra has explained: the user's own frames, and its one line."""
+
+import sys
+import traceback
+from types import FrameType, TracebackType
+from typing import Final
+
+_PACKAGES: Final = frozenset({"libra", "sim", "executor", "typing", "contextlib", "runpy"})
+
+
+class ShownBriefly(Exception):
+    """IPython asks an exception for its traceback by this method. `%debug` and `traceback` still have all frames."""
+
+    _is_caused_by_users_code = False
+
+    def _render_traceback_(self) -> list[str]:
+        cause = self.__cause__ if self._is_caused_by_users_code else None
+        frames = _users_frames(None if cause is None else cause.__traceback__)
+        notes: list[str] = getattr(self, "__notes__", [])
+        return [*frames, "; ".join([f"{type(self).__name__}: {self}", *notes])]
+
+
+def _users_frames(trace: TracebackType | None) -> list[str]:
+    own = (each for each in traceback.walk_tb(trace) if _package_of(each[0]) not in _PACKAGES)
+    return [line.rstrip() for line in traceback.StackSummary.extract(own).format()]
+
+
+def _package_of(frame: FrameType) -> str:
+    # Under `python -m`, only the spec has the name of the main module.
+    name = getattr(frame.f_globals.get("__spec__"), "name", frame.f_globals.get("__name__"))
+    return str(name).partition(".")[0]
+
+
+def _show_uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+    """Print the error that ends a script. One that escapes Libra's own programs is a defect, and is shown whole."""
+    if isinstance(error, ShownBriefly) and (calls := _users_frames(trace)):
+        explanation = error._render_traceback_()  # pyright: ignore[reportPrivateUsage]
+        lines = ["Traceback (most recent call last):", *calls, *explanation]
+        sys.stderr.write("\n".join(lines) + "\n")
+    else:
+        sys.__excepthook__(kind, error, trace)
+
+
+# A hook that the user has chosen stays, and `python -X dev` shows all frames.
+if sys.excepthook is sys.__excepthook__ and not sys.flags.dev_mode:
+    sys.excepthook = _show_uncaught
