@@ -134,7 +134,8 @@ def _fields(cls: type) -> tuple[str, ...]:
     )
 
 
-_GROUP: Final = tuple(name for name in _fields(Group) if name != "live")
+_GROUP: Final = tuple(name for name in _fields(Group) if name not in ("live", "columns", "is_complete"))
+"""Members are compared apart. The two properties follow from the other fields, and `columns` is slow to read."""
 _FIELDS: Final = {"trajectories": _fields(Trajectory), "groups": _GROUP, "replicas": _fields(Replica)}
 _TRAINER: Final = _fields(Trainer)
 _END: Final = object()
@@ -159,6 +160,8 @@ class Guard:
         told, before = copy(event), shown(self._state)
         answer: Any = self.__self__.on_event(now, event, view)
         self._check(before, told, event)
+        if type(answer) in (tuple, list):  # No code of the policy runs while these are read.
+            return answer
         return self._watched(answer, event) if answer and hasattr(answer, "__iter__") else answer
 
     def _watched(self, answer: Iterable[Action], event: Event) -> Iterator[Action]:

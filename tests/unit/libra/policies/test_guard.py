@@ -1,5 +1,7 @@
 """Under `debug` a policy that writes to what it may only look at is named, with what it changed (I10)."""
 
+from types import SimpleNamespace
+
 import pytest
 
 from libra.controller import Controller, ControllerConfig
@@ -123,3 +125,11 @@ def test_policies_that_only_look_run_to_the_end():
     world = FakeWorld(Controller(config, policies()), num_groups=32)
     world.start()
     assert world.run_to_end() is not None
+
+
+def test_the_guard_does_not_parse_the_columns_of_groups(monkeypatch):
+    """It reads every group twice for each event and policy."""
+    reads = []
+    monkeypatch.setattr("libra.core._bookkeeping.entities.json", SimpleNamespace(loads=reads.append))
+    assert len(hear(Writer(lambda view: None, "answers a list"))) == 1
+    assert reads == []
