@@ -124,8 +124,8 @@ def test_one_scenario_is_short_of_kv_cache_and_slower_on_half_of_its_gpus():
 def test_a_shipped_run_of_each_reference_repeats(number, tmp_path):
     method = REFERENCES[number]
     own = [each for each in shipped_outcomes() if each.method == method and each.status == "finished"]
-    if method != suite.BASELINE and not IS_SOAK:  # A run of long_kv takes half a minute.
-        own = [each for each in own if each.scenario.name != "long_kv"]
+    if method != suite.BASELINE and not IS_SOAK:  # A run of these takes up to half a minute.
+        own = [each for each in own if each.scenario.name not in ("long_kv", "large_moe")]
     sample = own if method == suite.BASELINE else [own[number % len(own)]]
     assert not shipped.differences(simulations(tmp_path), sample, suite.read_scenarios("v2")), (
         "the simulator's results have changed; run `python -m benchmarks.suite write`, and restate docs/benchmark.md"

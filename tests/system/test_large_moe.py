@@ -13,6 +13,7 @@ from libra.cost.hardware import GIB, catalogue_name_of_hub_id, find_model
 from libra.record.reader import Run
 from sim.cli.main import main
 from sim.validation.replay import replay
+from tests.support.examples import soak_except
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")]
 
@@ -148,7 +149,7 @@ def four_keys(model, num_nodes, prompts=4):
     }
 
 
-@pytest.mark.parametrize(("model", "num_nodes"), [("GLM-4.5", 8), ("DeepSeek-V3", 16)])
+@pytest.mark.parametrize(("model", "num_nodes"), soak_except([("GLM-4.5", 8), ("DeepSeek-V3", 16)], 0))
 def test_four_keys_find_a_setup_that_needs_offloading_and_ranks(model, num_nodes):
     found = sim.search(four_keys(model, num_nodes, prompts=32), out="search", candidates=2, seeds=1)
     best = sim.check(found.job).values["value"]

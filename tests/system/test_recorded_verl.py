@@ -13,6 +13,7 @@ from libra.core.errors import UserError
 from libra.record.reader import Run
 from sim.cli.main import main
 from sim.validation.calibrate_run import calibrate_run
+from tests.support.examples import soak_except
 from tests.support.verl_timed import FILTERING, TimedJob
 
 pytestmark = pytest.mark.slow
@@ -45,7 +46,7 @@ def test_each_later_step_of_a_job_with_growing_answers_is_predicted_within_a_ten
     assert np.abs(errors).max() < 0.1
 
 
-@pytest.mark.parametrize(("equal_share", "seed"), [(0.15, 1), (0.4, 2), (0.6, 3)])
+@pytest.mark.parametrize(("equal_share", "seed"), soak_except([(0.15, 1), (0.4, 2), (0.6, 3)], 1))
 def test_the_mean_later_step_of_a_job_that_filters_groups_is_predicted_within_a_tenth(
     tmp_path, equal_share, seed
 ):

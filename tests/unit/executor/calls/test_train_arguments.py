@@ -36,6 +36,7 @@ from libra.config.document import load_document
 from libra.config.job._completing.released import complete_job
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
+from tests.support import light_reward
 
 ROWS = [{"prompt": f"Say {n}."} for n in range(64)]
 MODEL = "Qwen/Qwen3-0.6B"
@@ -308,8 +309,7 @@ def checked_by_the_command(tiny, tmp_path, monkeypatch, capsys):
     (here := tmp_path / "here" / "empty").mkdir(parents=True)
     monkeypatch.chdir(here.parent)
     Path("rows.jsonl").write_text(json.dumps(ROWS[0]))
-    # A lambda is pickled whole, so its process need not import this file.
-    usual = {"model": tiny, "data": ROWS[:8], "reward": lambda response: len(response)}
+    usual = {"model": tiny, "data": ROWS[:8], "reward": light_reward.length}
     return lambda given: executor.train(**usual | given)
 
 
