@@ -20,7 +20,7 @@ BY_ACTION: Final[dict[type, str]] = {
     act.PrepareEnvironment: "prepare a trajectory of view.backlog once, and only with start_ahead",
     act.SubmitTurn: (
         "submit a READY trajectory that is not migrating, with its own turn and prompt_tokens, to a READY "
-        "replica; Placement does this for you"
+        "replica; with Placement, return one of view.replicas_in(ReplicaStatus.READY) from choose(), or None"
     ),
     act.AbortTurn: "abort only a GENERATING trajectory in view.trajectories, with its current submit_id",
     act.MigrateTrajectory: (

@@ -64,11 +64,16 @@ def place_of_answer(policy: object, answer: object) -> str:
     return next(filter(None, places), "")
 
 
-def own_methods(policy: object) -> dict[str, Any]:
-    """Return the public functions that the user's classes of a policy define, by name."""
+def own_functions(policy: object) -> dict[str, Any]:
+    """Return the functions that the user's classes of a policy define, by name."""
     classes = [each for each in reversed(type(policy).__mro__) if not _is_libras(each.__module__)]
     members = {name: member for each in classes for name, member in vars(each).items()}
-    return {name: each for name, each in members.items() if inspect.isfunction(each) and name[0] != "_"}
+    return {name: each for name, each in members.items() if inspect.isfunction(each)}
+
+
+def own_methods(policy: object) -> dict[str, Any]:
+    """Return the public ones of those functions."""
+    return {name: each for name, each in own_functions(policy).items() if name[0] != "_"}
 
 
 def libras_base(policy: object) -> type[Any] | None:

@@ -9,12 +9,14 @@ from types import FrameType
 from typing import Final
 
 from libra.core._bookkeeping.entities import Group, Replica, Trajectory
+from libra.core.events import RunStarted
 from libra.core.ids import Place
 from libra.core.views import ClusterView
 from libra.policies._answers import (
     is_users,
     libras_base,
     overrides_of,
+    own_functions,
     own_methods,
     place_of,
     place_of_answer,
@@ -127,6 +129,20 @@ def misspelt_overrides(policy: object) -> Iterator[str]:
             f"{type(policy).__name__}.{name} ({place_of(methods[name])}) is never called, because {base.__name__} "
             f"has no such method; it has {', '.join(known)}"
         )
+
+
+def unheard_events(policy: object, ignored: frozenset[type]) -> Iterator[str]:
+    """Yield a warning for each ignored type of event that a method of the user's policy names."""
+    if RunStarted in ignored:  # It has nothing to do in this job, as a training policy without a trainer.
+        return
+    for name, method in own_functions(policy).items():
+        if name == "__init__":  # which may compute `ignores`
+            continue
+        for event in sorted({each.__name__ for each in ignored}.intersection(method.__code__.co_names)):
+            yield (
+                f"{type(policy).__name__}.{name} ({place_of(method)}) looks for {event}, but its `ignores` lists "
+                "that, so it gets none; set ignores = frozenset() in the class"
+            )
 
 
 def _of_placement(policy: object) -> str:

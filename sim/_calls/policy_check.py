@@ -24,7 +24,7 @@ from libra.config.resolve import Resolved
 from libra.core.errors import PolicyError, UserError, worded_for_python
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
-from libra.policies._answers import place_of_class
+from libra.policies._answers import place_of, place_of_class
 from libra.policies._state import has_state_dict
 from libra.policies.guard import breach
 from libra.policies.recovery import Recovery
@@ -284,12 +284,24 @@ def _shared_state(entries: list[PolicyEntry]) -> dict[str, object]:
     return state
 
 
+def _who_draws(classes: list[type[Any]]) -> str:
+    """Return the first method that uses a module named `random`, with its place."""
+    for cls in classes:
+        for method in filter(inspect.isfunction, vars(cls).values()):
+            names = _names_in(method.__code__)
+            modules = list(filter(inspect.ismodule, map(method.__globals__.get, names)))
+            if "random" in names and (random in modules or np in modules):
+                return f"{method.__qualname__} ({place_of(method)})"
+    return "a policy"
+
+
 def _shared_state_problem(name: str, entries: list[PolicyEntry]) -> str:
+    classes = [cls for entry in entries for cls in code_of(entry.policy).classes]
     if name == _GENERATORS:
         return (
-            "nondeterminism: a policy drew from random or numpy.random; use the rng that its constructor gets"
+            f"nondeterminism: {_who_draws(classes)} drew from random or numpy.random; use the rng that its "
+            "constructor gets"
         )
-    classes = (cls for entry in entries for cls in code_of(entry.policy).classes)
     place = next((place_of_class(cls) for cls in classes if name.startswith(f"{cls.__name__}.")), "")
     where = f" ({place})" if place else ""
     return (

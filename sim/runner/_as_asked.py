@@ -11,6 +11,7 @@ from libra.config.unchecked import origin_at
 from libra.core.ids import EndReason, Place, Supply
 from libra.core.step import Step
 from libra.core.views import ClusterView
+from libra.policies._answers import place_of
 from libra.workloads._shaping.groups import size_range
 from libra.workloads._shaping.limits import LimitedSource
 from libra.workloads._shaping.shared_prefixes import SharedPrefixes
@@ -81,12 +82,19 @@ class RunCheck:
             cause = "a step takes batch_size / n_samples groups of any size"
         elif view.source_exhausted and others == [batches[-1]] and not view.count(Place.DROPPED):
             cause = "the prompts ran out"
+        elif place := self._own_choice_of_batches():
+            cause = f"choose_batch ({place}) chose so, or trajectories were dropped; it can return [] to wait"
         else:
             cause = "trajectories were dropped, or the training policy chose so"
         yield (
             f"{len(others):,} of {len(batches):,} steps trained on {size_range(np.array(others))} trajectories, not "
             f"on batch_size={experiment.batch_size:,}, because {cause}"
         )
+
+    def _own_choice_of_batches(self) -> str:
+        """Return the place of the user's `choose_batch`, if there is one."""
+        policy = self._resolved.policies["training"].entry.policy
+        return place_of(getattr(policy, "choose_batch", None))
 
     def _groups(self) -> Iterator[str]:
         experiment = self._resolved.experiment

@@ -56,9 +56,8 @@ def cut_off_message(names: list[str], num_cells: int) -> str:
 
 def stall_message(view: ClusterView) -> str:
     """Where the trajectories of a stalled run stand."""
-    return (
-        f"the run stalled: nothing is in flight and no policy schedules the remaining work ({_places(view)})"
-    )
+    places = _places(view) or "no trajectory is live"
+    return f"the run stalled: nothing is in flight and no policy schedules the remaining work ({places})"
 
 
 def _places(view: ClusterView) -> str:

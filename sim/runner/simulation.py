@@ -21,8 +21,9 @@ from libra.core.errors import PolicyError, UserError
 from libra.core.ids import EndReason
 from libra.core.invariants import InvariantViolation
 from libra.core.step import Step
-from libra.policies._hints import misspelt_overrides, stall_hint
+from libra.policies._hints import misspelt_overrides, stall_hint, unheard_events
 from libra.policies.causal.history import CompletedTrajectory
+from libra.policies.guard import ignored_by
 from libra.record.derived.replicas import ReplicaUsage
 from libra.record.evidence import GIVEN_FILE, RunEvidence
 from libra.record.manifest import HostInfo, RunInfo, package_versions
@@ -190,8 +191,12 @@ def _samples(resolved: Resolved, writer: RunWriter, driver: SimDriver) -> Sample
 
 
 def _idle(resolved: Resolved, driver: SimDriver) -> list[str]:
-    """Return a warning for each policy that says that it never acted, and for each method that is never called."""
-    return [line for policy in driver.controller.policies for line in misspelt_overrides(policy)] + [
+    """Return a warning for each policy that says that it never acted, and for its code that is never reached."""
+    unreached: list[str] = []
+    for policy in driver.controller.policies:
+        unreached += misspelt_overrides(policy)
+        unreached += unheard_events(policy, ignored_by(policy))
+    return unreached + [
         f"{chosen.entry.kind} never acted, because {reason}"
         for chosen, policy in zip(resolved.policies.values(), driver.controller.policies, strict=False)
         if (reason := getattr(policy, "idle_because", ""))

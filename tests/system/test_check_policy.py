@@ -151,7 +151,7 @@ class FetchesForEver(api.Admission):
     ("policy", "expected"),
     [
         (Tally, r"class-level state: the run changed Tally\.sent .*test_check_policy.py:\d+.*__init__"),
-        (Dice, "nondeterminism: a policy drew from random"),
+        (Dice, r"nondeterminism: Dice\.pick .*test_check_policy.py:\d+. drew from random"),
         (ReadsAClock, r"nondeterminism: at seq \d+ policy ReadsAClock answered"),
         (IgnoresLosses, "in a run with faults: invariant I7: .* is lost; submit a READY"),
         (ForgetsFailedTurns, r"in a run with faults: the run stalled.*\d+ ready"),

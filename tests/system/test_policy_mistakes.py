@@ -142,6 +142,27 @@ def test_a_subclass_that_is_not_set_up_is_named_at_its_constructor(run, body, me
     assert "__init__" in named
 
 
+LISTENS = """class Mine(Admission):
+    def on_event(self, now, event, view):
+        self.heard = isinstance(event, TurnFinished)
+        return super().on_event(now, event, view)
+"""
+
+
+def test_waiting_for_an_ignored_event_is_warned_of(run):
+    with pytest.warns(ResultWarning, match=r"Mine.on_event .*mine.py:9. looks for TurnFinished.* ignores = "):
+        run(LISTENS, "admission")
+    assert "looks for" not in str(run(LISTENS + "    ignores = frozenset()\n", "admission").warnings)
+
+
+def test_small_batches_are_put_down_to_the_users_choice(run):
+    source = (
+        "class Mine(TrainLoop):\n    def choose_batch(self, view): return super().choose_batch(view)[:1]\n"
+    )
+    with pytest.warns(ResultWarning, match=r"not on batch_size.* because choose_batch .*mine.py:9. chose so"):
+        run(source, "training")
+
+
 def test_mistakes_that_raise_nothing_are_warned_of(run):
     with pytest.warns(ResultWarning, match=r"Mine.select_batch .*mine.py:9. is never called.* choose_batch"):
         run("class Mine(TrainLoop):\n    def select_batch(self, view): return []\n", "training")
