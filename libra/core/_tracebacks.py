@@ -5,7 +5,7 @@ import traceback
 from types import FrameType, TracebackType
 from typing import Final
 
-_PACKAGES: Final = frozenset({"libra", "sim", "executor", "typing", "contextlib", "runpy"})
+_PACKAGES: Final = frozenset({"libra", "sim", "executor", *sys.stdlib_module_names})
 
 
 class ShownBriefly(Exception):

@@ -245,7 +245,9 @@ class Run:
     def _parquet(self, name: str, schema: Any) -> Any:
         path = self._file(f"{name}.parquet")
         if self.manifest.get("level") != "full":
-            raise UserError(f"{path}: not recorded, the run has only its summary; record with level full")
+            raise UserError(
+                f"{path}: not recorded, the run has only its summary; run it again with record set to full"
+            )
         try:
             file = pq.ParquetFile(path)
         except FileNotFoundError as error:

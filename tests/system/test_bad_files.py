@@ -210,7 +210,9 @@ def test_a_damaged_sweep_file(refused, copied, verb):
 def test_a_summary_holds_no_events_to_replay(refused, copied, capsys):
     assert main(["run", "tiny.yaml", "--out", "brief", "--record", "summary"]) == 0
     message = refused("replay", "brief")
-    assert message.endswith("not recorded, the run has only its summary; record with level full")
+    assert message.endswith(
+        "not recorded, the run has only its summary; run it again with record set to full"
+    )
 
 
 @pytest.mark.slow

@@ -23,6 +23,11 @@ class NoSplit(Always):
         return 4, [4]
 
 
+class NoSizes(Always):
+    def choose(self, split, view):
+        return None
+
+
 @pytest.fixture
 def experiment(tmp_path):
     return write_experiment(tmp_path, LONGER)
@@ -48,6 +53,7 @@ def test_a_named_planner_starts_from_the_written_split_and_gets_its_own(experime
         ((Always, {"train_gpus": 12}), "needs 20 GPUs, and the cluster has 16"),
         ((Always, {"rollout_tp": [3]}), "must divide a node's 8 GPUs"),
         ((Always, {"rollout_tp": []}), "needs at least one GPU"),
+        (NoSizes, r"choose must take .self, split, sizes, view.*test_own_planner.py:"),
         (NoSplit, r"choose.. returned .* must return a Split.*test_own_planner.py:"),
     ],
 )

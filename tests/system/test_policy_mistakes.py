@@ -185,6 +185,12 @@ def test_a_policys_setting_among_the_experiments_is_named():
         sim.run(JOB, admission=HasChunk, set={"chunk": 8})
 
 
+@pytest.mark.parametrize("given", [{"chunk": 8}, {"sweep.axes.chunk": [8, 9]}])
+def test_a_setting_of_one_arm_is_not_taken_for_the_whole_sweeps(given):
+    with pytest.raises(UserError, match=r"chunk: is a setting of HasChunk.*\(HasChunk, \{'chunk': VALUE"):
+        sim.sweep(JOB, admissions=[None, HasChunk], set=given)
+
+
 def test_a_misspelt_keyword_is_named_with_the_right_one():
     with pytest.raises(TypeError, match=r"training=: sweep.. has no such argument; did you mean trainings="):
         sim.sweep(JOB, training=None)

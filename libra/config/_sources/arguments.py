@@ -21,6 +21,7 @@ from libra.config.policies._methods import method_settings
 from libra.config.policies._roles import check_built_in_role, check_role
 from libra.config.policies.sections import kind_key, section_key
 from libra.config.schema import ExperimentConfig
+from libra.core._parts import Option
 from libra.core.errors import UserError
 from libra.policies.base import SHARED_SETTINGS
 from libra.policies.registry import BUILT_IN, Role, find_policy
@@ -132,10 +133,36 @@ def _check_own_settings(document: Document, policy: Policy) -> None:
     """Raise UserError if a field of a policy's config was given as a key of the experiment."""
     if not isinstance(policy, type):
         return
-    known = {field.name for field in dataclasses.fields(ExperimentConfig)} | SHARED_SETTINGS | _FURTHER_KEYS
-    for name in sorted(_own_settings(policy) & document.tree.keys() - known):
+    for name in sorted(_own_settings(policy) & _unknown(document.tree)):
         fix = f"give it as ({policy.__name__}, {{{name!r}: {document.tree[name]!r}}})"
         raise UserError("is a setting of the policy, and not of the experiment", key=name, fix=fix)
+
+
+def _check_settings_of_arms(role: Role, points: Mapping[str, Mapping[str, Any]], keys: Iterable[str]) -> None:
+    """Raise UserError if one of these keys of a sweep's experiment is a setting of a user's policy in an arm."""
+    unknown = _unknown(keys)
+    if not unknown:
+        return
+    for overrides in points.values():
+        kind = str(overrides.get(section_key(role), {}).get(kind_key(role)))
+        try:
+            entry = find_policy(role, kind)
+        except UserError:  # Validation explains a policy that cannot be found.
+            continue
+        for name in sorted(_own_settings(entry.policy) & unknown) if entry.is_own else ():
+            policy = entry.policy.__name__
+            in_a_file = f"a point of sweep.axes that sets {section_key(role)}.{name} and names the policy"
+            arm = Option(in_a_file, f"({policy}, {{{name!r}: VALUE}})")
+            raise UserError(
+                f"is a setting of {policy}, and not of the experiment",
+                key=name,
+                fix=("give each value an arm of its own, as ", arm),
+            )
+
+
+def _unknown(keys: Iterable[str]) -> set[str]:
+    known = {field.name for field in dataclasses.fields(ExperimentConfig)} | SHARED_SETTINGS | _FURTHER_KEYS
+    return set(keys) - known
 
 
 def _own_settings(policy: type) -> set[str]:
@@ -171,7 +198,12 @@ def put_sweep(
         "planning": planners,
         "training": trainings,
     }
-    new = {_AXES[role]: _points(role, given) for role, given in arms.items() if given is not None}
+    keys = [*document.tree, *(axis for axis, values in axes.items() if isinstance(values, list))]
+    new: dict[tuple[str, str], dict[str, dict[str, Any]]] = {}
+    for role, given in arms.items():
+        if given is not None:
+            new[_AXES[role]] = _points(role, given)
+            _check_settings_of_arms(role, new[_AXES[role]], keys)
     if new:
         # Replacing only these axes keeps the origins of the others, which their relative paths depend on.
         block["axes"] = {axis: {} for axis, _ in new} | axes

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import prod
 from operator import index
-from typing import TypeAlias
+from typing import Final, TypeAlias
 
 import numpy as np
 
@@ -21,8 +21,10 @@ from libra.cost.training.layout import TrainLayout
 from libra.cost.transitions import TransitionCost
 from libra.planner.history import TrajectorySizes
 from libra.planner.problem import Problem
-from libra.policies._answers import WrongAnswer
+from libra.policies._answers import WrongAnswer, place_of, takes
 from libra.policies.planning.replan import Replan, ReplanConfig
+
+_PARAMETERS: Final = "split, sizes, view"
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +92,8 @@ class _ChosenPlans(Replan):
         layout = view.trainer.layout
         current = Split(prod(layout[:4]), [each.tp for each in view.replicas.values() if each.wanted])
         columns = history.expected(view)
+        if not takes(self.choose, _PARAMETERS):
+            raise WrongAnswer(f"choose must take (self, {_PARAMETERS}) ({place_of(self.choose)})")
         chosen = self.choose(current, TrajectorySizes(*(np.array(column) for column in columns)), view)
         if chosen is None or chosen == current:
             return ()

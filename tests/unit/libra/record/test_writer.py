@@ -78,7 +78,9 @@ def test_summary_level_has_the_same_figures_and_no_tables(tmp_path, story, info)
         "summary.json",
     }
     assert summary(Run.open(tmp_path / "full")) == pytest.approx(full, rel=1e-12, nan_ok=True)
-    with pytest.raises(UserError, match=r"events\.parquet: not recorded, .*record with level full"):
+    with pytest.raises(
+        UserError, match=r"events\.parquet: not recorded, .*run it again with record set to full"
+    ):
         _ = Run.open(tmp_path / "short").events
 
 

@@ -169,7 +169,9 @@ def test_one_line_for_what_cannot_be_validated(recorded, tmp_path, capsys):
     assert refused(capsys, tmp_path / "nothing", "--out", out).endswith(
         "nothing: no such directory; give the directory of a run"
     )
-    assert "the run has only its summary; record with level full" in refused(capsys, summary, "--out", out)
+    assert "the run has only its summary; run it again with record set to full" in refused(
+        capsys, summary, "--out", out
+    )
     assert "the run has only its summary" in refused(capsys, recorded, "--fit", summary, "--out", out)
     assert refused(capsys, recorded, "--fit", other, "--out", out) == (
         f"{other}: has no turns at tp 2, which {recorded} has; give a --fit with the same TP sizes (it has 1)"
