@@ -1,6 +1,5 @@
 """The AdamW update of both backends, and the start of their master weights."""
 
-import math
 from collections.abc import Sequence
 from typing import Final
 
@@ -34,8 +33,8 @@ def dither(master: Tensor, first_row: int) -> Tensor:
     return master
 
 
-def gradient_norm(gradients: Sequence[Tensor], device: torch.device) -> float:
-    """The norm of the gradients of all ranks, which must call this together.
+def squared_norm(gradients: Sequence[Tensor], device: torch.device) -> Tensor:
+    """The squared norm of the gradients of all ranks, which must call this together.
 
     A sum in float32 would depend on how the ranks cut the gradients, and so would every clipped update.
     """
@@ -45,7 +44,7 @@ def gradient_norm(gradients: Sequence[Tensor], device: torch.device) -> float:
     if norms:
         squares += torch.stack(norms).square().sum()
     dist.all_reduce(squares)
-    return math.sqrt(squares.item())  # which also waits for the gradients
+    return squares
 
 
 def adam_update(

@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.distributed.checkpoint.filesystem import FileSystemReader
 
 from executor.sharing.colocation.offload import host_tensor
-from executor.trainer._common.adam import adam_update, dither, gradient_norm
+from executor.trainer._common.adam import adam_update, dither, squared_norm
 from executor.trainer._common.blocks import Block, read_blocks
 from executor.trainer._fsdp.loading import local, own_rows
 from executor.trainer.buckets import buckets
@@ -48,8 +48,8 @@ class ShardAdam:
     @torch.no_grad()
     def step(self) -> tuple[bool, float, None]:
         gradients = {n: local(each.grad) for n, each in self._parameters.items() if each.grad is not None}
-        norm = gradient_norm(list(gradients.values()), self._device)
-        if not math.isfinite(norm):
+        squares = squared_norm(list(gradients.values()), self._device)
+        if not math.isfinite(norm := math.sqrt(squares.item())):
             return False, norm, None
         for names in buckets(gradients, lambda name: gradients[name].numel(), _CHUNK_PARAMS):
             self._update(names, [gradients[name] for name in names], norm)

@@ -15,7 +15,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from executor.sharing.colocation.offload import host_tensor
-from executor.trainer._common.adam import adam_update, dither, gradient_norm
+from executor.trainer._common.adam import adam_update, dither, squared_norm
 from executor.trainer._megatron.model import unwrapped
 from executor.trainer._megatron.shards import Shard, shards_of
 from executor.trainer.spec import OptimizerConfig, Switches, TrainerConfig
@@ -166,7 +166,8 @@ class ShardedAdam:
 
     def _gradient_norm(self) -> float:
         gradients = [piece.gradient for piece in self.pieces if self.is_original(piece)]
-        return gradient_norm(gradients, self._device)
+        squares = squared_norm(gradients, self._device)
+        return math.sqrt(squares.item())  # which also waits for the gradients
 
     def _update(self, chunk: list[Piece], norm: float) -> None:
         device = self._device
