@@ -149,8 +149,9 @@ def _check_settings_of_arms(role: Role, points: Mapping[str, Mapping[str, Any]],
             entry = find_policy(role, kind)
         except UserError:  # Validation explains a policy that cannot be found.
             continue
-        for name in sorted(_own_settings(entry.policy) & unknown) if entry.is_own else ():
-            policy = entry.policy.__name__
+        misplaced = _own_settings(entry.policy) & unknown
+        if entry.is_own and misplaced:
+            policy, name = entry.policy.__name__, min(misplaced)
             in_a_file = f"a point of sweep.axes that sets {section_key(role)}.{name} and names the policy"
             arm = Option(in_a_file, f"({policy}, {{{name!r}: VALUE}})")
             raise UserError(
