@@ -3,6 +3,8 @@
 import sys
 
 from executor.cli.main import main
+from libra.system._starting import calm_blas
 
 if __name__ == "__main__":  # the trainer's helpers are spawned and import this module again
+    calm_blas()
     sys.exit(main())

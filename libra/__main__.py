@@ -1,10 +1,10 @@
 """`libra` and `python -m libra`: the simulator's verbs, `record`, and the executor's after the word `executor`."""
 
-import gc
 import os
 import sys
 from importlib import import_module
 
+from libra.system._starting import start_quickly
 from libra.system._usercode.shadowing import ROOT, is_shadowed, module_command
 
 
@@ -16,7 +16,7 @@ def main() -> int:
         os.environ["PYTHONPATH"] = os.pathsep.join([*folders, *filter(None, [os.environ.get("PYTHONPATH")])])
     if sys.argv[1:2] == ["executor"]:  # its helper processes import their parent's main module
         os.execv(sys.executable, [*module_command(sys.executable, "executor"), *sys.argv[2:]])
-    gc.set_threshold(250_000, 20, 100)  # The default spends a quarter of the imports' time on collections.
+    start_quickly()
     sys.path[:0] = folders
     if sys.argv[1:2] == ["record"]:
         return import_module("executor.cli._recording").main(sys.argv[2:])

@@ -71,8 +71,7 @@ def _dispatch(args: argparse.Namespace) -> int:
     module, function = args.verb
     with _progress.stage("driver", "importing"), lasting_imports() if args.own_process else nullcontext():
         from executor.runtime._roots import is_fleet_file
-        from executor.runtime.store.run_state import Exit
-        from executor.runtime.supervisor import GOES_ON
+        from executor.runtime.store.run_state import GOES_ON, Exit
         from executor.startup._hub_copy import copies_first
 
         verb = getattr(import_module(f"executor.cli.{module}"), function)

@@ -55,8 +55,15 @@ def _serve_text_without_torchvision() -> None:
         return
     finder: Any = _AbsentModules()
     sys.meta_path.append(finder)
+
+
+def _inspect_models_here() -> None:
+    """vLLM inspects a family that it has not cached in a new process, so as not to start CUDA in this one.
+
+    That process imports vLLM again, which doubles a first start, and it would lack the mocks of torchvision.
+    """
     registry: Any = importlib.import_module("vllm.model_executor.models.registry")
-    registry._run_in_subprocess = lambda inspect: inspect()  # A new process would lack the mocks.
+    registry._run_in_subprocess = lambda inspect: inspect()
 
 
 def _omit_schemas() -> None:
@@ -90,6 +97,7 @@ if __name__ == "__main__":
     _import_server()
     _omit_schemas()
     _serve_text_without_torchvision()
+    _inspect_models_here()
     system: Any = importlib.import_module("vllm.utils.system_utils")
     system._maybe_force_spawn = lambda: os.environ.update(VLLM_WORKER_MULTIPROC_METHOD="fork")
     queues: Any = importlib.import_module("vllm.distributed.device_communicators.shm_broadcast")

@@ -79,7 +79,7 @@ def task_details(environment: Environment, tasks: Sequence[Task]) -> str:
     if isinstance(environment, Playback):
         return _digest(map(_as_json, {id(t.meta["chunk"]): t.meta["chunk"] for t in tasks}.values()))
     hidden = getattr(environment, "_programs", None) or getattr(environment, "_repairs", None)
-    hidden = hidden if type(environment) in BUILT_IN.values() else None
+    hidden = hidden if _is_built_in(environment) else None
     return _digest(
         _as_json(
             [
@@ -117,7 +117,7 @@ def _plain(value: Any) -> Any:
 
 def environment_files(environment: Environment, config: Any) -> Digests:
     """Identify the files that an environment's config names. The data of a built-in one is known by its tasks."""
-    is_built_in = type(environment) in BUILT_IN.values()
+    is_built_in = _is_built_in(environment)
     return {
         f"the content of workload.environment.{name}": _content(Path(value))
         for name in (each.name for each in dataclasses.fields(config))
@@ -160,3 +160,8 @@ def environment_code(kind: str, config: Any) -> Digests:
     names += [f"{each}:" for each in scripts if each.suffix == ".py"]
     others = {f"the code in {each.name}": _content(each) for each in scripts if each.suffix != ".py"}
     return code_of(names, folder) | others
+
+
+def _is_built_in(environment: Environment) -> bool:
+    # Its class has been looked up. `BUILT_IN.values()` would import all the others.
+    return type(environment) in BUILT_IN.data.values()

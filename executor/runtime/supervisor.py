@@ -26,7 +26,7 @@ from typing import Final, TypeAlias
 from executor.runtime.assembly import Outcome, RealWorld
 from executor.runtime.store.checkpoints import version_reached
 from executor.runtime.store.run_folder import CHECKPOINTS
-from executor.runtime.store.run_state import Exit, Phase, RunState, stop_requested
+from executor.runtime.store.run_state import GOES_ON, Exit, Phase, RunState, stop_requested
 from executor.system import _progress, liveness
 from executor.system.launchers.base import Launcher, NodeLost
 from executor.trainer.client import TrainerLost
@@ -43,7 +43,6 @@ _REQUEUE_S: Final = 60.0
 """Kept of an allocation to close the record, stop all programs and requeue."""
 _LEAST_REQUEUE_S: Final = 15.0
 """A short job's margin is below two minutes. Half of it is kept, but at least this."""
-GOES_ON: Final = "the same command resumes from the newest checkpoint"
 _STALLED: Final = (
     "nothing is in flight and no policy schedules the remaining work; are all engines lost? See the logs"
 )

@@ -87,7 +87,9 @@ class StartAhead:
         needed = self._groups_needed(view) - len(groups)
         if needed < 0:  # Admission has gone beyond the last step.
             return
-        for trajectory in islice(view.backlog.values(), view.num_prepared, view.num_prepared + room):
+        # `islice` would walk past all prepared trajectories even if no other is left.
+        backlog = view.backlog.values() if len(view.backlog) > view.num_prepared else ()
+        for trajectory in islice(backlog, view.num_prepared, view.num_prepared + room):
             group_id = trajectory.group_id
             if not (view.groups[group_id].num_started or (groups and groups[-1] == group_id)):
                 if needed <= 0:

@@ -27,6 +27,7 @@ class Tail:
         self._groups_per_step = groups_per_step
         self._most_groups = (max_staleness + 1) * groups_per_step
         self._scoring: set[TrajectoryId] = set()
+        self._too_few_at = -1  # `view.num_groups_started` when too few groups had begun
 
     def note(self, event: ev.Event) -> None:
         """Follow last turns and the ends of trajectories."""
@@ -47,8 +48,15 @@ class Tail:
         num_scoring = sum(each in live and live[each].place is Place.IN_TOOL for each in self._scoring)
         if num_scoring < view.num_active:
             return False
+        if (
+            view.num_groups_started == self._too_few_at
+        ):  # No group has begun since, which spares a look at all.
+            return False
         begun = [group for group in view.groups.values() if group.num_started]
-        return len(begun) >= self._most_groups and all(each.num_started == each.size for each in begun)
+        if len(begun) < self._most_groups:
+            self._too_few_at = view.num_groups_started
+            return False
+        return all(each.num_started == each.size for each in begun)
 
     def repays_overhead(self, waiting: Sequence[GroupView], view: ClusterView) -> bool:
         """Return whether these complete groups are enough for a part."""

@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
+from functools import lru_cache
 from pathlib import Path
 
 from libra.record.manifest import HostInfo
@@ -63,13 +64,26 @@ def git_state(packages: Sequence[str]) -> tuple[str, bool]:
 
 
 def code_hash(packages: Sequence[str]) -> str:
-    """SHA-256 over the source files of the packages that a result depends on."""
+    """SHA-256 over the source files of the packages that a result depends on.
+
+    The files are read again only if a name, a size or a time of change differs from the last call's.
+    """
+    names = ["/".join(parts) for package in packages for parts in sorted(_source_files(package))]
+    return _hash_of(str(_ROOT), tuple((name, _stamp(name)) for name in names))
+
+
+def _stamp(name: str) -> tuple[int, ...]:
+    found = os.stat(f"{_ROOT}/{name}")
+    return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+
+
+@lru_cache(maxsize=4)
+def _hash_of(root: str, files: tuple[tuple[str, tuple[int, ...]], ...]) -> str:
     digest = hashlib.sha256()
-    for package in packages:
-        for parts in sorted(_source_files(package)):
-            digest.update("/".join(parts).encode())
-            with open(os.path.join(_ROOT, *parts), "rb", buffering=0) as file:
-                digest.update(file.read())
+    for name, _ in files:
+        digest.update(name.encode())
+        with open(f"{root}/{name}", "rb", buffering=0) as file:
+            digest.update(file.read())
     return digest.hexdigest()
 
 

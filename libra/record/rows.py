@@ -29,6 +29,7 @@ from libra.record.schema import (
     EVENTS,
     FieldSpec,
 )
+from libra.system.tables._arrow import from_lists, from_numbers, from_texts, to_numbers
 
 _CODES: Final[dict[str, tuple[str, str]]] = {"int": ("q", "<i8"), "float": ("d", "<f8"), "bool": ("?", "?")}
 
@@ -98,8 +99,8 @@ def dictionary_array(values: Sequence[str | None]) -> Any:
 
 def _from_codes(codes: Any, texts: list[str]) -> Any:
     """-1 is null."""
-    indices = pa.array(codes.astype(np.int32), mask=codes < 0, from_pandas=False)
-    return pa.DictionaryArray.from_arrays(indices, pa.array(texts, pa.string()))
+    indices = from_numbers(codes.astype(np.int32), is_null=codes < 0)
+    return pa.DictionaryArray.from_arrays(indices, from_texts(texts))
 
 
 class _Reader:
@@ -150,7 +151,7 @@ def _scatter(arrow: Any, num_rows: int, parts: list[Part], valid: Any, texts: li
         for rows, values in parts:
             for row, item in zip(rows.tolist(), values, strict=True):
                 lists[row] = item
-        return pa.array(lists, arrow, from_pandas=False)
+        return from_lists(lists, arrow)
     column: Any = np.zeros(num_rows, dtype=arrow.to_pandas_dtype())
     for rows, values in parts:
         column[rows] = values
@@ -227,9 +228,9 @@ class RowBuffer:
                 parts.setdefault(name, []).append((rows, values))
             own_head = {name: column[rows] for name, column in zip(self._schema.names, head, strict=False)}
             digests[rows] = self._digests(kept, own_head, numbers, columns)
-        arrays = [pa.array(column, from_pandas=False) for column in head]
+        arrays = [from_numbers(column) for column in head]
         arrays.append(_from_codes(types, [cls.__name__ for cls in self._kept]))
-        arrays.append(pa.array(digests))
+        arrays.append(from_numbers(digests))
         bitmaps: dict[tuple[int, ...], Any] = {}
         for field in list(self._schema)[len(arrays) :]:
             mine = parts.get(field.name, [])
@@ -274,7 +275,8 @@ def with_policies(batch: Any, names: Sequence[str | None]) -> Any:
     codes, texts = codes_of(names)
     words = np.array([0 if text is None else digest.text_word(text) for text in texts], np.uint64)
     columns = dict(zip(batch.schema.names, batch.columns, strict=True))
-    columns["digest"] = pa.array(columns["digest"].to_numpy() + words[codes] * digest.weight("policy"))
+    digests = to_numbers(columns["digest"], np.uint64)
+    columns["digest"] = from_numbers(digests + words[codes] * digest.weight("policy"))
     columns["policy"] = dictionary_array(names)
     return pa.RecordBatch.from_arrays(list(columns.values()), schema=batch.schema)
 

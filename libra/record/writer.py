@@ -29,6 +29,7 @@ from libra.record.directory import RecordDraft
 from libra.record.manifest import HostInfo, RunInfo, manifest
 from libra.record.rows import RowBuffer, dictionary_array, with_policies
 from libra.record.schema import ACTIONS, DERIVED, EVENTS, Column, derived_schema
+from libra.system.tables._arrow import from_numbers
 
 Level = Literal["full", "summary"]
 
@@ -49,8 +50,7 @@ def derived_batch(name: str, columns: col.Columns) -> Any:
 def _array(column: Column, values: Any) -> Any:
     if column.python is str:
         return dictionary_array(values.tolist())
-    mask = values < 0 if column.nullable else None
-    return pa.array(values, mask=mask, from_pandas=False)
+    return from_numbers(values, is_null=values < 0 if column.nullable else None)
 
 
 _ENCODINGS: Final = {pa.int64(): "DELTA_BINARY_PACKED", pa.float64(): "BYTE_STREAM_SPLIT"}

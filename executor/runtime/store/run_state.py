@@ -21,6 +21,7 @@ from libra.record.versions import VERSION_KEY
 Phase = Literal["new", "submitted", "starting", "running", "saving", "requeued", "done", "stopped", "failed"]
 
 STATE_VERSION: Final = 1
+GOES_ON: Final = "the same command resumes from the newest checkpoint"
 _DEAD_AFTER_S: Final = 300.0
 """Without a heartbeat, seen from another machine: far above NFS's 60 s of cached attributes (nfs(5), acregmax)."""
 _INCIDENTS_KEPT: Final = 50

@@ -17,10 +17,8 @@ import uuid
 from collections.abc import Generator, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from executor.engines._http.client import EngineClient, EngineHttp, new_session
-from executor.engines._http.wire import GenerateRequest
 from executor.engines.errors import EngineError, RequestRefused
 from executor.engines.launch import StaticLauncher
 from executor.runtime.results.dashboards import check_dashboards
@@ -64,6 +62,9 @@ from libra.core._parts import ANOTHER_OUT, OUT, Key
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
 from libra.system._usercode.shadowing import module_command
+
+if TYPE_CHECKING:
+    from executor.engines._http.client import EngineHttp
 
 HEALTH_TIMEOUT_S: Final = 3.0
 PREFLIGHT_S: Final = 3000.0
@@ -194,6 +195,8 @@ async def close_environment(environment: Environment) -> None:
 
 async def knock(endpoints: Sequence[str], key: str = "") -> None:
     """Ask each engine of others once whether it is well. Raises UserError that names the first that is not."""
+    from executor.engines._http.client import EngineHttp, new_session  # loads aiohttp
+
     async with new_session(key) as session:
         answers = await asyncio.gather(
             *(_knock(EngineHttp(endpoint, session)) for endpoint in endpoints), return_exceptions=True
@@ -205,7 +208,7 @@ async def knock(endpoints: Sequence[str], key: str = "") -> None:
             raise answer
 
 
-async def _knock(engine: EngineHttp) -> None:
+async def _knock(engine: "EngineHttp") -> None:
     await engine.read("GET", "/health", timeout_s=HEALTH_TIMEOUT_S)
     try:
         await engine.read("GET", "/v1/models", timeout_s=HEALTH_TIMEOUT_S)
@@ -220,6 +223,9 @@ async def _knock(engine: EngineHttp) -> None:
 
 async def check_logprobs_mode(endpoints: Sequence[str], timeout_s: float, key: str = "") -> None:
     """Static engines must report processed log-probs, under which a forced token has log-prob 0. Raises UserError."""
+    from executor.engines._http.client import EngineClient, new_session  # loads aiohttp
+    from executor.engines._http.wire import GenerateRequest
+
     async with new_session(key) as session:
         for endpoint in endpoints:
             request = GenerateRequest(f"logprobs-mode-{uuid.uuid4().hex}", (1, 2), 1, allowed_token_ids=(0,))

@@ -5,23 +5,14 @@ A class is found with its config: the dataclass that its constructor declares fo
 """
 
 import dataclasses
+from collections import UserDict
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache, partial
 from pathlib import Path
+from pkgutil import resolve_name
 from typing import Any, Final
 
-from executor.tasks._agents.environment import Agent
-from executor.tasks.builtin.arithmetic import Arithmetic
-from executor.tasks.builtin.cipher import Cipher
-from executor.tasks.builtin.code_agent import CodeAgent
-from executor.tasks.builtin.compare import Compare
-from executor.tasks.builtin.dapo_math import DapoMath
-from executor.tasks.builtin.dataset import Dataset
-from executor.tasks.builtin.gsm8k import Gsm8k
-from executor.tasks.builtin.lookup import Lookup
-from executor.tasks.builtin.r2e_gym import R2EGym
-from executor.tasks.builtin.search_r1 import SearchR1
 from executor.tasks.environments.base import Environment, TurnRules
 from libra.config.document import Document, KeyPath
 from libra.config.validate import validate
@@ -33,19 +24,32 @@ from libra.system._usercode.snapshot import identity, is_saved, load_saved
 _OWN: Final = "file.py:Class or package.module:Class"
 PLACE: Final[KeyPath] = ("workload", "environment")
 """Where an experiment names its environment."""
-BUILT_IN: Final[dict[str, type[Any]]] = {
-    "agent": Agent,
-    "arithmetic": Arithmetic,
-    "cipher": Cipher,
-    "code_agent": CodeAgent,
-    "compare": Compare,
-    "dapo_math": DapoMath,
-    "dataset": Dataset,
-    "gsm8k": Gsm8k,
-    "lookup": Lookup,
-    "r2e_gym": R2EGym,
-    "search_r1": SearchR1,
-}
+
+
+class _Classes(UserDict[str, Any]):
+    """Classes by kind. One that is given as `module:Class` is imported when it is first asked for."""
+
+    def __getitem__(self, kind: str) -> type[Any]:
+        if isinstance(self.data[kind], str):
+            self.data[kind] = resolve_name(self.data[kind])
+        return self.data[kind]
+
+
+BUILT_IN: Final = _Classes(
+    {
+        "agent": "executor.tasks._agents.environment:Agent",
+        "arithmetic": "executor.tasks.builtin.arithmetic:Arithmetic",
+        "cipher": "executor.tasks.builtin.cipher:Cipher",
+        "code_agent": "executor.tasks.builtin.code_agent:CodeAgent",
+        "compare": "executor.tasks.builtin.compare:Compare",
+        "dapo_math": "executor.tasks.builtin.dapo_math:DapoMath",
+        "dataset": "executor.tasks.builtin.dataset:Dataset",
+        "gsm8k": "executor.tasks.builtin.gsm8k:Gsm8k",
+        "lookup": "executor.tasks.builtin.lookup:Lookup",
+        "r2e_gym": "executor.tasks.builtin.r2e_gym:R2EGym",
+        "search_r1": "executor.tasks.builtin.search_r1:SearchR1",
+    }
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,10 @@
 # pyarrow ships no types: what comes out of it is unknown to the type checker in this file.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportMissingTypeStubs=false
-"""Converts numbers between Arrow and NumPy. Arrow's own conversions import pandas."""
+"""Converts between Arrow and NumPy or lists. Arrow's own conversions import pandas."""
 
+from collections.abc import Sequence
+from importlib import import_module
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -16,8 +19,41 @@ def to_numbers(array: Any, dtype: type[np.generic]) -> npt.NDArray[Any]:
     return np.frombuffer(array.buffers()[1], dtype, array.offset + len(array))[array.offset :]
 
 
-def from_floats(values: npt.NDArray[np.float64]) -> Any:
-    """Return an Arrow array of these numbers, in which nan stays nan."""
-    return pa.Array.from_buffers(
-        pa.float64(), len(values), [None, pa.py_buffer(np.ascontiguousarray(values))]
-    )
+def from_numbers(values: npt.NDArray[Any], is_null: npt.NDArray[np.bool_] | None = None) -> Any:
+    """Return an Arrow array of these numbers or flags, in which nan stays nan."""
+    kind = pa.from_numpy_dtype(values.dtype)
+    data = _bitmap(values) if values.dtype == np.bool_ else pa.py_buffer(np.ascontiguousarray(values))
+    return pa.Array.from_buffers(kind, len(values), [_validity(is_null), data])
+
+
+def from_texts(texts: Sequence[str]) -> Any:
+    """Return an Arrow array of these texts."""
+    encoded = [text.encode() for text in texts]
+    offsets = _offsets([len(each) for each in encoded])
+    return pa.Array.from_buffers(pa.string(), len(encoded), [None, offsets, pa.py_buffer(b"".join(encoded))])
+
+
+def from_lists(lists: Sequence[Sequence[Any] | None], kind: Any) -> Any:
+    """Return an Arrow array of lists of numbers, whose type is `kind`. None is null."""
+    is_null = np.array([each is None for each in lists], np.bool_)
+    offsets = _offsets([0 if each is None else len(each) for each in lists])
+    items = chain.from_iterable(each for each in lists if each is not None)
+    numbers = from_numbers(np.fromiter(items, kind.value_type.to_pandas_dtype()))
+    return pa.Array.from_buffers(kind, len(lists), [_validity(is_null), offsets], children=[numbers])
+
+
+def compute() -> Any:
+    """Return `pyarrow.compute`, whose import takes a tenth of a second that a run without a table is spared."""
+    return import_module("pyarrow.compute")
+
+
+def _offsets(lengths: list[int]) -> Any:
+    return pa.py_buffer(np.cumsum([0, *lengths], dtype=np.int32))
+
+
+def _validity(is_null: npt.NDArray[np.bool_] | None) -> Any:
+    return _bitmap(~is_null) if is_null is not None and is_null.any() else None
+
+
+def _bitmap(flags: npt.NDArray[np.bool_]) -> Any:
+    return pa.py_buffer(np.packbits(flags, bitorder="little"))

@@ -16,17 +16,15 @@ from typing import Any, Final
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute
 import pyarrow.csv
 
 from libra.core.errors import UserError
-from libra.system.tables._arrow import to_numbers
+from libra.system.tables._arrow import compute, to_numbers
 from libra.system.tables.names import folded
 from libra.system.tables.streams import CONTAINERS, Stream, Unreadable, not_utf8
 
 SEPARATORS: Final = ",\t;|"
 _SAMPLE_ROWS: Final = 40
-_pc: Final[Any] = pyarrow.compute
 _arrow_csv: Final[Any] = pyarrow.csv
 
 # The default limit of 131,072 characters refuses logs that hold whole prompts. The module has no limit per reader.
@@ -110,7 +108,8 @@ class _Lines:
 def _without_blank_rows(batch: Any) -> Any:
     blank = np.ones(batch.num_rows, dtype=np.bool_)
     for column in batch.columns:
-        blank &= to_numbers(_pc.binary_length(_pc.utf8_trim_whitespace(column)), np.int32) == 0
+        trimmed = compute().utf8_trim_whitespace(column)
+        blank &= to_numbers(compute().binary_length(trimmed), np.int32) == 0
         if not blank.any():
             return batch
     return batch.filter(pa.array(~blank))

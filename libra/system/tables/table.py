@@ -18,17 +18,15 @@ from typing import Any, Final, cast
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
-import pyarrow.compute
 
 from libra.core.errors import Text, UserError
-from libra.system.tables._arrow import from_floats, to_numbers
+from libra.system.tables._arrow import compute, from_numbers, to_numbers
 from libra.system.tables.names import find_name, listed
 from libra.system.tables.streams import BadRecord
 
 Ints = npt.NDArray[np.int64]
 Floats = npt.NDArray[np.float64]
 
-_pc: Final[Any] = pyarrow.compute
 _FLAGS: Final = {"": np.nan, "0": 0.0, "1": 1.0, "0.0": 0.0, "1.0": 1.0, "false": 0.0, "true": 1.0}
 _THOUSANDS: Final = r"^[1-9]\d{0,2}[.,]\d{3}$"
 _EMPTY: Final = "is empty; fill it in or remove the line"
@@ -39,7 +37,7 @@ def to_array(values: Any) -> Any:
     if isinstance(values, pa.Array):
         return values
     if type(values) is np.ndarray and values.dtype == np.float64 and values.ndim == 1:
-        return from_floats(cast(Floats, values))
+        return from_numbers(cast(Floats, values))
     try:
         return pa.array(values)
     except (pa.ArrowException, OverflowError, UnicodeError):
@@ -73,7 +71,7 @@ class Cells(Mapping[str, Sequence[str]]):
 
     def strings(self, name: str) -> Any:
         """Return a column as an Arrow array of stripped text, without nulls."""
-        text = _pc.utf8_trim_whitespace(to_text(self.array(name)))
+        text = compute().utf8_trim_whitespace(to_text(self.array(name)))
         return text.fill_null("") if text.null_count else text
 
     def __getitem__(self, name: str) -> Sequence[str]:
@@ -217,7 +215,7 @@ class Table:
     def ints(self, name: str, *, minimum: int = 0) -> Ints:
         """A required column of whole numbers (`12` or `12.0`)."""
         if self.decimal_comma:
-            grouped = _pc.match_substring_regex(self._cells.strings(name), _THOUSANDS)
+            grouped = compute().match_substring_regex(self._cells.strings(name), _THOUSANDS)
             what = "{!r} may have a thousands separator; write it with digits only"
             self._refuse(grouped.to_numpy(zero_copy_only=False), name, what)
         values = self.floats(name, required=True, minimum=minimum)
@@ -277,7 +275,7 @@ class Table:
         array = self._cells.array(name)
         is_list = pa.types.is_list(array.type) or pa.types.is_large_list(array.type)
         if is_list and pa.types.is_integer(array.type.value_type) and not (ids := array.flatten()).null_count:
-            sizes = _pc.list_value_length(array).fill_null(0).to_numpy()
+            sizes = compute().list_value_length(array).fill_null(0).to_numpy()
             return np.append(0, np.cumsum(sizes)), ids.to_numpy().astype(np.int64, copy=False)
         index: dict[str, int] = {}
         offsets, codes = [0], list[int]()
@@ -305,7 +303,7 @@ class Table:
                 values = to_numbers(array, np.float64).copy()
             return values, np.isnan(values)
         text = self._cells.strings(name)
-        lengths = _pc.binary_length(text)
+        lengths = compute().binary_length(text)
         empty = to_numbers(lengths, np.int32) == 0
         values = np.full(len(text), np.nan)
         try:

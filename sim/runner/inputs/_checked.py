@@ -3,7 +3,6 @@
 from dataclasses import dataclass
 from typing import Any
 
-from libra.config._frameworks.hosted_experiment import hosted_warnings
 from libra.config._runnable.marks import faults, refusal_warnings, simulated_only
 from libra.config.job._engines.fast_rollouts import unused_draft
 from libra.config.job._recorded_sizes import contradictions
@@ -15,6 +14,7 @@ from libra.cost.model_config import context_warnings
 from libra.workloads.opening import workload_warnings
 from libra.workloads.table import WorkloadSource
 from sim.runner.inputs._defaults import sync_warnings
+from sim.runner.inputs._hosted import hosted_warnings
 
 
 @dataclass(frozen=True, slots=True)

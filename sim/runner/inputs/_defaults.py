@@ -4,7 +4,6 @@ from collections.abc import Callable
 
 import numpy as np
 
-from libra.config._frameworks.hosted_experiment import hosted_notes
 from libra.config._workload import workload_of
 from libra.config.job._concurrency import staleness_window
 from libra.config.job.trainer_spec import SYNC_MODE
@@ -21,6 +20,7 @@ from libra.workloads.formats.detect import OWN_FORMAT
 from libra.workloads.opening import known_turns, trace_of, workload_notes
 from libra.workloads.table import WorkloadSource
 from libra.workloads.turn_table import TurnTableSource
+from sim.runner.inputs._hosted import hosted_notes
 
 
 class Demand:

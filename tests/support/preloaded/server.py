@@ -141,7 +141,7 @@ def _preload(name):
     with lasting_imports(), _without_starting_cuda():
         for module in _LATER_IMPORTS[name]:
             importlib.import_module(module)
-    if name.endswith("engine"):
+    if name == "gpu_engine":
         # vLLM would import itself again in a new process, to inspect a family that it has not cached.
         importlib.import_module("vllm.model_executor.models.registry")._run_in_subprocess = lambda call: (
             call()
