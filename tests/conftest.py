@@ -10,6 +10,8 @@ import pytest
 from libra.config._sources.env import is_looked_at
 from tests.support.examples import IS_SOAK, load_profile
 
+pytest_plugins = ["tests.support.tiers"]
+
 
 def pytest_configure(config):
     for folder in (str(config.rootpath), sys.prefix):
@@ -35,6 +37,7 @@ def pytest_collection():
     finally:
         gc.collect()
         gc.freeze()
+        gc.set_threshold(250_000, 20, 100)  # as in the commands
         gc.enable()
 
 

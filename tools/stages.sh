@@ -1,24 +1,29 @@
 #!/usr/bin/env bash
-# stages.sh STEP... -- run make targets step by step, stop after the first step that fails, and print how long each took.
+# stages.sh TIER:BUDGET STEP... -- run make targets step by step, stop after the first step that fails, and print how
+# long each took. It ends with the tier's CPU time beside its budget, both in minutes.
 #
-# A step is TARGET[:BUDGET_S], or several of them: "a+b,c" runs a beside b and then c. What the first prints appears at
-# once, and the output of the others follows when it has ended.
-# A stage over its budget is marked and does not fail, because a busy machine must not fail a build.
+# A step is a target, or several of them: "a+b,c" runs a beside b and then c. What the first prints appears at once,
+# and the output of the others follows when it has ended.
+# A tier over its budget is marked and does not fail, because a busy machine must not fail a build.
 set -u
+IFS=: read -r tier budget <<<"$1"
+shift
 work=$(mktemp -d)
 pids=()
-trap 'for pid in "${pids[@]}"; do kill -- "-$pid" 2>/dev/null; done; rm -rf "$work"' EXIT
+trap 'for pid in ${pids[@]+"${pids[@]}"}; do kill -- "-$pid" 2>/dev/null; done; rm -rf "$work"' EXIT
+
+# The whole machine's time counts, since nobody waits for forked workers and Slurm's steps, and `times` misses them.
+busy_s() {
+  [ ! -r /proc/stat ] || awk -v hz="$(getconf CLK_TCK)" '$1 == "cpu" {print int(($2 + $3 + $4 + $7 + $8) / hz)}' /proc/stat
+}
 
 in_turn() {
-  local stage target budget began took line status=0
-  for stage in ${1//,/ }; do
-    IFS=: read -r target budget <<<"$stage"
+  local target began line status=0
+  for target in ${1//,/ }; do
     echo "== $target"
     began=$SECONDS
     "${MAKE:-make}" --no-print-directory "$target" || status=$?
-    took=$((SECONDS - began))
-    printf -v line '%-18s %5d s%s' "$2$target" "$took" "${budget:+ of $budget}"
-    [ "$took" -le "${budget:-$took}" ] || line+="  OVER BUDGET"
+    printf -v line '%-20s %5d s' "$2$target" $((SECONDS - began))
     [ "$status" = 0 ] || line+="  FAILED"
     echo "== $line"
     echo "$line" >>"$3"
@@ -27,6 +32,17 @@ in_turn() {
   return "$status"
 }
 
+print_cost() {
+  printf '%s took %d min %d s' "$tier" $((SECONDS / 60)) $((SECONDS % 60))
+  if [ -n "$busy_before_s" ]; then
+    local tenths=$((($(busy_s) - busy_before_s) / 6))
+    printf ', and %d.%d CPU minutes of its budget of %d' $((tenths / 10)) $((tenths % 10)) "$budget"
+    ((tenths <= 10 * budget)) || printf '  OVER BUDGET'
+  fi
+  echo
+}
+
+busy_before_s=$(busy_s)
 status=0
 for step in "$@"; do
   IFS=+ read -ra lanes <<<"$step"
@@ -37,7 +53,7 @@ for step in "$@"; do
   done
   set +m
   in_turn "${lanes[0]}" "" "$work/times" || status=$?
-  for i in "${!pids[@]}"; do
+  for ((i = 1; i < ${#lanes[@]}; i++)); do
     wait "${pids[i]}" || status=$?
     unset "pids[i]"
     cat "$work/$i.log"
@@ -46,5 +62,6 @@ for step in "$@"; do
   done
   [ "$status" = 0 ] || break
 done
-printf '\nStage times ("+" ran beside the stage above)\n%s\n%-18s %5d s\n' "$(cat "$work/times")" total "$SECONDS"
+printf '\nStage times ("+" ran beside the stage above)\n%s\n' "$(cat "$work/times")"
+print_cost
 exit "$status"

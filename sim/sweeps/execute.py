@@ -50,6 +50,7 @@ from sim.sweeps.config import SWEEP_FILE as SWEEP_FILE
 from sim.sweeps.grid import Cell, Grid
 
 FAILED = "failed"
+_PRELOADING = "sim.sweeps._workers.preloading"
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,7 +116,7 @@ class LocalProcesses:
         in_script = [each for each in snapshots_of(cells) if not each.can_travel]
         if in_script and not hasattr(sys.modules["__main__"], "__file__"):
             check_can_travel(in_script[0], "use jobs=1")
-        with worker_pool(min(self.jobs, len(cells)), __name__, import_main=bool(in_script)) as pool:
+        with worker_pool(min(self.jobs, len(cells)), _PRELOADING, import_main=bool(in_script)) as pool:
             futures = [pool.submit(run_cell, output, cell) for cell in cells]
             for future in as_completed(futures):
                 try:

@@ -96,7 +96,6 @@ def test_two_aborts_end_a_turn_once(world):
     assert len(world.closing(submit_id)) == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("part", [0.0, 0.001, 0.01, 0.1, 0.5, 0.9, 0.99, 0.999, 1.0, 1.001])
 def test_abort_and_finish_race_to_one_end(world, part):
     """The time of a turn is measured first, then an abort is sent at a part of it."""

@@ -5,7 +5,6 @@ import pytest
 from tests.support.launcher_contract import LauncherContract
 
 
-@pytest.mark.slow
 class TestOnThisMachine(LauncherContract):
     @pytest.fixture(params=["local", "static"])
     def kind(self, request, monkeypatch) -> str:

@@ -23,8 +23,6 @@ from sim.model.config import SimConfig
 from tests.support.fake_fleet import LAYOUTS, fleet_document, for_both, run_fake_fleet
 from tests.support.virtual_time import use_virtual_time
 
-pytestmark = pytest.mark.slow
-
 TURNS = "trajectory_id,group_id,turn,prompt_tokens,output_tokens,reward\n" + "".join(
     f"{i},{i // 2},0,{10 + i % 5},{2 + i % 3},{i % 2 if i // 2 % 3 else 1}\n" for i in range(96)
 )

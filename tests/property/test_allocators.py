@@ -114,7 +114,6 @@ class AllocatorMachine(RuleBasedStateMachine):
         assert not (settles and make_allocator(self.kind).decide(self.world.view))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ALLOCATORS)
 def test_plans_are_accepted_in_any_order_of_events(kind: str) -> None:
     """And every pool can be recounted."""

@@ -3,7 +3,6 @@
 import copy
 import dataclasses
 
-import pytest
 from hypothesis import HealthCheck, given, settings
 
 from libra.core.ids import EndReason
@@ -45,7 +44,6 @@ def checked_run(folder, small, reason):
     return run
 
 
-@pytest.mark.slow
 @settings(max_examples=examples(60), deadline=None, derandomize=True, suppress_health_check=list(HealthCheck))
 @given(small=experiments(training=True).map(colocated))
 def test_rollout_and_training_never_overlap_and_the_run_replays(tmp_path_factory, small):

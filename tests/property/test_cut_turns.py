@@ -121,7 +121,6 @@ def whole(request, tmp_path_factory):
     return request.param, sequences, episodes
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", soak_except(range(8), 0))
 @pytest.mark.parametrize("how", SETS)
 def test_a_run_with_cut_turns_trains_what_one_with_whole_turns_does(tmp_path, whole, how, seed):

@@ -7,7 +7,6 @@ import random
 from collections.abc import Sequence
 
 import hypothesis.strategies as st
-import pytest
 from hypothesis import given, settings
 
 from libra.fleet import events as ev
@@ -94,7 +93,6 @@ def test_no_gang_waits_for_ever(specs, delay_s, known) -> None:
     assert longest_s <= len(specs) * (10.0 + 2 * delay_s + 2.0)
 
 
-@pytest.mark.slow
 @given(pools(least=2), st.randoms(use_true_random=False))
 @settings(deadline=None, max_examples=examples(50))
 def test_nobody_waits_for_ever(specs, rng) -> None:

@@ -60,7 +60,6 @@ FEASIBLE = {(1, 1), (1, 2), (1, 3), (2, 1), (2, 2), (2, 3), (3, 2)}
 """TP and nodes of six GPUs where some layout leaves a rank to rollout."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("pool", SIX_GPUS, ids=str)
 @pytest.mark.parametrize("tp", [1, 2, 3, 4])
 def test_of_all_layouts_of_six_gpus_those_are_taken_that_the_rules_allow(pool: Pool, tp: int) -> None:

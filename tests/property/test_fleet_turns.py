@@ -3,7 +3,6 @@
 from dataclasses import replace
 
 import hypothesis.strategies as st
-import pytest
 from hypothesis import HealthCheck, event, given, settings
 
 from libra.core import events as ev
@@ -62,7 +61,6 @@ def play(folder, small: Small, num_rollouts: int, moves: list[tuple[int, int]]) 
     return host
 
 
-@pytest.mark.slow
 @settings(max_examples=examples(60), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(small=experiments(faulty=False, training=False), num_rollouts=st.integers(1, 3), moves=MOVES)
 def test_every_trajectory_comes_through_and_both_engines_agree(tmp_path_factory, small, num_rollouts, moves):

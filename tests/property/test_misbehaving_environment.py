@@ -26,8 +26,6 @@ from tests.support.draws import SampleDraws
 from tests.support.examples import examples
 from tests.support.fake_run import plan_of, run_fake, tokens_of
 
-pytestmark = pytest.mark.slow
-
 
 class UnprintableError(Exception):
     def __str__(self):

@@ -172,7 +172,6 @@ def refusal_of(call, experiment):
     return without_places(refused.value).removeprefix("every cell failed; the first: ")
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(1800)
 @settings(max_examples=examples(80), phases=UNSHRUNK)
 @given(st.sampled_from(sorted(WORKLOADS)), PLACEMENTS, some_of(SETTINGS, 4), st.data())
@@ -301,7 +300,6 @@ def real_jobs(draw):
     return job | placement | draw(some_of(REAL_SETTINGS, 3))
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(1800)
 @settings(max_examples=examples(400), phases=UNSHRUNK)
 @given(real_jobs())

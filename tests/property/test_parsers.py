@@ -33,7 +33,6 @@ from tests.support.examples import IS_SOAK
 from tests.support.fake_run import EXPERIMENT, run_fake
 from tests.system.tiny import TURNS, write_experiment
 
-pytestmark = pytest.mark.slow
 ODD_VALUES = (
     *("", "0", "-1", "0.5", "1e999", "-1e999", "1e-999", "NaN", "null", "true", "[]", "{}", "[[1]]", '{"a": 1}'),
     *('"x"', '""', '"\\ud800"', '"\\u0000"', "9" * 25, "9" * 5000, "[" * 3000, "\u0663", "\u00b2", "*a", "1-", "2-1"),

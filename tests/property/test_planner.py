@@ -18,7 +18,6 @@ from tests.support.small_plans import every_plan, histories, problems
 THOROUGH = settings(max_examples=examples(100), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 
 
-@pytest.mark.slow
 @THOROUGH
 @given(problems(), histories())
 def test_as_fast_as_brute_force(problem, sizes):

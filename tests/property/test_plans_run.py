@@ -40,7 +40,6 @@ def _vllm(monkeypatch):
     monkeypatch.setattr("executor.startup.plan.find_vllm", lambda *_: Installed("vllm", "0.32.0"))
 
 
-@pytest.mark.slow
 @settings(max_examples=60 if IS_SOAK else 10, suppress_health_check=list(HealthCheck))
 @given(
     file=st.sampled_from([STUDY, JOB]),
@@ -144,7 +143,6 @@ def test_a_job_that_does_not_fit_is_not_simulated_but_gets_a_plan_that_does(tmp_
     for_simulator(tmp_path / "planned.yaml").experiment.require_trainer_fits()
 
 
-@pytest.mark.slow
 def test_a_job_without_weight_sync_is_predicted_as_it_simulates(tmp_path, monkeypatch):
     exports = manual.R2E_FIXED.block.exports | {
         "MODEL_PATH": "",

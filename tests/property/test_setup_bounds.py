@@ -13,7 +13,7 @@ from sim.search.space import Space
 from sim.search.trials import Trial, opened_trials
 from sim.sweeps.execute import LocalProcesses
 from tests.support.examples import examples
-from tests.system.test_search import SMALL
+from tests.system.sweeps.test_search import SMALL
 from tests.system.tiny import write_experiment
 
 
@@ -35,7 +35,6 @@ def bounds_and_makespans(folder, changes, seed, keep=("start_ahead",)):
         return bounds_of(space, trials, seed), makespans_s
 
 
-@pytest.mark.slow
 @settings(max_examples=examples(30), deadline=None)
 @given(
     preset=st.sampled_from(["dapo_math", "search_r1", "r2e_gym", "tau_dialogue"]),
@@ -63,14 +62,12 @@ def test_no_setup_ends_before_the_bounds(
     assert bound_s <= min(makespans_s)
 
 
-@pytest.mark.slow
 def test_starting_ahead_beats_the_joint_bound_but_not_its_own(tmp_path):
     workload = SMALL["workload"] | {"preset": "r2e_gym", "length_scale": 0.1, "num_prompts": 48}
     bounds, makespans_s = bounds_and_makespans(tmp_path, {"workload": workload}, seed=0, keep=())
     assert bounds.started_ahead_s <= min(makespans_s) < bounds.joint_s
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("estimates", "share"), [("tables", 0.95), ("fitted", 0.91)])
 def test_the_joint_bound_is_nearly_reached_where_one_replica_serves_everything(tmp_path, estimates, share):
     changes = {"batch_size": 128, "total_steps": 2, "workload": SMALL["workload"] | {"num_prompts": 64}}

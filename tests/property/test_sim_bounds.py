@@ -57,7 +57,6 @@ def world_without_handovers(resolved, **options):
     return dataclasses.replace(world, replicas=replicas, publish_s=0.0)
 
 
-@pytest.mark.slow
 @settings(max_examples=examples(400), deadline=None, suppress_health_check=list(HealthCheck))
 @given(small=scheduled())
 def test_no_schedule_ends_before_the_bound_on_its_own_batches(base, small):
@@ -76,7 +75,6 @@ def test_no_schedule_ends_before_the_bound_on_its_own_batches(base, small):
         event(f"above the bound on the cheapest samples: {bound_s > figures['makespan_bound_s']}")
 
 
-@pytest.mark.slow
 @settings(
     max_examples=examples(150),
     deadline=None,

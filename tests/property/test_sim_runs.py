@@ -68,7 +68,6 @@ def check_replicas(run: Run) -> None:
     assert (abs(spent - (rows["end_s"] - rows["ready_s"])) < 1e-6).all()
 
 
-@pytest.mark.slow
 @FEW
 @given(small=experiments())
 def test_both_engines_write_the_same_record_and_it_replays(base, small):
@@ -92,7 +91,6 @@ def test_both_engines_write_the_same_record_and_it_replays(base, small):
         assert reason in (EndReason.COMPLETED, EndReason.STEPS_DONE)
 
 
-@pytest.mark.slow
 @FEW
 @given(small=experiments(training=False))
 def test_without_a_trainer_every_turn_of_the_workload_is_played_once(base, small):

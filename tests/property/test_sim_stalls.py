@@ -69,7 +69,6 @@ def too_old_where(forgets_to_drop: bool) -> Iterator[None]:
             raise
 
 
-@pytest.mark.slow
 @settings(max_examples=examples(120), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(
     small=experiments(),

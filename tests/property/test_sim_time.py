@@ -108,7 +108,6 @@ def scaled(item, factor: int):
     return dataclasses.replace(item, **times, **rewardless)
 
 
-@pytest.mark.slow
 @FEW
 @given(small=experiments(faulty=False, timeless=True))
 def test_a_world_twice_as_slow_gives_the_same_run_in_twice_the_time(base, small):

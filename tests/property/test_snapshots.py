@@ -26,8 +26,6 @@ from libra.system._usercode.digest import code_of, copied_modules
 from libra.system._usercode.snapshot import identity
 from tests.support.examples import examples
 
-pytestmark = pytest.mark.slow
-
 ROOT = Path(__file__).parents[2]
 HOLDERS = {
     # name: the program's lines, its helper's, the expression that reads the number, and an edit in memory

@@ -15,7 +15,7 @@ from libra.record.reader import Run
 from sim.fleet.simulation import simulate_fleet
 from sim.validation.replay import replay
 from tests.support.fake_fleet import for_both
-from tests.system.test_fleet_turns import fleet_of
+from tests.system.fleets.test_fleet_turns import fleet_of
 
 BASE = {
     "name": "ahead",
@@ -79,7 +79,7 @@ def trained(result):
 @pytest.mark.parametrize(
     "seed",
     [
-        pytest.param(seed, marks=pytest.mark.slow if seed < len(VARIANTS) else pytest.mark.soak)
+        pytest.param(seed, marks=() if seed < len(VARIANTS) else pytest.mark.soak)
         for seed in range(8 * len(VARIANTS))
     ],
 )
@@ -125,7 +125,6 @@ def test_the_limit_the_order_and_the_trained_trajectories_hold(seed):
     assert not replay(on.directory).difference
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("placement", VARIANTS[:2], ids=["split", "colocated"])
 def test_later_batches_do_not_wait_for_their_environments(placement):
     off, on = sim.run(BASE, set=placement), sim.run(BASE, set=placement | ON)
@@ -181,7 +180,6 @@ def test_an_admission_policy_that_breaks_its_promise_cannot_exceed_the_limit():
         sim.run(BASE, set=ON | settings)
 
 
-@pytest.mark.slow
 def test_the_pipelines_of_a_fleet_start_ahead_unless_their_rollouts_are_fluid(tmp_path):
     def makespan_s(*sets):
         fleet = fleet_of(tmp_path, *for_both("max_head_offpolicyness=0", *sets))

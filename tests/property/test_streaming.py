@@ -4,7 +4,6 @@ import copy
 import dataclasses
 
 import hypothesis.strategies as st
-import pytest
 from hypothesis import HealthCheck, given, settings
 
 from tests.property.sim_experiments import experiments, run_in
@@ -33,7 +32,6 @@ def streamed(draw):
     return dataclasses.replace(small, tree=tree)
 
 
-@pytest.mark.slow
 @settings(
     max_examples=examples(180), deadline=None, derandomize=True, suppress_health_check=list(HealthCheck)
 )

@@ -5,7 +5,6 @@ import sys
 from pathlib import Path
 
 import numpy as np
-import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -128,7 +127,6 @@ def test_groups_are_whole_and_share_the_first_prompt(source):
     assert (visits == config.num_epochs * n).all()
 
 
-@pytest.mark.slow
 @settings(max_examples=examples(15), deadline=None)
 @given(st.sampled_from(preset_names()), st.integers(0, 2**32), st.booleans())
 def test_drift_moves_the_mean_in_a_straight_line(preset, seed, falling):

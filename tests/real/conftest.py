@@ -1,25 +1,18 @@
 """Real tests run only where they are asked for, by `-m real` or by their path: importing vLLM takes half a minute,
-and without what `make test-real` installs it fails."""
+and without what `make install-real` installs it fails."""
 
 import contextlib
 import os
+from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from tests.support.preloaded import server, sitecustomize
+from tests.support.tiers import read_costs
 
 BROKER = "LIBRA_TEST_BROKER"
 """The folder of the session's broker, which the workers inherit."""
-
-LONGEST = (
-    "slurm/test_outages.py", "slurm/test_faults.py", "slurm/test_ordinary_cluster.py",
-    "test_vllm_range.py", "test_gpu_benchmark.py", "test_cut_turns.py",
-    "test_layouts.py", "test_colocated.py", "test_agents.py", "test_fleet.py", "test_run.py", "test_loans.py",
-    "slurm/test_manual.py", "test_cmlfq.py", "test_engines.py", "test_streaming.py", "test_fsdp_runs.py",
-    "test_swap.py", "test_gpu_branches.py", "test_weight_sync.py", "test_speculation.py", "test_joiners.py",
-    "test_trainer.py", "test_models.py", "slurm/test_real_faults.py", "test_guide.py",
-)  # fmt: skip
 
 
 def are_asked_for(config):
@@ -54,5 +47,7 @@ def pytest_runtest_protocol(item):
 
 def pytest_collection_modifyitems(items):
     """Start the longest files first, so that the workers finish together."""
-    order = {Path(__file__).parent / name: place for place, name in enumerate(LONGEST)}
-    items.sort(key=lambda item: order.get(item.path, len(order)))
+    file_s = Counter()
+    for test, (_, total_s) in read_costs().items():
+        file_s[test.partition("::")[0]] += total_s
+    items.sort(key=lambda item: -file_s[item.nodeid.partition("::")[0]])

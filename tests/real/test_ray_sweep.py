@@ -8,8 +8,8 @@ import sys
 
 import pytest
 
+from tests.system.policies.test_own_policies import CELL
 from tests.system.sweeping import NUM_CELLS, contents, members, run_to_end, start, wait_for, write_sweep
-from tests.system.test_own_policies import CELL
 from tests.system.tiny import write_experiment
 
 pytestmark = pytest.mark.real

@@ -139,6 +139,7 @@ def events_of(attempt: Path, *kinds: type) -> list:
     return [step.event for step in Run.open(attempt).steps() if type(step.event) in kinds]
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("num_steps", [20, pytest.param(30, marks=pytest.mark.soak)])
 def test_a_tiny_model_learns_the_cipher(tmp_path, model, num_steps):
     """Two engines, two data-parallel ranks, weights over disk, verified after every load."""

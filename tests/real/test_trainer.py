@@ -229,6 +229,7 @@ def tp2_checkpoint(models, plain_steps, tmp_path_factory):
     return out / "checkpoint"
 
 
+@pytest.mark.essential
 def test_two_ways_of_tensor_parallelism_train_as_one_model_does(tp2_checkpoint):
     """The assertions are in the fixture, since the next test goes on from what it saved."""
     assert (tp2_checkpoint / "trainer.json").exists()

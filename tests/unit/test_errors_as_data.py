@@ -13,7 +13,6 @@ import executor
 import sim
 import sim.api
 
-pytestmark = pytest.mark.slow
 ROOT = Path(__file__).parents[2]
 COMMANDS_ONLY = (
     "sim/cli/", "sim/validation/", "sim/fleet/", "sim/results/report/", "executor/fleet/", "executor/testing/",

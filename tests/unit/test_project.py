@@ -19,14 +19,12 @@ def test_importing_the_packages_loads_nothing_heavy():
     assert done.stdout == f"[] {ROOT / 'libra/__init__.py'} {ROOT / 'sim/__init__.py'}\n"
 
 
-@pytest.mark.slow
 def test_simulating_loads_no_engine():
     code = f"import sys, sim.runner.simulation; print([m for m in {HEAVY[:4]} if m in sys.modules])"
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=True)
     assert done.stdout == "[]\n"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("words", ["--help", "run missing.yaml", "plan missing.yaml"])
 def test_the_command_line_loads_no_library_that_its_verb_does_not_use(words):
     command = [sys.executable, "-X", "importtime", "-m", "sim", *words.split()]
@@ -117,7 +115,6 @@ def test_each_kind_of_use_of_a_private_name_is_found(use, found):
     assert _foreign_private_names({"owner": owner, "user": use}) == {("user", name) for name in found}
 
 
-@pytest.mark.slow
 def test_no_module_uses_a_private_name_of_another():
     files = [path for package in ("libra", "sim", "executor") for path in (ROOT / package).rglob("*.py")]
     found = _foreign_private_names({str(path.relative_to(ROOT)): path.read_text("utf-8") for path in files})

@@ -71,7 +71,6 @@ def test_every_event_and_action_is_declared():
     assert {each.__name__ for each in (*get_args(api.Event), *get_args(api.Action))} <= set(api.__all__)
 
 
-@pytest.mark.slow
 def test_the_type_checker_knows_the_api_and_the_calls(tmp_path):
     (tmp_path / "mine.py").write_text(
         "import sim\nfrom libra.api import ClusterView\n"

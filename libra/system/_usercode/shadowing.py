@@ -13,9 +13,9 @@ PACKAGES: Final = frozenset({"libra", "sim", "executor"})
 
 
 def is_shadowed() -> bool:
-    """Return whether the current folder has a module or a package with the name of one of Libra's."""
+    """Return whether the current folder has a module or a package of its own, named as one of Libra's."""
     files = (each for name in PACKAGES for each in (f"{name}.py", f"{name}/__init__.py"))
-    return any(map(os.path.isfile, files)) and not os.path.samefile(os.curdir, ROOT)
+    return any(os.path.isfile(each) and Path(each).resolve() != ROOT / each for each in files)
 
 
 def module_command(python: str, module: str) -> list[str]:

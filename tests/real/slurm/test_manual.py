@@ -47,7 +47,7 @@ def assert_swapped(out):
     ("name", "job", "num_experts"),
     [
         pytest.param("r2e_gym", manual.R2E_FIXED, 0, id="r2e_gym"),
-        # The same launch with other jobs. tests/system/test_manual.py runs them on stand-in engines.
+        # The same launch with other jobs. tests/system/project/test_manual.py runs them on stand-in engines.
         pytest.param("r2e_gym", manual.R2E_FIXED, 4, id="moe", marks=pytest.mark.soak),
         pytest.param("r2e_gym", manual.R2E_SWAP, 0, id="swap", marks=pytest.mark.soak),
         pytest.param("search_r1", manual.SEARCH_R1, 0, id="search_r1", marks=pytest.mark.soak),

@@ -24,7 +24,6 @@ def both_sides(load, folder):
     return asyncio.run(measure())
 
 
-@pytest.mark.slow
 def test_both_sides_make_the_same_requests_and_get_the_same_tokens(tmp_path):
     bare, driver = both_sides(LOAD, tmp_path)
     assert bare.answers == driver.answers
@@ -34,7 +33,6 @@ def test_both_sides_make_the_same_requests_and_get_the_same_tokens(tmp_path):
     assert (tmp_path / "run" / "manifest.json").exists()
 
 
-@pytest.mark.slow
 def test_other_requests_show_in_the_answers(tmp_path):
     (tmp_path / "other").mkdir()
     bare, _ = both_sides(LOAD, tmp_path)

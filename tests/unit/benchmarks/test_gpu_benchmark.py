@@ -42,7 +42,6 @@ def trace_file(tmp_path, *lines, header=HEADER):
     return path
 
 
-@pytest.mark.slow
 def test_importing_the_benchmark_needs_no_vllm():
     code = (
         "import sys, benchmarks.gpu.__main__, benchmarks.gpu.check, benchmarks.gpu.worker\n"

@@ -126,7 +126,6 @@ def test_liger_is_not_blamed_for_a_process_that_was_ended_at_the_limit(host):
     assert (host.attempts, host.result()["without_liger"]) == ([True], None)
 
 
-@pytest.mark.slow
 def test_steps_that_leave_a_weight_not_finite_are_not_timed():
     """transformers logs a loss of 0 for them, and goes on."""
     torch = pytest.importorskip("torch")

@@ -43,7 +43,6 @@ with watched("e2e", 1, Clock()):
 """
 
 
-@pytest.mark.slow
 def test_a_phase_that_hangs_ends_at_its_limit_with_the_stacks_of_all_its_processes():
     env = {name: value for name, value in os.environ.items() if name != "PYTHONFAULTHANDLER"}
     done = subprocess.run([sys.executable, "-c", HANGS], capture_output=True, text=True, env=env)
@@ -52,7 +51,6 @@ def test_a_phase_that_hangs_ends_at_its_limit_with_the_stacks_of_all_its_process
     assert "UserError: --phase-limit 1: e2e took longer" in done.stderr.splitlines()[-1]
 
 
-@pytest.mark.slow
 def test_a_silent_phase_gets_a_line(monkeypatch):
     progress, lines, said = Progress(), [], threading.Event()
     monkeypatch.setattr(_watchdog, "_SILENCE_S", 0.0)

@@ -1,7 +1,6 @@
 """The benchmark of tables of rollouts can tell intervals that cover from those that do not."""
 
 import numpy as np
-import pytest
 
 from benchmarks.rollouts import MIN_COVERED, num_covered, simulated_pool
 
@@ -12,7 +11,6 @@ def test_coverage_is_met_by_a_normal_difference_and_missed_by_a_rare_one():
     assert num_covered(baseline, np.append(baseline[1:], 500.0), 5) < 10
 
 
-@pytest.mark.slow
 def test_the_seeds_of_a_pool_differ(tmp_path):
     rows = "".join(f"q{i // 8},50,{20 + i * 7919 % 500}\n" for i in range(160))
     (tmp_path / "rollouts.csv").write_text(f"prompt_id,prompt_tokens,output_tokens\n{rows}")

@@ -101,7 +101,6 @@ def test_class_text_and_mapping_are_the_same_policy():
     assert len({run.summary.to_json() for run in runs}) == 1
 
 
-@pytest.mark.slow
 def test_a_temporary_result_lives_as_long_as_anything_that_reads_it(tmp_path):
     record = sim.run(QUICKSTART, set=TINY).record
     assert len(record.turns)
@@ -220,7 +219,6 @@ def test_compare_by_name_and_in_a_row():
     assert (in_a_row["a"] == 0).any()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("call", "message"),
     [
@@ -325,7 +323,6 @@ def test_the_module_offers_its_names_and_no_others():
         _ = sim.walk
 
 
-@pytest.mark.slow
 def test_a_script_runs_the_api_without_warnings(tmp_path):
     """Also at the end of the process nothing is left, and nothing complains."""
     script = tmp_path / "script.py"

@@ -95,7 +95,6 @@ def test_streaming_that_is_kept_is_in_every_setup():
     assert {setup.colocated for setup in setups} == {True, False}
 
 
-@pytest.mark.slow
 def test_the_search_combines_changes_that_pay_within_its_budget():
     def rate(trial):
         gains = {"streaming": 1.3, "kv_aware": 1.2, "partial colocation": 0.7, "pool": 0.9, "cmlfq_cost": 0.0}

@@ -13,7 +13,6 @@ def test_the_reference_is_current(name):
     assert page(name) == (DOCS / name).read_text(), "run: python -m tools.references"
 
 
-@pytest.mark.slow
 def test_the_table_of_feature_pairs_is_current():
     text = page(STATUS)
     assert text == (DOCS / STATUS).read_text(), "run: python -m tools.references"

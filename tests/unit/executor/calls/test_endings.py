@@ -19,8 +19,6 @@ print("step 2/9", flush=True)
 """
 STOPS = 'RunState("stopped", step=2, total_steps=9, exit_status=130).write(root); sys.exit(130)'
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 def run_driver(tmp_path, monkeypatch):

@@ -79,7 +79,6 @@ def test_an_error_that_cannot_be_handed_over_is_printed(capsys):
     assert (capsys.readouterr().err, handed_over(file)) == (f"error: {OWN}\n", None)
 
 
-@pytest.mark.slow
 def test_a_rewards_error_comes_from_a_real_process_as_it_was_raised(tmp_path, capsys):
     pytest.importorskip("transformers")
     if not importlib.util.find_spec("vllm"):

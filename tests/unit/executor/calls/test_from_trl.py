@@ -275,7 +275,6 @@ def test_dotted_keys_in_a_file_stand_for_sections(tmp_path):
             load_document(path)
 
 
-@pytest.mark.slow
 def test_only_the_same_job_gets_a_finished_run_back(tmp_path, monkeypatch):
     def plan(bonus=0, text="Hello.", steps=2):
         (tmp_path / "rows.jsonl").write_text(json.dumps({"prompt": text}))
@@ -348,7 +347,6 @@ def misnamed(log_prob): ...
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("key", "name", "said"),
     [

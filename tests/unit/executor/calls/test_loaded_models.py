@@ -16,11 +16,15 @@ from libra.config.job._adapter import read_adapter
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 
-torch = pytest.importorskip("torch")
-peft = pytest.importorskip("peft")
-transformers = pytest.importorskip("transformers")
-pytestmark = pytest.mark.slow
+torch = peft = transformers = None
 TEMPLATE = "{% for m in messages %}[{{ m.role }}] {{ m.content }}{% endfor %}"
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _libraries():
+    """Their imports take ten seconds, which every process that collects this file would pay."""
+    global torch, peft, transformers
+    torch, peft, transformers = map(pytest.importorskip, ("torch", "peft", "transformers"))
 
 
 @pytest.fixture

@@ -152,7 +152,6 @@ OWN = "model data reward eval_data out set fresh advantage loss peft_config poli
 OF_TRAINER = "args processing_class eval_dataset callbacks optimizers quantization_config tools"
 
 
-@pytest.mark.slow
 def test_no_wrong_value_of_any_argument_raises_a_bare_error_or_leaves_a_folder(
     written, tmp_path_factory, monkeypatch
 ):
@@ -318,7 +317,6 @@ def test_every_argument_has_a_refusal_below():
     assert set(inspect.signature(executor.train).parameters) - names == {"trl"}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("given", "said", "mended"), REFUSALS, ids=[next(iter(each[0])) for each in REFUSALS]
 )
@@ -399,7 +397,6 @@ def test_the_fixes_for_truncated_sampling_work(written):
     checked(written(top_p=0.9, set={"executor.trainer.grpo": {"convention": "trl", "importance_cap": None}}))
 
 
-@pytest.mark.slow
 def test_a_refusal_in_the_commands_own_process_leaves_no_folder(tiny, tmp_path):
     with pytest.raises(UserError, match=r"^data\[4\]: "):
         executor.train(tiny, TEXT, score, out=tmp_path / "runs/mine")
@@ -470,7 +467,6 @@ def test_data_with_a_length_is_taken_whole(written, data):
     assert prompts_of(written(data=data, max_steps=1)) == [row["prompt"] for row in ROWS]
 
 
-@pytest.mark.slow
 def test_wide_rows_stay_in_neither_the_callers_nor_the_drivers_memory(written):
     rows = ({"prompt": f"Say {n}.", "page": f"{n:05}" * 20_000} for n in range(800))  # 80 MB
     written()  # Imports do not count.
@@ -488,7 +484,6 @@ def test_wide_rows_stay_in_neither_the_callers_nor_the_drivers_memory(written):
     assert [task.prompt_id for task in environment.tasks[1:3]] == [1, 2]
 
 
-@pytest.mark.slow
 def test_neither_overlap_nor_columns_hold_the_training_rows(written):
     rows = [{"prompt": f"{n:05}" * 4000, "level": n} for n in range(1000)]  # 20 MB
     document = written(data=rows, eval_data=[rows[7], "Another."])

@@ -92,7 +92,6 @@ def test_a_host_with_gpus_must_have_the_weights_unless_only_the_plan_is_asked_fo
     assert check(model, "--plan-only")[0] == 0
 
 
-@pytest.mark.slow
 def test_only_the_simulators_packages_are_needed(tmp_path):
     (tmp_path / "job.yaml").write_text(JOB.replace("Qwen/Qwen3-32B", str(config_only(tmp_path))))
     code = f"import sys, runpy; sys.modules.update(dict.fromkeys({ABSENT}))"

@@ -17,8 +17,6 @@ from executor.cli._recording import main
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 from tests.support.outside_agents import TOOLS, Client, user
 
-pytestmark = pytest.mark.slow
-
 ROOT = Path(__file__).resolve().parents[4]
 
 

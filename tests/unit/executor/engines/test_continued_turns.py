@@ -22,7 +22,6 @@ def submit(world, max_tokens):
     return number
 
 
-@pytest.mark.slow
 def test_a_turn_ends_at_a_stop_string_that_a_chunk_has_split(tmp_path):
     (tmp_path / "rows.jsonl").write_text('{"prompt": "task", "answer": "1"}\n')
     (tmp_path / "reward.py").write_text("def score(response, answer):\n    return 1\n")

@@ -216,7 +216,6 @@ def test_topology_errors_leave_no_folder(tmp_path, monkeypatch, capsys, gpus, wo
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "entry", [["examples/run_dual.py"], ["-m", "examples.run_dual"]], ids=["script", "module"]
 )

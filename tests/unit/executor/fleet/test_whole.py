@@ -22,8 +22,6 @@ from sim.validation.replay import replay, runs_below
 from tests.support.fake_fleet import LAYOUTS, for_both, run_fake_fleet
 from tests.support.fake_run import FakeTrainer
 
-pytestmark = pytest.mark.slow
-
 ON_POLICY = for_both("max_head_offpolicyness=0")
 
 

@@ -11,8 +11,6 @@ from sim.validation.replay import replay
 from tests.support import spinning
 from tests.support.fake_run import FakeTrainer, run_fake
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(autouse=True)
 def _low_limits(monkeypatch):

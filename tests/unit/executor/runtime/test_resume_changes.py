@@ -50,7 +50,6 @@ from sim.results.plots.learning import plot_learning
 from tests.support.fake_run import document, run_fake, write_model
 from tests.unit.executor.startup.test_start_adapter import write_adapter, write_base
 
-pytestmark = pytest.mark.slow
 TESTS = Path(__file__).resolve().parents[3]
 ENV, EVAL, ENGINE = "workload.environment", "executor.evaluation", "heterogeneous_rollout.engine"
 ROUTER, DRAFTS = "heterogeneous_rollout.scheduling", f"{ENGINE}.speculation"

@@ -42,7 +42,6 @@ def test_evidence_is_written_by_default_and_decisions_replay(tmp_path):
     assert "no match" in turns_of(run)[0].reason
 
 
-@pytest.mark.slow
 def test_a_second_run_is_warm_started_and_replays_without_the_first(tmp_path):
     first = run_fake(tmp_path, *CMLFQ)
     path = first.root / "evidence" / "cmlfq_tree.json"

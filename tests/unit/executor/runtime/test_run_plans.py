@@ -62,7 +62,6 @@ async def until_changed(run) -> None:
     run.driver.stop(EndReason.INTERRUPTED)
 
 
-@pytest.mark.slow
 def test_a_run_changes_its_replicas_in_flight_loses_nothing_and_replays(tmp_path, launcher):
     """One of two GPUs in place of the only one that serves: turns are cut off, and taken up by the new one. So is a
     load of weights, which takes long here."""
@@ -109,7 +108,6 @@ def test_a_run_changes_its_replicas_in_flight_loses_nothing_and_replays(tmp_path
     assert replay(run.outcome.attempt).difference == ""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("train_gpus", "status"), [(2, "applied"), (1, "refused")])
 def test_a_users_planner_changes_replicas_but_not_the_trainer(tmp_path, monkeypatch, train_gpus, status):
     async def in_process(solve, action):
@@ -163,7 +161,6 @@ def test_an_engine_that_does_not_come_up_leaves_the_old_plan_in_force(tmp_path, 
     assert replay(run.outcome.attempt).difference == ""
 
 
-@pytest.mark.slow
 def test_plans_are_simulated_in_a_process_before_one_is_chosen(tmp_path):
     plan = plan_of(tmp_path, *PLANS, "global_resource_planner.evaluate_turns=100000")
     num = 64
@@ -174,7 +171,6 @@ def test_plans_are_simulated_in_a_process_before_one_is_chosen(tmp_path):
     assert 0.0 < found.step_s <= found.modelled_plan_s < inf
 
 
-@pytest.mark.slow
 def test_a_simulator_that_refuses_is_heard(tmp_path):
     plan = plan_of(tmp_path, *PLANS)
     evaluate = SimulatorProcess(plan.resolved.tree() | {"train_gpus": 99})
@@ -241,7 +237,6 @@ def split_of(plan) -> tuple:
     return configured_plan(plan.resolved.experiment), [replica.tp for replica in plan.replicas]
 
 
-@pytest.mark.slow
 def test_a_run_begins_with_the_planners_split_and_keeps_it_when_resumed(tmp_path, monkeypatch):
     monkeypatch.setattr(
         "executor.startup.plan.commit_of_run", lambda *_: ""

@@ -61,7 +61,6 @@ def test_three_steps_end_and_replay_exactly(tmp_path):
         run_fake(tmp_path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["disk", "direct"])
 def test_what_is_trained_on_is_what_the_engines_said(tmp_path, mode):
     """Tokens, masks and log-probs of several turns with tools, under weights that change between them."""
@@ -120,7 +119,6 @@ def test_a_resumed_run_trains_no_prompt_twice_and_skips_none(tmp_path):
     assert [path.name for path in (second.root / "checkpoints").iterdir()] == ["step-000003"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["disk", "direct", "none"])
 def test_an_interrupted_run_goes_on_with_the_weights_of_its_checkpoint(tmp_path, mode):
     """Also where versions after the checkpoint were published already, and are made again."""
@@ -253,7 +251,6 @@ def test_engines_lost_for_good_are_a_stall(tmp_path, monkeypatch):
     assert_replays(run)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["disk", "direct"])
 def test_an_engine_that_is_lost_comes_back_with_the_newest_weights(tmp_path, mode):
     """Long after the folder that was newest when it was launched has gone."""

@@ -217,7 +217,6 @@ def test_a_run_hears_of_another_router_and_replays_without_it(tmp_path):
     assert [path.name for path in shared.iterdir()] == ["rank_7.json"]
 
 
-@pytest.mark.slow
 def test_by_default_files_lie_with_the_logs_of_the_run_and_go_with_it(tmp_path):
     run = run_fake(tmp_path, *CMLFQ, f"{SHARED}loads")
     assert run.outcome.reason is EndReason.STEPS_DONE

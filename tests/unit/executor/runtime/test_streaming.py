@@ -52,14 +52,12 @@ def check_finished(run):
         assert groups < {sample.group_id for sample in run.trainer.batches[version].samples}
 
 
-@pytest.mark.slow
 def test_a_split_trainer_gets_groups_as_they_complete_and_then_the_whole_batch(tmp_path):
     run = streamed_run(tmp_path, "executor.weight_sync.mode=direct")
     check_finished(run)
     assert {(version, ranks) for version, _, ranks, _ in run.trainer.pieces} == {(1, ()), (2, ()), (3, ())}
 
 
-@pytest.mark.slow
 def test_a_colocated_rank_accumulates_only_while_its_engine_sleeps(tmp_path):
     run = streamed_run(tmp_path, *COLOCATED, "executor.evaluation.interval_steps=1")
     check_finished(run)
@@ -74,7 +72,6 @@ def test_a_colocated_rank_accumulates_only_while_its_engine_sleeps(tmp_path):
     ]
 
 
-@pytest.mark.slow
 def test_a_dedicated_engine_never_sleeps_and_gets_its_weights_by_broadcast(tmp_path):
     run = streamed_run(tmp_path, *COLOCATED, "train_gpus=1")
     check_finished(run)
@@ -84,7 +81,6 @@ def test_a_dedicated_engine_never_sleeps_and_gets_its_weights_by_broadcast(tmp_p
     assert not list(run.root.glob("weights/v*"))
 
 
-@pytest.mark.slow
 def test_a_trainer_that_dies_with_gradients_resumes_and_trains_on_each_prompt_once(tmp_path):
     assert "out of luck" in str(streamed_run(tmp_path, trainer=WatchingTrainer(dies_in=2)).outcome.error)
     run = streamed_run(tmp_path, trainer=WatchingTrainer(version=1))
@@ -92,7 +88,6 @@ def test_a_trainer_that_dies_with_gradients_resumes_and_trains_on_each_prompt_on
     assert sorted(run.prompts) == list(range(9))
 
 
-@pytest.mark.slow
 def test_gradients_are_discarded_when_the_last_engine_awake_is_lost(tmp_path):
     def lose_it_once(run):
         accumulate = run.trainer.accumulate

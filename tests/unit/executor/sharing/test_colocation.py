@@ -83,7 +83,6 @@ def test_engines_sleep_through_every_step_and_wake_without_the_disk(tmp_path):
     assert [step["staleness_mean"] for step in run.steps] == [0, 0, 0]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("breaks", ["trainer", "engine"])
 def test_weights_go_through_the_disk_when_they_cannot_be_shared(tmp_path, breaks):
     run = colocated_run(tmp_path, "executor.evaluation.enabled=true", breaks=breaks)
@@ -94,7 +93,6 @@ def test_weights_go_through_the_disk_when_they_cannot_be_shared(tmp_path, breaks
     assert not run.trainer.held
 
 
-@pytest.mark.slow
 def test_every_version_is_evaluated_across_a_resume(tmp_path):
     every_step = "executor.evaluation.interval_steps=1"
     colocated_run(tmp_path, every_step, "total_steps=2")
@@ -112,7 +110,6 @@ def test_every_version_is_evaluated_across_a_resume(tmp_path):
     assert [row["version"] for row in rows] == [0, 1, 2, 3, 4]
 
 
-@pytest.mark.slow
 def test_turns_in_flight_resume_after_the_step(tmp_path):
     slow = FakeConfig(max_model_len=64, vocab_size=128, tokens_per_s=20.0, max_num_seqs=1)
     run = colocated_run(tmp_path, "max_head_offpolicyness=4", "max_concurrent_rollouts=40", fake=slow)
@@ -144,7 +141,6 @@ def test_a_failed_wake_up_is_a_failed_sync(tmp_path):
     assert "stage wake-up of the weights" in str(run.outcome.error)
 
 
-@pytest.mark.slow
 def test_engines_lost_in_their_sleep_restart_after_the_step(tmp_path):
     def kill_during_step_1(run):
         step = run.trainer.step

@@ -67,7 +67,6 @@ def test_check_accepts_the_manuals_jobs_on_24_a800(command, job, model, variable
     assert ("precision-aware, 100% in host memory" in said) == ("MEGATRON_OPTIMIZER_CPU_OFFLOAD" in variables)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("verb", COMMANDS, ids=lambda verb: verb[0])
 @pytest.mark.parametrize(
     ("model", "sets", "numbers"),

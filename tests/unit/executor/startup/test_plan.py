@@ -63,7 +63,6 @@ def test_a_sound_experiment_is_accepted_and_nothing_is_started(capsys, experimen
     assert sorted(path.name for path in experiment.parent.iterdir()) == ["fake.yaml", "model"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("verb", ["check", "run"])
 @pytest.mark.parametrize(
     ("sets", "text"),
@@ -236,7 +235,6 @@ def test_on_gpus_the_trainer_comes_first(tmp_path, monkeypatch):
     assert [r.gpus for r in plan.replicas] == [(2, 3), (4,)]
 
 
-@pytest.mark.slow
 def test_a_check_loads_neither_torch_nor_vllm():
     heavy = "{'torch', 'vllm', 'transformers', 'megatron'}"
     code = (

@@ -52,7 +52,6 @@ def test_the_machine_is_refused_for_a_dead_engine(tmp_path, monkeypatch):
         check_inputs(plan_of(tmp_path))
 
 
-@pytest.mark.slow
 def test_prompts_are_refused_only_if_none_fits(tmp_path, caplog):
     def check(limit: int) -> None:
         talk = "workload.environment={kind: 'tests.support.talk:Talk', num_tasks: 1002}"
@@ -70,7 +69,6 @@ def test_prompts_are_refused_only_if_none_fits(tmp_path, caplog):
         check(len("prompt 0:"))
 
 
-@pytest.mark.slow
 def test_the_advised_context_gives_trls_prompts_their_whole_completion(tmp_path, caplog):
     def check(limit: int) -> None:
         talk = "workload.environment={kind: 'tests.support.talk:Talk', num_tasks: 12}"

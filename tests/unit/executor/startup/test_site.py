@@ -131,7 +131,6 @@ def test_only_requeues_without_a_new_checkpoint_are_counted(tmp_path, monkeypatc
     assert requeues_without_progress(tmp_path, "8", 2) == 0
 
 
-@pytest.mark.slow
 def test_later_edits_of_settings_and_code_do_not_reach_a_submitted_job(tmp_path, monkeypatch):
     files = {
         "base.yaml": fake_run.EXPERIMENT.replace("kind: cipher, num_keys: 5", "kind: dataset"),
@@ -188,7 +187,6 @@ else:
     assert "3.0" in call("run", **{VARIABLE: str(submitted_folder(tmp_path / "run"))})
 
 
-@pytest.mark.slow
 def test_the_manuals_job_asks_for_two_nodes_of_eight_gpus(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("executor.startup.plan.find_vllm", lambda *_: Installed("vllm", "0.32.0"))
     monkeypatch.setattr("libra.system.slurm.commands.is_here", lambda: False)

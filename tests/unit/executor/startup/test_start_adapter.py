@@ -225,7 +225,6 @@ def test_the_loaded_folder_has_the_adapters_tokenizer_and_no_adapter(tmp_path):
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["disk", "direct"])
 def test_engines_get_the_adapter_from_the_trainer_before_the_first_rollout(tmp_path, mode):
     made = plan_of(tmp_path, f"executor.weight_sync.mode={mode}", "total_steps=1")

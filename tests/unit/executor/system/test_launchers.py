@@ -15,7 +15,6 @@ from executor.system.launchers.local import ManagedProcess
 from libra.core.errors import UserError
 from tests.support.launcher_contract import STUBBORN, is_running, until
 
-pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[4]
 
 

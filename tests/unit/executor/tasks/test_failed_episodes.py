@@ -75,7 +75,6 @@ def flaky(**settings) -> str:
     return f"workload.environment={json.dumps({'kind': f'{__name__}:Flaky', **settings})}"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "where", ["reset", "step", "tool", "connection", "disk", "observe", "score", "nan", "none"]
 )
@@ -90,7 +89,6 @@ def test_one_fault_costs_one_trajectory(tmp_path, capsys, where):
     assert replay(run.outcome.attempt).difference == ""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("where", "is_scored"), [("step", True), ("none", True), ("score", False), ("tool", False)]
 )
@@ -149,7 +147,6 @@ def test_prompts_that_do_not_fit_are_skipped_and_counted(tmp_path):
     assert "no room for an answer to any of the 4 prompts" in str(hopeless.outcome.error)
 
 
-@pytest.mark.slow
 def test_changed_data_is_noticed_on_resume(tmp_path):
     (tmp_path / "reward.py").write_text("def score(response):\n    return 1\n")
     files = {"data_path": f"{tmp_path}/rows.jsonl", "reward_function": f"{tmp_path}/reward.py:score"}

@@ -30,7 +30,6 @@ def by_turn(turns):
     return turns.sort_values(SAME[:2]).reset_index(drop=True)
 
 
-@pytest.mark.slow
 def test_turns_have_the_simulators_lengths_and_tools_take_their_time(folder, monkeypatch):
     use_virtual_time(monkeypatch)
     sets = (*PLAYED, "heterogeneous_rollout.max_model_len=128", "executor.trainer.max_seq_length_tokens=128")

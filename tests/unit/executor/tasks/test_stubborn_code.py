@@ -172,7 +172,6 @@ def ended(program, *arguments):
     return subprocess.run(argv, capture_output=True, text=True, timeout=120, check=False)
 
 
-@pytest.mark.slow
 def test_a_process_exits_with_one_warning_although_its_calls_never_end():
     process = ended(NEVER_CANCELLED)
     assert (process.returncode, process.stdout.split()) == (0, ["overdue"] * 3)
@@ -180,7 +179,6 @@ def test_a_process_exits_with_one_warning_although_its_calls_never_end():
     assert "fetch ignores its cancellation" in warning
 
 
-@pytest.mark.slow
 def test_blocking_code_that_swallows_every_interrupt_ends_with_the_driver(tmp_path):
     process = ended(NEVER_INTERRUPTED, str(tmp_path / "state.json"))
     assert process.returncode == -signal.SIGKILL

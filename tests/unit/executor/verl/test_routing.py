@@ -106,7 +106,6 @@ def test_a_turn_with_an_image_stays_whole_and_one_across_a_weight_load_names_bot
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("after", [7_000, pytest.param(10**9, marks=pytest.mark.soak)])
 def test_five_thousand_calls_finish_despite_cancellations_a_removed_server_and_a_policy_that_raises(
     tmp_path, after
@@ -267,7 +266,6 @@ def test_a_server_that_comes_back_serves_again(tmp_path):
     assert asyncio.run(main()) == 0 < job.requests["server0"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["cmlfq_cost", "la_mlfq", "srpt", "libra.methods.pace:PaceRouter"])
 def test_other_routers_serve_a_job_and_replay(tmp_path, policy):
     job = Job(tmp_path / "out", policy=policy)
@@ -304,7 +302,6 @@ def test_the_counters_of_the_servers_that_answer_reach_the_record(tmp_path):
     assert (ready.kv_capacity_tokens, sampled.replica_ids, sampled.num_waiting) == (144, (8,), (3,))
 
 
-@pytest.mark.slow
 def test_memory_does_not_grow_with_the_steps(tmp_path):
     # The event loop's cancelled timers come and go, which is up to 15 bytes a request in so short a run.
     assert asyncio.run(verl_calls.growth_bytes(tmp_path, 8, 16)) < sys.getsizeof(1000)

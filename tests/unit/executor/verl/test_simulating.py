@@ -13,7 +13,6 @@ from libra.core.errors import UserError
 from sim.validation.calibrate_run import calibrate_run
 from tests.support.verl_stand_in import FAULTY, Job
 
-pytestmark = pytest.mark.slow
 HOUR_S = 3600.0
 FIXTURES = Path(__file__).resolve().parents[3] / "fixtures"
 

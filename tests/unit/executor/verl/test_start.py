@@ -232,7 +232,6 @@ def test_the_start_says_what_a_policy_has_to_do_without(capsys):
     assert len(capsys.readouterr().err.splitlines()) == 1
 
 
-@pytest.mark.slow
 def test_the_driver_gets_the_policy_as_it_was_at_the_start_and_loads_neither_verl_nor_ray():
     source = Path(FAULTY.partition(":")[0]).read_text()
     Path("mine_in_verl.py").write_text(source)

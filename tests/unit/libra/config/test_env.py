@@ -63,7 +63,6 @@ EXAMPLES = {
 }  # fmt: skip
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("row", VARIABLES.values(), ids=list(VARIABLES))
 def test_each_row_sets_keys_that_exist(row):
     text = EXAMPLES.get(row.name) or EXAMPLES.get(row.kind) or row.kind.wanted.split()[-1]
@@ -203,7 +202,6 @@ def test_the_environment_of_tests_is_clean():
     assert configure(load_document(manual.ROOT / CONFIGS["dapo_math"]), [], "executor") == []
 
 
-@pytest.mark.slow
 def test_it_is_so_whatever_was_exported(monkeypatch):
     monkeypatch.setenv("GRP_NONSENSE", "1")
     test = f"{__file__}::test_the_environment_of_tests_is_clean"

@@ -36,7 +36,6 @@ REAL_JOBS = [
 ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("file", "variables"),
     [
@@ -69,7 +68,6 @@ VALUES = {
 }  # fmt: skip
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("alias", "key"),  # This job's layout rules out the FSDP backend, whose aliases are tested with it.
     [pair for pair in (ALIASES | MIRRORED).items() if pair[1] not in ("trainer.fsdp", "trainer.lora")],
@@ -103,7 +101,6 @@ for sets in ([], ["trainer.new_key=2"], ["executor.trainer.new_key=3"]):
 """
 
 
-@pytest.mark.slow
 def test_a_trainer_key_that_is_declared_once_reaches_both_worlds_under_either_spelling():
     done = subprocess.run([sys.executable, "-c", WITH_A_NEW_KEY], cwd=ROOT, capture_output=True, text=True)
     assert done.stdout.splitlines() == ["1 1", "2 2", "3 3"], done.stderr

@@ -156,7 +156,6 @@ def test_a_run_that_trains_nothing_does_not_plan(key):
     assert "\n" not in str(refused.value)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("model", ["Qwen3-4B", "Qwen3-14B", "Qwen3-32B", "Qwen3-30B-A3B"])
 def test_as_many_gpus_as_are_advised_do(model):
     """Also where a part of a node was asked for, of which there are not any number."""

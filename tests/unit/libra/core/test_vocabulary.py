@@ -61,7 +61,6 @@ def test_values_are_slotted_and_compare_by_content():
 
 
 @pytest.mark.soak
-@pytest.mark.slow
 def test_the_type_checker_refuses_to_change_a_value(tmp_path):
     snippet = tmp_path / "snippet.py"
     snippet.write_text(

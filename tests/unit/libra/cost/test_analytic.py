@@ -138,7 +138,7 @@ class TestAgainstOperatorEstimates:
         return found
 
     def test_decode_at_tp_8_is_slower_than_its_operators(self):
-        """As real engines are: see tests/system/test_published.py."""
+        """As real engines are: see tests/system/accuracy/test_published.py."""
         assert np.mean(self.errors("static_gen", [8])["H100", "dense"]) > 0.15
 
     def test_decode(self):

@@ -245,7 +245,6 @@ def test_unknown_combinations_are_refused(args, message):
         rollout_costs(*args)
 
 
-@pytest.mark.slow
 def test_every_gpu_prices_every_model_that_fits_and_wider_replicas_are_faster():
     """Long contexts and large batches: there the source does not matter."""
     num_priced = 0

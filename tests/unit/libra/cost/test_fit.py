@@ -42,7 +42,6 @@ DECODE = ("decode_base_s", "decode_per_seq_s", "decode_per_context_token_s")
 PREFILL = ("prefill_base_s", "prefill_per_token_s", "graph_host_s", "eager_host_s")
 
 
-@pytest.mark.slow
 @settings(deadline=None, max_examples=25)
 @given(
     base_s=st.floats(1e-3, 3e-2),

@@ -187,7 +187,6 @@ def test_two_tenants_on_one_clock_do_what_each_does_alone(tmp_path):
     assert any(isinstance(step.event, ev.TrajectoryFinished) for step in alone)
 
 
-@pytest.mark.slow
 def test_a_step_that_ends_as_its_rank_is_taken_counts_alike_in_both_engines(tmp_path):
     """One pipeline's turn ends, and at that tick the pool takes the rank of another, which is in step with it but has
     further to go. Engines of one index would take each other's step boundaries for their own."""

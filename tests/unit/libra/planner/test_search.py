@@ -70,7 +70,6 @@ def test_more_nodes_are_never_slower():
     assert steps == sorted(steps, reverse=True)
 
 
-@pytest.mark.slow
 def test_large_pools_are_solved_by_integer_programming_within_the_gap_that_is_stated():
     # Replicas have to differ although the router looks at no lengths: no simple set meets the bound.
     limits = Constraints(heterogeneous=True)

@@ -163,7 +163,6 @@ def test_evidence_is_bounded(place, monkeypatch):
     assert len(json.loads(snapshot_file(place.stem).read_bytes())["trajectories"]) == 5
 
 
-@pytest.mark.slow
 def test_a_finished_trajectory_costs_one_line_however_many_there_were(place, monkeypatch):
     store = place.open()
     writes, syncs = [], []

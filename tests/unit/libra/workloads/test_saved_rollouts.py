@@ -265,7 +265,6 @@ def test_groups_without_prompt_ids_repeat_only_for_a_run_that_needs_more(tmp_pat
         assert any("so they repeat" in each for each in source.warnings) == (num_played > 2)
 
 
-@pytest.mark.slow
 def test_without_prompt_ids_groups_are_of_distinct_rows_and_the_result_warns():
     table = lengths().assign(step=np.arange(64) // 32)
     job = PLACED | {"n_samples": 4}
@@ -279,7 +278,6 @@ def test_without_prompt_ids_groups_are_of_distinct_rows_and_the_result_warns():
     }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("save", [forms.verl, forms.trl, forms.messages])
 def test_a_run_takes_its_batch_from_the_steps_and_a_prompt_returns_as_itself(tmp_path, save):
     save(tmp_path, samples(num_steps=3, num_groups=8))

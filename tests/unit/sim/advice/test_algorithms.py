@@ -128,7 +128,6 @@ def test_terms_that_are_left_out_are_named(tmp_path):
     assert "leaves out the entropy bonus, the KL penalty in the reward" in str(prepared.assumptions)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("n", [1, pytest.param(4, marks=pytest.mark.soak)])
 def test_the_written_job_resolves_and_does_not_stream_a_whole_batch_estimator(n, monkeypatch):
     monkeypatch.setattr("sim.advice._advising._OTHER_SIZES", ())

@@ -59,7 +59,6 @@ def saved_s(tmp_path_factory):
     return saved
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("small_search")
 def test_time_outside_decoding_and_training_never_raises_a_saving(saved_s):
     @settings(max_examples=examples(32), deadline=None)
@@ -163,7 +162,6 @@ def test_a_log_is_fitted_to_its_own_configuration_where_the_script_differs(tmp_p
     ]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("mode", [{}, {"trainer.v1.trainer_mode": "separate_async"}], ids=["sync", "async"])
 def test_the_fit_moves_no_faster_than_the_logged_times(tmp_path, mode):
     path, explained = script(tmp_path, mode), []

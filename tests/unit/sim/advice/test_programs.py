@@ -121,7 +121,6 @@ def test_the_asynchronous_trainer_is_a_split_whose_batch_follows_its_token_budge
     assert job.timer.times(job.study.given()).step_s > 0
 
 
-@pytest.mark.slow
 def test_the_smallest_job_is_the_one_that_run_simulates(tmp_path):
     write(tmp_path, '{"prompt": "3 + 4?", "answer": "7"}\n', "train.jsonl")
     write(tmp_path, "def score(response, answer):\n    return 1.0\n", "reward.py")

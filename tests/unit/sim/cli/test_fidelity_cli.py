@@ -50,7 +50,6 @@ def trace_lines(folder):
 
 
 class TestCalibrate:
-    @pytest.mark.slow
     def test_writes_what_it_prints(self, folder, tmp_path, capsys):
         out = tmp_path / "cal.yaml"
         argv = ("calibrate", folder / "grid.csv", folder / "facts.csv", *ENGINE, "--out", out)

@@ -93,7 +93,6 @@ def steps(draw):
 AMOUNTS = st.builds(Amount, *(st.sampled_from([0.0, 1.0, 1e3, 1e6]) for _ in range(5)))
 
 
-@pytest.mark.slow
 @settings(max_examples=examples(400), deadline=None)
 @given(step=steps(), amount=AMOUNTS)
 def test_no_step_is_shorter_than_the_prices_of_its_tokens(step, amount):

@@ -59,7 +59,6 @@ def run(tmp_path_factory) -> Run:
     return simulated(tmp_path_factory.mktemp("replanned"))
 
 
-@pytest.mark.slow
 def test_the_plan_is_recorded_and_when_it_came_into_force(run):
     first, second = run.plans.to_dict("records")
     assert (first["reason"], first["status"], first["applied_s"]) == ("start", "applied", 0.0)
@@ -117,7 +116,6 @@ def test_no_policy_could_have_been_faster_on_as_many_replicas(run):
     assert 0 < run.summary["makespan_bound_s"] < run.summary["makespan_s"]
 
 
-@pytest.mark.slow
 def test_figures_and_timeline_show_the_change(run, tmp_path):
     result = RunResult(run.directory)
     titles = [ax.get_title(loc="left") for ax in result.plot_utilisation().axes]
@@ -160,7 +158,6 @@ def test_a_world_replay_keeps_the_first_plan_and_says_so(run):
     assert "the plan changed 1 times; the simulated run keeps the first" in validation.notes
 
 
-@pytest.mark.slow
 def test_new_replicas_fail_like_the_others(tmp_path):
     lost = {"replica_loss": {"mean_time_between_losses_s": 60.0}}
     run = simulated(tmp_path, faults=lost)
@@ -168,7 +165,6 @@ def test_new_replicas_fail_like_the_others(tmp_path):
     assert 4 in set(events[events["type"] == "ReplicaLost"]["replica_id"])
 
 
-@pytest.mark.slow
 def test_it_replays_and_both_engines_and_every_run_give_the_same_bytes(run, tmp_path):
     assert replay(run.directory).difference == ""
     for name, settings in (("again", {}), ("reference", {"engine": "reference"})):
@@ -178,7 +174,6 @@ def test_it_replays_and_both_engines_and_every_run_give_the_same_bytes(run, tmp_
             assert mine.read_bytes() == theirs.read_bytes(), (name, table)
 
 
-@pytest.mark.slow
 def test_without_a_solver_the_plan_stays_and_the_record_says_why(tmp_path):
     run = simulated(tmp_path, solve=None)
     assert run.plans["status"].tolist() == ["applied", "refused"]

@@ -64,7 +64,6 @@ def test_a_staleness_bound_lets_one_more_batch_than_itself_overlap(tmp_path, sta
     assert 0 <= figures["schedule_bound_gap"] < 0.05
 
 
-@pytest.mark.slow
 def test_the_bound_of_the_readmes_sweep_is_at_least_half_its_makespan():
     sweep = sim.sweep("reasoning", ["least_connections", Rebalance], seeds=2)
     assert [0 < row.to_bound[0].mean <= 100 for row in regrets(sweep)] == [True, True]

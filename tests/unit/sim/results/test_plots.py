@@ -93,7 +93,6 @@ def test_a_small_run_is_drawn_whole():
     assert sample.window_s == (0.0, 5.0)
 
 
-@pytest.mark.slow
 @settings(max_examples=25)
 @given(st.integers(1, 300), st.integers(1, 6), st.integers(1, 30))
 def test_a_sample_is_bounded_and_says_what_it_left_out(num_trajectories, num_turns, num_replicas):
@@ -211,7 +210,6 @@ def test_drawing_leaves_the_readers_settings_as_they_were(run_dir):
     assert figure.axes[0].get_facecolor() == (1.0, 1.0, 1.0, 1.0)
 
 
-@pytest.mark.slow
 def test_equal_figures_are_equal_bytes_and_show_themselves(run_dir):
     run = RunResult(run_dir)
     first, second = run.plot_latency_cdf(), run.plot_latency_cdf()

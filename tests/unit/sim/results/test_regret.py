@@ -66,7 +66,6 @@ def test_regret_is_the_mean_of_the_seeds_own_ratios(sweep):
     assert [point for place, point in rows if place == "(all)"] == ["near", "far", "oracle", "split", "noisy"]
 
 
-@pytest.mark.slow
 def test_the_table_has_a_row_a_policy_and_its_half_widths(sweep):
     head, *rows = regret_rows(sweep)
     assert head == [
@@ -145,7 +144,6 @@ def test_the_plot_has_the_bound_then_the_oracle_then_the_policies(sweep):
     assert sweep.plot_regret().axes
 
 
-@pytest.mark.slow
 def test_the_page_has_regret_wins_and_their_figure(sweep, tmp_path):
     page = write_report(sweep.directory, tmp_path).read_text()
     assert (tmp_path / "figures" / "regret.png").is_file()

@@ -49,7 +49,6 @@ def sweep_report(sweep_dir, tmp_path_factory):
     return write_report(sweep_dir, tmp_path_factory.mktemp("report") / "new" / "folder")
 
 
-@pytest.mark.slow
 def test_sweep_report_has_page_figures_and_timeline(sweep_report):
     folder = sweep_report.parent
     assert sweep_report.name == "report.html"
@@ -82,7 +81,6 @@ def test_page_tells_verdict_failure_and_provenance(sweep_report):
         assert word in text
 
 
-@pytest.mark.slow
 def test_same_inputs_same_bytes(sweep_dir, sweep_report, tmp_path):
     again = write_report(sweep_dir, tmp_path)
     assert again.read_bytes() == sweep_report.read_bytes()
@@ -90,7 +88,6 @@ def test_same_inputs_same_bytes(sweep_dir, sweep_report, tmp_path):
         assert (again.parent / name).read_bytes() == (sweep_report.parent / name).read_bytes()
 
 
-@pytest.mark.slow
 def test_a_report_removes_its_own_old_files_and_keeps_the_users(make_run, tmp_path):
     paper = tmp_path / "paper"
     (paper / "figures").mkdir(parents=True)
@@ -148,7 +145,6 @@ def test_timelines_show_the_winner_beside_its_baseline(sweep_report):
     ]
 
 
-@pytest.mark.slow
 def test_run_report_goes_beside_the_data_by_default(make_run, tmp_path):
     run = make_run(tmp_path / "run", name="a <b> & c")
     path = write_report(run)
@@ -203,7 +199,6 @@ def test_mixed_code_is_pointed_out(make_sweep, tmp_path):
     assert "different versions of the code" in " ".join(read(write_report(sweep)).text)
 
 
-@pytest.mark.slow
 def test_no_data_and_no_room_are_the_users_to_mend(run_dir, tmp_path):
     with pytest.raises(UserError, match="holds neither"):
         write_report(tmp_path)

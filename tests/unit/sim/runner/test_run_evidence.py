@@ -164,7 +164,6 @@ def test_a_sweep_knows_its_evidence_by_content(tmp_path):
 LEARNING = [kind for kind in kinds("routing") if "evidence" in find_policy("routing", kind).asks]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("router", soak_except(LEARNING, 0, 1))
 def test_every_router_that_learns_can_begin_with_the_evidence_of_another(tmp_path, router):
     left = run(tmp_path, "cold", cmlfq_tree_path="tree.json") / "evidence" / "tree.json"

@@ -42,7 +42,6 @@ def whole(folder):
 
 
 class TestFromPoints:
-    @pytest.mark.slow
     @pytest.mark.parametrize(
         ("name", "within"),
         [
@@ -221,7 +220,6 @@ class TestFromRequests:
         assert abs(made.errors["requests_makespan_s"]) < 0.01
         assert "held_out_mean_latency_s" not in {key.removeprefix("requests_") for key in made.errors}
 
-    @pytest.mark.slow
     def test_the_rest_is_predicted_from_half(self, folder):
         made = calibrate([folder / "requests.csv"], TARGET, use=lambda index: index % 2 == 0)
         assert abs(made.errors["requests_held_out_mean_latency_s"]) < 0.03

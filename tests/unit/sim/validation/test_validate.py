@@ -153,7 +153,6 @@ def test_a_run_that_was_cut_off_counts_to_its_last_step(tmp_path):
     assert any(note.startswith("the runs ended time_limit and ") for note in found.notes)
 
 
-@pytest.mark.slow
 def test_status_1_where_the_makespan_is_too_far_off(recorded, slow, capsys):
     assert main(["validate", str(recorded), "--fit", str(slow), "--max-error", "1000"]) == 0
     assert main(["validate", str(recorded), "--fit", str(slow), "--max-error", "1"]) == 1

@@ -99,7 +99,6 @@ def final_step(run):
     return int((run.root / "final" / "STEP").read_text())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("mode", "interval", "versions"),
     [("disk", 2, [0, 2, 3]), ("direct", 1, [0, 1, 2, 3]), ("none", 0, [0, 3])],
@@ -118,7 +117,6 @@ def test_evaluates_and_writes_the_final_model(probe, capsys, mode, interval, ver
     assert prompts == {b"train"}
 
 
-@pytest.mark.slow
 def test_a_trainer_that_runs_ahead_does_not_mix_versions(probe):
     run = probe(EVERY_STEP, "max_head_offpolicyness=4", "total_steps=8")
     assert run.outcome.error is None
@@ -127,7 +125,6 @@ def test_a_trainer_that_runs_ahead_does_not_mix_versions(probe):
     assert between
 
 
-@pytest.mark.slow
 def test_resume_discards_evaluations_after_the_checkpoint(probe):
     sets = (EVERY_STEP, "total_steps=5", "executor.checkpoint.interval_steps=2")
     run = probe(*sets, trainer=FakeTrainer(fail_at=5))
@@ -137,7 +134,6 @@ def test_resume_discards_evaluations_after_the_checkpoint(probe):
     assert evaluated(probe(*sets)) == [0, 1, 2, 3, 4, 5]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("version", [1, 3])
 def test_an_interrupted_evaluation_is_repeated_on_resume(probe, version):
     run = probe(EVERY_STEP, during=(version, lambda run: run.driver.stop(EndReason.INTERRUPTED)))
@@ -146,7 +142,6 @@ def test_an_interrupted_evaluation_is_repeated_on_resume(probe, version):
     assert evaluated(probe(EVERY_STEP)) == [0, 1, 2, 3]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("version", [2, 3])
 def test_the_time_limit_does_not_wait_for_an_evaluation(probe, version):
     run = probe(EVERY_STEP, during=(version, lambda run: run.world.save_and_stop(EndReason.TIME_LIMIT)))

@@ -108,7 +108,6 @@ def test_a_check_that_cannot_run_is_reported(tmp_path):
     assert json.loads((tmp_path / "final" / "check_results.json").read_text())["skipped"] == "no memory"
 
 
-@pytest.mark.slow
 def test_a_run_whose_check_failed_keeps_its_checkpoint_and_checks_again_without_a_step(tmp_path):
     failed = run_fake(tmp_path, trainer=FakeTrainer(kept=[0.5]))
     assert "is not the trained model" in str(failed.outcome.error)

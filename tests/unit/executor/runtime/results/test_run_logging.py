@@ -108,7 +108,6 @@ def scripted(tmp_path, monkeypatch):
     return run
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("text", "sets", "reward", "finish_reason"),
     [

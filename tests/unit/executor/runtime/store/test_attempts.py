@@ -18,8 +18,6 @@ from sim.runner.attempts import attempts_of, trained_trajectories
 from sim.validation.replay import replay
 from tests.support.fake_run import FakeTrainer, run_fake
 
-pytestmark = pytest.mark.slow
-
 SIX_STEPS = ("total_steps=6", "workload.max_prompts=12", "executor.checkpoint.interval_steps=2")
 
 

@@ -26,7 +26,6 @@ def with_value(path, value):
     return config
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "path",
     [

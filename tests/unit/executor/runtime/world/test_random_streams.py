@@ -20,7 +20,6 @@ from tests.support.fake_run import FakeTrainer, plan_with, run_fake, tokens_of
 from tests.support.levels import evaluated_prompts, trained_prompts
 from tests.support.stored import unpack, versions_with
 
-pytestmark = pytest.mark.slow
 EVERY_STEP = "executor.evaluation.interval_steps=1"
 
 

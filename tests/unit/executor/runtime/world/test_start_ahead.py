@@ -26,7 +26,6 @@ from tests.support.fake_run import STOP, FakeTrainer, plan_with, run_fake
 from tests.unit.executor.tasks.agents.test_agents import train
 from tests.unit.executor.tasks.tools.test_containers import docker, make  # noqa: F401
 
-pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[5]
 MODULE = "tests.unit.executor.runtime.world.test_start_ahead"
 ON = "start_ahead.enabled=true"

@@ -195,7 +195,6 @@ class Case:
         assert (rig.core.active, rig.core.invited, rig.core.lost) == ([], {}, {})
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(("num_seeds", "least"), [(40, 1), pytest.param(200, 10, marks=pytest.mark.soak)])
 def test_seeded_cases_meet_their_deadlines_and_lose_no_gpu_and_no_trajectory(monkeypatch, num_seeds, least):

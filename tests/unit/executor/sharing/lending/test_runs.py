@@ -103,7 +103,6 @@ def trained_with(*pattern):
     return until
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("given", "most"),
     [
@@ -121,7 +120,6 @@ def test_the_limits_decide_how_many_replicas_train(run, given, most):
     assert max(map(len, [(), *done.lent])) == max(done.trainer.trained_with) == most
 
 
-@pytest.mark.slow
 def test_the_release_ratio_returns_a_loan_and_the_next_one_starts_no_process(run, launcher):
     """Training is predicted to take 5.7 times as long as rollout, and 3.3 times with both loans."""
     ratios = {"borrow_train_rollout_ratio": 4.4, "release_train_rollout_ratio": 4.4}
@@ -132,14 +130,12 @@ def test_the_release_ratio_returns_a_loan_and_the_next_one_starts_no_process(run
     assert len(launcher.launched) == 3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("gain", "lends"), [(0.01, True), (0.99, False)])
 def test_the_paying_rule_lends_for_a_predicted_gain(run, gain, lends):
     until = trained_with(2) if lends else trained_with(*[0] * 12)
     assert bool(run(*settings(min_gain_ratio=gain), until=until).lent) == lends
 
 
-@pytest.mark.slow
 def test_a_real_job_corrects_a_wrong_price_of_training_and_says_so(run):
     wrong = (
         "cost.train.compute.trainer_efficiency=1e-8",
@@ -151,7 +147,6 @@ def test_a_real_job_corrects_a_wrong_price_of_training_and_says_so(run):
     assert float(scale[1]) < 0.1
 
 
-@pytest.mark.slow
 def test_a_decision_that_is_not_renewed_expires(run, launcher):
     """None is made while a replica is down."""
 
@@ -165,7 +160,6 @@ def test_a_decision_that_is_not_renewed_expires(run, launcher):
     assert [a.reason for a in done.actions if isinstance(a, act.ResizeTrainer)][1] == "loan 1: signal expired"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("sync", ["disk", "direct", "none"])
 def test_a_lost_joiner_returns_its_engine_awake_and_up_to_date(run, launcher, sync):
     sets = (f"executor.weight_sync.mode={sync}", f"executor.weight_sync.required={sync != 'none'}")
@@ -180,7 +174,6 @@ def test_a_lost_joiner_returns_its_engine_awake_and_up_to_date(run, launcher, sy
     assert len(launcher.launched) == 3
 
 
-@pytest.mark.slow
 def test_a_change_of_plans_ends_the_sleeping_engines_and_loans_go_on_under_it(run, launcher, monkeypatch):
     async def in_process(solve, action):
         return solve(action)
@@ -210,7 +203,6 @@ def lent_again(run):
     return run.trainer.newest > 1 and run.trainer.active
 
 
-@pytest.mark.slow
 def test_an_engine_that_dies_in_its_sleep_is_launched_again(run, launcher):
     async def kill_it(run):
         while not run.trainer.workers:
@@ -225,7 +217,6 @@ def test_an_engine_that_dies_in_its_sleep_is_launched_again(run, launcher):
     )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("decoupled", "10")
 def test_without_decoupled_domains_the_lent_gpus_join_the_trainers_own_group(run, decoupled):
     key = f"global_resource_planner.decouple_communication_domains={decoupled == '1'}"
@@ -274,7 +265,6 @@ def test_an_engine_on_gpus_can_sleep_if_it_may_be_lent(tmp_path, lendable):
     assert ("--enable-sleep-mode" in argv) == lendable
 
 
-@pytest.mark.slow
 def test_status_lists_a_loan_and_a_resumed_run_begins_without_it(run, capsys):
     first = run(*settings(**ALWAYS), until=trained_with(2, 2))
     assert main(["status", str(first.root)]) == 0

@@ -61,7 +61,6 @@ def test_measured_times_replace_the_estimates_and_loans_are_kept_apart():
     assert (loans.join(LAYOUT).stall_s, loans.config.leave_s, loans.start_s(2, warm=True)) == (0.5, 0.25, 2.0)
 
 
-@pytest.mark.slow
 def test_the_second_decision_of_a_run_goes_by_the_restart_that_it_has_measured(tmp_path, monkeypatch):
     """Each search finds another trainer, which gains nothing. Only the first one is worth an estimated restart."""
     gains_s = [1e6]

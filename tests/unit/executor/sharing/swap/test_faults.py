@@ -15,8 +15,6 @@ from sim.runner.attempts import attempts_of
 from sim.validation.replay import replay
 from tests.support.swapping import Swaps, actions_of, events_of, forced
 
-pytestmark = pytest.mark.slow
-
 SPLITS = ((2, (2, 2, 1, 1)), (4, (2, 2)), (6, (1, 1)), (4, (4,)), (1, (4, 2, 1)), (2, (2,)), (3, (2, 1)))
 STRATEGIES = ("diff", "prewarm", "blue_green", "restart_all", "cluster_swap")
 FAULTS = (

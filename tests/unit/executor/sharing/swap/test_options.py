@@ -16,8 +16,6 @@ from libra.record.reader import Run
 from tests.support import manual
 from tests.support.swapping import Swaps, actions_of, events_of
 
-pytestmark = pytest.mark.slow
-
 ELASTIC_POOL = {"GRP_DECOUPLE_COMMUNICATION_DOMAINS"}
 """Changes loans only, whose tests are their own."""
 

@@ -27,8 +27,6 @@ from tests.support.full_size import write_full_model
 from tests.support.stored import FIXTURES
 from tests.support.swapping import Machine, Swaps, actions_of, events_of, forced
 
-pytestmark = pytest.mark.slow
-
 PLANNER = "global_resource_planner"
 GROW = forced(4, [2, 2])
 

@@ -19,8 +19,6 @@ from tests.unit.executor.sharing.lending.test_runs import ALWAYS, launcher, run,
 from tests.unit.executor.sharing.test_colocation import COLOCATED
 from tests.unit.executor.tasks.agents.test_agents import is_alive, noted, plan_for, play, train
 
-pytestmark = pytest.mark.slow
-
 
 def forking_agent(folder):
     (folder / "rows.jsonl").write_text('{"do": "extend_and_fork"}\n')

@@ -20,7 +20,6 @@ def rewards(run):
     return sorted(each.reward for each in run.trainer.batches[1].samples)
 
 
-@pytest.mark.slow
 def test_rollouts_that_loop_until_the_context_overflows_are_trained_against(tmp_path, capsys):
     run = train(tmp_path, ["loop_if_odd"], "executor.overlong.penalty=0.5", "executor.limit_reward=-1", *FOUR)
     assert rewards(run) == [-1.5, -1.5, 1, 1]
@@ -29,7 +28,6 @@ def test_rollouts_that_loop_until_the_context_overflows_are_trained_against(tmp_
     assert capsys.readouterr().err.count("note: an episode ended at a limit (context)") == 1
 
 
-@pytest.mark.slow
 def test_evaluation_counts_the_tasks_that_overflow(tmp_path):
     rows = [{"do": "loop_if_odd", "loops": n < 2, "id": n} for n in range(4)]
     (tmp_path / "held.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
@@ -38,14 +36,12 @@ def test_evaluation_counts_the_tasks_that_overflow(tmp_path):
     assert (row["reward_mean"], row["num_tasks"], row["num_at_limit"], row["num_failed"]) == (0.5, 4, 2, 0)
 
 
-@pytest.mark.slow
 def test_a_command_that_exits_at_its_limit_of_calls_is_scored(tmp_path):
     command = f"{sys.executable} -S -P {outside_agents.__file__}"
     run = train(tmp_path, [{"do": "print", "calls": 3}], command=command, max_calls=2)
     assert (rewards(run), run.steps[0]["limits"]) == ([0] * 4, {"calls": 2})
 
 
-@pytest.mark.slow
 def test_a_turn_that_is_cut_off_at_the_agents_own_limit_is_penalised(tmp_path):
     run = train(
         tmp_path, [{"do": "with_options", "options": {"max_tokens": 5}}], "executor.overlong.penalty=1"
@@ -53,14 +49,12 @@ def test_a_turn_that_is_cut_off_at_the_agents_own_limit_is_penalised(tmp_path):
     assert rewards(run) == [0, 0]
 
 
-@pytest.mark.slow
 def test_a_short_side_call_is_neither_penalised_nor_masks_the_conversation(tmp_path):
     run = train(tmp_path, ["add_a_title"], "executor.overlong={mask: true, penalty: 1}")
     assert sequences(run)[0].endswith("[Hi, you$]")
     assert rewards(run) == [1] * 4
 
 
-@pytest.mark.slow
 def test_only_the_sequence_that_was_cut_off_is_masked(tmp_path):
     sets = ("executor.overlong.mask=true", "executor.sampling.max_new_tokens=12")
     run = train(tmp_path, ["think_then_ask"], *sets)
@@ -68,7 +62,6 @@ def test_only_the_sequence_that_was_cut_off_is_masked(tmp_path):
     assert run.steps[0]["masked_fraction"] == 0.5
 
 
-@pytest.mark.slow
 def test_parallel_calls_that_time_out_once_get_an_answer_each(tmp_path):
     run = train(tmp_path, ["retry_in_parallel"])
     assert [each.count("[Hi, you$]") for each in sequences(run)] == [1] * 4
@@ -114,7 +107,6 @@ def test_rows_that_look_like_sums_or_headers_are_tasks_and_key_order_does_not_ma
     )
 
 
-@pytest.mark.slow
 def test_a_run_resumes_whose_fingerprint_was_made_in_key_order(tmp_path):
     run = train(tmp_path, ["once"])
     stored = json.loads((run.root / "run.json").read_text())

@@ -38,8 +38,6 @@ from tests.support import outside_agents
 from tests.support.agents import speak
 from tests.support.fake_run import STOP, document, plan_with, run_fake, tokens_of
 
-pytestmark = pytest.mark.slow
-
 ROOT = Path(__file__).resolve().parents[5]
 CALL = 'Let me look.\n<tool_call>{"name": "shell", "arguments": {"n": 1}}</tool_call>'
 SIZES = (

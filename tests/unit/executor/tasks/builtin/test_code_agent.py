@@ -13,7 +13,6 @@ from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
 from libra.core.ids import ToolStatus
 from tests.support.agents import FORKS, WRITES_OUTSIDE, call, play, require_containment
 
-pytestmark = pytest.mark.slow
 SUCCESS, FAILURE, TIMEOUT = ToolStatus.SUCCESS, ToolStatus.FAILURE, ToolStatus.TIMEOUT
 
 

@@ -22,7 +22,7 @@ PLAIN = {"chat": False, "instructions": False}
 
 
 class EqualTexts:
-    """A grader that has nothing to load. `tests/system/test_math_rewards.py` has the real one."""
+    """A grader that has nothing to load. `tests/system/execution/test_math_rewards.py` has the real one."""
 
     def __init__(self, config) -> None: ...
 

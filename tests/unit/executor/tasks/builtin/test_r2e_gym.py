@@ -20,7 +20,6 @@ from libra.record.reader import Run
 from tests.support.agents import MISDEEDS, call, play, repair, require_containment, speak
 from tests.support.fake_run import STOP, run_fake
 
-pytestmark = pytest.mark.slow
 SUCCESS, FAILURE, TIMEOUT = ToolStatus.SUCCESS, ToolStatus.FAILURE, ToolStatus.TIMEOUT
 
 

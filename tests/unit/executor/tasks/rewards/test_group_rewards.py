@@ -23,7 +23,6 @@ from sim.validation.replay import replay
 from tests.support import fake_run
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake
 
-pytestmark = pytest.mark.slow
 EXAMPLE = Path(__file__).parents[5] / "examples/judge/judge.py"
 SIMULATED = {
     "name": "judged", "model_arch_config": "Qwen3-0.6B", "hardware_config": "H100", "train_gpus": 1, "batch_size": 16,

@@ -18,7 +18,6 @@ from libra.config.document import load_document
 from libra.core.errors import UserError
 from sim.results.report._samples import sample_rollouts
 
-pytestmark = pytest.mark.slow
 CHAT = [{"role": "user", "content": "2 + 2?"}]
 
 

@@ -191,7 +191,6 @@ def test_a_functions_own_wrong_call_and_a_wrong_setting_are_reported(monkeypatch
         asyncio.run(loaded(decorated(of_response), monkeypatch, scale=2)(TASK, "abc"))
 
 
-@pytest.mark.slow
 def test_a_data_set_knows_the_form_before_its_first_episode(tmp_path):
     (tmp_path / "rows.jsonl").write_text('{"prompt": "Say it.", "level": 2}\n')
     (tmp_path / "wrapped.py").write_text(
@@ -211,7 +210,6 @@ def test_a_data_set_knows_the_form_before_its_first_episode(tmp_path):
     assert "completions go to score in one call" in asyncio.run(lines())[-1]
 
 
-@pytest.mark.slow
 def test_reward_funcs_are_trls_in_their_own_processes_even_if_nothing_shows_it(tmp_path, monkeypatch):
     monkeypatch.setattr(_train, "_run", lambda *_: None)
 

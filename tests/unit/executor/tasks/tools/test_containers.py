@@ -19,7 +19,6 @@ from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
 from tests.support.agents import call, play
 
-pytestmark = pytest.mark.slow
 # An image is a folder. A container is a copy of it, seen as / together with this machine's own programs.
 DOCKER = r"""#!/bin/sh
 base=$(dirname "$0")

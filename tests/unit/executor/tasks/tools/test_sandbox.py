@@ -22,7 +22,6 @@ from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
 from tests.support.agents import FORKS, require_containment
 
-pytestmark = pytest.mark.slow
 ROOT = Path(__file__).resolve().parents[5]
 SUCCESS, FAILURE, TIMEOUT = ToolStatus.SUCCESS, ToolStatus.FAILURE, ToolStatus.TIMEOUT
 

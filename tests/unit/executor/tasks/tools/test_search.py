@@ -195,7 +195,6 @@ def test_what_may_pass_is_tried_again(passing):
         ask([passing], outage_limit_s=0)
 
 
-@pytest.mark.slow
 def test_searches_wait_together_for_a_server_that_comes_back(monkeypatch):
     monkeypatch.setattr("executor.tasks.tools.search.searxng._PROBE_PERIOD_S", 0.0)
 
@@ -208,7 +207,6 @@ def test_searches_wait_together_for_a_server_that_comes_back(monkeypatch):
     assert len(asked) == 12 + 1 + 4
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "status", "words"),
     [

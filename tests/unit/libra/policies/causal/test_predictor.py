@@ -175,7 +175,6 @@ def test_lengths_that_grow_are_followed():
     assert 4500 < old < 8000  # typical of its time, so typical now
 
 
-@pytest.mark.slow
 def test_memory_is_bounded():
     predictor = RestPredictor(PredictorConfig(window=8, max_prompts=16))
     for i in range(2000):

@@ -189,7 +189,6 @@ def test_bounds_must_be_positive(bad):
         TreeConfig(**{bad: 0})
 
 
-@pytest.mark.slow
 def test_memory_stays_below_what_is_said():
     config = TreeConfig(
         min_support=1, window=40, global_window=100, max_nodes=30, global_max_nodes=300, max_prompts=20

@@ -21,7 +21,6 @@ TABLES = {
 """Pattern of the prompt, and edges: as published (benchmarks/studies/README.md), others, terciles."""
 
 
-@pytest.mark.slow
 @pytest.mark.data
 @pytest.mark.parametrize("name", TABLES)
 def test_ours_is_not_below_prompt_and_turn(name: str):

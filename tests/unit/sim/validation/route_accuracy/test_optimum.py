@@ -42,7 +42,6 @@ def check(point: dict[str, float]) -> None:
     assert point["bayes"] > point["id_turn"]
 
 
-@pytest.mark.slow
 @pytest.mark.soak  # the next test makes the same check at one coupling
 def test_ours_is_within_five_points_of_the_optimum_at_each_coupling(tmp_path, capsys):
     points = points_of([PRESET, "--prompts", "12", "--coupling", "0.2,0.6,0.9"], tmp_path, capsys)
@@ -51,7 +50,6 @@ def test_ours_is_within_five_points_of_the_optimum_at_each_coupling(tmp_path, ca
         check(point)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("preset", "couplings"),
     [
@@ -68,7 +66,6 @@ def test_so_it_is_where_failures_tell_of_the_rest(tmp_path, capsys, preset, coup
         check(point)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("lengthens", [0.0, 3.0])
 def test_the_optimum_is_what_counting_says(lengthens: float):
     """Among 40,000 trajectories of the generator, those that began alike: how they went on is the posterior."""

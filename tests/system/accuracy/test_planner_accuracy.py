@@ -1,0 +1,30 @@
+"""Plans stand in the order in which the simulator puts them."""
+
+import numpy as np
+import pytest
+
+from benchmarks.studies.planner_accuracy import compare
+
+SPLITS = ((32, {4: 2, 2: 4}), (24, {8: 3}), (16, {8: 4}), (16, {2: 16}), (8, {4: 10}), (8, {1: 40}))
+
+
+@pytest.mark.parametrize(
+    ("preset", "router", "splits", "seeds"),
+    [
+        pytest.param("r2e_gym", "load_balance", SPLITS[::2], 1, id="three splits"),
+        pytest.param("r2e_gym", "load_balance", SPLITS, 1, id="r2e_gym", marks=pytest.mark.soak),
+        # Its two best splits are tied, and one seed moves their simulated steps by 6 %.
+        pytest.param("search_r1", "cmlfq_cost", SPLITS, 3, id="search_r1", marks=pytest.mark.soak),
+    ],
+)
+def test_predicted_steps_rank_plans_as_simulated_ones_do(preset, router, splits, seeds):
+    found = [compare(preset, router, splits, steps=24, sets=[f"seed={seed}"]) for seed in range(seeds)]
+    predicted, simulated = (
+        np.mean([[getattr(each, name) for each in one] for one in found], axis=0)
+        for name in ("predicted_s", "simulated_s")
+    )
+    by_prediction = simulated[predicted.argsort()]
+    # Where two stand the other way round, they are as good as equal.
+    assert (by_prediction[:-1] <= 1.1 * by_prediction[1:]).all()
+    assert by_prediction[0] <= 1.05 * simulated.min()
+    assert abs(predicted / simulated - 1).max() < 0.3

@@ -1,0 +1,125 @@
+"""On the jobs of `configs/`, the planner finds the searched split, and says what keeps it from that."""
+
+import pandas as pd
+import pytest
+
+import sim
+from benchmarks.studies.mechanisms import setups
+from benchmarks.studies.mechanisms.measuring import Study
+from benchmarks.studies.mechanisms.picture import draw, ratios
+from libra.config.document import load_document
+from libra.config.job._completing.job import job_of
+from libra.config.planning import configured_plan, with_initial_plan
+from sim.cli.main import main
+from sim.model.config import SimConfig
+
+pytestmark = pytest.mark.filterwarnings("ignore")
+
+MANUALS = [job for job in setups.JOBS if job != setups.GROWING]
+SEARCH_R1 = setups.JOBS[setups.SEARCH_R1]
+ALL_FROM_GUESS = setups.from_wrong_guess({})[setups.ALL_FROM_GUESS] | setups.OWN_ENGINES
+BUCKETS = "heterogeneous_rollout.scheduling.cmlfq_buckets"
+NEEDS_TP_2 = [
+    {"name": "short", "tp": [2], "max_tokens": 5000},
+    {"name": "long", "tp": [2, 4], "max_tokens": 9000},
+]
+
+
+@pytest.mark.parametrize("job", MANUALS)
+def test_a_job_starts_from_the_split_that_the_planner_would_choose(job):
+    document = load_document(setups.JOBS[job])
+    shipped = configured_plan(job_of(document, {"sim": SimConfig}).resolved.experiment)
+    document.replace("global_resource_planner.initial_allocation_strategy", "grp", "test")
+    planned = configured_plan(with_initial_plan(job_of(document, {"sim": SimConfig}).resolved).experiment)
+    assert (planned.train_gpus, planned.rollout_tp) == (shipped.train_gpus, shipped.rollout_tp)
+
+
+def applied_plans(job, settings):
+    """Return the train step, the trainer's GPUs and the replicas of each plan, in a run that is cut short."""
+    result = sim.run(job, set=ALL_FROM_GUESS | settings, seed=7)
+    assert not sim.replay(result).difference
+    plans = result.plans.iloc[1:].query("status == 'applied'")
+    ends_s = result.record.train_steps["finished_s"]
+    return [((ends_s <= row.asked_s).sum(), row.train_gpus, row.rollout_tp) for row in plans.itertuples()]
+
+
+def test_a_plain_mis_split_is_mended_in_one_change_while_the_first_stragglers_run():
+    cut = {"sim.max_sim_s": 900}
+    assert applied_plans(SEARCH_R1, cut) == [(4, 8, "4:4:4:4")]
+    ((step, _, _),) = applied_plans(SEARCH_R1, cut | {"global_resource_planner.plain_gain_ratio": None})
+    assert step > 6
+
+
+def test_a_mixture_of_experts_swaps_to_a_smaller_trainer_with_another_ep_size():
+    ((_, train_gpus, replicas),) = applied_plans(setups.JOBS["R2E-Gym"], {"sim.max_sim_s": 1500})
+    assert (train_gpus, replicas) == (8, "4:4:4:4")
+
+
+def test_after_a_swap_of_all_replicas_the_first_one_up_does_not_keep_all_the_work():
+    planner = {
+        "enabled": True,
+        "initial_allocation_strategy": "configured",
+        "runtime_cluster_swap_enabled": True,
+    }
+    planner |= {"force_rollout_tp_list": [2] * 4, "force_runtime_reconfigure": True, "warmup_steps": 0}
+    job = {
+        "name": "x",
+        "hardware_config": "H100",
+        "model_arch_config": "Qwen3-14B",
+        "cluster": {"num_nodes": 2},
+    }
+    job |= {
+        "train_gpus": 8,
+        "batch_size": 256,
+        "n_samples": 8,
+        "max_concurrent_rollouts": 768,
+        "total_steps": 6,
+    }
+    job |= {"workload": {"kind": "preset", "preset": "polytrace_long_math", "num_prompts": 400}}
+    job["heterogeneous_rollout"] = {
+        "instances": [{"tp": 4, "count": 2}],
+        "scheduling": {"max_queue_length": 999},
+    }
+    job["heterogeneous_rollout"]["max_model_len"] = 32768
+
+    def busiest_share(spreads):
+        settings = planner | {"spread_after_change": spreads, "plan_interval": 1}
+        result = sim.run(job | {"global_resource_planner": settings})
+        assert not sim.replay(result).difference
+        turns = result.record.turns.query("tp == 2")
+        tokens = turns.groupby("replica_id")["output_tokens"].sum()
+        return tokens.max() / tokens.sum()
+
+    assert busiest_share(True) < 0.28 < 0.33 < busiest_share(False)
+
+
+def test_given_buckets_that_cost_throughput_are_a_warning_in_a_run_and_a_plan(capsys, tmp_path):
+    settings = setups.WRONG_GUESS | setups.OWN_ENGINES | {BUCKETS: NEEDS_TP_2}
+    said = "buckets rule out 8 train (TP 4 x DP 2), 16 roll out (4 x TP 4)"
+
+    def warnings(more):
+        return " ".join(sim.run(SEARCH_R1, set=settings | more | {"sim.max_sim_s": 5}).warnings)
+
+    assert said in warnings({})
+    assert "rule out" not in warnings({f"{BUCKETS}_follow_plan": True})
+    sets = [word for key, value in settings.items() for word in ("--set", f"{key}={value}")]
+    assert main(["plan", str(SEARCH_R1), *sets]) == 0
+    assert capsys.readouterr().err.count(said) == 1
+
+
+@pytest.mark.soak
+def test_the_study_runs_from_its_search_to_its_picture(tmp_path):
+    study = Study(tmp_path, steps=12, seeds=[1, 2])
+    split = study.best_split(setups.SEARCH_R1)
+    table = pd.concat([study.from_wrong_guess(split), study.pipelines()])
+    assert ratios(table).set_index("setup").loc["The guess", "ratio"] < 0.9
+    assert len(draw(table).axes) == 2
+
+
+def test_the_published_table_is_what_the_manual_quotes():
+    found = ratios(pd.read_csv(setups.ROOT / "benchmarks/studies/mechanisms/throughput.csv"))
+    page = (setups.ROOT / "docs/mechanisms.md").read_text(encoding="utf-8")
+    for setup in (setups.ALL, setups.ALL_FROM_GUESS):
+        rows = found[(found["setup"] == setup) & found["job"].isin(MANUALS)]
+        cells = " | ".join(f"{row.ratio:.2f} ({row.low:.2f} to {row.high:.2f})" for row in rows.itertuples())
+        assert f"| {setup} | {cells} |" in page
