@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.system.tiny import write_experiment
+
 ROOT = Path(__file__).resolve().parents[2]
 PACKAGES = ("libra", "sim", "executor", "benchmarks", "tools")
 HEAVY = ("torch", "vllm", "ray", "megatron", "matplotlib", "pandas")
@@ -33,6 +35,25 @@ def test_the_command_line_loads_no_library_that_its_verb_does_not_use(words):
     assert "sim.cli.main" in loaded
     assert not loaded & {"scipy", "matplotlib"}
     assert "pandas" not in loaded or words.startswith("plan")
+
+
+@pytest.mark.essential
+@pytest.mark.parametrize(
+    ("words", "unused"),
+    [
+        ("libra run tiny.yaml", "pandas scipy matplotlib libra.config._frameworks.verl"),
+        ("executor check train/lookup_gpu --plan-only", "pandas scipy aiohttp pyarrow._compute torch"),
+    ],
+)
+def test_a_short_command_loads_only_what_it_uses(words, unused, tmp_path):
+    write_experiment(tmp_path)
+    command = [sys.executable, "-X", "importtime", "-m", *words.split()]
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
+    loaded = {line.rpartition("|")[2].strip() for line in done.stderr.splitlines()}
+    assert "libra.config.resolve" in loaded
+    assert [
+        name for name in unused.split() if any(f"{each}.".startswith(f"{name}.") for each in loaded)
+    ] == []
 
 
 def test_readme_and_ci_name_commands_that_exist():
@@ -125,3 +146,11 @@ def test_no_module_uses_a_private_name_of_another():
     }
     assert sorted(found.difference(*excused.values())) == [], "give the owner a plain name, or move the logic"
     assert [exception for exception, uses in excused.items() if not uses] == [], "remove these exceptions"
+
+
+def test_no_generated_report_is_committed():
+    tracked = subprocess.run(
+        ["git", "ls-files"], cwd=ROOT, capture_output=True, text=True
+    ).stdout.splitlines()
+    reports = [name for name in tracked if Path(name).name in ("report.html", ".libra-report.json")]
+    assert [name for name in reports if not name.startswith(("tests/", "docs/"))] == []

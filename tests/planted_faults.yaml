@@ -1,0 +1,125 @@
+# One-line faults for `make test-faults`. `tests` names those to try first; without it, the files that import the module are.
+
+# Chosen in the code that decides results.
+staleness_after_resume:
+  file: libra/policies/admission.py
+  old: 'view.serving_version - view.first_version + 1'
+  new: 'view.serving_version + 1'
+queue_limit:
+  file: libra/policies/routing/load_balance.py
+  old: 'least[1] >= self._config.max_queue_length'
+  new: 'least[1] > self._config.max_queue_length'
+loan_payback:
+  file: libra/planner/elastic/signal.py
+  old: '(now_s - best_s) * ttl_steps >'
+  new: '(now_s - best_s) >'
+free_resize:
+  file: sim/model/world/trainer.py
+  old: 'self._clock.call_later(to_ticks(stall_s), done)'
+  new: 'self._clock.call_later(0, done)'
+narrow_interval:
+  file: sim/results/stats.py
+  old: 'stdtrit(count - 1, '
+  new: 'stdtrit(count, '
+shorter_samples:
+  file: sim/results/_verdicts.py
+  old: 'return abs(self.length) > LENGTH_TOLERANCE or'
+  new: 'return self.length > LENGTH_TOLERANCE or'
+last_checkpoint:
+  file: executor/runtime/store/checkpoints.py
+  old: 'return version == self._last_step or ('
+  new: 'return ('
+rloo_baseline:
+  file: executor/trainer/_algorithms/advantages.py
+  old: '/ (len(rewards) - 1)'
+  new: '/ len(rewards)'
+ppo_clip:
+  file: executor/trainer/_algorithms/losses.py
+  old: 'return -torch.minimum(plain, clipped)'
+  new: 'return -torch.maximum(plain, clipped)'
+importance_weight:
+  file: executor/trainer/_common/loss.py
+  old: 'bounded_exp(before - rollout)'
+  new: 'bounded_exp(rollout - before)'
+
+# Drawn at random from the source's comparisons and sums, without a look at the tests.
+shared_blocks:
+  file: libra/workloads/formats/serving.py
+  old: 'if common < prompt[before]'
+  new: 'if common <= prompt[before]'
+context_cut:
+  file: libra/workloads/synthetic.py
+  old: 'max_context_tokens - turns.prompt_tokens)'
+  new: 'max_context_tokens + turns.prompt_tokens)'
+history_position:
+  file: libra/policies/planning/length_history.py
+  old: '.size / self._batch_size'
+  new: '.size * self._batch_size'
+model_variant:
+  file: libra/cost/hardware.py
+  old: 'if ending in _VARIANTS and stem in catalogue("models")'
+  new: 'if ending in _VARIANTS or stem in catalogue("models")'
+pipeline_gpu_time:
+  file: libra/record/fleet_runs/figures.py
+  old: 'gpu_s.items() if name == seat.name'
+  new: 'gpu_s.items() if name != seat.name'
+forgotten_progress:
+  file: libra/policies/causal/group_progress.py
+  old: "pop(trajectory_id, None)\n        if known is None:"
+  new: "pop(trajectory_id, None)\n        if known is not None:"
+driver_elsewhere:
+  file: libra/record/results/_attempts.py
+  old: 'time.time() - state["heartbeat_at"]'
+  new: 'time.time() + state["heartbeat_at"]'
+priced_int4:
+  file: sim/advice/_preparing.py
+  old: 'weight_dtype == "int4"'
+  new: 'weight_dtype != "int4"'
+prefix_variables:
+  file: sim/advice/_readers/syntax/shell.py
+  old: 'if own is not before.get(key)'
+  new: 'if own is before.get(key)'
+accepted_drafts:
+  file: sim/model/engine/_acceptance.py
+  old: 'np.minimum(positions + offset, last)'
+  new: 'np.minimum(positions - offset, last)'
+zero_time_limit:
+  file: sim/model/config.py
+  old: 'if self.max_sim_s <= 0:'
+  new: 'if self.max_sim_s < 0:'
+failure_slope:
+  file: sim/validation/route_accuracy/bayes.py
+  old: 'failure_lengthens) / generator.var_log_rest'
+  new: 'failure_lengthens) * generator.var_log_rest'
+unshared_context:
+  file: sim/model/bounds/makespan.py
+  old: 'per_unshared_s * (context - self.shared)'
+  new: 'per_unshared_s * (context + self.shared)'
+parked_tokens:
+  file: executor/engines/vllm_plugins/kv_connector.py
+  old: 'note.num_tokens <= num_computed_tokens'
+  new: 'note.num_tokens > num_computed_tokens'
+prompt_factors:
+  file: executor/engines/vllm_plugins/_draft_pool.py
+  old: 'factors[0] * np.repeat'
+  new: 'factors[0] + np.repeat'
+folder_version:
+  file: executor/runtime/store/run_folder.py
+  old: 'newest=RUN_VERSION) == 1'
+  new: 'newest=RUN_VERSION) != 1'
+skipped_call:
+  file: executor/tasks/_agents/proxy.py
+  old: 'elif body is not None:'
+  new: 'elif body is None:'
+shared_prompt_length:
+  file: executor/trainer/packing.py
+  old: '(prompt - prompt % self._rounded(1), ['
+  new: '(prompt + prompt % self._rounded(1), ['
+joined_shards:
+  file: executor/trainer/_models/mapping.py
+  old: 'parts[0] if rule.split is None else'
+  new: 'parts[0] if rule.split is not None else'
+planned_split:
+  file: executor/startup/planning.py
+  old: '    if origin == PLANNED:'
+  new: '    if origin != PLANNED:'
