@@ -28,7 +28,7 @@ from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.policies._answers import check_action, is_users
 from libra.policies.base import Policy
-from libra.policies.guard import NOTHING_YET, Guard, asking, columns_asked_by, ignored_by, raise_policy_error
+from libra.policies.guard import NOTHING_YET, asking, columns_asked_by, guards, ignored_by, raise_policy_error
 
 _NONE: tuple[Action, ...] = ()
 _DROPPING: Final = frozenset({DropTrajectory, RequeueGroup, SkipGroup})
@@ -130,7 +130,9 @@ class Controller:
 
     def _who_answers(self, event_type: type) -> list[tuple[OnEvent, str, bool]]:
         asked = [p for p in self._policies if event_type not in ignored_by(p)]
-        calls: list[OnEvent] = [Guard(p, self._state) if self._config.debug else p.on_event for p in asked]
+        calls: list[OnEvent] = [p.on_event for p in asked]
+        if self._config.debug:
+            calls = list(guards(asked, self._state))
         return [(call, type(_policy_of(call)).__name__, is_users(_policy_of(call))) for call in calls]
 
     def is_at_rest(self) -> bool:

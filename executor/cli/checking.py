@@ -70,6 +70,7 @@ def check(args: argparse.Namespace) -> int:
         plan = make_plan(resolved, on_paper=True)
         print(*_layout(plan), *_memory(plan), *plan_verdicts(plan, reason), sep="\n")
         return 0
+    importlib.import_module("executor.runtime.supervisor")  # A package that a run would lack is named now.
     root = run_root(args, resolved)
     plan = make_plan(resolved, root)
     allocation = allocation_for(plan)

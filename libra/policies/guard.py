@@ -147,35 +147,46 @@ _replica = attrgetter(*_FIELDS["replicas"])
 
 
 class Guard:
-    """`policy.on_event`, and an InvariantViolation where it changes the view or the event."""
+    """`policy.on_event`, and an InvariantViolation where it changes the view or the event.
 
-    __slots__ = ("__self__", "_state")
+    previous: the guard of the policy that is asked just before, about the same event. If that policy took no action,
+    the state is still as its guard last saw it, which spares a copy.
+    """
 
-    def __init__(self, policy: Any, state: ClusterState) -> None:
+    __slots__ = ("__self__", "_previous", "_seen", "_state")
+
+    def __init__(self, policy: Any, state: ClusterState, previous: "Guard | None" = None) -> None:
         self.__self__ = policy  # as of a bound method: whoever reports a failure names the policy by it
         self._state = state
+        self._previous = previous
+        self._seen: Shown | None = None  # None if an action may have changed the state since
 
     def __call__(self, now: float, event: Event, view: ClusterView) -> Iterable[Action]:
         """The policy's answer; an iterable that checks as it goes, unless it is no iterable at all."""
-        told, before = copy(event), shown(self._state)
+        before = (self._previous and self._previous._seen) or shown(self._state)
+        told = copy(event)
         answer: Any = self.__self__.on_event(now, event, view)
         self._check(before, told, event)
         if type(answer) in (tuple, list):  # No code of the policy runs while these are read.
+            if answer:
+                self._seen = None
             return answer
         return self._watched(answer, event) if answer and hasattr(answer, "__iter__") else answer
 
     def _watched(self, answer: Iterable[Action], event: Event) -> Iterator[Action]:
         actions = iter(answer)
         while True:
-            told, before = copy(event), shown(self._state)
+            told, before = copy(event), self._seen or shown(self._state)
             action: Any = next(actions, _END)
             self._check(before, told, event)
             if action is _END:
                 return
+            self._seen = None
             yield action
 
     def _check(self, before: Shown, told: Event, event: Event) -> None:
-        changes = _changes("view", before, shown(self._state))
+        self._seen = shown(self._state)
+        changes = _changes("view", before, self._seen)
         change = next(changes, None)
         # From Python 3.13 on, an event that holds nan does not equal its copy.
         if change is None and told != event and repr(told) != repr(event):
@@ -186,6 +197,14 @@ class Guard:
                 f"policy {name_of(self.__self__.__class__)} changed {change}; policies must not modify "
                 "their inputs",
             )
+
+
+def guards(policies: Iterable[Any], state: ClusterState) -> list[Guard]:
+    """Return a guard for each of the policies that are asked in turn about one type of event."""
+    made: list[Guard] = []
+    for policy in policies:
+        made.append(Guard(policy, state, made[-1] if made else None))
+    return made
 
 
 def shown(state: ClusterState) -> Shown:

@@ -10,10 +10,11 @@ version, an incomplete one or a damaged file is a `UserError` that names the fil
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import cached_property
 from math import nan
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import pyarrow as pa
 import pyarrow.parquet as pq
@@ -33,6 +34,9 @@ from libra.record.versions import VERSION_KEY, stored_version
 if TYPE_CHECKING:  # A run that shows only its summary does not wait for pandas to load.
     import pandas as pd
 
+
+_T = TypeVar("_T")
+_MOST_MOVES: Final = 2
 
 REQUIRED_KEYS: Final = (
     "level",
@@ -89,6 +93,13 @@ class Run:
                 f"{directory}: another run has replaced this one; to keep both, give each its own folder"
             )
         return directory / name
+
+    def _opened_file(self, name: str, opener: Callable[[Path], _T]) -> _T:
+        """Return what `opener` makes of one of the run's files. A sweep may move the run between look-up and read."""
+        for _ in range(_MOST_MOVES):
+            with suppress(UserError, FileNotFoundError):
+                return opener(self._file(name))
+        return opener(self._file(name))
 
     @classmethod
     def open(cls, directory: Path | str) -> Run:
@@ -162,12 +173,12 @@ class Run:
     @cached_property
     def host(self) -> dict[str, Any]:
         """Wall times and host shape."""
-        return read_json(self._file("host.json"))
+        return self._opened_file("host.json", read_json)
 
     @cached_property
     def summary(self) -> dict[str, float]:
         """The figures computed when the run was recorded (`libra.record._summary.metrics.METRICS`)."""
-        content = read_json(self._file("summary.json"))
+        content = self._opened_file("summary.json", read_json)
         return {name: nan if value is None else float(value) for name, value in content.items()}
 
     @cached_property
@@ -249,7 +260,7 @@ class Run:
                 f"{path}: not recorded, the run has only its summary; run it again with record set to full"
             )
         try:
-            file = pq.ParquetFile(path)
+            file = self._opened_file(path.name, pq.ParquetFile)
         except FileNotFoundError as error:
             raise UserError(f"{path}: missing; run it again") from error
         except (pa.ArrowInvalid, OSError) as error:
