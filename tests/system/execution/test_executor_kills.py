@@ -29,6 +29,7 @@ def assert_each_trained_once(root):
     assert (root / "final" / "STEP").read_text() == f"{STEPS}\n"
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_prompt_is_lost_or_trained_twice(tmp_path, seed):
     rng, num_kills = random.Random(seed), 0

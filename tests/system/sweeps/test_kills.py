@@ -56,6 +56,7 @@ def at_some_moment(out, rng, process) -> None:
     time.sleep(float(rng.uniform(0.0, 2.0)))
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize("attempt", [0, pytest.param(1, marks=pytest.mark.soak)])
 def test_killed_and_started_again(folder, experiment, undisturbed, attempt):
     rng = np.random.default_rng(attempt)
