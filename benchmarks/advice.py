@@ -21,7 +21,7 @@ from typing import Final
 
 import numpy as np
 
-from libra.config._frameworks.job import Deployment
+from libra._frameworks.job import Deployment
 from libra.config.document import Document
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError

@@ -1,4 +1,4 @@
-"""Fits `libra.config._frameworks.fitted.COSTS` to published runs.
+"""Fits `libra._frameworks.fitted.COSTS` to published runs.
 
 Each run is simulated on a grid of each constant, around neutral values that none of the runs informed. A fit
 interpolates those responses, so it is cheap enough to repeat without any one or two sources.
@@ -22,8 +22,8 @@ import numpy as np
 from scipy.optimize import least_squares
 
 from benchmarks.advice_sources import STAGES, Run
-from libra.config._frameworks.fitted import COSTS
-from libra.config._frameworks.pricing.experiment import Pricing
+from libra._frameworks.fitted import COSTS
+from libra._frameworks.pricing.experiment import Pricing
 from libra.config.document import Document
 from libra.cost.hardware import catalogue
 from libra.cost.transitions import TransitionCostConfig

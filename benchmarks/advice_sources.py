@@ -23,8 +23,8 @@ from typing import Any, Final
 
 import yaml
 
-from libra.config._frameworks.job import Job
-from libra.config._frameworks.settings import ENTRY, Settings
+from libra._frameworks.job import Job
+from libra._frameworks.settings import ENTRY, Settings
 from sim.advice._readers.source import Source
 from sim.advice._request import Request, read_inputs
 

@@ -58,7 +58,7 @@ def measure(folder: Path, num_hosts: int, mbit_per_s: float) -> tuple[float, flo
         for version, each in loads.items()
         if version > 1 and len(each) == num_hosts
     ]
-    cost = resolve_for_executor(Document(stored_config(run.out) or {})).experiment.sync_cost()
+    cost = resolve_for_executor(Document(stored_config(run.out) or {}, stored=True)).experiment.sync_cost()
     num_bytes = 2 * sum(each.size for each in load_file(model / "model.safetensors").values())
     return statistics.median(times_s), num_bytes * 8 / mbit_per_s / 1e6, cost.load_s(1)
 

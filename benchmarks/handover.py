@@ -28,7 +28,7 @@ from executor.fleet.nodes import open_launchers
 from executor.fleet.plan import FleetPlan, make_fleet_plan, resolve_real_fleet
 from executor.fleet.runner import FleetEnding, FleetRunner, Surroundings
 from executor.runtime.store.run_state import Exit
-from libra.config._sources.examples import EXAMPLES
+from libra.config._reading.examples import EXAMPLES
 from libra.config.document import Document
 from libra.core.errors import UserError
 from libra.record.fleet_runs.outcome import PipelineRun

@@ -19,7 +19,7 @@ from typing import Any, Final
 from unittest import mock
 
 from executor.verl import Libra
-from libra.config._frameworks.settings import ENTRY, Settings
+from libra._frameworks.settings import ENTRY, Settings
 from libra.core.errors import UserError
 from sim.advice._readers.source import open_source
 

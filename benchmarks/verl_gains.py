@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import sim
 from benchmarks.verl_calls import VERL_SETTINGS
-from libra.config._frameworks.hosted import HostedJob, by_key_path
+from libra._frameworks.hosted import HostedJob, by_key_path
 from libra.core.errors import UserError
 
 _ROLLOUT: Final = "actor_rollout_ref.rollout"

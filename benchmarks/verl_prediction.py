@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import sim
-from libra.config._frameworks.hosted_steps import steps_of
+from libra._frameworks.hosted_steps import steps_of
 from libra.core.events import TrajectoryArrived
 from libra.core.ids import EndReason
 from libra.record._journal import attempt_writer

@@ -11,8 +11,8 @@ from typing import Any, get_type_hints
 from executor.config import ExecutorConfig
 from executor.tasks.environments.registry import BUILT_IN as ENVIRONMENTS
 from libra.config._sources.env_table import REFUSALS, ROUTER, SCHEDULER_TYPE, TABLE, TASKS, Variable
+from libra.config._sources.rehearsal import ON_CPU
 from libra.config.fleet import FleetDocument
-from libra.config.rehearsal import ON_CPU
 from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
 from libra.fleet.allocators.registry import ALLOCATORS
 from libra.policies.base import SHARED_SETTINGS

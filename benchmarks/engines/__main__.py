@@ -13,7 +13,7 @@ from typing import Any, Final
 import pandas as pd
 
 from benchmarks.engines import closed_loop, decode_steps
-from libra.config.job._margins import error_of
+from libra.config._findings.margins import error_of
 from libra.core.errors import UserError
 
 _MOST_MEDIAN: Final = {"dense": 7, "moe": 10, "dp": 10}

@@ -2,7 +2,7 @@
 # Each job starts from the split that `libra search --static` finds for it on H200.
 # MODEL_PATH names the model; docs/reference/environment.md lists the other variables that override this file.
 cluster: {num_nodes: 3, gpus_per_node: 8}
-train_gpus: 8
+train_gpus: {at_least: 8} # more beside fewer engines
 trainer: {recompute: auto, logits_chunk_tokens: 4096}
 total_steps: 100
 batch_size: 192

@@ -15,10 +15,11 @@ from executor._calls.job_model import JobModel
 from executor._calls.trl_objects import TrlArguments
 from executor.tasks.datasets.files import data_files
 from executor.tasks.datasets.loading import load
+from libra.config._completion.planned_file import absolute_yaml
+from libra.config._reading.origin import SET
 from libra.config._trl.table import GRPO, LORA, SETTINGS
 from libra.config._trl.translation import DEFAULTS, Translation
 from libra.config.document import Document, apply_overrides
-from libra.config.job.planned_file import absolute_yaml
 from libra.config.resolve import flatten
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import value_at
@@ -56,7 +57,7 @@ class JobWriter:
         self._files_keys: dict[str, Any] = {}
         self._own = Document(source="")
         for key, each in own.items():  # Sections add to each other, and later to the translated keys.
-            (one := Document(source="")).replace(key, self._stored(key, each), "set=")
+            (one := Document(source="")).replace(key, self._stored(key, each), SET)
             self._own.merge(one)
         rows: list[tuple[str, Any, str]] = []
         flatten(self._own.tree, (), self._own, rows)

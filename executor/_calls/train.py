@@ -27,14 +27,15 @@ from executor.runtime.store.run_folder import RunFinished, stored_config
 from executor.runtime.store.run_state import Exit, RunState, request_stop
 from executor.system.launchers.base import import_path
 from executor.system.launchers.local import guarded
+from libra.config._completion.model import name_of
+from libra.config._completion.planned_file import dumped, may_replace, standing_alone
+from libra.config._reading.origin import SET, Rank, argument
 from libra.config._sources.arguments import Experiment, Policy, given_document, plain, put_policies
 from libra.config._sources.backends import BackendName, chosen_backend
+from libra.config._sources.cell_files import find_cell_file
 from libra.config._sources.env_table import VARIABLES
 from libra.config._trl.table import GRPO
 from libra.config.document import Document, apply_overrides
-from libra.config.job._cell_files import find_cell_file
-from libra.config.job._completing.model import name_of
-from libra.config.job.planned_file import dumped, may_replace, standing_alone
 from libra.config.policies._snapshots import move_to_files
 from libra.config.policies.sections import section_key
 from libra.config.unchecked import value_at
@@ -95,7 +96,7 @@ def run(
         {"routing": policy, "admission": admission, "planning": planner, "training": training},
         config,
     )
-    apply_overrides(document, chosen.overrides, "backend=")
+    apply_overrides(document, chosen.overrides, argument("backend="))
     document.tree.setdefault(
         "name", name_of(document)
     )  # The job's file has another name than the experiment's.
@@ -154,7 +155,7 @@ def train(
     reload_edited(policy, admission, planner, training)
     roles = {"routing": policy, "admission": admission, "planning": planner, "training": training}
     own = _policies_of(roles, config, set or {})
-    apply_overrides(own, chosen.overrides, "backend=")
+    apply_overrides(own, chosen.overrides, argument("backend="))
     given = TrlArguments(trl)
     if given.values.get("push_to_hub") and not wait:
         raise UserError("push_to_hub: the caller uploads the model when the run ends; leave out wait=False")
@@ -164,7 +165,7 @@ def train(
     files = move_to_files(own, file.parent, by_hash=False)
     for role, chosen_one in (("advantage", advantage), ("loss", loss)):
         if chosen_one is not None:
-            own.replace(f"{GRPO}{role}", chosen_one, f"{role}=")
+            own.replace(f"{GRPO}{role}", chosen_one, argument(f"{role}="))
     keys = {**(set or {}), **_given(own)}
     with JobFolder(file.parent, root) as folder:
         job = JobWriter(start, given, keys, folder, None if fresh else stored_config(root))
@@ -196,7 +197,7 @@ def _policies_of(roles: Mapping[Any, Policy | None], config: Any, keys: Mapping[
     """Return the sections of the policies that a call gives, as arguments or among its keys."""
     own = Document(source="")
     sections = (section_key("routing"), "policies")
-    apply_overrides(own, plain({key: keys[key] for key in keys if key.startswith(sections)}, "set="), "set=")
+    apply_overrides(own, plain({key: keys[key] for key in keys if key.startswith(sections)}, "set="), SET)
     put_policies(own, roles, config)
     return own
 
@@ -246,7 +247,8 @@ def _folders(out: str | os.PathLike[str], output_dir: Any) -> tuple[Path, Path]:
 
 def _given(document: Document) -> dict[str, Any]:
     """Return the key paths and values that come from the call's arguments."""
-    keys = (".".join(map(str, path)) for path, origin in document.origins.items() if origin.endswith("="))
+    paths = [path for path in document.origins if document.origin(path).rank >= Rank.ASSIGNMENT]
+    keys = [".".join(map(str, path)) for path in paths]
     return {key: value_at(document, key) for key in keys}
 
 

@@ -36,10 +36,10 @@ from executor.startup.planning import planning_note
 from executor.system.launchers._containers import uses_container
 from executor.system.launchers.allocation import Allocation
 from executor.trainer.spec import running_layout
+from libra.config._findings.statement import job_lines, stated
 from libra.config._launchers import abilities_of
 from libra.config._runnable.fp8 import fp8_keys
 from libra.config._shipped import install_executor
-from libra.config.job._statement import job_lines, stated
 from libra.config.policies._start_ahead import ahead_limits
 from libra.config.resolve import Resolved
 from libra.core._layouts import layout_name

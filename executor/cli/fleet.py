@@ -40,8 +40,8 @@ from executor.startup._freezing import freeze
 from executor.startup._hub_copy import with_shared_model
 from executor.system.launchers.allocation import Allocation
 from executor.system.launchers.base import Node
+from libra.config._reading.examples import find_experiment
 from libra.config._sources.env_table import VARIABLES
-from libra.config._sources.examples import find_experiment
 from libra.config.document import apply_sets, load_document
 from libra.config.fleet import ResolvedFleet
 from libra.config.unchecked import value_at

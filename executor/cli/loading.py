@@ -7,16 +7,16 @@ from typing import Any, Final
 
 from executor.runtime._roots import default_root
 from executor.runtime.store.run_folder import stored_config
+from libra.config._completion.job import job_of
+from libra.config._completion.model import name_of
 from libra.config._launchers import abilities_of
+from libra.config._reading.examples import find_experiment
 from libra.config._shipped import manual_page
+from libra.config._sources.cell_files import find_cell_file
 from libra.config._sources.env import apply_settings
 from libra.config._sources.env_table import TASKS, VARIABLES
-from libra.config._sources.examples import find_experiment
 from libra.config.cells import select_cell
 from libra.config.document import Document, load_document
-from libra.config.job._cell_files import find_cell_file
-from libra.config.job._completing.job import job_of
-from libra.config.job._completing.model import name_of
 from libra.config.resolve import REAL_RUN, Resolved
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError

@@ -27,7 +27,7 @@ from executor.startup.launching import allocation_for, open_launcher
 from executor.startup.plan import RunPlan, make_plan
 from executor.system import _progress, liveness
 from executor.system.launchers.allocation import Allocation
-from libra.config.job._statement import marks_of
+from libra.config._findings.statement import marks_of
 from libra.core._parts import Option
 from libra.core.errors import UserError
 from libra.core.ids import EndReason

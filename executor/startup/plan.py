@@ -42,6 +42,7 @@ from libra.config._runnable.fp8 import as_served, expert_flags
 from libra.config._runnable.rules import require_model_and_engines, require_settings
 from libra.config._runnable.sampling import PROCESSED_LOGPROBS as PROCESSED_LOGPROBS
 from libra.config.job._algorithm import SECTION
+from libra.config.job._origins import with_variables_named
 from libra.config.resolve import Resolved
 from libra.config.schema import ClusterConfig, ExperimentConfig
 from libra.core._bookkeeping.ranks import dedicated_replicas
@@ -315,6 +316,16 @@ def make_plan(resolved: Resolved, resumes: Path | None = None, *, on_paper: bool
     the run began with, and its trainer and replicas are those of the plan in force. on_paper: look for no weights,
     vLLM or data; such a plan cannot be run.
     """
+    try:
+        return _plan_of(resolved, resumes, on_paper)
+    except UserError as error:
+        explained = with_variables_named(error, resolved.document)
+        if explained is error:
+            raise
+        raise explained from None
+
+
+def _plan_of(resolved: Resolved, resumes: Path | None, on_paper: bool) -> RunPlan:
     resolved = with_initial_split(resolved, resumes)
     config: ExecutorConfig = resolved.private["executor"]
     require_settings(resolved)

@@ -18,11 +18,11 @@ from executor.config import with_plans_as_applied as with_plans_as_applied  # re
 from executor.engines.command import Device, Installed
 from executor.runtime.store.run_folder import stored_config
 from executor.trainer._models.shape import ModelShape
+from libra.config._findings.bucket_cost import bucket_warnings
 from libra.config._launchers import abilities_of
 from libra.config._runnable.planning import abilities_of_trainer, check_plan_exists
 from libra.config._runnable.planning import forced_plan as forced_plan  # released under this module
 from libra.config.document import Document, Tree
-from libra.config.job._bucket_cost import bucket_warnings
 from libra.config.planning import (
     PLANNED,
     PLANNED_BEFORE,

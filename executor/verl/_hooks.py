@@ -31,7 +31,7 @@ from executor.verl._record import fallback_warning, job_file, mark_fallback, say
 from executor.verl._servers import Poll, poll
 from executor.verl._turns import Engines, Sample, ServerLeft, Turn
 from executor.verl._watching import WATCHED, WatchedSample, harmless, watching
-from libra.config._frameworks.hosted import POLL_S
+from libra._frameworks.hosted import POLL_S
 
 _START_TIMEOUT_S: Final = 600.0
 _MEDIA: Final = ("image_data", "video_data", "audio_data")

@@ -10,9 +10,9 @@ from importlib import import_module
 from pathlib import PurePath
 from typing import Any, Final, TypeAlias
 
-from libra.config._frameworks.hosted import HostedJob
-from libra.config._frameworks.settings import leaves
-from libra.config._frameworks.verl import read
+from libra._frameworks.hosted import HostedJob
+from libra._frameworks.settings import leaves
+from libra._frameworks.verl import read
 from libra.core.errors import UserError
 
 VerlSettings: TypeAlias = Mapping[str, Any] | Callable[[str], Any]

@@ -2,10 +2,11 @@
 
 from typing import Final
 
+from libra.config._reading.origin import Origin
 from libra.config.document import Document
 from libra.config.unchecked import origin_at, value_at
 
-_ORIGIN: Final = "the default of sweeps"
+_ORIGIN: Final = Origin("the default of sweeps")
 _SECTIONS: Final = ("workload", "workload.simulated")
 
 

@@ -7,6 +7,7 @@ from urllib.parse import quote, unquote
 from libra.config._sampling import sample_trace
 from libra.config._sizes import MAX_CELLS as MAX_CELLS
 from libra.config.document import Document, apply_overrides
+from libra.config.job._origins import point_origin
 from libra.config.policies.sections import kind_key, section_key
 from libra.config.validate import nearest_hint
 from libra.core.errors import UserError
@@ -83,9 +84,7 @@ def select_cell(document: Document, cell: str) -> None:
         points, name = points_of(axis, given, document), chosen[axis]
         if name not in points:
             raise UserError(f"{place}: {name} is not a point of {axis}{nearest_hint(name, list(points))}")
-        apply_overrides(
-            document, points[name], f"{document.origin(('sweep', 'axes', axis, name))}: {axis}={name}"
-        )
+        apply_overrides(document, points[name], point_origin(document, axis, name))
     sample_trace(document)
     if (seed := chosen.get("seed")) is not None:
         if not seed.isdecimal():

@@ -9,15 +9,20 @@ against the file that gives them. Only the YAML syntax is validated here.
 import re
 from collections.abc import Iterable, Mapping
 from copy import deepcopy
-from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 import yaml
 
 from libra.config._models.hub_config import locate_model
-from libra.config._sources.examples import example_hint, find_experiment, outside_package
-from libra.config.job._short_keys import expand_short_keys
+from libra.config._reading.examples import example_hint, find_experiment, outside_package
+from libra.config._reading.origin import OUTSIDE_FILES as OUTSIDE_FILES  # released under this module
+from libra.config._reading.origin import Origin, assignment, in_file
+from libra.config._reading.short_keys import expand_short_keys
+from libra.config._reading.tree import Document as Document
+from libra.config._reading.tree import KeyPath as KeyPath
+from libra.config._reading.tree import Tree as Tree
+from libra.config._reading.tree import copied, split_key
 from libra.core.errors import UserError
 from libra.cost.gpu_config import is_gpu_path, read_gpu_file
 from libra.cost.hardware import find_gpu
@@ -25,12 +30,7 @@ from libra.system import bounded_yaml
 from libra.system._usercode.submitted import settings_file
 from libra.system.bounded_yaml import MAX_DEPTH
 
-KeyPath: TypeAlias = tuple[str | int, ...]
-Tree: TypeAlias = dict[str, Any]
-
 BASE_KEY = "base_config"
-OUTSIDE_FILES = ("--set", "$")
-"""How the origins of the command line and of environment variables begin."""
 
 _MERGE_TAG = "tag:yaml.org,2002:merge"
 _DOTTED = re.compile(r"[a-z_]\w*(\.[a-z_]\w*)+")
@@ -39,83 +39,6 @@ _SECTIONS = re.compile(
     r"(\.(trainer|optimizer|grpo|lora|engines?|sampling|evaluation|logging|environment|simulated|train|rollout))*"
 )
 _TABLE_SUFFIXES = (".csv", ".tsv", ".jsonl", ".parquet")
-_FILE_AND_LINE = re.compile(r"(.*?):\d+(?=:|$)")
-
-
-@dataclass(slots=True)
-class Document:
-    """A merged tree. `origins` maps the path of each mapping entry to `file:line` or the override's name.
-
-    source: the file, for what no line of it is to blame for (a key that is missing). policies: classes to use
-    instead of importing them, as `PolicyEntry` by role and kind.
-    """
-
-    tree: Tree = field(default_factory=dict[str, Any])
-    origins: dict[KeyPath, str] = field(default_factory=dict[KeyPath, str])
-    directory: Path = field(default_factory=Path)
-    source: str = "the experiment"
-    policies: Mapping[tuple[str, str], Any] = field(default_factory=dict[tuple[str, str], Any])
-
-    def origin(self, path: KeyPath) -> str:
-        """Where the value at `path`, or the nearest part of the tree that holds it, came from."""
-        for end in range(len(path), 0, -1):
-            found = self.origins.get(path[:end])
-            if found is not None:
-                return found
-        return self.source
-
-    def folder_of(self, path: KeyPath) -> Path:
-        """What a relative file name at `path` is relative to: the folder of the file that gives it.
-
-        A name given on the command line or by a variable is relative to the current folder.
-        """
-        origin = self.origin(path)
-        if origin.startswith(OUTSIDE_FILES):
-            return Path()
-        at = _FILE_AND_LINE.match(origin)
-        return Path(at[1]).parent if at else self.directory
-
-    def copy(self) -> "Document":
-        """An independent copy."""
-        return Document(_copy(self.tree), dict(self.origins), self.directory, self.source, self.policies)
-
-    def replace(self, dotted: str, value: Any, origin: str) -> None:
-        """Set the value at `a.b.c`, replacing what was there, mappings included; None drops a section."""
-        path = tuple(_split(dotted, origin))
-        node = self.tree
-        for i, key in enumerate(path[:-1]):
-            child: Any = node.setdefault(key, {})
-            if not isinstance(child, dict):
-                place = ".".join(path[: i + 1])
-                raise UserError(
-                    f"{place} is a value, not a section; set {place} itself", place=origin, key=dotted
-                )
-            node = cast(Tree, child)
-        _put(node, path[-1], value)
-        self.claim(path, origin)
-
-    def claim(self, path: KeyPath, origin: str) -> None:
-        """Note that all that stands at `path`, or is missing there, comes from `origin`."""
-        for known in [p for p in self.origins if p[: len(path)] == path]:
-            del self.origins[known]
-        self.origins[path] = origin
-
-    def section(self, path: KeyPath) -> "Document":
-        """The mapping at `path` as a document of its own, whose values keep their origins; empty where none is."""
-        node: Any = self.tree
-        for key in path:
-            node = cast(Tree, node).get(str(key)) if isinstance(node, dict) else None
-        origins = {p[len(path) :]: origin for p, origin in self.origins.items() if p[: len(path)] == path}
-        tree = cast(Tree, _copy(node)) if isinstance(node, dict) else {}
-        return Document(tree, origins, self.directory, self.origin(path))
-
-    def merge(self, child: "Document") -> None:
-        """Take in what `child` gives, as from a file that has this one as its `base_config`."""
-        dropped = _merge(self.tree, child.tree, ())
-        for path in _paths(child.tree, ()):
-            self.origins[path] = child.origin(path)
-        for path in dropped:
-            self.claim(path, child.origin(path))
 
 
 def load_document(path: Path) -> Document:
@@ -153,17 +76,17 @@ def _nested(tree: Tree, place: KeyPath, origin: str) -> Tree:
 
 def apply_sets(document: Document, assignments: Iterable[str]) -> None:
     """Apply `a.b=value` assignments in order; the value is read as YAML."""
-    for assignment in assignments:
-        dotted, equals, text = assignment.partition("=")
+    for given in assignments:
+        dotted, equals, text = given.partition("=")
         if not equals or not dotted.strip():
-            raise UserError(f"--set {assignment}: write it as key.path=value")
+            raise UserError(f"--set {given}: write it as key.path=value")
         try:
             node = bounded_yaml.compose(text)
         except bounded_yaml.LimitError as error:
             raise UserError(f"--set {dotted.strip()}: {error.problem}") from None
         except yaml.YAMLError as error:
-            raise UserError(f"--set {assignment}: the value is not YAML ({_first_line(error)})") from error
-        origin = f"--set {dotted.strip()}"
+            raise UserError(f"--set {given}: the value is not YAML ({_first_line(error)})") from error
+        origin = assignment(f"--set {dotted.strip()}")
         value = None if node is None else _Builder(Path(origin), {}).build(node, (dotted.strip(),))
         document.replace(dotted.strip(), value, origin)
 
@@ -171,7 +94,7 @@ def apply_sets(document: Document, assignments: Iterable[str]) -> None:
 def apply_overrides(document: Document, overrides: Mapping[str, Any], origin: str) -> None:
     """Apply a mapping of dotted paths to values."""
     for dotted, value in overrides.items():
-        document.replace(dotted, _copy(value), origin)
+        document.replace(dotted, copied(value), origin)
 
 
 def _load(path: Path, seen: tuple[Path, ...]) -> Document:
@@ -250,8 +173,8 @@ class _Builder:
             return node.value if _is_time_limit(node, place) else self._scalar(node)
         return self._mapping(node, place) if isinstance(node, yaml.MappingNode) else self._list(node, place)
 
-    def _at(self, node: yaml.Node) -> str:
-        return f"{self._path}:{node.start_mark.line + 1}"
+    def _at(self, node: yaml.Node) -> Origin:
+        return in_file(self._path, node.start_mark.line + 1)
 
     def _mapping(self, node: yaml.MappingNode, place: KeyPath) -> Tree:
         tree: Tree = {}
@@ -269,7 +192,7 @@ class _Builder:
         self, tree: Tree, place: KeyPath, dotted: str, key_node: yaml.Node, value_node: yaml.Node
     ) -> None:
         """Add the value of a key such as `a.b.c` to a mapping that may have `a` already."""
-        *sections, last = _split(dotted, self._at(key_node))
+        *sections, last = split_key(dotted, self._at(key_node))
         holder: Any = tree
         for name in sections:
             self._origins.setdefault(place := (*place, name), self._at(key_node))
@@ -342,56 +265,6 @@ def _number_like_yaml_1_2(text: str, style: str | None) -> Any:
         except ValueError:
             return text
     return text
-
-
-def _merge(base: Tree, child: Tree, place: KeyPath) -> list[KeyPath]:
-    """Merge `child`, which stands at `place`, into `base`; the sections of the base that it drops."""
-    dropped: list[KeyPath] = []
-    for key, value in child.items():
-        below = base.get(key)
-        if isinstance(below, dict) and isinstance(value, dict):
-            dropped += _merge(below, value, (*place, key))  # type: ignore[arg-type]
-        elif not _put(base, key, value):
-            dropped.append((*place, key))
-    return dropped
-
-
-def _paths(value: Any, place: KeyPath) -> Iterable[KeyPath]:
-    """Of every entry of a mapping or list, at any depth."""
-    entries: Iterable[tuple[str | int, Any]] = ()
-    if isinstance(value, dict):
-        entries = cast(Tree, value).items()
-    elif isinstance(value, list):
-        entries = enumerate(cast(list[Any], value))
-    for key, item in entries:
-        yield (*place, key)
-        yield from _paths(item, (*place, key))
-
-
-def _put(tree: Tree, key: str, value: Any) -> bool:
-    """Set a key, or drop it where that is what the value means; whether the key is there now."""
-    if value is None and isinstance(tree.get(key), (dict, list)):
-        del tree[key]
-        return False
-    tree[key] = value
-    return True
-
-
-def _copy(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {key: _copy(item) for key, item in value.items()}  # type: ignore[misc]
-    if isinstance(value, list):
-        return [_copy(item) for item in value]  # type: ignore[misc]
-    return value
-
-
-def _split(dotted: str, origin: str) -> list[str]:
-    keys = dotted.split(".")
-    if not all(keys):
-        raise UserError(f"{dotted!r} is not a key path such as a.b.c", place=origin)
-    if len(keys) > MAX_DEPTH:
-        raise UserError(f"the key path has {len(keys)} parts; the limit is {MAX_DEPTH}", place=origin[:80])
-    return keys
 
 
 def _first_line(error: yaml.YAMLError) -> str:

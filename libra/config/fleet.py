@@ -17,9 +17,9 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final, TypeAlias, cast
 
+from libra.config._completion.job import job_of
 from libra.config._sizes import check_sizes
 from libra.config.document import Document, KeyPath, Tree, apply_sets, load_document
-from libra.config.job._completing.job import job_of
 from libra.config.resolve import Resolved, flatten, to_plain
 from libra.config.schema import ExperimentConfig, HeterogeneousRolloutConfig
 from libra.config.unchecked import origin_at, value_at
@@ -522,7 +522,7 @@ def resolve_fleet(
     itself. variables: in place of the environment, which is read only for `fleet.dual`. stored: gives the
     configuration of the run that a pipeline resumes, by the names of the fleet and the pipeline.
     """
-    if document.origins:  # a stored configuration has none, and opens as it is
+    if not document.stored:
         check_sizes(document)
     tree = dict(document.tree)
     private = take_private(tree, own_blocks or {}, document)

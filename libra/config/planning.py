@@ -6,6 +6,7 @@ from dataclasses import fields, replace
 from functools import partial
 from typing import Any, Final
 
+from libra.config._reading.origin import Origin
 from libra.config._workload_facts import opened_workload, with_mean_skipping
 from libra.config._workload_facts import (
     preset_for_episodes as preset_for_episodes,  # released under this module
@@ -25,7 +26,7 @@ from libra.planner.history import MAX_HISTORY, TrajectorySizes, sizes_of
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem, TrainerAbilities
 
-PLANNED_BEFORE: Final = "the split of the resumed run"
+PLANNED_BEFORE: Final = Origin("the split of the resumed run")
 """Origin of settings that a plan made when the run began. Those of any other plan have `PLANNED`."""
 
 
@@ -146,5 +147,6 @@ def request_of(
         "history": history,
         "plans": [{"train_layout": plan.train.numbers, "rollout_tp": plan.rollout_tp} for plan in plans],
         "num_steps": num_steps,
+        "stored": True,
     }
     return json.dumps(content, allow_nan=False)

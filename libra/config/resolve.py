@@ -12,20 +12,17 @@ from typing import Any, Final, cast
 
 import numpy as np
 
+from libra.config._defaults import with_defaults
 from libra.config._executor.block import ExecutorConfig
 from libra.config._key_tree import dotted, leaves
+from libra.config._reading.origin import DEFAULT
 from libra.config._sizes import check_sizes
 from libra.config.document import Document, KeyPath, Tree, apply_overrides, locate_files
-from libra.config.job._backend import with_real_backend
-from libra.config.job._engines.api_server import with_real_api_server
-from libra.config.job._engines.kv_cache import with_real_kv_cache
 from libra.config.job._executor_block import executor_settings, with_derived_settings
-from libra.config.job._max_count import expand_max_counts, has_max_count
-from libra.config.job._origins import with_choices_named
-from libra.config.job._profiles import with_profile
-from libra.config.job.trainer_spec import SYNC_MODE, is_stored, unified, without_aliases
+from libra.config.job._origins import with_choices_named, with_variables_named
+from libra.config.job.trainer_spec import SYNC_MODE, without_aliases
 from libra.config.policies._start_ahead import ahead_limits, check_admission
-from libra.config.policies.sections import SECTIONS, check_unused_planner, kind_key, with_implied_settings
+from libra.config.policies.sections import SECTIONS, check_unused_planner, kind_key
 from libra.config.problem import planning_problem
 from libra.config.router_files import EvidencePaths, evidence_paths, locate_evidence
 from libra.config.schema import DEFAULT_KINDS, ExperimentConfig, InstanceConfig
@@ -224,7 +221,7 @@ def resolve(document: Document, blocks: Mapping[str, type[Any]]) -> Resolved:
     try:
         return _resolved(document, blocks)
     except UserError as error:
-        explained = with_choices_named(error, document)
+        explained = with_variables_named(with_choices_named(error, document), document)
         if explained is error:
             raise
         raise explained from None
@@ -232,13 +229,9 @@ def resolve(document: Document, blocks: Mapping[str, type[Any]]) -> Resolved:
 
 def _resolved(document: Document, blocks: Mapping[str, type[Any]]) -> Resolved:
     runs = "executor" in blocks
-    if not is_stored(document):
+    if not document.stored:
         check_sizes(document)
-    if has_max_count(document):  # Programs may resolve a file that no command has completed.
-        document = document.copy()
-        expand_max_counts(document)
-    document = with_profile(document, runs=runs)
-    document = unified(with_implied_settings(document), runs=runs)
+    document = with_defaults(document, runs=runs)
     tree = dict(document.tree)
     try:
         executor = executor_settings(document)
@@ -247,9 +240,6 @@ def _resolved(document: Document, blocks: Mapping[str, type[Any]]) -> Resolved:
             validate(SlurmConfig, document.tree["slurm"], document, ("slurm",))
     except UserError as error:
         raise UserError(error, also=_shared_errors(tree, document)) from None
-    document = with_real_backend(document, runs=runs)
-    document = with_real_kv_cache(document, runs=runs)
-    document = with_real_api_server(document, runs=runs)
     tree = {key: value for key, value in document.tree.items() if key not in PRIVATE_BLOCKS}
     locate_files(tree, document)
     experiment = validate(ExperimentConfig, tree, document)
@@ -432,8 +422,8 @@ def flatten(value: Any, place: KeyPath, document: Document, rows: list[tuple[str
     """Append (key path, value, origin) of every leaf of `value`, which stands at `place`."""
     is_tree = _is_section(place, value)
     for path, leaf in leaves(value, _is_section, place) if is_tree else [(place, value)]:
-        origin = document.origin(path) if _is_given(document.tree, path) else "default"
-        rows.append((dotted(path), leaf, origin))
+        origin = document.origin(path) if _is_given(document.tree, path) else DEFAULT
+        rows.append((dotted(path), leaf, origin.label))
 
 
 def _is_section(path: KeyPath, value: Any) -> bool:

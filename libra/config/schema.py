@@ -302,7 +302,8 @@ class ExperimentConfig:
     file), or a mapping of that file's keys."""
     cluster: ClusterConfig = field(default_factory=ClusterConfig)
     train_gpus: int = 0
-    """GPUs for training; 0 runs rollouts only."""
+    """GPUs for training; 0 runs rollouts only. `{at_least: N}` adds those that the replicas leave, in multiples of N
+    and of the trainer's TP x PP x CP, unless its DP size is given or the planner's keys name a size for it."""
     trainer: TrainerLayoutConfig = field(default_factory=TrainerLayoutConfig)
     total_steps: int = 100
     """Number of train steps."""

@@ -8,12 +8,12 @@ from numbers import Integral
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._sources.examples import EXAMPLES
+from libra.config._completion.job import job_of
+from libra.config._reading.examples import EXAMPLES
+from libra.config._sources.methods import LAYOUT_METHODS, METHODS, methods_in
 from libra.config.cells import points_of
 from libra.config.document import Document, apply_overrides, load_document
-from libra.config.job._completing.job import job_of
-from libra.config.job._origins import fill
-from libra.config.policies._methods import LAYOUT_METHODS, METHODS, methods_in
+from libra.config.job._origins import fill, given_size
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved
 from libra.config.unchecked import router_defaults, value_at
@@ -193,6 +193,7 @@ def accepted_setups(name: str, settings: Mapping[str, Any], scenarios: Iterable[
                 # Given the run's seed, a policy could draw the workload again and know every length.
                 fill(document, {_POLICY_SEED: 0}, scenario.name)
                 _keep_queue_limit(document, scenario, own)
+                _sync_within_bound(document, settings, name)
                 resolved.append(_resolved(document, scenario, is_baseline=name == BASELINE))
             except UserError as error:
                 reasons[setup] = str(error)
@@ -222,6 +223,13 @@ def _keep_queue_limit(document: Document, scenario: Scenario, setup: Mapping[str
         and value_at(document, _QUEUE) is None
     ):
         document.replace(_QUEUE, value_at(Document(dict(setup)), _QUEUE), scenario.name)
+
+
+def _sync_within_bound(document: Document, settings: Mapping[str, Any], name: str) -> None:
+    """A method that lowers the staleness bound, as the baseline does, loads weights as often as that requires."""
+    bound = settings.get(STALENESS)
+    if type(bound) is int and given_size(document, "sync_interval") > bound + 1:
+        document.replace("sync_interval", bound + 1, name)
 
 
 def _resolved(document: Document, scenario: Scenario, *, is_baseline: bool) -> Resolved:

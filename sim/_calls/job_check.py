@@ -5,9 +5,10 @@ from typing import Any
 
 import pandas as pd
 
+from libra.config._completion.job import Job, job_of
+from libra.config._findings.concurrency import concurrency_warnings, staleness_window
+from libra.config._reading.origin import DEFAULT
 from libra.config._sources.arguments import Experiment, Policy, given_document, put_policies, say
-from libra.config.job._completing.job import Job, job_of
-from libra.config.job._concurrency import concurrency_warnings, staleness_window
 from libra.config.job.trainer_spec import ALIASES, is_real_job
 from libra.config.resolve import flatten, to_plain
 from libra.core.errors import worded_for_python
@@ -53,7 +54,7 @@ class CheckedJob:
         return [*self.job_summary.splitlines(), *(f"warning: {line}" for line in self.warnings)]
 
     def _without_defaults(self) -> pd.DataFrame:
-        return self.values.loc[self.values["origin"] != "default"]
+        return self.values.loc[self.values["origin"] != DEFAULT.label]
 
     def __repr__(self) -> str:
         return "\n".join(self._lines(self._without_defaults()))

@@ -16,9 +16,9 @@ from typing import Any, Final
 
 import numpy as np
 
+from libra.config._completion.job import job_of
 from libra.config._sources.arguments import Experiment, Policy, given_document, put_policies
 from libra.config.document import apply_overrides
-from libra.config.job._completing.job import job_of
 from libra.config.planning import with_initial_plan
 from libra.config.resolve import Resolved
 from libra.core.errors import PolicyError, UserError, worded_for_python

@@ -10,10 +10,10 @@ from typing import Any, Final
 
 from tqdm import tqdm
 
-from libra.config._frameworks.job import MAX_GPUS, Deployment, Mode
-from libra.config._frameworks.options import GPU, GPUS
+from libra._frameworks.job import MAX_GPUS, Deployment, Mode
+from libra._frameworks.options import GPU, GPUS
+from libra.config._findings.margins import TOO_CLOSE, error_of, margin_percent
 from libra.config.document import Document
-from libra.config.job._margins import TOO_CLOSE, error_of, margin_percent
 from libra.core.errors import UserError, without_place
 from sim.advice._diagnosis import diagnosed
 from sim.advice._evidence import LEAST_GAIN, LEAST_MEMORY_GAIN, LEAST_TP_GAIN, Evidence, ranges_of

@@ -7,7 +7,7 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Any, Final
 
-from libra.config._frameworks.options import GPU, GPUS, RESPONSE_TOKENS
+from libra._frameworks.options import GPU, GPUS, RESPONSE_TOKENS
 from libra.config.document import load_document
 from libra.core.errors import UserError, without_place
 from sim.advice._costs.calibration import MOST_FACTOR, calibrate

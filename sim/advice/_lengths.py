@@ -9,8 +9,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.config._frameworks.job import Job, Turns
-from libra.config._frameworks.options import RESPONSE_TOKENS
+from libra._frameworks.job import Job, Turns
+from libra._frameworks.options import RESPONSE_TOKENS
 from libra.core._parts import option
 from libra.core.errors import UserError
 from libra.core.streams import stream

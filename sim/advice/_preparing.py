@@ -9,18 +9,19 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._frameworks.job import Job
-from libra.config._frameworks.options import GPU, RESPONSE_TOKENS, WORKLOAD
-from libra.config._frameworks.pricing.experiment import Pricing, resized
-from libra.config._frameworks.settings import holding
+from libra._frameworks.job import Job
+from libra._frameworks.options import GPU, RESPONSE_TOKENS, WORKLOAD
+from libra._frameworks.pricing.experiment import Pricing, resized
+from libra._frameworks.settings import holding
+from libra.config._completion.job import complete
+from libra.config._completion.real_job import is_smallest_job
+from libra.config._findings.concurrency import concurrency_warnings, staleness_window
+from libra.config._findings.unpriced import unpriced_warnings
+from libra.config._reading.origin import assignment
 from libra.config._runnable.marks import faults, refusal_warnings
 from libra.config._workload_facts import opened_workload, start_latencies, trained_share
 from libra.config.document import Document, apply_overrides
-from libra.config.job._completing.job import complete
-from libra.config.job._completing.real_job import is_smallest_job
-from libra.config.job._concurrency import concurrency_warnings, staleness_window
 from libra.config.job._origins import is_chosen
-from libra.config.job._unpriced import unpriced_warnings
 from libra.config.job.priced_model import model_warnings
 from libra.config.planning import preset_for_episodes
 from libra.config.unchecked import value_at
@@ -495,7 +496,7 @@ def _fill_in(experiment: Document, inputs: Inputs) -> list[str]:
         settings["hardware_config"] = _gpu_name(request.gpu)
     if request.model is not None:
         settings["model_arch_config"] = named_model(request.model).config
-    apply_overrides(experiment, settings, "--set")
+    apply_overrides(experiment, settings, assignment("--set"))
     return assumed
 
 
@@ -513,5 +514,5 @@ def _own_lengths(experiment: Document, inputs: Inputs, scratch: Path) -> Lengths
     if lengths is not None:
         num_epochs = math.ceil(2 * size(100, "total_steps") * size(32, "batch_size") / 4096)
         workload = lengths.workload | {"max_new_tokens": limit, "num_epochs": num_epochs}
-        experiment.replace(key, workload, "--set")
+        experiment.replace(key, workload, assignment("--set"))
     return lengths

@@ -8,13 +8,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._frameworks.files import is_file
-from libra.config._frameworks.job import MAX_BATCH, MAX_GPUS, MAX_STALENESS, MAX_STEPS, MAX_TOKENS
-from libra.config._frameworks.options import GPUS, LOG, MODEL, RESPONSE_TOKENS, VERSION, WORKLOAD, number_of
-from libra.config._frameworks.settings import leaves
-from libra.config._sources.examples import EXAMPLES
+from libra._frameworks.files import is_file
+from libra._frameworks.job import MAX_BATCH, MAX_GPUS, MAX_STALENESS, MAX_STEPS, MAX_TOKENS
+from libra._frameworks.options import GPUS, LOG, MODEL, RESPONSE_TOKENS, VERSION, WORKLOAD, number_of
+from libra._frameworks.settings import leaves
+from libra.config._reading.examples import EXAMPLES
+from libra.config._reading.short_keys import is_record
 from libra.config.document import Document, apply_sets, load_document
-from libra.config.job._short_keys import is_record
 from libra.core._parts import option
 from libra.core.errors import UserError
 from sim.advice._readers.logs import Log, NoLog, read_log

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Final
 
-from libra.config._frameworks.job import DYNAMIC, UNPADDED, Deployment
-from libra.config._frameworks.pricing.experiment import Pricing
+from libra._frameworks.job import DYNAMIC, UNPADDED, Deployment
+from libra._frameworks.pricing.experiment import Pricing
 from libra.config.document import Document
 from libra.core.errors import UserError
 from sim.advice._costs.trainers import Trainers

@@ -10,9 +10,9 @@ from dataclasses import replace
 from functools import cache
 from typing import Any, Final
 
-from libra.config._frameworks.job import Deployment, Engines, Framework, Mode, nodes_of
-from libra.config._frameworks.pricing.experiment import Pricing, trajectories_in_flight
-from libra.config._frameworks.settings import Settings
+from libra._frameworks.job import Deployment, Engines, Framework, Mode, nodes_of
+from libra._frameworks.pricing.experiment import Pricing, trajectories_in_flight
+from libra._frameworks.settings import Settings
 from libra.config.document import Document
 from libra.core.errors import UserError
 from libra.cost.hardware import require_tp

@@ -9,12 +9,12 @@ from typing import Any, Final, Protocol
 
 import yaml
 
-from libra.config._frameworks.job import Deployment, Job, Mode, lora_settings, nodes_of
-from libra.config._frameworks.pricing.experiment import Pricing
-from libra.config._frameworks.settings import leaves, to_number
+from libra._frameworks.job import Deployment, Job, Mode, lora_settings, nodes_of
+from libra._frameworks.pricing.experiment import Pricing
+from libra._frameworks.settings import leaves, to_number
+from libra.config._completion.job import complete
+from libra.config._completion.planned_file import planned_experiment
 from libra.config.document import Document, apply_overrides
-from libra.config.job._completing.job import complete
-from libra.config.job.planned_file import planned_experiment
 from libra.config.job.trainer_spec import ready_for_plan
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at, value_at

@@ -23,15 +23,6 @@ def run(args: argparse.Namespace) -> int:
     experiment = resolved.experiment
     if ignored := experiment.global_resource_planner.ignored:
         print(f"note: {ignored}", file=sys.stderr)
-    used = sum(experiment.heterogeneous_rollout.tp_list()) + (
-        0 if experiment.colocate else experiment.train_gpus
-    )
-    if used < experiment.cluster.num_gpus:
-        idle = experiment.cluster.num_gpus - used
-        print(
-            f"note: {idle} of {experiment.cluster.num_gpus} GPUs have nothing to do at the start",
-            file=sys.stderr,
-        )
     directory = args.out or Path("runs") / f"{resolved.experiment.name}-run"
     clock = HostClock()
     with simulated_time() as on_progress:

@@ -8,10 +8,10 @@ from typing import Any
 
 from tqdm import tqdm
 
+from libra.config._findings.concurrency import concurrency_warnings, staleness_window
+from libra.config._findings.margins import error_of
 from libra.config.document import Document, apply_overrides, apply_sets, load_document
 from libra.config.fleet import ResolvedFleet, resolve_fleet
-from libra.config.job._concurrency import concurrency_warnings, staleness_window
-from libra.config.job._margins import error_of
 from libra.core.errors import UserError
 from libra.record.fleet_runs.figures import FleetFigures, fleet_figures
 from libra.record.host import HostClock

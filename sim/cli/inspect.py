@@ -5,7 +5,7 @@ import sys
 from pathlib import Path
 
 from libra.config._shipped import manual_page
-from libra.config.policies._methods import named_methods
+from libra.config._sources.methods import named_methods
 from libra.cost.config import CostConfig
 from libra.cost.hardware import find_gpu, find_model, gpu_names, model_names
 from libra.cost.stamped import stamped_values

@@ -3,10 +3,10 @@
 import argparse
 import sys
 
+from libra.config._completion.job import Job, complete, job_of
 from libra.config._sources.arguments import say
 from libra.config._sources.env import apply_settings
 from libra.config.document import Document, load_document
-from libra.config.job._completing.job import Job, complete, job_of
 from libra.core.errors import UserError
 from libra.system import compiled
 from sim.model.config import SimConfig

@@ -5,9 +5,9 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from libra.config._reading.examples import EXAMPLES, find_experiment
 from libra.config._sources.arguments import put_sweep, say
 from libra.config._sources.backends import ChosenBackend
-from libra.config._sources.examples import EXAMPLES, find_experiment
 from libra.config.document import Document
 from libra.core.errors import UserError
 from libra.record.directory import read_json

@@ -45,7 +45,7 @@ def replay_fleet(directory: Path) -> ReplayResult:
     for pipeline in config.get("fleet", {}).get("pipelines", {}).values():
         if isinstance(pipeline.get("experiment"), dict):
             pipeline["experiment"] = with_recorded_costs(pipeline["experiment"])
-    document = Document(config, {}, directory)
+    document = Document(config, {}, directory, stored=True)
     controller = make_controller(resolve_fleet(document, {"sim": SimConfig}, {"sim": FleetSimConfig}))
     recorded = {seq: list(rows) for seq, rows in groupby(commands, key=lambda row: row["seq"])}
     note = version_note(manifest)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from math import nan
 from typing import Any, Final, Literal, TypeAlias, cast
 
-from libra.config.job._margins import TOO_CLOSE
+from libra.config._findings.margins import TOO_CLOSE
 from libra.record._summary.data_text import Metrics, longer_than, mean_of, percent
 from sim.results._explaining.conditions import played_workload
 from sim.results._explaining.unused import same_outcome

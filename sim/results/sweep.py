@@ -21,8 +21,8 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from libra.config.job._cell_files import cell_name, existing_cell_file
-from libra.config.job._margins import is_timed, margin_percent
+from libra.config._findings.margins import is_timed, margin_percent
+from libra.config._sources.cell_files import cell_name, existing_cell_file
 from libra.core.errors import UserError
 from libra.record._summary.data_text import Metrics, describe_data
 from libra.record._summary.metrics import METRICS

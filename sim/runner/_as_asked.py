@@ -5,6 +5,7 @@ from typing import Final
 
 import numpy as np
 
+from libra.config._reading.origin import DEFAULT
 from libra.config.resolve import Resolved
 from libra.config.schema import DEFAULT_KINDS
 from libra.config.unchecked import origin_at
@@ -98,7 +99,7 @@ class RunCheck:
 
     def _groups(self) -> Iterator[str]:
         experiment = self._resolved.experiment
-        is_asked = experiment.training or origin_at(self._resolved.document, "n_samples") != "default"
+        is_asked = experiment.training or origin_at(self._resolved.document, "n_samples") != DEFAULT
         if is_asked and self._group_sizes - {experiment.n_samples}:
             sizes = size_range(np.array(list(self._group_sizes)))
             yield f"n_samples is {experiment.n_samples}, but the workload was played in its own groups of {sizes}"

@@ -49,7 +49,7 @@ def _beyond_verl(resolved: Resolved) -> Iterator[tuple[str, str]]:
 
 def _filters_groups(resolved: Resolved) -> bool:
     """Whether the job replaces the groups that it filters out, and so never has all of a step's in flight."""
-    from libra.config._frameworks.hosted_experiment import played_job  # loads the reader of verl
+    from libra._frameworks.hosted_experiment import played_job  # loads the reader of verl
 
     played = played_job(resolved)
     return played is not None and played[0].job().filters

@@ -11,9 +11,9 @@ from typing import Protocol
 
 import numpy as np
 
-from libra.config.job._bucket_cost import bucket_warnings
-from libra.config.job._concurrency import concurrency_warnings
-from libra.config.job._margins import error_of
+from libra.config._findings.bucket_cost import bucket_warnings
+from libra.config._findings.concurrency import concurrency_warnings
+from libra.config._findings.margins import error_of
 from libra.config.planning import with_initial_plan
 from libra.config.policies._snapshots import store
 from libra.config.resolve import Resolved

@@ -2,7 +2,7 @@
 
 from functools import partial
 
-from libra.config.job._concurrency import concurrency_warnings, staleness_window
+from libra.config._findings.concurrency import concurrency_warnings, staleness_window
 from libra.config.job._origins import PLANNED
 from libra.config.job.priced_model import model_warnings
 from libra.cost.serving.sources import rollout_costs

@@ -7,9 +7,9 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.config.job._margins import error_of, least_certain, margin_percent
+from libra.config._findings.margins import error_of, least_certain, margin_percent
+from libra.config._findings.statement import PLACEMENT, job_lines
 from libra.config.job._origins import is_chosen
-from libra.config.job._statement import PLACEMENT, job_lines
 from libra.config.unchecked import value_at
 from libra.record._summary.data_text import describe_data
 from sim.results._explaining.cause import cause

@@ -1,6 +1,6 @@
 """What a search says beforehand about the drafts and the FP8 that it will try."""
 
-from libra.config.job._engines.fast_rollouts import draft_warnings, fp8_warnings, rollout_warnings
+from libra.config._findings.fast_rollouts import draft_warnings, fp8_warnings, rollout_warnings
 from libra.config.resolve import Resolved
 from libra.cost.serving._trained_draft import require_head
 from sim.search.setups import SPECULATION, kept_settings

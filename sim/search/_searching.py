@@ -10,10 +10,10 @@ from numbers import Integral
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._completion.planned_file import planned_experiment
 from libra.config._sampling import sample_trace
 from libra.config._sources.arguments import say
 from libra.config.document import Document
-from libra.config.job.planned_file import planned_experiment
 from libra.config.policies._earlier_rules import keep_earlier_rules
 from libra.config.policies._snapshots import move_to_files
 from libra.core._parts import ANOTHER_OUT, option

@@ -4,8 +4,8 @@ from collections.abc import Collection
 from dataclasses import dataclass, fields
 from typing import Any, Final
 
+from libra.config._completion.planned_file import with_own_engines
 from libra.config.document import Document, apply_overrides
-from libra.config.job.planned_file import with_own_engines
 from libra.config.job.trainer_spec import SYNC_MODE, is_real_job, ready_for_plan
 from libra.config.planning import plan_settings
 from libra.config.policies.sections import section_key

@@ -11,9 +11,9 @@ from itertools import product
 from pathlib import Path
 from typing import Any, cast
 
+from libra.config._sources.cell_files import cell_name
 from libra.config.cells import value_name
 from libra.config.document import Document
-from libra.config.job._cell_files import cell_name
 from libra.config.resolve import hash_tree
 from libra.record.directory import read_json
 from sim.sweeps._identity import (

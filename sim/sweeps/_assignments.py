@@ -1,12 +1,15 @@
 """Lets `--set` (in Python: `set=`) win over the points of a sweep, as it does with `executor run --cell`."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import combinations
 from typing import Any
 
 from libra.config._key_tree import dotted, leaves
+from libra.config._reading.origin import Origin, Rank
 from libra.config.document import Document, KeyPath, apply_overrides
-from libra.config.unchecked import origin_at, value_at
+from libra.config.job._aliases import remove, rename_aliases
+from libra.config.policies.sections import SECTIONS, kind_key, section_key
+from libra.config.unchecked import defaults_of, origin_at, value_at
 from libra.core.errors import UserError
 
 Points = Mapping[str, Mapping[str, Mapping[str, Any]]]
@@ -15,7 +18,7 @@ Points = Mapping[str, Mapping[str, Mapping[str, Any]]]
 
 def assignments(base: Document) -> dict[str, Any]:
     """Return the values that the caller assigned, by key. A mapping counts by its single values."""
-    return _given_by(base, ("--set", "set="))
+    return _given_by(base, Rank.ASSIGNMENT)
 
 
 def assign(document: Document, base: Document, values: Mapping[str, Any]) -> list[str]:
@@ -26,20 +29,43 @@ def assign(document: Document, base: Document, values: Mapping[str, Any]) -> lis
     return replaced
 
 
+def limit_to_their_policies(arms: Sequence[Document], assigned: Iterable[str]) -> list[str]:
+    """Take an assigned setting of a policy from the arms whose policy lacks it, in place, and return notes.
+
+    A setting that no arm's policy has stays, so that validation refuses it.
+    """
+    notes: list[str] = []
+    for role in SECTIONS:
+        prefix = f"{section_key(role)}."
+        names = {key.removeprefix(prefix).partition(".")[0] for key in assigned if key.startswith(prefix)}
+        for name in sorted(names - {kind_key(role)}):
+            lacking = [arm for arm in arms if name not in defaults_of(arm, role, prefix + kind_key(role))]
+            if 0 < len(lacking) < len(arms):
+                notes.append(f"note: {prefix}{name} applies only to the arms whose policy has that setting")
+                for arm in lacking:
+                    remove(arm, prefix + name)
+    return notes
+
+
 def assignment_warnings(base: Document, points: Points) -> Iterator[str]:
     """Yield a line for each key that both a point and the caller give.
 
     Raises UserError where an assignment would leave two points of an axis the same.
     """
-    assigned, exported = assignments(base), _given_by(base, ("$",))
+    base = base.copy()
+    rename_aliases(base)
+    assigned, exported = assignments(base), _given_by(base, Rank.VARIABLE)
     for axis, named in points.items() if assigned or exported else ():
         documents = {name: base.copy() for name in named}
         for name, document in documents.items():
-            apply_overrides(document, named[name], f"{axis}={name}")
+            # The highest rank shows what the point would replace, in either spelling.
+            apply_overrides(document, named[name], Origin(f"{axis}={name}", Rank.ARGUMENT))
+            rename_aliases(document)
         for key, value in exported.items():
             if any(value_at(document, key) != value for document in documents.values()):
                 yield f"{origin_at(base, key)}: points of the axis {axis} replace {key}; use --set to override them"
         before = {name: document.copy().tree for name, document in documents.items()}
+        stated = {name: Document(tree) for name, tree in before.items()}
         keys = {name: assign(document, base, assigned) for name, document in documents.items()}
         for first, second in combinations(named, 2) if any(keys.values()) else ():
             if before[first] != before[second] and documents[first].tree == documents[second].tree:
@@ -49,16 +75,19 @@ def assignment_warnings(base: Document, points: Points) -> Iterator[str]:
                     f"out, or remove the axis {axis} from sweep.axes"
                 )
         for key in dict.fromkeys(key for own in keys.values() for key in own):
-            names = ", ".join(name for name, own in keys.items() if key in own)
-            yield f"{origin_at(base, key)}: overrides {key} in these points of the axis {axis}: {names}"
+            # A point that replaces the key's section, and says nothing of the key, loses nothing.
+            names = [
+                name for name, own in keys.items() if key in own and value_at(stated[name], key) is not None
+            ]
+            if names:
+                listed = ", ".join(names)
+                yield f"{origin_at(base, key)}: overrides {key} in these points of the axis {axis}: {listed}"
 
 
-def _given_by(base: Document, origins: tuple[str, ...]) -> dict[str, Any]:
+def _given_by(base: Document, rank: Rank) -> dict[str, Any]:
     values = {dotted(path): value for path, value in leaves(base.tree, _has_plain_keys)}
     return {
-        key: value
-        for key, value in values.items()
-        if key != "seed" and origin_at(base, key).startswith(origins)
+        key: value for key, value in values.items() if key != "seed" and origin_at(base, key).rank is rank
     }
 
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._completion import released
+from libra.config._completion.job import complete
 from libra.config.document import Document
-from libra.config.job._completing import released
-from libra.config.job._completing.job import complete
-from libra.config.job._origins import fill
+from libra.config.job._origins import fill, stored_choice
 from libra.config.resolve import hash_tree
 from libra.system._usercode.reads import digest_of
 from sim.sweeps.config import SWEEP_FILE
@@ -61,5 +61,5 @@ class Begun:
             released.price_trained_model(document)
             return []
         for key, (value, origin) in self.chosen.get(arm, {}).items():
-            fill(document, {key: value}, origin)
+            fill(document, {key: value}, stored_choice(origin))
         return complete(document, frees_trainer=frees_trainer)

@@ -13,10 +13,10 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
+from libra.config._completion.model import name_of
 from libra.config._key_tree import dotted, leaves
+from libra.config._sources.cell_files import cell_name
 from libra.config.document import Document
-from libra.config.job._cell_files import cell_name
-from libra.config.job._completing.model import name_of
 from libra.config.resolve import Resolved, hash_tree, policy_hash
 from libra.core._parts import ANOTHER_OUT, FRESH, option
 from libra.core.errors import Text, UserError

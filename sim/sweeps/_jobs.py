@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from libra.config.job._cell_files import HEADER, JOBS, cell_file
-from libra.config.job.planned_file import dumped, may_replace, standing_alone
+from libra.config._completion.planned_file import dumped, may_replace, standing_alone
+from libra.config._sources.cell_files import HEADER, JOBS, cell_file
 from libra.config.job.trainer_spec import is_real_job
 from libra.config.policies._snapshots import move_to_files
 from libra.core._parts import ANOTHER_OUT

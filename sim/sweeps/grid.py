@@ -12,12 +12,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from libra.config._completion.model import name_of
 from libra.config._sampling import sample_trace
+from libra.config._sources.cell_files import cell_name
 from libra.config.cells import points_of, value_name
 from libra.config.document import Document, apply_overrides
-from libra.config.job._cell_files import cell_name
-from libra.config.job._completing.model import name_of
-from libra.config.job._origins import choices_of
+from libra.config.job._origins import choices_of, point_origin
 from libra.config.resolve import Resolved, policy_hash, resolve
 from libra.config.router_files import TREE_PATH, WARM_START
 from libra.config.unchecked import origin_at, value_at
@@ -30,7 +30,7 @@ from libra.record.manifest import file_sha256
 from libra.system._usercode.reads import digest_of
 from libra.workloads.opening import workload_files
 from sim.model.config import SimConfig
-from sim.sweeps._assignments import assign, assignment_warnings, assignments
+from sim.sweeps._assignments import assign, assignment_warnings, assignments, limit_to_their_policies
 from sim.sweeps._choices import Begun
 from sim.sweeps.config import MAX_CELLS, SweepConfig
 
@@ -98,15 +98,17 @@ def expand(document: Document, begun: Begun | None = None) -> Grid:
     notes: list[str] = []
     chosen: dict[str, Mapping[str, Any]] = {}
     assigned = assignments(base)
+    arms: list[tuple[dict[str, str], Document]] = []
     for combination in itertools.product(*(named.items() for named in points.values())):
         point = {axis: name for axis, (name, _) in zip(points, combination, strict=True)}
         arm = base.copy()
         for axis, (name, overrides) in zip(points, combination, strict=True):
-            apply_overrides(
-                arm, overrides, f"{document.origin(('sweep', 'axes', axis, name))}: {axis}={name}"
-            )
+            apply_overrides(arm, overrides, point_origin(document, axis, name))
         assign(arm, base, assigned)
         _forget_replaced_model(base, arm)
+        arms.append((point, arm))
+    notes += limit_to_their_policies([arm for _, arm in arms], assigned)
+    for point, arm in arms:
         arm_name = cell_name(point, "")
         notes += begun.complete_arm(arm_name, arm)
         if choices := choices_of(arm):

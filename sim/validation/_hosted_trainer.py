@@ -7,10 +7,10 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from libra.config._frameworks.hosted import HostedJob, stored_job
-from libra.config._frameworks.hosted_steps import steps_of
+from libra._frameworks.hosted import HostedJob, stored_job
+from libra._frameworks.hosted_steps import steps_of
+from libra.config._completion.job import job_of
 from libra.config.document import Document, apply_overrides
-from libra.config.job._completing.job import job_of
 from libra.config.resolve import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError

@@ -80,7 +80,9 @@ def _needs_trust(kind: str, run: Run) -> bool:
 
 
 def _recorded_document(run: Run, trust_code: bool) -> Document:
-    document = Document(as_recorded(run.config, run.policies), {}, run.directory, str(run.directory))
+    document = Document(
+        as_recorded(run.config, run.policies), {}, run.directory, str(run.directory), stored=True
+    )
     if not trust_code and (saved := [kind for _, kind in own_kinds(document) if _needs_trust(kind, run)]):
         raise UserError(
             f"{run.directory}: its policy is saved in {saved[0]}; if you trust that file, add --trust-code "

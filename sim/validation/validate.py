@@ -158,7 +158,8 @@ def experiment_of(run: Run) -> Resolved:
     # No faults: what they did to tools is in the record, and what they did to replicas is not played again.
     tree["sim"] = {key: own[key] for key in ("metrics_period_s", "tool_timeout_s") if key in own}
     return resolve(
-        Document(tree, {}, run.directory, str(run.directory / "manifest.json")), {"sim": SimConfig}
+        Document(tree, {}, run.directory, str(run.directory / "manifest.json"), stored=True),
+        {"sim": SimConfig},
     )
 
 

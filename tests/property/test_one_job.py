@@ -1,6 +1,7 @@
 """However an experiment is written and whichever command reads it, it means one job, which the executor accepts
 unless the simulator marks it."""
 
+import ast
 import contextlib
 import io
 import re
@@ -19,6 +20,7 @@ from libra.config._executor.engines import EnginesConfig
 from libra.config._executor.sampling import SamplingConfig
 from libra.config._executor.trainer import GrpoConfig
 from libra.config._runnable.sampling import check_sampling
+from libra.config.job.trainer_spec import ALIASES
 from libra.core._parts import Place
 from libra.core.errors import UserError
 from libra.cost.hardware import find_model, model_names
@@ -67,7 +69,24 @@ SETTINGS = {
     "executor.sampling.max_new_tokens": [256],
     "executor.weight_sync.mode": ["direct", "disk"],
     f"{GRPO}.kl_coef": [0.1, -1.0],
+    "executor.trainer.train_tp_size": [1, 2],
+    "trainer.micro_batch_tokens": [8192],
 }
+VARIABLES = {
+    "total_steps": "TOTAL_STEPS",
+    "train_gpus": "TRAIN_GPUS",
+    "executor.sampling.max_new_tokens": "MAX_NEW_TOKENS",
+    "executor.trainer.train_tp_size": "TRAIN_TP_SIZE",
+}
+ONCE_OF_STORED_RUNS = (
+    "trainer.reference_model",
+    "trainer.expert_tensor_parallel_size",
+    "trainer.attention",
+    "trainer.optimizer.optimizer_offload_fraction",
+    "cost.sync.load_fixed_s",
+    "cost.train.cp_overlap",
+)
+"""A job that named all of these was taken for a stored run."""
 WORKLOADS = {
     "table": [
         {"workload": "rollouts.csv"},
@@ -172,6 +191,23 @@ def refusal_of(call, experiment):
     return without_places(refused.value).removeprefix("every cell failed; the first: ")
 
 
+def other_spellings(fixed, varied, expected):
+    """Return the job with its defaults named, with the other spelling of its aliases, and with variables."""
+    named = {key: ast.literal_eval(expected[key]) for key in ONCE_OF_STORED_RUNS}
+    renamed = {ALIASES.get(key, key): value for key, value in varied.items()}
+    found = {
+        "defaults named": by_call(sim.run, fixed | varied | named),
+        "aliases": by_call(sim.run, fixed | renamed),
+    }
+    file = written(fixed | {key: value for key, value in varied.items() if key not in VARIABLES})
+    with pytest.MonkeyPatch.context() as patch:
+        for key in VARIABLES.keys() & varied.keys():
+            patch.setenv(VARIABLES[key], str(varied[key]))
+        found["run variables"] = by_command(main, "run", file, "--show-config")
+        found["executor variables"] = by_command(executor_main, "run", file, "--show-config")
+    return found
+
+
 @pytest.mark.timeout(1800)
 @settings(max_examples=examples(80), phases=UNSHRUNK)
 @given(st.sampled_from(sorted(WORKLOADS)), PLACEMENTS, some_of(SETTINGS, 4), st.data())
@@ -208,6 +244,8 @@ def test_every_form_and_command_gives_the_same_job_or_the_same_refusal(kind, pla
         found["sweep(axis)"] = by_call(sim.sweep, fixed() | axis)
         found["run(file)"] = by_call(sim.run, written(fixed() | varied))
         expected = found["run file"]
+        if isinstance(expected, dict):
+            found |= other_spellings(fixed(), varied, expected)
         # A check and a search read the lengths before they show the job, and a run and a sweep only afterwards.
         if isinstance(expected, dict) and isinstance(refusal := found["check(dict)"], str):
             event("refused for its lengths")

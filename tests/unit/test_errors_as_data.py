@@ -23,7 +23,7 @@ COMMANDS_ONLY = (
 """No Python call raises the errors of these files."""
 WITH_NOTES = (
     "sim/advice/",
-    "libra/config/_frameworks/words.py",
+    "libra/_frameworks/words.py",
     "executor/cli/",
     "sim/search/_report.py",
     "sim/results/sweep.py",

@@ -41,7 +41,7 @@ def test_the_command_line_loads_no_library_that_its_verb_does_not_use(words):
 @pytest.mark.parametrize(
     ("words", "unused"),
     [
-        ("libra run tiny.yaml", "pandas scipy matplotlib libra.config._frameworks.verl"),
+        ("libra run tiny.yaml", "pandas scipy matplotlib libra._frameworks.verl"),
         ("executor check train/lookup_gpu --plan-only", "pandas scipy aiohttp pyarrow._compute torch"),
     ],
 )

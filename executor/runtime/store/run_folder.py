@@ -152,7 +152,7 @@ def with_new_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:
     One that no longer resolves, for example because a file that it names is gone, is returned as it was stored.
     """
     try:
-        return resolve_for_executor(Document(copy.deepcopy(with_stored_rules(stored)))).tree()
+        return resolve_for_executor(Document(copy.deepcopy(with_stored_rules(stored)), stored=True)).tree()
     except UserError:
         return dict(stored)
 

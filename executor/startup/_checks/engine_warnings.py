@@ -6,8 +6,8 @@ from typing import Final
 from executor.engines.command import Device
 from executor.startup._checks.memory import Verdict
 from executor.startup.plan import RunPlan
+from libra.config._findings.fast_rollouts import unused_draft
 from libra.config._runnable.fp8 import rounding_warnings
-from libra.config.job._engines.fast_rollouts import unused_draft
 from libra.cost.model_config import ModelConfig
 
 _LAYERS: Final = "eagle_aux_hidden_state_layer_ids"

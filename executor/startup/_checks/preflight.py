@@ -55,8 +55,9 @@ from executor.tasks.environments._lifetime import close_environment as _close_en
 from executor.tasks.environments.base import Environment, Prepared, describe_error
 from executor.trainer._models.fast_kernels import SLOW_PATH
 from executor.trainer.processes import NUM_PORTS, rank_environment
+from libra.config._findings.concurrency import concurrency_warnings, staleness_window
+from libra.config._findings.idle import layout_warnings
 from libra.config._runnable.caches import check_shared_memory
-from libra.config.job._concurrency import concurrency_warnings, staleness_window
 from libra.config.job.priced_model import price_mismatch
 from libra.core._parts import ANOTHER_OUT, OUT, Key
 from libra.core.errors import UserError
@@ -152,6 +153,7 @@ def check_settings(plan: RunPlan) -> list[Verdict]:
         *check_correction(plan),
         *check_loss(plan),
         *_check_concurrency(plan),
+        *(Verdict("layout", "warning", line) for line in layout_warnings(plan.resolved)),
         *caches,
         *check_engine_settings(plan),
         *(

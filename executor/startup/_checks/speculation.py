@@ -6,6 +6,7 @@ from typing import Final
 
 from executor.config import resolve_for_executor
 from executor.engines.command import Device, Installed
+from libra.config._reading.origin import Origin
 from libra.config._runnable.speculation import check_speculation as check_speculation
 from libra.config._runnable.speculation import drafts_fully
 from libra.config._runnable.speculation import proposer_of as proposer_of
@@ -19,7 +20,7 @@ from libra.cost.serving._speculation import KEY, schedule_of, step_ratio
 from libra.cost.serving.step_time import ReplicaCost
 
 _LENGTHS: Final = f"{KEY}.num_speculative_tokens_per_batch_size"
-_ONE_LENGTH: Final = "the fastest single length, since vLLM before 0.32 takes no more"
+_ONE_LENGTH: Final = Origin("the fastest single length, since vLLM before 0.32 takes no more")
 
 
 def with_lengths_for(resolved: Resolved, installed: Installed | None, model: Model) -> Resolved:

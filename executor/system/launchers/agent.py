@@ -21,8 +21,8 @@ from executor.system.launchers._network import address_towards, interface_of
 from executor.system.launchers.cgroups import memory_limit_bytes
 from executor.system.launchers.port_pool import PortPool, can_bind, reserve_port
 from executor.system.launchers.watchdog import Watchdog
-from libra.config.job._this_machine import find_gpus
-from libra.config.job._this_machine import visible_gpus as visible_gpus  # released here
+from libra.config._completion.this_machine import find_gpus
+from libra.config._completion.this_machine import visible_gpus as visible_gpus  # released here
 from libra.core.errors import UserError
 
 _CONNECT_S: Final = 10.0

@@ -14,6 +14,8 @@ from libra.core._layouts import layout_name
 from libra.core.errors import UserError
 from libra.cost.hardware import GIB, Model, find_gpu
 
+_CONTEXT_GIB: Final = 0.25
+"""Less than any GPU's CUDA context takes. vLLM's `request_memory` compares the share with what is then free."""
 _ENGINE_QUEUES_MIB: Final = 184
 _WORKER_QUEUE_MIB: Final = 240
 """What the message queues of an engine with several workers map in /dev/shm (vLLM's `shm_broadcast.py`)."""
@@ -25,6 +27,11 @@ def check_caches(
     """Return warnings about GPU engines of these TP sizes and memory shares. Raises UserError."""
     gpu, warnings = find_gpu(experiment.hardware_config), list[str]()
     for tp, share in sorted(set(shares)):
+        if (1 - share) * gpu.memory_gib < _CONTEXT_GIB:
+            raise UserError(
+                f"{share:g}, but vLLM refuses more than is free once CUDA has started; set it to 0.95 or less",
+                key="heterogeneous_rollout.gpu_memory_utilization",
+            )
         most_bytes = engines.kv_cache_memory_bytes or share * gpu.memory_gib * GIB - model.served_bytes(tp)
         likely_bytes = engines.kv_cache_memory_bytes or most_bytes - gpu.engine_workspace_gib * GIB
         if not (problem := _shortage(experiment, model, tp, likely_bytes)):

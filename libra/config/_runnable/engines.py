@@ -1,13 +1,15 @@
 """Checks that vLLM can start a job's replicas, and that engines which others start are asked for nothing more."""
 
+import re
 from collections.abc import Iterable
 
 from libra.config._launchers import abilities_of
 from libra.config._runnable.caches import check_caches
 from libra.config._runnable.fp8 import as_served
-from libra.config._runnable.vllm import Device, Installed
+from libra.config._runnable.vllm import Device, Installed, flag_name
 from libra.config.resolve import Resolved
 from libra.core._layouts import layout_name
+from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
 from libra.cost.colocation import share_beside_trainer
@@ -15,6 +17,16 @@ from libra.cost.hardware import Model, find_gpu, kv_capacity_tokens, shares_kv_h
 from libra.planner.placement import first_fit, train_gpus_at_start
 
 _INSTANCES = "heterogeneous_rollout.instances"
+_SIZE_FLAGS = {
+    "--tensor-parallel-size -tp --data-parallel-size -dp --data-parallel-size-local -dpl": _INSTANCES,
+    "--pipeline-parallel-size -pp --prefill-context-parallel-size -pcp --nnodes -n": _INSTANCES,
+    "--max-model-len": "heterogeneous_rollout.max_model_len",
+    "--gpu-memory-utilization": "heterogeneous_rollout.gpu_memory_utilization",
+    "--max-num-seqs": "heterogeneous_rollout.engine.max_num_seqs",
+    "--max-num-batched-tokens": "heterogeneous_rollout.engine.max_num_batched_tokens",
+    "--block-size": "heterogeneous_rollout.engine.block_size",
+}
+"""vLLM's flags for the sizes of an engine, and the key that gives each."""
 
 
 def check_engine_tp(sizes: Iterable[int], model: Model) -> None:
@@ -80,6 +92,22 @@ def check_launcher(resolved: Resolved) -> None:
             "static, but with colocate Libra must start the engines on the trainer's GPUs itself; set local or slurm",
             key="executor.launcher",
         )
+
+
+def check_extra_sizes(resolved: Resolved) -> None:
+    """Raise UserError if `extra_args` change a size of the engines, which the driver and the costs would not know."""
+    for arg in resolved.executor.engines.extra_args:
+        given = re.split(r"[=.\s]", arg, maxsplit=1)[0]
+        name = flag_name(given)
+        # argparse takes the beginning of a long flag for the whole of it.
+        may_be_cut = name.startswith("--") and len(name) > 2
+        for flags, key in _SIZE_FLAGS.items():
+            if any(flag.startswith(name) if may_be_cut else flag == name for flag in flags.split()):
+                raise UserError(
+                    f"{given} is set by the driver",
+                    key="executor.engines.extra_args",
+                    fix=("leave it out, and use ", Key(key)),
+                )
 
 
 def check_endpoints(resolved: Resolved) -> None:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import TypeAlias
 
 from libra.config._launchers import abilities_of
+from libra.config._reading.origin import DEFAULT
 from libra.config._runnable import (
     data_parallel,
     engines,
@@ -150,6 +151,7 @@ def _of_model_and_engines(resolved: Resolved, model: Model, installed: Installed
     if installed is None:
         yield partial(engines.check_endpoints, resolved)
         return
+    yield partial(engines.check_extra_sizes, resolved)
     yield partial(check_block_size, rollout.engine, installed.device)
     yield partial(engines.check_recurrent_layers, resolved, model, installed)
     if installed.device is Device.CUDA:
@@ -159,7 +161,7 @@ def _of_model_and_engines(resolved: Resolved, model: Model, installed: Installed
 def _check_sync_and_trainer(resolved: Resolved) -> None:
     """A job that is not real has host sync by default, which its document then does not state."""
     document = resolved.document.copy()
-    fill(document, {SYNC_MODE: resolved.experiment.cost.sync.mode}, "default")
+    fill(document, {SYNC_MODE: resolved.experiment.cost.sync.mode}, DEFAULT)
     check_real_values(document)
 
 

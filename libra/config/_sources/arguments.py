@@ -13,11 +13,13 @@ from typing import Any, Final, TypeAlias
 
 import numpy as np
 
+from libra.config._completion.job import complete
+from libra.config._reading import origin
+from libra.config._reading.origin import SET
+from libra.config._reading.short_keys import expand_short_keys
+from libra.config._sources.methods import method_settings
 from libra.config.cells import MAX_CELLS
 from libra.config.document import Document, apply_overrides, load_document, mapping_document
-from libra.config.job._completing.job import complete
-from libra.config.job._short_keys import expand_short_keys
-from libra.config.policies._methods import method_settings
 from libra.config.policies._roles import check_built_in_role, check_role
 from libra.config.policies.sections import kind_key, section_key
 from libra.config.schema import ExperimentConfig
@@ -70,9 +72,9 @@ def given_document(experiment: Experiment, overrides: Mapping[str, Any] | None, 
     if overrides is not None and not isinstance(overrides, Mapping):
         raise UserError(f"set=: give a mapping of key paths to values, not {overrides!r}")
     expand_short_keys(document)  # as for a file, so that an override may name a key below a short one
-    apply_overrides(document, plain(overrides or {}, "set="), "set=")
+    apply_overrides(document, plain(overrides or {}, "set="), SET)
     if seed is not None:
-        document.replace("seed", plain(seed, "seed="), "seed=")
+        document.replace("seed", plain(seed, "seed="), origin.argument("seed="))
     expand_short_keys(document)
     return document
 
@@ -126,7 +128,7 @@ def put_policies(document: Document, roles: Mapping[Role, Policy | None], config
     for role, policy in given.items():
         _check_own_settings(document, policy)
         own, argument = config if role == "routing" or len(given) == 1 else None, f"{_AXES[role][0]}="
-        apply_overrides(document, _overrides(role, policy, own, argument), argument)
+        apply_overrides(document, _overrides(role, policy, own, argument), origin.argument(argument))
 
 
 def _check_own_settings(document: Document, policy: Policy) -> None:

@@ -13,6 +13,8 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias
 
+from libra.config._reading.origin import Rank
+from libra.config._reading.short_keys import expand_short_keys
 from libra.config._shipped import manual_page
 from libra.config._sources.env_table import (
     CPU_SCALE,
@@ -28,12 +30,12 @@ from libra.config._sources.env_table import (
     Refusal,
     Variable,
 )
-from libra.config.document import OUTSIDE_FILES, Document, apply_overrides, apply_sets
+from libra.config._sources.rehearsal import ON_CPU, shrink
+from libra.config.document import Document, apply_overrides, apply_sets
 from libra.config.job._adapter import base_model
-from libra.config.job._short_keys import expand_short_keys
+from libra.config.job._max_count import least_train_gpus
 from libra.config.job.priced_model import default_to_hub_model, price_warnings, require_trained_model
 from libra.config.job.trainer_spec import PRICED, is_real_job
-from libra.config.rehearsal import ON_CPU, shrink
 from libra.config.schema import ClusterConfig
 from libra.config.unchecked import origin_at, router_defaults, value_at
 from libra.config.validate import validate
@@ -209,7 +211,7 @@ def _follow_model(document: Document, path: str, readers: _Readers) -> None:
     )
     on_cpu = value_at(document, "hardware_config") == ON_CPU["hardware_config"]
     origin = origin_at(document, key)
-    if is_overridden or (origin.startswith(OUTSIDE_FILES) and origin != CPU_SCALE.origin):
+    if is_overridden or (origin.rank in (Rank.VARIABLE, Rank.ASSIGNMENT) and origin != CPU_SCALE.origin):
         return
     if on_cpu and not _has_experts(path):  # the CPU's calibration is for a dense model, which has no EP
         return
@@ -243,7 +245,10 @@ def _check_tp_lists(document: Document) -> None:
         if row is INITIAL_TP_LIST:
             degrees = [each["tp"] for each in degrees for _ in range(each["count"])]
         cluster = validate(ClusterConfig, value_at(document, "cluster") or {}, document, ("cluster",))
-        per_node, train_gpus = cluster.gpus_per_node, value_at(document, trainer) or 0
+        per_node = cluster.gpus_per_node
+        train_gpus = (
+            least_train_gpus(document) if row is INITIAL_TP_LIST else value_at(document, trainer) or 0
+        )
         for tp in degrees:
             if per_node % tp:
                 raise UserError(

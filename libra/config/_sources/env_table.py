@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from itertools import groupby
 from typing import Any, Final, get_args
 
+from libra.config._reading.origin import Origin, variable
 from libra.planner.transition import Strategy
 
 
@@ -40,9 +41,9 @@ class Variable:
     workload: str = ""
 
     @property
-    def origin(self) -> str:
+    def origin(self) -> Origin:
         """Of the values that it sets, as `--show-config` and errors name it."""
-        return f"${self.name}"
+        return variable(self.name)
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,6 @@ from typing import Any, Final, cast
 
 from libra.config._models.safetensors import read_header
 from libra.config.document import Document
-from libra.config.job.trainer_spec import is_stored
 from libra.config.unchecked import origin_at, value_at
 from libra.core._parts import Key
 from libra.core.errors import UserError
@@ -134,7 +133,7 @@ def follow_adapter(document: Document) -> None:
     key = "executor.trainer.lora" if value_at(document, "executor.trainer.lora") else "trainer.lora"
     path_key = f"{key}.adapter_path"
     given, origin = value_at(document, path_key), origin_at(document, path_key)
-    if is_stored(document) or not isinstance(given, str | None):
+    if document.stored or not isinstance(given, str | None):
         return
     path = given and (document.folder_of(tuple(path_key.split("."))) / given).resolve()
     if name and isinstance(name, str) and ((own := (folder / name).resolve()) / ADAPTER_CONFIG).is_file():

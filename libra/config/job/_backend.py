@@ -4,7 +4,7 @@ from typing import Any, Final, cast
 
 from libra.config.document import Document, locate_files
 from libra.config.job.priced_model import price_warnings
-from libra.config.job.trainer_spec import IMPLEMENTATION, is_stored
+from libra.config.job.trainer_spec import IMPLEMENTATION
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
 from libra.cost.hardware import find_model
@@ -22,7 +22,7 @@ def with_real_backend(document: Document, *, runs: bool) -> Document:
         return document
     if value_at(document, "trainer.lora") is not None:
         cause = "trainer.lora"
-    elif (runs or not is_stored(document)) and _only_fsdp_trains(document):
+    elif (runs or not document.stored) and _only_fsdp_trains(document):
         cause = "model_arch_config"
     else:
         return document

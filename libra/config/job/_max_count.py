@@ -1,5 +1,7 @@
-"""Turns `max_count` in `heterogeneous_rollout.instances` into as many replicas as fit beside the trainer."""
+"""Turns `max_count` in `heterogeneous_rollout.instances` into as many replicas as fit beside the trainer, and
+`train_gpus: {at_least: N}` into the GPUs that the replicas leave."""
 
+from math import lcm
 from typing import Any, Final, cast
 
 from libra.config.document import Document, Tree
@@ -9,12 +11,15 @@ from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
 
 _INSTANCES: Final = "heterogeneous_rollout.instances"
+_LEAST: Final = "train_gpus.at_least"
+_PINS: Final = ("force_train_gpus", "fixed_train_gpus", "runtime_training_pool_target_gpus")
+"""The planner's keys that name a size of the trainer, which then does not grow by itself."""
 _KEY: Final = "max_count"
 
 
 def has_max_count(document: Document) -> bool:
-    """Return whether any entry leaves its count to the room that there is."""
-    return any(_KEY in entry for entry in _entries(document))
+    """Return whether any entry, or the trainer, leaves its size to the room that there is."""
+    return _is_trainer_open(document) or any(_KEY in entry for entry in _entries(document))
 
 
 def expand_max_counts(document: Document) -> None:
@@ -33,6 +38,35 @@ def expand_max_counts(document: Document) -> None:
         free_gpus -= count * _gpus(entry)
         del entry[_KEY]
         entry["count"] = count
+    if _is_trainer_open(document):
+        _grow_trainer(document, free_gpus)
+
+
+def least_train_gpus(document: Document) -> int:
+    """Return the trainer's given size, or the least one. Validation reports one that is malformed."""
+    return given_size(document, _LEAST) or given_size(document, "train_gpus")
+
+
+def _is_trainer_open(document: Document) -> bool:
+    return isinstance(value_at(document, "train_gpus"), dict)
+
+
+def _grow_trainer(document: Document, free_gpus: int) -> None:
+    """Add to the trainer as many of the free GPUs as its layout can take. Raises UserError."""
+    given, origin = value_at(document, "train_gpus"), origin_at(document, "train_gpus")
+    least = given_size(document, _LEAST)
+    if not least or len(given) > 1:
+        raise UserError(
+            f"must be a whole number, or {{at_least: N}} with N of 1 or more, not {given}",
+            place=origin,
+            key="train_gpus",
+        )
+    tp, pp, cp, dp = (given_size(document, f"trainer.train_{name}_size") for name in ("tp", "pp", "cp", "dp"))
+    unit = lcm(least, max(1, tp) * max(1, pp) * max(1, cp))
+    is_pinned = any(given_size(document, f"global_resource_planner.{key}") for key in _PINS)
+    is_fixed = dp or is_pinned or value_at(document, "colocate") is True or not _entries(document)
+    grown = 0 if is_fixed else (least + free_gpus) // unit * unit
+    document.replace("train_gpus", max(least, grown), origin)
 
 
 def _entries(document: Document) -> list[Tree]:
@@ -47,7 +81,7 @@ def _rollout_gpus(document: Document) -> int:
     num_nodes = given_size(document, "cluster.num_nodes", default.num_nodes)
     gpus_per_node = given_size(document, "cluster.gpus_per_node", default.gpus_per_node)
     is_shared = value_at(document, "colocate") is True
-    return num_nodes * gpus_per_node - (0 if is_shared else given_size(document, "train_gpus"))
+    return num_nodes * gpus_per_node - (0 if is_shared else least_train_gpus(document))
 
 
 def _checked(entry: Tree, document: Document) -> int:

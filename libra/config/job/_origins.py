@@ -1,20 +1,23 @@
 """The origins of the values that Libra chooses for a job, and how such values are set, found and explained."""
 
+import os
 import re
 from collections.abc import Mapping
 from typing import Any, Final
 
-from libra.config._key_tree import dotted
-from libra.config.document import Document
+from libra.config._key_tree import dotted, leaves
+from libra.config._reading.origin import Origin, Rank
+from libra.config.document import Document, KeyPath
 from libra.config.unchecked import origin_at, value_at
 from libra.core._parts import Place
 from libra.core.errors import UserError, changed
 
-CHOSEN: Final = "chosen for the job"
-PLANNED: Final = "planned"
-FROM_TABLE: Final = "chosen from the table"
-FROM_RECORD: Final = "the recorded job"
-RESUMED: Final = "the resumed run"
+CHOSEN: Final = Origin("chosen for the job", Rank.CHOSEN)
+PLANNED: Final = Origin("planned", Rank.CHOSEN)
+FROM_TABLE: Final = Origin("chosen from the table", Rank.CHOSEN)
+FROM_RECORD: Final = Origin("the recorded job", Rank.CHOSEN)
+RESUMED: Final = Origin("the resumed run", Rank.CHOSEN)
+_UNSET: Final = "if an earlier job exported it, unset"
 _HOW: Final = {
     CHOSEN: "for the job",
     PLANNED: "with the planner",
@@ -22,7 +25,6 @@ _HOW: Final = {
     FROM_RECORD: "as in the recorded job",
     RESUMED: "as in the resumed run",
 }
-_DEFAULT: Final = "default"
 
 
 def fill(document: Document, settings: Mapping[str, Any], origin: str = CHOSEN) -> dict[str, Any]:
@@ -41,13 +43,24 @@ def given_size(document: Document, key: str, default: int = 0) -> int:
 
 def is_chosen(document: Document, key: str) -> bool:
     """Return whether the key's value is Libra's choice or a default, and not the user's."""
-    return value_at(document, key) is None or origin_at(document, key) in (*_HOW, _DEFAULT)
+    return value_at(document, key) is None or origin_at(document, key).rank <= Rank.CHOSEN
 
 
-def choices_of(document: Document) -> dict[str, tuple[Any, str]]:
+def choices_of(document: Document) -> dict[str, tuple[Any, Origin]]:
     """Return each value that Libra chose with its origin, by key."""
     keys = (dotted(path) for path, origin in document.origins.items() if origin in _HOW)
     return {key: (value_at(document, key), origin_at(document, key)) for key in keys}
+
+
+def point_origin(document: Document, axis: str, name: str) -> Origin:
+    """Return the origin of the values that a point of the document's sweep sets."""
+    axes = document.origin(("sweep", "axes", axis, name))
+    return axes.derived(f"{axes}: {axis}={name}", Rank.POINT)
+
+
+def stored_choice(label: str) -> Origin:
+    """Return the origin that a sweep has stored under this label."""
+    return Origin(label, Rank.CHOSEN)
 
 
 def with_choices_named(error: UserError, document: Document) -> UserError:
@@ -63,7 +76,44 @@ def with_choices_named(error: UserError, document: Document) -> UserError:
         return error
     ours = [Place(origin) for origin in _HOW]
     placed = changed(error, lambda part: Place(document.source) if part in ours else part)
-    remark = f" (Libra chose {' and '.join(remarks)}; set what differs in your job)"
-    if placed.fix:
-        return UserError(placed.statement, fix=(placed.fix, remark), also=placed.also)
-    return UserError((placed.statement, remark), also=placed.also)
+    return _with_remark(placed, f" (Libra chose {' and '.join(remarks)}; set what differs in your job)")
+
+
+def with_variables_named(error: UserError, document: Document) -> UserError:
+    """Return the error with the variables to unset, if it is about the values of some. A shell keeps old exports."""
+    words = set(re.findall(r"[\w.]+", "".join(map(str, error.statement)))) - {error.key}
+    names = [
+        document.origin(path).label
+        for path in document.origins
+        if document.origin(path).rank is Rank.VARIABLE and not words.isdisjoint((dotted(path), path[-1]))
+    ]
+    if not names or _UNSET in str(error):
+        return error
+    return _with_remark(error, f" ({_UNSET} {' or '.join(dict.fromkeys(names))})")
+
+
+def _with_remark(error: UserError, remark: str) -> UserError:
+    if error.fix:
+        return UserError(error.statement, fix=(error.fix, remark), also=error.also)
+    return UserError((error.statement, remark), also=error.also)
+
+
+def two_files_warnings(document: Document) -> list[str]:
+    """Return a warning for each assigned file name that both the current folder and the experiment's have."""
+    warnings: list[str] = []
+    for path, value in leaves(document.tree, lambda _, value: isinstance(value, dict)):
+        if len(document.origin(path).folders) < 2 or not _may_name_file(path, value):
+            continue
+        folders = document.folders_with_file(path)
+        if len({folder.resolve() for folder in folders}) > 1:
+            warnings.append(
+                f"warning: {document.origin(path)}: {dotted(path)}: {value} is both in the current folder, from "
+                f"which it is read, and in {folders[1]}; give an absolute path"
+            )
+    return warnings
+
+
+def _may_name_file(path: KeyPath, value: Any) -> bool:
+    if isinstance(value, str) and os.path.isabs(value):
+        return False
+    return str(path[-1]).endswith(("path", "calibrations")) or (isinstance(value, str) and "." in value)

@@ -3,6 +3,7 @@
 from dataclasses import asdict
 from typing import Any, Final, cast
 
+from libra.config._reading.origin import DEFAULT
 from libra.config.document import Document, Tree
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
@@ -48,10 +49,10 @@ def with_recorded_costs(config: Tree) -> Tree:
     document = Document(config).copy()
     if value_at(document, "cost.rollout") is not None and _is_open(config, "cost.rollout.estimates"):
         for key, value in _UNFITTED.items():
-            document.replace(key, value, "default")
+            document.replace(key, value, DEFAULT)
     for section, name in _ADDED:
         if value_at(document, section) is not None and _is_open(config, f"{section}.{name}"):
-            document.replace(f"{section}.{name}", False, "default")
+            document.replace(f"{section}.{name}", False, DEFAULT)
     hardware = value_at(document, "hardware_config")
     if isinstance(hardware, dict) and _is_open(config, "cost.rollout.bounded"):
         document.tree["hardware_config"] = _matched_exactly(cast(Tree, hardware))
@@ -67,9 +68,9 @@ def _keep_recorded_workload(document: Document, key: str) -> None:
         return
     stored = cast(Tree, workload)
     if stored.get("kind") in ("turns", "run") and "regroup" not in stored:
-        document.replace(f"{key}.regroup", False, "default")
+        document.replace(f"{key}.regroup", False, DEFAULT)
     if stored.get("drift") and "over_groups" not in stored["drift"]:
-        document.replace(f"{key}.drift.over_groups", stored["num_prompts"] * stored["num_epochs"], "default")
+        document.replace(f"{key}.drift.over_groups", stored["num_prompts"] * stored["num_epochs"], DEFAULT)
 
 
 def _matched_exactly(hardware: Tree) -> Tree:

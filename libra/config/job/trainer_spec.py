@@ -6,21 +6,22 @@ and what its loss implies. This happens before validation, which then reports ma
 """
 
 from contextlib import suppress
-from dataclasses import asdict
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from libra.config._executor.block import ExecutorConfig
 from libra.config._launchers import abilities_of
-from libra.config.document import OUTSIDE_FILES, Document, Tree
+from libra.config._reading.origin import DEFAULT
+from libra.config.document import Document, Tree
 from libra.config.job._algorithm import checked_estimator, implied_defaults
+from libra.config.job._aliases import ALIASES as ALIASES  # released under this module
+from libra.config.job._aliases import FIRST_DEFAULTS, merge_alias, remove, rename_aliases, set_default, shown
+from libra.config.job._aliases import MIRRORED as MIRRORED
+from libra.config.job._aliases import SYNC_MODE as SYNC_MODE
 from libra.config.job._executor_block import executor_settings
 from libra.config.schema import HeterogeneousRolloutConfig
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
-from libra.cost.training._keys import TrainerKeys
-from libra.cost.training.layout_search import TrainerOptimizerConfig
 
-SYNC_MODE: Final = "cost.sync.mode"
 IMPLEMENTATION: Final = "trainer.implementation"
 _OWN: Final = "executor.trainer"
 _OFFLOAD: Final = "trainer.optimizer.optimizer_cpu_offload"
@@ -29,37 +30,6 @@ _TOKENS: Final = "trainer.micro_batch_tokens"
 _REFERENCE: Final = "trainer.reference_model"
 _EXTRA_PASS: Final = "cost.train.recompute_logprobs"
 _SKIPS: Final = "cost.train.skip_equal_rewards"
-_WEIGHT_SYNC: Final = "executor.weight_sync.mode"
-
-_OPEN_AT_ZERO: Final = (
-    "train_tp_size",
-    "train_pp_size",
-    "train_dp_size",
-    "train_ep_size",
-    "micro_batch_tokens",
-)
-_FIRST_OPTIMIZER: Final = TrainerOptimizerConfig(
-    use_distributed_optimizer=False, optimizer_offload_fraction=0.0
-)
-_FIRST_DEFAULTS: Final[dict[str, Any]] = {
-    **asdict(TrainerKeys(train_tp_size=1, train_pp_size=1, train_ep_size=1, sequence_parallel=False)),
-    "train_etp_size": 1,
-    **{f"optimizer.{name}": value for name, value in asdict(_FIRST_OPTIMIZER).items()},
-}
-"""The aliases under `executor.trainer`, with the values that early versions stored where a file gave none."""
-
-ALIASES: Final = {
-    f"{_OWN}.{name}": f"trainer.{name.replace('train_etp_size', 'expert_tensor_parallel_size')}"
-    for name in _FIRST_DEFAULTS
-}
-"""Keys that are moved to their shared spelling. A stored configuration has only that one."""
-
-MIRRORED: Final = {
-    f"{_OWN}.dtype": "trainer.dtype",
-    f"{_OWN}.grpo.mini_batches": "trainer.mini_batches",
-    _WEIGHT_SYNC: SYNC_MODE,
-}
-"""Keys that hold the same value under both spellings."""
 
 PRICED: Final = (*ALIASES, *MIRRORED, f"{_OWN}.micro_batch_size", "executor.weight_sync.required")
 """The keys under `executor` whose environment variables the simulator reads too, in a real job."""
@@ -85,9 +55,9 @@ def unified(document: Document, *, runs: bool) -> Document:
         _keep_what_ran(document)
     is_real = runs or is_real_job(document)
     for alias, key in (ALIASES | MIRRORED).items():
-        _merge(document, alias, key)
+        merge_alias(document, alias, key)
     if _is_positive(value_at(document, _FRACTION)):
-        _default(document, _OFFLOAD, True, origin_at(document, _FRACTION))
+        set_default(document, _OFFLOAD, True, origin_at(document, _FRACTION))
     executor = ExecutorConfig()
     with suppress(UserError):  # Validation reports it, together with the experiment's other mistakes.
         executor = executor_settings(document)
@@ -98,56 +68,23 @@ def unified(document: Document, *, runs: bool) -> Document:
         _follow_micro_batch_size(document, executor.trainer.micro_batch_size)
         for alias, key in MIRRORED.items():
             if value_at(document, key) not in (None, "host"):
-                _default(document, alias, value_at(document, key), origin_at(document, key))
+                set_default(document, alias, value_at(document, key), origin_at(document, key))
     return document
 
 
 def ready_for_plan(document: Document) -> Document:
     """A copy without defaults or second spellings, in which nothing contradicts the `trainer` settings of a plan."""
     document = document.copy()
-    for alias, key in (ALIASES | MIRRORED).items():
-        if alias in ALIASES or value_at(document, key) is not None:
-            _merge(document, alias, key)
-    _remove(document, f"{_OWN}.micro_batch_size")
+    rename_aliases(document)
+    remove(document, f"{_OWN}.micro_batch_size")
     return document
 
 
 def without_aliases(tree: Tree) -> Tree:
     """Remove the aliases from a resolved tree, in place."""
     for alias in ALIASES:
-        _remove(Document(tree), alias)
+        remove(Document(tree), alias)
     return tree
-
-
-def _merge(document: Document, alias: str, key: str) -> None:
-    value, origin = value_at(document, alias), origin_at(document, alias)
-    shared = value_at(document, key)
-    if key.removeprefix("trainer.") in _OPEN_AT_ZERO:
-        value, shared = (None if each == 0 else each for each in (value, shared))
-    _remove(document, alias)
-    if value is None:
-        return
-    other = origin_at(document, key)
-    # A hint names one spelling of the sync mode, and must work on a file that has the other.
-    is_set, is_other_set = (
-        key == SYNC_MODE and each.startswith(("--set", "set=")) for each in (origin, other)
-    )
-    if shared is None or _overrides(origin, other) or (is_set and not is_other_set):
-        _remove(document, key)
-        _default(document, key, value, origin)
-    elif shared != value and not _overrides(other, origin) and (is_set or not is_other_set):
-        raise UserError(
-            f"{_shown(value)}, but {key} is {_shown(shared)}; give it once (see {other})",
-            place=origin,
-            key=alias,
-        )
-
-
-def _overrides(origin: str, other: str) -> bool:
-    """A variable stands for both spellings: it overrides a file, and `--set` overrides it."""
-    if origin.startswith("$"):
-        return not other.startswith(OUTSIDE_FILES)
-    return origin.startswith("--set") and other.startswith("$")
 
 
 def check_real_values(document: Document) -> None:
@@ -162,8 +99,8 @@ def check_real_values(document: Document) -> None:
 def _apply_real_defaults(document: Document, executor: ExecutorConfig, runs: bool) -> None:
     starts_engines = abilities_of(executor.launcher).starts_engines
     in_memory = value_at(document, "colocate") is True and starts_engines
-    _default(document, SYNC_MODE, "direct" if in_memory else "disk", "colocate" if in_memory else "default")
-    _default(document, IMPLEMENTATION, "libra", "default")
+    set_default(document, SYNC_MODE, "direct" if in_memory else "disk", "colocate" if in_memory else DEFAULT)
+    set_default(document, IMPLEMENTATION, "libra", DEFAULT)
     if runs:
         check_real_values(document)
     # Playback and length penalties set apart the rewards that a workload gives as equal.
@@ -171,12 +108,12 @@ def _apply_real_defaults(document: Document, executor: ExecutorConfig, runs: boo
     # Under TRL's convention the KL term covers the groups of equal rewards too.
     is_apart |= executor.trainer.grpo.convention == "trl" and executor.trainer.grpo.kl_coef > 0
     # A stored configuration has its answer, and the user's file may be gone.
-    skips = is_stored(document) or checked_estimator(document).skips_equal_rewards
-    _default(document, _SKIPS, skips and not is_apart, "default")
+    skips = document.stored or checked_estimator(document).skips_equal_rewards
+    set_default(document, _SKIPS, skips and not is_apart, DEFAULT)
     for key, value in implied_defaults(document).items():
-        _default(document, key, value, "default")
+        set_default(document, key, value, DEFAULT)
     if "executor" not in document.tree and not runs:
-        _default(document, _EXTRA_PASS, _has_mini_batches(document), "default")
+        set_default(document, _EXTRA_PASS, _has_mini_batches(document), DEFAULT)
 
 
 def _follow_loss(document: Document, executor: ExecutorConfig) -> None:
@@ -187,11 +124,11 @@ def _follow_loss(document: Document, executor: ExecutorConfig) -> None:
         (_EXTRA_PASS, grpo.recompute_logprobs and _has_mini_batches(document), "trainer.mini_batches"),
     ):
         is_given = value_at(document, cause) is not None
-        _default(document, key, value, origin_at(document, cause) if is_given else "default")
+        set_default(document, key, value, origin_at(document, cause) if is_given else DEFAULT)
         if value_at(document, key) is (not value):
             raise UserError(
-                f"{_shown(not value)}, but in a real job it follows from {cause}, which makes it "
-                f"{_shown(value)}; leave it out",
+                f"{shown(not value)}, but in a real job it follows from {cause}, which makes it "
+                f"{shown(value)}; leave it out",
                 place=origin_at(document, key),
                 key=key,
             )
@@ -208,11 +145,11 @@ def _follow_micro_batch_size(document: Document, size: int) -> None:
     searched = value_at(document, "global_resource_planner.micro_batch_tokens")
     if tokens and (tokens == size * longest or (isinstance(searched, list) and tokens in searched)):
         return
-    if not tokens or _overrides(origin, origin_at(document, _TOKENS)):
-        _remove(document, _TOKENS)
-        _default(document, _TOKENS, size * longest, origin)
-    elif _overrides(origin_at(document, _TOKENS), origin):
-        _remove(document, key)
+    if not tokens or origin.rank > origin_at(document, _TOKENS).rank:
+        remove(document, _TOKENS)
+        set_default(document, _TOKENS, size * longest, origin)
+    elif origin_at(document, _TOKENS).rank > origin.rank:
+        remove(document, key)
     else:
         raise UserError(
             f"{size} trajectories of {longest} tokens make {size * longest}, but {_TOKENS} is {tokens} "
@@ -223,7 +160,7 @@ def _follow_micro_batch_size(document: Document, size: int) -> None:
 
 
 def is_stored(document: Document) -> bool:
-    """Whether this is a configuration that a run stored, which has every key."""
+    """Guess whether a run stored this configuration. Libra itself reads `Document.stored`."""
     stored = (
         _REFERENCE,
         "trainer.expert_tensor_parallel_size",
@@ -235,15 +172,15 @@ def is_stored(document: Document) -> bool:
 
 def _predates_merging(document: Document) -> bool:
     """Whether an early version stored this configuration, with the spellings unmerged."""
-    return is_stored(document) and value_at(document, IMPLEMENTATION) is None
+    return document.stored and value_at(document, IMPLEMENTATION) is None
 
 
 def _keep_what_ran(document: Document) -> None:
     """Drop the stored defaults, and the values that only the simulator read."""
-    for (alias, key), default in zip(ALIASES.items(), _FIRST_DEFAULTS.values(), strict=True):
-        _remove(document, alias if value_at(document, alias) in (None, default) else key)
+    for (alias, key), default in zip(ALIASES.items(), FIRST_DEFAULTS.values(), strict=True):
+        remove(document, alias if value_at(document, alias) in (None, default) else key)
     for key in (SYNC_MODE, _EXTRA_PASS, _REFERENCE, _TOKENS):
-        _remove(document, key)
+        remove(document, key)
 
 
 def _has_mini_batches(document: Document) -> bool:
@@ -252,25 +189,3 @@ def _has_mini_batches(document: Document) -> bool:
 
 def _is_positive(value: Any) -> bool:
     return type(value) in (int, float) and value > 0
-
-
-def _shown(value: Any) -> str:
-    return str(value).lower() if isinstance(value, bool) else str(value)
-
-
-def _default(document: Document, key: str, value: Any, origin: str) -> None:
-    """Set a key that has no value, unless a section above it is malformed."""
-    node: Any = document.tree
-    for name in key.split("."):
-        if not isinstance(node, dict):
-            return
-        if name not in node:
-            document.replace(key, value, origin)
-            return
-        node = cast(Tree, node)[name]
-
-
-def _remove(document: Document, key: str) -> None:
-    section, _, name = key.rpartition(".")
-    if isinstance(holder := value_at(document, section), dict):
-        cast(Tree, holder).pop(name, None)

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, Final
 
+from libra.config._reading.origin import Origin
 from libra.config.document import Document
 from libra.config.unchecked import value_at
 
@@ -17,7 +18,7 @@ _EARLIER: Final[dict[str, Any]] = {
     "cmlfq_level_tokens": [1_000, 4_000],
     "cmlfq_spill_ratio": 1.25,
 }
-EARLIER_DEFAULT: Final = "an earlier default"
+EARLIER_DEFAULT: Final = Origin("an earlier default")
 """The origin of the values that such a run keeps."""
 KEPT_RULES: Final = (
     "it began under the earlier defaults of cmlfq, and keeps them; "

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from statistics import median
 from typing import Any, Final
 
-from libra.config._frameworks.options import GPU, GPUS
+from libra._frameworks.options import GPU, GPUS
 from libra.config.document import Document
 from libra.core.errors import UserError
 from sim.advice._readers.logs import Log

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._frameworks.files import is_file
-from libra.config._frameworks.job import Job, Scorer
-from libra.config._frameworks.options import MODEL, setting
+from libra._frameworks.files import is_file
+from libra._frameworks.job import Job, Scorer
+from libra._frameworks.options import MODEL, setting
 from libra.config._models.hub_config import locate_model
 from libra.core.errors import UserError
 from libra.cost.hardware import Model, catalogue, catalogue_name_of_hub_id, find_model, model_names

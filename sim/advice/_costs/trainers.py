@@ -11,10 +11,10 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.config._frameworks import job as jobs
-from libra.config._frameworks.job import Deployment, Framework, Job, Trainer
-from libra.config._frameworks.pricing.experiment import Pricing
-from libra.config._frameworks.settings import Settings
+from libra._frameworks import job as jobs
+from libra._frameworks.job import Deployment, Framework, Job, Trainer
+from libra._frameworks.pricing.experiment import Pricing
+from libra._frameworks.settings import Settings
 from libra.core.errors import UserError
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.memory import TRAIN_WORKSPACE_GIB

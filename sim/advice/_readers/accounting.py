@@ -5,10 +5,10 @@ import re
 from collections.abc import Sequence
 from typing import Final
 
-from libra.config._frameworks.dialect import SAMPLES
-from libra.config._frameworks.job import Framework, Job
-from libra.config._frameworks.options import setting
-from libra.config._frameworks.settings import ENTRY, Settings, split_outside
+from libra._frameworks.dialect import SAMPLES
+from libra._frameworks.job import Framework, Job
+from libra._frameworks.options import setting
+from libra._frameworks.settings import ENTRY, Settings, split_outside
 from libra.core.errors import UserError
 
 _PARALLELISM: Final = re.compile(r"(?<=[-_.])e?[tpdec]p(?=[-_])")

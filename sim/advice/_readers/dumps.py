@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._frameworks.job import Framework
-from libra.config._frameworks.settings import Entry, flat_entries
+from libra._frameworks.job import Framework
+from libra._frameworks.settings import Entry, flat_entries
 from sim.advice._readers.frameworks import framework_of_command, framework_of_keys
 
 _START: Final = re.compile(

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Final
 
-from libra.config._frameworks.dialect import SAMPLES
-from libra.config._frameworks.job import UNLIMITED_TURNS, Framework, Job
-from libra.config._frameworks.options import setting
-from libra.config._frameworks.settings import ENTRY, Settings
+from libra._frameworks.dialect import SAMPLES
+from libra._frameworks.job import UNLIMITED_TURNS, Framework, Job
+from libra._frameworks.options import setting
+from libra._frameworks.settings import ENTRY, Settings
 from sim.advice._readers.accounting import OTHER_PURPOSE, is_foreign, suspects
 from sim.advice._readers.trainers import Loop, loop_of, parse_python
 

@@ -6,10 +6,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from libra.config._frameworks import verl
-from libra.config._frameworks.files import config_file, program_file, read_text
-from libra.config._frameworks.job import Framework
-from libra.config._frameworks.settings import read_yaml
+from libra._frameworks import verl
+from libra._frameworks.files import config_file, program_file, read_text
+from libra._frameworks.job import Framework
+from libra._frameworks.settings import read_yaml
 from libra.core.errors import UserError
 from sim.advice._readers.dialects import easyr1, nemo_rl, slime, trl
 

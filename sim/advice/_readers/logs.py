@@ -15,15 +15,15 @@ from pathlib import Path
 from statistics import median
 from typing import TYPE_CHECKING, Any, Final, TextIO
 
-from libra.config._frameworks.files import encoding_of, require_file
-from libra.config._frameworks.settings import holding, leaves, to_number
+from libra._frameworks.files import encoding_of, require_file
+from libra._frameworks.settings import holding, leaves, to_number
 from libra.core.errors import UserError
 from libra.system.tables.streams import BadRecord
 from sim.advice._readers.dumps import Dump, DumpFinder
 from sim.advice._readers.frameworks import FRAMEWORKS, TITLES
 
 if TYPE_CHECKING:
-    from libra.config._frameworks.hosted import HostedJob
+    from libra._frameworks.hosted import HostedJob
 
 _METRICS: Final = [each.DIALECT.metrics for each in FRAMEWORKS]
 _FIGURES: Final = {

@@ -6,9 +6,9 @@ from itertools import pairwise
 from statistics import mean
 from typing import Final
 
-from libra.config._frameworks.files import read_text
-from libra.config._frameworks.job import Job
-from libra.config._frameworks.settings import Settings
+from libra._frameworks.files import read_text
+from libra._frameworks.job import Job
+from libra._frameworks.settings import Settings
 from libra.core.errors import UserError
 from sim.advice._readers.logs import Log
 from sim.advice._readers.source import Source, priced_job

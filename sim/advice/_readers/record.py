@@ -4,10 +4,10 @@ from pathlib import Path
 
 import numpy as np
 
-from libra.config._frameworks import verl
-from libra.config._frameworks.hosted import HostedJob, stored_job
-from libra.config._frameworks.hosted_steps import steps_of
-from libra.config._frameworks.settings import flat_entries
+from libra._frameworks import verl
+from libra._frameworks.hosted import HostedJob, stored_job
+from libra._frameworks.hosted_steps import steps_of
+from libra._frameworks.settings import flat_entries
 from libra.core.errors import UserError
 from libra.planner.history import sizes_of
 from libra.record.results._attempts import attempts_of

@@ -13,9 +13,9 @@ from typing import Final
 
 import yaml
 
-from libra.config._frameworks.algorithm import Algorithm
-from libra.config._frameworks.dialect import Dialect
-from libra.config._frameworks.files import (
+from libra._frameworks.algorithm import Algorithm
+from libra._frameworks.dialect import Dialect
+from libra._frameworks.files import (
     config_file,
     default_config_file,
     hydra_call,
@@ -24,8 +24,8 @@ from libra.config._frameworks.files import (
     program_file,
     read_text,
 )
-from libra.config._frameworks.job import Framework, Job
-from libra.config._frameworks.settings import (
+from libra._frameworks.job import Framework, Job
+from libra._frameworks.settings import (
     ENTRY,
     Changes,
     Entry,
@@ -35,7 +35,7 @@ from libra.config._frameworks.settings import (
     members,
     read_yaml,
 )
-from libra.config._frameworks.words import Span, Word, edited
+from libra._frameworks.words import Span, Word, edited
 from libra.config.document import Document
 from libra.core._parts import Option
 from libra.core.errors import UserError

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from libra.config._frameworks.files import is_file, read_text, roots_of
-from libra.config._frameworks.settings import Settings
+from libra._frameworks.files import is_file, read_text, roots_of
+from libra._frameworks.settings import Settings
 from libra.core.errors import UserError
 
 _OTHER_WORK: Final = r"(^|_)(val|eval|test|save|load|dump)"

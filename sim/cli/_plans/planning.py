@@ -10,17 +10,17 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.config._choosing_dp import with_best_layouts
+from libra.config._completion.candidates import cluster_of
+from libra.config._completion.job import Job, job_of
+from libra.config._completion.planned_file import may_replace, planned_experiment
+from libra.config._completion.real_job import INSTANCES
+from libra.config._findings.bucket_cost import bucket_cost
+from libra.config._findings.concurrency import queue_warnings, staleness_window
+from libra.config._findings.margins import error_of
 from libra.config._sources.arguments import say
 from libra.config._workload_facts import with_mean_skipping
 from libra.config.document import Document, apply_overrides
-from libra.config.job._bucket_cost import bucket_cost
-from libra.config.job._completing.candidates import cluster_of
-from libra.config.job._completing.job import Job, job_of
-from libra.config.job._completing.real_job import INSTANCES
-from libra.config.job._concurrency import queue_warnings, staleness_window
-from libra.config.job._margins import error_of
 from libra.config.job._origins import PLANNED
-from libra.config.job.planned_file import may_replace, planned_experiment
 from libra.config.job.trainer_spec import ready_for_plan
 from libra.config.planning import configured_plan, problem_of
 from libra.config.resolve import Resolved, resolve, to_plain
@@ -290,7 +290,7 @@ def _check_outputs(args: argparse.Namespace, document: Document) -> None:
     for path in (args.json, args.write):
         if path is not None:
             check_writable(path)
-    inputs = {args.experiment, *(origin.rpartition(":")[0] for origin in document.origins.values())}
+    inputs = {args.experiment, *filter(None, (document.origin(path).file for path in document.origins))}
     if args.write is not None and args.write.resolve() in {Path(each).resolve() for each in inputs}:
         raise UserError(f"--write {args.write}: the experiment is read from this file; name a new one")
     if args.write is not None and args.json is not None and args.write.resolve() == args.json.resolve():

@@ -8,8 +8,8 @@ from operator import attrgetter
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from libra.config.job._margins import describe_error, least_certain
-from libra.config.job._statement import PLACEMENT, job_lines, placement_of
+from libra.config._findings.margins import describe_error, least_certain
+from libra.config._findings.statement import PLACEMENT, job_lines, placement_of
 from libra.cost.hardware import find_gpu
 
 if TYPE_CHECKING:  # it loads pandas, which a refusal need not wait for

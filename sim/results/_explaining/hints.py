@@ -95,7 +95,8 @@ def _simulated(run: Run, settings: Mapping[str, Any]) -> tuple[Mapping[str, floa
     """
     from sim.runner._fitted_sizes import OUTSIDE
 
-    document = Document(run.config, directory=Path(run.host.get("workload_folder") or run.directory)).copy()
+    folder = Path(run.host.get("workload_folder") or run.directory)
+    document = Document(run.config, directory=folder, stored=True).copy()
     shared = {SYNC_MODE if key == REAL_SYNC_MODE else key: value for key, value in settings.items()}
     apply_overrides(document, shared, "the hint")
     resolved = resolve(document, {"sim": SimConfig})

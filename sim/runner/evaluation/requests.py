@@ -84,6 +84,8 @@ class _Request:
     history: _History
     plans: tuple[_Plan, ...]
     num_steps: int = NUM_STEPS
+    stored: bool = False
+    """A run has resolved the experiment, so nothing is filled in."""
 
     def __post_init__(self) -> None:
         if not 1 <= self.num_steps <= _MOST_STEPS:
@@ -105,7 +107,8 @@ def answer_to(text: str, source: str, folder: Path) -> str:
             f"{source}: not JSON ({error}); sim/runner/evaluation/requests.py has the form of a request"
         ) from None
     request = validate(_Request, tree, Document(source=source))
-    resolved = resolve(Document(request.experiment, {}, folder, f"{source}: experiment"), {"sim": SimConfig})
+    document = Document(request.experiment, {}, folder, f"{source}: experiment", stored=request.stored)
+    resolved = resolve(document, {"sim": SimConfig})
     if not resolved.experiment.training:
         raise UserError(
             f"{source}: experiment.train_gpus: 0 trains nothing, so there are no steps to simulate"

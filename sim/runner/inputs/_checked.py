@@ -3,11 +3,12 @@
 from dataclasses import dataclass
 from typing import Any
 
+from libra.config._completion.recorded_sizes import contradictions
+from libra.config._findings.fast_rollouts import unused_draft
+from libra.config._findings.idle import layout_warnings
+from libra.config._findings.statement import job_lines, marks_of
+from libra.config._findings.unpriced import unpriced_warnings
 from libra.config._runnable.marks import faults, refusal_warnings, simulated_only
-from libra.config.job._engines.fast_rollouts import unused_draft
-from libra.config.job._recorded_sizes import contradictions
-from libra.config.job._statement import job_lines, marks_of
-from libra.config.job._unpriced import unpriced_warnings
 from libra.config.job.priced_model import model_warnings
 from libra.config.resolve import Resolved
 from libra.cost.model_config import context_warnings
@@ -43,4 +44,5 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
     warnings += refusal_warnings(broken)
     warnings += unpriced_warnings(resolved.document)
     warnings += sync_warnings(resolved)
+    warnings += layout_warnings(resolved)
     return Findings(marks_of(resolved, simulated_only(resolved, broken)), warnings)

@@ -4,8 +4,9 @@ from collections.abc import Callable
 
 import numpy as np
 
+from libra.config._findings.concurrency import staleness_window
+from libra.config._reading.origin import DEFAULT
 from libra.config._workload import workload_of
-from libra.config.job._concurrency import staleness_window
 from libra.config.job.trainer_spec import SYNC_MODE
 from libra.config.planning import preset_for_episodes
 from libra.config.resolve import Resolved
@@ -47,7 +48,7 @@ class Demand:
 def sync_warnings(resolved: Resolved) -> list[str]:
     """Say that a real job on GPUs syncs through the disk because it names no mode."""
     experiment = resolved.experiment
-    is_default = experiment.cost.sync.mode == "disk" and origin_at(resolved.document, SYNC_MODE) == "default"
+    is_default = experiment.cost.sync.mode == "disk" and origin_at(resolved.document, SYNC_MODE) == DEFAULT
     if not (is_default and experiment.training and experiment.hardware_config != "CPU"):
         return []
     publish_s = experiment.sync_cost().publish_s(experiment.train_gpus)

@@ -8,7 +8,7 @@ def hosted_notes(resolved: Resolved) -> list[str]:
     """Return what is assumed of the recorded job."""
     if not isinstance(resolved.experiment.workload, RunWorkload):
         return []
-    from libra.config._frameworks import hosted_experiment
+    from libra._frameworks import hosted_experiment
 
     return hosted_experiment.hosted_notes(resolved)
 
@@ -17,6 +17,6 @@ def hosted_warnings(resolved: Resolved) -> list[str]:
     """Return where the simulated job differs from the recorded one."""
     if not isinstance(resolved.experiment.workload, RunWorkload):
         return []
-    from libra.config._frameworks import hosted_experiment
+    from libra._frameworks import hosted_experiment
 
     return hosted_experiment.hosted_warnings(resolved)

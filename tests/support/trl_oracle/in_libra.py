@@ -22,8 +22,8 @@ from executor.trainer._fsdp.loading import local
 from executor.trainer._plans import plan_of
 from executor.trainer.batch import Softmax, TrainBatch
 from executor.trainer.spec import TrainerSpec
+from libra.config._completion.released import complete_job
 from libra.config.document import load_document
-from libra.config.job._completing.released import complete_job
 
 ROOT, BACKEND = Path(sys.argv[1]), sys.argv[2]
 JOB = json.loads((ROOT / "job.json").read_text())

@@ -13,7 +13,7 @@ import yaml
 
 import sim
 from executor.cli.main import main as executor_main
-from libra.config.job._completing import placement
+from libra.config._completion import placement
 from libra.core.errors import ResultWarning, UserError
 from sim.cli.main import main
 

@@ -8,7 +8,7 @@ import pytest
 
 import sim
 from benchmarks.verl_prediction import later_steps_s
-from libra.config._frameworks.hosted import stored_job
+from libra._frameworks.hosted import stored_job
 from libra.core.errors import UserError
 from libra.record.reader import Run
 from sim.cli.main import main

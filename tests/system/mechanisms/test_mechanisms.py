@@ -7,8 +7,8 @@ import sim
 from benchmarks.studies.mechanisms import setups
 from benchmarks.studies.mechanisms.measuring import Study
 from benchmarks.studies.mechanisms.picture import draw, ratios
+from libra.config._completion.job import job_of
 from libra.config.document import load_document
-from libra.config.job._completing.job import job_of
 from libra.config.planning import configured_plan, with_initial_plan
 from sim.cli.main import main
 from sim.model.config import SimConfig

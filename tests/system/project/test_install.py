@@ -12,7 +12,7 @@ import pytest
 import libra
 from executor.cli.main import main as executor_main
 from libra.config import _shipped
-from libra.config._sources import examples
+from libra.config._reading import examples
 from libra.config.document import load_document
 from libra.config.fleet import load_fleet
 from libra.record.host import code_hash

@@ -14,7 +14,7 @@ from matplotlib.figure import Figure
 
 import sim
 from libra.api import Placement
-from libra.config.policies._methods import named_methods
+from libra.config._sources.methods import named_methods
 from libra.core.errors import UserError
 from libra.fleet.gpus import gpu_set
 from libra.record.fleet_runs.timeline import Slice, Use

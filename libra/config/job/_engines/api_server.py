@@ -3,9 +3,10 @@
 from typing import Final
 
 from libra.config._launchers import abilities_of
+from libra.config._reading.origin import DEFAULT
 from libra.config.document import Document
 from libra.config.job._executor_block import executor_settings
-from libra.config.job.trainer_spec import is_real_job, is_stored
+from libra.config.job.trainer_spec import is_real_job
 from libra.config.unchecked import value_at
 
 _BATCHED_S: Final = 10e-6
@@ -21,7 +22,7 @@ def with_real_api_server(document: Document, *, runs: bool) -> Document:
     runs: the executor reads it. Otherwise a stored configuration stays as it is, because a replay needs that.
     Step times on a CPU are fitted to whole runs, so they include the server already.
     """
-    if not is_real_job(document) or (is_stored(document) and not runs):
+    if not is_real_job(document) or (document.stored and not runs):
         return document
     if value_at(document, _PRICED) is not None or value_at(document, "hardware_config") == "CPU":
         return document
@@ -31,5 +32,5 @@ def with_real_api_server(document: Document, *, runs: bool) -> Document:
     is_stock = executor.engines.transport == "stock"
     is_external = not abilities_of(executor.launcher).starts_engines
     document = document.copy()
-    document.replace(_PRICED, _STOCK_S if is_stock or is_external else _BATCHED_S, "default")
+    document.replace(_PRICED, _STOCK_S if is_stock or is_external else _BATCHED_S, DEFAULT)
     return document

@@ -4,10 +4,11 @@ from typing import Final
 
 from libra.config._executor.engines import EnginesConfig
 from libra.config._launchers import abilities_of
+from libra.config._reading.origin import DEFAULT
 from libra.config.document import Document
 from libra.config.job._executor_block import executor_settings
 from libra.config.job.priced_model import price_warnings
-from libra.config.job.trainer_spec import is_real_job, is_stored
+from libra.config.job.trainer_spec import is_real_job
 from libra.config.unchecked import origin_at, value_at
 from libra.core.errors import UserError
 
@@ -22,13 +23,13 @@ def with_real_kv_cache(document: Document, *, runs: bool) -> Document:
 
     runs: the executor reads it. Otherwise a stored configuration stays as it is, because a replay needs that.
     """
-    if not is_real_job(document) or (is_stored(document) and not runs):
+    if not is_real_job(document) or (document.stored and not runs):
         return document
     executor = executor_settings(document)
     size, origin = executor.engines.kv_cache_memory_bytes, origin_at(document, _REAL)
     starts_engines = abilities_of(executor.launcher).starts_engines
     if size is None and starts_engines and value_at(document, "hardware_config") == "CPU":
-        size, origin = CPU_KV_BYTES, "default"
+        size, origin = CPU_KV_BYTES, DEFAULT
     if size is None or not _knows_bytes_per_token(document, executor.engines):
         return document
     if executor.engines.dtype == "float32":

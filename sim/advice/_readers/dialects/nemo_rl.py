@@ -5,12 +5,12 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._frameworks import dialect
-from libra.config._frameworks import job as jobs
-from libra.config._frameworks.algorithm import Algorithm, coefficient, is_true
-from libra.config._frameworks.graphs import graph_changes, with_graphs
-from libra.config._frameworks.job import Deployment, Engines, Job, Mode, Trainer, Turns
-from libra.config._frameworks.settings import Changes, Release, Settings, holding
+from libra._frameworks import dialect
+from libra._frameworks import job as jobs
+from libra._frameworks.algorithm import Algorithm, coefficient, is_true
+from libra._frameworks.graphs import graph_changes, with_graphs
+from libra._frameworks.job import Deployment, Engines, Job, Mode, Trainer, Turns
+from libra._frameworks.settings import Changes, Release, Settings, holding
 from libra.core.errors import UserError
 
 NAME: str = "nemo_rl"

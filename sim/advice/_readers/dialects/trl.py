@@ -13,14 +13,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._frameworks import dialect
-from libra.config._frameworks import job as jobs
-from libra.config._frameworks.algorithm import Algorithm
-from libra.config._frameworks.files import is_file, locate, program_file, read_text, roots_of
-from libra.config._frameworks.job import Deployment, Engines, Job, Mode, Trainer, Turns
-from libra.config._frameworks.options import SET, VERSION, setting
-from libra.config._frameworks.settings import ENTRY, Changes, Entry, Release, Settings, holding, read_yaml
-from libra.config._frameworks.words import Word
+from libra._frameworks import dialect
+from libra._frameworks import job as jobs
+from libra._frameworks.algorithm import Algorithm
+from libra._frameworks.files import is_file, locate, program_file, read_text, roots_of
+from libra._frameworks.job import Deployment, Engines, Job, Mode, Trainer, Turns
+from libra._frameworks.options import SET, VERSION, setting
+from libra._frameworks.settings import ENTRY, Changes, Entry, Release, Settings, holding, read_yaml
+from libra._frameworks.words import Word
 from libra.config._trl.table import ADAM, GRPO, ONLY, SETTINGS
 from libra.core._parts import option
 from libra.core.errors import UserError

@@ -17,8 +17,8 @@ from typing import Final
 
 from tree_sitter import Node
 
-from libra.config._frameworks.files import locate, read_text, roots_of, search
-from libra.config._frameworks.words import ANY, Code, Expander, Span, Word
+from libra._frameworks.files import locate, read_text, roots_of, search
+from libra._frameworks.words import ANY, Code, Expander, Span, Word
 from libra.core.errors import UserError
 
 ORIGIN_MARK: Final = "# Written by `libra advise` from "

@@ -22,9 +22,9 @@ from executor.trainer._algorithms.advantages import load_estimator
 from executor.trainer._plans import parts_of, plan_of
 from executor.trainer.batch import Sample, TrainBatch, divisor_of
 from executor.trainer.spec import GrpoConfig, OptimizerConfig, TrainerConfig
+from libra.config._completion.released import complete_job
 from libra.config._trl.table import LORA, MODIFIERS, ONLY, SETTINGS
 from libra.config.document import apply_sets, load_document
-from libra.config.job._completing.released import complete_job
 from libra.config.resolve import resolve
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError

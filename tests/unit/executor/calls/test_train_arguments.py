@@ -29,11 +29,11 @@ from executor.runtime.store.run_folder import RunFolder
 from executor.runtime.world.source import task_columns
 from executor.tasks.environments.registry import find_environment
 from executor.testing.tiny_model import make_tiny_model
+from libra.config._completion.released import complete_job
 from libra.config._runnable.fp8 import check_fp8
 from libra.config._runnable.sampling import check_sampling
 from libra.config._trl.table import LORA, LORA_ONLY, MODIFIERS, NEUTRAL, ONLY, SETTINGS
 from libra.config.document import load_document
-from libra.config.job._completing.released import complete_job
 from libra.config.unchecked import value_at
 from libra.core.errors import UserError
 from tests.support import light_reward

@@ -18,7 +18,7 @@ from executor.verl import Libra
 from executor.verl._job import plan_job
 from executor.verl._record import job_file
 from executor.verl._support import HOOKS, MANAGER_KEY, TESTED_VERSIONS
-from libra.config._frameworks.hosted import stored_job
+from libra._frameworks.hosted import stored_job
 from tests.support.verl_stand_in import FAULTY
 
 ROOT = Path(__file__).resolve().parents[4]

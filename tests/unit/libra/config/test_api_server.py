@@ -32,7 +32,7 @@ def test_a_study_and_an_older_record_pay_nothing():
     assert price(for_simulator(STUDY)) == 0
     stored = for_executor(JOB).tree()
     del stored["cost"]["rollout"]["api_server_per_token_s"]
-    assert price(resolve(Document(stored), {"sim": SimConfig})) == 0
+    assert price(resolve(Document(stored, stored=True), {"sim": SimConfig})) == 0
 
 
 def test_the_server_caps_large_batches_only():

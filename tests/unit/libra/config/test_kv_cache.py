@@ -69,5 +69,5 @@ def test_a_run_stored_without_the_key_replays_as_it_ran_and_resumes():
     now = for_executor(JOB).tree()
     stored = copy.deepcopy(now)
     del stored["cost"]["rollout"]["kv_cache_bytes"]
-    assert tokens(resolve(Document(copy.deepcopy(stored)), {})) > FREE_MEMORY
+    assert tokens(resolve(Document(copy.deepcopy(stored), stored=True), {})) > FREE_MEMORY
     assert identity(with_new_defaults(stored)) == identity(now)

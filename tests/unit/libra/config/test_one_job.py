@@ -162,7 +162,10 @@ def test_micro_batch_size_is_a_token_budget_and_a_fraction_turns_offloading_on(w
         (["trainer.recompute_layers=2"], "recompute_layers is 2, but recompute is auto"),
         (["trainer.recompute=full", "trainer.recompute_layers=41"], "41 exceed the 40 layers of a stage"),
         (["trainer.mini_batches=25"], "25 exceed the 24 groups"),
-        (["executor.trainer.train_pp_size=two"], "^--set executor.trainer.train_pp_size: .* two"),
+        (
+            ["executor.trainer.train_pp_size=two"],
+            "^--set executor.trainer.train_pp_size: .* whole number, not .two",
+        ),
         (["trainer=3"], "trainer: must be a mapping"),
         (["cost=[]"], "cost: must be a mapping"),
     ],
@@ -220,7 +223,7 @@ def test_a_configuration_from_before_the_merge_replays_as_stored_and_resumes_as_
     stored["cost"]["sync"]["mode"], stored["cost"]["train"]["recompute_logprobs"] = "host", True
     stored["executor"]["trainer"] |= {"train_tp_size": 1, "train_pp_size": 8, "recompute": "full"}
     stored["executor"]["trainer"]["optimizer"] |= {"use_distributed_optimizer": False}
-    replayed = resolve(Document(copy.deepcopy(stored)), {}).experiment
+    replayed = resolve(Document(copy.deepcopy(stored), stored=True), {}).experiment
     assert (replayed.trainer, replayed.cost.sync.mode) == (TrainerLayoutConfig(), "host")
     assert with_new_defaults(stored) == now
     assert identity(stored) == identity(now)

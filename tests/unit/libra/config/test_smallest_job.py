@@ -7,9 +7,9 @@ import pytest
 import sim
 from executor.cli.loading import load
 from executor.runtime.store.run_folder import RunFolder, identity
+from libra.config._completion import this_machine
+from libra.config._completion.released import complete_job
 from libra.config.document import load_document
-from libra.config.job import _this_machine
-from libra.config.job._completing.released import complete_job
 from libra.core.errors import UserError
 from sim.cli.main import main as simulate
 
@@ -20,7 +20,7 @@ SMALLEST = "model: Qwen/Qwen3-4B\ndata: train.jsonl\nreward: reward.py:score\n"
 def machine(monkeypatch):
     def with_gpus(count, name="NVIDIA H100 80GB HBM3", total_gib=79.6):
         gpus = [{"name": name, "total_gib": total_gib, "used_gib": 0.0}] * count
-        monkeypatch.setattr(_this_machine, "find_gpus", lambda: gpus or None)
+        monkeypatch.setattr(this_machine, "find_gpus", lambda: gpus or None)
 
     with_gpus(0)
     return with_gpus
@@ -109,7 +109,7 @@ def test_without_a_gpu_it_runs_on_the_cpu(tmp_path, machine):
     ],
 )
 def test_a_gpu_is_priced_by_its_name_and_its_real_memory(name, total_gib, wanted):
-    assert _this_machine.hardware_of(name, total_gib) == wanted
+    assert this_machine.hardware_of(name, total_gib) == wanted
 
 
 def test_short_keys_override_a_base_and_take_several_rewards(tmp_path, machine):

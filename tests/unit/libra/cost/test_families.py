@@ -9,10 +9,10 @@ import pytest
 import yaml
 
 import sim
+from libra.config._completion.job import job_of
 from libra.config._runnable.rules import setup_obstacles
 from libra.config._sources.env import configure
 from libra.config.document import Document, load_document
-from libra.config.job._completing.job import job_of
 from libra.config.resolve import resolve
 from libra.core.errors import UserError
 from libra.cost.collectives import Fabric

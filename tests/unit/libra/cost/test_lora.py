@@ -103,7 +103,7 @@ def test_a_real_job_is_priced_with_the_backend_that_would_train_it(sets, fsdp):
 def test_a_stored_job_keeps_the_trainer_that_its_policies_saw():
     stored = resolve(job("model_arch_config=Qwen3.5-4B"), {}).tree()
     stored["trainer"]["fsdp"] = False
-    assert not resolve(Document(stored), {}).experiment.trainer.fsdp
+    assert not resolve(Document(stored, stored=True), {}).experiment.trainer.fsdp
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from libra.config._frameworks.job import Mode
+from libra._frameworks.job import Mode
 from libra.core.errors import UserError
 from sim.advice._preparing import prepare
 from sim.advice._readers.source import open_source, rewritten

@@ -6,7 +6,7 @@ import pytest
 import yaml
 
 import sim
-from libra.config._frameworks.job import Mode
+from libra._frameworks.job import Mode
 from libra.core.errors import UserError
 from sim.advice._readers.source import open_source, rewritten, shown
 from tests.unit.sim.advice.jobs import prepared

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from libra.config._frameworks.job import Mode
+from libra._frameworks.job import Mode
 from libra.core.errors import UserError
 from sim.advice._costs.models import model_of
 from sim.advice._preparing import prepare

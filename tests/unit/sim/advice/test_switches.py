@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import sim
-from libra.config._frameworks.job import (
+from libra._frameworks.job import (
     DYNAMIC,
     DYNAMIC_PASSES,
     FUSED,

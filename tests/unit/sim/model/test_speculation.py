@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 import sim
+from libra.config._findings.fast_rollouts import rollout_warnings
 from libra.config.document import apply_overrides, load_document
-from libra.config.job._engines.fast_rollouts import rollout_warnings
 from libra.config.planning import problem_of, workload_sizes
 from libra.config.resolve import resolve
 from libra.core.errors import UserError

@@ -5,7 +5,7 @@ from math import nan
 import pandas as pd
 import pytest
 
-from libra.config.job._margins import least_certain
+from libra.config._findings.margins import least_certain
 from sim._benchmark.result import BenchmarkResult, Outcome
 from sim._benchmark.suite import Scenario
 from sim.results._verdicts import DataDifference, distorts_more, final_verdict, outcome_of

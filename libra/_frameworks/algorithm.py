@@ -1,0 +1,99 @@
+"""A job's learning algorithm, and the settings that give Libra's executor the same one."""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from libra._frameworks.options import SET
+from libra._frameworks.settings import Settings, to_number
+from libra.config._trl.table import GRPO
+from libra.config._trl.translation import Translation
+from libra.core.errors import UserError
+
+_ESTIMATORS: Final = {
+    "grpo": "grpo",
+    "grpo_vectorized": "grpo",
+    "rloo": "rloo",
+    "rloo_vectorized": "rloo",
+    "reinforce_plus_plus": "reinforce_pp",
+}
+_OBJECTIVE: Final = (
+    "loss_type",
+    "importance_sampling_level",
+    "scale_rewards",
+    "epsilon",
+    "epsilon_high",
+    "beta",
+)
+"""The settings of TRL without which a job would be another algorithm."""
+_LOSSES: Final = {
+    "vanilla": "clipped",
+    "default": "clipped",
+    "gspo": "gspo",
+    "gspo_token": "gspo",
+    "cispo": "cispo",
+}
+"""With `_ESTIMATORS`, the executor's names for those of the frameworks."""
+
+
+@dataclass(frozen=True, slots=True)
+class Algorithm:
+    """The estimator and the loss in the framework's words. None of it affects time.
+
+    by_std: GRPO divides by the group's standard deviation. clip: how far the ratio may go below and above 1.
+    per_token: every token weighs the same, not every trajectory. omitted: terms that the executor lacks.
+    trl: the values of a job of TRL, which take the place of the other fields.
+    """
+
+    estimator: str = "grpo"
+    loss: str = "vanilla"
+    by_std: bool = True
+    clip: tuple[float, float] = (0.2, 0.2)
+    per_token: bool = True
+    kl_coef: float = 0.0
+    omitted: tuple[str, ...] = ()
+    trl: Mapping[str, Any] = field(default_factory=dict[str, Any], hash=False)
+
+    def translated(self, num_updates: int = 1) -> Translation:
+        """Return the loss and the optimizer of a job of TRL, as `executor.train` runs them; else nothing."""
+        translation = Translation(self.trl)
+        if self.trl:
+            translation.add_loss()
+            translation.add_optimizer(num_updates)
+        return translation
+
+    def for_executor(self) -> dict[str, Any]:
+        """Return the section `executor.trainer.grpo`. Raises UserError if the executor lacks the algorithm."""
+        if self.trl:
+            translation = self.translated()
+            if refused := [why for name, why in translation.refused.items() if name in _OBJECTIVE]:
+                raise UserError(refused[0])
+            keys = translation.keys
+            return {key.removeprefix(GRPO): keys[key] for key in keys if key.startswith(GRPO)}
+        if self.estimator not in _ESTIMATORS:
+            raise UserError(f"it has no built-in advantage estimator {self.estimator}")
+        if self.loss not in _LOSSES:
+            raise UserError(f"it has no built-in loss {self.loss}")
+        if not all(map(math.isfinite, (*self.clip, self.kl_coef))):
+            raise UserError("a clip bound or the KL coefficient is not known", fix=("give it with ", SET))
+        advantage = _ESTIMATORS[self.estimator]
+        return {
+            "advantage": advantage,
+            **({"normalize_advantage_std": self.by_std} if advantage == "grpo" else {}),
+            "loss": _LOSSES[self.loss],
+            "clip": min(1.0, self.clip[0]),  # a ratio is positive, so 1 already means no bound
+            "clip_high": self.clip[1],
+            "loss_aggregation": "token_mean" if self.per_token else "sequence_mean",
+            "kl_coef": self.kl_coef,
+        }
+
+
+def coefficient(settings: Settings, key: str, default: float) -> float:
+    """Return a number that affects no time. One that is not known is NaN, since the advice does not need it."""
+    return to_number(settings.setting(key) or default)
+
+
+def is_true(settings: Settings, key: str, default: bool = False) -> bool:
+    """Return a switch that affects no time."""
+    return {"true": True, "false": False}.get(settings.setting(key).lower(), default)

@@ -1,0 +1,48 @@
+"""Reads and changes the options of vLLM and SGLang that limit or disable CUDA graphs, in any framework's keys."""
+
+import re
+from dataclasses import replace
+from typing import Final
+
+from libra._frameworks.job import Engines
+from libra._frameworks.settings import Changes, Settings
+
+_LISTS: Final = r"(cuda.graph.bs|cuda_?graph_(capture_)?sizes)$"
+_LARGEST: Final = r"(cuda.graph.max.bs(.decode)?|max_cudagraph_capture_size)$"
+_SWITCHES: Final = r"(disable.cuda.graph|(vllm|vllm_kwargs)\.enforce_eager)$"
+
+
+def _keys(settings: Settings, engines: Engines, pattern: str) -> list[str]:
+    """Return the keys that match, and that are meant for this kind of engine."""
+    found = (key for key in settings.entries if "graph" in key or "eager" in key)
+    return [key for key in found if re.search(pattern, key) and ("sglang" in key) == engines.is_sglang]
+
+
+def _disabling(settings: Settings, engines: Engines) -> list[str]:
+    modes = _keys(settings, engines, "cudagraph_mode$")
+    off = [key for key in modes if settings.entries[key].value.text.strip("'\"") in ("NONE", "0")]
+    return off + [key for key in _keys(settings, engines, _SWITCHES) if settings.is_on(key)]
+
+
+def with_graphs(engines: Engines, settings: Settings) -> Engines:
+    """Return the engines with these options. A list of sizes beats a largest one, and an unknown one stays unread."""
+    limit, disabling = 0, _disabling(settings, engines)
+    keys = _keys(settings, engines, _LARGEST) + _keys(settings, engines, _LISTS)
+    for key in keys:
+        text = settings.peek(key)
+        if re.fullmatch(r"(\d{1,6}\b|[\s,\[\]()'\"]|\$\(seq)+", text):
+            limit, settings.used[key] = max(map(int, re.findall(r"\d+", text)), default=0), text
+    settings.used |= {key: settings.entries[key].value.text for key in disabling}
+    settings.asked.update(disabling)
+    return replace(engines, graph_limit=limit, eager=engines.eager or bool(disabling))
+
+
+def graph_changes(settings: Settings, given: Engines, wanted: Engines, limit_key: str = "") -> Changes:
+    """Return the settings that give the engines the wanted graphs. limit_key: of SGLang's largest batch."""
+    keys = _disabling(settings, given) if given.eager and not wanted.eager else []
+    if wanted.graph_limit != given.graph_limit:
+        keys += _keys(settings, given, f"{_LARGEST}|{_LISTS}")
+    found: Changes = {key: None if key.startswith("--") else "null" for key in keys}
+    if wanted.graph_limit not in (0, given.graph_limit):
+        found[limit_key] = str(wanted.graph_limit)
+    return found

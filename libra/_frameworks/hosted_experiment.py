@@ -1,0 +1,101 @@
+"""The experiment under which the simulator plays the record of a verl job, and what that experiment assumes."""
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from libra._frameworks import verl
+from libra._frameworks.hosted import POLL_S, HostedJob, by_key_path, stored_job
+from libra._frameworks.hosted_steps import Steps, steps_of
+from libra._frameworks.job import Job
+from libra.config._reading.short_keys import is_record
+from libra.config.resolve import Resolved
+from libra.core.errors import UserError
+from libra.workloads.parquet import RunWorkload
+from libra.workloads.recorded import record_folder
+
+_USUAL: Final = ("validation", "checkpoints", "kernel, sharding")
+"""Nearly every job has these unpriced settings, so they get a note and no warning."""
+
+
+def settings_of(hosted: HostedJob, record: Path) -> dict[str, Any]:
+    """Return the experiment by key path. Raises UserError."""
+    steps = steps_of(record)
+    try:
+        job = as_it_ran(hosted.job(), steps)
+        # The first step sizes the micro-batches, so that costs which were fitted early in a job hold for all of it.
+        tree = hosted.pricing(job, float(steps.mean_tokens[0])).experiment(job)
+    except UserError as error:
+        raise UserError(error, place=record) from None
+    if job.filters and not job.deployment.mode.staleness:
+        tree["policies"]["admission"] = {
+            "kind": "verl_refill",
+            "kept_groups": job.batch_size // job.n_samples,
+        }
+    return by_key_path(tree) | {"sim.host": "verl", "sim.metrics_period_s": POLL_S * hosted.has_counters}
+
+
+def as_it_ran(job: Job, steps: Steps) -> Job:
+    """Return the job with the sizes that only its record shows."""
+    # An agent's last turn may begin just below the limit, and verl cuts it only afterwards.
+    job = replace(job, max_model_len=max(job.max_model_len, steps.longest_tokens + 1))
+    if not job.filters:
+        return job
+    # The groups that verl has filtered out cost the engines as much as the others.
+    generated = max(job.batch_size, int(steps.sizes.mean()) // job.n_samples * job.n_samples)
+    return replace(job, generated=generated, max_in_flight=steps.most_in_flight)
+
+
+def played_job(resolved: Resolved) -> tuple[HostedJob, Path] | None:
+    """Return the job and the folder of the verl record that an experiment plays as that job. Raises UserError."""
+    workload = resolved.experiment.workload
+    if not isinstance(workload, RunWorkload) or resolved.tree().get("sim", {}).get("host") != "verl":
+        return None
+    path = resolved.workload_folder / workload.path
+    hosted = stored_job(record_folder(path)) if is_record(path) else None
+    return (hosted, record_folder(path)) if isinstance(hosted, HostedJob) else None
+
+
+def hosted_notes(resolved: Resolved) -> list[str]:
+    """Return what is assumed of the recorded job, and how long its steps took if no fit has used that."""
+    if (played := played_job(resolved)) is None:
+        return []
+    hosted, record = played
+    job = hosted.job()
+    notes = list(job.assumptions)
+    if usual := [each for each in _unpriced(hosted) if each.startswith(_USUAL)]:
+        notes.append(f"not priced: {'; '.join(usual)}")
+    if any(each and each.model not in ("", job.model) for each in (job.critic, job.reward_model)):
+        notes.append("the critic and the reward model are priced with the policy's shape")
+    if job.deployment.engines.dp > 1 and hosted.hardware and hosted.model:
+        notes += hosted.pricing(job).layout_assumptions()
+    steps_s = steps_of(record).steps_s
+    if len(steps_s) and job.deployment.mode.staleness == 0 and not resolved.experiment.cost.fitted_sizes:
+        notes.append(
+            f"the costs are estimates; the recorded steps took {steps_s.mean():,.1f} s, "
+            "to which `calibrate --run` fits them"
+        )
+    return notes
+
+
+def hosted_warnings(resolved: Resolved) -> list[str]:
+    """Return where the simulated job differs from the recorded one."""
+    if (played := played_job(resolved)) is None:
+        return []
+    job = played[0].job()
+    unusual = [each for each in _unpriced(played[0]) if not each.startswith(_USUAL)]
+    if job.drafts_by_mtp and not resolved.experiment.model.has_mtp_head:
+        unusual.append("speculative decoding (the model's shape has no MTP head)")
+    warnings = [f"the recorded job has what is not priced: {'; '.join(unusual)}"] if unusual else []
+    if job.filters:
+        warnings.append(
+            f"the recorded job filters groups, so a step generates {resolved.experiment.batch_size:,} rollouts and "
+            f"pays for training on {job.batch_size:,}; throughputs count all that are generated"
+        )
+    return warnings
+
+
+def _unpriced(hosted: HostedJob) -> list[str]:
+    settings = hosted.settings()
+    verl.read(settings)  # Only what it leaves unread can be unpriced.
+    return settings.matching(verl.NOT_MODELLED)

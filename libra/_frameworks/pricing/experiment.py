@@ -1,0 +1,378 @@
+"""Turns a framework's job into the Libra experiment that prices it, with that framework's cost profile."""
+
+import math
+from copy import copy
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from libra._frameworks.fitted import COSTS, eager_factor
+from libra._frameworks.job import (
+    BATCHED_TOKENS,
+    Deployment,
+    Engines,
+    Job,
+    MicroBatch,
+    Trainer,
+    nodes_of,
+)
+from libra._frameworks.pricing.memory import buffers_of
+from libra._frameworks.pricing.stages import Stages
+from libra._frameworks.settings import holding
+from libra.config.document import Document, apply_overrides
+from libra.config.job._profiles import with_profile
+from libra.config.validate import validate
+from libra.core._layouts import instances_of
+from libra.core.errors import UserError
+from libra.cost._lora import target_names
+from libra.cost.config import CostConfig
+from libra.cost.gpu_config import read_gpu_file
+from libra.cost.hardware import Gpu, Model, find_gpu, find_model, kv_capacity_tokens
+from libra.cost.training.layout import TrainLayout, check_layout
+from libra.cost.training.layout_search import Degrees, TrainerLayoutConfig, layout_with
+from libra.cost.training.memory import TrainMemory, train_memory
+from libra.cost.training.step_time import ComputeConfig
+from libra.planner.history import TrajectorySizes
+
+_LOGITS_CHUNK_TOKENS: Final = 1024
+_ENGINE: Final = "heterogeneous_rollout.engine."
+_SPREAD: Final = "cost.rollout.expert_parallel"
+_COMPUTE: Final = "cost.train.compute."
+_BALANCED_FLOPS_PER_BYTE: Final = 150.0
+"""That of an A100. A GPU with fewer, such as the H20, waits less for its memory and comes nearer to its peak."""
+_SGLANG_GRAPHS: Final = {20: (8, 8), 35: (24, 80), 60: (32, 160), 160: (256, 512), math.inf: (512, 512)}
+"""SGLang's largest batch with a CUDA graph by default, on GPUs of less than so many GiB: below TP 4, and from it."""
+_FUSED_TARGETS: Final = {
+    "linear_qkv": ("q_proj", "k_proj", "v_proj"),
+    "linear_proj": ("o_proj",),
+    "linear_fc1": ("gate_proj", "up_proj"),
+    "linear_fc2": ("down_proj",),
+}
+"""Megatron's names of the matrices that LoRA adapts."""
+_SWITCHED: Final = (
+    "deployment",
+    "micro_batch_size",
+    "logprob_batch",
+    "reference_batch",
+    "padded",
+    "swapped",
+    "stays_on_gpu",
+    "reference_stays",
+    "critic",
+    "reward_model",
+)
+"""The fields of a job that a switch may change."""
+
+
+class Pricing:
+    """Prices the deployments of one job on one kind of GPU.
+
+    model_config: the value of `model_arch_config`. mean_tokens: of a sample. scorers: critic and reward model.
+    fused: the job's kernels never hold all logits.
+    unexplained_gib: what a logged peak of memory exceeds its estimate by. factors: see `Stages`.
+    """
+
+    def __init__(
+        self,
+        job: Job,
+        profile: str,
+        gpu: str | dict[str, Any],
+        model_config: str | dict[str, Any],
+        mean_tokens: float = 0.0,
+        scorers: tuple[Model | None, Model | None] = (None, None),
+        *,
+        fused: bool = False,
+    ) -> None:
+        self.job, self.gpu_config, self.model_config = job, gpu, model_config
+        self._named = {"hardware_config": gpu, "model_arch_config": model_config, "cost.profile": profile}
+        self.gpu, self.model, self.unexplained_gib = find_gpu(gpu), find_model(model_config), 0.0
+        document = with_profile(self._common(job), runs=False)
+        document.tree["trainer"]["expert_tensor_parallel_size"] = 1
+        self.trainer = validate(TrainerLayoutConfig, document.tree["trainer"], document)
+        self.cost = validate(CostConfig, document.tree["cost"], document)
+        self.model = self.model.with_lora(self.trainer.lora)
+        buffers = buffers_of(profile, fsdp=job.fsdp, fused=fused, bf16=job.bf16_state)
+        self._profile, self._is_fused, self.factors = profile, fused, dict[str, float]()
+        self.stages = Stages(
+            job, self.gpu, self.model, self.cost.train, mean_tokens, *scorers, buffers, self.factors
+        )
+        self.served = replace(
+            self.model,
+            weight_dtype=job.priced.get(f"{_ENGINE}quantization", self.model.weight_dtype),
+            kv_dtype=job.priced.get(f"{_ENGINE}kv_cache_dtype", self.model.kv_dtype),
+        )
+        engines = job.deployment.engines
+        if engines.dp > 1 and self.model.num_experts:
+            size = self.priced_tp(engines.tp)
+            redundant = -self.model.num_experts % size
+            self.served = replace(
+                self.served, attention_dp=((size, engines.dp),), redundant_experts=redundant
+            )
+
+    @property
+    def draft_tokens(self) -> int:
+        """The length of the drafts that are priced. A head that the model's shape lacks cannot be."""
+        return 0 if self.job.drafts_by_mtp and not self.model.has_mtp_head else self.job.draft_tokens
+
+    def unpriced(self) -> list[str]:
+        """Return the topics that were read, but that this model cannot be priced with."""
+        if self.job.draft_tokens and not self.draft_tokens:
+            return [f"speculative decoding (the shape of {self.model.name} has no MTP head)"]
+        return []
+
+    def layout_assumptions(self) -> list[str]:
+        """Return where engines with data parallelism are priced otherwise than they are written."""
+        dp, redundant = self.job.deployment.engines.dp, self.served.redundant_experts
+        if dp == 1:
+            return []
+        if not self.model.num_experts:
+            return [
+                f"the {dp} data-parallel ranks of a dense model's engine are priced as replicas of their own"
+            ]
+        facts = {
+            "engines with data-parallel attention are priced with expert parallelism": not self.job.priced[
+                _SPREAD
+            ],
+            f"{redundant} redundant experts let an engine's GPUs divide them": redundant,
+        }
+        return list(holding(facts))
+
+    def _common(self, job: Job) -> Document:
+        settings: dict[str, Any] = {
+            **self._named,
+            **job.priced,
+            "trainer.fsdp": job.fsdp,
+            "trainer.mini_batches": min(job.mini_batches, (job.generated or job.batch_size) // job.n_samples),
+            "trainer.logits_chunk_tokens": _LOGITS_CHUNK_TOKENS,
+        }
+        settings[_SPREAD] &= self.model.num_experts > 0
+        if settings.get(f"{_COMPUTE}scales_by_gpu") is False:
+            settings |= _efficiencies(self.gpu, settings)
+        if lora := settings.get("trainer.lora"):
+            known = target_names(layer for layer, _ in self.model.kinds)
+            named = (each for name in lora["target_modules"] for each in _FUSED_TARGETS.get(name, (name,)))
+            settings["trainer.lora"] = lora | {"target_modules": [each for each in named if each in known]}
+        document = Document(source="the job")
+        apply_overrides(document, settings, "the job")
+        return document
+
+    def switched(self, read: Job, *, fused: bool) -> "Pricing":
+        """Return the pricing of the job with switches applied. read: that job, as its changed file gives it."""
+        other = copy(self)
+        job = other.job = replace(self.job, **{name: getattr(read, name) for name in _SWITCHED})
+        buffers = buffers_of(self._profile, fsdp=job.fsdp, fused=fused or self._is_fused, bf16=job.bf16_state)
+        other.stages = replace(self.stages, job=job, buffers=buffers)
+        return other
+
+    def with_mean(self, mean_tokens: float) -> "Pricing":
+        other = copy(self)
+        other.stages = replace(self.stages, mean_tokens=mean_tokens)
+        return other
+
+    def layout(self, trainer: Trainer, num_gpus: int, mean_tokens: float = 0.0) -> TrainLayout:
+        """Return the trainer on so many GPUs. mean_tokens: in place of this one's. Raises UserError."""
+        if mean_tokens:
+            return self.with_mean(mean_tokens).layout(trainer, num_gpus)
+        job, per_copy = self.job, trainer.tp * trainer.pp * trainer.cp
+        if num_gpus % per_copy:
+            raise UserError(
+                f"TP {trainer.tp} x PP {trainer.pp} x CP {trainer.cp} does not divide {num_gpus} GPUs"
+            )
+        is_moe, dp = self.model.num_experts > 0, num_gpus // per_copy
+        batch = MicroBatch(job.micro_batch_size, trainer.tokens_per_gpu)
+        etp = job.priced.get("trainer.expert_tensor_parallel_size") or trainer.tp
+        config = replace(
+            self.trainer,
+            recompute=trainer.recompute,
+            micro_batch_tokens=self.stages.micro_batch_tokens(batch, trainer.cp, job.padded, dp),
+            expert_tensor_parallel_size=etp if is_moe and not job.fsdp else 1,
+        )
+        degrees = Degrees(trainer.tp, trainer.pp, trainer.cp, dp, trainer.ep if is_moe else 1)
+        layout = layout_with(config, degrees, job.max_model_len)
+        check_layout(self.model, layout)
+        return layout
+
+    def memory(self, layout: TrainLayout, *, whole_logits: bool = False) -> TrainMemory:
+        """Return the trainer's memory with the longest sample. whole_logits: as if the loss had no special kernel."""
+        memory = self.stages.memory(layout, cautious=whole_logits)
+        return replace(memory, buffers_gib=memory.buffers_gib + self.unexplained_gib)
+
+    def train_s(self, layout: TrainLayout) -> float:
+        """Return the seconds of all the trainer's stages in a step."""
+        return sum(self.stages.seconds(layout).values())
+
+    def priced_tp(self, tp: int) -> int:
+        """Return the GPUs of the replicas as which an engine of `tp` GPUs is priced.
+
+        A pipeline need not divide the heads, and then counts as several replicas, as do a dense model's ranks.
+        """
+        if "rollout_tp" not in self.job.fixed:
+            return tp
+        given = self.job.deployment.engines
+        dp = given.dp if tp == given.tp else 1
+        rank_tp = math.gcd(tp // dp, *(layer.mixer.heads for layer, _ in self.model.kinds))
+        return rank_tp * dp if self.model.num_experts else rank_tp
+
+    def holds_longest(self, engines: Engines) -> bool:
+        """Return whether each attention rank's KV cache has room for the longest sample."""
+        ranks = self.served.dp_of(self.priced_tp(engines.tp))
+        return self.kv_tokens(engines.tp, engines.memory_share) // ranks >= self.job.max_model_len
+
+    def kv_tokens(self, tp: int, memory_share: float) -> int:
+        """Return the tokens that a replica's KV cache holds; 0 if the model does not fit."""
+        try:
+            return kv_capacity_tokens(self.gpu, self.served, self.priced_tp(tp), memory_share)
+        except UserError:
+            return 0
+
+    def graph_limit(self, engines: Engines) -> int:
+        """Return the largest batch with a CUDA graph; 0 for vLLM's default, which follows the sequence limit."""
+        usual = next(each for gib, each in _SGLANG_GRAPHS.items() if self.gpu.memory_gib < gib)
+        return engines.graph_limit or (usual[engines.tp >= 4] if engines.is_sglang else 0)
+
+    def engine_costs(self, engines: Engines) -> dict[str, Any]:
+        """Return the keys of `cost.rollout` that depend on the engines. SGLang's graphs hold a batch's drafts too."""
+        is_moe = self.model.num_experts > 0
+        tokens = self.graph_limit(engines) * (self.draft_tokens + 1 if engines.is_sglang else 1)
+        return {
+            "max_graph_tokens": tokens or None,
+            "eager_factor": self.job.host.eager[is_moe] * eager_factor(self.model, engines.tp),
+            "step_time_factors": {engines.tp: min(100.0, self.job.rounds)},
+        }
+
+    def experiment(self, job: Job, sizes: TrajectorySizes | None = None) -> dict[str, Any]:
+        """Return the experiment of `job`, which differs from this one's in its deployment only. Raises UserError."""
+        if sizes is not None:
+            return self.with_mean(float(sizes.context_tokens.mean())).experiment(job)
+        if (own := self.job).turns.mini_batch or own.step_tokens:  # the file does not give the batch
+            job = replace(
+                job, batch_size=own.batch_size, mini_batches=own.mini_batches, generated=own.generated
+            )
+        deployment, mode = job.deployment, job.deployment.mode
+        document, generated = self.rollout_experiment(job), job.generated or job.batch_size
+        layout = self.layout(deployment.trainer, deployment.train_gpus)
+        # The simulator's trainer takes the generated batch once, and its engines generate it once.
+        stages = replace(self.stages, job=job)
+        settings = {
+            "cost.train.time_factor": sum(stages.seconds(layout).values())
+            / stages.plain_s(layout, generated),
+            "colocate": mode.colocate,
+            "train_gpus": deployment.train_gpus,
+            "max_head_offpolicyness": mode.staleness,
+            "sync_interval": mode.sync_interval,
+            "partial_rollout": mode.in_flight or mode.colocate,
+            "policies.training.min_group_size": min(2, job.n_samples),
+            **{f"trainer.train_{name}_size": getattr(layout, name) for name in ("tp", "pp", "cp", "ep")},
+            "trainer.expert_tensor_parallel_size": layout.etp,
+            "trainer.micro_batch_tokens": layout.micro_batch_tokens,
+            "trainer.recompute": layout.recompute,
+        }
+        apply_overrides(document, settings | self._memory_settings(deployment, layout), "the job")
+        return document.tree
+
+    def rollout_experiment(self, job: Job) -> Document:
+        """Return the experiment of the job's engines, without its trainer. Raises UserError."""
+        deployment = job.deployment
+        engines = replace(deployment.engines, tp=self.priced_tp(deployment.engines.tp))
+        if deployment.rollout_gpus % engines.tp:
+            raise UserError(
+                f"engines of {engines.tp} GPUs do not divide the {deployment.rollout_gpus} rollout GPUs"
+            )
+        kv_capacity_tokens(self.gpu, self.served, engines.tp, engines.memory_share)
+        per_node = min(job.gpus_per_node, deployment.num_gpus)
+        in_flight = job.max_in_flight or trajectories_in_flight(job, deployment)
+        drafts = self.draft_tokens
+        # SGLang's budget limits only prefills, so its drafts always have room.
+        decoded = engines.rank_seqs * (drafts + 1 if engines.is_sglang else 1)
+        step_tokens = max(decoded, job.priced[BATCHED_TOKENS] // engines.ranks_in_limit)
+        replicas = [engines.tp] * (deployment.rollout_gpus // engines.tp)
+        settings = {
+            **{f"cost.rollout.{key}": value for key, value in self.engine_costs(engines).items()},
+            "name": "advice",
+            "workload": {"kind": "preset"},  # the step timer supplies the trajectories
+            "cluster": {"num_nodes": -(-deployment.num_gpus // per_node), "gpus_per_node": per_node},
+            "batch_size": job.generated or job.batch_size,
+            "n_samples": job.n_samples,
+            "max_concurrent_rollouts": in_flight,
+            "sim.metrics_period_s": 0,
+            "trainer.expert_tensor_parallel_size": 1,  # in place of the 0 that stands for the trainer's TP
+            "heterogeneous_rollout.instances": instances_of(replicas, self.served.attention_dp),
+            "heterogeneous_rollout.max_model_len": job.max_model_len,
+            "heterogeneous_rollout.gpu_memory_utilization": engines.memory_share,
+            "heterogeneous_rollout.scheduling": {
+                "scheduler_type": "load_balance",
+                "max_queue_length": in_flight,
+            },
+            f"{_ENGINE}max_num_seqs": engines.rank_seqs,
+            BATCHED_TOKENS: step_tokens,
+            f"{_ENGINE}enforce_eager": engines.eager,
+        }
+        if self.served.redundant_experts:
+            settings[f"{_ENGINE}num_redundant_experts"] = self.served.redundant_experts
+        if drafts:  # a framework drafts at every batch size that its steps have room for
+            most = min(engines.rank_seqs, step_tokens // (drafts + 1))
+            settings[f"{_ENGINE}speculation"] = {
+                "enabled": True,
+                "method": job.draft_method,
+                "num_speculative_tokens": drafts,
+                "num_speculative_tokens_per_batch_size": [[1, max(1, most), drafts]],
+            }
+        document = self._common(job)
+        apply_overrides(document, settings, "the job")
+        return document
+
+    def _memory_settings(self, deployment: Deployment, layout: TrainLayout) -> dict[str, Any]:
+        """Give the engines the framework's share of the whole GPU, and the trainer the room that it needs.
+
+        Libra's share is of what an idle colocated trainer leaves, and it refuses a trainer that its estimate does not
+        fit. The frameworks offload an idle trainer, and whether one fits is decided by the search. So the priced GPU
+        gets more memory where that is needed, and the KV cache stays as large as on the real one.
+        """
+        memory = train_memory(self.model, layout, longest_sequence_tokens=self.job.max_model_len)
+        real_gib = self.gpu.memory_gib
+        engine_gib = deployment.engines.memory_share * real_gib
+        resident_gib = memory.weights_gib + memory.workspace_gib if deployment.mode.colocate else 0.0
+        gib = max(real_gib, memory.total_gib + 1, engine_gib + resident_gib)
+        settings: dict[str, Any] = {
+            "heterogeneous_rollout.gpu_memory_utilization": min(1.0, engine_gib / (gib - resident_gib))
+        }
+        if gib > real_gib:
+            own = self._named["hardware_config"]
+            if isinstance(own, str):
+                own = {"base": own} if own == self.gpu.name else read_gpu_file(Path(own))
+            settings["hardware_config"] = own | {"name": self.gpu.name, "memory_gib": gib}
+        return settings
+
+
+def _efficiencies(gpu: Gpu, settings: dict[str, Any]) -> dict[str, float]:
+    """Return the trainer's efficiencies on this GPU. The time that they lose follows its FLOPs per byte."""
+    share = min(1.0, gpu.peak_bf16_flops / gpu.memory_bytes_per_s / _BALANCED_FLOPS_PER_BYTE)
+    names = ("gemm_efficiency", "attention_efficiency", "trainer_efficiency", "moe_factor")
+    own = {_COMPUTE + name: settings.get(_COMPUTE + name, getattr(ComputeConfig(), name)) for name in names}
+    return {key: 1 / (share / value + (1 - share) * COSTS["unbound"]) for key, value in own.items()}
+
+
+def trajectories_in_flight(job: Job, deployment: Deployment) -> int:
+    """Return the trajectories that the framework has submitted at most."""
+    num_batches = deployment.mode.staleness + 1 if deployment.mode.in_flight else 1
+    return (job.generated or job.batch_size) * num_batches
+
+
+def resized(job: Job, num_gpus: int) -> Deployment:
+    """Return the job's deployment on so many GPUs, with the nearest split that divides. Raises UserError."""
+    given = job.deployment
+    nodes, per_node = nodes_of(num_gpus, job.gpus_per_node)
+    if given.mode.colocate:
+        return replace(given, train_gpus=num_gpus, rollout_gpus=num_gpus)
+    if num_gpus < 2:
+        raise UserError("a split needs at least 2 GPUs")
+    if "split" in job.fixed:
+        return replace(given, train_gpus=num_gpus - min(given.rollout_gpus, num_gpus - 1))
+    per_copy, unit = given.trainer.tp * given.trainer.pp * given.trainer.cp, per_node if nodes > 1 else 1
+
+    def misfit(train_gpus: int) -> tuple[bool, float]:
+        is_uneven = train_gpus % per_copy > 0 or (num_gpus - train_gpus) % given.engines.tp > 0
+        return is_uneven, abs(train_gpus / num_gpus - given.train_gpus / given.num_gpus)
+
+    train_gpus = min(range(unit, num_gpus, unit), key=misfit)
+    return replace(given, train_gpus=train_gpus, rollout_gpus=num_gpus - train_gpus)

@@ -1,0 +1,264 @@
+# pyright: standard
+"""Prices the stages of a framework's train step in time and memory, with a critic and a reward model."""
+
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from typing import Final
+
+from libra._frameworks.job import Job, MicroBatch, Scorer
+from libra._frameworks.pricing.memory import Buffers, kept_gib, model_memory, waiting_gib
+from libra.cost.hardware import BF16_BYTES, GIB, Gpu, Model
+from libra.cost.training.layout import TrainLayout
+from libra.cost.training.memory import MOMENTS_BYTES, OPTIMIZER_BYTES, TrainMemory
+from libra.cost.training.step_time import TrainCost, TrainCostConfig
+
+_FULLER: Final = 1.25
+"""An allowance for the fullest part of a mini-batch, against the mean one."""
+_VALUE_HEAD: Final = 128
+"""A vocabulary that costs as little as a head with one output, and that every TP size divides."""
+
+
+@dataclass(frozen=True, slots=True)
+class Stages:
+    """The trainer of one job. mean_tokens: of a sample. critic, reward_model: their shapes, if any.
+
+    factors: on the stages' times, from a log.
+    """
+
+    job: Job
+    gpu: Gpu
+    model: Model
+    config: TrainCostConfig
+    mean_tokens: float
+    critic: Model | None = None
+    reward_model: Model | None = None
+    buffers: Buffers = field(default_factory=Buffers)
+    factors: Mapping[str, float] = field(default_factory=dict)
+    _memories: dict[object, TrainMemory] = field(default_factory=dict, init=False, compare=False)
+    _times_s: dict[object, float] = field(default_factory=dict, init=False, compare=False)
+    """With `_memories`, the policy's figures, which a search asks for several times."""
+
+    def sample_tokens(self, padded: bool) -> float:
+        """Return the tokens that a pass computes for each sample."""
+        return max(self.job.max_model_len, self.mean_tokens) if padded else self.mean_tokens
+
+    def micro_batch_tokens(self, batch: MicroBatch, cp: int, padded: bool, dp: int = 0) -> int:
+        """Return the tokens that a data-parallel replica computes at once. A token budget does not count padding.
+
+        dp: of an update, in which a replica has no more than its part of a mini-batch.
+        """
+        samples = batch.tokens * cp / self.mean_tokens if batch.tokens else batch.samples
+        if dp and batch.tokens:
+            part = max(1.0, self.job.batch_size / self.job.mini_batches / dp)
+            samples = min(samples, part if padded else _FULLER * part)
+        return max(1, round(samples * self.sample_tokens(padded)))
+
+    def plain_s(self, layout: TrainLayout, batch_size: int) -> float:
+        """Return the seconds that the simulator's own trainer takes for so many samples."""
+        cost = self._cost(self.model, layout, self.config)
+        return cost.step_s(batch_size * self.mean_tokens, self.mean_tokens)
+
+    def seconds(self, layout: TrainLayout) -> dict[str, float]:
+        """Return the seconds of each stage of a step. `fixed` is what the driver and offloading add to rollout."""
+        job, model = self.job, self.model
+        update = replace(layout, reference_model=False)
+        stages = {
+            "update": job.epochs * self._update_s(model, update, job.padded),
+            "fixed": self.config.fixed_s,
+        }
+        if self.config.recompute_logprobs:
+            stages["log-probs"] = self._forward_s(model, update, job.logprob_batch, job.padded)
+        if layout.reference_model:
+            from_host = layout.reference_offload and not model.lora
+            stages["reference"] = self._forward_s(
+                model, layout, job.reference_batch, job.padded, from_host=from_host
+            )
+        for name, scorer, shape in (
+            ("critic", job.critic, self.critic),
+            ("reward model", job.reward_model, self.reward_model),
+        ):
+            if scorer is not None and shape is not None:
+                own, head = self._scorer_layout(scorer, shape, update), replace(shape, vocabulary=_VALUE_HEAD)
+                stages[name] = self._forward_s(
+                    head, own, scorer.forward, scorer.padded, from_host=not scorer.update
+                )
+                if scorer.update is not None:
+                    stages[name] += job.epochs * self._update_s(head, own, scorer.padded)
+        return {
+            name: self.factors.get(name, 1.0) * (seconds + self._host_s(name, layout))
+            for name, seconds in stages.items()
+        }
+
+    def long_weight(self, layout: TrainLayout, long_tokens: float) -> float:
+        """Return the weight that the loss gives a token of a sample of this length, where 1 is the exact mean's."""
+        job, mean = self.job, self.mean_tokens
+        is_dynamic = job.deployment.trainer.tokens_per_gpu > 0
+        samples = layout.micro_batch_tokens / self.sample_tokens(job.padded)
+        others = max(0.0, samples - (long_tokens / mean if is_dynamic else 1))
+        return ((1 + others) * mean / (long_tokens + others * mean)) ** job.reweighting[is_dynamic]
+
+    def _host_s(self, stage: str, layout: TrainLayout) -> float:
+        """Return what a stage waits for the driver's padded batch, and for offloaded state to come and go."""
+        job = self.job
+        num_calls = {"fixed": 2, "critic": 2}.get(stage, 1)
+        sending_s = num_calls * job.host.padded_token_s * job.batch_size * job.max_model_len
+        weights_s, optimizer_s = self._round_trips_s(self.model, layout)
+        moving_s = 0.0
+        if stage in ("update", "log-probs", "fixed"):  # the last is the weight sync's
+            moving_s = weights_s * ("weights" in job.swapped)
+            moving_s += optimizer_s * (stage == "update" and "optimizer" in job.swapped)
+            if job.swapped:
+                moving_s += job.host.reallocation_s * {"update": 3, "log-probs": 1}.get(stage, 0)
+        elif stage == "critic" and job.critic and self.critic and job.critic.offloaded:
+            weights_s, optimizer_s = self._round_trips_s(self.critic, layout)
+            moving_s = 2 * weights_s + optimizer_s + (1 + 3) * job.host.reallocation_s
+        return sending_s + moving_s
+
+    def _pinned_bytes_per_s(self) -> float:
+        return self.gpu.pcie_bytes_per_s * self.config.pinned_copy_efficiency
+
+    def _round_trips_s(self, model: Model, layout: TrainLayout) -> tuple[float, float]:
+        """Return the time for a GPU's weights to come and go, and that for its optimizer's state.
+
+        FSDP's weights are the float32 masters, which move in a few pinned buffers at the speed of the bus.
+        """
+        trip_s = 2 * self.job.host.offloaded_byte_s
+        state = model.trained_params / layout.num_gpus * (1 - layout.optimizer_offload_fraction)
+        if layout.fsdp:
+            pinned_s = min(trip_s, 2 / self._pinned_bytes_per_s())
+            weights_s, share = 4 * model.num_params / layout.num_gpus * pinned_s, self.buffers.state_share
+            return share * weights_s, share * MOMENTS_BYTES * state * trip_s
+        weights = BF16_BYTES * model.num_params / (layout.pp * max(layout.tp, layout.ep))
+        return weights * trip_s, OPTIMIZER_BYTES * state * trip_s
+
+    def memory(self, layout: TrainLayout, *, cautious: bool = False) -> TrainMemory:
+        """Return the memory at the fullest stage. What other models take then stands under `buffers_gib`.
+
+        cautious: the loss has no special kernel.
+        """
+        job = self.job
+        actor = self._actor_memory(layout, cautious)
+        actor_gib, critic_gib = waiting_gib(self.model, layout, actor) * job.stays_on_gpu, 0.0
+        peak_gib = 0.0
+        if job.critic and self.critic:
+            critic = self._scorer_memory(job.critic, self.critic, layout)
+            critic_gib = 0.0 if job.critic.offloaded else waiting_gib(self.critic, layout, critic)
+            peak_gib = critic.total_gib + actor_gib
+        if job.reward_model and self.reward_model:
+            scoring = self._scorer_memory(job.reward_model, self.reward_model, layout)
+            shard_gib = BF16_BYTES * self.reward_model.num_params / layout.num_gpus / GIB
+            others_gib = actor_gib + critic_gib + scoring.workspace_gib
+            peak_gib = max(
+                peak_gib, shard_gib + scoring.weights_gib + scoring.activations_gib / 2 + others_gib
+            )
+        return replace(actor, buffers_gib=actor.buffers_gib + max(critic_gib, peak_gib - actor.total_gib))
+
+    def resident_gib(self, layout: TrainLayout) -> float:
+        """Return what a colocated trainer keeps on each GPU during rollout."""
+        job, actor = self.job, self._actor_memory(layout, False)
+        gib = kept_gib(self.model, layout, actor, job.swapped) * job.stays_on_gpu
+        if job.reference_stays and layout.reference_model and not self.model.lora:
+            gib += actor.weights_gib
+        if job.critic and self.critic and not job.critic.offloaded:
+            gib += kept_gib(self.critic, layout, self._scorer_memory(job.critic, self.critic, layout), ())
+        return gib
+
+    def _actor_memory(self, layout: TrainLayout, cautious: bool) -> TrainMemory:
+        if (memory := self._memories.get((layout, cautious))) is None:
+            job, buffers = self.job, self.buffers.cautious() if cautious else self.buffers
+            update = MicroBatch(job.micro_batch_size, job.deployment.trainer.tokens_per_gpu)
+            fullest = self._fullest(layout, update, job.padded)
+            memory = self._memories[layout, cautious] = model_memory(
+                self.model, fullest, job.max_model_len, buffers, self._logprob_gib(layout)
+            )
+        return memory
+
+    def _logprob_gib(self, layout: TrainLayout) -> float:
+        """Return the logits of the pass for log-probs, whose micro-batches may be larger than the update's."""
+        job, batch = self.job, self.job.logprob_batch
+        if batch is None or batch.tokens < 0 or not self.config.recompute_logprobs:
+            return 0.0
+        share = _FULLER * job.batch_size / layout.dp * self.sample_tokens(job.padded)
+        tokens = min(self.micro_batch_tokens(batch, layout.cp, job.padded), math.ceil(share))
+        fullest = self._fullest(replace(layout, micro_batch_tokens=tokens), batch, job.padded)
+        tokens = fullest.micro_batch_tokens
+        return self.buffers.logits_bytes * tokens / layout.cp * self.model.vocabulary / layout.tp / GIB
+
+    def _fullest(self, layout: TrainLayout, batch: MicroBatch, padded: bool) -> TrainLayout:
+        """Return the layout with the fullest micro-batch of a run. One that counts samples may hold the longest."""
+        if batch.tokens or padded:
+            return layout
+        longest = self.job.max_model_len
+        tokens = longest + (batch.samples - 1) * min(longest, _FULLER * self.mean_tokens)
+        return replace(layout, micro_batch_tokens=round(tokens))
+
+    def _scorer_memory(self, scorer: Scorer, shape: Model, actor: TrainLayout) -> TrainMemory:
+        layout = self._scorer_layout(scorer, shape, replace(actor, reference_model=False))
+        layout = self._fullest(layout, scorer.update or scorer.forward, scorer.padded)
+        headless = replace(shape, tied_embeddings=True)
+        return replace(model_memory(headless, layout, self.job.max_model_len, Buffers()), logits_gib=0.0)
+
+    def _scorer_layout(self, scorer: Scorer, shape: Model, actor: TrainLayout) -> TrainLayout:
+        """With FSDP a scorer has a layout of its own, and with Megatron the actor's."""
+        if actor.fsdp:
+            cp = scorer.cp if actor.num_gpus % scorer.cp == 0 else 1
+            actor = replace(actor, tp=1, pp=1, ep=1, etp=1, cp=cp, dp=actor.num_gpus // cp)
+            actor = replace(actor, recompute="full" if scorer.recompute else "none")
+        elif not shape.num_experts:
+            actor = replace(actor, ep=1, etp=1)
+        tokens = self.micro_batch_tokens(
+            scorer.update or scorer.forward, actor.cp, scorer.padded, actor.dp if scorer.update else 0
+        )
+        return replace(actor, micro_batch_tokens=tokens)
+
+    def _cost(self, model: Model, layout: TrainLayout, config: TrainCostConfig) -> TrainCost:
+        return TrainCost(self.gpu, model, layout, config, min(self.job.gpus_per_node, layout.num_gpus))
+
+    def _step_s(
+        self, model: Model, layout: TrainLayout, padded: bool, *, with_forward: bool = False
+    ) -> float:
+        known, key = self._times_s if model is self.model else {}, (layout, padded, with_forward)
+        if (seconds := known.get(key)) is None:
+            config = replace(self.config, recompute_logprobs=with_forward, fixed_s=0.0)
+            tokens = self.sample_tokens(padded)
+            attended = max(tokens, layout.micro_batch_tokens * self.job.dense_attention)
+            cost = self._cost(model, layout, config)
+            seconds = known[key] = cost.step_s(self.job.batch_size * tokens, attended)
+        return seconds
+
+    def _num_micro_batches(self, layout: TrainLayout, padded: bool) -> int:
+        """Return those that each rank computes in a step."""
+        tokens, cost = self.sample_tokens(padded), self._cost(self.model, layout, self.config)
+        count, *_ = cost.micro_batches(self.job.batch_size * tokens / layout.mini_batches, tokens)
+        return layout.mini_batches * count
+
+    def _update_s(self, model: Model, layout: TrainLayout, padded: bool) -> float:
+        """Forward and backward, the GPU waits three times as long as in a forward pass."""
+        waits_s = self._num_micro_batches(layout, padded) * 3 * self._pass_wait_s(model, layout)
+        return self._step_s(model, layout, padded) + waits_s
+
+    def _pass_wait_s(self, model: Model, layout: TrainLayout) -> float:
+        return self.job.host.layer_s * model.num_layers / layout.pp
+
+    def _forward_s(
+        self,
+        model: Model,
+        layout: TrainLayout,
+        batch: MicroBatch | None,
+        padded: bool,
+        *,
+        from_host: bool = False,
+    ) -> float:
+        """from_host: the weights lie in host memory. FSDP then copies a rank's shard for every micro-batch."""
+        if batch is not None:
+            tokens = self.micro_batch_tokens(batch, layout.cp, padded) if batch.tokens >= 0 else 0
+            layout = replace(layout, micro_batch_tokens=tokens or layout.micro_batch_tokens, mini_batches=1)
+        layout = replace(layout, reference_model=False)
+        seconds = self._step_s(model, layout, padded, with_forward=True) - self._step_s(model, layout, padded)
+        shards = layout.num_gpus if layout.fsdp else layout.num_gpus / layout.dp / layout.cp
+        copy_s = BF16_BYTES * model.num_params / shards / self._pinned_bytes_per_s()
+        count = self._num_micro_batches(layout, padded)
+        # Otherwise it takes the policy's place for a while.
+        copies = count if layout.fsdp and batch is not None else 3
+        return seconds + count * self._pass_wait_s(model, layout) + copies * copy_s * from_host

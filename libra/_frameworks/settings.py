@@ -1,0 +1,361 @@
+# pyright: standard
+"""A framework's settings as flat keys, each with its place, and the reader of Hydra-style YAML files."""
+
+import math
+import re
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Final
+
+from libra._frameworks.files import is_file, parse_yaml, read_text
+from libra._frameworks.options import setting
+from libra._frameworks.words import Word
+from libra.config import _key_tree
+from libra.config.document import Document
+from libra.core.errors import Text, UserError
+
+ENTRY: Final = "entry point"
+"""The key of the program that a script starts."""
+MAX_SIZE: Final = 1_000_000
+MAX_GPUS: Final = 16_384
+_MAX_DEPTH: Final = 16
+_RESOLVERS: Final[dict[str, Callable[[float, float], float]]] = {
+    "add": lambda a, b: a + b,
+    "mul": lambda a, b: a * b,
+    "div": lambda a, b: a / b if b else math.nan,
+    "max": max,
+}
+_OFF: Final = ("", "null", "none", "false", "0", "0.0", "-1", "disabled", "{}", "[]")
+
+Changes = dict[str, str | None]
+"""New values by key. None removes a key, and an empty value is a flag that takes none."""
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """One value as text. words: the arguments that gave it, flag and values, for each time that it was given."""
+
+    value: Word
+    words: tuple[tuple[Word, ...], ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Release:
+    """The version of a framework that runs a job. evidence: how it is known, as a sentence for the user.
+
+    base: the defaults of that very copy, from its checkout or its log; empty where the built-in ones stand in.
+    roles: the keys of a fork that give `turns` or tool `calls`.
+    """
+
+    version: tuple[int, int] = (99, 0)
+    name: str = ""
+    evidence: str = ""
+    base: Mapping[str, Entry] = field(default_factory=dict)
+    roles: Mapping[str, str] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class Settings:
+    """The settings of one file. It records which keys were asked for, their values, and which defaults stood in."""
+
+    source: str
+    entries: dict[str, Entry] = field(default_factory=dict)
+    used: dict[str, str] = field(default_factory=dict)
+    defaults: dict[str, str] = field(default_factory=dict)
+    asked: set[str] = field(default_factory=set)
+    release: Release = Release()
+
+    def __contains__(self, key: str) -> bool:
+        return key in self.entries
+
+    def put(self, key: str, value: Word, words: tuple[Word, ...] = ()) -> None:
+        """Set a key; the last value counts. A null also removes the keys below it."""
+        before = self.words(key)
+        if value.text == "null":
+            self.remove(key)
+        self.entries[key] = Entry(value, (*before, words) if words else before)
+
+    def remove(self, key: str) -> None:
+        """Remove a key, and those below it."""
+        below = f"{key}."
+        self.entries = {own: each for own, each in self.entries.items() if not f"{own}.".startswith(below)}
+
+    def changed(self, changes: Mapping[str, str | None], place: str = "the advice") -> "Settings":
+        """Return a copy with these changes, of which nothing has been read yet."""
+        copy = Settings(self.source, dict(self.entries), release=self.release)
+        for key, value in changes.items():
+            if value is None:
+                copy.entries.pop(key, None)
+            else:
+                copy.put(key, Word(value, place))
+        return copy
+
+    def differences(self, other: "Settings") -> Changes:
+        """Return the changes that make `other` of these settings."""
+        changes: Changes = {key: None for key in self.entries if key not in other}
+        for key, entry in other.entries.items():
+            if key not in self or self.entries[key].value.text != entry.value.text:
+                changes[key] = entry.value.text
+        return changes
+
+    def words(self, key: str) -> tuple[tuple[Word, ...], ...]:
+        """Return the arguments that gave a key, as in `Entry`; none if it is absent."""
+        return self.entries[key].words if key in self else ()
+
+    def place(self, key: str) -> str:
+        """Return the file and line of a key."""
+        return self.entries[key].value.place if key in self else self.source
+
+    def error(self, key: str, problem: Text) -> UserError:
+        """Return a UserError at a key."""
+        return UserError(problem, place=self.place(key), key=key)
+
+    def peek(self, key: str) -> str:
+        """Return a value without requiring that all of it is known; empty if there is none."""
+        self.asked.add(key)
+        return self._shown(key) if key in self else ""
+
+    def setting(self, key: str) -> str:
+        """Like `peek`, but an absent key has the default of the framework's own copy, where that is known."""
+        self.asked.add(key)
+        return self._shown(key) if key in self or key in self.release.base else ""
+
+    def is_on(self, key: str) -> bool:
+        """Return whether a key is given, with a value that switches something on or as a flag without one."""
+        is_bare_flag = key in self and key[0] == "-" and not self.entries[key].value.text
+        return is_bare_flag or (key in self and self._shown(key).lower() not in _OFF)
+
+    def _shown(self, key: str) -> str:
+        try:
+            text = self._resolved(key, 0)
+        except UserError:
+            text = self.entries[key].value.text if key in self else ""
+        return "" if text.lower() in ("null", "none") else text
+
+    def text(self, key: str, default: object = "") -> str:
+        """Return a value, or the default for an absent or null one. Raises UserError if it is not known."""
+        self.asked.add(key)
+        text = self._resolved(key, 0) if key in self else "null"
+        if text.lower() not in ("null", "none"):
+            self.used[key] = text
+            return text
+        if key not in self:
+            default = self.setting(key) or default
+        if default not in ("", 0, None):
+            self.defaults[key] = str(default)
+        return "" if default is None else str(default)
+
+    def flag(self, key: str, default: bool = False) -> bool:
+        """Return true or false; a flag without a value is true. Raises UserError."""
+        text = self.text(key, default).lower() or ("true" if key.startswith("--") else "")
+        if text not in ("true", "false", "1", "0", "yes", "no", "on", "off"):
+            raise self.error(key, f"{text[:40]!r} is neither true nor false; give one of them")
+        return text in ("true", "1", "yes", "on")
+
+    def number(self, key: str, default: float | None = None, most: float = MAX_SIZE) -> float:
+        """Return a number from 0 to `most`. Without a default the key is required. Raises UserError."""
+        text = self.text(key, default)
+        if not text and key not in self:
+            raise UserError(f"{self.source}: {key} is missing", fix=("give it with ", setting(key)))
+        value = to_number(text)
+        if value > most:
+            raise self.error(key, f"{text[:40]} exceeds the limit of {most:,}; give a smaller value")
+        if not value >= 0:
+            raise self.error(key, f"{text[:40]!r} is not a number of 0 or more; correct it")
+        return value
+
+    def count(self, key: str, default: int | None = None, most: int = MAX_SIZE) -> int:
+        """Return a whole number of at least 1, or of at least 0 if that is the default. Raises UserError."""
+        value, least = self.number(key, default, most), int(default != 0)
+        if value != int(value) or value < least:
+            raise self.error(key, f"{value:g} is not a whole number of {least} or more; correct it")
+        return int(value)
+
+    def degree(self, key: str) -> int:
+        """Return a degree of parallelism, which is 1 if it is absent or 0. Raises UserError."""
+        return self.count(key, 0, MAX_GPUS) or 1
+
+    def own(self, role: str) -> int:
+        """Return the number that a fork's key with this role gives; 0 if there is none. Raises UserError."""
+        return self.count(self.release.roles[role], 0) if role in self.release.roles else 0
+
+    def own_turns(self) -> int:
+        """Return a fork's limit on the turns of a trajectory, which answers after its last tool call; else 0."""
+        return self.own("turns") or (calls := self.own("calls")) + bool(calls)
+
+    def matching(self, patterns: Mapping[str, str]) -> list[str]:
+        """Return each topic whose pattern matches an unread `key=value` that is switched on, with that setting."""
+        shown = {
+            key: f"{key}={self._shown(key)}"
+            for key in self.entries
+            if key not in self.used and self.is_on(key)
+        }
+        found = {
+            topic: next((key for key, text in shown.items() if re.search(pattern, text, re.I)), "")
+            for topic, pattern in patterns.items()
+        }
+        return [f"{topic} ({key.removeprefix('actor_rollout_ref.')})" for topic, key in found.items() if key]
+
+    def _resolved(self, key: str, depth: int) -> str:
+        word = (self.entries.get(key) or self.release.base[key]).value
+        if word.missing:
+            name = word.variable or key.lstrip("-")
+            raise UserError(f"{word.missing}, and {key} depends on it", fix=("give it with ", setting(name)))
+        text = word.text
+        for _ in range(_MAX_DEPTH):
+            if not (match := re.search(r"\$\{([^${}]*)\}", text)):
+                if text == "???":
+                    raise self.error(key, ("is left open (???); give it with ", setting(key)))
+                return text[1:-1] if len(text) > 1 and text[0] == text[-1] and text[0] in "'\"" else text
+            if depth > _MAX_DEPTH or len(text) > 4096:
+                break
+            value = self._interpolated(key, match[1].strip(), depth + 1)
+            text = text[: match.start()] + value + text[match.end() :]
+        raise self.error(key, "refers to itself, or to too many other values; give a plain value")
+
+    def _interpolated(self, key: str, body: str, depth: int) -> str:
+        resolver, _, rest = body.partition(":") if ":" in body else ("", "", body)
+        first, *others = (each.strip() for each in rest.split(","))
+        if resolver in _RESOLVERS and len(others) == 1:
+            return f"{_RESOLVERS[resolver](to_number(first), to_number(others[0])):.15g}"
+        dots = len(first) - len(first.lstrip("."))
+        target = ".".join([*key.split(".")[:-dots], first[dots:]]) if dots else first
+        target = f"${first}" if resolver == "oc.env" else target
+        if resolver in ("", "oc.select", "oc.env") and (target in self or target in self.release.base):
+            return self._resolved(target, depth)
+        if resolver in ("oc.select", "oc.env") and others:
+            return others[0]
+        name = first if resolver == "oc.env" else key
+        raise self.error(key, (f"${{{body[:60]}}} has no value here; give it with ", setting(name)))
+
+
+def to_number(value: Any) -> float:
+    """Return a value as a number; NaN if it is none."""
+    try:
+        return float(value)
+    except (TypeError, ValueError, OverflowError):
+        return math.nan
+
+
+def hydra_overrides(settings: Settings, words: list[Word]) -> None:
+    """Apply arguments of the forms `key=value`, `+key=value`, `++key=value` and `~key`."""
+    for word in words:
+        if removed := re.fullmatch(r"~([\w.]+)(=.*)?", word.text):
+            settings.remove(removed[1])
+        elif match := re.fullmatch(r"(?s)(\+{0,2})([a-z_][\w.@/]*)=(.*)", word.text):
+            for key, text in members(match[2], match[3]).items():
+                # A member of a dictionary is changed by a further argument, since it has none of its own.
+                own = word if key == match[2] else Word(f"{'++' if match[1] else ''}{key}={text}", word.place)
+                is_known = own is not word and not re.search("[$`]", text)
+                settings.put(key, replace(own if is_known else word, text=text), (own,))
+
+
+def members(key: str, text: str) -> dict[str, str]:
+    """Return a value under its key, or each member of a dictionary such as `{a:1,b:{c:2}}` under a dotted key."""
+    if not (match := re.fullmatch(r"""(?s)\s*['"]?\{(\s*['"]?[\w.]+['"]?\s*:.*)\}['"]?\s*""", text)):
+        return {key: text}
+    found: dict[str, str] = {}
+    for name, _, value in (each.partition(":") for each in split_outside(match[1], ",") if ":" in each):
+        found |= members(key + "." + name.strip(" \t\n'\""), value.strip())
+    return found
+
+
+def split_outside(text: str, separator: str) -> list[str]:
+    """Split a text at the separators that are outside of brackets and quotes."""
+    parts, depth = [""], 0
+    for token in re.findall(r"""(?s)"[^"]*"|'[^']*'|.""", text):
+        depth += (token in "([{") - (token in ")]}")
+        if token == separator and not depth:
+            parts.append("")
+        else:
+            parts[-1] += token
+    return parts
+
+
+def read_yaml(path: Path, absent: Callable[[str, str], None], files: list[Path], depth: int = 0) -> Settings:
+    """Read a YAML file on top of those that its `defaults` name. Raises UserError.
+
+    absent: is given the name and place of each default that is no file here. files: collects those that were read.
+    """
+    if depth > _MAX_DEPTH or len(files) > 10 * _MAX_DEPTH:
+        raise UserError(f"{path}: defaults: is circular, or names too many files; remove one")
+    document, settings = parse_yaml(path), Settings(str(path))
+    files.append(path)
+    defaults = document.tree.pop("defaults", None) or []
+    for each in defaults if isinstance(defaults, list) else [defaults]:
+        name = str(each) if not isinstance(each, dict) else ",".join(f"{k}={v}" for k, v in each.items())
+        parent = next(filter(is_file, (path.parent / name, path.parent / f"{name}.yaml")), None)
+        if parent is not None:
+            settings.entries |= read_yaml(parent, absent, files, depth + 1).entries
+        elif group := _group_file(path, name):
+            settings.entries |= _group_entries(*group, files, depth + 1)
+        elif name != "_self_":
+            absent(name, document.origin(("defaults",)))
+    for name, section in document.tree.items():
+        if isinstance(section, dict) and section.get("_override_"):
+            settings.remove(name)
+    for key, word in _flattened(document, document.tree):
+        settings.put(key, word)
+    return settings
+
+
+def _group_file(path: Path, default: str) -> tuple[Path, str] | None:
+    """Return the file of a Hydra default such as `actor@model.actor=dp`, and the prefix of its keys."""
+    match = re.fullmatch(r"(?:override )?([\w./]+)?(?:@([\w.]+))?=(\w[\w./-]*)", default)
+    if match is None:
+        return None
+    group, package = (match[1] or "").lstrip("/"), match[2] or (match[1] or "").strip("./").replace("/", ".")
+    file = path.parent / group / f"{match[3].removesuffix('.yaml')}.yaml"
+    if not is_file(file):
+        return None
+    header = None if match[2] else re.match(r"(?:\s*#.*\n)*?\s*# *@package +([\w.]+)", read_text(file))
+    package = header[1] if header and header[1] != "_group_" else package
+    return file, "" if package in ("_here_", "_global_") else f"{package}."
+
+
+def _group_entries(file: Path, prefix: str, files: list[Path], depth: int) -> dict[str, Entry]:
+    """Return the settings in a group's file. One that is empty or a list, as of data sets, has none."""
+    if re.match(r"(- |\Z)", re.sub(r"(?m)^\s*#.*", "", read_text(file)).strip()):
+        return {}
+    entries = read_yaml(file, lambda name, place: None, files, depth).entries
+    return {prefix + key: entry for key, entry in entries.items()}
+
+
+def chosen_groups(config: Path, arguments: Settings, files: list[Path]) -> dict[str, Entry]:
+    """Return the settings of the groups beside `config` that arguments such as `+experiment=[a,b]` choose.
+
+    Raises UserError.
+    """
+    entries: dict[str, Entry] = {}
+    for key in arguments.entries:
+        folder = key.partition("@")[0]
+        if re.fullmatch(r"[\w/]+", folder) and any((config.parent / folder).glob("*.yaml")):
+            for name in re.findall(r"[^\s,\[\]'\"]+", arguments.text(key)):
+                if (group := _group_file(config, f"{key}={name}")) is None:
+                    raise arguments.error(
+                        key, f"there is no file {folder}/{name}.yaml beside {config}; correct it"
+                    )
+                entries |= _group_entries(*group, files, 0)
+    return entries
+
+
+def flat_entries(tree: dict[str, Any], place: str) -> dict[str, Entry]:
+    """Return a nested configuration as flat keys, all at one place."""
+    return {key: Entry(word) for key, word in _flattened(Document(source=place), tree)}
+
+
+def leaves(tree: Mapping[Any, Any], path: tuple[str, ...] = ()) -> Iterator[tuple[tuple[str, ...], Any]]:
+    """Yield each value of nested dictionaries after its keys."""
+    for keys, value in _key_tree.leaves(tree, place=path):
+        yield tuple(map(str, keys)), value
+
+
+def _flattened(document: Document, tree: dict[str, Any]) -> Iterator[tuple[str, Word]]:
+    for path, value in leaves(tree):
+        yield ".".join(path), Word("null" if value is None else str(value), document.origin(path))
+
+
+def holding(facts: dict[str, Any]) -> tuple[str, ...]:
+    """Return the keys whose values are true."""
+    return tuple(text for text, holds in facts.items() if holds)

@@ -1,0 +1,22 @@
+"""Reads and changes the settings of verl, from 0.2 on, and of forks that keep its keys, such as Search-R1.
+
+Built-in defaults are those of `verl/trainer/config` at the last release of each version, up to v0.9.0.
+"""
+
+from libra._frameworks.verl.changing import changes, modes, refusals
+from libra._frameworks.verl.keys import CLUSTER_KEYS, DIALECT, MODEL_KEY, NAME, NOT_MODELLED
+from libra._frameworks.verl.reading import read
+from libra._frameworks.verl.versions import release
+
+__all__ = [
+    "CLUSTER_KEYS",
+    "DIALECT",
+    "MODEL_KEY",
+    "NAME",
+    "NOT_MODELLED",
+    "changes",
+    "modes",
+    "read",
+    "refusals",
+    "release",
+]

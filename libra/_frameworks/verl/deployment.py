@@ -1,0 +1,145 @@
+"""Reads how a verl job is set up on its GPUs, and which parts of that must stay."""
+
+import math
+import re
+from typing import Any
+
+from libra._frameworks import job as jobs
+from libra._frameworks.graphs import with_graphs
+from libra._frameworks.job import Deployment, Engines, Mode, Trainer
+from libra._frameworks.settings import Settings, holding
+from libra._frameworks.verl import keys
+from libra._frameworks.verl.keys import ACTOR, MEGATRON, MODEL, RECOMPUTE, ROLLOUT, V1
+from libra._frameworks.verl.versions import NEWEST, has_key, minor_of
+
+
+def read_deployment(
+    settings: Settings, program: str, strategy: str, notes: list[str]
+) -> tuple[Deployment, int]:
+    """Return the deployment, and the GPUs of a node."""
+    mode = _mode(settings, program, notes)
+    per_node = settings.count("trainer.n_gpus_per_node", 8, jobs.MAX_GPUS)
+    train_gpus = rollout_gpus = settings.count("trainer.nnodes", 1, jobs.MAX_GPUS) * per_node
+    if not mode.colocate:
+        pool = ROLLOUT if program == "main" else "rollout."
+        each = settings.count(f"{pool}n_gpus_per_node", per_node if program == "main" else 8, jobs.MAX_GPUS)
+        rollout_gpus = settings.count(f"{pool}nnodes", 1, jobs.MAX_GPUS) * each
+        per_node = per_node + each if per_node + each <= 8 else math.gcd(train_gpus + rollout_gpus, 8)
+    trainer, engines = read_trainer(settings, strategy), read_engines(settings)
+    return Deployment(mode, train_gpus, rollout_gpus, trainer, engines), per_node
+
+
+def is_padded(settings: Settings, section: str, since: int) -> bool:
+    """since: the minor version from which padding is removed by default."""
+    return not settings.flag(f"{section}use_remove_padding", minor_of(settings) >= since)
+
+
+def _mode(settings: Settings, program: str, notes: list[str]) -> Mode:
+    if program == "one_step_off":
+        return Mode(False, 1)
+    if program == "fully_async":
+        bound = math.ceil(settings.number("async_training.staleness_threshold", 0.1, jobs.MAX_STALENESS))
+        return Mode(False, bound, settings.flag("async_training.partial_rollout", True) and bound > 0)
+    name = settings.text(f"{V1}trainer_mode") if minor_of(settings) == NEWEST else ""
+    if name not in ("colocate_async", "separate_async") or settings.peek("trainer.use_v1").lower() == "false":
+        return Mode(True)
+    bound = int(settings.number(f"{V1}{name}.num_warmup_batches", 1, jobs.MAX_STALENESS))
+    if settings.text(f"{V1}sampler.max_off_policy_strategy", "drop") == "drop":
+        notes.append(f"the sampler waits at a staleness of {bound}, instead of dropping older samples")
+    return Mode(name == "colocate_async", bound, bound > 0)
+
+
+def prompts_in_flight(settings: Settings, deployment: Deployment, prompts: int) -> int:
+    """Return the prompts that the fully asynchronous rollouter keeps in flight."""
+    replicas = max(1, deployment.rollout_gpus // deployment.engines.tp)
+    allowed = int(prompts * (1 + settings.number("async_training.staleness_threshold", 0.1)))
+    return min(allowed, replicas * settings.count("async_training.concurrent_samples_per_replica", 16))
+
+
+def read_trainer(settings: Settings, strategy: str) -> Trainer:
+    is_dynamic = settings.flag(f"{ACTOR}use_dynamic_bsz")
+    tokens = settings.count(f"{ACTOR}ppo_max_token_len_per_gpu", 16384, jobs.MAX_TOKENS) if is_dynamic else 0
+    if strategy == "megatron":
+        tp, pp, cp, ep = (settings.count(MEGATRON + key, 0, jobs.MAX_GPUS) for key in keys.SIZES.values())
+        granularity = settings.text(f"{RECOMPUTE}granularity")
+        if settings.peek(f"{RECOMPUTE}method") == "uniform":  # every layer is recomputed, as is priced
+            settings.used |= {
+                key: settings.peek(key) for key in settings.entries if key.startswith(RECOMPUTE)
+            }
+        if minor_of(settings) == 4 and settings.flag(f"{MODEL}enable_gradient_checkpointing"):
+            older = f"{MODEL}gradient_checkpointing_kwargs.activations_checkpoint_granularity"
+            granularity = granularity or settings.text(older)
+        if granularity == "selective" and re.search(r"\b(mlp|moe)\b", settings.peek(f"{RECOMPUTE}modules")):
+            granularity = "full"  # the FFN holds most of a layer's activations
+        tp = tp or (4 if minor_of(settings) < 4 else 1)
+        return Trainer(tp, pp or 1, cp or 1, ep or 1, jobs.recompute_of(granularity), tokens)
+    recompute = "full" if settings.flag(f"{MODEL}enable_gradient_checkpointing", True) else "none"
+    if strategy in ("mlite", "mindspeed"):
+        own = [(f"{ACTOR}engine.{name}", f"{ACTOR}{strategy}.{key}") for name, key in keys.SIZES.items()]
+        tp, pp, cp, ep = (max(map(settings.degree, pair)) for pair in own)
+        return Trainer(tp, pp, cp, ep, recompute, tokens)
+    cp = max(map(settings.degree, (*keys.ULYSSES, f"{ACTOR}{strategy}.ulysses_parallel_size")))
+    ep = settings.degree(f"{ACTOR}{strategy}.expert_parallel_size")
+    return Trainer(cp=cp, ep=ep, recompute=recompute, tokens_per_gpu=tokens)
+
+
+def read_engines(settings: Settings) -> Engines:
+    dp, pp = (settings.degree(ROLLOUT + key) for key in ("data_parallel_size", keys.SIZES["pp"]))
+    minor = minor_of(settings)
+    most = settings.count(keys.ENGINE_KEYS["max_num_seqs"], 1024 if minor < 9 else 256, 65_536)
+    is_sglang = settings.setting(f"{ROLLOUT}name").startswith("sglang")
+    ignores_eager = is_sglang and (minor < 6 or settings.setting(f"{ROLLOUT}mode") == "sync")
+    engines = Engines(
+        settings.count(keys.ENGINE_KEYS["tp"], 2, jobs.MAX_GPUS) * dp * pp,
+        settings.number(keys.ENGINE_KEYS["memory_share"], 0.5, 1),
+        most if minor >= 6 else 1024 if minor >= 4 else 256,  # before, vLLM's default on an 80 GB GPU
+        settings.flag(keys.ENGINE_KEYS["eager"], minor < 6) and not ignores_eager,
+        is_sglang=is_sglang,
+        dp=dp,
+    )
+    return with_graphs(engines, settings)
+
+
+def read_drafts(settings: Settings, engines: Engines) -> dict[str, Any]:
+    """Return the job's fields for speculation: by verl's own switch for the MTP head, or by the engine's options."""
+    mtp = f"{MODEL}mtp."
+    if not (settings.is_on(f"{mtp}enable") and settings.is_on(f"{mtp}enable_rollout")):
+        if engines.is_sglang:
+            return jobs.sglang_draft_fields(settings, f"{ROLLOUT}engine_kwargs.sglang.speculative_", "_")
+        return jobs.draft_fields(settings, keys.SPECULATION)
+    if engines.is_sglang and settings.peek(f"{mtp}speculative_eagle_topk") not in ("", "1"):
+        return {}
+    jobs.use_all(settings, f"{mtp}enable_rollout", f"{mtp}speculative_", f"{mtp}method")
+    key, default = ("speculative_num_steps", 3) if engines.is_sglang else ("num_speculative_tokens", 1)
+    return {"draft_tokens": settings.count(mtp + key, default, 32), "drafts_by_mtp": True}
+
+
+def fixed_settings(settings: Settings, strategy: str) -> frozenset[str]:
+    fixed = {"megatron": set[str](), "fsdp": {"tp", "pp", "ep"}}.get(strategy, {*keys.SIZES, "recompute"})
+    stages = ("virtual_pipeline", "pipeline_stage", "pipeline_split", "pipeline_model_parallel_layout")
+    if any(settings.peek(key) for key in settings.entries if any(each in key for each in stages)):
+        fixed.add("pp")
+    unpadding = (f"{ACTOR}use_remove_padding", f"{MEGATRON}use_remove_padding")
+    if any(settings.peek(key).lower() == "false" for key in unpadding) or (
+        strategy == "fsdp" and is_padded(settings, MODEL, since=7)
+    ):
+        fixed.add("cp")
+    if strategy == "megatron":
+        fixed |= {name for name in ("cp", "ep") if not has_key(settings, MEGATRON + keys.SIZES[name])}
+        if not has_key(settings, f"{RECOMPUTE}granularity"):
+            fixed.add("recompute")
+        if settings.text("algorithm.adv_estimator", "gae") == "gae" or settings.is_on("reward_model.enable"):
+            fixed |= set(keys.SIZES)  # their models share the actor's process groups
+    engine = settings.setting(f"{ROLLOUT}name")
+    sizes = ("data_parallel_size", "expert_parallel_size", keys.SIZES["pp"])
+    widths = {settings.peek(ROLLOUT + key) for key in sizes}
+    facts = {
+        "max_num_seqs": minor_of(settings) < 6,
+        # That vLLM cannot free the KV cache below a CUDA graph, and that SGLang is not given options for graphs.
+        "eager": minor_of(settings) < (6 if engine.startswith("sglang") else 3),
+        "engines": engine == "hf",
+        "rollout_tp": engine == "hf" or not widths <= {"", "1"},
+        "recompute": settings.peek(f"{RECOMPUTE}granularity") == "selective",
+        "tp": settings.peek(f"{MEGATRON}sequence_parallel").lower() == "false",
+    }
+    return frozenset((*fixed, *holding(facts)))

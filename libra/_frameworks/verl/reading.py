@@ -1,0 +1,314 @@
+# pyright: standard
+"""Reads what a verl job computes: its batch, turns, passes and further models."""
+
+import re
+from typing import Any, Final
+
+from libra._frameworks import job as jobs
+from libra._frameworks.algorithm import is_true
+from libra._frameworks.fitted import verl_costs, verl_host
+from libra._frameworks.job import Deployment, Job, MicroBatch, Scorer, Trainer, Turns
+from libra._frameworks.settings import ENTRY, Settings, holding
+from libra._frameworks.verl import keys
+from libra._frameworks.verl.deployment import (
+    fixed_settings,
+    is_padded,
+    prompts_in_flight,
+    read_deployment,
+    read_drafts,
+)
+from libra._frameworks.verl.keys import (
+    ACTOR,
+    MEGATRON,
+    MODEL,
+    MULTI_TURN,
+    OPTIMIZER,
+    REFERENCE,
+    ROLLOUT,
+)
+from libra._frameworks.verl.learning import read_learning, read_objective
+from libra._frameworks.verl.switches import with_switches
+from libra._frameworks.verl.versions import NEWEST, has_key, minor_of, program_of, strategy_of
+
+_AGENT_FILES: Final = (
+    "multi_turn.tool_config_path",
+    "multi_turn.interaction_config_path",
+    "agent.agent_loop_config_path",
+)
+_CONDITIONAL: Final = (
+    "data.train_batch_size",
+    "data.gen_batch_size",
+    "trainer.use_v1",
+    f"{MODEL}use_remove_padding",
+    f"{MODEL}enable_gradient_checkpointing",
+    f"{ROLLOUT}mode",
+    keys.FREE_CACHE,
+)
+"""Keys that are read where they have an effect, which depends on the trainer."""
+
+
+def read(settings: Settings) -> Job:
+    """Return the job. Raises UserError."""
+    program, strategy, minor, notes = program_of(settings), strategy_of(settings), minor_of(settings), []
+    settings.asked.update(_CONDITIONAL)
+    n, mini = settings.count(f"{ROLLOUT}n", 1), settings.count(f"{ACTOR}ppo_mini_batch_size", 256)
+    copies = _copies(settings)
+    filters = settings.flag("algorithm.filter_groups.enable")
+    if program == "fully_async":
+        updates = settings.count("async_training.trigger_parameter_sync_step", 4)
+        prompts = mini * settings.count("async_training.require_batches", 1) * updates
+        steps = settings.count("rollout.total_rollout_steps", 100, 10 * jobs.MAX_STEPS - 1) // prompts
+        notes.append("a step is the time between two weight syncs")
+    else:
+        prompts = settings.count("data.train_batch_size", 1024)
+        if not filters and (minor < NEWEST or program == "recipe"):
+            prompts = settings.count("data.gen_batch_size", 0) or prompts  # the loader's batch is trained
+        steps = settings.count("trainer.total_training_steps", 0, jobs.MAX_STEPS)
+    deployment, per_node = read_deployment(settings, program, strategy, notes)
+    n_samples, turns = n * copies, _turns(settings)
+    max_new_tokens, max_model_len = _limits(settings, turns)
+    ranks = max(1, deployment.train_gpus // deployment.trainer.cp)
+    section = MEGATRON if strategy == "megatron" else f"{ACTOR}fsdp_config."
+    swapped = _offloaded(settings, section)
+    estimator = settings.text("algorithm.adv_estimator", "gae")
+    is_dynamic = deployment.trainer.tokens_per_gpu > 0
+    job = Job(
+        model=_model(settings),
+        batch_size=prompts * n_samples,
+        n_samples=n_samples,
+        mini_batches=max(1, prompts * copies // mini),
+        max_new_tokens=max_new_tokens,
+        max_model_len=max_model_len,
+        total_steps=steps,
+        gpus_per_node=per_node,
+        deployment=deployment,
+        fsdp=strategy not in ("megatron", "mlite", "mindspeed"),
+        micro_batch_size=1 if is_dynamic else _samples(settings, f"{ACTOR}ppo_", ranks) or 1,
+        fixed=fixed_settings(settings, strategy),
+        stays_on_gpu=len(swapped) < 2,
+        max_in_flight=prompts_in_flight(settings, deployment, prompts) * n_samples
+        if program == "fully_async"
+        else 0,
+        **read_drafts(settings, deployment.engines),
+        priced=_priced(settings, program),
+        learning=read_learning(settings),
+        objective=read_objective(settings),
+        assumptions=(*notes, *_assumptions(settings, program, strategy, deployment)),
+        algorithm=estimator,
+        turns=turns,
+        logprob_batch=_logprob_batch(settings, ROLLOUT, deployment.trainer, ranks),
+        reference_batch=_logprob_batch(settings, REFERENCE, deployment.trainer, ranks),
+        padded=strategy == "fsdp" and is_padded(settings, MODEL, since=7),
+        epochs=settings.count(f"{ACTOR}ppo_epochs", 0, 100) or 1,
+        critic=_critic(settings, strategy, deployment),
+        reward_model=_reward_model(settings, deployment),
+        generated=settings.count("data.gen_batch_size", 0) * n_samples if filters else 0,
+        filters=filters,
+        swapped=swapped,
+        engines_beside_trainer=True,
+        own_pool=deployment.mode if _has_own_pool(settings, program) else None,
+        host=verl_host(),
+        peak_includes_engines=minor < 7 and settings.setting(f"{ROLLOUT}name") in ("", "vllm"),
+        engines_sleep=minor < 5 or settings.flag(keys.FREE_CACHE, True) or not deployment.colocated,
+    )
+    return jobs.checked(
+        with_switches(job, settings, strategy), settings, "data.train_batch_size", "trainer.nnodes"
+    )
+
+
+def _has_own_pool(settings: Settings, program: str) -> bool:
+    """Whether an experimental trainer keeps engines off its own GPUs, as it does by default."""
+    if program != "fully_async":
+        return program == "one_step_off"
+    names = ("use_trainer_do_validate", "use_dynamic_resource_scheduling")
+    return not any(is_true(settings, f"async_training.{name}") for name in names)
+
+
+def _copies(settings: Settings) -> int:
+    """Return how often Search-R1 and verl-agent repeat a prompt before they cut mini-batches."""
+    copies = settings.count(f"{ROLLOUT}n_agent", 0) or 1
+    if _has_environments(settings) and not settings.setting("env.rollout.n").startswith("-"):
+        return settings.count("env.rollout.n", 0) or 1
+    return copies
+
+
+def _model(settings: Settings) -> str:
+    """A checkout's default model is a placeholder, unless it refers to another key."""
+    default = settings.release.base.get(keys.MODEL_KEY)
+    is_reference = default and "${" in default.value.text
+    return settings.setting(keys.MODEL_KEY) if is_reference else settings.peek(keys.MODEL_KEY)
+
+
+def _has_environments(settings: Settings) -> bool:
+    """Whether this is verl-agent or a fork of it, which steps a batch of environments together."""
+    return bool(settings.setting("env.env_name")) and any(
+        key in settings or key in settings.release.base for key in ("env.rollout.n", "env.max_steps")
+    )
+
+
+def _turns(settings: Settings) -> Turns:
+    """Read verl's agent loop, or the loop of Search-R1 and its forks, which answers after `max_turns` tool calls."""
+    if _has_environments(settings):
+        mini = settings.count(f"{ACTOR}ppo_mini_batch_size", 256)
+        return Turns(settings.count("env.max_steps", 50, jobs.MAX_TURNS), mini_batch=mini)
+    if is_true(settings, f"{ROLLOUT}agent.activate_agent"):  # the loop of DeepEyes and its forks
+        return Turns(settings.count(f"{ROLLOUT}agent.max_turns", 0, jobs.MAX_TURNS) or jobs.UNLIMITED_TURNS)
+    given = [key for key in (*settings.entries, *settings.release.base) if not key.startswith(MULTI_TURN)]
+    own, size, switch = (
+        next((key for key in given if re.search(rf"(^|\.){name}$", key)), "")
+        for name in ("max_turns", "max_obs_length", "(do_search|enable_agent)")
+    )
+    if own and (size or switch) and (".agent." not in own or settings.setting(f"{ROLLOUT}mode") == "async"):
+        most = settings.count(own, 0, jobs.MAX_TURNS)
+        result_tokens = settings.count(size, 0, jobs.MAX_TOKENS) if size else 0
+        if (not switch or settings.flag(switch, True)) and most:
+            return Turns(most + 1, result_tokens)
+        if not settings.flag(f"{MULTI_TURN}enable") and (own in settings or switch in settings):
+            return Turns()
+    has_agent = settings.text(f"{ROLLOUT}agent.default_agent_loop") not in ("", "single_turn_agent")
+    # With one of these files, each row of the data may name its own loop.
+    has_agent |= any(settings.is_on(ROLLOUT + key) for key in _AGENT_FILES)
+    has_agent &= settings.setting(f"{ROLLOUT}mode") != "sync"
+    if not (settings.flag(f"{MULTI_TURN}enable") | has_agent):
+        return Turns(settings.own_turns() or 1)
+    assistant, user, older = (
+        settings.count(f"{MULTI_TURN}max_{name}turns", 0, jobs.MAX_TURNS)
+        for name in ("assistant_", "user_", "")
+    )
+    most = min(filter(None, (assistant or older, user + bool(user))), default=settings.own_turns())
+    result_tokens = settings.count(f"{MULTI_TURN}max_tool_response_length", 256, jobs.MAX_TOKENS)
+    return Turns(most or jobs.UNLIMITED_TURNS, result_tokens)
+
+
+def _limits(settings: Settings, turns: Turns) -> tuple[int, int]:
+    """Return the tokens that may follow a prompt, and those of a whole trajectory."""
+    prompt = settings.count("data.max_prompt_length", 512, jobs.MAX_TOKENS)
+    response = settings.count("data.max_response_length", 512, jobs.MAX_TOKENS)
+    own = settings.entries.get(key := f"{ROLLOUT}response_length")
+    if own and turns.most == 1 and (own.words or own.value.place == "--set"):  # else it follows the data's
+        response = settings.count(key, response, jobs.MAX_TOKENS)
+    start = settings.count("data.max_start_length", 0, jobs.MAX_TOKENS)
+    if start and turns.most > 1 and not turns.mini_batch:
+        # Search-R1 limits each turn, and cuts their sum at the prompt's limit.
+        prompt, response = start, min(prompt, response + (turns.most - 1) * (response + turns.result_tokens))
+    return response, prompt + response
+
+
+def _offloaded(settings: Settings, section: str) -> frozenset[str]:
+    return frozenset(part for name, part in jobs.OFFLOADING.items() if is_true(settings, section + name))
+
+
+def _samples(settings: Settings, prefix: str, ranks: int) -> int:
+    """Return a micro-batch for each GPU, which the older key gives for all ranks together; 0 if neither is given."""
+    key, older = f"{prefix}micro_batch_size_per_gpu", f"{prefix}micro_batch_size"
+    if (key in settings or older not in settings) and (own := settings.count(key, 0)):
+        return own
+    return -(-settings.count(older, 0) // ranks)
+
+
+def _own_count(settings: Settings, key: str) -> int:
+    """Return a value whose default follows another key; 0 unless the file gives it."""
+    return settings.count(key, 0, 10 * jobs.MAX_TOKENS) if settings.peek(key) else 0
+
+
+def _logprob_batch(settings: Settings, section: str, trainer: Trainer, ranks: int) -> MicroBatch:
+    """A token budget of -1 follows that of the update."""
+    key = f"{section}log_prob_use_dynamic_bsz"
+    if settings.flag(key) if settings.peek(key) else trainer.tokens_per_gpu:
+        return MicroBatch(tokens=_own_count(settings, f"{section}log_prob_max_token_len_per_gpu") or -1)
+    return MicroBatch(_samples(settings, f"{section}log_prob_", ranks) or 1)
+
+
+def _critic(settings: Settings, strategy: str, deployment: Deployment) -> Scorer | None:
+    is_needed = settings.text("algorithm.adv_estimator", "gae") == "gae"
+    if not (settings.flag("critic.enable") if settings.peek("critic.enable") else is_needed):
+        return None
+    cp = settings.degree("critic.ulysses_sequence_parallel_size")
+    if settings.flag("critic.use_dynamic_bsz", deployment.trainer.tokens_per_gpu > 0):
+        tokens = settings.count("critic.ppo_max_token_len_per_gpu", 32_768, 10 * jobs.MAX_TOKENS)
+        update = MicroBatch(tokens=tokens)
+        forward = MicroBatch(tokens=_own_count(settings, "critic.forward_max_token_len_per_gpu") or tokens)
+    else:
+        ranks = max(1, deployment.train_gpus // cp)
+        update = MicroBatch(_samples(settings, "critic.ppo_", ranks) or 1)
+        forward = MicroBatch(_samples(settings, "critic.forward_", ranks) or update.samples)
+    sections = ("critic.model.fsdp_config.", "critic.fsdp.", "critic.megatron.")
+    return Scorer(
+        settings.peek("critic.model.path"),
+        forward,
+        update,
+        strategy == "fsdp" and is_padded(settings, "critic.model.", since=8),
+        settings.flag("critic.model.enable_gradient_checkpointing", True),
+        cp if strategy == "fsdp" else deployment.trainer.cp,
+        any(len(_offloaded(settings, each)) == 2 for each in sections),
+    )
+
+
+def _reward_model(settings: Settings, deployment: Deployment) -> Scorer | None:
+    """Return a reward model that scores on the trainer's GPUs. From 0.7 on it may be served by an engine instead."""
+    section = next(
+        (each for each in ("reward_model.", "reward.reward_model.") if settings.is_on(f"{each}enable")), ""
+    )
+    if not section or settings.is_on(f"{section}enable_resource_pool"):
+        return None
+    settings.flag(f"{section}enable")
+    is_served = minor_of(settings) >= 7
+    forward = MicroBatch(_samples(settings, section, deployment.train_gpus) or 1)
+    if is_served or settings.flag(f"{section}use_dynamic_bsz", deployment.trainer.tokens_per_gpu > 0):
+        forward = MicroBatch(tokens=_own_count(settings, f"{section}forward_max_token_len_per_gpu") or 32_768)
+    path = settings.peek(f"{section}model.path") or settings.peek(f"{section}model_path")
+    padded = not is_served and is_padded(settings, f"{section}model.", since=7)
+    return Scorer(path, forward, padded=padded, offloaded=True)
+
+
+def _has_reference(settings: Settings) -> bool:
+    in_reward = "algorithm.use_kl_in_reward"  # before that key, the reference model always ran
+    return (
+        settings.flag(f"{ACTOR}use_kl_loss") | settings.flag(in_reward) | (not has_key(settings, in_reward))
+    )
+
+
+def _priced(settings: Settings, program: str) -> dict[str, Any]:
+    engine = "heterogeneous_rollout.engine."
+    is_sglang = settings.setting(f"{ROLLOUT}name") == "sglang"
+    priced: dict[str, Any] = {
+        **verl_costs(minor_of(settings), fsdp=strategy_of(settings) != "megatron", is_sglang=is_sglang),
+        "trainer.reference_model": _has_reference(settings),
+        "cost.train.recompute_logprobs": not settings.flag(
+            keys.BYPASS, program in ("fully_async", "one_step_off")
+        ),
+        jobs.BATCHED_TOKENS: settings.count(f"{ROLLOUT}max_num_batched_tokens", 8192, jobs.MAX_TOKENS),
+        f"{engine}enable_prefix_caching": settings.flag(
+            f"{ROLLOUT}enable_prefix_caching", minor_of(settings) >= 3
+        ),
+        "cost.rollout.expert_parallel": settings.count(f"{ROLLOUT}expert_parallel_size", 0) > 1,
+        "trainer.fp8": bool(settings.text(f"{MEGATRON}override_transformer_config.fp8")),
+        "trainer.expert_tensor_parallel_size": settings.count(f"{MEGATRON}expert_tensor_parallel_size", 0),
+    }
+    if settings.peek(order := f"{ROLLOUT}scheduling_policy") and settings.text(order) == "priority":
+        priced[f"{engine}scheduling_policy"] = "priority"
+    if settings.text(f"{ROLLOUT}quantization") == "fp8":
+        priced[f"{engine}quantization"] = "fp8"
+    if settings.peek(cache := f"{ROLLOUT}engine_kwargs.vllm.kv_cache_dtype").startswith("fp8"):
+        priced[f"{engine}kv_cache_dtype"], settings.used[cache] = "fp8", settings.peek(cache)
+    if settings.flag(f"{OPTIMIZER}optimizer_cpu_offload"):
+        priced["trainer.optimizer.optimizer_cpu_offload"] = True
+        fraction = settings.number(f"{OPTIMIZER}optimizer_offload_fraction", 1.0, 1)
+        priced["trainer.optimizer.optimizer_offload_fraction"] = fraction
+    for prefix, section, alpha in ((f"{MODEL}lora_", MODEL, 16), (f"{MODEL}lora.", f"{MODEL}lora.", 32)):
+        rank, targets = settings.count(f"{prefix}rank", 0, 512), settings.peek(f"{section}target_modules")
+        priced |= jobs.lora_settings(rank, targets, rank and settings.number(f"{prefix}alpha", alpha))
+    return priced
+
+
+def _assumptions(settings: Settings, program: str, strategy: str, deployment: Deployment) -> list[str]:
+    engine = settings.setting(f"{ROLLOUT}name")
+    facts = {
+        "the job trains, although trainer.val_only is set": is_true(settings, "trainer.val_only"),
+        f"{engine} is priced as vLLM": engine in ("sglang", "trtllm", "hf"),
+        f"the {strategy} trainer is priced as Megatron or FSDP": strategy not in ("megatron", "fsdp"),
+        f"{settings.peek(ENTRY)} steps like main_ppo, and has no asynchronous mode": program == "recipe",
+        "CUDA graphs need vLLM 0.7 or newer": minor_of(settings) in (3, 4) and deployment.engines.eager,
+        jobs.PIPELINE_AS_TP: settings.peek(ROLLOUT + keys.SIZES["pp"]) not in ("", "1"),
+    }
+    return list(holding(facts))

@@ -1,0 +1,153 @@
+"""Turns any experiment into one complete, typed job. Every command and Python call of both packages comes here.
+
+A front end only gathers what the user gave into a document: a file or a mapping, variables, assignments, policies
+and the point of a sweep. Nothing is filled in before that is done, so the way in which a value was given never
+changes the job. No step changes a value that the user gave.
+"""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from libra.config._completion.candidates import SEQUENCES
+from libra.config._completion.model import fill_name, fill_priced_model
+from libra.config._completion.placement import fill_placement, placement_note
+from libra.config._completion.real_job import (
+    CONTEXT,
+    IN_FLIGHT,
+    INSTANCES,
+    QUEUE,
+    fill_episode_lengths,
+    fill_smallest_job,
+    is_smallest_job,
+    share_prompts_on_cpu,
+)
+from libra.config._completion.recorded_job import fill_from_record, sample_long_record
+from libra.config._completion.remedies import REMEDIES
+from libra.config._completion.table import TABLE_KEYS, fill_from_table, has_table
+from libra.config._reading.short_keys import expand_short_keys
+from libra.config.document import Document
+from libra.config.job._aliases import rename_aliases
+from libra.config.job._max_count import expand_max_counts
+from libra.config.job._origins import PLANNED, RESUMED, fill, two_files_warnings
+from libra.config.job.priced_model import require_trained_model
+from libra.config.policies._earlier_rules import KEPT_RULES, keep_earlier_rules
+from libra.config.resolve import Resolved, resolve
+from libra.config.unchecked import router_defaults, value_at
+from libra.core.errors import UserError
+
+_PLACEMENT: Final = ("colocate", "train_gpus", INSTANCES, SEQUENCES)
+_SIZED: Final = ("trainer", "heterogeneous_rollout", "cost.rollout")
+"""Where a job is refused for the shape of its model."""
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    """An experiment with every value. notes: lines for the user, on what was chosen and assumed.
+
+    document: the complete experiment in the user's own spelling, from which variants and files are made.
+    """
+
+    resolved: Resolved
+    document: Document
+    notes: tuple[str, ...]
+
+
+def job_of(
+    given: Document,
+    blocks: Mapping[str, type[Any]],
+    *,
+    frees_trainer: bool = False,
+    has_lengths: bool = False,
+    stored: Mapping[str, Any] | None = None,
+) -> Job:
+    """Complete and validate an experiment, which stays as it is. Its `sweep:` block is left out. Raises UserError.
+
+    blocks: the private blocks that the calling program stores. See `complete` for the others.
+    """
+    document = given.copy()
+    document.tree.pop("sweep", None)
+    runs = "executor" in blocks
+    notes = complete(document, runs=runs, frees_trainer=frees_trainer, has_lengths=has_lengths, stored=stored)
+    try:
+        return Job(resolve(document, blocks), document, tuple(notes))
+    except UserError as error:
+        if runs and error.key.startswith(
+            _SIZED
+        ):  # The default model is priced if the trained one cannot be read.
+            require_trained_model(document)
+        raise
+
+
+def complete(
+    document: Document,
+    *,
+    runs: bool = False,
+    frees_trainer: bool = False,
+    has_lengths: bool = False,
+    stored: Mapping[str, Any] | None = None,
+) -> list[str]:
+    """Fill in the document in place, and return notes. A complete one stays as it is. Raises UserError.
+
+    runs: the executor reads it, and so needs no lengths to simulate.
+    frees_trainer: a search or a plan is to size the trainer. Otherwise replicas without `train_gpus` or
+    `colocate` only roll out.
+    has_lengths: the caller brings lengths of its own, so no preset needs to stand in for real episodes.
+    stored: the configuration of the run that it resumes, whose choices stay.
+    """
+    if document.stored:
+        return []
+    expand_short_keys(document)
+    rename_aliases(document)
+    expand_max_counts(document)
+    fill_from_record(document)
+    sample_long_record(document)
+    fill_name(document)
+    warnings = [*two_files_warnings(document), *fill_priced_model(document, stored, runs=runs)]
+    is_smallest = is_smallest_job(document)
+    is_placed = _is_placed(document, frees_trainer)
+    notes: list[str] = []
+    if stored is not None:
+        notes += _keep_choices(document, stored, is_smallest=is_smallest, is_placed=is_placed)
+    assumed: list[str] = []
+    if is_smallest:
+        require_trained_model(document)
+        assumed += fill_smallest_job(document)
+        fill(document, {"colocate": True}, PLANNED)
+    elif has_table(document) and (value_at(document, "train_gpus") or not is_placed):
+        notes += fill_from_table(document, is_placed=is_placed)
+    if not _is_placed(document, frees_trainer):
+        fill_placement(document)
+    if is_smallest:
+        share_prompts_on_cpu(document)
+    if not is_placed:
+        notes.append(placement_note(document))
+    if runs or has_lengths:
+        return [*notes, *warnings]
+    return [*notes, *assumed, *fill_episode_lengths(document), *warnings]
+
+
+def _is_placed(document: Document, frees_trainer: bool) -> bool:
+    """Return whether nothing of the placement is left to Libra. Validation reports one that is malformed."""
+    train_gpus = value_at(document, "train_gpus")
+    if "workload" not in document.tree or train_gpus == 0:
+        return True
+    wants_trainer = frees_trainer or value_at(document, "colocate") is True
+    return value_at(document, INSTANCES) is not None and (train_gpus is not None or not wants_trainer)
+
+
+def _keep_choices(
+    document: Document, stored: Mapping[str, Any], *, is_smallest: bool, is_placed: bool
+) -> list[str]:
+    """Take from a resumed run what would otherwise be chosen again, perhaps by other rules. Returns notes."""
+    keys: list[str] = [] if is_placed else [*_PLACEMENT]
+    if is_smallest:
+        keys += ["hardware_config", "cluster", CONTEXT]
+    elif has_table(document):
+        keys += [*TABLE_KEYS, IN_FLIGHT]
+        keys += [QUEUE] if "max_queue_length" in router_defaults(document) else []
+    before = Document(dict(stored))
+    if not is_placed:
+        keys += [key for key, value in REMEDIES.items() if value_at(before, key) == value]
+    fill(document, {key: value_at(before, key) for key in keys if value_at(before, key) is not None}, RESUMED)
+    return [f"note: {KEPT_RULES}"] if keep_earlier_rules(document, stored) else []

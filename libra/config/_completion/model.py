@@ -1,0 +1,64 @@
+"""Gives a job its name, and the model whose costs price it."""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from libra.config._models.hub_config import locate_model
+from libra.config._reading.origin import DEFAULT
+from libra.config.document import Document
+from libra.config.job._origins import fill
+from libra.config.job.priced_model import default_to_hub_model, price_warnings, require_trained_model
+from libra.config.schema import ExperimentConfig
+from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import UserError
+from libra.cost.hardware import find_model
+from libra.cost.model_config import is_hub_id
+
+_PRICED: Final = "model_arch_config"
+_TRAINED: Final = "executor.model_path"
+_DEFAULT_MODEL: Final = str(ExperimentConfig.__dataclass_fields__[_PRICED].default)
+
+
+def name_of(document: Document) -> str:
+    """Return the experiment's name, or else that of its file, or else that of its table."""
+    if "name" in document.tree:
+        return str(document.tree["name"])
+    if Path(document.source).suffix:
+        return Path(document.source).stem
+    return Path(str(value_at(document, "workload.path") or "")).name.partition(".")[0] or "job"
+
+
+def fill_name(document: Document) -> None:
+    """Name an experiment that has no name."""
+    fill(document, {"name": name_of(document)})
+
+
+def fill_priced_model(document: Document, stored: Mapping[str, Any] | None, *, runs: bool) -> list[str]:
+    """Price the trained model unless `model_arch_config` is given. Returns warnings, and raises UserError.
+
+    stored: the configuration of the run that it resumes. runs: the executor reads it. That compares the priced
+    model with the files that it loads, and reports a model that cannot be read.
+    """
+    default_to_hub_model(document)
+    if value_at(document, _PRICED) is None and stored and stored.get(_PRICED) == _DEFAULT_MODEL:
+        document.replace(_PRICED, _DEFAULT_MODEL, DEFAULT)  # Earlier versions priced that one.
+    try:
+        require_trained_model(document)
+    except UserError:
+        if not (_price_approximately(document) or runs):
+            raise
+    return [] if runs else price_warnings(document)
+
+
+def _price_approximately(document: Document) -> bool:
+    """Take an approximate shape for a model whose family is not listed, and return whether there is one."""
+    name, folder = value_at(document, _TRAINED), document.folder_of(("executor", "model_path"))
+    base = name if is_hub_id(name, folder) else str((folder / name).resolve())
+    with suppress(UserError):
+        located = locate_model({"base": base, "approximate": True}, folder)
+        find_model(located)
+        document.replace(_PRICED, located, origin_at(document, _TRAINED))
+        return True
+    return False

@@ -1,0 +1,91 @@
+"""Places the trainer and the replicas of a job that leaves them open, as the planner finds best."""
+
+from contextlib import suppress
+from dataclasses import replace
+
+from libra.config._choosing_dp import with_best_layouts
+from libra.config._completion.candidates import (
+    Settings,
+    candidates,
+    cluster_of,
+    fitting,
+    replica_sizes,
+    tried,
+)
+from libra.config._completion.real_job import INSTANCES
+from libra.config._completion.remedies import REMEDIES, with_remedies
+from libra.config._sampling import keep_file_order
+from libra.config._workload_facts import with_mean_skipping
+from libra.config.document import Document
+from libra.config.job._origins import PLANNED, RESUMED, fill
+from libra.config.planning import plan_settings, problem_of, workload_sizes
+from libra.config.resolve import resolve
+from libra.config.schema import EngineConfig
+from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import UserError
+from libra.cost.hardware import find_gpu
+from libra.planner.search import solve
+from libra.planner.sharing import best_shared
+
+
+def fill_placement(document: Document) -> None:
+    """Fill in `colocate`, `train_gpus`, the replicas and the trainer's layout, where open. Raises UserError."""
+    cluster = cluster_of(document)
+    within, across = replica_sizes(cluster)
+    first = with_remedies(document, list(candidates(document, cluster, [*within, *across])))
+    is_open = value_at(document, INSTANCES) is None
+    plans = _planned(document, first) if is_open and cluster.num_gpus > 1 else []
+    for settings in plans:
+        with suppress(UserError):  # The planner's memory model is coarser, so its plan may not fit.
+            fill(document, fitting(document, settings), PLANNED)
+            return
+    fill(document, fitting(document, first), PLANNED)
+
+
+def _planned(document: Document, first: Settings) -> list[Settings]:
+    """Return the planner's best split and its best colocated plan, as far as the job allows them, the faster first.
+
+    The seed and the router do not count, so that all cells of a sweep over those have the same setup. Only a
+    router's buckets do. first: any placement that fits.
+    """
+    neutral = document.copy()
+    neutral.replace("seed", 0, PLANNED)
+    keep_file_order(neutral)
+    try:
+        resolved = with_mean_skipping(tried(neutral, first))
+        sizes = workload_sizes(resolved)
+        problem = with_best_layouts(resolved, problem_of(resolved), sizes)
+    except UserError:  # There are no lengths to plan with, or more GPUs than the planner takes.
+        return []
+    if not callable(getattr(resolved.policies["routing"].config, "check_replicas", None)):
+        problem = replace(problem, routing="evenly")
+    colocate, train_gpus = value_at(document, "colocate"), value_at(document, "train_gpus")
+    if train_gpus:
+        problem = replace(problem, constraints=replace(problem.constraints, train_gpus=train_gpus))
+    found: list[tuple[float, Settings]] = []
+    if colocate is not True:
+        with suppress(UserError):  # No split fits.
+            split = solve(problem, sizes)
+            found.append((split.prediction.step_s, plan_settings(split.plan)))
+    if colocate is not False and not train_gpus and (shared := best_shared(problem, sizes)):
+        plan, prediction = shared
+        found.append((prediction.step_s, {"colocate": True, **plan_settings(plan)}))
+    return [settings for _, settings in sorted(found, key=lambda each: each[0])]
+
+
+def placement_note(document: Document) -> str:
+    """Return the note that says which setup was chosen. Raises UserError."""
+    experiment = resolve(document, {}).experiment
+    rollout, gpu = experiment.heterogeneous_rollout, find_gpu(experiment.hardware_config)
+    engines = " and ".join(f"{each.count} x {each}" for each in rollout.instances)
+    if rollout.engine.max_num_seqs != EngineConfig().max_num_seqs:
+        engines += f" of {rollout.engine.max_num_seqs} sequences"
+    saving = [key.rpartition(".")[2] for key in REMEDIES if origin_at(document, key) in (PLANNED, RESUMED)]
+    remedies = f" with {' and '.join(saving)}" if saving else ""
+    return (
+        f"note: chose {experiment.cluster.num_gpus} x {gpu.name}; engines {engines}; "
+        f"trainer {experiment.train_layout()}{remedies}, "
+        f"{'colocated' if experiment.colocate else 'on its own GPUs'}; "
+        f"staleness {experiment.max_head_offpolicyness}; a context of {rollout.max_model_len:,} tokens; "
+        "--show-config lists the keys"
+    )

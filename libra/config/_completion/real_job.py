@@ -1,0 +1,129 @@
+"""Completes a real job that names no replicas: its hardware, its concurrency, and lengths to simulate."""
+
+from typing import Final, cast
+
+from libra.config._completion import this_machine
+from libra.config._launchers import abilities_of
+from libra.config._reading.short_keys import short_key_errors
+from libra.config._workload_facts import preset_for_episodes
+from libra.config.document import Document
+from libra.config.job._executor_block import executor_settings
+from libra.config.job._origins import fill, given_size
+from libra.config.resolve import resolve
+from libra.config.schema import ExperimentConfig
+from libra.config.unchecked import router_defaults, value_at
+from libra.core.errors import UserError, all_of
+from libra.workloads.preset import load_preset, preset_names
+
+INSTANCES: Final = "heterogeneous_rollout.instances"
+CONTEXT: Final = "heterogeneous_rollout.max_model_len"
+STALENESS: Final = "max_head_offpolicyness"
+IN_FLIGHT: Final = "max_concurrent_rollouts"
+QUEUE: Final = "heterogeneous_rollout.scheduling.max_queue_length"
+_PROMPT_TOKENS: Final = 2048
+_ASSUMED: Final = "dapo_math"
+_ON_CPU: Final = {"heterogeneous_rollout.engine.block_size": 32, "executor.engines.dtype": "float32"}
+
+
+def is_smallest_job(document: Document) -> bool:
+    """Return whether the document trains a model on real episodes, and names no replicas. Raises UserError."""
+    if value_at(document, INSTANCES) is not None or value_at(document, "workload.kind") != "environment":
+        return False
+    if missing := short_key_errors(document) + _missing_hardware(document):
+        raise all_of(missing)
+    return bool(value_at(document, "executor.model_path"))
+
+
+def fill_smallest_job(document: Document) -> list[str]:
+    """Fill in all but its placement. Returns notes on what simulations of it assume."""
+    _fill_hardware(document)
+    if value_at(document, "colocate") is not False:  # Shared GPUs train on-policy.
+        fill(document, {STALENESS: 0})
+    fill_concurrency(document)
+    return _fill_lengths(document)
+
+
+def size_of(document: Document, key: str) -> int:
+    """Return a top-level number of the experiment, or its default."""
+    return given_size(document, key, cast(int, ExperimentConfig.__dataclass_fields__[key].default))
+
+
+def fill_concurrency(document: Document) -> None:
+    """Let in as many trajectories as the staleness bound does, and let the router take them all."""
+    in_flight = max(1, (size_of(document, STALENESS) + 1) * size_of(document, "batch_size"))
+    fill(document, {IN_FLIGHT: in_flight})
+    if "max_queue_length" in router_defaults(document):
+        fill(document, {QUEUE: in_flight})
+
+
+def _missing_hardware(document: Document) -> list[UserError]:
+    """The host that submits a job tells nothing about the nodes that will run it."""
+    if not abilities_of(value_at(document, "executor.launcher")).spans_nodes:
+        return []
+    examples = {"hardware_config": "H100", "cluster": "{num_nodes: 1, gpus_per_node: 8}"}
+    return [
+        UserError(f"is required on a cluster, for example {key}: {example}", place=document.source, key=key)
+        for key, example in examples.items()
+        if key not in document.tree
+    ]
+
+
+def _fill_hardware(document: Document) -> None:
+    if not {"hardware_config", "cluster"} <= document.tree.keys():
+        gpus = [] if value_at(document, "hardware_config") == "CPU" else this_machine.find_gpus() or []
+        smallest = min(gpus, key=lambda each: each["total_gib"], default=None)
+        hardware = this_machine.hardware_of(smallest["name"], smallest["total_gib"]) if smallest else "CPU"
+        fill(
+            document,
+            {"hardware_config": hardware, "cluster": {"num_nodes": 1, "gpus_per_node": len(gpus) or 1}},
+        )
+    if value_at(document, "hardware_config") == "CPU":
+        fill(document, _ON_CPU)
+        if value_at(document, "executor.trainer.dtype") is None:
+            fill(document, {"trainer.dtype": "float32"})
+
+
+def share_prompts_on_cpu(document: Document) -> None:
+    """Compute a group's prompt once where Megatron trains. The gradient is the same, and a CPU loses nothing."""
+    keys = ("trainer.share_prompts", "executor.trainer.routing_replay")
+    is_given = any(value_at(document, key) is not None for key in keys)
+    if value_at(document, "hardware_config") == "CPU" and not is_given:
+        experiment = resolve(document, {}).experiment
+        if not (experiment.trainer.fsdp or experiment.model.layers):
+            fill(document, {"trainer.share_prompts": True})
+
+
+def _fill_lengths(document: Document) -> list[str]:
+    new_tokens = executor_settings(document).sampling.max_new_tokens
+    fill(document, {CONTEXT: _PROMPT_TOKENS + new_tokens})
+    context = given_size(document, CONTEXT)
+    is_too_short = context <= load_preset(_ASSUMED).first_prompt_tokens.maximum
+    if value_at(document, "workload.simulated") is not None or is_too_short:
+        return []
+    assumed = {
+        "kind": "preset",
+        "preset": _ASSUMED,
+        "num_prompts": max(1, size_of(document, "total_steps") * size_of(document, "batch_size")),
+        "max_new_tokens": new_tokens,
+        "max_context_tokens": context,
+    }
+    fill(document, {"workload.simulated": assumed})
+    return [
+        f"note: plans and simulations assume the lengths of the preset {_ASSUMED}, cut at {new_tokens:,} tokens; "
+        "for real ones, set workload.simulated: {kind: run, path: FOLDER}",
+        "note: they also assume rewards of 0 or 1, whose many equal groups most estimators skip; if your rewards "
+        "are seldom equal, set cost.train.skip_equal_rewards: false, or training is simulated too fast",
+    ]
+
+
+def fill_episode_lengths(document: Document) -> list[str]:
+    """Let the preset that is named like the environment stand in for its episodes, and say so. Raises UserError."""
+    name = value_at(document, "workload.environment.kind")
+    if name not in preset_names() or value_at(document, "workload.simulated") is not None:
+        return []
+    found = preset_for_episodes(resolve(document, {}).experiment)
+    if found is None:
+        return []
+    preset = {key: getattr(found, key) for key in ("kind", "preset", "num_prompts", "max_context_tokens")}
+    fill(document, {"workload.simulated": preset})
+    return [f"note: lengths are those of the preset {name}, not of real episodes of this model and data set"]

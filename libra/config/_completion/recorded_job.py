@@ -1,0 +1,119 @@
+"""Completes an experiment whose workload is the folder of a record, with the settings of the job that made it."""
+
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from libra.config._models.hub_config import locate_model
+from libra.config._reading.short_keys import is_record as is_record  # released under this module
+from libra.config.document import Document
+from libra.config.job._origins import FROM_RECORD, given_size
+from libra.config.unchecked import origin_at, value_at
+from libra.system.attempts import HOST_JOB_FILE
+
+if TYPE_CHECKING:
+    from libra._frameworks.hosted import HostedJob
+
+_LAYOUT: Final = tuple(f"trainer.train_{name}_size" for name in ("tp", "pp", "cp", "ep"))
+_PLACEMENT: Final = ("train_gpus", "heterogeneous_rollout.instances", "colocate")
+_ADMISSION: Final = "policies.admission"
+_ROUTER: Final = "heterogeneous_rollout.scheduling"
+_TAKEN: Final = (
+    *("name", "hardware_config", "model_arch_config", "cluster.", "trainer.", "cost.profile", "sim."),
+    *("n_samples", "batch_size", "max_concurrent_rollouts", "max_head_offpolicyness", *_PLACEMENT),
+    *(f"heterogeneous_rollout.{key}" for key in ("max_model_len", "gpu_memory_utilization", "engine.")),
+)
+"""How the keys begin that version 1 of `job.json` may set. None of them names code, so opening a record runs none."""
+_MOST_STEPS: Final = 6
+
+
+def fill_from_record(document: Document) -> None:
+    """Apply `complete_from_record` if the workload is a record. Raises UserError."""
+    for key in ("workload", "workload.simulated"):
+        name = value_at(document, f"{key}.path")
+        if value_at(document, f"{key}.kind") != "run" or not isinstance(name, str):
+            continue
+        path = document.folder_of((*key.split("."), "path")) / name
+        if is_record(path):
+            complete_from_record(document, path, fills=key == "workload")
+
+
+def complete_from_record(document: Document, path: Path, *, fills: bool) -> None:
+    """Rebuild the record if its job was killed, and fill in the experiment with the settings of that job.
+
+    A key that the experiment gives is never changed. One with a cluster of its own gets no placement, and one that
+    names both its model and its replicas is a job of its own. fills: false for the simulated workload of a real
+    job, which has its own settings. Raises UserError.
+    """
+    # These load pyarrow, which most documents do not need.
+    from libra._frameworks.hosted import HostedJob, stored_job, unreadable
+    from libra.record.results._attempts import attempts_of
+    from libra.workloads.recorded import num_finished, record_folder
+
+    attempts_of(path)
+    folder = record_folder(path)
+    is_own_job = all(
+        _is_given(document, key) for key in ("model_arch_config", "heterogeneous_rollout.instances")
+    )
+    if is_own_job or not fills or (stored := stored_job(folder)) is None:
+        return
+    if isinstance(stored, HostedJob):
+        settings = _read_settings(document, stored, folder)
+    else:
+        settings = {key: value for key, value in stored.items() if key.startswith(_TAKEN)}
+        settings["max_concurrent_rollouts"] = given_size(document, "batch_size") or settings.get("batch_size")
+    try:
+        batch_size = given_size(document, "batch_size") or settings["batch_size"]
+        settings["total_steps"] = max(1, min(_MOST_STEPS, num_finished(folder) // batch_size))
+    except (OSError, LookupError, TypeError, ArithmeticError) as error:
+        raise unreadable(folder / HOST_JOB_FILE, error) from None
+    settings[_ROUTER] = {"scheduler_type": "verl"}
+    left_out = (*_PLACEMENT, *_LAYOUT) if _is_given(document, "cluster") else ()
+    left_out += _LAYOUT if _is_given(document, "train_gpus") else ()
+    for key, value in settings.items():
+        if key not in left_out and not _is_given(document, key):
+            document.replace(key, value, FROM_RECORD)
+
+
+def sample_long_record(document: Document) -> None:
+    """Let the few steps that a record has given to the experiment be drawn from its whole job."""
+    is_cut = (
+        origin_at(document, "total_steps") == FROM_RECORD and value_at(document, "total_steps") == _MOST_STEPS
+    )
+    if is_cut and not _is_given(document, "workload.order"):
+        document.replace("workload.order", "sample", FROM_RECORD)
+
+
+def _read_settings(document: Document, hosted: "HostedJob", folder: Path) -> dict[str, Any]:
+    """Return the settings that verl's reader gives, with the experiment's own number of samples in flight.
+
+    The experiment's GPU and model stand in where the record lacks them.
+    """
+    from libra._frameworks.hosted_experiment import settings_of
+
+    if hosted.hardware is None:
+        hosted = replace(hosted, hardware=value_at(document, "hardware_config"))
+    if hosted.model is None and (model := value_at(document, "model_arch_config")) is not None:
+        hosted = replace(hosted, model=locate_model(model, document.folder_of(("model_arch_config",))))
+    settings = settings_of(hosted, folder)
+    # verl submits whole batches, one more for each step of staleness.
+    recorded = settings["batch_size"] * (settings["max_head_offpolicyness"] + 1)
+    batch_size = given_size(document, "batch_size") or settings["batch_size"]
+    staleness = given_size(document, "max_head_offpolicyness", settings["max_head_offpolicyness"])
+    # Only the synchronous trainer refills in waves.
+    if staleness or _is_given(document, f"{_ADMISSION}.kind"):
+        settings = {key: value for key, value in settings.items() if not key.startswith(_ADMISSION)}
+    in_flight = settings["max_concurrent_rollouts"] * batch_size * (staleness + 1) // recorded
+    return settings | {"max_concurrent_rollouts": max(in_flight, settings["n_samples"])}
+
+
+def _is_given(document: Document, key: str) -> bool:
+    """A malformed section counts as given, and validation reports it."""
+    node: Any = document.tree
+    for name in key.split("."):
+        if not isinstance(node, dict):
+            return True
+        if name not in node:
+            return False
+        node = cast(dict[str, Any], node)[name]
+    return True

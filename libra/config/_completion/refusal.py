@@ -1,0 +1,135 @@
+"""Finds the first placement that fits, or says why none does without blaming one that Libra merely tried."""
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import asdict, replace
+from typing import Any, Final
+
+from libra.config._completion.candidates import (
+    SEQUENCES,
+    Settings,
+    candidates,
+    cluster_of,
+    fitting,
+    replica_sizes,
+    tried,
+)
+from libra.config._completion.real_job import INSTANCES
+from libra.config._models.hub_config import locate_model
+from libra.config._runnable.trainer import check_trainable
+from libra.config.document import Document
+from libra.config.job._executor_block import executor_settings
+from libra.config.job._origins import CHOSEN, given_size
+from libra.config.schema import ClusterConfig
+from libra.config.unchecked import origin_at, value_at
+from libra.core._parts import Place, Subject
+from libra.core.errors import UserError
+from libra.cost.hardware import find_model
+from libra.cost.training.layout_search import choose_layout
+from libra.cost.training.memory import AUTO_MEMORY_SHARE
+
+_MORE_GPUS: Final = (2, 4, 8, 16, 32, 64)
+"""The cluster sizes that a refusal may name, in nodes of up to 8."""
+_PLACED: Final = re.compile(rf"train_gpus|trainer|cluster|{INSTANCES}|{SEQUENCES}|.*buckets")
+"""The keys under which a placement is refused for its own sake."""
+
+
+def first_fitting(document: Document, placements: Iterable[Settings]) -> Settings:
+    """Return the first of the placements that fits, as it is. Raises UserError."""
+    refused: list[tuple[Settings, UserError]] = []
+    for settings in placements:
+        try:
+            fitting(document, settings)
+            return settings
+        except UserError as error:
+            refused.append((settings, error))
+    raise _users_mistake(document, [error for _, error in refused]) or _nothing_fits(document, refused)
+
+
+def _users_mistake(document: Document, errors: Sequence[UserError]) -> UserError | None:
+    """Return the commonest error that is not about the placement that was tried, if there is one."""
+    own = [error for error in errors if not _PLACED.fullmatch(error.key) or _is_about_given(document, error)]
+    counts = Counter(map(str, own))
+    return max(own, key=lambda error: counts[str(error)], default=None)
+
+
+def _is_about_given(document: Document, error: UserError) -> bool:
+    return error.key == INSTANCES and value_at(document, INSTANCES) is not None
+
+
+def _nothing_fits(document: Document, refused: Sequence[tuple[Settings, UserError]]) -> UserError:
+    """Return why even the roomiest placement is refused, and what would make one fit."""
+    cluster = cluster_of(document)
+    if not refused and (given := value_at(document, "train_gpus")):
+        return UserError(
+            f"{given} leaves no placement on the cluster's {cluster.num_gpus} GPUs",
+            place=origin_at(document, "train_gpus"),
+            key="train_gpus",
+            fix="give fewer, or leave it out",
+        )
+    if not refused:
+        return UserError(
+            "has too few GPUs for a trainer beside the replicas",
+            place=origin_at(document, "cluster"),
+            key="cluster",
+            fix="add GPUs, or set colocate: true",
+        )
+    _, error = max(reversed(refused), key=lambda each: _room(each[0]))
+    _require_trainable_precision(document)
+    ways = " or ".join(_what_would_fit(document, cluster))
+    if error.key == SEQUENCES:
+        return UserError(error.statement, fix=f"the job would fit {ways}" if ways else error.fix)
+    cause = "".join(str(part) for part in error.statement if not isinstance(part, Place | Subject))
+    cause, _, advice = cause.removeprefix(": ").partition("; ")
+    advice = advice or "".join(map(str, error.fix))
+    if advice.startswith("use a larger tp"):  # There is none left to try.
+        advice = "add GPUs, or use a smaller model"
+    if ways:
+        advice = f"the job would fit {ways}" + (f"; or {advice}" if "works, with" in advice else "")
+    problem = f"no placement fits on {cluster.num_gpus} GPUs, not even the roomiest: {cause}"
+    return UserError(problem, place=document.source, fix=advice)
+
+
+def _room(settings: Settings) -> tuple[int, int]:
+    """Return the GPUs of the trainer and of the smallest replica."""
+    return given_size(Document(settings), "train_gpus"), min(
+        (each["tp"] for each in settings.get(INSTANCES, ())), default=0
+    )
+
+
+def _require_trainable_precision(document: Document) -> None:
+    """More GPUs would not help a real job whose model is quantised."""
+    priced = value_at(document, "model_arch_config")
+    if priced is not None and executor_settings(document).model_path:
+        model = find_model(locate_model(priced, document.folder_of(("model_arch_config",))))
+        check_trainable(model, fsdp=True)
+
+
+def _what_would_fit(document: Document, cluster: ClusterConfig) -> Iterator[str]:
+    """Yield the changes that each make the job fit with room to spare: more GPUs, and LoRA."""
+    if value_at(document, "hardware_config") == "CPU":
+        return
+    for count in (each for each in _MORE_GPUS if each > cluster.num_gpus):
+        larger = ClusterConfig(-(-count // 8), min(count, 8))
+        if _fits_with(document, "cluster", asdict(larger)):
+            yield f"on {count} such GPUs"
+            break
+    if value_at(document, "trainer.lora") is None and _fits_with(document, "trainer.lora", {"rank": 16}):
+        yield "with trainer: {lora: {rank: 16}}"
+
+
+def _fits_with(document: Document, key: str, value: Any) -> bool:
+    changed = document.copy()
+    changed.replace(key, value, CHOSEN)
+    cluster = cluster_of(changed)
+    within, across = replica_sizes(cluster)
+    for settings in candidates(changed, cluster, [*within, *across]):
+        with suppress(UserError):
+            experiment = tried(changed, fitting(changed, settings)).experiment
+            pool = experiment.trainer_pool
+            smaller = replace(pool, gpu=replace(pool.gpu, memory_gib=AUTO_MEMORY_SHARE * pool.gpu.memory_gib))
+            choose_layout(experiment.running_trainer, experiment.model, smaller, "trainer")
+            return True
+    return False

@@ -1,0 +1,104 @@
+"""Completes an experiment as releases up to 0.5 did, for the sweeps and searches that they began.
+
+Such a folder is known by a hash of its completed experiment, so a resume needs the same keys and values. These
+functions were also released under the modules that `libra.system._moved` leads here. Nothing else may use them.
+"""
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from libra.config._completion import model, real_job, table
+from libra.config._completion.candidates import candidates, cluster_of, replica_sizes
+from libra.config._completion.job import complete as complete_now
+from libra.config._completion.recorded_job import fill_from_record
+from libra.config._completion.refusal import first_fitting
+from libra.config._reading.origin import DEFAULT
+from libra.config._reading.short_keys import A_TABLE
+from libra.config.document import Document
+from libra.config.job._origins import FROM_TABLE, PLANNED, fill, given_size
+from libra.config.job.priced_model import default_to_hub_model, require_trained_model
+from libra.config.unchecked import origin_at, value_at
+
+
+def name_after_file(document: Document) -> None:
+    """Give an experiment without a name that of its file."""
+    if Path(document.source).suffix:
+        model.fill_name(document)
+
+
+def price_trained_model(document: Document) -> None:
+    """Price the trained model unless `model_arch_config` is given. Raises UserError."""
+    default_to_hub_model(document)
+    require_trained_model(document)
+
+
+def complete_job(document: Document, stored: Mapping[str, Any] | None = None) -> list[str]:
+    """Fill in the document if it is a real job without replicas, and return notes. Raises UserError."""
+    name_after_file(document)
+    return complete_now(document, stored=stored) if real_job.is_smallest_job(document) else []
+
+
+def complete_from_table(document: Document) -> list[str]:
+    """Fill in a search's few steps if the workload names only a table, and return notes. Raises UserError."""
+    if origin_at(document, "workload.kind") != A_TABLE or value_at(document, "workload.kind") != "turns":
+        return []
+    sizes, notes = table.read_sizes(document)
+    assert sizes is not None
+    settings = table.table_settings(document, sizes)
+    n_samples = settings["n_samples"]
+    staleness = settings[real_job.STALENESS] = given_size(document, real_job.STALENESS)
+    num_groups = sizes.num_groups(n_samples) * (given_size(document, "workload.num_epochs") or 1)
+    if sizes.step and value_at(document, "batch_size") is None:
+        # A table of too few steps got a smaller batch, and the copies of `repeat` did not count.
+        recorded = sizes.step // (given_size(document, "workload.repeat") or 1) // n_samples
+        most = max(1, num_groups // table.fewest_steps(staleness))
+        groups = recorded if 0 < recorded <= most else 1 << (most.bit_length() - 1)
+        settings["batch_size"] = groups * n_samples
+    steps = table.trial_steps(settings["batch_size"], staleness, sizes.mean_turns)
+    settings["total_steps"] = max(1, min(steps, num_groups * n_samples // settings["batch_size"]))
+    chosen = fill(document, settings, FROM_TABLE)
+    real_job.fill_concurrency(document)
+    model.fill_name(document)
+    return [*notes, *table.chosen_note(chosen)]
+
+
+def fill_starting_split(document: Document, num_gpus: int = 0) -> None:
+    """Set the first placement with large replicas that fits, unless the experiment has one. Raises UserError."""
+    train_gpus = value_at(document, "train_gpus")
+    if train_gpus is not None and (not train_gpus or value_at(document, real_job.INSTANCES) is not None):
+        return
+    cluster = cluster_of(document)
+    if num_gpus > cluster.num_gpus:
+        document.replace("cluster.num_nodes", -(-num_gpus // cluster.gpus_per_node), "--gpus")
+        cluster = cluster_of(document)
+    within, across = replica_sizes(cluster)
+    placements = candidates(document, cluster, [*reversed(within), *across])
+    fill(document, first_fitting(document, placements), PLANNED)
+
+
+def complete(
+    document: Document, *, finds_split: bool, has_history: bool = False, gpus: int = 0
+) -> tuple[Document, list[str]]:
+    """Complete the document in place. Returns a copy without what only simulations need, and notes.
+
+    finds_split: it is a search's or a plan's. has_history: lengths come from a run. Raises UserError.
+    """
+    is_placed = any(value_at(document, key) is not None for key in ("train_gpus", real_job.INSTANCES))
+    if origin_at(document, "workload.kind") == A_TABLE and not is_placed:
+        fill_from_record(document)
+    price_trained_model(document)
+    name_after_file(document)
+    notes = complete_from_table(document) if finds_split else []
+    has_lengths = value_at(document, "workload.simulated") or has_history
+    if not finds_split or (value_at(document, "workload.environment.kind") == "dataset" and not has_lengths):
+        notes += complete_job(document)
+    given = document.copy()
+    if finds_split:
+        fill_starting_split(document, gpus)
+    if not has_history and (assumed := real_job.fill_episode_lengths(document)):
+        # The preset took the place of the whole workload, and an empty block kept the job a real one.
+        document.replace("workload", value_at(document, "workload.simulated"), "in place of real episodes")
+        fill(document, {"executor.trainer": {}}, DEFAULT)
+        notes += assumed
+    return given, notes

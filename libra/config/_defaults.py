@@ -1,0 +1,31 @@
+"""Fills in every default that depends on other settings. The others stand beside their fields, in the schema."""
+
+from libra.config.document import Document
+from libra.config.job._aliases import rename_aliases
+from libra.config.job._backend import with_real_backend
+from libra.config.job._engines.api_server import with_real_api_server
+from libra.config.job._engines.kv_cache import with_real_kv_cache
+from libra.config.job._executor_block import executor_settings
+from libra.config.job._max_count import expand_max_counts, has_max_count
+from libra.config.job._profiles import with_profile
+from libra.config.job.trainer_spec import unified
+from libra.config.policies.sections import with_implied_settings
+from libra.core.errors import UserError
+
+
+def with_defaults(document: Document, *, runs: bool) -> Document:
+    """Return the document with those defaults. runs: the executor reads it. Raises UserError."""
+    if has_max_count(document):  # Programs may resolve a file that no command has completed.
+        document = document.copy()
+        rename_aliases(document)
+        expand_max_counts(document)
+    document = with_profile(document, runs=runs)
+    document = with_implied_settings(document)
+    document = unified(document, runs=runs)
+    try:
+        executor_settings(document)
+    except UserError:  # Validation reports it, together with the experiment's other mistakes.
+        return document
+    document = with_real_backend(document, runs=runs)
+    document = with_real_kv_cache(document, runs=runs)
+    return with_real_api_server(document, runs=runs)

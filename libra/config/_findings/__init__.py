@@ -1,0 +1,1 @@
+"""What is said of a resolved job: its statement, its warnings and the error of its costs."""

@@ -1,0 +1,42 @@
+"""The methods that the benchmark and the search name, as settings that can stand where a router does."""
+
+from copy import deepcopy
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+from libra.config._reading.examples import EXAMPLES
+from libra.config.cells import points_of
+from libra.config.document import load_document
+from libra.policies.registry import BUILT_IN
+
+METHODS: Final = EXAMPLES / "benchmark" / "methods.yaml"
+LAYOUT_METHODS: Final = EXAMPLES / "benchmark" / "layout_methods.yaml"
+_ENGINE: Final = "heterogeneous_rollout.engine"
+_MECHANISMS: Final[dict[str, dict[str, Any]]] = {
+    "streaming": {"stream_training": True},
+    "start_ahead": {"start_ahead.enabled": True},
+    "share_prompts": {"trainer.share_prompts": True},
+    "speculation": {f"{_ENGINE}.speculation.enabled": True},
+    "group_drafts": {f"{_ENGINE}.speculation.enabled": True, f"{_ENGINE}.speculation.group_drafts": True},
+    "fp8": {f"{_ENGINE}.quantization": "fp8", f"{_ENGINE}.kv_cache_dtype": "fp8"},
+}
+"""What a search may add to a setup, besides policies and the pool."""
+
+
+def methods_in(path: Path) -> dict[str, dict[str, Any]]:
+    """Return the settings of each method of a file, by name."""
+    document = load_document(path)
+    return points_of("method", document.tree["sweep"]["axes"]["method"], document)
+
+
+def method_settings(name: object) -> dict[str, Any] | None:
+    """Return the settings of a method or a mechanism, and None for anything else."""
+    return deepcopy(named_methods().get(name)) if isinstance(name, str) else None
+
+
+@cache
+def named_methods() -> dict[str, dict[str, Any]]:
+    """Return all of them, but for those with the name of a built-in router."""
+    methods = methods_in(METHODS) | methods_in(LAYOUT_METHODS) | _MECHANISMS
+    return {name: settings for name, settings in methods.items() if ("routing", name) not in BUILT_IN}

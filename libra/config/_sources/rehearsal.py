@@ -1,0 +1,88 @@
+"""`LIBRA_CPU_SCALE`: an experiment for GPUs, shrunk so that the tiny model runs it on CPUs over the same nodes."""
+
+from typing import Any, Final, cast
+
+from libra.config._reading.origin import DEFAULT, Rank
+from libra.config._sources.env_table import CPU_SCALE, PLANNER, ROLLOUT, ROUTER
+from libra.config.document import Document, Tree
+from libra.config.job._origins import fill
+from libra.config.resolve import to_plain
+from libra.config.schema import ClusterConfig
+from libra.config.unchecked import origin_at, router_defaults, value_at
+
+ON_CPU: Final[dict[str, Any]] = {
+    "hardware_config": "CPU",
+    "model_arch_config": "Qwen3-tiny",  # the only one with costs on a CPU
+    "cost.rollout.calibrations": [],
+    f"{ROLLOUT}.engine.block_size": 32,
+    f"{ROLLOUT}.engine.max_num_seqs": 32,
+    f"{ROLLOUT}.engine.max_num_batched_tokens": 2048,
+    "executor.engines.dtype": "float32",
+    "executor.engines.kv_cache_memory_bytes": 1 << 26,
+    "executor.trainer.dtype": "float32",
+    "executor.trainer.grpo.max_empty_batches": 1_000_000,  # a random model earns no reward
+}
+"""Set after the other variables and before `--set`."""
+
+_NODE: Final = "cluster.gpus_per_node"
+_OF_PLANS: Final = (
+    "force_train_gpus",
+    "fixed_train_gpus",
+    "runtime_training_pool_target_gpus",
+    "min_train_gpus",
+    "min_rollout_gpus",
+    "allocation_granularity_gpus",
+    "force_rollout_tp_list",
+    "rollout_node_tp_pattern",
+    "elastic_hybrid_replica_size_gpus",
+    "elastic_hybrid_min_rollout_gpus",
+)
+_SIZES: Final = (
+    _NODE,
+    "train_gpus",
+    "trainer.train_tp_size",
+    "executor.trainer.train_tp_size",
+    "trainer.train_ep_size",
+    "executor.trainer.train_ep_size",
+    f"{ROLLOUT}.instances",
+    *(f"{PLANNER}.{name}" for name in _OF_PLANS),
+)
+_CHOICES: Final = (f"{PLANNER}.allowed_rollout_tp", f"{PLANNER}.allowed_train_tp")
+"""Lists in which a degree stands once."""
+
+
+_BUCKETS: Final = f"{ROUTER}.cmlfq_buckets"
+
+
+def shrink(document: Document, scale: int) -> None:
+    """Divide every TP degree and number of GPUs, whoever gave it; none falls below 1, and 0 stays 0."""
+    buckets = {
+        f"{ROUTER}.{name}": to_plain(default)
+        for name, default in router_defaults(document).items()
+        if name.endswith("_buckets") and isinstance(default, tuple)
+    }
+    if _BUCKETS in buckets and value_at(document, _BUCKETS) is None:
+        # Once they are divided, the default buckets would pass for given ones.
+        fill(document, {f"{_BUCKETS}_follow_plan": True}, CPU_SCALE.origin)
+    defaults = {_NODE: ClusterConfig().gpus_per_node, **buckets}
+    for key in (*_SIZES, *_CHOICES, *buckets):
+        value, origin = value_at(document, key), origin_at(document, key)
+        if value is None:
+            value, origin = defaults.get(key), DEFAULT
+        divided = _divided(value, scale, once=key in _CHOICES)
+        if divided != value:
+            rank = max(origin.rank, Rank.FILE)  # A divided default is no default.
+            document.replace(key, divided, origin.derived(f"{origin} / {CPU_SCALE.origin}", rank))
+
+
+def _divided(value: Any, scale: int, *, once: bool = False) -> Any:
+    if isinstance(value, dict):  # an instance, a bucket or the trainer's least size
+        entries = cast(Tree, value).items()
+        return {
+            key: _divided(item, scale, once=True) if key in ("tp", "at_least") else item
+            for key, item in entries
+        }
+    if isinstance(value, list):
+        items = [_divided(item, scale) for item in cast(list[Any], value)]
+        return [item for i, item in enumerate(items) if not (once and item in items[:i])]
+    return max(1, value // scale) if type(value) is int and value > 0 else value

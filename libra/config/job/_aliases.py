@@ -1,0 +1,94 @@
+"""The settings that have a second spelling under `executor`, and which of the two counts."""
+
+from dataclasses import asdict
+from typing import Any, Final, cast
+
+from libra.config.document import Document, Tree
+from libra.config.unchecked import origin_at, value_at
+from libra.core.errors import UserError
+from libra.cost.training._keys import TrainerKeys
+from libra.cost.training.layout_search import TrainerOptimizerConfig
+
+SYNC_MODE: Final = "cost.sync.mode"
+_OWN: Final = "executor.trainer"
+_OPEN_AT_ZERO: Final = (
+    "train_tp_size",
+    "train_pp_size",
+    "train_dp_size",
+    "train_ep_size",
+    "micro_batch_tokens",
+)
+_FIRST_OPTIMIZER: Final = TrainerOptimizerConfig(
+    use_distributed_optimizer=False, optimizer_offload_fraction=0.0
+)
+FIRST_DEFAULTS: Final[dict[str, Any]] = {
+    **asdict(TrainerKeys(train_tp_size=1, train_pp_size=1, train_ep_size=1, sequence_parallel=False)),
+    "train_etp_size": 1,
+    **{f"optimizer.{name}": value for name, value in asdict(_FIRST_OPTIMIZER).items()},
+}
+"""The aliases under `executor.trainer`, with the values that early versions stored where a file gave none."""
+
+ALIASES: Final = {
+    f"{_OWN}.{name}": f"trainer.{name.replace('train_etp_size', 'expert_tensor_parallel_size')}"
+    for name in FIRST_DEFAULTS
+}
+"""Keys that are moved to their shared spelling. A stored configuration has only that one."""
+
+MIRRORED: Final = {
+    f"{_OWN}.dtype": "trainer.dtype",
+    f"{_OWN}.grpo.mini_batches": "trainer.mini_batches",
+    "executor.weight_sync.mode": SYNC_MODE,
+}
+"""Keys that hold the same value under both spellings."""
+
+
+def rename_aliases(document: Document) -> None:
+    """Give each setting one spelling, in place. Raises UserError."""
+    for alias, key in (ALIASES | MIRRORED).items():
+        if alias in ALIASES or value_at(document, key) is not None:
+            merge_alias(document, alias, key)
+
+
+def merge_alias(document: Document, alias: str, key: str) -> None:
+    """Move an alias's value to its key, unless that has one of a higher rank. Raises UserError for a tie."""
+    value, origin = value_at(document, alias), origin_at(document, alias)
+    shared = value_at(document, key)
+    if key.removeprefix("trainer.") in _OPEN_AT_ZERO:
+        value, shared = (None if each == 0 else each for each in (value, shared))
+    remove(document, alias)
+    if value is None:
+        return
+    other = origin_at(document, key)
+    if shared is None or origin.rank > other.rank:
+        remove(document, key)
+        set_default(document, key, value, origin)
+    elif shared != value and origin.rank == other.rank:
+        raise UserError(
+            f"{shown(value)}, but {key} is {shown(shared)}; give it once (see {other})",
+            place=origin,
+            key=alias,
+        )
+
+
+def shown(value: Any) -> str:
+    """Return a value as YAML spells it."""
+    return str(value).lower() if isinstance(value, bool) else str(value)
+
+
+def set_default(document: Document, key: str, value: Any, origin: str) -> None:
+    """Set a key that has no value, unless a section above it is malformed."""
+    node: Any = document.tree
+    for name in key.split("."):
+        if not isinstance(node, dict):
+            return
+        if name not in node:
+            document.replace(key, value, origin)
+            return
+        node = cast(Tree, node)[name]
+
+
+def remove(document: Document, key: str) -> None:
+    """Remove a key, if the document has it."""
+    section, _, name = key.rpartition(".")
+    if isinstance(holder := value_at(document, section), dict):
+        cast(Tree, holder).pop(name, None)
