@@ -1,4 +1,4 @@
-# One-line faults for `make test-faults`. `tests` names those to try first; without it, the files that import the module are.
+# One-line faults for `make test-faults`. `tests` names those to try first; without it, the files near the module are.
 
 # Chosen in the code that decides results.
 staleness_after_resume:

@@ -69,14 +69,18 @@ def _rewrite(path: Path, source: str) -> None:
 
 
 def nearest_tests(fault: Fault, tree: Path) -> list[str]:
-    """Return the fault's own list of tests, or else the files that import its module, the smallest first."""
+    """Return the fault's own list of tests, or else the files that import its module and those of its folder."""
     if fault.tests:
         return list(fault.tests)
     package, _, name = fault.file.removesuffix(".py").replace("/", ".").rpartition(".")
     imports = re.compile(rf"{package}\.{name}\b|from {package} import .*\b{name}\b")
     files = [path for path in (tree / "tests").rglob("test_*.py") if imports.search(path.read_text())]
     files.sort(key=lambda path: path.stat().st_size)
-    names = [path.relative_to(tree).as_posix() for path in files]
+    # The unit tests mirror the packages, but for the innermost folders.
+    mirrors = (tree / "tests/unit" / each for each in Path(fault.file).parents[:-2])
+    if folder := next(filter(Path.is_dir, mirrors), None):
+        files += sorted(folder.glob("test_*.py"))
+    names = dict.fromkeys(path.relative_to(tree).as_posix() for path in files)
     return [each for each in names if not each.startswith(("tests/emulated", "tests/in_verl"))]
 
 
@@ -96,6 +100,8 @@ def failures(tree: Path, *arguments: str) -> list[str]:
 
 def first_failure(fault: Fault, tree: Path, tier: str, tests: Sequence[str]) -> str | None:
     """Return the first of these tests that the fault makes fail."""
+    if tier == "quick":  # A real file that is named would be imported, which `make test` does not do.
+        tests = [each for each in tests if "tests/real/" not in each or "::" in each]
     if not tests:
         return None
     with planted(fault, tree):

@@ -80,14 +80,13 @@ def with_choices_named(error: UserError, document: Document) -> UserError:
 
 
 def with_variables_named(error: UserError, document: Document) -> UserError:
-    """Return the error with the variables to unset, if it is about the values of some. A shell keeps old exports."""
+    """Return an error about a variable with those that it contradicts, since a shell keeps old exports."""
+    exported = {path: document.origin(path) for path in document.origins}
+    exported = {path: origin for path, origin in exported.items() if origin.rank is Rank.VARIABLE}
+    is_about_one = any(Place(origin.label) in error.statement for origin in exported.values())
     words = set(re.findall(r"[\w.]+", "".join(map(str, error.statement)))) - {error.key}
-    names = [
-        document.origin(path).label
-        for path in document.origins
-        if document.origin(path).rank is Rank.VARIABLE and not words.isdisjoint((dotted(path), path[-1]))
-    ]
-    if not names or _UNSET in str(error):
+    names = [origin.label for path, origin in exported.items() if words & {dotted(path), path[-1]}]
+    if not (is_about_one and names) or _UNSET in str(error):
         return error
     return _with_remark(error, f" ({_UNSET} {' or '.join(dict.fromkeys(names))})")
 

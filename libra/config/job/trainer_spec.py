@@ -107,9 +107,10 @@ def _apply_real_defaults(document: Document, executor: ExecutorConfig, runs: boo
     is_apart = executor.playback or executor.overlong.penalty > 0
     # Under TRL's convention the KL term covers the groups of equal rewards too.
     is_apart |= executor.trainer.grpo.convention == "trl" and executor.trainer.grpo.kl_coef > 0
-    # A stored configuration has its answer, and the user's file may be gone.
-    skips = document.stored or checked_estimator(document).skips_equal_rewards
-    set_default(document, _SKIPS, skips and not is_apart, DEFAULT)
+    # Where the answer is given, as in a resolved configuration, the user's file may be gone.
+    if value_at(document, _SKIPS) is None:
+        skips = document.stored or checked_estimator(document).skips_equal_rewards
+        set_default(document, _SKIPS, skips and not is_apart, DEFAULT)
     for key, value in implied_defaults(document).items():
         set_default(document, key, value, DEFAULT)
     if "executor" not in document.tree and not runs:
