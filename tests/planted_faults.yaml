@@ -5,6 +5,7 @@ staleness_after_resume:
   file: libra/policies/admission.py
   old: 'view.serving_version - view.first_version + 1'
   new: 'view.serving_version + 1'
+  tests: [tests/unit/libra/policies/test_admission.py]
 queue_limit:
   file: libra/policies/routing/load_balance.py
   old: 'least[1] >= self._config.max_queue_length'
@@ -17,6 +18,7 @@ free_resize:
   file: sim/model/world/trainer.py
   old: 'self._clock.call_later(to_ticks(stall_s), done)'
   new: 'self._clock.call_later(0, done)'
+  tests: [tests/system/mechanisms/test_streaming.py]
 narrow_interval:
   file: sim/results/stats.py
   old: 'stdtrit(count - 1, '
@@ -29,24 +31,29 @@ last_checkpoint:
   file: executor/runtime/store/checkpoints.py
   old: 'return version == self._last_step or ('
   new: 'return ('
+  tests: [tests/unit/executor/runtime/store/test_run_folder.py]
 rloo_baseline:
   file: executor/trainer/_algorithms/advantages.py
   old: '/ (len(rewards) - 1)'
   new: '/ len(rewards)'
+  tests: [tests/unit/executor/trainer/test_advantage_formulas.py]
 ppo_clip:
   file: executor/trainer/_algorithms/losses.py
   old: 'return -torch.minimum(plain, clipped)'
   new: 'return -torch.maximum(plain, clipped)'
+  tests: [tests/unit/executor/trainer/test_loss_formulas.py]
 importance_weight:
   file: executor/trainer/_common/loss.py
   old: 'bounded_exp(before - rollout)'
   new: 'bounded_exp(rollout - before)'
+  tests: [tests/unit/executor/trainer/test_loss_formulas.py]
 
 # Drawn at random from the source's comparisons and sums, without a look at the tests.
 shared_blocks:
   file: libra/workloads/formats/serving.py
   old: 'if common < prompt[before]'
   new: 'if common <= prompt[before]'
+  tests: [tests/unit/libra/workloads/test_formats.py]
 context_cut:
   file: libra/workloads/synthetic.py
   old: 'max_context_tokens - turns.prompt_tokens)'
@@ -59,10 +66,12 @@ model_variant:
   file: libra/cost/hardware.py
   old: 'if ending in _VARIANTS and stem in catalogue("models")'
   new: 'if ending in _VARIANTS or stem in catalogue("models")'
+  tests: [tests/unit/libra/cost/test_hardware.py]
 pipeline_gpu_time:
   file: libra/record/fleet_runs/figures.py
   old: 'gpu_s.items() if name == seat.name'
   new: 'gpu_s.items() if name != seat.name'
+  tests: [tests/unit/sim/fleet/test_accounts.py]
 forgotten_progress:
   file: libra/policies/causal/group_progress.py
   old: "pop(trajectory_id, None)\n        if known is None:"
@@ -75,6 +84,7 @@ priced_int4:
   file: sim/advice/_preparing.py
   old: 'weight_dtype == "int4"'
   new: 'weight_dtype != "int4"'
+  tests: ["tests/system/advice/test_large_recipes.py::test_int4_weights_are_named_as_unpriced_unless_they_are_experts"]
 prefix_variables:
   file: sim/advice/_readers/syntax/shell.py
   old: 'if own is not before.get(key)'
@@ -87,6 +97,7 @@ zero_time_limit:
   file: sim/model/config.py
   old: 'if self.max_sim_s <= 0:'
   new: 'if self.max_sim_s < 0:'
+  tests: [tests/unit/sim/model/test_sim_limits.py]
 failure_slope:
   file: sim/validation/route_accuracy/bayes.py
   old: 'failure_lengthens) / generator.var_log_rest'
@@ -95,22 +106,27 @@ unshared_context:
   file: sim/model/bounds/makespan.py
   old: 'per_unshared_s * (context - self.shared)'
   new: 'per_unshared_s * (context + self.shared)'
+  tests: [tests/unit/sim/model/test_work_prices.py]
 parked_tokens:
   file: executor/engines/vllm_plugins/kv_connector.py
   old: 'note.num_tokens <= num_computed_tokens'
   new: 'note.num_tokens > num_computed_tokens'
+  tests: [tests/real/test_kv_transfer.py]
 prompt_factors:
   file: executor/engines/vllm_plugins/_draft_pool.py
   old: 'factors[0] * np.repeat'
   new: 'factors[0] + np.repeat'
+  tests: ["tests/real/test_draft_pool.py::test_each_draft_is_the_one_that_a_search_of_all_chunks_finds"]
 folder_version:
   file: executor/runtime/store/run_folder.py
   old: 'newest=RUN_VERSION) == 1'
   new: 'newest=RUN_VERSION) != 1'
+  tests: [tests/unit/executor/runtime/store/test_run_folder.py]
 skipped_call:
   file: executor/tasks/_agents/proxy.py
   old: 'elif body is not None:'
   new: 'elif body is None:'
+  tests: [tests/unit/executor/cli/test_record.py]
 shared_prompt_length:
   file: executor/trainer/packing.py
   old: '(prompt - prompt % self._rounded(1), ['
@@ -123,3 +139,4 @@ planned_split:
   file: executor/startup/planning.py
   old: '    if origin == PLANNED:'
   new: '    if origin != PLANNED:'
+  tests: [tests/unit/executor/runtime/test_run_plans.py]

@@ -16,7 +16,7 @@ from libra.cost.serving._speculation import SpeculationConfig
 from tests.unit.sim.model import test_group_drafts as searched
 from tests.unit.sim.model import test_speculation as stock
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.essential]
 
 CPU, LENGTH, MAX_LEN = torch.device("cpu"), 4, 64
 

@@ -22,7 +22,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 COSTS = ROOT / "tests/costs.tsv"
 HEADER = "# Written by `make test-costs`: the seconds for one case, the seconds for all cases, and the test."
-LIMIT_S = 0.4
+LIMIT_S = 0.25
 """The most that the cases of a quick test cost on average."""
 WAITING_SHARE = 0.25
 """A test that mostly waits costs this share of its duration."""

@@ -169,3 +169,12 @@ def test_a_graph_limit_holds_for_each_rank():
     # Each of the four engines gets 16 sequences, which are two for a rank.
     too_few, enough, more = (as_given(f"{SLIME} {flags} {limit}").step_s for limit in (1, 2, 64))
     assert too_few > enough == more
+
+
+@pytest.mark.parametrize(("model", "is_priced"), [("Qwen3-30B-A3B-int4", True), ("Qwen3-4B-int4", False)])
+def test_int4_weights_are_named_as_unpriced_unless_they_are_experts(model, is_priced):
+    dense = SLIME.replace("--expert-model-parallel-size 8", "").replace(
+        "--pipeline-model-parallel-size 2", ""
+    )
+    text = (SLIME if is_priced else dense).replace("GLM-4.5-Air", model)
+    assert ("INT4 weights" in priced(text)[1]) != is_priced

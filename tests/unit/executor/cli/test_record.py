@@ -83,6 +83,7 @@ def test_it_runs_agents_and_their_trace_is_a_workload(tmp_path, upstream, monkey
     assert (chunk.reward.tolist(), chunk.forked_tokens.tolist()) == ([1, 19], [0, 110 + 310])
 
 
+@pytest.mark.essential
 def test_as_a_plain_proxy_it_joins_calls_by_their_history_and_loads_no_torch(tmp_path, upstream):
     out = tmp_path / "trace.csv"
     code = "import sys; sys.modules.update(torch=None, transformers=None)"

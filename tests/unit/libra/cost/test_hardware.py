@@ -184,3 +184,10 @@ def test_an_engine_with_another_workspace():
 def test_what_does_not_fit_is_refused(model, tp, message):
     with pytest.raises(UserError, match=message):
         kv_capacity_tokens(find_gpu("A800"), find_model(model), tp, 0.5)
+
+
+@pytest.mark.parametrize("name", ["Qwen3-8B-Chat", "Nobody-8B-FP8"])
+def test_a_variant_needs_both_a_known_model_and_a_known_precision(name):
+    assert find_model("Qwen3-8B-FP8").weight_dtype == "fp8"
+    with pytest.raises(UserError, match=name):
+        find_model(name)

@@ -173,3 +173,15 @@ def test_groups_that_no_step_has_room_for_begin_only_where_they_shall(beyond, tr
         board.arrive(group, 2)
     assert named(board.ask(policy), act.StartTrajectory) == list(range(2 * groups))
     assert board.ask(policy) == []
+
+
+@pytest.mark.parametrize("version", [0, 5])
+def test_a_resumed_run_starts_no_more_groups_than_a_new_one(version):
+    board, policy = exhausted(Board()), gate(max_head_offpolicyness=1)
+    board.state.first_version = board.state.trainer.version = version
+    board.state.trainer.published_version = version
+    for replica in board.state.replicas.values():
+        replica.weight_version = version
+    for group in range(6):
+        board.arrive(group, 2)
+    assert named(board.ask(policy), act.StartTrajectory) == [0, 1, 2, 3]

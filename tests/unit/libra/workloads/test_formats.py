@@ -384,3 +384,9 @@ def test_the_published_files_agree_with_tables_that_were_converted_separately():
     (ours,) = columns("native/gpt-4o-airline.json", "prompt_tokens")
     (theirs,) = columns("taubench_airline_turns.csv", "prompt_tokens")
     assert np.abs(ours[:15] - theirs[:15]).max() <= 1
+
+
+@pytest.mark.parametrize(("ids", "shared"), [([1, 2, 5, 6], 32 + 9), ([1, 4, 5, 6], 16)])
+def test_a_turn_that_repeats_all_blocks_of_the_one_before_also_shares_its_answer(play, ids, shared):
+    chunk, _ = play(lines(chat(1, -1, 0.0, 32, 9, [1, 2]), chat(2, 1, 5.0, 64, 9, ids)))
+    assert chunk.prefix_tokens.tolist() == [0, shared]

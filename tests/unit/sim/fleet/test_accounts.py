@@ -82,3 +82,9 @@ def test_windows_add_up():
         assert len(own) > 2
         for name in ("open_s", "unserved_s", "had_gpu_s", "due_gpu_s"):
             assert sum(getattr(part, name) for part in own) == pytest.approx(getattr(share, name))
+
+
+def test_a_pipeline_is_charged_its_own_gpu_time_and_not_the_idle_time():
+    run = Played([guest("a", (0, 1), (0, 1, 2, 3))], 4).run
+    (figures,) = fleet_figures(run).pipelines
+    assert 3600 * figures.gpu_h == pytest.approx(4 * run.end_s - run.timeline.gpu_s["", Use.IDLE])

@@ -285,3 +285,14 @@ def test_a_users_copy_of_a_checkpoint_is_neither_resumed_from_nor_deleted(tmp_pa
     assert checkpoints.latest().name == "step-000001"
     save(checkpoints, 3)
     assert sorted(os.listdir(copy.parent)) == ["step-000002.bak", "step-000003"]
+
+
+def test_a_folder_keeps_its_version_when_it_is_resumed(tmp_path):
+    opened(tmp_path).close()
+    for version in (2, 1):
+        known = json.loads((tmp_path / "run.json").read_text())
+        (tmp_path / "run.json").write_text(json.dumps(known | {"schema_version": version}))
+        folder = opened(tmp_path)
+        folder.close()
+        assert folder.is_version_1 == (version == 1)
+        assert json.loads((tmp_path / "run.json").read_text())["schema_version"] == version
