@@ -44,7 +44,7 @@ install-gpu:  ## what real runs on NVIDIA GPUs need, in .venv-gpu
 $(GPU_VENV)/.installed:
 	$(MAKE) install-gpu
 
-install: $(STAMPS)/dev  ## everything for development
+install: $(STAMPS)/dev  ## the tools for development; `make install-real` adds the engines
 
 $(VENV)/bin/python:
 	$(PYTHON) -m venv $(VENV)

@@ -19,6 +19,11 @@ def to_numbers(array: Any, dtype: type[np.generic]) -> npt.NDArray[Any]:
     return np.frombuffer(array.buffers()[1], dtype, array.offset + len(array))[array.offset :]
 
 
+def from_floats(values: npt.NDArray[np.float64]) -> Any:
+    """Return an Arrow array of these numbers, in which nan stays nan."""
+    return from_numbers(values)
+
+
 def from_numbers(values: npt.NDArray[Any], is_null: npt.NDArray[np.bool_] | None = None) -> Any:
     """Return an Arrow array of these numbers or flags, in which nan stays nan."""
     kind = pa.from_numpy_dtype(values.dtype)

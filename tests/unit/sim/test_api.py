@@ -326,10 +326,11 @@ def test_the_module_offers_its_names_and_no_others():
 def test_a_script_runs_the_api_without_warnings(tmp_path):
     """Also at the end of the process nothing is left, and nothing complains."""
     script = tmp_path / "script.py"
+    on_all_gpus = TINY | {"heterogeneous_rollout.instances": [{"tp": 2, "count": 4}]}
     script.write_text(
         "import tempfile, sim\n"
         f"tempfile.tempdir = {str(tmp_path)!r}\n"
-        f"result = sim.run({str(QUICKSTART)!r}, set={TINY!r})\n"
+        f"result = sim.run({str(QUICKSTART)!r}, set={on_all_gpus!r})\n"
         "print(len(result.turns) > 0)\n"
     )
     root = QUICKSTART.parents[1]
