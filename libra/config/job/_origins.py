@@ -10,7 +10,7 @@ from libra.config._reading.origin import Origin, Rank
 from libra.config.document import Document, KeyPath
 from libra.config.unchecked import origin_at, value_at
 from libra.core._parts import Place
-from libra.core.errors import UserError, changed
+from libra.core.errors import Text, UserError, changed
 
 CHOSEN: Final = Origin("chosen for the job", Rank.CHOSEN)
 PLANNED: Final = Origin("planned", Rank.CHOSEN)
@@ -86,12 +86,12 @@ def with_variables_named(error: UserError, document: Document) -> UserError:
     is_about_one = any(Place(origin.label) in error.statement for origin in exported.values())
     words = set(re.findall(r"[\w.]+", "".join(map(str, error.statement)))) - {error.key}
     names = [origin.label for path, origin in exported.items() if words & {dotted(path), path[-1]}]
-    if not (is_about_one and names) or _UNSET in str(error):
+    if not (is_about_one and names) or _UNSET in error.parts:
         return error
-    return _with_remark(error, f" ({_UNSET} {' or '.join(dict.fromkeys(names))})")
+    return _with_remark(error, (" (", _UNSET, f" {' or '.join(dict.fromkeys(names))})"))
 
 
-def _with_remark(error: UserError, remark: str) -> UserError:
+def _with_remark(error: UserError, remark: Text) -> UserError:
     if error.fix:
         return UserError(error.statement, fix=(error.fix, remark), also=error.also)
     return UserError((error.statement, remark), also=error.also)
