@@ -87,6 +87,8 @@ ONCE_OF_STORED_RUNS = (
     "cost.train.cp_overlap",
 )
 """A job that named all of these was taken for a stored run."""
+OFFLOAD = "trainer.optimizer.optimizer_cpu_offload"
+"""A job that names a fraction to offload has this on, unless it names this too."""
 WORKLOADS = {
     "table": [
         {"workload": "rollouts.csv"},
@@ -193,7 +195,7 @@ def refusal_of(call, experiment):
 
 def other_spellings(fixed, varied, expected):
     """Return the job with its defaults named, with the other spelling of its aliases, and with variables."""
-    named = {key: ast.literal_eval(expected[key]) for key in ONCE_OF_STORED_RUNS}
+    named = {key: ast.literal_eval(expected[key]) for key in (*ONCE_OF_STORED_RUNS, OFFLOAD)}
     renamed = {ALIASES.get(key, key): value for key, value in varied.items()}
     found = {
         "defaults named": by_call(sim.run, fixed | varied | named),
