@@ -105,7 +105,7 @@ test-essential: $(STAMPS)/dev  ## the real tests of `make test`
 
 test-costs: install-system $(STAMPS)/dev $(STAMPS)/real  ## run all tests, and choose the tiers anew by their cost
 	mkdir -p build && rm -f build/costs.jsonl
-	+@COSTS=build/costs.jsonl tools/stages.sh "make test-costs:80" test-fast,test-engines+test-slurm
+	+@COSTS=build/costs.jsonl tools/stages.sh "make test-costs:110" test-fast,test-engines+test-slurm
 	$(PY) -m tests.support.tiers build/costs.jsonl
 
 test-faults: install-system $(STAMPS)/dev $(STAMPS)/real  ## plant one-line faults in a copy, and see which tier catches each
@@ -140,7 +140,7 @@ test-compiled: $(STAMPS)/dev compiled  ## the same engines, stories, replays and
 	$(if $(LIBRA_SOAK),$(PY) -m benchmarks.compiled --gate)
 
 check: $(STAMPS)/dev  ## lint, types and the tests of `make test` that need no real engine
-	+@tools/stages.sh "make check:14" unit+lint,types
+	+@tools/stages.sh "make check:20" unit+lint,types
 
 lint: $(STAMPS)/dev
 	$(VENV)/bin/ruff check .

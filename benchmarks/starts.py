@@ -1,10 +1,11 @@
 """CPU time of commands that do little but start, as a ratio to an earlier commit's.
 
-    python -m benchmarks.starts [--against fe14e30b] [--pairs 5] [--only run check real-first real]
+    python -m benchmarks.starts [--against fe14e30b] [--pairs 5] [--only run check real]
 
 `run` simulates two steps of eight trajectories, and `check` is `executor check --plan-only`. `real` trains a tiny
-model for one step on vLLM and Megatron, which needs `make install-real`. `real-first` does so with an empty cache of
-vLLM, as on a fresh machine. A time covers the process and its children, and each side runs once before it is timed.
+model for one step on vLLM and Megatron, which needs `make install-real`. It does so twice: with an empty cache of
+vLLM, as on a fresh machine, and again. A time covers the process and its children. Both trees are
+byte-compiled first.
 """
 
 import argparse
@@ -16,12 +17,13 @@ import statistics
 import subprocess
 import sys
 import tempfile
+from collections import defaultdict
 from pathlib import Path
 from typing import Final
 
 from benchmarks.cells import ROOT, extract_commit
 
-CASES: Final = ("run", "check", "real-first", "real")
+CASES: Final = ("run", "check", "real")
 TINY: Final = {
     "name": "tiny",
     "hardware_config": "H100",
@@ -80,23 +82,25 @@ def _cpu_s(tree: Path, command: list[str], vllm_cache: Path) -> float:
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-def _compare(case: str, trees: dict[str, Path], folder: Path, num_pairs: int) -> str:
-    """Time the two trees in turn, and describe the result."""
+def _compare(case: str, trees: dict[str, Path], folder: Path, num_pairs: int) -> None:
+    """Time the two trees in turn, and print the result."""
     command = _prepare(case, folder)
-    caches = {side: folder / f"vllm-{side}" for side in trees}
-    for side, tree in trees.items():
-        _cpu_s(tree, command, caches[side])
-    times: dict[str, list[float]] = {side: [] for side in trees}
+    cache = folder / "vllm"
+    labels = ("real, first", "real, again") if case == "real" else (case,)
+    times: dict[tuple[str, str], list[float]] = defaultdict(list)
     for pair in range(num_pairs):
         for side in sorted(trees, reverse=pair % 2 == 1):
-            if case == "real-first":
-                shutil.rmtree(caches[side], ignore_errors=True)
-            times[side].append(_cpu_s(trees[side], command, caches[side]))
-    ratios = [new / old for old, new in zip(times["old"], times["new"], strict=True)]
-    return (
-        f"{case}: {statistics.median(times['new']):.2f} against {statistics.median(times['old']):.2f} CPU s, "
-        f"ratio {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-    )
+            shutil.rmtree(cache, ignore_errors=True)
+            for label in labels:
+                times[label, side].append(_cpu_s(trees[side], command, cache))
+    for label in labels:
+        old_s, new_s = times[label, "old"], times[label, "new"]
+        ratios = [new / old for old, new in zip(old_s, new_s, strict=True)]
+        print(
+            f"{label}: {statistics.median(new_s):.2f} against {statistics.median(old_s):.2f} CPU s, "
+            f"ratio {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})",
+            flush=True,
+        )
 
 
 def main() -> int:
@@ -110,8 +114,11 @@ def main() -> int:
         folder = Path(name)
         extract_commit(args.against, folder / "tree")
         trees = {"old": folder / "tree", "new": ROOT}
+        compile_all = [sys.executable, "-m", "compileall", "-q", "libra", "sim", "executor"]
+        for tree in trees.values():
+            subprocess.run(compile_all, cwd=tree, check=True)
         for case in args.only:
-            print(_compare(case, trees, folder, args.pairs), flush=True)
+            _compare(case, trees, folder, args.pairs)
     return 0
 
 
