@@ -2,6 +2,7 @@
 and without what `make install-real` installs it fails."""
 
 import contextlib
+import math
 import os
 from collections import Counter
 from pathlib import Path
@@ -46,8 +47,12 @@ def pytest_runtest_protocol(item):
 
 
 def pytest_collection_modifyitems(items):
-    """Start the longest files first, so that the workers finish together."""
+    """Start the longest files first, so that the workers finish together. A real file without a cost may be long."""
     file_s = Counter()
     for test, (_, total_s) in read_costs().items():
         file_s[test.partition("::")[0]] += total_s
-    items.sort(key=lambda item: -file_s[item.nodeid.partition("::")[0]])
+
+    def cost_s(item):
+        return file_s.get(item.nodeid.partition("::")[0], math.inf if item.get_closest_marker("real") else 0)
+
+    items.sort(key=cost_s, reverse=True)
