@@ -48,9 +48,8 @@ class Tail:
         num_scoring = sum(each in live and live[each].place is Place.IN_TOOL for each in self._scoring)
         if num_scoring < view.num_active:
             return False
-        if (
-            view.num_groups_started == self._too_few_at
-        ):  # No group has begun since, which spares a look at all.
+        # If no group has begun since there were too few, the groups need not be counted again.
+        if view.num_groups_started == self._too_few_at:
             return False
         begun = [group for group in view.groups.values() if group.num_started]
         if len(begun) < self._most_groups:
