@@ -15,9 +15,9 @@ heterogeneous_rollout:
   max_model_len: 40960
 workload:
   kind: environment
-  environment: {kind: dapo_math}
+  environment: {kind: dapo_math, tool: checker, dialogue: {max_turns: 2}} # a wrong answer gets a second try
   simulated: {kind: preset, preset: dapo_math}
 executor:
   model_path: Qwen/Qwen3-8B
-  sampling: {max_new_tokens: 39000}
+  sampling: {max_new_tokens: 40960}
   weight_sync: {mode: direct}

@@ -218,7 +218,7 @@ def plan_step(
         if len(sample.tokens) > max_length_tokens:
             raise UserError(
                 f"trajectory {sample.trajectory_id} has {len(sample.tokens)} tokens, the trainer takes "
-                f"{max_length_tokens}; raise trainer.max_seq_length_tokens or limit the rollout"
+                f"{max_length_tokens}; raise executor.trainer.max_seq_length_tokens or limit the rollout"
             )
     firsts = begins_trajectory(batch.samples)
     rewards = np.array([s.reward for s in batch.samples], np.float64)[firsts]

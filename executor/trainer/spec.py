@@ -114,7 +114,7 @@ def check_trainer(
         fix = (
             "lower heterogeneous_rollout.max_model_len"
             if is_too_long
-            else "raise trainer.max_seq_length_tokens"
+            else "raise executor.trainer.max_seq_length_tokens"
         )
         raise UserError(
             f"trajectories may reach {max_length_tokens} tokens, the trainer takes {longest}; {fix} "

@@ -5,6 +5,7 @@ from libra.config.job._aliases import rename_aliases
 from libra.config.job._backend import with_real_backend
 from libra.config.job._engines.api_server import with_real_api_server
 from libra.config.job._engines.kv_cache import with_real_kv_cache
+from libra.config.job._episode_limits import with_episode_limits
 from libra.config.job._executor_block import executor_settings
 from libra.config.job._max_count import expand_max_counts, has_max_count
 from libra.config.job._profiles import with_profile
@@ -28,4 +29,5 @@ def with_defaults(document: Document, *, runs: bool) -> Document:
         return document
     document = with_real_backend(document, runs=runs)
     document = with_real_kv_cache(document, runs=runs)
+    document = with_episode_limits(document, runs=runs)
     return with_real_api_server(document, runs=runs)

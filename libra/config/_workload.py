@@ -3,6 +3,8 @@
 from pathlib import Path
 
 from libra.config.schema import ExperimentConfig
+from libra.workloads._shaping.episodes import EpisodeLimits
+from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.opening import WorkloadConfig, open_workload
 from libra.workloads.table import WorkloadSource
 
@@ -18,4 +20,11 @@ def workload_of(
         n_samples=experiment.n_samples,
         base_dir=base_dir,
         trained_groups=trained_groups if experiment.training else None,
+        episode=episode_limits(experiment),
     )
+
+
+def episode_limits(experiment: ExperimentConfig) -> EpisodeLimits | None:
+    """Return the limits of the experiment's real episodes, if it has any."""
+    workload = experiment.workload
+    return workload.limits if isinstance(workload, EnvironmentWorkload) else None

@@ -12,6 +12,7 @@ from pydantic import Field
 
 from libra.core._parts import Key
 from libra.core.errors import UserError, changed
+from libra.workloads._shaping.episodes import EpisodeLimits
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.turn_table import TurnTableWorkload
@@ -46,6 +47,8 @@ class EnvironmentWorkload:
     """The workload that the simulator plays in place of the environment, of kind `preset`, `turns` or `run`."""
     shuffle: bool = True
     """Give each epoch its own order of the tasks; false keeps that of the data."""
+    limits: EpisodeLimits | None = None
+    """Where simulated trajectories end. In a job with an `executor` block, Libra sets it to the real limits."""
 
     def __post_init__(self) -> None:
         if self.max_prompts < 0:

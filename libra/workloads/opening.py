@@ -11,11 +11,13 @@ from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.core.streams import stream
+from libra.workloads._shaping.episodes import EpisodeLimits
 from libra.workloads._shaping.groups import RegroupedSource, SampledSource, group_sizes
 from libra.workloads._shaping.limits import (
     LimitedSource,
     Limits,
     chunks_of,
+    episode_notes,
     token_limits,
     truncation_notes,
     turns_within,
@@ -39,25 +41,33 @@ _Noted = (
 
 
 def open_workload(
-    config: WorkloadConfig, *, seed: int, n_samples: int, base_dir: Path, trained_groups: int | None = None
+    config: WorkloadConfig,
+    *,
+    seed: int,
+    n_samples: int,
+    base_dir: Path,
+    trained_groups: int | None = None,
+    episode: EpisodeLimits | None = None,
 ) -> WorkloadSource:
     """The source of `config`.
 
     seed: of the run. n_samples: trajectories of a group. base_dir: what relative paths start from. trained_groups:
-    those that the run trains on; with None, traces and earlier runs keep their own groups. Raises `UserError` for a
-    file that cannot be played.
+    those that the run trains on; with None, traces and earlier runs keep their own groups. episode: the limits of
+    the real job that it stands in for. Raises `UserError` for a file that cannot be played.
     """
     match config:
         case PresetWorkload():
-            return SyntheticSource(config, seed=seed, n_samples=n_samples, trained_groups=trained_groups)
+            return SyntheticSource(
+                config, seed=seed, n_samples=n_samples, trained_groups=trained_groups, episode=episode
+            )
         case RequestTraceWorkload():
-            return _limited(RequestTraceSource(config, base_dir=base_dir), config)
+            return _limited(RequestTraceSource(config, base_dir=base_dir), config, episode)
         case TurnTableWorkload() | RunWorkload():
             trace = _open_trace(config, seed, n_samples, base_dir, trained_groups)
             # Copies would change the load of a trace with arrival times.
             if trained_groups and config.regroup and trace.supply is Supply.PULL:
                 trace = _regrouped(trace, n_samples)
-            return _limited(trace, config)
+            return _limited(trace, config, episode)
         case EnvironmentWorkload() if config.simulated is not None:
             try:
                 source = open_workload(
@@ -66,6 +76,7 @@ def open_workload(
                     n_samples=n_samples,
                     base_dir=base_dir,
                     trained_groups=trained_groups,
+                    episode=config.limits,
                 )
             except UserError as error:
                 raise keys_under_simulated(error) from None
@@ -124,11 +135,12 @@ def trace_of(source: WorkloadSource) -> WorkloadSource:
     return source
 
 
-def _limited(trace: WorkloadSource, limits: Limits) -> WorkloadSource:
-    if not token_limits(limits) and limits.num_epochs == 1:
+def _limited(trace: WorkloadSource, limits: Limits, episode: EpisodeLimits | None = None) -> WorkloadSource:
+    ended = episode_notes(_recorded_turns(trace), limits, episode) if episode else []
+    if not token_limits(limits) and not ended and limits.num_epochs == 1:
         return trace
     cut = truncation_notes(_recorded_turns(trace), limits) if token_limits(limits) else []
-    return LimitedSource(trace, limits, [*workload_notes(trace), *cut])
+    return LimitedSource(trace, limits, [*workload_notes(trace), *cut, *ended], episode)
 
 
 def _recorded_turns(trace: WorkloadSource) -> list[Chunk] | list[TurnData]:
@@ -152,8 +164,8 @@ def known_turns(source: WorkloadSource) -> tuple[Ints, Floats, str] | None:
         return None
     if not parts:
         return None
-    limits = source.limits if isinstance(source, LimitedSource) else None
-    outputs, latencies = zip(*(turns_within(each, limits) for each in parts), strict=True)
+    limits, episode = (source.limits, source.episode) if isinstance(source, LimitedSource) else (None, None)
+    outputs, latencies = zip(*(turns_within(each, limits, episode) for each in parts), strict=True)
     return np.concatenate(outputs), np.concatenate(latencies), sample
 
 
@@ -193,6 +205,8 @@ class NamingSource:
 
 def workload_notes(source: WorkloadSource) -> list[str]:
     """What was assumed, filled in or left out when a trace or a run was read."""
+    if isinstance(source, SyntheticSource):
+        return source.episode_notes()
     return list(source.notes) if isinstance(source, _Noted) else []
 
 

@@ -18,7 +18,8 @@ from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.core.streams import stream
-from libra.workloads._shaping.limits import check_limits, truncated
+from libra.workloads._shaping.episodes import EpisodeLimits
+from libra.workloads._shaping.limits import check_limits, episode_notes, truncated
 from libra.workloads.preset import Preset, load_preset
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk, Floats, Ints
 
@@ -293,17 +294,24 @@ class SyntheticSource:
     """The trajectories of a `PresetWorkload` in groups of `n_samples` under one seed.
 
     trained_groups: those that a run trains on, which a drift spans by default. `drift_groups` is that span, or 0
-    where nothing changes.
+    where nothing changes. episode: the limits of the real job that the preset stands in for.
     """
 
     supply = Supply.PULL
 
     def __init__(
-        self, config: PresetWorkload, *, seed: int, n_samples: int, trained_groups: int | None = None
+        self,
+        config: PresetWorkload,
+        *,
+        seed: int,
+        n_samples: int,
+        trained_groups: int | None = None,
+        episode: EpisodeLimits | None = None,
     ) -> None:
         if n_samples < 1:
             raise UserError(f"must be at least 1, got {n_samples}", key="n_samples")
         self._config = config
+        self.episode = episode
         self._preset: Preset = load_preset(config.preset)
         self._seed = seed
         self._n_samples = n_samples
@@ -362,7 +370,16 @@ class SyntheticSource:
             payload_tokens=turns.payload_tokens,
             tool_names=tuple(tool.name for tool in self._preset.tools),
         )
-        return truncated(drawn, self._config)
+        return truncated(drawn, self._config, self.episode)
+
+    def episode_notes(self) -> list[str]:
+        """Say what the real job's limits cut from the last chunk, where a drift has gone furthest."""
+        if self.episode is None:
+            return []
+        whole = copy(self)
+        whole.episode = None
+        notes = episode_notes([whole.chunk(self.num_chunks - 1)], self._config, self.episode)
+        return [f"in a sample of the preset, {note}" for note in notes]
 
     def redrawn(self, group_id: int, draw: int) -> Chunk:
         """Return the chunk of a group with the same prompts and new trajectories, others for each `draw`."""

@@ -19,6 +19,7 @@ from libra.config._findings.concurrency import concurrency_warnings, staleness_w
 from libra.config._findings.unpriced import unpriced_warnings
 from libra.config._reading.origin import assignment
 from libra.config._runnable.marks import faults, refusal_warnings
+from libra.config._workload import episode_limits
 from libra.config._workload_facts import opened_workload, start_latencies, trained_share
 from libra.config.document import Document, apply_overrides
 from libra.config.job._origins import is_chosen
@@ -428,6 +429,7 @@ def _prepare_experiment(
         seed=experiment.seed,
         n_samples=experiment.n_samples,
         base_dir=resolved.workload_folder,
+        episode=episode_limits(experiment),
     )
     sizes = sizes_of(source)
     assumptions += lengths.notes if lengths and lengths.table else workload_notes(source)

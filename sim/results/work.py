@@ -38,6 +38,7 @@ class Work:
     ran_out: bool
     size: float
     metrics: Metrics = field(default_factory=dict, compare=False)
+    has_episodes: bool = field(default=False, compare=False)
 
     @classmethod
     def of(cls, run: Run) -> "Work":
@@ -58,6 +59,7 @@ class Work:
             ran_out=run.manifest["exit_reason"] == EndReason.COMPLETED.value and num_steps < planned,
             size=size,
             metrics=with_estimates(summary, num_trained, setting(run, "n_samples", 1)),
+            has_episodes=setting(run, "workload.kind") == "environment",
         )
 
 
@@ -70,11 +72,11 @@ def work_warnings(seeds: Sequence[Work]) -> list[str]:
     dropped = fmean(work.num_dropped for work in seeds) - refused
     lines: list[str] = []
     if refused:
-        lines.append(
-            f"{number(refused)} of {number(total)} trajectories were refused as too long; truncate them with "
-            "workload.max_new_tokens (a response limit) or workload.max_context_tokens, or raise "
-            "heterogeneous_rollout.max_model_len, or tp if the KV cache is the limit"
-        )
+        fix = "raise heterogeneous_rollout.max_model_len, or tp if the KV cache is the limit"
+        if not seeds[0].has_episodes:  # A real job has neither key.
+            keys = "workload.max_new_tokens (a response limit) or workload.max_context_tokens"
+            fix = f"truncate them with {keys}, or {fix}"
+        lines.append(f"{number(refused)} of {number(total)} trajectories were refused as too long; {fix}")
     if dropped > (TOLERANCE * total if seeds[0].planned_steps else 0):
         lines.append(
             f"{number(dropped)} of {number(total)} trajectories were dropped{' besides' if refused else ''}; "

@@ -20,6 +20,7 @@ from libra.config._executor.engines import EnginesConfig
 from libra.config._executor.sampling import SamplingConfig
 from libra.config._executor.trainer import GrpoConfig
 from libra.config._runnable.sampling import check_sampling
+from libra.config._workload_facts import opened_workload
 from libra.config.job.trainer_spec import ALIASES
 from libra.core._parts import Place
 from libra.core.errors import UserError
@@ -108,6 +109,15 @@ WORKLOADS = {
             }
         },
     ],
+    "own data and table": [
+        {
+            "workload": {
+                "kind": "environment",
+                "environment": {"kind": "dapo_math"},
+                "simulated": {"kind": "turns", "path": "rollouts.csv"},
+            }
+        }
+    ],
     "preset": [{"workload": {"kind": "preset", "preset": "polytrace_math"}}],
 }
 BASE = {"name": "job", "hardware_config": "H100", "cluster": {"gpus_per_node": 4}}
@@ -142,7 +152,7 @@ def comparable(shown):
     """The values of `--show-config` that all programs have. Only a simulation needs lengths for real episodes."""
     values = dict(line.partition("  # ")[0].split(" = ", 1) for line in shown.splitlines() if " = " in line)
     # A sweep's seeds draw samples of a table, where a single run plays it in order.
-    own = ("sim.", "slurm.", "executor.", "workload.order")
+    own = ("sim.", "slurm.", "executor.", "workload.order", "workload.simulated.order")
     return {key: value for key, value in values.items() if not key.startswith(own)}
 
 
@@ -164,6 +174,16 @@ class Reached(Exception):
     """Carries the job that a Python call was about to simulate."""
 
 
+PLAYED = []
+"""For each job that a Python call was about to simulate, the lengths of the turns that it would play."""
+
+
+def note_lengths(resolved):
+    with contextlib.suppress(UserError):  # The test compares refusals too.
+        chunk = opened_workload(resolved).next_chunk()
+        PLAYED.append(set(chunk.output_tokens.tolist()))
+
+
 def by_call(call, *arguments, **options):
     def stop_run(directory, resolved, **_):
         raise Reached(resolved)
@@ -181,6 +201,7 @@ def by_call(call, *arguments, **options):
         try:
             return comparable(call(*arguments, **options).details())
         except Reached as reached:
+            note_lengths(reached.args[0])
             return comparable(reached.args[0].shown())
         except UserError as error:
             return without_places(error)
@@ -194,13 +215,17 @@ def refusal_of(call, experiment):
 
 
 def other_spellings(fixed, varied, expected):
-    """Return the job with its defaults named, with the other spelling of its aliases, and with variables."""
+    """Return the job with its defaults named, with its aliases, from another folder, and with variables."""
     named = {key: ast.literal_eval(expected[key]) for key in (*ONCE_OF_STORED_RUNS, OFFLOAD)}
     renamed = {ALIASES.get(key, key): value for key, value in varied.items()}
     found = {
         "defaults named": by_call(sim.run, fixed | varied | named),
         "aliases": by_call(sim.run, fixed | renamed),
     }
+    file = Path("..", written(fixed | varied))
+    Path("elsewhere").mkdir()
+    with contextlib.chdir("elsewhere"):
+        found["from another folder"] = by_call(sim.run, file)
     file = written(fixed | {key: value for key, value in varied.items() if key not in VARIABLES})
     with pytest.MonkeyPatch.context() as patch:
         for key in VARIABLES.keys() & varied.keys():
@@ -228,6 +253,7 @@ def test_every_form_and_command_gives_the_same_job_or_the_same_refusal(kind, pla
     axis = {"sweep": {"axes": {"point": {"only": varied}}}}
     with scratch_folder():
         found = {}
+        PLAYED.clear()
         for verb in ("run", "sweep", "search", "plan"):
             found[f"{verb} file"] = by_command(main, verb, written(fixed() | varied), "--show-config")
         found["run --set"] = by_command(main, "run", written(fixed()), *flags, "--show-config")
@@ -257,6 +283,7 @@ def test_every_form_and_command_gives_the_same_job_or_the_same_refusal(kind, pla
     event("refused" if isinstance(expected, str) else "accepted")
     for way, outcome in found.items():
         assert outcome == expected, way
+    assert all(each == PLAYED[0] for each in PLAYED)
 
 
 REAL_SETTINGS = {

@@ -1,8 +1,10 @@
 """No message that a Python call can raise spells a flag as text, and no code reads the text of Libra's own errors."""
 
 import ast
+import dataclasses
 import inspect
 import re
+import typing
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -12,6 +14,10 @@ import pytest
 import executor
 import sim
 import sim.api
+from libra.config._executor.block import ExecutorConfig
+from libra.config.schema import ExperimentConfig
+from libra.system.slurm.config import SlurmConfig
+from sim.model.config import SimConfig
 
 ROOT = Path(__file__).parents[2]
 COMMANDS_ONLY = (
@@ -176,3 +182,42 @@ def test_no_wider_error_loses_the_data_of_its_cause():
 def test_the_guards_find_what_they_are_for(guard, statement):
     tree = ast.parse(f"try: pass\nexcept UserError as error: {statement}")
     assert guard("sim/new.py", tree) == ["sim/new.py:2"]
+
+
+SECTIONS = (
+    "executor|workload|sim|cost|trainer|heterogeneous_rollout|global_resource_planner|slurm|start_ahead"
+)
+ADVISED_KEY = re.compile(rf"\b(?:[Ss]et|[Rr]aise|[Ll]ower|with|or|and) ((?:{SECTIONS})(?:\.[a-z_0-9]+)+)")
+
+
+def has_key(target, path):
+    """Return whether a type, or one of its alternatives, has this key. A mapping takes any."""
+    if not path or typing.get_origin(target) is dict:
+        return True
+    if dataclasses.is_dataclass(target):
+        hints = typing.get_type_hints(target)
+        return path[0] in hints and has_key(hints[path[0]], path[1:])
+    return any(has_key(each, path) for each in typing.get_args(target))
+
+
+def test_every_key_that_a_message_says_to_set_exists():
+    blocks = {"executor": ExecutorConfig, "sim": SimConfig, "slurm": SlurmConfig}
+    advised = {}
+    for name, tree in sources().items():
+        docstrings = {id(node.value) for node in ast.walk(tree) if isinstance(node, ast.Expr)}
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in docstrings:
+                advised |= dict.fromkeys(ADVISED_KEY.findall(node.value), name)
+            elif called(node) == "Key" and isinstance(node.args[0], ast.Constant):
+                advised |= dict.fromkeys(ADVISED_KEY.findall(f"set {node.args[0].value}"), name)
+    assert len(advised) > 50
+    unknown = {}
+    for key, name in advised.items():
+        section, *path = key.split(".")
+        if not (
+            has_key(blocks[section], path)
+            if section in blocks
+            else has_key(ExperimentConfig, [section, *path])
+        ):
+            unknown[key] = name
+    assert unknown.keys() == {"executor.run", "sim.rollouts"}, unknown  # a function, and a key of a fleet

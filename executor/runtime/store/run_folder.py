@@ -55,6 +55,7 @@ _OPERATIONAL: Final = (
     ("slurm",),
     ("start_ahead",),
     ("workload", "simulated"),
+    ("workload", "limits"),
     ("workload", "environment", "sandbox", "max_concurrent"),
     *(("workload", "environment", "searxng", key) for key in ("max_requests_per_s", "outage_limit_s")),
     *(("workload", "environment", f"reward_{key}") for key in ("on_error", "timeout_s", "concurrency")),

@@ -5,12 +5,13 @@ A trajectory ends with the turn that reaches a limit, and its last call is then 
 
 from collections.abc import Iterator
 from copy import copy
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Final, Protocol
 
 import numpy as np
 
 from libra.core.errors import UserError
+from libra.workloads._shaping.episodes import EpisodeLimits
 from libra.workloads.table import Chunk, Floats, Ints, Prefix, TurnData, WorkloadSource
 
 _TOKEN_LIMITS: Final = {"max_new_tokens": 1, "max_context_tokens": 2}
@@ -52,13 +53,15 @@ def _sums_before(values: Ints, first_turn: Ints) -> Ints:
     return before - np.repeat(before[first_turn[:-1]], np.diff(first_turn))
 
 
-def _cut(turns: Chunk | TurnData, limits: Limits) -> tuple[Ints, Ints]:
+def _cut(turns: Chunk | TurnData, limits: Limits, episode: EpisodeLimits | None = None) -> tuple[Ints, Ints]:
     """Return each turn's prompt and output tokens within the limits. A turn that is left out has no output."""
     response, context = (min(getattr(limits, name) or _NO_LIMIT, _NO_LIMIT) for name in _TOKEN_LIMITS)
     first, output = turns.first_turn, turns.output_tokens
     prompt = turns.prompt_tokens.copy()
     prompt[first[:-1]] = np.minimum(prompt[first[:-1]], context - 1)
     room = np.maximum(np.minimum(response - _sums_before(output, first), context - prompt), 0)
+    if episode is not None:
+        room = np.minimum(room, episode.room_tokens(turns, prompt))
     ends = (output > room) | (prompt < turns.prompt_tokens)
     return prompt, np.where(_sums_before(ends.astype(np.int64), first) > 0, 0, np.minimum(output, room))
 
@@ -72,19 +75,21 @@ def _played(turns: Chunk | TurnData, output: Ints) -> tuple[Ints, Ints]:
     return np.concatenate([[0], np.cumsum(num_kept)]), call[keep]
 
 
-def turns_within(turns: Chunk | TurnData, limits: Limits | None) -> tuple[Ints, Floats]:
+def turns_within(
+    turns: Chunk | TurnData, limits: Limits | None, episode: EpisodeLimits | None = None
+) -> tuple[Ints, Floats]:
     """Return the output tokens and tool latencies of the turns that the limits leave."""
     if limits is None:
         return turns.output_tokens, turns.tool_latency_s
-    output = _cut(turns, limits)[1]
+    output = _cut(turns, limits, episode)[1]
     return output[output > 0], turns.tool_latency_s[_played(turns, output)[1]]
 
 
-def truncated(chunk: Chunk, limits: Limits) -> Chunk:
+def truncated(chunk: Chunk, limits: Limits, episode: EpisodeLimits | None = None) -> Chunk:
     """Return the chunk within the limits. A first prompt that fills the context is cut to leave one token."""
-    if not (token_limits(limits) and chunk.num_trajectories):
+    if not ((token_limits(limits) or episode) and chunk.num_trajectories):
         return chunk
-    prompt, output = _cut(chunk, limits)
+    prompt, output = _cut(chunk, limits, episode)
     starts, keep = chunk.first_turn[:-1], output > 0
     first_turn, call = _played(chunk, output)
     return replace(
@@ -130,6 +135,25 @@ def truncation_notes(trace: list[Chunk] | list[TurnData], limits: Limits) -> lis
     return notes
 
 
+def episode_notes(trace: list[Chunk] | list[TurnData], limits: Limits, episode: EpisodeLimits) -> list[str]:
+    """Say what a real job's limits cut, beyond the workload's own."""
+    num_trajectories = num_cut = num_tokens = num_lost = 0
+    for turns in trace:
+        whole = _cut(turns, limits)[1]
+        lost = np.add.reduceat(whole - _cut(turns, limits, episode)[1], turns.first_turn[:-1])
+        num_trajectories += len(lost)
+        num_cut += int(np.count_nonzero(lost))
+        num_tokens += int(whole.sum())
+        num_lost += int(lost.sum())
+    if not num_cut:
+        return []
+    named = ", ".join(f"{name}={value}" for name, value in asdict(episode).items() if value is not None)
+    return [
+        f"the real job's limits ({named}) end {num_cut:,} of {num_trajectories:,} trajectories early, and cut "
+        f"{num_lost / num_tokens:.1%} of the output tokens"
+    ]
+
+
 class LimitedSource:
     """Play a trace `num_epochs` times within its token limits.
 
@@ -138,10 +162,13 @@ class LimitedSource:
     epoch, or None until the second has begun.
     """
 
-    def __init__(self, trace: WorkloadSource, limits: Limits, notes: list[str]) -> None:
+    def __init__(
+        self, trace: WorkloadSource, limits: Limits, notes: list[str], episode: EpisodeLimits | None = None
+    ) -> None:
         self.supply = trace.supply
         self.trace = trace
         self.limits = limits
+        self.episode = episode
         self.notes = notes
         self.epoch_size: int | None = None
         self._chunks = self._play()
@@ -159,13 +186,13 @@ class LimitedSource:
                 num_ids = max(num_ids, int(chunk.trajectory_id.max()) + 1)
                 num_groups = max(num_groups, int(chunk.group_id.max()) + 1)
                 first_s, last_s = min(first_s, chunk.arrival_s.min()), max(last_s, chunk.arrival_s.max())
-            yield truncated(chunk, self.limits)
+            yield truncated(chunk, self.limits, self.episode)
         period_s = float(last_s - first_s) * count / max(1, count - 1)
         for epoch in range(1, self.limits.num_epochs if count else 0):
             self.epoch_size = count
             for chunk in chunks_of(self.trace):
                 shifted = _shifted(chunk, epoch * num_ids, epoch * num_groups, epoch * period_s)
-                yield truncated(shifted, self.limits)
+                yield truncated(shifted, self.limits, self.episode)
 
 
 def _shifted(chunk: Chunk, ids: int, groups: int, seconds: float) -> Chunk:

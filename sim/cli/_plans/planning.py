@@ -261,9 +261,12 @@ def _warnings(resolved: Resolved, problem: Problem, sizes: TrajectorySizes, best
     yield from bucket_cost(resolved, problem, sizes)
     longest = problem.longest_sequence_tokens
     if count := int((sizes.context_tokens > longest).sum()):
+        fix = "Truncate them with workload.max_new_tokens or workload.max_context_tokens"
+        if isinstance(resolved.experiment.workload, EnvironmentWorkload):
+            fix = "Raise heterogeneous_rollout.max_model_len"
         yield (
             f"{count:,} of {len(sizes):,} trajectories exceed max_model_len ({longest:,}); they are planned whole, "
-            "but a run drops them. Truncate them with workload.max_new_tokens or workload.max_context_tokens"
+            f"but a run drops them. {fix}"
         )
     cap, window = problem.max_concurrent_rollouts, staleness_window(resolved.experiment)
     yield from queue_warnings(resolved, min(cap, window), len(best.plan.rollout_tp))

@@ -91,12 +91,13 @@ def _cut_notes(resolved: Resolved, source: WorkloadSource) -> list[str]:
     if "executor" not in resolved.document.tree or resolved.executor.playback:
         return notes
     real_s = resolved.executor.tool_timeout_s
-    limit = resolved.executor.sampling.max_new_tokens
     if real_s != timeout_s and (count := np.count_nonzero(latency_s > min(real_s, timeout_s))):
         notes.append(
             f"{count} tool calls{of} end otherwise in a real run, since executor.tool_timeout_s is {real_s:g}; "
             "set sim.tool_timeout_s to the same"
         )
+    limit = resolved.executor.sampling.max_new_tokens
+    # Lengths that stand in for episodes have been cut already. Others belong to no real job yet.
     if (share := float(np.mean(output_tokens > limit))) >= 0.01:
         notes.append(
             f"{share:.0%} of the turns are simulated whole, but a real run cuts them at "

@@ -153,7 +153,7 @@ def test_the_simulator_quotes_the_exported_limit_of_a_turn(monkeypatch, capsys):
         monkeypatch.setenv(name, value)
     small = ["--set", "total_steps=1", "--set", "batch_size=16", "--no-hint", "--record", "summary"]
     assert main(["run", str(ROOT / "configs/r2e_gym_cmlfq_qwen3_30b_a3b.yaml"), *small]) == 0
-    assert "a real run cuts them at executor.sampling.max_new_tokens=128;" in capsys.readouterr().err
+    assert "the real job's limits (max_turn_tokens=128," in capsys.readouterr().err
 
 
 def test_the_list_of_policies_names_every_router_that_a_sweep_accepts(capsys):
