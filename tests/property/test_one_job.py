@@ -368,7 +368,7 @@ def real_jobs(draw):
 
 
 @pytest.mark.timeout(1800)
-@settings(max_examples=examples(400), phases=UNSHRUNK)
+@settings(max_examples=examples(400, in_ci=25), phases=UNSHRUNK)
 @given(real_jobs())
 def test_the_executor_accepts_what_a_simulation_accepts_without_a_mark(job):
     with scratch_folder(), contextlib.redirect_stderr(io.StringIO()):

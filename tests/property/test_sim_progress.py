@@ -88,7 +88,7 @@ def test_a_trainer_that_waits_is_never_left_waiting(tmp_path_factory, preset, se
     assert end_of(directory, preset, seed, bound, 10) is EndReason.STEPS_DONE
 
 
-@settings(max_examples=examples(40), deadline=None)
+@settings(max_examples=examples(40, in_ci=6), deadline=None)
 @given(
     preset=st.sampled_from(PRESETS),
     seed=st.integers(0, 999),

@@ -233,6 +233,7 @@ def test_what_needs_several_gpus_is_rehearsed_with_a_verdict_each(tmp_path):
     )
 
 
+@pytest.mark.soak  # an option of the benchmark; `executor check` refuses misspelt keys by the same code
 def test_a_misspelt_setting_is_refused_before_any_check_of_several_gpus(tmp_path):
     done = run("benchmarks.gpu", "--out", str(tmp_path), "--phases", "multi", "--set", "batch_sise=8")
     assert done.returncode == 2

@@ -8,9 +8,9 @@ from hypothesis import HealthCheck, settings
 IS_SOAK = bool(os.environ.get("LIBRA_SOAK"))
 
 
-def examples(full: int) -> int:
-    """Return `max_examples` for a test that tries `full` examples in a soak run."""
-    return full if IS_SOAK else max(full // 8, min(full, 10))
+def examples(full: int, in_ci: int = 0) -> int:
+    """Return `max_examples` for a test that tries `full` examples in a soak run. in_ci: fewer, for dear examples."""
+    return full if IS_SOAK else in_ci or max(full // 8, min(full, 10))
 
 
 def soak_except(cases, *kept: int) -> list:

@@ -24,7 +24,7 @@ def until(found: Callable[[], _T], limit_s: float = 300.0, why: Callable[[], str
     deadline = time.monotonic() + limit_s
     while not (result := found()):
         assert time.monotonic() < deadline, f"not within {limit_s:g} s: {why()}"
-        time.sleep(0.2)
+        time.sleep(0.5)  # Most conditions start a client of Slurm.
     return result
 
 

@@ -6,6 +6,7 @@ with it, and one that does not fit is refused before a run with the line that sa
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -170,6 +171,7 @@ def nearest_layout(config: TrainerLayoutConfig, model: Model, pool: TrainerPool,
     raise UserError(problem, fix=working_layout(config, model, pool))
 
 
+@lru_cache(maxsize=4096)  # Completing a job asks about the same layouts for each placement that it tries.
 def _feasibility(layout: TrainLayout, model: Model, pool: TrainerPool) -> Feasibility:
     return feasibility(pool.gpu, model, layout, longest_sequence_tokens=pool.longest_sequence_tokens)
 

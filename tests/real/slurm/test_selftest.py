@@ -96,7 +96,7 @@ def test_after_a_dead_link_the_runs_use_one_host(hosts):
 def test_a_folder_that_one_node_lacks(hosts):
     (hosts.shared / "scratch").mkdir()
     cover(hosts, "node2", hosts.shared / "scratch")
-    status, rows, _ = selftest(hosts, out=hosts.shared / "scratch/test")
+    status, rows, _ = selftest(hosts, only="shared_folder,collective", out=hosts.shared / "scratch/test")
     assert (status, not_ok(rows)) == (1, {"shared_folder": "failed"})
     assert rows["shared_folder"][1].endswith(
         "on node2; mount it there, or give an --out that all nodes share"
@@ -105,7 +105,7 @@ def test_a_folder_that_one_node_lacks(hosts):
 
 
 def test_a_nearly_full_disk(small_disk, hosts):
-    status, rows, _ = selftest(hosts, out=small_disk / "test")
+    status, rows, _ = selftest(hosts, only="hosts,disk,shared_folder,locks,renames", out=small_disk / "test")
     assert (status, not_ok(rows)) == (1, {"disk": "failed"})
     assert re.match(r"0.06 GiB are free .*; free space", rows["disk"][1])
 
@@ -115,7 +115,7 @@ def test_a_python_that_one_node_lacks(hosts):
     python.write_text(f'#!/bin/sh\nexec {sys.executable} "$@"\n')
     python.chmod(0o755)
     cover(hosts, "node2", python.parent)
-    status, rows, _ = selftest(hosts, f"--set=executor.trainer_python={python}")
+    status, rows, _ = selftest(hosts, f"--set=executor.trainer_python={python}", only="python,collective")
     assert (status, not_ok(rows)) == (1, {"python": "failed", "collective": "failed"})
     assert re.match(r"executor.trainer_python: .* on node2 .*; name a Python that", rows["python"][1])
 

@@ -19,6 +19,7 @@ from sim.validation.traces.fitting import replay
 from sim.validation.traces.records import read_request_log, read_turn_trace
 from sim.validation.traces.scores import score
 from tests.support.costs import DATA, H200
+from tests.support.examples import soak_except
 
 LOG = DATA / "vllm_measured_requests.csv"
 needs_log = pytest.mark.skipif(not LOG.exists(), reason=f"needs the public request log {LOG}")
@@ -83,7 +84,7 @@ class TestCommittedCalibrations:
         fresh = calibrate(files, h200_target("Qwen3-14B", tp), engine_from=wide)
         assert_same(fresh, committed("H200", "Qwen3-14B", tp))
 
-    @pytest.mark.parametrize("gpu", LLAMA_TARGETS)
+    @pytest.mark.parametrize("gpu", soak_except(LLAMA_TARGETS, 0))
     @needs_log
     def test_llama_comes_from_the_log_of_requests(self, gpu):
         assert_same(calibrate([LOG], llama_target(gpu)), committed(gpu, "Llama-3.1-8B"))
@@ -156,7 +157,7 @@ def test_time_to_first_token_with_8_to_16_in_flight_meets_its_target():
     assert abs(ttft_error_at(8, 16)) <= 0.15
 
 
-@pytest.mark.parametrize("gpu", LLAMA_TARGETS)
+@pytest.mark.parametrize("gpu", soak_except(LLAMA_TARGETS, 0))
 @needs_log
 def test_the_other_half_of_a_log_of_requests(gpu):
     """Fitted to requests 0, 2, 4, ...; compared on 1, 3, 5, ..."""

@@ -19,6 +19,7 @@ from libra.record.reader import Run
 from sim._benchmark import rules, suite
 from sim._benchmark.result import BenchmarkResult, Outcome
 from sim._benchmark.runner import Simulations
+from tests.support.examples import soak_except
 from tests.system.benchmark.test_benchmark_suite import SCENARIO
 from tests.unit.sim.results.test_verdicts import metrics
 
@@ -159,19 +160,28 @@ class Warns(api.Admission):
 
 @pytest.mark.parametrize(
     ("trick", "reason"),
-    [
-        (changing(batch_size=16), "it made 2 of the 4 updates; its updates had 16 samples"),
-        (changing(batch_size=32), "it made 1 of the 4 updates"),
-        (changing(batch_size=10), "its updates had 2 to 10 samples"),
-        (changing(batch_size=4), "its updates had 4 samples"),
-        (changing(n_samples=1), "it made 2 of the 4 updates"),
-        ({"training": ShrinksView}, "wrote to its view"),
-        ({"training": InflatesEvents}, "wrote to its view or to an event"),
-        ({"training": Uneven}, "its updates had 6 to 10 samples"),
-        ({"admission": SkipsHard}, "its updates had|it made"),
-        ({"training": (DropsStragglers, {"min_group_size": 1})}, "its updates had 4"),
-        ({"set": {"policies.training.dynamic_sampling": True}}, "its updates had|it made"),
-    ],
+    soak_except(
+        [
+            (changing(batch_size=16), "it made 2 of the 4 updates; its updates had 16 samples"),
+            (changing(batch_size=32), "it made 1 of the 4 updates"),
+            (changing(batch_size=10), "its updates had 2 to 10 samples"),
+            (changing(batch_size=4), "its updates had 4 samples"),
+            (changing(n_samples=1), "it made 2 of the 4 updates"),
+            ({"training": ShrinksView}, "wrote to its view"),
+            ({"training": InflatesEvents}, "wrote to its view or to an event"),
+            ({"training": Uneven}, "its updates had 6 to 10 samples"),
+            ({"admission": SkipsHard}, "its updates had|it made"),
+            ({"training": (DropsStragglers, {"min_group_size": 1})}, "its updates had 4"),
+            ({"set": {"policies.training.dynamic_sampling": True}}, "its updates had|it made"),
+        ],
+        0,
+        3,
+        5,
+        6,
+        7,
+        8,
+        9,
+    ),
 )
 def test_other_updates_than_the_scenarios_are_listed_apart(enter, trick, reason):
     result, row = enter(**trick)

@@ -22,7 +22,7 @@ from sim._benchmark.runner import Simulations
 from sim.cli.main import main
 from sim.runner.provenance import provenance
 from sim.sweeps.execute import LocalProcesses
-from tests.support.examples import IS_SOAK
+from tests.support.examples import IS_SOAK, soak_except
 from tests.system.benchmark.test_benchmark_suite import SCENARIO
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
@@ -124,7 +124,7 @@ def test_one_scenario_is_short_of_kv_cache_and_slower_on_half_of_its_gpus():
 def test_a_shipped_run_of_each_reference_repeats(number, tmp_path):
     method = REFERENCES[number]
     own = [each for each in shipped_outcomes() if each.method == method and each.status == "finished"]
-    if method != suite.BASELINE and not IS_SOAK:  # A run of these takes up to half a minute.
+    if not IS_SOAK:  # A run of these takes up to half a minute.
         own = [each for each in own if each.scenario.name not in ("long_kv", "large_moe")]
     sample = own if method == suite.BASELINE else [own[number % len(own)]]
     assert not shipped.differences(simulations(tmp_path), sample, suite.read_scenarios("v2")), (
@@ -141,7 +141,7 @@ def test_shipped_references_give_the_table_that_simulating_them_gives(enter):
     pd.testing.assert_frame_equal(quick.frame, slow.frame)
 
 
-@pytest.mark.parametrize("damage", ["other figures", "not json", "missing"])
+@pytest.mark.parametrize("damage", soak_except(["other figures", "not json", "missing"], 0, 1))
 def test_references_that_do_not_repeat_are_simulated_with_a_note(enter, monkeypatch, capsys, damage):
     expected, rows = enter().frame, json.loads(shipped.file().read_text())
     for row in rows.values():

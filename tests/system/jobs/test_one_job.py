@@ -16,6 +16,7 @@ from executor.cli.main import main as executor_main
 from libra.config._completion import placement
 from libra.core.errors import ResultWarning, UserError
 from sim.cli.main import main
+from tests.support.examples import soak_except
 
 ROOT = Path(__file__).resolve().parents[3]
 CLUSTER = {
@@ -57,7 +58,9 @@ def trained(run):
     return batch, batch // int(steps["num_groups"].max()), int(steps["staleness_max"].max())
 
 
-@pytest.mark.parametrize("workload", ["rollouts.csv", {"kind": "turns", "path": "rollouts.csv"}])
+@pytest.mark.parametrize(
+    "workload", soak_except(["rollouts.csv", {"kind": "turns", "path": "rollouts.csv"}], 0)
+)
 def test_a_search_and_a_sweep_train_the_tables_batches_on_policy_in_both_forms(workload):
     job = CLUSTER | PLACED | {"workload": workload}
     found = sim.search(job, out="search", candidates=1, seeds=1, static=True)
@@ -164,7 +167,7 @@ def test_the_list_of_policies_names_every_router_that_a_sweep_accepts(capsys):
     )
 
 
-@pytest.mark.parametrize("model", ["Qwen3-8B", "Qwen2.5-7B"])
+@pytest.mark.parametrize("model", soak_except(["Qwen3-8B", "Qwen2.5-7B"], 1))
 def test_a_job_with_cmlfq_and_no_replicas_is_planned_with_a_replica_for_each_bucket(model):
     job = {
         "hardware_config": "H100",

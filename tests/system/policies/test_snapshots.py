@@ -24,6 +24,7 @@ from libra.policies.registry import find_policy
 from libra.system._usercode.digest import code_of
 from sim.sweeps._carrying import with_policies
 from sim.sweeps.grid import expand
+from tests.support.examples import soak_except
 from tests.support.fake_run import plan_with, run_fake
 from tests.support.stored import FIXTURES, unpack, versions_with
 from tests.system.policies import test_one_signature, test_own_policies
@@ -82,7 +83,7 @@ def reasons_of_job(job):
     return elsewhere(f"import sys, sim; run = sim.run(sys.argv[1]); {REASONS}", job)
 
 
-@pytest.mark.parametrize("given", ["class", "name"])
+@pytest.mark.parametrize("given", soak_except(["class", "name"], 1))
 def test_a_real_job_gets_a_module_as_it_is_loaded(experiment, modules, commands_run, given):
     modules(mine=POLICY)
     mine = importlib.import_module("mine")
@@ -128,19 +129,23 @@ def test_an_environment_from_a_notebook_reaches_the_job(experiment, notebook, co
 
 @pytest.mark.parametrize(
     ("lines", "change", "said"),
-    [
-        ("import threading\nMine.lock = threading.Lock()", "LIMIT = 8", "Mine.lock: cannot pickle"),
-        (
-            "import argparse, threading\nLIMIT = argparse.Namespace(lock=threading.Lock(), limit=64)",
-            "LIMIT.limit = 8",
-            "LIMIT cannot be pickled, and is no longer what importing that module gives",
-        ),
-        (
-            "import threading\nLIMIT = {'lock': threading.Lock(), 'limit': 64}",
-            "LIMIT['limit'] = 8",
-            "LIMIT cannot be pickled, and is no longer what importing that module gives",
-        ),
-    ],
+    soak_except(
+        [
+            ("import threading\nMine.lock = threading.Lock()", "LIMIT = 8", "Mine.lock: cannot pickle"),
+            (
+                "import argparse, threading\nLIMIT = argparse.Namespace(lock=threading.Lock(), limit=64)",
+                "LIMIT.limit = 8",
+                "LIMIT cannot be pickled, and is no longer what importing that module gives",
+            ),
+            (
+                "import threading\nLIMIT = {'lock': threading.Lock(), 'limit': 64}",
+                "LIMIT['limit'] = 8",
+                "LIMIT cannot be pickled, and is no longer what importing that module gives",
+            ),
+        ],
+        0,
+        1,
+    ),
 )
 def test_a_change_that_cannot_be_copied_is_refused_by_name(
     experiment, modules, commands_run, lines, change, said

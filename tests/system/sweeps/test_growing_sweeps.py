@@ -217,7 +217,7 @@ def interrupting_at(patch, number):
     patch.setattr(_growing.atomic, "write_file", counted(_growing.atomic.write_file))
 
 
-@settings(max_examples=examples(80), deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=examples(80, in_ci=3), deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(MOVES, min_size=2, max_size=4))
 def test_no_cell_is_lost_or_stale(tmp_path_factory, simulated, moves):
     truth = {}

@@ -172,7 +172,7 @@ def changes(draw):
     return file, draw(st.integers(0, 200)), draw(st.sampled_from("12468"))
 
 
-@settings(max_examples=examples(48))
+@settings(max_examples=examples(48, in_ci=4))
 @given(changes())
 @example(("notes.txt", 0, "1"))
 @pytest.mark.filterwarnings("ignore")

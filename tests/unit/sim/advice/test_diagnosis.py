@@ -12,7 +12,7 @@ import sim
 from libra.core.errors import UserError
 from sim.advice._readers.logs import read_log
 from sim.advice._request import Request, read_inputs
-from tests.support.examples import examples
+from tests.support.examples import examples, soak_except
 from tests.unit.sim.advice.jobs import log, prepared, script, step_s
 
 EAGER = {"A.rollout.enforce_eager": True}
@@ -61,7 +61,7 @@ def saved_s(tmp_path_factory):
 
 @pytest.mark.usefixtures("small_search")
 def test_time_outside_decoding_and_training_never_raises_a_saving(saved_s):
-    @settings(max_examples=examples(32), deadline=None)
+    @settings(max_examples=examples(32, in_ci=3), deadline=None)
     @given(st.dictionaries(st.sampled_from(sorted(INSIDE)), st.floats(0.5, 500), min_size=1))
     @example(dict.fromkeys(INSIDE, 9.0))
     def check(added):
@@ -162,7 +162,9 @@ def test_a_log_is_fitted_to_its_own_configuration_where_the_script_differs(tmp_p
     ]
 
 
-@pytest.mark.parametrize("mode", [{}, {"trainer.v1.trainer_mode": "separate_async"}], ids=["sync", "async"])
+@pytest.mark.parametrize(
+    "mode", soak_except([{}, {"trainer.v1.trainer_mode": "separate_async"}], 0), ids=["sync", "async"]
+)
 def test_the_fit_moves_no_faster_than_the_logged_times(tmp_path, mode):
     path, explained = script(tmp_path, mode), []
     for seconds in (times := np.geomspace(0.05, 40, examples(40) if mode else 5)):

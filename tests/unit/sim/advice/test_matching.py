@@ -9,6 +9,7 @@ import yaml
 
 import sim
 from libra.core.errors import UserError
+from tests.support.examples import soak_except
 from tests.unit.sim.advice.jobs import log, prepared, script, step_s
 
 MODEL = "Qwen/Qwen3-1.7B"
@@ -113,7 +114,8 @@ def files(folder, form, head="", batch=32):
 @pytest.mark.parametrize(
     ("name", "shown"),
     [
-        *((name, shown) for name in FORMS for shown in ("nothing", "trace")),
+        *soak_except([(name, "nothing") for name in FORMS], 0),
+        *((name, "trace") for name in FORMS),
         *((name, "configuration") for name, form in FORMS.items() if form.printed),
         ("slime", "ray"),
     ],

@@ -20,6 +20,7 @@ from libra.core.errors import UserError
 from libra.core.ids import EndReason
 from libra.record.reader import Run
 from sim.validation.replay import replay
+from tests.support.examples import soak_except
 from tests.support.fake_parts import FakeLauncher
 from tests.support.fake_run import plan_of, run_fake, write_model
 from tests.support.stand_in_joiners import StandInCore
@@ -105,16 +106,23 @@ def trained_with(*pattern):
 
 @pytest.mark.parametrize(
     ("given", "most"),
-    [
-        ({}, 2),
-        ({"max_workers": 1}, 1),
-        ({"min_rollout_gpus": 2}, 1),
-        ({"min_rollout_gpus": 3}, 0),
-        ({"max_rollout_pressure": 1e-6}, 0),
-        ({"borrow_train_rollout_ratio": 1e6}, 0),
-    ],
+    soak_except(
+        [
+            ({}, 2),
+            ({"max_workers": 1}, 1),
+            ({"min_rollout_gpus": 2}, 1),
+            ({"min_rollout_gpus": 3}, 0),
+            ({"max_rollout_pressure": 1e-6}, 0),
+            ({"borrow_train_rollout_ratio": 1e6}, 0),
+        ],
+        0,
+        1,
+        4,
+        5,
+    ),
 )
 def test_the_limits_decide_how_many_replicas_train(run, given, most):
+    """tests/unit/libra/planner/elastic has the limit of rollout GPUs without a run."""
     busy = "max_head_offpolicyness=100"  # so that rollout is always under some pressure
     done = run(busy, *settings(**ALWAYS | given), until=trained_with(*[most] * (3 if most else 8)))
     assert max(map(len, [(), *done.lent])) == max(done.trainer.trained_with) == most

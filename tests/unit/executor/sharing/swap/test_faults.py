@@ -26,7 +26,7 @@ FAULTS = (
     "rank dies",
     "cancel",
 )
-NUM_CASES, IN_CI = 200, 14
+NUM_CASES, IN_CI = 200, len(FAULTS)
 
 
 def settings_of(rng) -> tuple[tuple, list[str]]:
