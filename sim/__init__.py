@@ -1,7 +1,8 @@
 """Libra's simulator: the cluster as a SimPy model that drives the same controller as the real one.
 
-The calls are `run`, `sweep`, `search`, `compare`, `benchmark`, `check`, `check_policy`, `replay`, `reopen` and
-`advise`. Each is loaded when first used, so that importing the package is quick. `python -m sim` is the command line.
+The calls are `run`, `sweep`, `sweep_staleness`, `search`, `compare`, `benchmark`, `check`, `check_policy`, `replay`,
+`reopen` and `advise`. Each is loaded when first used, so that importing the package is quick. `python -m sim` is the
+command line.
 """
 
 from importlib import import_module
@@ -16,6 +17,7 @@ if TYPE_CHECKING:
     from sim._calls.job_check import CheckedJob as CheckedJob
     from sim._calls.job_check import check as check
     from sim._calls.policy_check import check_policy as check_policy
+    from sim._calls.staleness import sweep_staleness
     from sim.advice.api import advise
     from sim.api import compare, reopen, run, search, sweep
     from sim.validation.replay import replay
@@ -31,6 +33,7 @@ __all__ = [
     "run",
     "search",
     "sweep",
+    "sweep_staleness",
 ]
 
 
@@ -41,6 +44,7 @@ _MODULE_OF: Final = dict.fromkeys(("compare", "reopen", "run", "sweep"), "sim.ap
     "benchmark": "sim._benchmark.running",
     "check": "sim._calls.job_check",
     "check_policy": "sim._calls.policy_check",
+    "sweep_staleness": "sim._calls.staleness",
 }
 
 

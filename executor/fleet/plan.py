@@ -150,7 +150,7 @@ def _check_pipeline(name: str, resolved: Resolved) -> None:
         raise UserError("its id names its folder; use at most 100 letters, digits, _, - and inner dots")
     if not experiment.training:
         raise UserError(f"fleet.pipelines.{name}.train: names no GPU; a real pipeline trains, so give it one")
-    if experiment.max_head_offpolicyness and not experiment.partial_rollout:
+    if experiment.batches_ahead and not experiment.partial_rollout:
         raise UserError(
             f"{origin_at(document, 'partial_rollout')}: partial_rollout: without it no trajectory may mix weights, "
             "and in a pool engines wake with the newest; set it, or max_head_offpolicyness: 0"

@@ -1,6 +1,7 @@
 """What a real run plays: the tasks of an environment, or the simulator's workload."""
 
 from collections.abc import Callable
+from math import ceil
 from typing import Final, NamedTuple
 
 from executor.config import ExecutorConfig
@@ -54,7 +55,7 @@ def _played(resolved: Resolved) -> Tasks:
     experiment = resolved.experiment
     n_samples = experiment.n_samples
     filters = bool(getattr(resolved.policies["training"].config, "dynamic_sampling", False))
-    steps = experiment.total_steps + experiment.max_head_offpolicyness + 1
+    steps = experiment.total_steps + ceil(experiment.batches_ahead) + 1
     wanted = (steps * experiment.batch_size + experiment.max_concurrent_rollouts) / n_samples
     playback = Playback(
         workload_of(experiment, resolved.workload_folder),

@@ -383,6 +383,8 @@ class StepResult:
     replayed_fraction: of the input tokens, prompts included, those that used the engine's experts in every layer.
     num_unusable_logprobs: trained tokens whose engine log-prob was NaN, infinite or vLLM's -9999. Their importance
     weight is 1, and logprob_diff_* leave them out.
+    effective_sample_size: (sum w)^2 / (n sum w^2) of the n tokens' importance weights before any cap, which is 1 for
+    on-policy samples. capped_fraction: tokens whose weight `importance_cap` lowered.
     """
 
     version: int
@@ -407,3 +409,5 @@ class StepResult:
     num_streamed: int = 0
     replayed_fraction: float = 0.0
     num_unusable_logprobs: int = 0
+    effective_sample_size: float = 0.0
+    capped_fraction: float = 0.0

@@ -11,6 +11,7 @@ from libra._frameworks.algorithm import Algorithm
 from libra._frameworks.dialect import Dialect
 from libra._frameworks.options import VERSION
 from libra._frameworks.settings import MAX_GPUS, Changes, Release, Settings
+from libra.core._asynchrony import AGE, AHEAD
 from libra.core.errors import UserError
 
 MAX_BATCH: Final = 262_144
@@ -34,15 +35,26 @@ LARGER: Final = {"micro-batches twice as large": 2, "micro-batches four times as
 
 @dataclass(frozen=True, slots=True)
 class Mode:
-    """How rollout and training take turns. staleness: the bound in train steps.
+    """How rollout and training take turns. staleness: the batches that start ahead.
 
     in_flight: responses continue across a weight update; otherwise the update waits for the batch.
+    max_age: the age limit in train steps, or `NO_AGE_LIMIT`; None where it equals `staleness`. drops: a group beyond
+    it is replaced once it has finished; otherwise the trainer waits for it.
     """
 
     colocate: bool
-    staleness: int = 0
+    staleness: float = 0
     in_flight: bool = False
     sync_interval: int = 1
+    max_age: int | None = None
+    drops: bool = False
+
+    def limits(self) -> dict[str, Any]:
+        """Return the settings of a Libra experiment with the same limits."""
+        if self.max_age is None:
+            return {AGE: self.staleness}
+        rule = {"policies.training.on_stale": "drop_finished"} if self.drops else {}
+        return {AHEAD: self.staleness, AGE: self.max_age, **rule}
 
 
 @dataclass(frozen=True, slots=True)
@@ -280,7 +292,7 @@ class Framework(Protocol):
         """Return the job. Raises UserError."""
         ...
 
-    def modes(self, settings: Settings, job: Job, staleness: int) -> list[Mode]:
+    def modes(self, settings: Settings, job: Job, staleness: float) -> list[Mode]:
         """Return the modes with this staleness bound that the framework offers for the job."""
         ...
 

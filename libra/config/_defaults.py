@@ -2,6 +2,7 @@
 
 from libra.config.document import Document
 from libra.config.job._aliases import rename_aliases
+from libra.config.job._asynchrony import missing_work_ahead, names_no_age_limit, read_age_limit
 from libra.config.job._backend import with_real_backend
 from libra.config.job._engines.api_server import with_real_api_server
 from libra.config.job._engines.kv_cache import with_real_kv_cache
@@ -11,6 +12,7 @@ from libra.config.job._max_count import expand_max_counts, has_max_count
 from libra.config.job._profiles import with_profile
 from libra.config.job.trainer_spec import unified
 from libra.config.policies.sections import with_implied_settings
+from libra.core._asynchrony import AGE
 from libra.core.errors import UserError
 
 
@@ -20,6 +22,11 @@ def with_defaults(document: Document, *, runs: bool) -> Document:
         document = document.copy()
         rename_aliases(document)
         expand_max_counts(document)
+    if names_no_age_limit(document):
+        document = document.copy()
+        read_age_limit(document)
+    if document.tree.get(AGE, 0) is None:
+        raise missing_work_ahead(document)
     document = with_profile(document, runs=runs)
     document = with_implied_settings(document)
     document = unified(document, runs=runs)

@@ -72,6 +72,8 @@ def planning_problem(
         whole_node_gpus=experiment.cluster.gpus_per_node,
         stream_training=experiment.stream_training,
         group_size=experiment.n_samples,
+        max_batches_ahead=experiment.max_batches_ahead if syncs else None,
+        waits_for_old=experiment.policies.training.get("on_stale", "wait") == "wait",
     )
 
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from enum import Enum
 from functools import partial
+from math import ceil
 from pathlib import Path
 from typing import Any, Final, cast
 
@@ -18,6 +19,7 @@ from libra.config._key_tree import dotted, leaves
 from libra.config._reading.origin import DEFAULT
 from libra.config._sizes import check_sizes
 from libra.config.document import Document, KeyPath, Tree, apply_overrides, locate_files
+from libra.config.job._asynchrony import check_work_ahead
 from libra.config.job._executor_block import executor_settings, with_derived_settings
 from libra.config.job._origins import with_choices_named, with_variables_named
 from libra.config.job.trainer_spec import SYNC_MODE, without_aliases
@@ -29,6 +31,7 @@ from libra.config.schema import DEFAULT_KINDS, ExperimentConfig, InstanceConfig
 from libra.config.unchecked import origin_at
 from libra.config.validate import PRIVATE_BLOCKS, named_field, nearest_hint, take_private, validate
 from libra.controller import Controller, ControllerConfig
+from libra.core._asynchrony import AGE, AHEAD
 from libra.core._parts import Subject
 from libra.core.errors import PolicyError, UserError
 from libra.core.streams import stream
@@ -252,6 +255,7 @@ def _resolved(document: Document, blocks: Mapping[str, type[Any]]) -> Resolved:
             continue
         policies[role] = _choose(role, section, _get(experiment, section), experiment, document)
     check_admission(experiment, policies["admission"].entry, document)
+    check_work_ahead(experiment, policies["training"].config, document)
     executor = with_derived_settings(executor, experiment, document)
     if not runs:
         return Resolved(experiment, policies, private, document, executor)
@@ -310,6 +314,8 @@ def _without_syncs(experiment: ExperimentConfig, document: Document) -> tuple[Ex
             key="executor.weight_sync.mode",
         )
     limits = {"sync_interval": experiment.total_steps + 1, "max_head_offpolicyness": experiment.total_steps}
+    if experiment.max_batches_ahead is not None:
+        limits[AHEAD] = experiment.total_steps
     document = document.copy()
     apply_overrides(document, limits, "executor.weight_sync.mode none")
     return dataclasses.replace(experiment, **limits), document
@@ -381,6 +387,8 @@ def _choose(
             raise at(f"unknown key of {entry.kind}{nearest_hint(name, offered)}")
     for name in declared & SHARED_SETTINGS:
         own[name] = to_plain(getattr(experiment, name))
+    if role == "admission" and AGE in declared and AHEAD not in declared:
+        own[AGE] = ceil(experiment.batches_ahead)  # To such a policy, this one key means the work ahead.
     locate_evidence(own, section, document)
     try:
         config = validate(entry.config, own, document, section)

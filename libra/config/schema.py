@@ -13,6 +13,7 @@ from pydantic import Field
 
 from libra.config._engine_layouts import block_tokens, require_dp
 from libra.config.validate import at_least
+from libra.core._asynchrony import AHEAD, NO_AGE_LIMIT, batches_ahead
 from libra.core._bookkeeping.ranks import dedicated_replicas, dp_ranks_by_replica, sleeping_together
 from libra.core._layouts import AttentionDp, layout_name
 from libra.core.errors import UserError
@@ -314,7 +315,8 @@ class ExperimentConfig:
     max_concurrent_rollouts: int = 64
     """Maximum trajectories in flight."""
     max_head_offpolicyness: int = 4
-    """Staleness bound of every trained token, in trainer versions."""
+    """Staleness bound: the age limit of every trained token, in trainer versions. With `max_batches_ahead` it may be
+    null or `none`, which is stored as 1,000,000."""
     sync_interval: int = 1
     """Train steps between weight publications."""
     partial_rollout: bool = True
@@ -333,10 +335,15 @@ class ExperimentConfig:
     streaming_rule: Literal["large_parts", "small_parts"] = "large_parts"
     """How a colocated trainer streams. `small_parts` is the rule of version 0.5, which also keeps one replica awake
     until the last reward is known."""
+    max_batches_ahead: float | None = None
+    """Work that may start beyond the batch of the next step, in batches, rounded down to whole groups; null means
+    `max_head_offpolicyness`."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "name", " ".join(self.name.strip("\n").splitlines()))  # as of `name: >`
         at_least(self, 0, "seed", "train_gpus", "max_head_offpolicyness")
+        if not 0 <= (ahead := self.max_batches_ahead or 0) <= NO_AGE_LIMIT:
+            raise UserError(f"must lie between 0 and {NO_AGE_LIMIT:,}, got {ahead:g}", key=AHEAD)
         at_least(
             self, 1, "total_steps", "batch_size", "n_samples", "max_concurrent_rollouts", "sync_interval"
         )
@@ -370,6 +377,12 @@ class ExperimentConfig:
             raise ValueError(
                 f"max_head_offpolicyness ({self.max_head_offpolicyness}) must be at least sync_interval - 1 "
                 f"({self.sync_interval - 1}), or the trainer waits for weights that it never publishes"
+            )
+        if self.batches_ahead < self.sync_interval - 1:
+            raise UserError(
+                f"{self.batches_ahead:g} starts too little for the {self.sync_interval} steps between two weight "
+                f"syncs; set it to at least {self.sync_interval - 1}, or lower sync_interval",
+                key=AHEAD,
             )
 
     def _check_experts(self) -> None:
@@ -634,6 +647,11 @@ class ExperimentConfig:
             return trainer
         optimizer = replace(trainer.optimizer, optimizer_cpu_offload=True, optimizer_offload_fraction=1.0)
         return replace(trainer, optimizer=optimizer)
+
+    @property
+    def batches_ahead(self) -> float:
+        """The work that may start beyond the batch of the next step, whichever key limits it."""
+        return batches_ahead(self)
 
     @property
     def training(self) -> bool:

@@ -59,7 +59,8 @@ _EXAMPLES: Final[dict[str | int, str]] = {
 
 _RESPONSE_LIMIT = ("max_new_tokens", "workload.max_new_tokens", "simulated.max_new_tokens")
 _SYNONYMS: Final = {
-    **dict.fromkeys(("staleness", "max_staleness", "staleness_threshold"), ("max_head_offpolicyness",)),
+    **dict.fromkeys(("staleness", "max_staleness"), ("max_head_offpolicyness",)),
+    **dict.fromkeys(("steps_ahead", "num_warmup_batches", "staleness_threshold"), ("max_batches_ahead",)),
     **dict.fromkeys(("max_new_tokens", "max_response_length", "max_response_tokens"), _RESPONSE_LIMIT),
     **dict.fromkeys(("epochs", "num_epochs"), ("num_epochs", "workload.num_epochs", "simulated.num_epochs")),
     **dict.fromkeys(("concurrency", "max_concurrency"), ("max_concurrent_rollouts",)),

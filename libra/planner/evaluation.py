@@ -67,7 +67,7 @@ class Simulated:
 def turns_of_a_plan(problem: Problem, sizes: TrajectorySizes, num_steps: int = NUM_STEPS) -> float:
     """Turns that simulating one plan takes at most: when the last step ends, batches that staleness has let begin are
     under way."""
-    num_batches = num_steps + problem.max_head_offpolicyness
+    num_batches = num_steps + problem.batches_ahead
     return num_batches * problem.batch_size * float(sizes.num_turns.mean())
 
 

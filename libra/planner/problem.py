@@ -7,8 +7,10 @@ cluster.
 
 from dataclasses import dataclass
 from itertools import pairwise
+from math import ceil
 from typing import Literal, TypeAlias
 
+from libra.core._asynchrony import batches_ahead
 from libra.core.errors import UserError
 from libra.cost.hardware import Gpu, Model
 from libra.cost.serving.step_time import ReplicaCost
@@ -108,7 +110,8 @@ class Problem:
     longest_sequence_tokens: that a trajectory may reach; trainer and every replica must hold one. whole_node_gpus: of
     the machines, where the problem has a part of one only; 0 for `gpus_per_node`. stream_training: the trainer
     accumulates gradients as groups of `group_size` trajectories complete. train_scale, rollout_scale: factors on the
-    predicted times of training and of rollout, which a run finds from its measured steps.
+    predicted times of training and of rollout, which a run finds from its measured steps. max_batches_ahead: None
+    for `max_head_offpolicyness`. waits_for_old: the trainer waits for groups that would pass that limit.
     """
 
     gpu: Gpu
@@ -133,6 +136,8 @@ class Problem:
     group_size: int = 1
     train_scale: float = 1.0
     rollout_scale: float = 1.0
+    max_batches_ahead: float | None = None
+    waits_for_old: bool = True
 
     def __post_init__(self) -> None:
         least = (self.num_nodes, self.gpus_per_node, self.batch_size, self.max_concurrent_rollouts)
@@ -167,15 +172,27 @@ class Problem:
         return self.constraints.micro_batch_tokens or only or (self.trainer.micro_batch_tokens,)
 
     @property
+    def batches_ahead(self) -> float:
+        """The work that may start beyond the batch of the next step."""
+        return batches_ahead(self)
+
+    @property
+    def has_two_limits(self) -> bool:
+        """Whether the work ahead differs from the age limit, so that younger groups take the place of stragglers."""
+        return self.batches_ahead > 0 and self.batches_ahead != self.max_head_offpolicyness
+
+    @property
     def cycle(self) -> Cycle:
-        """What the staleness bound makes of the steps."""
-        in_time = self.max_head_offpolicyness + 1
+        """What the limit on the work ahead makes of the steps."""
+        in_time = ceil(self.batches_ahead) + 1
         num_steps = -(-in_time // self.sync_interval) * self.sync_interval
         beginning = self.sync_interval * self.batch_size
         return Cycle(
             num_steps=num_steps,
             num_closing=1 + num_steps - in_time,
-            num_trajectories=num_steps * self.batch_size,
+            num_trajectories=ceil(
+                (self.batches_ahead + 1 if self.has_two_limits else num_steps) * self.batch_size
+            ),
             num_beginning=beginning,
             num_queued=max(0, beginning - self.max_concurrent_rollouts),
         )

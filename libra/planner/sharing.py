@@ -42,7 +42,7 @@ class SharedModel:
 
     def predict(self, plan: Plan) -> Prediction:
         """Raises UserError for a TP degree whose cost the problem does not have."""
-        model, num_steps = self._model, self._problem.cycle.num_steps
+        model, num_steps = self._model, self._model.steps_in_a_cycle
         counts, share = model.counts(plan.rollout_tp), plan.train_gpus / plan.rollout_gpus
         train_s, last_s = self._train_s(plan)
         # Before the batch is complete, one set of replicas stays awake.

@@ -14,7 +14,8 @@ Rollout and training overlap, so a step takes the longest of three times:
 - Rollout: one batch at the throughput that Little's law gives for the concurrency limit or the engines' capacity.
 - Staleness: (cycle + training) / (K + 1) for K = max_head_offpolicyness, because at most K + 1 steps end while the
   longest trajectory is generated, trained on and published. With streaming, only the training that is left
-  when the batch is complete counts here (`libra.planner.streaming`).
+  when the batch is complete counts here (`libra.planner.streaming`). Where `max_batches_ahead` differs from K,
+  `libra.planner._work_ahead` takes the place of this term.
 
 A cycle must finish K + 1 batches, and any replica may hold a longest trajectory. A length-aware router gives each
 replica what it can finish in the cycle. Other routers give fixed shares, and the slowest replica counts.
@@ -25,10 +26,12 @@ from typing import Any, Final, Literal, TypeAlias
 
 import numpy as np
 
+from libra.core._asynchrony import NO_AGE_LIMIT
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.training._shared_prompts import sharing_factors
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.step_time import TrainCost
+from libra.planner._work_ahead import WorkAhead, cycle_of, group_lives
 from libra.planner.history import TrajectorySizes, chance_of_longest, expected_longest
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
@@ -65,6 +68,7 @@ class SideBySide:
         return np.cumsum(speed, axis=1), np.cumsum(speed * self.base_s[order], axis=1)
 
 
+_BISECTIONS: Final = 50
 QUEUE_PARTS: Final = 8
 """Places in the queue for a start that are told apart."""
 
@@ -193,10 +197,13 @@ class _Degree:
 
     def arrivals(self, company: _Company) -> Arrivals:
         """When the groups of a batch complete, among the other trajectories of a cycle."""
-        problem = self.problem
-        others_s = self._work_s() * problem.cycle.num_trajectories * self.part
-        life_s = self._life_s(company) + company.overlap * others_s
+        problem, life_s = self.problem, self.shared_life_s(company)
         return Arrivals.of(life_s, self.sizes.context_tokens, problem.group_size, problem.batch_size)
+
+    def shared_life_s(self, company: _Company) -> Floats:
+        """Of each trajectory among the others of a cycle."""
+        others_s = self._work_s() * self.problem.cycle.num_trajectories * self.part
+        return self._life_s(company) + company.overlap * others_s
 
     def _work_s(self) -> float:
         """A mean trajectory's tokens, its first prompt, and what tools return."""
@@ -316,6 +323,20 @@ def shared_fraction(problem: Problem, layout: TrainLayout, sizes: TrajectorySize
     return shared_s / modelled_train_s(problem, layout, problem.batch_size * mean, mean)
 
 
+def _work_ahead(problem: Problem, sizes: TrajectorySizes) -> WorkAhead:
+    """The lives of groups keep their proportions on other replicas, so those on the smallest stand for all."""
+    smallest = min(problem.replicas, key=lambda cost: cost.tp)
+
+    def lives_s(each: Problem) -> Floats:
+        return _Degree(smallest, each, sizes).shared_life_s(_Company.of(each, sizes))
+
+    life_s, stretch = lives_s(problem), None
+    if problem.waits_for_old and problem.max_head_offpolicyness < NO_AGE_LIMIT:
+        waited_for_s = lives_s(replace(problem, max_batches_ahead=None))
+        stretch = cycle_of(waited_for_s, problem) / cycle_of(life_s, problem)
+    return WorkAhead(problem, group_lives(life_s, sizes.prompt_tokens, problem), stretch)
+
+
 class StepModel:
     """The objective for one problem and one history: what does not depend on the plan is computed once.
 
@@ -344,6 +365,12 @@ class StepModel:
         if problem.stream_training:
             largest = _Degree(problem.replica(int(rates.tp[-1])), problem, sizes)
             self.arrivals = largest.arrivals(_Company.of(problem, sizes))
+        self._work_ahead = _work_ahead(problem, sizes) if problem.has_two_limits else None
+
+    @property
+    def steps_in_a_cycle(self) -> float:
+        """The steps that may end while the longest trajectory is generated, if training takes no time."""
+        return self._work_ahead.steps_in_a_cycle if self._work_ahead else self.problem.cycle.num_steps
 
     def train_s(self, layout: TrainLayout) -> float:
         """A train step and its share of a weight sync."""
@@ -375,12 +402,28 @@ class StepModel:
     def _staleness_s(self, cycle_s: Any, train_s: Any) -> Any:
         """A step's part of a cycle and of the train steps that close it."""
         steps = self.problem.cycle
+        if self._work_ahead is not None:
+            return self._work_ahead.step_s(cycle_s, self._left_s(cycle_s, train_s))
         if not self.problem.stream_training:
             return (cycle_s + steps.num_closing * train_s) / steps.num_steps
         return (self.arrivals.end_s(cycle_s, train_s) + (steps.num_closing - 1) * train_s) / steps.num_steps
 
+    def _left_s(self, cycle_s: Any, train_s: Any) -> Any:
+        """The training that is left when a batch is complete."""
+        if not self.problem.stream_training:
+            return train_s
+        finite_s = np.nan_to_num(cycle_s, posinf=0.0)
+        return self.arrivals.end_s(finite_s, train_s) - finite_s
+
     def longest_cycle_s(self, step_s: float, train_s: float) -> float:
         """The longest cycle with which the staleness bound allows a step of `step_s`."""
+        if self._work_ahead is not None:
+            low_s, high_s = 0.0, step_s * self.steps_in_a_cycle
+            for _ in range(_BISECTIONS):
+                middle_s = (low_s + high_s) / 2
+                is_in_time = self._staleness_s(middle_s, train_s) <= step_s
+                low_s, high_s = (middle_s, high_s) if is_in_time else (low_s, middle_s)
+            return low_s
         steps = self.problem.cycle
         return self.arrivals.longest_cycle_s(
             steps.num_steps * step_s - (steps.num_closing - 1) * train_s, train_s

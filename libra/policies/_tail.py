@@ -9,6 +9,7 @@ from math import sqrt
 from typing import Final
 
 from libra.core import events as ev
+from libra.core._asynchrony import groups_ahead
 from libra.core.ids import NextStep, Place, TrajectoryId
 from libra.core.views import ClusterView, GroupView
 
@@ -23,9 +24,9 @@ _SLACK: Final = 1.3
 class Tail:
     """Follows the trajectories that await their reward, and sizes the parts of a step."""
 
-    def __init__(self, groups_per_step: int, max_staleness: int) -> None:
+    def __init__(self, groups_per_step: int, max_staleness: float) -> None:
         self._groups_per_step = groups_per_step
-        self._most_groups = (max_staleness + 1) * groups_per_step
+        self._most_groups = groups_per_step + groups_ahead(max_staleness, groups_per_step)
         self._scoring: set[TrajectoryId] = set()
         self._too_few_at = -1  # `view.num_groups_started` when too few groups had begun
 

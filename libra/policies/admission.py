@@ -1,19 +1,21 @@
 """The gates that all admission policies share, and `concurrency_and_staleness`, which starts whatever they allow.
 
 - Concurrency: at most `max_concurrent_rollouts` trajectories are in flight.
-- Staleness: at serving version v, counted from the start of the run, at most (v + 1 + max_head_offpolicyness) batches
-  have started, not counting dropped groups. This keeps the bound if groups are consumed oldest first. It is AReaL's
-  rule (arXiv 2505.24298) in whole groups: a started group is always completed, because the trainer may wait for it.
+- Work ahead: at serving version v, counted from the start of the run, at most (v + 1 + max_batches_ahead) batches
+  have started, not counting dropped groups. By default that key equals max_head_offpolicyness, which keeps that bound
+  if groups are consumed oldest first. It is AReaL's rule (arXiv 2505.24298) in whole groups: a started group is
+  always completed, because the trainer may wait for it.
 - Weights: without partial rollout nothing starts between a publication and the last load.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Literal, Protocol, cast
 
 import numpy as np
 
 from libra.core import events as ev
+from libra.core._asynchrony import batches_ahead, groups_ahead
 from libra.core.actions import Action, FetchPrompts, StartTrajectory
 from libra.core.ids import GroupId, Place, Supply
 from libra.core.views import ClusterView, TrajectoryView
@@ -84,9 +86,10 @@ class Intake:
         """New groups that staleness lets begin; without a trainer, all."""
         if not self.config.training:
             return view.count(Place.BACKLOG)
-        horizon = view.serving_version - view.first_version + 1 + self.config.max_head_offpolicyness
+        per_step = self.groups_per_step
+        due = (view.serving_version - view.first_version + 1) * per_step
         held = view.num_groups_started - view.num_groups_discarded
-        return max(0, horizon * self.groups_per_step - held)
+        return max(0, due + groups_ahead(batches_ahead(self.config), per_step) - held)
 
     def groups_unconsumed(self, view: ClusterView) -> int:
         """Groups that have begun and that no train step has taken yet. (Every step but the last takes as many.)"""
@@ -147,6 +150,7 @@ class AdmissionConfig:
     max_concurrent_rollouts: int = 64
     max_head_offpolicyness: int = 4
     partial_rollout: bool = True
+    max_batches_ahead: float | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         check_intake(self)

@@ -29,6 +29,7 @@ SHARED_SETTINGS: Final = frozenset(
         "batch_size",
         "global_resource_planner",
         "kv_transfer",
+        "max_batches_ahead",
         "max_concurrent_rollouts",
         "max_head_offpolicyness",
         "n_samples",

@@ -19,13 +19,14 @@ Memory: the trajectories that are being aborted, and the dropped groups that are
 """
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import ceil
 from typing import Final, Literal
 
 import numpy as np
 
 from libra.core import events as ev
+from libra.core._asynchrony import batches_ahead
 from libra.core.actions import AbortTurn, Action, DropTrajectory, SetTimer
 from libra.core.ids import DropReason, GroupId, Place, TrajectoryId
 from libra.core.views import ClusterView, GroupView
@@ -52,6 +53,7 @@ class OverProvisionConfig:
     max_concurrent_rollouts: int = 64
     max_head_offpolicyness: int = 4
     partial_rollout: bool = True
+    max_batches_ahead: float | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         check_intake(self)
@@ -61,6 +63,10 @@ class OverProvisionConfig:
             raise ValueError(
                 "surplus: carry needs max_head_offpolicyness of at least 1, since what is carried over is a version "
                 "behind; raise it, or use surplus: drop"
+            )
+        if self.training and self.surplus == "carry" and self.max_batches_ahead == 0:
+            raise ValueError(
+                "surplus: carry starts work ahead, but max_batches_ahead is 0; raise it, or use drop"
             )
 
 
@@ -75,6 +81,7 @@ class OverProvision:
         self._intake = Intake(config)
         self._limit = ceil(config.over_provision_factor * self._intake.groups_per_step)
         self._drops = config.training and config.surplus == "drop"
+        self._most_lag = min(config.max_head_offpolicyness, batches_ahead(config))
         self._done_for = -1  # version of the step for which the surplus was dropped
         self._doomed: set[TrajectoryId] = set()  # their turns were aborted
         self._dropped: set[GroupId] = set()
@@ -110,7 +117,7 @@ class OverProvision:
             return 0  # what began now would be waited for, or be surplus at once
         trainer = view.trainer
         next_step_at = trainer.version + trainer.stepping
-        return room if next_step_at - view.serving_version <= self._config.max_head_offpolicyness else 0
+        return room if next_step_at - view.serving_version <= self._most_lag else 0
 
     def _is_batch_waiting(self, view: ClusterView) -> bool:
         """Whether enough groups are complete for a step that has not begun."""

@@ -19,7 +19,7 @@ Memory: `MAX_PROMPTS` prompts of the length table.
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Literal
 
 import numpy as np
@@ -51,6 +51,7 @@ class TailBatchingConfig:
     max_concurrent_rollouts: int = 64
     max_head_offpolicyness: int = 4
     partial_rollout: bool = True
+    max_batches_ahead: float | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         check_intake(self)

@@ -3,9 +3,13 @@
 A step takes `batch_size // n_samples` complete groups, those with the oldest tokens first. Before it starts the
 policy makes sure that nothing still under way would thereby exceed `max_head_offpolicyness`:
 
-    wait   the step waits until those have finished for whom the steps to come would be too late (nothing is
-           lost; with a bound of 0 this is synchronous training);
-    drop   the step starts; groups that are then too old are given up, in flight or not.
+    wait           the step waits until those have finished for whom the steps to come would be too late (nothing
+                   is lost; with a bound of 0 this is synchronous training);
+    drop           the step starts; groups that are then too old are given up, in flight or not;
+    drop_finished  as in verl, such a group goes on, and is replaced when the trainer finds it complete.
+
+Where `max_batches_ahead` differs from that limit, groups of equal age are taken in the order of their prompts, as in
+AReaL, and otherwise as they became complete.
 
 A group is as old as its oldest token. Those under way may yet go on at the replica whose weights lag most, when they
 lose theirs or a router moves them, so `wait` reckons with that. Where replicas come up with weights older than those
@@ -36,6 +40,7 @@ from typing import Any, Literal, cast, get_args
 import numpy as np
 
 from libra.core import events as ev
+from libra.core._asynchrony import batches_ahead
 from libra.core.actions import (
     AbortTurn,
     AccumulateGradients,
@@ -74,8 +79,9 @@ class TrainLoopConfig:
     """Config of `async_grpo`."""
 
     kind: Literal["async_grpo"] = "async_grpo"
-    on_stale: Literal["wait", "drop"] = "wait"
-    """Whether a step waits for groups that it would make too stale, or drops them."""
+    on_stale: Literal["wait", "drop", "drop_finished"] = "wait"
+    """Whether a step waits for groups that it would make too stale, aborts and drops them, or drops them only once
+    they have finished."""
     min_group_size: int = 2
     """Drop a group that ends with fewer finished trajectories than this."""
     sync_retry_s: float = 5.0
@@ -95,6 +101,7 @@ class TrainLoopConfig:
     200."""
     stream_training: bool = False
     streaming_rule: Literal["large_parts", "small_parts"] = field(default="large_parts", kw_only=True)
+    max_batches_ahead: float | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.min_group_size < 1:
@@ -126,6 +133,7 @@ class TrainLoop:
         self._config = config
         self._groups_per_step = max(1, config.batch_size // config.n_samples)
         self._min_group_size = min(config.min_group_size, config.n_samples)
+        self._has_two_limits = batches_ahead(config) != config.max_head_offpolicyness
         self._doomed: set[TrajectoryId] = set()
         self._failed_loads: set[ReplicaId] = set()  # not tried again before the timer
         self._failed_publication = False
@@ -137,12 +145,13 @@ class TrainLoop:
         if config.stream_training:
             # A subclass may bring a config class of its own, which lacks the field.
             has_large_parts = getattr(config, "streaming_rule", "large_parts") == "large_parts"
-            bound = config.max_head_offpolicyness
+            ahead = batches_ahead(config)
+            bound = config.max_head_offpolicyness if ahead else 0
             self._take_back = TakeBack(
                 self._groups_per_step, config.n_samples, bound, self.batch_wait_s, guesses=has_large_parts
             )
             if has_large_parts and config.training:
-                self._tail = Tail(self._groups_per_step, bound)
+                self._tail = Tail(self._groups_per_step, ahead)
                 self._hears_turns_for_tail = ev.TurnFinished in self.ignores
                 self.ignores = frozenset(self.ignores) - {ev.TurnFinished}
         self._spreading = Spreading()
@@ -243,6 +252,8 @@ class TrainLoop:
         trainer = view.trainer
         if not (trainer.dedicated_replicas and self._awaits_wake(view)):
             yield from self.load_weights(view)
+        if self._keeps_stale_groups(view):
+            return
         yield from self._drop_useless(view)
         if self._sampling is not None and trainer.version + trainer.stepping < self._config.total_steps:
             yield from self._sampling.filter(view)
@@ -266,6 +277,18 @@ class TrainLoop:
             if trainer.dedicated_replicas:
                 yield from self.load_weights(view)
             yield self._step(batch, view)
+
+    def _keeps_stale_groups(self, view: ClusterView) -> bool:
+        """Whether complete groups that are too old stay for now, so that their replacements get the next weights."""
+        if self._config.on_stale != "drop_finished":
+            return False
+        trainer = view.trainer
+        if not (
+            trainer.stepping or trainer.publishing or any(each.loading for each in view.replicas.values())
+        ):
+            return False
+        limit = self._oldest_allowed(view)
+        return any(0 <= group.version_min < limit for group in view.complete_groups.values())
 
     def _step(self, batch: list[GroupView], view: ClusterView) -> StartTrainStep:
         held = view.trainer.accumulated
@@ -368,9 +391,8 @@ class TrainLoop:
         waits = self._config.on_stale == "wait" and len(held) < self._groups_per_step
         if waits and self._awaits_old(view):
             return []
-        oldest_first = sorted(
-            complete.values(), key=lambda group: (group.group_id not in held, group.version_min)
-        )
+        groups = [complete[key] for key in sorted(complete)] if self._has_two_limits else complete.values()
+        oldest_first = sorted(groups, key=lambda group: (group.group_id not in held, group.version_min))
         batch = oldest_first[: self._groups_per_step]
         if waits and not self._rest_stays_fresh(batch, view):
             return []

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from functools import partial
 from itertools import islice
+from math import ceil
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 from urllib.parse import quote
@@ -52,7 +53,7 @@ def scenarios_of(
     space = Space(document, static=True)
     job = space.given.experiment
     # Tail batching and over-provisioning start more than a batch even where the bound is 0.
-    limit = limit or max(2, job.max_head_offpolicyness + 1) * job.batch_size
+    limit = limit or ceil(max(2, job.batches_ahead + 1) * job.batch_size)
     shared = {_IN_FLIGHT: limit, STALENESS: job.max_head_offpolicyness}
     shared |= {"total_steps": space.trial_steps, "batch_size": job.batch_size}
     by_placement: dict[bool, _Setups] = {}
@@ -72,8 +73,9 @@ def scenarios_of(
             space.trial_steps * job.batch_size,
             trees,
             seeds,
-            track_of(is_colocated, job.max_head_offpolicyness),
+            track_of(is_colocated, job.max_head_offpolicyness, job.max_batches_ahead),
             _of_other_placement(by_placement, is_colocated),
+            batches_ahead=job.max_batches_ahead,
         )
         for is_colocated, trees in by_placement.items()
     ]
@@ -135,7 +137,7 @@ def searched_setup(space: Space, directory: Path, backend: Backend, *, fresh: bo
     """Return the winner of a static search, whose trials `directory` keeps while code and job stay the same."""
     job = space.given.experiment
     num_steps = min(space.trial_steps, DEFAULT_STEPS)
-    rounds = rounds_of(DEFAULT_CANDIDATES, num_steps, job.max_head_offpolicyness, job.seed)
+    rounds = rounds_of(DEFAULT_CANDIDATES, num_steps, ceil(job.batches_ahead), job.seed)
 
     def refuse_old_trials(warning: str) -> None:
         raise UserError(warning)

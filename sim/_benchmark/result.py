@@ -232,7 +232,11 @@ class BenchmarkResult:
         for track, part in self.frame.groupby("track", sort=False):
             baseline = dict.fromkeys(part["scenario"], BASELINE)
             means = {method: self._ratio(method, baseline) for method in part["method"].unique()}
-            yield from text.overviews(str(track), part, {name: mean for name, mean in means.items() if mean})
+            known = {name: mean for name, mean in means.items() if mean}
+            with_age = any(
+                each.scenario.batches_ahead for each in self._outcomes if each.scenario.track == track
+            )
+            yield from text.overviews(str(track), part, known, with_age=with_age)
         yield from text.details(self.frame, with_throughput=self._is_own_job)
 
     def _notes(self) -> list[str]:

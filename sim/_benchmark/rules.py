@@ -5,6 +5,8 @@ from typing import Any
 
 from libra.config.policies._start_ahead import ahead_limits
 from libra.config.resolve import Resolved
+from libra.config.schema import ExperimentConfig
+from libra.core._asynchrony import groups_ahead
 from libra.core._bookkeeping.apply import apply
 from libra.core._bookkeeping.reduce import reduce
 from libra.core.ids import ActionId
@@ -48,7 +50,7 @@ def broken_by_actions(run: Run, resolved: Resolved) -> Iterator[str]:
         max_head_offpolicyness=experiment.max_head_offpolicyness,
         max_environments=limits.max_live if limits else 0,
     )
-    has_exceeded = False
+    has_exceeded = is_too_far = False
     for step in run.steps():
         try:
             reduce(state, step.now_s, step.event)
@@ -66,6 +68,19 @@ def broken_by_actions(run: Run, resolved: Resolved) -> Iterator[str]:
                 f"it had {state.num_active} trajectories in flight, above max_concurrent_rollouts={most}, "
                 f"{_at(step.now_s)}"
             )
+        if not is_too_far and _starts_too_much(state, experiment):
+            is_too_far = True
+            yield f"it started more than max_batches_ahead={experiment.batches_ahead:g} allows, {_at(step.now_s)}"
+
+
+def _starts_too_much(state: ClusterState, experiment: ExperimentConfig) -> bool:
+    """Only the admission policy keeps this limit. A replica may have the published weights before the others."""
+    if experiment.max_batches_ahead is None:
+        return False
+    per_step = experiment.batch_size // experiment.n_samples
+    due = (state.trainer.published_version - state.first_version + 1) * per_step
+    held = state.num_groups_started - state.num_groups_discarded
+    return held > due + groups_ahead(experiment.max_batches_ahead, per_step)
 
 
 def _unpublished(run: Run) -> Frame:

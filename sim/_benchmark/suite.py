@@ -13,10 +13,12 @@ from libra.config._reading.examples import EXAMPLES
 from libra.config._sources.methods import LAYOUT_METHODS, METHODS, methods_in
 from libra.config.cells import points_of
 from libra.config.document import Document, apply_overrides, load_document
+from libra.config.job._asynchrony import read_age_limit
 from libra.config.job._origins import fill, given_size
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved
 from libra.config.unchecked import router_defaults, value_at
+from libra.core._asynchrony import AHEAD, describe_limits
 from libra.core._parts import option
 from libra.core.errors import UserError
 from sim.model.config import SimConfig
@@ -63,7 +65,7 @@ class Scenario:
 
     track: its placement and staleness bound, which are ranked apart from others. Version 1 has no tracks.
     sync_setups: further setups on the same GPUs, which only the baseline tries. is_open: a method may choose and
-    change its layout.
+    change its layout. batches_ahead: the work ahead, where it is fixed apart from the staleness bound.
     """
 
     name: str
@@ -74,6 +76,7 @@ class Scenario:
     track: str = ""
     sync_setups: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     is_open: bool = False
+    batches_ahead: float | None = None
 
     def setups_of(self, method: str) -> Mapping[str, Mapping[str, Any]]:
         """Return the setups that a method tries."""
@@ -108,24 +111,32 @@ def read_scenarios(suite: str = "v1") -> dict[str, Scenario]:
     found: list[Scenario] = []
     for path in sorted(folder.rglob("*.yaml")):
         document = load_document(path)
+        read_age_limit(document)
         tree = document.copy().tree
         sweep = tree.pop("sweep")
         points = points_of("setup", sweep["axes"]["setup"], document)
         setups = {name: tree | own for name, own in points.items()}
         size = tree["total_steps"] * tree["batch_size"]
         is_open = path.parent.name == OPEN_LAYOUT
-        track = "" if suite == "v1" else track_of(tree.get("colocate", False), tree[STALENESS])
+        track = (
+            "" if suite == "v1" else track_of(tree.get("colocate", False), tree[STALENESS], tree.get(AHEAD))
+        )
         if is_open:
             track = f"open layout, staleness {tree[STALENESS]}"
         sync_setups = {name: tree | own for name, own in searched.get(path.stem, {}).items()}
         seeds = tuple(sweep["seeds"])
-        found.append(Scenario(path.stem, tree[STALENESS], size, setups, seeds, track, sync_setups, is_open))
+        found.append(
+            Scenario(
+                path.stem, tree[STALENESS], size, setups, seeds, track, sync_setups, is_open, tree.get(AHEAD)
+            )
+        )
     return {each.name: each for each in sorted(found, key=lambda each: (each.is_open, each.staleness))}
 
 
-def track_of(is_colocated: bool, staleness: int) -> str:
-    """Return the name of the track with this placement and staleness bound."""
-    return f"{'colocated' if is_colocated else 'split'}, staleness {staleness}"
+def track_of(is_colocated: bool, staleness: int, ahead: float | None = None) -> str:
+    """Return the name of the track with this placement and these limits."""
+    limits = f"staleness {staleness}" if ahead is None else describe_limits(ahead, staleness)
+    return f"{'colocated' if is_colocated else 'split'}, {limits}"
 
 
 def with_seeds(scenarios: Mapping[str, Scenario], seeds: int | Iterable[int]) -> dict[str, Scenario]:
@@ -230,12 +241,16 @@ def _sync_within_bound(document: Document, settings: Mapping[str, Any], name: st
     bound = settings.get(STALENESS)
     if type(bound) is int and given_size(document, "sync_interval") > bound + 1:
         document.replace("sync_interval", bound + 1, name)
+    if bound == 0 and value_at(document, AHEAD):  # Nothing can start ahead of an on-policy step.
+        document.replace(AHEAD, 0, name)
 
 
 def _resolved(document: Document, scenario: Scenario, *, is_baseline: bool) -> Resolved:
     resolved = expand(document).cells[0].resolve()
     if (staleness := resolved.experiment.max_head_offpolicyness) > scenario.staleness:
         raise UserError(f"{STALENESS}: {staleness} is above the scenario's bound; lower it, or leave it out")
+    if scenario.batches_ahead and staleness:  # The work ahead is fixed, and the method chooses the age.
+        return resolved
     if scenario.track and staleness < scenario.staleness and not is_baseline:
         raise UserError(
             f"its staleness bound is {staleness}, so it is ranked only in scenarios with that bound"

@@ -23,14 +23,20 @@ LEGEND: Final = (
 _NUMBER: Final = re.compile(r"(?<![\w.])\d[\d,.]*( to \d[\d,.]*)?")
 
 
-def overviews(track: str, frame: Frame, means: Mapping[str, Ratio]) -> Iterator[Table]:
-    """Yield a track's ranked methods, and those that broke a rule. The notes name those that it refuses."""
+def overviews(
+    track: str, frame: Frame, means: Mapping[str, Ratio], *, with_age: bool = False
+) -> Iterator[Table]:
+    """Yield a track's ranked methods, and those that broke a rule. The notes name those that it refuses.
+
+    with_age: methods choose the age of their samples, so that stands beside each ratio, with the bias in length.
+    """
     if track:
         frame = frame[frame["method"].isin(frame.loc[frame["status"] != "refused", "method"])]
     titles = {True: track.capitalize() or "Method", False: "Not ranked"}
     for is_ranked, title in titles.items():
         if len(part := frame[frame["is_ranked"] == is_ranked]):
-            yield _overview(title, part, means)
+            table = _overview(title, part, means)
+            yield _with_age(table, part) if with_age else table
 
 
 def details(frame: Frame, *, with_throughput: bool = False) -> Iterator[Table]:
@@ -72,6 +78,15 @@ def _overview(title: str, frame: Frame, means: Mapping[str, Ratio]) -> Table:
             ]
         )
     return rows
+
+
+def _with_age(table: Table, frame: Frame) -> Table:
+    head, *rows = table
+    extended = [[*head, "Mean age", "Length bias"]]
+    for cells, (_, own) in zip(rows, frame.groupby("method", sort=False), strict=True):
+        age, bias = own["staleness_mean"].mean(), own["length_bias"].mean()
+        extended.append([*cells, "", ""] if isnan(age) else [*cells, f"{age:.2f}", f"{100 * bias:+z.1f} %"])
+    return extended
 
 
 def _details(row: dict[Any, Any]) -> list[str]:

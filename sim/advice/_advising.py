@@ -14,6 +14,7 @@ from libra._frameworks.job import MAX_GPUS, Deployment, Mode
 from libra._frameworks.options import GPU, GPUS
 from libra.config._findings.margins import TOO_CLOSE, error_of, margin_percent
 from libra.config.document import Document
+from libra.core._asynchrony import NO_AGE_LIMIT, plain_number
 from libra.core.errors import UserError, without_place
 from sim.advice._diagnosis import diagnosed
 from sim.advice._evidence import LEAST_GAIN, LEAST_MEMORY_GAIN, LEAST_TP_GAIN, Evidence, ranges_of
@@ -75,6 +76,18 @@ def _name(mode: Mode) -> str:
     return "colocated" if mode.colocate else "split"
 
 
+def _age_notes(modes: list[Mode]) -> list[str]:
+    """Say what limits the age in the rows whose staleness is only their work ahead."""
+    rules: dict[str, None] = {}
+    for mode in modes:
+        if mode.max_age == NO_AGE_LIMIT:
+            rules["nothing limits a sample's age"] = None
+        elif mode.max_age is not None:
+            verb = "drops" if mode.drops else "waits for"
+            rules[f"the sampler {verb} a group that would be older than {mode.max_age} steps"] = None
+    return [f"staleness counts the batches that start ahead, and {rule}" for rule in rules]
+
+
 def _document(space: Any, setup: Any) -> Document:
     return with_settings(space.document, space.settings(setup))
 
@@ -118,6 +131,7 @@ class _Adviser:
             for name, why in self._failures.items()
             if all(each.name != name for each in options)
         ]
+        prepared.assumptions += _age_notes(list(found.values()))
         advised = self._advised(options, setups)
         if prepared.executor is not None:
             on_stage(EXECUTOR, 0.75)
@@ -237,7 +251,7 @@ class _Adviser:
         fits = not isinstance(study, FrameworkStudy) or study.trainers.fits
         return replace(self._option("as given", job["framework"], given), verdict="", fits=fits)
 
-    def _fastest(self, options: list[Option], staleness: int) -> int:
+    def _fastest(self, options: list[Option], staleness: float) -> int:
         """Return the index of the fastest option within a bound; the setup as given wins a tie."""
         times = {
             i: (each.step_s - self._timer.unexplained_s) * (_TIE if i else 1.0)
@@ -270,13 +284,17 @@ class _Adviser:
         if isinstance(space, FrameworkSpace) and space.mode.staleness > self._job["staleness"] + 1:
             with suppress(UserError):  # such a row is never starred, and takes longest to simulate
                 return self._frugal(space, space.first(1)[0])
-        timer, first = (self._timer.coarse(), _FAMILIES) if label == EXECUTOR else (self._timer, _FIRST)
+        timer, first = (
+            (self._timer.coarse(), _FAMILIES) if label == EXECUTOR else (self._timer.brief(), _FIRST)
+        )
         trials = BudgetedTrials(timer, space.document, budget)
         standings = search(space, trials, [first])
         # The executor's further mechanisms ration the KV cache, so they wait until it limits the batch.
         leader: Any = standings.ranking()[0]
         if label != EXECUTOR or leader.concurrency < self._job["batch_size"]:
             climb(space, trials, standings, _FIRST)
+        if label != EXECUTOR:
+            self._timer.work = max(self._timer.work, timer.work)  # The brief timer spends the same budget.
         self._cut_short += [label] * bool(trials.num_skipped)
         ranking = standings.ranking()
         near = [each for each in ranking if _TIE * standings.score(each) >= standings.score(ranking[0])]
@@ -369,11 +387,11 @@ class _Adviser:
             verdict = "faster" if high < 1 else "slower" if low > 1 else TOO_CLOSE
         low_s, high_s = self._range_s(evidence, times.step_s, step_s)
         gpu_hours = hours * experiment.cluster.num_gpus
-        is_serial = experiment.colocate or not experiment.max_head_offpolicyness
+        is_serial = experiment.colocate or not experiment.batches_ahead
         return Option(
             "partly colocated" if name == "split" and experiment.colocate else name,
             framework,
-            experiment.max_head_offpolicyness,
+            plain_number(experiment.batches_ahead),
             experiment.colocate and not experiment.dedicated_replicas,
             experiment.cluster.num_gpus,
             experiment.train_gpus,

@@ -22,10 +22,12 @@ from libra.config._runnable.marks import faults, refusal_warnings
 from libra.config._workload import episode_limits
 from libra.config._workload_facts import opened_workload, start_latencies, trained_share
 from libra.config.document import Document, apply_overrides
+from libra.config.job._asynchrony import given_batches_ahead, least_age_limit
 from libra.config.job._origins import is_chosen
 from libra.config.job.priced_model import model_warnings
 from libra.config.planning import preset_for_episodes
 from libra.config.unchecked import value_at
+from libra.core._asynchrony import plain_number
 from libra.core._parts import Option, option
 from libra.core.errors import UserError, without_place
 from libra.cost.gpu_config import is_gpu_path
@@ -450,7 +452,7 @@ def _prepare_experiment(
         "max_new_tokens": next(filter(None, (value_at(started, key) for key in limits)), None),
         "colocate": experiment.colocate,
         "gpus": experiment.cluster.num_gpus,
-        "staleness": experiment.max_head_offpolicyness,
+        "staleness": plain_number(experiment.batches_ahead),
         "mini_batches": experiment.trainer.mini_batches,
         "steps": request.steps or experiment.total_steps,
     }
@@ -486,6 +488,9 @@ def _fill_in(experiment: Document, inputs: Inputs) -> list[str]:
         settings = usual | {"name": "job", "colocate": True, "hardware_config": _USUAL_GPUS[0]}
         sizes = usual | experiment.tree
         batch_size, bound = sizes["batch_size"], sizes["max_head_offpolicyness"]
+        if given_batches_ahead(experiment) is not None:
+            bound = least_age_limit(experiment)
+            settings |= {"max_head_offpolicyness": bound} if "max_head_offpolicyness" in usual else {}
         in_flight = batch_size * (bound + 1) if type(batch_size) is type(bound) is int else 1
         own = {
             "max_concurrent_rollouts": in_flight,

@@ -293,8 +293,11 @@ class FrameworkSpace:
             pricing.cost.train,
             SyncCost(pricing.gpu, pricing.served, pricing.cost.sync, per_node, nodes == 1),
             generated,
-            max_concurrent_rollouts=generated * (staleness + 1),
-            max_head_offpolicyness=staleness,
+            max_concurrent_rollouts=math.ceil(generated * (staleness + 1)),
+            max_head_offpolicyness=mode.max_age if staleness and mode.max_age else math.ceil(staleness),
+            max_batches_ahead=staleness,
+            waits_for_old=not mode.drops,
+            group_size=job.n_samples if mode.max_age else 1,
             sync_interval=1,
             max_num_seqs=engines.rank_seqs,
             longest_sequence_tokens=job.max_model_len,
@@ -311,7 +314,7 @@ class FrameworkSpace:
         beyond_s = pricing.train_s(layout) - pricing.stages.plain_s(layout, model.problem.batch_size)
         train_s = model.train_s(layout) + self._timer.calibration.training * beyond_s
         found = model.prediction(train_s, setup.rollout_gpus / model.tp)
-        rollout_s = max(found.rollout_s, found.cycle_s / (model.problem.max_head_offpolicyness + 1))
+        rollout_s = max(found.rollout_s, found.cycle_s / model.steps_in_a_cycle)
         if mode.colocate or not mode.staleness:
             return rollout_s + train_s
         step_s = found.step_s if mode.in_flight else max(rollout_s, train_s)

@@ -1,7 +1,8 @@
 """Measures the steady step time of a setup by a short simulation, in memory, and runs the trials of a search so.
 
-Every setup gets the same representative trajectories, so that a few steps rank them without noise. A large batch is
-simulated on some of the replicas, each with its real share, while the trainer is priced for the whole batch.
+Every setup gets the same representative trajectories, so that a few steps rank them without noise. An asynchronous
+setup whose time is shown gets many different batches. A large batch is simulated on some of the replicas, each with
+its real share, while the trainer is priced for the whole batch.
 """
 
 import math
@@ -17,6 +18,7 @@ from libra.config.document import Document, apply_overrides
 from libra.config.resolve import Resolved, hash_tree, resolve
 from libra.config.schema import ExperimentConfig
 from libra.core import events as ev
+from libra.core._asynchrony import AGE, AHEAD
 from libra.core.actions import SubmitTurn
 from libra.core.errors import UserError
 from libra.core.step import Step
@@ -24,6 +26,7 @@ from libra.cost.training._shared_prompts import Group
 from libra.planner.history import TrajectorySizes
 from libra.workloads.table import Floats
 from sim.advice._lengths import representative
+from sim.advice._steady import steady_groups
 from sim.model.cluster import build_world
 from sim.model.config import SimConfig
 from sim.model.driver import World
@@ -38,6 +41,11 @@ _SAMPLE_TURNS: Final = 512
 _THINNED_TURNS: Final = 256
 """A batch is thinned to about so many turns, which changes its step by under 2 %."""
 _FEWEST_TRAJECTORIES: Final = 128
+_STEADY_STEPS: Final = 24
+"""The asynchronous steps that are timed, unless they have more than `_STEADY_TURNS` turns."""
+_STEADY_TURNS: Final = 24_000
+_BRIEF_STEPS: Final = 4
+"""Those that rank the setups of a search."""
 _TAIL_SHARE: Final = 0.25
 """Rollout is in its tail while less than this share of a batch is in flight."""
 _STEADY: Final[dict[str, Any]] = {
@@ -150,15 +158,25 @@ class StepTimer:
         self._turns = float(sizes.num_turns.mean())
         self._sample = max(_FEWEST_TRAJECTORIES, _SAMPLE_TURNS / self._turns)
         self._thin = max(_FEWEST_TRAJECTORIES, _THINNED_TURNS / self._turns)
+        self._most_steps = _STEADY_STEPS
         self._resolved: dict[str, Resolved] = {}
         self._drawn: dict[tuple[int, int], tuple[TrajectorySizes, TrajectorySizes]] = {}
-        self._known: dict[tuple[str, Calibration], StepTimes] = {}
+        self._known: dict[tuple[str, Calibration, int], StepTimes] = {}
 
     def coarse(self) -> "StepTimer":
         """Return a timer that repeats small batches less often, to rank setups whose times are not shown."""
-        other = copy(self)
+        other = self.brief()
         other._sample, other._known = _FEWEST_TRAJECTORIES, {}
         return other
+
+    def brief(self) -> "StepTimer":
+        """Return a timer that ranks asynchronous setups by a few steps. It shares the times of synchronous ones."""
+        other = copy(self)
+        other._most_steps = _BRIEF_STEPS
+        return other
+
+    def _key(self, document: Document, experiment: ExperimentConfig) -> tuple[str, Calibration, int]:
+        return hash_tree(document.tree), self.calibration, self._most_steps if experiment.batches_ahead else 0
 
     def resolved(self, document: Document) -> Resolved:
         """Return `resolved_of` a document, which a search asks for several times. Raises UserError."""
@@ -168,15 +186,15 @@ class StepTimer:
 
     def expected_work(self, document: Document, experiment: ExperimentConfig) -> int:
         """Return the turns that `times` would simulate."""
-        if (hash_tree(document.tree), self.calibration) in self._known:
+        if self._key(document, experiment) in self._known:
             return 0
         _, batch_size = self._thinned(experiment)
-        num_batches = self._window(experiment)[1] + experiment.max_head_offpolicyness
+        num_batches = self._window(experiment)[1] + experiment.batches_ahead
         return round(num_batches * batch_size * self._turns)
 
     def times(self, document: Document) -> StepTimes:
         """Return the times of a steady step. Raises UserError."""
-        key = hash_tree(document.tree), self.calibration
+        key = self._key(document, self.resolved(document).experiment)
         if key not in self._known:
             self._known[key] = self._simulate(document)
         return self._known[key]
@@ -185,7 +203,7 @@ class StepTimer:
         """Return the replicas and the batch size that are simulated."""
         degrees, batch_size = experiment.heterogeneous_rollout.tp_list(), experiment.batch_size
         # With staleness, several batches are in flight together, so each needs fewer trajectories.
-        thin = _FEWEST_TRAJECTORIES if experiment.max_head_offpolicyness else self._thin
+        thin = _FEWEST_TRAJECTORIES if experiment.batches_ahead else self._thin
         if not can_be_thinned(experiment) or batch_size < 2 * thin:
             return len(degrees), batch_size
         fewest = math.ceil(len(degrees) * thin / batch_size)
@@ -200,11 +218,14 @@ class StepTimer:
 
     def _num_batches(self, experiment: ExperimentConfig) -> int:
         """Return the number of different batches, after which the trajectories repeat."""
+        if experiment.batches_ahead:
+            affordable = int(_STEADY_TURNS / self._turns / self._thinned(experiment)[1])
+            return max(_BRIEF_STEPS, min(self._most_steps, affordable))
         return next((count for count in (6, 2) if count * experiment.batch_size <= self._sample), 1)
 
     def _window(self, experiment: ExperimentConfig) -> tuple[int, int]:
         """Return the steps that fill the pipeline, and the last step: whole cycles of staleness and of batches."""
-        bound, interval = experiment.max_head_offpolicyness, experiment.sync_interval
+        bound, interval = math.ceil(experiment.batches_ahead), experiment.sync_interval
         cycle = math.ceil((bound + 1) / interval) * interval
         first = cycle if bound else 0
         if experiment.start_ahead.enabled and not bound:  # The first two batches start together.
@@ -214,28 +235,17 @@ class StepTimer:
     def _simulate(self, document: Document) -> StepTimes:
         given = self.resolved(document)
         experiment, document = given.experiment, document.copy()
-        if experiment.cost.sync.mode == "none" or experiment.max_head_offpolicyness > 64:
-            raise UserError(
-                "the job's staleness has no useful bound; set max_head_offpolicyness to 64 or less"
-            )
+        if experiment.cost.sync.mode == "none" or experiment.batches_ahead > 64:
+            key = AGE if experiment.max_batches_ahead is None else AHEAD
+            raise UserError(f"the job's staleness has no useful bound; set {key} to 64 or less")
         apply_overrides(document, self._overrides(given), "the advice")
         whole = part = resolved_of(document)
         count, batch_size = self._thinned(experiment)
         share = batch_size / experiment.batch_size
         if share < 1:
             part = resolved_of(_with_share(document, whole, share))
-        batches, (first, last) = self._num_batches(experiment), self._window(experiment)
-        counts = batches * batch_size, batches * experiment.batch_size
-        if counts not in self._drawn:
-            self._drawn[counts] = representative(self.sizes, *counts), representative(self._starts, *counts)
-        sizes, starts = self._drawn[counts]
-        workload = DrawnSource(
-            sizes,
-            seed=experiment.seed,
-            n_samples=experiment.n_samples,
-            least=4 * (first + last + 1) * batch_size,
-            starts_s=starts.waits_s,
-        )
+        first, last = self._window(experiment)
+        workload = self._workload(experiment, batch_size)
         world = _priced(build_world(whole, workload=workload), count, share, self.calibration)
         window = _Window(first, last, batch_size)
         watch = SizeWatch(given.experiment, share) if experiment.cost.fitted_sizes else None
@@ -246,6 +256,26 @@ class StepTimer:
         if (times := window.times()) is None:
             raise UserError("its simulation stalls or drops most trajectories; `libra run` says why")
         return replace(times, warnings=watch.warnings()) if watch else times
+
+    def _workload(self, experiment: ExperimentConfig, batch_size: int) -> DrawnSource:
+        first, last = self._window(experiment)
+        sizes, starts, groups = self.sizes, self._starts, None
+        if experiment.batches_ahead:
+            groups = steady_groups(sizes, experiment, last - first, batch_size)
+        else:
+            batches = self._num_batches(experiment)
+            counts = batches * batch_size, batches * experiment.batch_size
+            if counts not in self._drawn:
+                self._drawn[counts] = representative(sizes, *counts), representative(starts, *counts)
+            sizes, starts = self._drawn[counts]
+        return DrawnSource(
+            sizes,
+            seed=experiment.seed,
+            n_samples=experiment.n_samples,
+            least=4 * (first + last + 1) * batch_size,
+            starts_s=starts.waits_s,
+            groups=groups,
+        )
 
     def _overrides(self, given: Resolved) -> dict[str, Any]:
         experiment, settings = given.experiment, dict(_STEADY)

@@ -1,5 +1,6 @@
 """The two kinds of job that get advice: one in a framework's terms, and a Libra experiment."""
 
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,7 +18,9 @@ from libra.config._completion.planned_file import planned_experiment
 from libra.config.document import Document, apply_overrides
 from libra.config.job.trainer_spec import ready_for_plan
 from libra.config.resolve import Resolved
+from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at, value_at
+from libra.core._asynchrony import AGE, AHEAD
 from libra.core.errors import UserError
 from sim.advice._costs.trainers import Trainers
 from sim.advice._readers.source import Source, rewritten, shown
@@ -44,7 +47,7 @@ class Study(Protocol):
         """Return the experiment of the setup as given. Raises UserError."""
         ...
 
-    def modes(self, staleness: int) -> list[Mode]:
+    def modes(self, staleness: float) -> list[Mode]:
         """Return the modes to search at this staleness bound."""
         ...
 
@@ -79,7 +82,7 @@ class FrameworkStudy:
         """See `Study`."""
         return Document(self.pricing.experiment(self.pricing.job), source="the job")
 
-    def modes(self, staleness: int) -> list[Mode]:
+    def modes(self, staleness: float) -> list[Mode]:
         """See `Study`. The job's own mode takes the place of the framework's usual one."""
         source, own = self._source, self.pricing.job.deployment.mode
         offered = source.framework.modes(source.settings.changed({}), self.pricing.job, staleness)
@@ -130,14 +133,14 @@ class LibraStudy:
         """See `Study`."""
         return self.document
 
-    def modes(self, staleness: int) -> list[Mode]:
+    def modes(self, staleness: float) -> list[Mode]:
         """See `Study`."""
         return [Mode(True, staleness), Mode(False, staleness)]
 
     def space(self, mode: Mode, num_gpus: int, *, any_placement: bool = False) -> Space:
         """See `Study`."""
         experiment, document = resolved_of(self.document).experiment, self.document
-        settings: dict[str, Any] = {"max_head_offpolicyness": mode.staleness, "total_steps": 1000}
+        settings: dict[str, Any] = {**_limits(experiment, mode.staleness), "total_steps": 1000}
         if experiment.sync_interval > mode.staleness + 1 or (mode.colocate and experiment.sync_interval > 1):
             settings["sync_interval"] = 1
         is_mixed = len(set(experiment.heterogeneous_rollout.tp_list())) > 1
@@ -148,9 +151,8 @@ class LibraStudy:
 
     def describe(self, space: Space, setup: Setup) -> tuple[list[str], Render]:
         """See `Study`."""
-        own = {
-            key: getattr(space.given.experiment, key) for key in ("max_head_offpolicyness", "sync_interval")
-        }
+        given = space.given.experiment
+        own = _limits(given, given.batches_ahead) | {"sync_interval": given.sync_interval}
         settings = own | {
             key: value for key, value in space.settings(setup).items() if not key.endswith(_BEYOND)
         }
@@ -165,6 +167,14 @@ class LibraStudy:
         # A path that begins with a script's variable is not relative.
         body = body.replace(f"{Path.cwd()}/$", "$")
         return changes, lambda folder: f"{HEADER}: {setup}.\n{body}"
+
+
+def _limits(experiment: ExperimentConfig, ahead: float) -> dict[str, Any]:
+    """Return the experiment's limits with so many batches ahead. An age limit of its own is never lowered."""
+    if experiment.max_batches_ahead is None:
+        return {AGE: int(ahead)}
+    is_raised = ahead > experiment.max_batches_ahead
+    return {AHEAD: ahead, AGE: max(experiment.max_head_offpolicyness, math.ceil(ahead) if is_raised else 0)}
 
 
 def _with_chosen_sizes(resolved: Resolved) -> Document:
@@ -259,7 +269,6 @@ def executor_job(
         "total_steps": job.total_steps,
         "batch_size": job.batch_size,
         "n_samples": job.n_samples,
-        "max_head_offpolicyness": job.deployment.mode.staleness,
         "trainer": {
             "mini_batches": pricing.trainer.mini_batches,
             "recompute": "auto",
@@ -267,7 +276,9 @@ def executor_job(
         },
         "heterogeneous_rollout": {
             "max_model_len": job.max_model_len,
-            "scheduling": {"max_queue_length": job.batch_size * (job.deployment.mode.staleness + 1)},
+            "scheduling": {
+                "max_queue_length": math.ceil(job.batch_size * (job.deployment.mode.staleness + 1))
+            },
             "engine": {"max_num_seqs": 1024, "max_num_batched_tokens": 8192},
         },
         "workload": {"kind": "environment", "environment": environment, "simulated": workload},
@@ -291,7 +302,7 @@ def executor_job(
     document = Document(tree, source="the job")
     fp8 = {key: "fp8" for key in FP8_KEYS if job.priced.get(key) == "fp8"}
     adapter = lora_settings(lora.rank, " ".join(lora.target_modules), lora.alpha) if lora else {}
-    apply_overrides(document, {**adapter, **from_trl.keys, **fp8}, "the job")
+    apply_overrides(document, {**job.deployment.mode.limits(), **adapter, **from_trl.keys, **fp8}, "the job")
     return with_start(document), needs
 
 

@@ -33,7 +33,7 @@ class Option:
 
     name: str
     framework: str
-    staleness: int
+    staleness: float
     colocate: bool
     gpus: int
     train_gpus: int = 0

@@ -5,6 +5,7 @@ from dataclasses import fields, replace
 from math import isnan
 from typing import Any
 
+from libra.config._findings.concurrency import staleness_window
 from libra.config.document import Document
 from libra.config.fleet import ResolvedFleet
 from libra.config.job._origins import is_chosen
@@ -25,7 +26,7 @@ from sim.model.driver import World
 def check_turn_level(resolved: Resolved) -> None:
     """Raise UserError for an experiment that cannot be simulated turn by turn on a pool."""
     experiment, document = resolved.experiment, resolved.document
-    if experiment.max_head_offpolicyness and not experiment.partial_rollout:
+    if experiment.batches_ahead and not experiment.partial_rollout:
         raise UserError(
             f"{document.origin(('partial_rollout',))}: partial_rollout: without it no trajectory may "
             "mix weights, and in a pool engines wake with the newest; set it, or max_head_offpolicyness: 0"
@@ -92,13 +93,15 @@ def _ignored_by_fluid(resolved: Resolved) -> Iterator[str]:
         yield "cost.sync.mode=none"
     elif experiment.sync_interval != 1:
         yield f"sync_interval={experiment.sync_interval}"
-    if experiment.max_head_offpolicyness and not experiment.partial_rollout:
+    if experiment.batches_ahead and not experiment.partial_rollout:
         yield "partial_rollout=false"
     if experiment.trainer.share_prompts:
         yield "trainer.share_prompts=true"
     if experiment.rollout_weight_reload_strategy != "parallel":
         yield f"rollout_weight_reload_strategy={experiment.rollout_weight_reload_strategy}"
-    started = experiment.batch_size * min(experiment.max_head_offpolicyness + 1, experiment.total_steps)
+    if experiment.batches_ahead != experiment.max_head_offpolicyness:
+        yield f"max_batches_ahead={experiment.batches_ahead:g}"
+    started = staleness_window(experiment)
     if experiment.max_concurrent_rollouts < started:
         yield f"max_concurrent_rollouts={experiment.max_concurrent_rollouts} (they start {started} at once)"
     for role, chosen in resolved.policies.items():

@@ -304,7 +304,13 @@ def fluid_costs(resolved: Resolved, spec: PipelineSpec) -> FluidCosts:
     experiment = resolved.experiment
     tp, count = spec.rollout.tp, experiment.batch_size
     sizes = workload_sizes(resolved)
-    problem = replace(problem_of(resolved), max_head_offpolicyness=0, sync_interval=1, routing="by_length")
+    problem = replace(
+        problem_of(resolved),
+        max_head_offpolicyness=0,
+        max_batches_ahead=None,
+        sync_interval=1,
+        routing="by_length",
+    )
     times = work_times(with_mean_skipping(resolved).experiment, tp)
     tokens = sizes.context_tokens
 

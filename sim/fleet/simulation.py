@@ -4,6 +4,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
+from math import ceil
 from typing import TypeAlias
 
 from libra.config.fleet import ResolvedFleet, ResolvedPipeline
@@ -148,7 +149,7 @@ def _guest(fleet: ResolvedFleet, pipeline: ResolvedPipeline, fault: Fault | None
         num_rollouts=experiment.total_steps,
         trajectories=experiment.batch_size,
         gpu_s_each=float(costs.loads.work_s.mean()) * spec.rollout.tp,
-        max_lag=experiment.max_head_offpolicyness,
+        max_lag=min(ceil(experiment.batches_ahead), experiment.max_head_offpolicyness),
     )
     return Guest(spec, loop, make_tenant, costs.holds_s, ordinary)
 

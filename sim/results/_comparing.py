@@ -27,7 +27,14 @@ from sim.results.work import Work, unequal_work
 
 LEADING: Final = ("step_s", "trained_tokens_per_s", "output_tokens_per_s", "makespan_s", "gpu_time_s")
 """The metrics that a comparison begins with, and the only ones that it prints."""
-_SETUP_KEYS: Final = ("train_gpus", "colocate", "batch_size", "n_samples", "max_head_offpolicyness")
+_SETUP_KEYS: Final = (
+    "train_gpus",
+    "colocate",
+    "batch_size",
+    "n_samples",
+    "max_head_offpolicyness",
+    "max_batches_ahead",
+)
 _DATA_PATH: Final = f"{TASKS}.data_path"
 _MORE: Final = "more: details() or .loc[metric] in Python, --details in a command"
 
@@ -145,7 +152,7 @@ def _setup(run: Run) -> dict[str, Any]:
     for each in sorted(setting(run, "heterogeneous_rollout.instances", []), key=gpus_of):
         counts[name_of(each)] += each.get("count", 1)
     replicas = " + ".join(f"{count} x {layout}" for layout, count in counts.items())
-    keys = {key: run.config[key] for key in _SETUP_KEYS if key in run.config}
+    keys = {key: run.config[key] for key in _SETUP_KEYS if run.config.get(key) is not None}
     return {"GPUs": gpus, "model": model, "replicas": replicas, **keys}
 
 

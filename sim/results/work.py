@@ -10,8 +10,9 @@ from dataclasses import dataclass, field
 from statistics import fmean
 from typing import Final
 
+from libra.core._asynchrony import AGE, stored_batches_ahead
 from libra.core.ids import EndReason
-from libra.record._summary.data_text import Metrics
+from libra.record._summary.data_text import Metrics, mean_of, percent
 from libra.record.reader import Run
 from sim.results._explaining.conditions import setting
 from sim.results._trained_data import with_estimates
@@ -39,6 +40,7 @@ class Work:
     size: float
     metrics: Metrics = field(default_factory=dict, compare=False)
     has_episodes: bool = field(default=False, compare=False)
+    may_pass_over: bool = field(default=False, compare=False)
 
     @classmethod
     def of(cls, run: Run) -> "Work":
@@ -60,7 +62,20 @@ class Work:
             size=size,
             metrics=with_estimates(summary, num_trained, setting(run, "n_samples", 1)),
             has_episodes=setting(run, "workload.kind") == "environment",
+            may_pass_over=stored_batches_ahead(run.config) != setting(run, AGE, 0),
         )
+
+
+def _shorter_responses(seeds: Sequence[Work], *, has_dropped: bool) -> list[str]:
+    """Say by how much dropping long samples, or leaving them unfinished, has shortened the trained ones."""
+    metrics = [work.metrics for work in seeds]
+    bias = mean_of(metrics, "length_bias")
+    if not (bias <= -TOLERANCE and (has_dropped or seeds[0].may_pass_over)):
+        return []
+    cause = "dropped" if has_dropped else "still in flight at the end"
+    return [
+        f"trained responses are {percent(-bias)} shorter than the workload's, because long ones were {cause}"
+    ]
 
 
 def work_warnings(seeds: Sequence[Work]) -> list[str]:
@@ -82,6 +97,7 @@ def work_warnings(seeds: Sequence[Work]) -> list[str]:
             f"{number(dropped)} of {number(total)} trajectories were dropped{' besides' if refused else ''}; "
             "drop_reason in the table trajectories says why"
         )
+    lines += _shorter_responses(seeds, has_dropped=dropped > 0)
     if short := [work for work in seeds if work.ran_out]:
         lines.append(
             f"the prompts ran out at step {number(min(work.num_steps for work in short))} of "

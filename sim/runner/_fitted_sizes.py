@@ -5,6 +5,7 @@ A fit keeps the range of each size. A prediction is judged by its mean.
 
 from array import array
 from collections.abc import Mapping, Sequence
+from math import ceil
 from typing import Any, Final, TypeAlias
 
 import numpy as np
@@ -83,7 +84,7 @@ def plan_warnings(
         return []
     watch = SizeWatch(experiment)
     num_steps = min(
-        experiment.total_steps, _STEPS_PER_VERSION * (experiment.max_head_offpolicyness + 1), NUM_STEPS
+        experiment.total_steps, _STEPS_PER_VERSION * (ceil(experiment.batches_ahead) + 1), NUM_STEPS
     )
     StepSimulator(resolved, settings).simulate_plan(plan, sizes, num_steps, watch.on_step)
     return watch.warnings()

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
+from math import ceil
 from numbers import Integral
 from pathlib import Path
 from typing import Any, Final
@@ -101,7 +102,7 @@ def run_search(
     directory = _folder_of(original, args)
     _check_outputs(directory, Path(original.source))
     num_steps = args.steps or min(space.trial_steps, DEFAULT_STEPS)
-    rounds = rounds_of(args.candidates, num_steps, experiment.max_head_offpolicyness, experiment.seed)
+    rounds = rounds_of(args.candidates, num_steps, ceil(experiment.batches_ahead), experiment.seed)
     seeds = fresh_seeds(rounds, args.seeds)
     notes = search_notes(space)  # every mistake shows before anything is written
     space.first(1)

@@ -3,6 +3,7 @@
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 from itertools import chain, islice, zip_longest
+from math import ceil
 from typing import Any, Final
 
 from libra.config._choosing_dp import layouts_of, with_best_layouts
@@ -102,7 +103,7 @@ class Space:
         first_sync = replace(problem.sync.config, mode=self.sync_modes[0])
         problem = replace(problem, sync=replace(problem.sync, config=first_sync))
         experiment = given.experiment
-        self._most = min(problem.cycle.num_steps, experiment.total_steps) * experiment.batch_size
+        self._most = min(problem.cycle.num_trajectories, experiment.total_steps * experiment.batch_size)
         if (sandboxes := experiment.start_ahead.max_environments) is not None:
             room = sandboxes - experiment.start_ahead.evaluation_environments
             self._most = min(self._most, max(1, room // experiment.n_samples) * experiment.n_samples)
@@ -138,7 +139,7 @@ class Space:
         if origin_at(self.document, "total_steps") != FROM_TABLE:
             return experiment.total_steps
         mean_turns = float(self._sizes.num_turns.mean())
-        few = trial_steps(experiment.batch_size, experiment.max_head_offpolicyness, mean_turns)
+        few = trial_steps(experiment.batch_size, ceil(experiment.batches_ahead), mean_turns)
         return min(experiment.total_steps, few)
 
     def _not_worth_trying(self) -> Iterator[str]:

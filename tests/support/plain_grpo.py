@@ -167,7 +167,7 @@ class Plain:
     def update(self, batch, old):
         torch, grpo = self.torch, self.grpo
         total = kls = entropy = clipped = 0.0
-        gaps, n, replayed = [], 0, []
+        gaps, n, replayed, ratios = [], 0, [], []
         self.adam.zero_grad()
         for sample, advantage, weight in terms_of(grpo.advantage, grpo.loss_aggregation, batch.samples):
             table, targets = self.all_logprobs(self.model, sample)
@@ -195,6 +195,7 @@ class Plain:
             clipped += is_clipped.sum().item()
             gaps += (before - rollout)[usable].abs().tolist()
             n += len(now)
+            ratios += (before - rollout).exp().tolist()
             routes = [] if sample.routed_experts is None else sample.routed_experts[:, 0].tolist()
             replayed += [i < len(routes) and len(set(routes[i])) > 1 for i in range(len(targets))]
         self.history.append(
@@ -206,6 +207,7 @@ class Plain:
         for group in self.adam.param_groups:
             group["lr"] = lr
         self.adam.step()
+        cap = (grpo.recompute_logprobs and grpo.importance_cap) or math.inf
         return {
             "loss": total,
             "grad_norm": norm,
@@ -216,6 +218,8 @@ class Plain:
             "num_unusable_logprobs": n - len(gaps),
             "replayed_fraction": np.mean(replayed),
             "logprob_diff_max": max(gaps),
+            "effective_sample_size": sum(ratios) ** 2 / n / sum(each**2 for each in ratios),
+            "capped_fraction": sum(each > cap for each in ratios) / n,
             "num_tokens": n,
             "lr": lr,
             "updated": True,

@@ -113,7 +113,7 @@ _OPERATIONAL: Final = (
         for key in ("dir", "ttl_s", "heartbeat_s")
     ),
 )
-_BEYOND_THE_RUN: Final = (("sync_interval",), ("max_head_offpolicyness",))
+_BEYOND_THE_RUN: Final = (("sync_interval",), ("max_head_offpolicyness",), ("max_batches_ahead",))
 """Without weight sync these follow from `total_steps` (`libra.config.resolve`)."""
 
 

@@ -125,16 +125,18 @@ def check_pricing(plan: RunPlan) -> list[Verdict]:
 
 def check_correction(plan: RunPlan) -> list[Verdict]:
     """A warning if samples of older weights would be trained on as if they were on-policy."""
-    grpo, staleness = plan.trainer.grpo, plan.resolved.experiment.max_head_offpolicyness
-    if not (staleness and grpo.recompute_logprobs and grpo.importance_cap is None):
+    grpo, experiment = plan.trainer.grpo, plan.resolved.experiment
+    key = "max_head_offpolicyness" if experiment.max_batches_ahead is None else "max_batches_ahead"
+    is_stale = experiment.batches_ahead and experiment.max_head_offpolicyness
+    if not (is_stale and grpo.recompute_logprobs and grpo.importance_cap is None):
         return []
     found = (
-        f"max_head_offpolicyness is {staleness}, and nothing corrects for stale samples; give "
+        f"{key} is {experiment.batches_ahead:g}, and nothing corrects for stale samples; give "
         "executor.trainer.grpo.importance_cap a number, or set recompute_logprobs to false"
     )
     if plan.config.sampling.is_truncated:
         keys = " and ".join(plan.config.sampling.truncating)
-        found = f"max_head_offpolicyness is {staleness}, and with {keys} nothing corrects for that; set 0"
+        found = f"{key} is {experiment.batches_ahead:g}, and with {keys} nothing corrects for that; set 0"
     return [Verdict("loss", "warning", found)]
 
 

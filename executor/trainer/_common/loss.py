@@ -25,7 +25,19 @@ class Tokens:
 
 _NO_LOGPROB = -9999.0
 """What vLLM reports in place of minus infinity."""
-SUMS = ("loss", "kl", "entropy", "clipped", "logprob_diff", "num_tokens", "unusable", "replayed")
+SUMS = (
+    "loss",
+    "kl",
+    "entropy",
+    "clipped",
+    "logprob_diff",
+    "num_tokens",
+    "unusable",
+    "replayed",
+    "weight",
+    "weight_squared",
+    "capped",
+)
 
 
 def grpo_loss(
@@ -51,8 +63,11 @@ def grpo_loss(
     rollout = torch.where(usable, rollout, before)
     old = before if config.recompute_logprobs else rollout
     per_token, is_clipped = policy_loss(config, logprobs, old, advantages, sequence_mean)
+    importance = bounded_exp(before - rollout)
+    is_capped = torch.zeros_like(usable)
     if config.recompute_logprobs and config.importance_cap is not None:
-        per_token = per_token * bounded_exp(before - rollout).clamp(max=config.importance_cap)
+        per_token = per_token * importance.clamp(max=config.importance_cap)
+        is_capped = importance > config.importance_cap
     kl = torch.zeros_like(now)
     if reference is not None:
         gap = reference - logprobs
@@ -71,6 +86,9 @@ def grpo_loss(
         "logprob_diff_max": difference.max() if difference.numel() else difference.sum(),
         "num_tokens": counts.sum(),
         "unusable": (counts * ~usable).sum(),
+        "weight": (counts * importance).sum(),
+        "weight_squared": (counts * importance.square()).sum(),
+        "capped": (counts * is_capped).sum(),
     }
 
 

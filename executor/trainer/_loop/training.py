@@ -243,6 +243,8 @@ class Trainer:
             num_streamed=num_streamed,
             replayed_fraction=figures["replayed"] / max(1, num_inputs),
             num_unusable_logprobs=int(figures["unusable"]),
+            effective_sample_size=figures["weight"] ** 2 * per_token / (figures["weight_squared"] or 1.0),
+            capped_fraction=figures["capped"] * per_token,
         )
 
     def _update(

@@ -258,7 +258,7 @@ class Pricing:
             / stages.plain_s(layout, generated),
             "colocate": mode.colocate,
             "train_gpus": deployment.train_gpus,
-            "max_head_offpolicyness": mode.staleness,
+            **mode.limits(),
             "sync_interval": mode.sync_interval,
             "partial_rollout": mode.in_flight or mode.colocate,
             "policies.training.min_group_size": min(2, job.n_samples),
@@ -355,7 +355,7 @@ def _efficiencies(gpu: Gpu, settings: dict[str, Any]) -> dict[str, float]:
 def trajectories_in_flight(job: Job, deployment: Deployment) -> int:
     """Return the trajectories that the framework has submitted at most."""
     num_batches = deployment.mode.staleness + 1 if deployment.mode.in_flight else 1
-    return (job.generated or job.batch_size) * num_batches
+    return math.ceil((job.generated or job.batch_size) * num_batches)
 
 
 def resized(job: Job, num_gpus: int) -> Deployment:

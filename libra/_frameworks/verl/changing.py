@@ -6,7 +6,7 @@ from libra._frameworks import job as jobs
 from libra._frameworks.graphs import graph_changes
 from libra._frameworks.job import Deployment, Job, Mode, Trainer
 from libra._frameworks.settings import ENTRY, Changes, Settings, holding
-from libra._frameworks.verl import keys, versions
+from libra._frameworks.verl import keys, sampler, versions
 from libra._frameworks.verl.keys import ACTOR, MEGATRON, MODEL, RECOMPUTE, ROLLOUT, V1
 
 
@@ -50,13 +50,19 @@ def refusals(settings: Settings, job: Job) -> list[str]:
     return list(holding(failed))
 
 
-def modes(settings: Settings, job: Job, staleness: int) -> list[Mode]:
-    """Return the modes with this staleness bound that verl offers for the job."""
+def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
+    """Return the modes with so many batches ahead that verl offers for the job. They keep its limit on the age."""
     if not staleness:  # leaving an older experimental trainer takes keys that are not known here
         return [Mode(True)] * (job.deployment.colocated or versions.minor_of(settings) == versions.NEWEST)
     if versions.program_of(settings) == "recipe" or not versions.has_key(settings, f"{V1}trainer_mode"):
         return []
-    return [Mode(colocate, staleness, True) for colocate in ((True,) if job.reward_model else (True, False))]
+    placements, program = (True,) if job.reward_model else (True, False), versions.program_of(settings)
+    if program == "one_step_off":  # It has no sampler, and its samples are as old as they are ahead.
+        return [Mode(colocate, staleness, True) for colocate in placements]
+    if program == "fully_async" and staleness == job.deployment.mode.staleness:
+        return []  # The main trainer would drop old groups, which this job trains on.
+    offered = (sampler.sampled_mode(settings, staleness, colocate=each) for each in placements)
+    return [mode for mode in offered if not sampler.exceeds_age_limit(mode)]
 
 
 def changes(settings: Settings, job: Job, wanted: Deployment) -> Changes:
@@ -120,9 +126,9 @@ def _mode_changes(settings: Settings, job: Job, mode: Mode) -> Changes:
     found |= {
         f"{V1}trainer_mode": name,
         f"{V1}{name}.num_warmup_batches": str(mode.staleness),
-        f"{V1}sampler.max_off_policy_threshold": str(mode.staleness + 1),
-        f"{V1}sampler.max_off_policy_strategy": "wait",
     }
+    if versions.program_of(settings) == "one_step_off":
+        found |= {sampler.THRESHOLD: str(mode.staleness + 1), sampler.STRATEGY: "wait"}
     return found | ({} if mode.colocate else {f"{V1}{name}.parameter_sync_step": str(job.mini_batches)})
 
 

@@ -10,7 +10,9 @@ from libra._frameworks.job import Deployment, Engines, Mode, Trainer
 from libra._frameworks.settings import Settings, holding
 from libra._frameworks.verl import keys
 from libra._frameworks.verl.keys import ACTOR, MEGATRON, MODEL, RECOMPUTE, ROLLOUT, V1
+from libra._frameworks.verl.sampler import as_verl_runs, batches_of, sampled_mode
 from libra._frameworks.verl.versions import NEWEST, has_key, minor_of
+from libra.core._asynchrony import NO_AGE_LIMIT
 
 
 def read_deployment(
@@ -38,15 +40,15 @@ def _mode(settings: Settings, program: str, notes: list[str]) -> Mode:
     if program == "one_step_off":
         return Mode(False, 1)
     if program == "fully_async":
-        bound = math.ceil(settings.number("async_training.staleness_threshold", 0.1, jobs.MAX_STALENESS))
-        return Mode(False, bound, settings.flag("async_training.partial_rollout", True) and bound > 0)
+        if not (ahead := batches_of(settings, "async_training.staleness_threshold", 0.1)):
+            settings.flag("async_training.partial_rollout", True)  # No response is in flight at an update.
+            return Mode(False)
+        return Mode(False, ahead, settings.flag("async_training.partial_rollout", True), max_age=NO_AGE_LIMIT)
     name = settings.text(f"{V1}trainer_mode") if minor_of(settings) == NEWEST else ""
     if name not in ("colocate_async", "separate_async") or settings.peek("trainer.use_v1").lower() == "false":
         return Mode(True)
-    bound = int(settings.number(f"{V1}{name}.num_warmup_batches", 1, jobs.MAX_STALENESS))
-    if settings.text(f"{V1}sampler.max_off_policy_strategy", "drop") == "drop":
-        notes.append(f"the sampler waits at a staleness of {bound}, instead of dropping older samples")
-    return Mode(name == "colocate_async", bound, bound > 0)
+    ahead = batches_of(settings, f"{V1}{name}.num_warmup_batches", 1)
+    return as_verl_runs(sampled_mode(settings, ahead, colocate=name == "colocate_async"), notes)
 
 
 def prompts_in_flight(settings: Settings, deployment: Deployment, prompts: int) -> int:

@@ -28,6 +28,7 @@ from libra.config._completion.table import TABLE_KEYS, fill_from_table, has_tabl
 from libra.config._reading.short_keys import expand_short_keys
 from libra.config.document import Document
 from libra.config.job._aliases import rename_aliases
+from libra.config.job._asynchrony import read_age_limit
 from libra.config.job._max_count import expand_max_counts
 from libra.config.job._origins import PLANNED, RESUMED, fill, two_files_warnings
 from libra.config.job.priced_model import require_trained_model
@@ -100,6 +101,7 @@ def complete(
     expand_short_keys(document)
     rename_aliases(document)
     expand_max_counts(document)
+    read_age_limit(document)
     fill_from_record(document)
     sample_long_record(document)
     fill_name(document)

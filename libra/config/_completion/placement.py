@@ -20,8 +20,9 @@ from libra.config.document import Document
 from libra.config.job._origins import PLANNED, RESUMED, fill
 from libra.config.planning import plan_settings, problem_of, workload_sizes
 from libra.config.resolve import resolve
-from libra.config.schema import EngineConfig
+from libra.config.schema import EngineConfig, ExperimentConfig
 from libra.config.unchecked import origin_at, value_at
+from libra.core._asynchrony import describe_limits
 from libra.core.errors import UserError
 from libra.cost.hardware import find_gpu
 from libra.planner.search import solve
@@ -86,6 +87,12 @@ def placement_note(document: Document) -> str:
         f"note: chose {experiment.cluster.num_gpus} x {gpu.name}; engines {engines}; "
         f"trainer {experiment.train_layout()}{remedies}, "
         f"{'colocated' if experiment.colocate else 'on its own GPUs'}; "
-        f"staleness {experiment.max_head_offpolicyness}; a context of {rollout.max_model_len:,} tokens; "
+        f"{_limits(experiment)}; a context of {rollout.max_model_len:,} tokens; "
         "--show-config lists the keys"
     )
+
+
+def _limits(experiment: ExperimentConfig) -> str:
+    if experiment.max_batches_ahead is None:
+        return f"staleness {experiment.max_head_offpolicyness}"
+    return describe_limits(experiment.max_batches_ahead, experiment.max_head_offpolicyness)

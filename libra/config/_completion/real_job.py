@@ -1,5 +1,6 @@
 """Completes a real job that names no replicas: its hardware, its concurrency, and lengths to simulate."""
 
+from math import ceil
 from typing import Final, cast
 
 from libra.config._completion import this_machine
@@ -7,6 +8,7 @@ from libra.config._launchers import abilities_of
 from libra.config._reading.short_keys import short_key_errors
 from libra.config._workload_facts import preset_for_episodes
 from libra.config.document import Document
+from libra.config.job._asynchrony import given_batches_ahead, least_age_limit
 from libra.config.job._executor_block import executor_settings
 from libra.config.job._origins import fill, given_size
 from libra.config.resolve import resolve
@@ -37,8 +39,8 @@ def is_smallest_job(document: Document) -> bool:
 def fill_smallest_job(document: Document) -> list[str]:
     """Fill in all but its placement. Returns notes on what simulations of it assume."""
     _fill_hardware(document)
-    if value_at(document, "colocate") is not False:  # Shared GPUs train on-policy.
-        fill(document, {STALENESS: 0})
+    if value_at(document, "colocate") is not False:  # Shared GPUs train on-policy, unless work starts ahead.
+        fill(document, {STALENESS: least_age_limit(document)})
     fill_concurrency(document)
     return _fill_lengths(document)
 
@@ -48,9 +50,15 @@ def size_of(document: Document, key: str) -> int:
     return given_size(document, key, cast(int, ExperimentConfig.__dataclass_fields__[key].default))
 
 
+def work_ahead(document: Document) -> float:
+    """Return the batches that may start ahead."""
+    given = given_batches_ahead(document)
+    return size_of(document, STALENESS) if given is None else given
+
+
 def fill_concurrency(document: Document) -> None:
-    """Let in as many trajectories as the staleness bound does, and let the router take them all."""
-    in_flight = max(1, (size_of(document, STALENESS) + 1) * size_of(document, "batch_size"))
+    """Let in as many trajectories as may start ahead, and let the router take them all."""
+    in_flight = max(1, ceil((work_ahead(document) + 1) * size_of(document, "batch_size")))
     fill(document, {IN_FLIGHT: in_flight})
     if "max_queue_length" in router_defaults(document):
         fill(document, {QUEUE: in_flight})

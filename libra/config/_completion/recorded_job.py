@@ -1,14 +1,17 @@
 """Completes an experiment whose workload is the folder of a record, with the settings of the job that made it."""
 
 from dataclasses import replace
+from math import ceil
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from libra.config._models.hub_config import locate_model
 from libra.config._reading.short_keys import is_record as is_record  # released under this module
 from libra.config.document import Document
+from libra.config.job._asynchrony import given_batches_ahead
 from libra.config.job._origins import FROM_RECORD, given_size
 from libra.config.unchecked import origin_at, value_at
+from libra.core._asynchrony import AGE, AHEAD, stored_batches_ahead
 from libra.system.attempts import HOST_JOB_FILE
 
 if TYPE_CHECKING:
@@ -17,6 +20,7 @@ if TYPE_CHECKING:
 _LAYOUT: Final = tuple(f"trainer.train_{name}_size" for name in ("tp", "pp", "cp", "ep"))
 _PLACEMENT: Final = ("train_gpus", "heterogeneous_rollout.instances", "colocate")
 _ADMISSION: Final = "policies.admission"
+_ON_STALE: Final = "policies.training.on_stale"
 _ROUTER: Final = "heterogeneous_rollout.scheduling"
 _TAKEN: Final = (
     *("name", "hardware_config", "model_arch_config", "cluster.", "trainer.", "cost.profile", "sim."),
@@ -96,15 +100,27 @@ def _read_settings(document: Document, hosted: "HostedJob", folder: Path) -> dic
     if hosted.model is None and (model := value_at(document, "model_arch_config")) is not None:
         hosted = replace(hosted, model=locate_model(model, document.folder_of(("model_arch_config",))))
     settings = settings_of(hosted, folder)
-    # verl submits whole batches, one more for each step of staleness.
-    recorded = settings["batch_size"] * (settings["max_head_offpolicyness"] + 1)
+    # verl submits the step's batch, and those that start ahead.
+    recorded = settings["batch_size"] * (stored_batches_ahead(settings) + 1)
     batch_size = given_size(document, "batch_size") or settings["batch_size"]
-    staleness = given_size(document, "max_head_offpolicyness", settings["max_head_offpolicyness"])
+    settings = _with_given_limits(document, settings)
+    staleness = stored_batches_ahead(settings)
     # Only the synchronous trainer refills in waves.
     if staleness or _is_given(document, f"{_ADMISSION}.kind"):
         settings = {key: value for key, value in settings.items() if not key.startswith(_ADMISSION)}
-    in_flight = settings["max_concurrent_rollouts"] * batch_size * (staleness + 1) // recorded
+    in_flight = int(settings["max_concurrent_rollouts"] * batch_size * (staleness + 1) / recorded)
     return settings | {"max_concurrent_rollouts": max(in_flight, settings["n_samples"])}
+
+
+def _with_given_limits(document: Document, settings: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings under the experiment's own limits. An age limit alone also limits the work ahead."""
+    if (ahead := given_batches_ahead(document)) is not None:
+        is_one_limit = AHEAD not in settings
+        return settings | {AHEAD: ahead, AGE: ceil(ahead) if is_one_limit else settings[AGE]}
+    if not _is_given(document, AGE):
+        return settings
+    kept = {key: value for key, value in settings.items() if key not in (AHEAD, _ON_STALE)}
+    return kept | {AGE: given_size(document, AGE, settings[AGE])}
 
 
 def _is_given(document: Document, key: str) -> bool:

@@ -6,6 +6,7 @@ from typing import Any, Final
 from libra.config._completion.real_job import CONTEXT, IN_FLIGHT, STALENESS, fill_concurrency, size_of
 from libra.config._completion.recorded_sizes import RecordedSizes, record_sizes, table_sizes
 from libra.config.document import Document
+from libra.config.job._asynchrony import given_batches_ahead, least_age_limit
 from libra.config.job._origins import FROM_TABLE, fill, given_size
 from libra.config.schema import HeterogeneousRolloutConfig
 from libra.config.unchecked import value_at
@@ -49,7 +50,7 @@ def fill_from_table(document: Document, *, is_placed: bool) -> list[str]:
             del settings[CONTEXT]
         if chosen := fill(document, settings, FROM_TABLE):
             notes = [*described, *chosen_note(chosen)]
-        if chosen.get("total_steps", inf) < fewest_steps(settings[STALENESS]):
+        if chosen.get("total_steps", inf) < fewest_steps(_whole_batches_ahead(document, settings[STALENESS])):
             notes.append(
                 "note: the table has fewer steps than two cycles of the staleness bound, so results show mostly the "
                 "start of the job; give more steps, or set workload.num_epochs"
@@ -76,8 +77,11 @@ def table_settings(document: Document, sizes: RecordedSizes) -> dict[str, Any]:
     """Return a value for each of `TABLE_KEYS`, which agrees with those that the experiment gives."""
     n_samples = given_size(document, "n_samples") or sizes.usual_group
     num_groups = sizes.num_groups(n_samples) * (given_size(document, "workload.num_epochs") or 1)
-    staleness = given_size(document, STALENESS, max(0, size_of(document, "sync_interval") - 1))
-    groups = sizes.step // n_samples or unrecorded_batch(sizes, n_samples, num_groups, staleness)
+    staleness = given_size(
+        document, STALENESS, max(least_age_limit(document), size_of(document, "sync_interval") - 1)
+    )
+    ahead = _whole_batches_ahead(document, staleness)
+    groups = sizes.step // n_samples or unrecorded_batch(sizes, n_samples, num_groups, ahead)
     batch_size = given_size(document, "batch_size") or groups * n_samples
     longest = min(
         sizes.longest_tokens, given_size(document, "workload.max_context_tokens") or sizes.longest_tokens
@@ -89,6 +93,10 @@ def table_settings(document: Document, sizes: RecordedSizes) -> dict[str, Any]:
         STALENESS: staleness,
         CONTEXT: (longest // _CONTEXT_UNIT + 1) * _CONTEXT_UNIT,
     }
+
+
+def _whole_batches_ahead(document: Document, staleness: int) -> int:
+    return staleness if given_batches_ahead(document) is None else least_age_limit(document)
 
 
 def unrecorded_batch(sizes: RecordedSizes, n_samples: int, num_groups: int, staleness: int) -> int:

@@ -1,10 +1,12 @@
 """Name the default concurrency limits that bind, for the simulator and the executor."""
 
+from math import ceil
 from typing import Final
 
 from libra.config.resolve import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import value_at
+from libra.core._asynchrony import AGE, AHEAD, groups_ahead
 from libra.policies.routing.load_balance import LoadBalanceConfig
 
 _CAP: Final = "max_concurrent_rollouts"
@@ -12,13 +14,33 @@ _QUEUE: Final = "heterogeneous_rollout.scheduling.max_queue_length"
 
 
 def staleness_window(experiment: ExperimentConfig) -> int:
-    """Return the number of trajectories that the staleness bound lets be in flight."""
-    return min(experiment.max_head_offpolicyness + 1, experiment.total_steps) * experiment.batch_size
+    """Return the number of trajectories that the limit on the work ahead lets be in flight."""
+    return ceil(min(experiment.batches_ahead + 1, experiment.total_steps) * experiment.batch_size)
+
+
+def _work_ahead_warnings(resolved: Resolved) -> list[str]:
+    """Say where a run starts another amount of work than `max_batches_ahead` names."""
+    experiment, admission = resolved.experiment, resolved.policies["admission"]
+    if not (ahead := experiment.max_batches_ahead) or not experiment.training:
+        return []
+    num_groups = experiment.batch_size // experiment.n_samples
+    if not hasattr(admission.config, AHEAD) and getattr(admission.config, AGE, None) != ahead:
+        effect = f"rounds it up to {ceil(ahead)}" if hasattr(admission.config, AGE) else "does not know it"
+        return [
+            f"{AHEAD} is {ahead:g}, but the admission policy {admission.entry.kind} {effect}; give its config the "
+            f"field `{AHEAD}: float | None = None`"
+        ]
+    if not groups_ahead(ahead, num_groups):
+        return [
+            f"{ahead:g} batches are less than one of the {num_groups} groups of a batch, so nothing starts ahead; "
+            f"set {AHEAD} to {ceil(1000 / num_groups) / 1000:g} or more"
+        ]
+    return []
 
 
 def concurrency_warnings(resolved: Resolved, wanted: int) -> list[str]:
     """Name the default limits that keep fewer trajectories in flight than `wanted`, which could otherwise be."""
-    cap, lines = resolved.experiment.max_concurrent_rollouts, list[str]()
+    cap, lines = resolved.experiment.max_concurrent_rollouts, _work_ahead_warnings(resolved)
     if cap < wanted and value_at(resolved.document, _CAP) is None:
         lines.append(
             f"{_CAP} is at its default of {cap}, and holds back trajectories: {wanted:,} could be in flight; "

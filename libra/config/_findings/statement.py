@@ -5,6 +5,7 @@ from typing import Any, Final, TypeAlias
 
 from libra.config.job._origins import choices_of, is_chosen
 from libra.config.resolve import Resolved
+from libra.core._asynchrony import AGE, AHEAD, describe_limits, stored_batches_ahead
 from libra.core._layouts import gpus_of, name_of
 
 Stated: TypeAlias = tuple[Mapping[str, Any], Mapping[str, Any]]
@@ -39,7 +40,7 @@ def job_lines(jobs: Sequence[Stated]) -> list[str]:
     parts = [f"batch {_values(training, 'batch_size')}"] if training else []
     parts.append(f"groups of {_values(jobs, 'n_samples')}")
     if training:
-        parts.append(f"staleness bound {_values(training, 'max_head_offpolicyness')}")
+        parts.append(_limits(training))
     parts.append(f"{_values(jobs, 'max_concurrent_rollouts')} in flight")
     placements = _either(placement_of(config) + _star(marks, PLACEMENT) for config, marks in jobs)
     line = f"job: {', '.join(parts)}; {placements}"
@@ -59,6 +60,15 @@ def placement_of(config: Mapping[str, Any]) -> str:
         return f"{replicas} and {train_gpus} training GPU{'s' * (train_gpus > 1)}"
     is_whole = train_gpus == sum(each["count"] * gpus_of(each) for each in instances)
     return f"{replicas}, colocated" if is_whole else f"{replicas}, colocated on {train_gpus} GPUs"
+
+
+def _limits(jobs: Sequence[Stated]) -> str:
+    if all(config.get(AHEAD) is None for config, _ in jobs):
+        return f"staleness bound {_values(jobs, AGE)}"
+    return _either(
+        describe_limits(stored_batches_ahead(config), config[AGE]) + _star(marks, AGE)
+        for config, marks in jobs
+    )
 
 
 def _values(jobs: Sequence[Stated], key: str) -> str:

@@ -149,7 +149,7 @@ class Borrower:
         None will where no more has begun than the remaining steps take, though the gates would have let it.
         """
         problem, steps_left = self.problem, self._total_steps - view.trainer.version
-        batches_allowed = view.serving_version + 1 + problem.max_head_offpolicyness
+        batches_allowed = view.serving_version + 1 + problem.batches_ahead
         if batches_allowed <= self._total_steps or view.num_active >= problem.max_concurrent_rollouts:
             return []
         begun = [group for group in view.groups.values() if group.num_started]  # oldest first

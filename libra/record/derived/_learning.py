@@ -42,14 +42,23 @@ KL: Final = Metric("figures", "kl", "KL", "KL from the reference model")
 LENGTH: Final = Metric("row", "output_tokens_mean", "length", "Output tokens per trajectory", ",.1f")
 TRUNCATED: Final = Metric("row", "truncated_fraction", "truncated", "Truncated turns", ".0%")
 LEARNING_RATE: Final = Metric("row", "lr", "lr", "Learning rate")
+CLIPPED: Final = Metric("figures", "clip_fraction", "clipped", "Clipped tokens", ".1%")
 _AFTER_REWARD: Final = (
     KL,
     Metric("figures", "entropy", "entropy", "Entropy [nats]"),
     Metric("figures", "grad_norm", "grad norm", "Gradient norm"),
-    Metric("figures", "clip_fraction", "clipped", "Clipped tokens", ".1%"),
+    CLIPPED,
     LENGTH,
     TRUNCATED,
 )
+_OF_STALENESS: Final = (
+    Metric("row", "staleness_mean", "staleness", "Mean age [versions]", ".2f"),
+    Metric("figures", "logprob_diff_mean", "log-prob gap", "Log-prob gap to the engines"),
+    Metric("figures", "effective_sample_size", "ESS", "Effective sample size", ".3f"),
+    Metric("figures", "capped_fraction", "capped", "Capped importance weights", ".1%"),
+)
+_ONLY_UNLESS_ZERO: Final = (CLIPPED, *_OF_STALENESS)
+"""Under the default loss no token is ever clipped, and an on-policy run has no age and seldom a capped weight."""
 
 
 def metrics_of(rows: Sequence[Row], *, has_reference: bool = False) -> list[Metric]:
@@ -57,9 +66,10 @@ def metrics_of(rows: Sequence[Row], *, has_reference: bool = False) -> list[Metr
     parts, logged = (_named(rows, source) for source in ("reward_parts", "logged"))
     return [
         metric
-        for metric in (REWARD, *parts, *_AFTER_REWARD, LEARNING_RATE, *logged)
+        for metric in (REWARD, *parts, *_AFTER_REWARD, *_OF_STALENESS, LEARNING_RATE, *logged)
         if any(metric.of(row) is not None for row in rows)
         and (metric is not KL or has_reference or any(map(KL.of, rows)))
+        and (metric not in _ONLY_UNLESS_ZERO or any(map(metric.of, rows)))
     ]
 
 

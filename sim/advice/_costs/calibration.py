@@ -44,7 +44,7 @@ def calibrate(timer: StepTimer, given: Document, log: Log, study: Study | None =
     study: that of `given`, whose stages are then fitted one by one. Raises UserError.
     """
     study = study or LibraStudy(given, given)
-    before, is_serial = timer.times(given), not timer.resolved(given).experiment.max_head_offpolicyness
+    before, is_serial = timer.times(given), not timer.resolved(given).experiment.batches_ahead
     stages = study.stages_s() if isinstance(study, FrameworkStudy) else {"update": before.training_s}
     training = _training_rows(stages, log, by_stage=isinstance(study, FrameworkStudy))
     sync_s = max(0.0, before.step_s - before.generation_s - before.training_s) * is_serial

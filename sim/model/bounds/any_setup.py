@@ -76,7 +76,8 @@ def _bounds_s(
 ) -> tuple[float, float, float]:
     """The tail, the work and the joint bound. trained_tokens: what the trainer computes of each trajectory."""
     shape = (experiment.total_steps, experiment.batch_size // experiment.n_samples, experiment.n_samples)
-    staleness, num_gpus = experiment.max_head_offpolicyness, experiment.cluster.num_gpus
+    staleness = min(experiment.max_head_offpolicyness, experiment.total_steps)
+    num_gpus = experiment.cluster.num_gpus
     pieces = makespan.Pieces(work, replicas[0].spec)
     pools = [pool for replica in replicas for pool in makespan.pools_of([replica], pieces.amount)]
     gpu_shares = np.array([replica.tp / num_gpus for replica in replicas])

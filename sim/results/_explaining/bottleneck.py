@@ -8,10 +8,11 @@ import json
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from math import nan
+from math import floor, nan
 from typing import Any, Final, TypeAlias
 
 from libra.config.schema import DEFAULT_KINDS
+from libra.core._asynchrony import AHEAD, stored_batches_ahead
 from libra.record._summary.figures import TP_DEGREES
 from libra.record.reader import Run
 from sim.results._explaining.conditions import setting
@@ -96,7 +97,7 @@ def _stage(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
     busy, waiting = metrics["train_busy_share"], _of_step(metrics, "step_rollout_wait_s")
     # New weights that are still on their way hold up the next rollouts, but that is the sync's doing.
     waited = waiting - max(0.0, _sync_share(metrics) - _of_step(metrics, "step_publish_s"))
-    takes_turns = setting(run, "colocate") or not setting(run, _STALENESS, 0)
+    takes_turns = setting(run, "colocate") or not stored_batches_ahead(run.config)
     if busy >= (min(waited, BUSY_SHARE) if takes_turns else BUSY_SHARE):
         yield assigned * busy, _trainer(busy, run)
     elif waiting == waiting:
@@ -120,7 +121,10 @@ def _overheads(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
         cause = f"{_percent(unassigned)} of the GPU time belongs to neither the trainer nor a live replica"
         yield unassigned, Bottleneck("unassigned", cause, advice=f"more replicas in {_ROLLOUT}.instances")
     interval = 2 * setting(run, "sync_interval", 1)
-    may_wait = not setting(run, "colocate") and interval <= setting(run, _STALENESS, 0) + 1
+    may_wait = (
+        not setting(run, "colocate")
+        and interval <= min(stored_batches_ahead(run.config), setting(run, _STALENESS, 0)) + 1
+    )
     less_often = ({"sync_interval": interval},) if may_wait else ()
     share = max(sync + moving, _sync_share(metrics) * (1 - unassigned))
     is_slow_disk = setting(run, "cost.sync.mode") == "disk" and _of_step(metrics, "sync_s") >= _DISK_SHARE
@@ -181,7 +185,9 @@ def _rollout(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck:
             metrics, run, f"{lead} because {_percent(recompute)} of generation recomputes context"
         )
     cap, batch = setting(run, _CAP, 0), metrics["decode_batch_mean"]
-    window = min(setting(run, _STALENESS, 0) + 1, metrics["num_train_steps"]) * setting(run, "batch_size", 0)
+    window = min(stored_batches_ahead(run.config) + 1, metrics["num_train_steps"]) * setting(
+        run, "batch_size", 0
+    )
     at_cap = metrics["in_flight_mean"] >= BUSY_SHARE * cap
     ranks = max((each.get("dp", 1) for each in setting(run, f"{_ROLLOUT}.instances", [])), default=1)
     is_full = batch >= 0.5 * ranks * setting(run, f"{_ROLLOUT}.engine.max_num_seqs", nan) or prefill >= 0.5
@@ -260,11 +266,13 @@ def _tail(metrics: Mapping[str, float], run: Run, lead: str, at_cap: bool) -> Bo
             else f"a larger tp in {_ROLLOUT}.instances"
         )
         return Bottleneck("tail", because("the longest trajectories finish alone"), advice=advice)
-    staleness = setting(run, _STALENESS, 0)
+    staleness = floor(stored_batches_ahead(run.config))
     if staleness + 1 >= metrics["num_train_steps"]:  # the bound held nothing back
         cause = because("the run is as long as its longest trajectories")
         return Bottleneck("tail", cause, advice=f"a larger tp in {_ROLLOUT}.instances, or more total_steps")
-    settings = {_STALENESS: staleness + 1}
+    settings = {_STALENESS: staleness + 1} if setting(run, _STALENESS, 0) <= staleness else {}
+    if setting(run, AHEAD) is not None:
+        settings[AHEAD] = staleness + 1
     if at_cap:
         settings[_CAP] = max(setting(run, _CAP), (staleness + 2) * setting(run, "batch_size"))
     return Bottleneck("staleness", because("long trajectories hold up the staleness window"), settings)

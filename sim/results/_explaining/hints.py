@@ -6,6 +6,7 @@ The experiment is taken from the run's record. A long run and its variants are c
 import tempfile
 from collections.abc import Mapping
 from dataclasses import replace
+from math import ceil
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,6 +14,7 @@ from libra.config.document import Document, apply_overrides
 from libra.config.job.trainer_spec import SYNC_MODE
 from libra.config.policies.sections import own_kinds
 from libra.config.resolve import hash_tree, resolve
+from libra.core._asynchrony import stored_batches_ahead
 from libra.core.errors import UserError
 from libra.record.evidence import read_given
 from libra.record.reader import Run
@@ -73,7 +75,7 @@ def _try(found: Bottleneck, run: Run) -> Bottleneck:
 def _shortened(run: Run) -> tuple[dict[str, Any], str]:
     """Return the settings that shorten a long run, and the words for what is left of it."""
     if setting(run, "train_gpus"):
-        steps = max(_FEWEST_STEPS, 3 * (setting(run, "max_head_offpolicyness") + 2))
+        steps = max(_FEWEST_STEPS, 3 * (ceil(stored_batches_ahead(run.config)) + 2))
         is_long = run.summary["num_train_steps"] > 2 * steps
         return ({"total_steps": steps}, f" for {steps} steps") if is_long else ({}, "")
     count = max(_FEWEST_TRAJECTORIES, 8 * setting(run, "max_concurrent_rollouts"))

@@ -12,6 +12,7 @@ OUTCOME: Final = ("makespan_s", "gpu_time_s", "output_tokens", "ttft_mean_s", "t
 _DROPS: Final = ("num_dropped",)
 _EFFECTS: Final = (
     ("policies.training.on_stale", "drop", _DROPS, "no group became too stale"),
+    ("policies.training.on_stale", "drop_finished", _DROPS, "no group became too stale"),
     ("policies.training.dynamic_sampling", True, _DROPS, "no group had equal rewards"),
     ("policies.admission.surplus", "drop", _DROPS, "no group was surplus"),
     (

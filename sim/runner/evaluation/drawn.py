@@ -22,7 +22,8 @@ class DrawnSource:
     """See the module. n_samples: of a group. The same history and seed give the same trajectories, in one order.
 
     least: after so many trajectories it ends with the pass; None for never. starts_s: the part of each entry's waits
-    that its environment takes to start; None spreads that over the turns too.
+    that its environment takes to start; None spreads that over the turns too. groups: the entries that every pass
+    plays in this order, [groups, samples]; None draws them.
     """
 
     supply = Supply.PULL
@@ -35,7 +36,9 @@ class DrawnSource:
         n_samples: int,
         least: int | None = None,
         starts_s: Floats | None = None,
+        groups: Ints | None = None,
     ) -> None:
+        self._groups = groups
         self._starts_s = np.zeros(len(sizes)) if starts_s is None else starts_s
         self._sizes = sizes
         self._least = inf if least is None else least
@@ -48,16 +51,19 @@ class DrawnSource:
         """The next pass, if there is one."""
         if self._num_groups * self._n_samples >= self._least:
             return None
+        groups = self._drawn_groups() if self._groups is None else self._groups
+        first_group = self._num_groups
+        self._num_passes += 1
+        self._num_groups += len(groups)
+        return _played(self._sizes, self._starts_s, groups, first_group)
+
+    def _drawn_groups(self) -> Ints:
         rng = stream(self._seed, "evaluation.groups", self._num_passes)
         num, n_samples = len(self._by_prompt), self._n_samples
         num_groups = max(1, num // n_samples)
         # Where the first group begins is drawn, so that the rest is another one each time.
         places = (int(rng.integers(num)) + np.arange(num_groups * n_samples)) % num
-        groups = self._by_prompt[places].reshape(num_groups, n_samples)
-        first_group = self._num_groups
-        self._num_passes += 1
-        self._num_groups += num_groups
-        return _played(self._sizes, self._starts_s, rng.permutation(groups), first_group)
+        return rng.permutation(self._by_prompt[places].reshape(num_groups, n_samples))
 
 
 def _played(sizes: TrajectorySizes, starts_s: Floats, groups: Ints, first_group: int) -> Chunk:

@@ -198,7 +198,7 @@ def refusals(settings: Settings, job: Job) -> list[str]:
     return ["a mini-batch must divide into each rank's micro-batches"] if is_uneven else []
 
 
-def modes(settings: Settings, job: Job, staleness: int) -> list[Mode]:
+def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
     """Return the modes with this staleness bound that EasyR1 offers."""
     return [] if staleness else [Mode(True)]
 

@@ -338,7 +338,7 @@ def refusals(settings: Settings, job: Job) -> list[str]:
     return list(holding(failed))
 
 
-def modes(settings: Settings, job: Job, staleness: int) -> list[Mode]:
+def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
     """Return the modes with this staleness bound that NeMo RL offers for the job."""
     if _backend(settings) != "vllm" or any(key.startswith("async_rl.") for key in settings.entries):
         return []

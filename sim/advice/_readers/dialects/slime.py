@@ -317,7 +317,7 @@ def refusals(settings: Settings, job: Job) -> list[str]:
     return list(holding(failed))
 
 
-def modes(settings: Settings, job: Job, staleness: int) -> list[Mode]:
+def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
     """Return the modes with this staleness bound that slime offers for the job."""
     if job.deployment.mode.in_flight:  # that rollout function runs under train_async.py only
         return []

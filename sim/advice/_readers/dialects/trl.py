@@ -432,7 +432,7 @@ def refusals(settings: Settings, job: Job) -> list[str]:
     return list(holding(failed))
 
 
-def modes(settings: Settings, job: Job, staleness: int) -> list[Mode]:
+def modes(settings: Settings, job: Job, staleness: float) -> list[Mode]:
     """Return the job's own mode, since a server is another command."""
     return [job.deployment.mode] * (staleness == job.deployment.mode.staleness)
 

@@ -1,0 +1,59 @@
+"""Reads an age limit of none, and checks the two limits of asynchrony against each other."""
+
+from math import ceil, isfinite
+from typing import Any
+
+from libra.config.document import Document
+from libra.config.schema import ExperimentConfig
+from libra.config.unchecked import origin_at, value_at
+from libra.core._asynchrony import AGE, AHEAD, NO_AGE_LIMIT
+from libra.core.errors import UserError
+
+
+def names_no_age_limit(document: Document) -> bool:
+    """Return whether the document switches the age limit off. Without the other limit, null leaves it open."""
+    value = document.tree.get(AGE, 0)
+    if isinstance(value, str):
+        return value.lower() == "none"
+    return value is None and value_at(document, AHEAD) is not None
+
+
+def read_age_limit(document: Document) -> None:
+    """Replace an age limit of none by the number that stands for it, in place. Raises UserError."""
+    if not names_no_age_limit(document):
+        return
+    if value_at(document, AHEAD) is None:
+        raise missing_work_ahead(document)
+    document.replace(AGE, NO_AGE_LIMIT, origin_at(document, AGE))
+
+
+def missing_work_ahead(document: Document) -> UserError:
+    """Return the error for a job with neither limit."""
+    return UserError(
+        f"none would let any amount of work start ahead; set {AHEAD} too, for example to 1",
+        place=origin_at(document, AGE),
+        key=AGE,
+    )
+
+
+def given_batches_ahead(document: Document) -> float | None:
+    """Return the work ahead that the document gives. Validation reports a value that is malformed."""
+    value = value_at(document, AHEAD)
+    return value if type(value) in (int, float) and isfinite(value) and value >= 0 else None
+
+
+def least_age_limit(document: Document) -> int:
+    """Return the smallest age limit under which the trainer can wait for all that the document starts ahead."""
+    return ceil(given_batches_ahead(document) or 0)
+
+
+def check_work_ahead(experiment: ExperimentConfig, training: Any, document: Document) -> None:
+    """Refuse work ahead that a waiting trainer could never take in time. training: that policy's config."""
+    ahead, age = experiment.batches_ahead, experiment.max_head_offpolicyness
+    if experiment.training and ahead > age and getattr(training, "on_stale", None) == "wait":
+        raise UserError(
+            f"{ahead:g} is more than {AGE} ({age}) lets a waiting trainer take in time; lower it, raise {AGE} to "
+            f"{ceil(ahead)} or none, or set policies.training.on_stale to drop",
+            place=origin_at(document, AHEAD),
+            key=AHEAD,
+        )

@@ -1,0 +1,124 @@
+"""`sim.sweep_staleness`: a sweep of one job over the work ahead and the age limit."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from math import ceil, isfinite
+from numbers import Integral, Real
+from pathlib import Path
+from typing import Any, Final, cast
+
+from libra.config._findings.concurrency import staleness_window
+from libra.config._sources.arguments import Experiment
+from libra.config._workload_facts import opened_workload
+from libra.config.job._origins import is_chosen
+from libra.config.resolve import Resolved
+from libra.core._asynchrony import AGE, AHEAD, NO_AGE_LIMIT, describe_limits
+from libra.core._keywords import explains_keywords
+from libra.core._parts import option
+from libra.core.errors import UserError
+from sim import api
+from sim._calls.job_check import given_job
+from sim.results._staleness import AXIS, Limits, StalenessResult
+
+_IN_FLIGHT: Final = "max_concurrent_rollouts"
+_QUEUE: Final = "heterogeneous_rollout.scheduling.max_queue_length"
+_USUAL_STEPS: Final = 24
+
+
+@explains_keywords
+def sweep_staleness(
+    experiment: Experiment,
+    *,
+    ahead: Iterable[float] = (0, 0.5, 1, 2),
+    ages: Iterable[int | None] = (1, 2, 4, None),
+    steps: int | None = None,
+    seeds: int | Iterable[int] = 2,
+    set: Mapping[str, Any] | None = None,
+    out: str | Path | None = None,
+    jobs: int | None = None,
+    fresh: bool = False,
+) -> StalenessResult:
+    """Simulate a job under each pair of limits, and return its throughput against the age of its samples.
+
+    ahead: values of `max_batches_ahead`. ages: values of `max_head_offpolicyness`, with None for no limit. A pair
+    whose age limit is below its work ahead is left out. steps: by default 24, or as many as the workload has prompts
+    for. The other arguments are those of `sweep`.
+
+    A limit on the samples in flight that binds in the given job stays. Any other grows with the work ahead.
+    Raises UserError.
+    """
+    job = given_job(experiment, None, None, set, None, None, None, None).resolved
+    if not job.experiment.training:
+        raise UserError("0, so no sample has an age; give the trainer GPUs", key="train_gpus")
+    pairs = _pairs(_checked_ahead(ahead), _checked_ages(ages), job.experiment.sync_interval)
+    num_steps = _affordable_steps(job, pairs[-1].ahead) if steps is None else steps
+    points = {describe_limits(*pair): _settings(job, pair) for pair in pairs}
+    block = {"axes": {AXIS: points}, "baseline": {AXIS: next(iter(points))}}
+    # An assignment would override an axis, so the job's own values of the varied keys go.
+    kept = {
+        key: value for key, value in (set or {}).items() if not any(key in each for each in points.values())
+    }
+    settings = kept | {"total_steps": num_steps, "sweep": block}
+    sweep = api.sweep(experiment, seeds=seeds, set=settings, out=out, jobs=jobs, fresh=fresh)
+    return StalenessResult(sweep, dict(zip(points, pairs, strict=True)))
+
+
+def _listed(name: str, values: object) -> list[Any]:
+    is_several = isinstance(values, Iterable) and not isinstance(values, str)
+    if not (found := list(cast(Iterable[Any], values)) if is_several else [values]):
+        raise UserError("give at least one value", place=option(name, values))
+    return found
+
+
+def _checked_ahead(values: object) -> list[float]:
+    found = _listed("ahead", values)
+    if not all(isinstance(each, Real) and isfinite(each) and float(each) >= 0 for each in found):
+        raise UserError("give numbers of batches, such as [0, 0.5, 1]", place=option("ahead", values))
+    return sorted({float(each) for each in found})
+
+
+def _checked_ages(values: object) -> list[int]:
+    found = [NO_AGE_LIMIT if each is None else each for each in _listed("ages", values)]
+    if not all(isinstance(each, Integral) and int(each) >= 0 for each in found):
+        raise UserError(
+            "give whole numbers of steps or None, such as [1, 2, None]", place=option("ages", values)
+        )
+    return sorted({int(each) for each in found})
+
+
+def _pairs(ahead: Sequence[float], ages: Sequence[int], sync_interval: int) -> list[Limits]:
+    """With nothing ahead, every sample is on-policy under any age limit."""
+    pairs = [Limits(0, 0)] if 0 in ahead else []
+    pairs += [Limits(batches, age) for batches in ahead for age in ages if 0 < batches <= age]
+    if not (possible := [pair for pair in pairs if pair.ahead >= sync_interval - 1]):
+        raise UserError(
+            f"no value is both within an age limit and at least sync_interval - 1 ({sync_interval - 1}); give others",
+            place=option("ahead", ahead),
+        )
+    return possible
+
+
+def _affordable_steps(job: Resolved, most_ahead: float) -> int:
+    """Leave prompts for the work ahead, without which the last steps would wait for stragglers under any rule."""
+    batch_size, spare = job.experiment.batch_size, ceil(most_ahead)
+    source, count = opened_workload(job), 0
+    while count < (_USUAL_STEPS + spare) * batch_size and (chunk := source.next_chunk()) is not None:
+        count += chunk.num_trajectories
+    num_steps, fewest = min(_USUAL_STEPS, count // batch_size - spare), 2 * (spare + 1)
+    if num_steps < fewest:
+        is_real = job.experiment.workload.kind == "environment"
+        raise UserError(
+            f"the workload has {count // batch_size} batches, and {most_ahead:g} ahead need {fewest + spare}; raise this",
+            key="workload.simulated.num_epochs" if is_real else "workload.num_epochs",
+        )
+    return num_steps
+
+
+def _settings(job: Resolved, limits: Limits) -> dict[str, Any]:
+    experiment = job.experiment
+    settings: dict[str, Any] = {AHEAD: limits.ahead, AGE: limits.age}
+    in_flight = experiment.max_concurrent_rollouts
+    if is_chosen(job.document, _IN_FLIGHT) or in_flight >= staleness_window(experiment):
+        in_flight = settings[_IN_FLIGHT] = ceil((1 + limits.ahead) * experiment.batch_size)
+    if hasattr(job.policies["routing"].config, "max_queue_length") and is_chosen(job.document, _QUEUE):
+        settings[_QUEUE] = in_flight
+    return settings

@@ -1,0 +1,104 @@
+"""The result of `sim.sweep_staleness`: throughput against the age of the trained samples."""
+
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from math import inf, isnan
+from typing import Any, Final, NamedTuple
+
+import pandas as pd
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from libra.core._asynchrony import NO_AGE_LIMIT
+from libra.record.frames import Frame
+from sim.results.plots._staleness import plot_staleness
+from sim.results.sweep import SweepResult
+from sim.results.text import columns_of_text, markup, paragraphs
+
+AXIS: Final = "limits"
+_THROUGHPUT: Final = "trained_tokens_per_s"
+_HEAD: Final = ["Ahead", "Age limit", "Tokens/s", "Ratio", "Mean age", "Oldest", "Length bias", "Untrained"]
+_LEGEND: Final = (
+    "Ratio: to the first row. Ages are in train steps. Length bias: of the trained responses against the workload's.",
+    "Untrained: the share of the started prompts that no step took, with the work ahead at the end.",
+    "*: no other row is both faster and younger on average.",
+)
+
+
+class Limits(NamedTuple):
+    """The batches that start ahead, and the age limit or `NO_AGE_LIMIT`."""
+
+    ahead: float
+    age: int
+
+
+class StalenessResult:
+    """One job under several pairs of limits. `sweep` has its cells, their intervals and the report."""
+
+    def __init__(self, sweep: SweepResult, limits: Mapping[str, Limits]) -> None:
+        self.sweep = sweep
+        self._limits = limits
+
+    @cached_property
+    def frame(self) -> Frame:
+        """One row for each pair of limits, with means over the seeds, and the largest `staleness_max`.
+
+        No age limit is inf. untrained: the share of the started prompts that no step took. is_efficient: no other row
+        has both a higher throughput and a lower mean age.
+        """
+        cells = self.sweep.frame
+        frame = pd.DataFrame([self._row(name, cells[cells[AXIS] == name]) for name in self._limits])
+        rates, ages = frame[_THROUGHPUT], frame["staleness_mean"]
+        frame["is_efficient"] = [
+            not isnan(rate) and not ((rates > rate) & (ages < age)).any()
+            for rate, age in zip(rates, ages, strict=True)
+        ]
+        return frame.set_index(AXIS)
+
+    def _row(self, name: str, cells: Frame) -> dict[str, Any]:
+        ahead, age = self._limits[name]
+        untrained = cells["num_untrained_prompts"]
+        return {
+            AXIS: name,
+            "max_batches_ahead": ahead,
+            "max_head_offpolicyness": inf if age >= NO_AGE_LIMIT else age,
+            _THROUGHPUT: cells[_THROUGHPUT].mean(),
+            "staleness_mean": cells["staleness_mean"].mean(),
+            "staleness_max": cells["staleness_max"].max(),
+            "length_bias": cells["length_bias"].mean(),
+            "untrained": (untrained / (untrained + cells["num_trained_prompts"])).mean(),
+        }
+
+    def plot(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
+        """Plot the throughput against the mean age and against the oldest, with a line for each work ahead."""
+        return plot_staleness(self.frame, ax)
+
+    def _table(self) -> list[list[str]]:
+        first = float(self.frame[_THROUGHPUT].iloc[0])
+        return [_HEAD, *(_cells(row, first) for row in self.frame.to_dict("records"))]
+
+    def _notes(self) -> list[str]:
+        return [*_LEGEND, *self.sweep.job_summary.splitlines(), self.sweep.costs]
+
+    def __repr__(self) -> str:
+        return "\n".join([*columns_of_text(self._table(), 0), *self._notes()])
+
+    def _repr_html_(self) -> str:
+        head, *rows = self._table()
+        return markup(head, rows) + paragraphs(self._notes())
+
+
+def _cells(row: Mapping[Any, Any], first_rate: float) -> list[str]:
+    age = row["max_head_offpolicyness"]
+    limits = [f"{row['max_batches_ahead']:g}", "none" if age == inf else f"{age:g}"]
+    if isnan(rate := row[_THROUGHPUT]):
+        return [*limits, "failed", *[""] * (len(_HEAD) - 3)]
+    return [
+        *limits,
+        f"{'*' if row['is_efficient'] else ''}{rate:,.0f}",
+        f"{rate / first_rate:.2f}",
+        f"{row['staleness_mean']:.2f}",
+        f"{row['staleness_max']:.0f}",
+        f"{100 * row['length_bias']:+z.1f} %",
+        f"{100 * row['untrained']:.1f} %",
+    ]
