@@ -1,5 +1,6 @@
 """`sim.sweep_staleness`: a sweep of one job over the work ahead and the age limit."""
 
+import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from math import ceil, isfinite
 from numbers import Integral, Real
@@ -14,7 +15,7 @@ from libra.config.resolve import Resolved
 from libra.core._asynchrony import AGE, AHEAD, NO_AGE_LIMIT, describe_limits
 from libra.core._keywords import explains_keywords
 from libra.core._parts import option
-from libra.core.errors import UserError
+from libra.core.errors import ResultWarning, UserError
 from sim import api
 from sim._calls.job_check import given_job
 from sim.results._staleness import AXIS, Limits, StalenessResult
@@ -58,8 +59,14 @@ def sweep_staleness(
         key: value for key, value in (set or {}).items() if not any(key in each for each in points.values())
     }
     settings = kept | {"total_steps": num_steps, "sweep": block}
-    sweep = api.sweep(experiment, seeds=seeds, set=settings, out=out, jobs=jobs, fresh=fresh)
-    return StalenessResult(sweep, dict(zip(points, pairs, strict=True)))
+    with warnings.catch_warnings():
+        # Most of the sweep's warnings say what the table shows.
+        warnings.simplefilter("ignore", ResultWarning)
+        sweep = api.sweep(experiment, seeds=seeds, set=settings, out=out, jobs=jobs, fresh=fresh)
+    result = StalenessResult(sweep, dict(zip(points, pairs, strict=True)))
+    for line in result.warnings:
+        warnings.warn(line, ResultWarning, stacklevel=3)
+    return result
 
 
 def _listed(name: str, values: object) -> list[Any]:
@@ -107,7 +114,7 @@ def _affordable_steps(job: Resolved, most_ahead: float) -> int:
     if num_steps < fewest:
         is_real = job.experiment.workload.kind == "environment"
         raise UserError(
-            f"the workload has {count // batch_size} batches, and {most_ahead:g} ahead need {fewest + spare}; raise this",
+            f"gives {count // batch_size} batches, and {most_ahead:g} ahead need {fewest + spare}; raise it",
             key="workload.simulated.num_epochs" if is_real else "workload.num_epochs",
         )
     return num_steps

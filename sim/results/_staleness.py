@@ -10,17 +10,20 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from libra.core._asynchrony import NO_AGE_LIMIT
+from libra.core._averages import mean
 from libra.record.frames import Frame
+from sim.results._explaining.conditions import job_statement
 from sim.results.plots._staleness import plot_staleness
 from sim.results.sweep import SweepResult
-from sim.results.text import columns_of_text, markup, paragraphs
+from sim.results.text import columns_of_text, markup, paragraphs, wrapped
+from sim.results.work import Work
 
 AXIS: Final = "limits"
 _THROUGHPUT: Final = "trained_tokens_per_s"
 _HEAD: Final = ["Ahead", "Age limit", "Tokens/s", "Ratio", "Mean age", "Oldest", "Length bias", "Untrained"]
 _LEGEND: Final = (
     "Ratio: to the first row. Ages are in train steps. Length bias: of the trained responses against the workload's.",
-    "Untrained: the share of the started prompts that no step took, with the work ahead at the end.",
+    "Untrained: the share of the prompts that on-policy steps would have trained on, and these have not.",
     "*: no other row is both faster and younger on average.",
 )
 
@@ -43,8 +46,8 @@ class StalenessResult:
     def frame(self) -> Frame:
         """One row for each pair of limits, with means over the seeds, and the largest `staleness_max`.
 
-        No age limit is inf. untrained: the share of the started prompts that no step took. is_efficient: no other row
-        has both a higher throughput and a lower mean age.
+        No age limit is inf. untrained: of the workload's first prompts, as many as the steps took, the share that none
+        of them took. is_efficient: no other row has both a higher throughput and a lower mean age.
         """
         cells = self.sweep.frame
         frame = pd.DataFrame([self._row(name, cells[cells[AXIS] == name]) for name in self._limits])
@@ -57,7 +60,8 @@ class StalenessResult:
 
     def _row(self, name: str, cells: Frame) -> dict[str, Any]:
         ahead, age = self._limits[name]
-        untrained = cells["num_untrained_prompts"]
+        finished = cells.loc[cells["status"] == "finished", "seed"]
+        runs = [self.sweep.run({AXIS: name}, seed) for seed in finished.tolist()]
         return {
             AXIS: name,
             "max_batches_ahead": ahead,
@@ -66,8 +70,20 @@ class StalenessResult:
             "staleness_mean": cells["staleness_mean"].mean(),
             "staleness_max": cells["staleness_max"].max(),
             "length_bias": cells["length_bias"].mean(),
-            "untrained": (untrained / (untrained + cells["num_trained_prompts"])).mean(),
+            "untrained": mean([_untrained_share(run.trajectories) for run in runs]),
         }
+
+    @cached_property
+    def warnings(self) -> list[str]:
+        """What the table does not show: cells that failed, limits that held work back, and prompts that ran out."""
+        runs = self.sweep.runs({})
+        lines = [f"{cell.name}: {cell.error}" for cell in self.sweep.failed]
+        lines += [line for run in runs for line in run.manifest.get("warnings", [])]
+        if any(Work.of(run.record).ran_out for run in runs):
+            lines.append(
+                "the prompts ran out before the last step; lower steps, or give the workload more epochs"
+            )
+        return list(dict.fromkeys(lines))
 
     def plot(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
         """Plot the throughput against the mean age and against the oldest, with a line for each work ahead."""
@@ -78,7 +94,9 @@ class StalenessResult:
         return [_HEAD, *(_cells(row, first) for row in self.frame.to_dict("records"))]
 
     def _notes(self) -> list[str]:
-        return [*_LEGEND, *self.sweep.job_summary.splitlines(), self.sweep.costs]
+        runs = self.sweep.runs({AXIS: next(iter(self._limits))})
+        job = [f"The first row's {line}" for line in job_statement([run.record for run in runs])[:1]]
+        return [*_LEGEND, *job, *wrapped([self.sweep.costs])]
 
     def __repr__(self) -> str:
         return "\n".join([*columns_of_text(self._table(), 0), *self._notes()])
@@ -86,6 +104,12 @@ class StalenessResult:
     def _repr_html_(self) -> str:
         head, *rows = self._table()
         return markup(head, rows) + paragraphs(self._notes())
+
+
+def _untrained_share(trajectories: Frame) -> float:
+    trained = set(trajectories.loc[trajectories["place"] == "trained", "group_id"])
+    due = sorted(set(trajectories["group_id"]))[: len(trained)]
+    return mean([group not in trained for group in due])
 
 
 def _cells(row: Mapping[Any, Any], first_rate: float) -> list[str]:
