@@ -135,7 +135,7 @@ def markdown(result: Mapping[str, Any]) -> str:
 
 
 @contextmanager
-def _forked_starts() -> Iterator[None]:
+def forked_starts() -> Iterator[None]:
     """Fork engines and ranks from preloaded processes, as the tests do. Their imports would take half of the time."""
     with server.running() as folder:
         paths = (str(Path(sitecustomize.__file__).parent), os.environ.get("PYTHONPATH"))
@@ -164,7 +164,7 @@ def measure(out: Path, names: Sequence[str], steps: int, repeats: int) -> dict[s
     make_tiny_model(model)
     experiment, began_s = job(model, steps), time.monotonic()
     runs: list[tuple[str, Run]] = []
-    with _forked_starts():
+    with forked_starts():
         for i, name in enumerate(schedule(names, repeats)):
             run = executor.run(experiment, set=methods[name], out=out / f"{i:02}-{name}", fresh=True).record
             runs.append((name, run))

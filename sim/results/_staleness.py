@@ -13,9 +13,10 @@ from libra.core._asynchrony import NO_AGE_LIMIT
 from libra.core._averages import mean
 from libra.record.frames import Frame
 from sim.results._explaining.conditions import job_statement
+from sim.results._explaining.summary import wrapped
 from sim.results.plots._staleness import plot_staleness
 from sim.results.sweep import SweepResult
-from sim.results.text import columns_of_text, markup, paragraphs, wrapped
+from sim.results.text import columns_of_text, markup, paragraphs
 from sim.results.work import Work
 
 AXIS: Final = "limits"
@@ -46,8 +47,8 @@ class StalenessResult:
     def frame(self) -> Frame:
         """One row for each pair of limits, with means over the seeds, and the largest `staleness_max`.
 
-        No age limit is inf. untrained: of the workload's first prompts, as many as the steps took, the share that none
-        of them took. is_efficient: no other row has both a higher throughput and a lower mean age.
+        No age limit is inf. untrained: of the workload's first prompts, as many as the steps took, the share that
+        none of them took. is_efficient: no other row has both a higher throughput and a lower mean age.
         """
         cells = self.sweep.frame
         frame = pd.DataFrame([self._row(name, cells[cells[AXIS] == name]) for name in self._limits])

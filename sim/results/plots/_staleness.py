@@ -16,22 +16,24 @@ _AGES: Final = {"staleness_mean": "Mean age [train steps]", "staleness_max": "Ol
 
 @styled
 def plot_staleness(frame: Frame, ax: Axes | Sequence[Axes] | None) -> Figure:
-    """Draw `StalenessResult.frame`. Each point is labelled with its age limit."""
+    """Draw `StalenessResult.frame`. In the first panel, each point is labelled with its age limit."""
     figure, axes = panels(ax, [3.2], 7.0, num_columns=2)
     for own, (column, label) in zip(axes, _AGES.items(), strict=True):
         for number, (ahead, rows) in enumerate(frame.groupby("max_batches_ahead")):
             rates, colour = rows["trained_tokens_per_s"], PALETTE[number % len(PALETTE)]
             own.plot(rows[column], rates, marker="o", markersize=4, color=colour, label=f"{ahead:g} ahead")
-            # Limits that never bind give one point, which the first of them names.
-            named = rows.drop_duplicates(subset=[column, "trained_tokens_per_s"])
-            for age, rate, limit in named[
-                [column, "trained_tokens_per_s", "max_head_offpolicyness"]
-            ].to_numpy():
-                text = "none" if limit == inf else f"{limit:g}"
-                offset = (-4, 4) if limit == inf else (4, -8)
-                own.annotate(text, (age, rate), offset, textcoords="offset points", fontsize=7, color=MUTED)
+            if own is axes[0]:
+                _name_limits(own, rows)
         own.set_xlabel(label)
         own.set_ylim(0, 1.15 * frame["trained_tokens_per_s"].max())
     axes[0].set_ylabel("Trained tokens/s")
     axes[0].legend(title="Points show the age limit", loc="lower right", title_fontsize=8)
     return figure
+
+
+def _name_limits(ax: Axes, rows: Frame) -> None:
+    """Limits that never bind give one point, which the first of them names."""
+    place = ["staleness_mean", "trained_tokens_per_s"]
+    for age, rate, limit in rows.drop_duplicates(subset=place)[[*place, "max_head_offpolicyness"]].to_numpy():
+        text, offset = ("none", (-4, 4)) if limit == inf else (f"{limit:g}", (4, -8))
+        ax.annotate(text, (age, rate), offset, textcoords="offset points", fontsize=7, color=MUTED)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 import pandas as pd
 import pytest
-from hypothesis import given, settings
+from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 import sim
@@ -22,6 +22,7 @@ from tests.support.fake_run import run_fake
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 
 AHEAD, AGE, RULE = "max_batches_ahead", "max_head_offpolicyness", "policies.training.on_stale"
+UNSHRUNK = (Phase.explicit, Phase.generate)
 GROUPS, SAMPLES = 4, 2
 JOB = {
     "name": "tail",
@@ -29,6 +30,7 @@ JOB = {
     "model_arch_config": "Qwen3-1.7B",
     "cluster": {"num_nodes": 1, "gpus_per_node": 2},
     "train_gpus": 1,
+    "trainer": {"logits_chunk_tokens": 4096},
     "total_steps": 12,
     "batch_size": GROUPS * SAMPLES,
     "n_samples": SAMPLES,
@@ -49,8 +51,8 @@ def most_groups_ahead(result):
     groups = dict(result.trajectories[["trajectory_id", "group_id"]].to_numpy())
     held, version, most = set(), 0, 0
     for step in result.record.steps():
-        if isinstance(step.event, ev.WeightsLoaded | ev.ReplicaReady):
-            version = max(version, step.event.version)
+        if isinstance(step.event, ev.WeightsPublished):
+            version = step.event.version
         for action in step.actions:
             if isinstance(action, act.StartTrajectory):
                 held.add(groups[action.trajectory_id])
@@ -89,7 +91,7 @@ def test_a_group_that_is_too_old_is_aborted_or_dropped_once_it_has_finished():
         )
 
 
-@settings(max_examples=examples(160))
+@settings(max_examples=examples(160), phases=UNSHRUNK)
 @given(
     ahead=st.sampled_from([0, 0.3, 1, 1.5, 3]),
     age=st.sampled_from([1, 2, 3, None]),

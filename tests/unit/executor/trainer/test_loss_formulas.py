@@ -44,6 +44,10 @@ def test_an_off_policy_step_is_clipped_and_corrected(torch, logprobs, name, adva
     correction = (before - rollout).exp().clamp(max=1.5)
     sums = check(torch, -(objective * correction).mean(), config, advantage, now, before, rollout)
     assert sums["clipped"] == is_clipped.sum()
+    weights = (before - rollout).exp().tolist()
+    assert sums["capped"] == sum(each > 1.5 for each in weights)
+    assert sums["weight"] == pytest.approx(sum(weights))
+    assert sums["weight_squared"] == pytest.approx(sum(each**2 for each in weights))
 
 
 def test_without_recomputation_the_ratio_is_to_the_engine(torch, logprobs):
