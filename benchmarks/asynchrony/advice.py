@@ -74,7 +74,7 @@ def steps_s(number: int, folder: Path) -> tuple[float, float]:
 def main() -> int:
     """Print a line for each job."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--first", type=int, default=100, help="the number of the first job")
+    parser.add_argument("--first", type=int, default=200, help="the number of the first job")
     parser.add_argument("--jobs", type=int, default=20, help="how many")
     args = parser.parse_args()
     logging.disable(logging.WARNING)

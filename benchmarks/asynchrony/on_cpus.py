@@ -2,9 +2,9 @@
 
     python -m benchmarks.asynchrony.on_cpus [--out runs/asynchrony] [--json benchmarks/data/asynchrony.json]
 
-Both arms start one batch ahead. One has an age limit of 1, and the other none. They take turns, three times. Costs are
-fitted to the median run with the limit alone. The last run is then resumed, and every run is replayed. The exit status
-is 1 if the ratio is off by more than 15 %, or a replay differs.
+Both arms start one batch ahead. One has an age limit of 1, and the other none. They take turns, three times. Costs
+are fitted to the median run with the limit alone. The last run is then resumed, and every run is replayed. The exit
+status is 1 if the ratio is off by more than 15 %, or a replay differs.
 """
 
 import argparse
@@ -39,12 +39,8 @@ ARMS: Final[dict[str, dict[str, Any]]] = {
 def job(model: Path) -> dict[str, Any]:
     """Return the job of `benchmarks.ranking` with a longer tail, and with prompts to spare."""
     experiment = ranking.job(model, STEPS)
-    experiment["workload"] |= {
-        "num_prompts": 8 * STEPS,
-        "num_epochs": 1,
-        "tail_weight": 2.0,
-        "length_scale": 0.006,
-    }
+    tail = {"tail_weight": 1.5, "length_scale": 0.003, "max_new_tokens": 800}
+    experiment["workload"] |= {"num_prompts": 8 * STEPS, "num_epochs": 1, **tail}
     return experiment
 
 

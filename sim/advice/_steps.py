@@ -41,7 +41,7 @@ _SAMPLE_TURNS: Final = 512
 _THINNED_TURNS: Final = 256
 """A batch is thinned to about so many turns, which changes its step by under 2 %."""
 _FEWEST_TRAJECTORIES: Final = 128
-_STEADY_STEPS: Final = 24
+_STEADY_STEPS: Final = 48
 """The asynchronous steps that are timed, unless they have more than `_STEADY_TURNS` turns."""
 _STEADY_TURNS: Final = 24_000
 _BRIEF_STEPS: Final = 4

@@ -23,6 +23,7 @@ SOAK = pytest.mark.soak
 @pytest.fixture(autouse=True)
 def small_search(monkeypatch, tmp_path):
     monkeypatch.setattr("sim.advice._advising._BUDGET_TURNS", 12_000)
+    monkeypatch.setattr("sim.advice._steps._STEADY_STEPS", 8)
     monkeypatch.setattr("sim.advice._advising._OTHER_SIZES", (2,))
     monkeypatch.chdir(tmp_path)
 
