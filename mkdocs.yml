@@ -91,6 +91,7 @@ nav:
       - reference/environment.md
       - reference/formats.md
       - reference/sweeps.md
+      - reference/asynchrony.md
       - reference/routers.md
       - reference/planner.md
       - reference/costs.md

@@ -17,9 +17,10 @@ if TYPE_CHECKING:
     from sim._calls.job_check import CheckedJob as CheckedJob
     from sim._calls.job_check import check as check
     from sim._calls.policy_check import check_policy as check_policy
-    from sim._calls.staleness import sweep_staleness
+    from sim._calls.staleness import sweep_staleness as sweep_staleness
     from sim.advice.api import advise
     from sim.api import compare, reopen, run, search, sweep
+    from sim.results._staleness import StalenessResult as StalenessResult
     from sim.validation.replay import replay
 
 __all__ = [
@@ -40,6 +41,7 @@ __all__ = [
 _MODULE_OF: Final = dict.fromkeys(("compare", "reopen", "run", "sweep"), "sim.api") | {
     "BenchmarkResult": "sim._benchmark.result",
     "CheckedJob": "sim._calls.job_check",
+    "StalenessResult": "sim.results._staleness",
     "advise": "sim.advice.api",
     "benchmark": "sim._benchmark.running",
     "check": "sim._calls.job_check",

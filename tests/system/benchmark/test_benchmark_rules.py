@@ -21,6 +21,7 @@ from sim._benchmark.result import BenchmarkResult, Outcome
 from sim._benchmark.runner import Simulations
 from tests.support.examples import soak_except
 from tests.system.benchmark.test_benchmark_suite import SCENARIO
+from tests.system.tiny import write_experiment
 from tests.unit.sim.results.test_verdicts import metrics
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
@@ -215,6 +216,23 @@ class Listens(api.Admission):
         super().__init__(config, rng)
         given = (config, rng.bit_generator.seed_seq.state, rng.random(), evidence)
         self.idle_because = f"it was given {hashlib.sha256(repr(given).encode()).hexdigest()}"
+
+
+def test_with_a_free_age_the_work_ahead_is_a_rule_and_the_age_stands_beside_the_ratio(tmp_path):
+    limits = {"max_batches_ahead": 0.5, "max_head_offpolicyness": "none", "max_concurrent_rollouts": 64}
+    job = write_experiment(tmp_path, limits | {"workload": {"kind": "preset", "preset": "polytrace_math"}})
+
+    def entered(**method):
+        return sim.benchmark(
+            experiment=job, name="mine", references=[], seeds=1, out=tmp_path / "out", **method
+        )
+
+    result = entered(set={"max_head_offpolicyness": 1})
+    row = result.frame.iloc[-1]
+    assert (row.track, row.broken_rule) == ("split, 0.5 batches ahead, no age limit", "")
+    assert re.search(rf"Mean age  Length bias\n.*\n.*\nmine .* {row.staleness_mean:.2f} ", str(result))
+    greedy = entered(admission=(Admits, {"changes": {"max_batches_ahead": 2}})).frame.iloc[-1]
+    assert "it started more than max_batches_ahead=0.5 allows" in greedy.broken_rule
 
 
 def test_a_policy_is_given_the_same_on_every_seed(enter):

@@ -218,3 +218,16 @@ def test_advice_fits_the_recorded_steps_and_names_verls_own_flags(growing, tmp_p
     advice = sim.advise(record, max_staleness=0)
     assert (advice.job["model"], advice.job["gpu"]) == ("Qwen3-8B", "H100")
     assert advice.options[0].step_s == pytest.approx(np.mean(job.steps_s), rel=0.1)
+
+
+def test_an_asynchronous_record_has_both_of_verls_limits_unless_the_experiment_gives_its_own(tmp_path):
+    job = {"workload": TimedJob([600] * 4, num_groups=4, settings=ASYNCHRONOUS).record(tmp_path / "job")}
+    keys = ["max_batches_ahead", "max_head_offpolicyness", "policies.training.on_stale"]
+
+    def limits(**settings):
+        values = sim.check(job, set=settings).values["value"]
+        return [*values[keys], values["max_concurrent_rollouts"] / values["batch_size"]]
+
+    assert limits() == [1, 7, "drop_finished", 2]
+    assert limits(max_batches_ahead=0.5) == [0.5, 7, "drop_finished", 1.5]
+    assert limits(max_head_offpolicyness=2) == [None, 2, "wait", 3]
