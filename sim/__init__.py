@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from sim._calls.job_check import CheckedJob as CheckedJob
     from sim._calls.job_check import check as check
     from sim._calls.policy_check import check_policy as check_policy
-    from sim._calls.staleness import sweep_staleness as sweep_staleness
+    from sim._staleness import sweep_staleness as sweep_staleness
     from sim.advice.api import advise
     from sim.api import compare, reopen, run, search, sweep
     from sim.results._staleness import StalenessResult as StalenessResult
@@ -46,7 +46,7 @@ _MODULE_OF: Final = dict.fromkeys(("compare", "reopen", "run", "sweep"), "sim.ap
     "benchmark": "sim._benchmark.running",
     "check": "sim._calls.job_check",
     "check_policy": "sim._calls.policy_check",
-    "sweep_staleness": "sim._calls.staleness",
+    "sweep_staleness": "sim._staleness",
 }
 
 

@@ -114,7 +114,7 @@ def test_the_record_has_the_servers_and_tokens_of_verls_own_requests_and_replays
     assert (turns["status"] != "finished").any() == bool(settings)
     assert (run.manifest["warnings"], sim.replay(tmp_path / "job").difference) == ([], "")
     simulated = sim.run({"workload": tmp_path / "job"}).record
-    assert simulated.config["max_head_offpolicyness"] == bool(settings)
+    assert simulated.config["max_batches_ahead"] == (1 if settings else None)
     played = simulated.trajectories.dropna(subset="finished_s")
     assert played["output_tokens"].tolist() == [job.lengths[int(each)] for each in played["source_id"]]
 

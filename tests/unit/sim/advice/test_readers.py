@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from libra._frameworks.job import Mode
+from libra.core._asynchrony import NO_AGE_LIMIT
 from libra.core.errors import UserError
 from sim.advice._costs.models import model_of
 from sim.advice._preparing import prepare
@@ -240,7 +241,7 @@ def test_verls_fully_async_trainer_keeps_its_batch_when_it_is_left(tmp_path):
     path = edited(tmp_path, "verl.sh", "verl.trainer.main_ppo", entry, '"$@"', own, "size=$prompts", "size=0")
     job = job_of(path)
     assert (job.batch_size, job.mini_batches, job.total_steps) == (8 * 2 * 4 * 4, 8, 100)
-    assert job.deployment.mode == Mode(False, 1, True)
+    assert job.deployment.mode == Mode(False, 0.1, True, max_age=NO_AGE_LIMIT)
     assert_round_trip(
         path, replace(job.deployment, mode=Mode(True), train_gpus=16, rollout_gpus=16), tmp_path / "out"
     )
