@@ -1,5 +1,5 @@
 # Keys whose change refuses a resume, by block. test_resume_changes.py tries each, and classifies all other keys.
-"": batch_size colocate description hardware_config max_concurrent_rollouts max_head_offpolicyness model_arch_config
+"": batch_size colocate description hardware_config max_concurrent_rollouts max_batches_ahead max_head_offpolicyness model_arch_config
   n_samples name partial_rollout rollout_weight_reload_strategy seed stream_training streaming_rule sync_interval
   train_gpus
 cluster: gpus_per_node num_nodes

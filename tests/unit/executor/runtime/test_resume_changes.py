@@ -382,8 +382,9 @@ def test_every_key_is_classified():
     changeable |= {key for _, key, _ in ANNOUNCED + NEW_CURVE}
     classified = [*REFUSED, *changeable, *REFUSED_WITH_ANOTHER, *elsewhere]
     assert len(classified) == len(set(classified))
-    # No part of a job that trains reads the simulated workload.
-    keys = {"workload.simulated" if key.startswith("workload.simulated.") else key for key in schema()}
+    # No part of a job that trains reads the simulated workload, or the limits that Libra derives for it.
+    simulated = ("workload.simulated.", "workload.limits")
+    keys = {"workload.simulated" if key.startswith(simulated) else key for key in schema()}
     assert sorted(keys - set(classified)) == [], "classify these keys"
     assert sorted(set(classified) - keys) == [], "these keys are gone"
 
