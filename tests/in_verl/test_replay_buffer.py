@@ -1,7 +1,6 @@
 """verl's own sampler and Libra's training loop make the same batches of the same completions."""
 
 import random
-import warnings
 from types import SimpleNamespace
 
 import pandas as pd
@@ -9,10 +8,7 @@ import pytest
 
 import sim
 
-with warnings.catch_warnings(action="ignore"):
-    from verl.trainer.ppo.v1 import replay_buffer
-
-pytestmark = pytest.mark.filterwarnings("ignore")
+pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.filterwarnings("ignore")]
 
 GROUPS, STEPS, NUM_PROMPTS = 4, 12, 400
 TRAIN_S = 1e6
@@ -45,18 +41,18 @@ class Queue:
             self.prompts.pop(key, None)
 
 
-class Sampler(replay_buffer.ReplayBufferAsync):
+class Polling:
     """Polls at each completion. verl leaves the order of one step's prompts to a set; here it is Libra's."""
 
-    has_one_limit = False
+    queue, has_one_limit = None, False
 
     def _wait_for_next_poll(self, partition_id, last_debug_time):
-        queue = replay_buffer.tq
+        queue = self.queue
         queue.now_s = min(end_s for _, end_s in queue.prompts.values() if end_s > queue.now_s)
         return last_debug_time
 
     def _select_prompt_uids(self, partition_id, sampleable_keys, batch_size):
-        prompts = replay_buffer.tq.prompts
+        prompts = self.queue.prompts
         in_order = sorted(
             sampleable_keys, key=lambda uid: prompts[uid][1] if self.has_one_limit else int(uid)
         )
@@ -65,7 +61,12 @@ class Sampler(replay_buffer.ReplayBufferAsync):
 
 def batches_of_verl(monkeypatch, lives_s, ahead, threshold, strategy):
     """Drive the sampler as verl's V1 trainer does: the warm-up batches, and one more at the start of each step."""
-    queue = Queue(lives_s)
+    from verl.trainer.ppo.v1 import replay_buffer
+
+    class Sampler(Polling, replay_buffer.ReplayBufferAsync):
+        pass
+
+    queue = Sampler.queue = Queue(lives_s)
     monkeypatch.setattr(replay_buffer, "tq", queue)
     sampler = Sampler("separate_async", SimpleNamespace(), threshold, strategy, {}, refill_fn=queue.submit)
     sampler.has_one_limit = threshold == ahead + 1

@@ -89,7 +89,8 @@ class Study:
 
     def _common(self, job: str) -> Settings:
         engines = setups.OWN_ENGINES if job == setups.SEARCH_R1 else {}
-        return {"total_steps": self._steps, **engines}
+        lengths = {} if job == setups.GROWING else setups.WHOLE_LENGTHS
+        return {"total_steps": self._steps, **engines, **lengths}
 
     def _sweep(self, name: str, job: str, rows: dict[str, Settings]) -> pd.DataFrame:
         sweep = sim.sweep(

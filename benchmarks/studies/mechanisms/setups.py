@@ -27,6 +27,8 @@ SEARCHED: Final[Settings] = _STATIC | {_PLANNER + "allowed_rollout_tp": []}
 """The job as the search gets it, which may then try every TP size."""
 OWN_ENGINES: Final[Settings] = {"executor.launcher": "local", "executor.engines.endpoints": []}
 """Search-R1's file names engines that were started by hand, which no plan could change."""
+WHOLE_LENGTHS: Final[Settings] = {"executor.sampling.max_new_tokens": 40960}
+"""The study plays the presets' whole lengths, which the limits of the three real jobs would cut."""
 WRONG_GUESS: Final[Settings] = {"train_gpus": 16, _INSTANCES: [{"tp": 4}, {"tp": 2, "count": 2}]}
 
 _CMLFQ: Final[Settings] = {_ROUTER: "cmlfq"}

@@ -138,6 +138,7 @@ CASES = {
         "workload": {"kind": "preset", "preset": "search_r1", "max_context_tokens": 8000},
         "trainer.share_prompts": True,
     },
+    "work ahead": ASYNC | {"max_batches_ahead": 0.5},
 }
 
 

@@ -159,7 +159,7 @@ def test_the_hint_for_a_sync_through_the_disk_gives_the_time_that_it_states(libr
     job = REAL_JOB | {"batch_size": 64} | changes
     said = libra("run", job)
     assert ("a real job's default" in said) == (not changes)
-    assert "cuts them at executor.sampling.max_new_tokens=1024" in said
+    assert "the real job's limits (max_turn_tokens=1024," in said
     hint, after, before = re.search(r"try (\S+) \(simulated: (\S+) s instead of (\S+) s\)", said).groups()
     assert (hint, float(before)) == (
         "executor.weight_sync.mode=direct",

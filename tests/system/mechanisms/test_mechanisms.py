@@ -17,7 +17,8 @@ pytestmark = pytest.mark.filterwarnings("ignore")
 
 MANUALS = [job for job in setups.JOBS if job != setups.GROWING]
 SEARCH_R1 = setups.JOBS[setups.SEARCH_R1]
-ALL_FROM_GUESS = setups.from_wrong_guess({})[setups.ALL_FROM_GUESS] | setups.OWN_ENGINES
+AS_STUDIED = setups.OWN_ENGINES | setups.WHOLE_LENGTHS
+ALL_FROM_GUESS = setups.from_wrong_guess({})[setups.ALL_FROM_GUESS] | AS_STUDIED
 BUCKETS = "heterogeneous_rollout.scheduling.cmlfq_buckets"
 NEEDS_TP_2 = [
     {"name": "short", "tp": [2], "max_tokens": 5000},
@@ -94,7 +95,7 @@ def test_after_a_swap_of_all_replicas_the_first_one_up_does_not_keep_all_the_wor
 
 
 def test_given_buckets_that_cost_throughput_are_a_warning_in_a_run_and_a_plan(capsys, tmp_path):
-    settings = setups.WRONG_GUESS | setups.OWN_ENGINES | {BUCKETS: NEEDS_TP_2}
+    settings = setups.WRONG_GUESS | AS_STUDIED | {BUCKETS: NEEDS_TP_2}
     said = "buckets rule out 8 train (TP 4 x DP 2), 16 roll out (4 x TP 4)"
 
     def warnings(more):

@@ -176,6 +176,8 @@ def real_report(tmp_path_factory):
     rows = run.steps
     for number, row in enumerate(rows):
         row["figures"] |= {"kl": 0.01 * number, "grad_norm": [2.5, float("inf"), 1.5][number]}
+        row["figures"] |= {"logprob_diff_mean": 0.01, "effective_sample_size": 0.9, "capped_fraction": 0.02}
+        row["staleness_mean"] = 0.5
         row |= {"lr": 1e-5, "logged": {"judged": 0.75}, "truncated_fraction": 1.0 if number else 0.5}
         row["reward_parts"] = {LABELS[2]: 0.25} | ({"late": 0.5} if number == 2 else {})
     (run.root / "steps.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
@@ -222,8 +224,8 @@ def test_the_reports_of_a_run_a_sweep_and_an_advice_fit_a_phone(real_report, rep
     assert {"hours", "cost"} <= set(advice["columnsInView"]) - set(advice["columnsOutOfView"])
     titles, tops, scales = zip(*real["panels"], strict=True)
     assert [title.split()[0] for title in titles] == [
-        *("Mean", "Reward:", "Reward:", "KL", "Entropy", "Gradient", "Clipped", "Output", "Truncated"),
-        *("Learning", "judged"),
+        *("Mean", "Reward:", "Reward:", "KL", "Entropy", "Gradient", "Output", "Truncated"),
+        *("Mean", "Log-prob", "Effective", "Capped", "Learning", "judged"),
     ]
     assert tops[0] < 600
     assert min(scales) >= 1  # Their text is not shrunk.

@@ -171,7 +171,8 @@ def test_checkpointing_stays_on_for_a_gain_within_the_error_or_beside_unpriced_m
 
 
 def test_a_verl_split_leaves_room_for_the_engines_on_the_trainers_gpus():
-    space = prepared(f"{MAIN} {GRPO} trainer.nnodes=2").study.space(Mode(False, 1, True), 16)
+    study = prepared(f"{MAIN} {GRPO} trainer.nnodes=2").study
+    space = study.space(Mode(False, 1, True, max_age=7, drops=True), 16)
     assert space.ceiling(space.first(1)[0]) <= 0.8
 
 

@@ -205,6 +205,7 @@ def test_a_rewritten_history_is_another_sequence_and_the_simulator_plays_it_agai
     copy = RunSource(RunWorkload(path="copy"), base_dir=tmp_path).next_chunk()
     assert copy.forked_tokens.tolist() == chunk.forked_tokens.tolist()
     experiment = document(tmp_path, *SIZES)
+    experiment.tree["workload"]["environment"] = {"kind": "agent"}
     apply_sets(experiment, ["workload.simulated={kind: run, path: %s}" % run.root])  # noqa: UP031
     simulate(resolve(experiment, {"sim": SimConfig}), tmp_path / "simulated")
     trained = sum(len(each.tokens) for each in run.trainer.batches[1].samples)
