@@ -75,7 +75,9 @@ def temporary_folders_go_here(monkeypatch, tmp_path):
 
 
 def leftovers(tmp_path: Path) -> list[str]:
-    gc.collect()
+    # A collection takes seconds in a process that has run many tests, and can only remove folders.
+    if any(tmp_path.glob("libra-*")):
+        gc.collect()
     return [path.name for path in tmp_path.glob("libra-*")]
 
 
