@@ -47,7 +47,7 @@ def with_limits(
     experiment: Any, settings: Mapping[str, Any], ahead: float, age: int | None
 ) -> dict[str, Any]:
     """Return the settings with these limits, and with room for all that they let start."""
-    batch_size = int(sim.check(experiment, set=settings).values["value"]["batch_size"])
+    batch_size = int(sim.check(experiment, set=settings).values.at["batch_size", "value"])
     in_flight = ceil((1 + ahead) * batch_size)
     return {
         **settings,

@@ -35,8 +35,9 @@ def group_lives(life_s: Floats, prompt_tokens: Ints, problem: Problem) -> Floats
     """
     by_prompt = life_s[np.argsort(prompt_tokens, kind="stable")]
     size = problem.group_size
-    lives_s = np.resize(by_prompt, (max(1, len(life_s) // size), size)).max(axis=1)
-    return np.quantile(lives_s, (np.arange(_MOST_GROUPS) + 0.5) / _MOST_GROUPS) / cycle_of(life_s, problem)
+    lives_s: Floats = np.resize(by_prompt, (max(1, len(life_s) // size), size)).max(axis=1)
+    quantiles = np.quantile(lives_s, (np.arange(_MOST_GROUPS) + 0.5) / _MOST_GROUPS)
+    return np.asarray(quantiles, dtype=np.float64) / cycle_of(life_s, problem)
 
 
 class WorkAhead:
@@ -50,14 +51,14 @@ class WorkAhead:
         self._problem, self._lives, self._stretch = problem, lives, stretch
         # Both are in steps: the longest cycle that keeps the pace, by the share of a step that is training.
         cycles = np.array([self._longest_cycle(share) for share in _TRAIN_SHARES])
-        self._cycles = np.maximum(cycles, 1e-9)
+        self._cycles: Floats = np.maximum(cycles, 1e-9)
         self.steps_in_a_cycle = float(self._cycles[0])
         """The steps that end while a batch's longest trajectory is generated, if training takes no time."""
 
     def step_s(self, cycle_s: Any, train_s: Any) -> Any:
         """Return the least step time, for numbers or arrays. It is below `train_s` where training sets the pace."""
         with np.errstate(divide="ignore", invalid="ignore"):
-            ratio = np.nan_to_num(train_s / cycle_s)
+            ratio: Floats = np.nan_to_num(train_s / cycle_s)
         share = np.interp(ratio, _TRAIN_SHARES / self._cycles, _TRAIN_SHARES)
         cycles = np.interp(share, _TRAIN_SHARES, self._cycles)
         # The step is (cycle + training) / (cycles + share). Unlike cycle / cycles, this is stable where cycles is 0.

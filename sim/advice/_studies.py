@@ -152,8 +152,8 @@ class LibraStudy:
     def describe(self, space: Space, setup: Setup) -> tuple[list[str], Render]:
         """See `Study`."""
         given = space.given.experiment
-        own = _limits(given, given.batches_ahead) | {"sync_interval": given.sync_interval}
-        settings = own | {
+        own: dict[str, Any] = _limits(given, given.batches_ahead) | {"sync_interval": given.sync_interval}
+        settings: dict[str, Any] = own | {
             key: value for key, value in space.settings(setup).items() if not key.endswith(_BEYOND)
         }
         settings.get("policies.admission", {}).pop(_BEYOND, None)

@@ -78,7 +78,7 @@ class StalenessResult:
     def warnings(self) -> list[str]:
         """What the table does not show: cells that failed, limits that held work back, and prompts that ran out."""
         runs = self.sweep.runs({})
-        lines = [f"{cell.name}: {cell.error}" for cell in self.sweep.failed]
+        lines = [f"{self.sweep.cell_name(cell.key)}: {cell.error}" for cell in self.sweep.failed]
         lines += [line for run in runs for line in run.manifest.get("warnings", [])]
         if any(Work.of(run.record).ran_out for run in runs):
             lines.append(
@@ -117,11 +117,11 @@ def _cells(row: Mapping[Any, Any], first_rate: float) -> list[str]:
     age = row["max_head_offpolicyness"]
     limits = [f"{row['max_batches_ahead']:g}", "none" if age == inf else f"{age:g}"]
     if isnan(rate := row[_THROUGHPUT]):
-        return [*limits, "failed", *[""] * (len(_HEAD) - 3)]
+        return [*limits, "unfinished", *[""] * (len(_HEAD) - 3)]
     return [
         *limits,
         f"{'*' if row['is_efficient'] else ''}{rate:,.0f}",
-        f"{rate / first_rate:.2f}",
+        "" if isnan(first_rate) else f"{rate / first_rate:.2f}",
         f"{row['staleness_mean']:.2f}",
         f"{row['staleness_max']:.0f}",
         f"{100 * row['length_bias']:+z.1f} %",

@@ -227,6 +227,29 @@ def test_one_call_shows_the_trade_off_as_single_runs_give_it():
     assert [each.get_xlabel().split()[0] for each in result.plot().axes] == ["Mean", "Oldest"]
 
 
+class FailsOnPolicy(Released):
+    def on_event(self, now, event, view):
+        if self._config.max_head_offpolicyness == 0:
+            raise RuntimeError("no lag")
+        return super().on_event(now, event, view)
+
+
+@pytest.mark.parametrize(
+    ("chosen", "said"),
+    [
+        ({"policies.admission.kind": f"{__name__}:FailsOnPolicy"}, "RuntimeError: no lag"),
+        ({"sim.max_sim_s": 45}, "sim.max_sim_s"),
+    ],
+)
+def test_a_row_that_failed_or_was_cut_off_has_no_figures_and_the_others_stay(chosen, said):
+    with pytest.warns(UserWarning, match=said):
+        result = sim.sweep_staleness(JOB, ahead=[0, 1], ages=[None], steps=6, seeds=[0], set=chosen)
+    assert result.frame["trained_tokens_per_s"].isna().tolist() == [True, False]
+    first, second = str(result).splitlines()[2:4]
+    assert "unfinished" in first
+    assert "nan" not in second
+
+
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
