@@ -147,8 +147,9 @@ lint: $(STAMPS)/dev
 	$(VENV)/bin/ruff format --check .
 	$(VENV)/bin/lint-imports
 
+# Pyright needs about 4 GB. With Node's default heap it drops its caches, and takes a fifth longer.
 types: $(STAMPS)/dev
-	$(VENV)/bin/pyright
+	NODE_OPTIONS="--max-old-space-size=7168 --max-semi-space-size=64 $$NODE_OPTIONS" $(VENV)/bin/pyright
 
 unit: $(STAMPS)/dev
 	$(PYTEST) --tier quick -m "not real" tests
