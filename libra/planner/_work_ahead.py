@@ -49,7 +49,7 @@ class WorkAhead:
 
     def __init__(self, problem: Problem, lives: Floats, stretch: float | None) -> None:
         self._problem, self._lives, self._stretch = problem, lives, stretch
-        # Both are in steps: the longest cycle that keeps the pace, by the share of a step that is training.
+        # The longest cycle that keeps the pace, in steps, by the share of a step that is training.
         cycles = np.array([self._longest_cycle(share) for share in _TRAIN_SHARES])
         self._cycles: Floats = np.maximum(cycles, 1e-9)
         self.steps_in_a_cycle = float(self._cycles[0])

@@ -26,9 +26,8 @@ def sampled_mode(settings: Settings, ahead: float, *, colocate: bool) -> Mode:
         settings.text(THRESHOLD)  # It counts as read.
         max_age, drops = NO_AGE_LIMIT, False
     else:
-        max_age = (
-            settings.count(THRESHOLD, _USUAL_THRESHOLD, NO_AGE_LIMIT) - 1
-        )  # It counts the current version.
+        # The threshold counts the current version.
+        max_age = settings.count(THRESHOLD, _USUAL_THRESHOLD, NO_AGE_LIMIT) - 1
     if not ahead:
         return Mode(colocate)
     if max_age == ahead and not drops:
