@@ -20,7 +20,7 @@ theme:
 
 markdown_extensions:
   - tables
-  - pymdownx.highlight
+  - pymdownx.highlight: {pygments_lang_class: true}
   - pymdownx.superfences
   - toc:
       permalink: true
@@ -55,7 +55,8 @@ plugins:
         speculation.md: mechanisms.md
         status.md: reference/status.md
         sweeps.md: comparing.md
-        tasks.md: how-to/tasks.md
+        tasks.md: reference/tasks.md
+        how-to/tasks.md: reference/tasks.md
         tutorial.md: start.md
         upgrading.md: reference/upgrading.md
         verl.md: how-to/verl.md
@@ -65,42 +66,73 @@ nav:
   - Guide:
       - start.md
       - concepts.md
-      - policies.md
-      - comparing.md
-      - benchmark.md
       - workloads.md
+      - comparing.md
+      - policies.md
       - mechanisms.md
+      - benchmark.md
       - training.md
       - clusters.md
       - evidence.md
   - How to:
+      - how-to/calibrate.md
+      - how-to/advice.md
       - how-to/verl.md
       - how-to/agents.md
-      - how-to/tasks.md
+      - how-to/environments.md
       - how-to/trl.md
-      - how-to/advice.md
       - how-to/fleets.md
+  - Studies:
+      - studies/README.md
+      - studies/search.md
+      - studies/asynchrony.md
+      - studies/benchmark.md
+      - studies/static_split.md
+      - studies/random_jobs.md
+      - paper.md
+      - studies/streaming.md
+      - studies/routing.md
+      - studies/kv_pressure.md
+      - studies/elastic_pool.md
+      - studies/rollout_speedups.md
+      - studies/verl_gains.md
+      - studies/h200.md
+      - studies/engines.md
+      - studies/published_steps.md
+      - studies/routers.md
+      - studies/ranking.md
+      - studies/asynchrony_checks.md
+      - studies/published_methods.md
+      - studies/learning.md
   - Reference:
       - reference/status.md
-      - reference/upgrading.md
       - reference/api.md
       - reference/interface.md
       - reference/configuration.md
+      - reference/jobs.md
       - reference/executor.md
       - reference/fleet.md
       - reference/environment.md
       - reference/formats.md
       - reference/sweeps.md
+      - reference/benchmark.md
       - reference/asynchrony.md
       - reference/routers.md
       - reference/planner.md
       - reference/costs.md
       - reference/models.md
       - reference/rewards.md
+      - reference/tasks.md
+      - reference/agents.md
       - reference/trainer.md
       - reference/engines.md
       - reference/operations.md
+      - reference/sites.md
       - reference/cluster_manual.md
+      - reference/pools.md
+      - reference/verl.md
+      - reference/advice.md
+      - reference/upgrading.md
   - Notebooks:
       - repository/notebooks/01_first_sweep.md
       - repository/notebooks/02_own_policy.md

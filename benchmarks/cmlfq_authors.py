@@ -1,6 +1,6 @@
 """Compare the simulator with the routing measurements that C-MLFQ's authors made on eight H20-3e.
 
-    python -m benchmarks.cmlfq_authors [--write]
+    python -m benchmarks.cmlfq_authors [--write] [--publish]
 
 The measurements and workloads are those of `repro/tier2_four_gpu_closed_loop` in NetX-lab/Libra (MIT): six routers at
 22d4b879, and a training loop at fd98e1da. `--write` makes the inputs in `experiments/cmlfq_authors` again, and
@@ -20,6 +20,8 @@ from typing import Any, Final, NamedTuple
 import pandas as pd
 
 import sim
+from benchmarks._cmlfq_summary import summary
+from benchmarks._results.store import publish
 from libra.config.document import apply_sets, load_document
 from libra.config.resolve import resolve
 from sim.cli.main import main as libra
@@ -263,16 +265,25 @@ def compared(measured: dict[str, Measured], found: dict[str, Measured]) -> pd.Da
     return pd.DataFrame.from_dict(rows, orient="index")
 
 
+def _paired(measured: dict[str, Measured], found: dict[str, Measured]) -> dict[str, tuple[float, float]]:
+    return {arm: (real.seconds, found[arm].seconds) for arm, real in measured.items()}
+
+
 def main() -> None:
     """Print both comparisons."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--write", action="store_true", help="write the inputs and calibrate first")
-    if parser.parse_args().write:
+    parser.add_argument("--publish", action="store_true", help="also replace the study's result file")
+    args = parser.parse_args()
+    if args.write:
         write_inputs()
-    print("Six routers (measured | simulated)", compared(ROUTERS, routers()).to_string(), sep="\n")
-    print("\nThe training loop", compared(LOOP, loop()).to_string(), sep="\n")
+    of_routers, of_loop = routers(), loop()
+    print("Six routers (measured | simulated)", compared(ROUTERS, of_routers).to_string(), sep="\n")
+    print("\nThe training loop", compared(LOOP, of_loop).to_string(), sep="\n")
+    if args.publish:
+        publish(summary(_paired(ROUTERS, of_routers), _paired(LOOP, of_loop)))
     again = compared(LOOP, loop(factors=with_measured_overhead()))
     print("\nThe same with their engines' overhead, chosen after that result", again.to_string(), sep="\n")
 

@@ -5,6 +5,8 @@ better of two tries, and memory is the peak of what Python, NumPy and Arrow allo
 """
 
 import argparse
+import gc
+import os
 import random
 import sys
 import tempfile
@@ -44,6 +46,7 @@ def cpu_s(folder: Path) -> float:
 
 def peak_mib(folder: Path) -> float:
     """Return the peak memory of reading a folder."""
+    gc.collect()  # This empties Python's free lists, whose reuse is not traced, and would flatter a small folder.
     usual = pa.default_memory_pool()
     counted = pa.proxy_memory_pool(usual)
     pa.set_memory_pool(counted)
@@ -69,6 +72,7 @@ def main() -> int:
         "--gate", action="store_true", help=f"fail above {MAX_RATIO:g} times the time or memory"
     )
     args, worst = parser.parse_args(), 0.0
+    os.environ["LIBRA_CACHE_DIR"] = os.devnull  # No record can be kept there, so every try parses.
     for save in (*WITH_COUNTS, *WITH_TEXT):
         with tempfile.TemporaryDirectory() as small, tempfile.TemporaryDirectory() as large:
             folders = Path(small), Path(large)

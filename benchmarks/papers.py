@@ -1,6 +1,6 @@
 """Simulate the reference methods on their papers' setups, and compare their gains with the published ones.
 
-    python -m benchmarks.papers [EXPERIMENT ...] [--out runs/papers] [--fresh]
+    python -m benchmarks.papers [EXPERIMENT ...] [--out runs/papers] [--fresh] [--publish]
 
 experiments/papers/published.csv lists the ratios. Each is a method's speed over its baseline's, and `baseline_speed`
 is that baseline's speed in the paper. `chosen_after` names the inputs that were chosen after a result was known.
@@ -13,13 +13,16 @@ import sys
 from collections.abc import Mapping, Sequence
 from fractions import Fraction
 from pathlib import Path
-from statistics import median
 from typing import Final
 
 import pandas as pd
 
 import sim
+from benchmarks._papers_summary import Gain, scores, summary
+from benchmarks._results.store import claim_folder, publish
 from libra.core.errors import UserError
+from sim.results._explaining.job_differences import job_difference
+from sim.results.sweep import SweepResult
 
 FOLDER: Final = Path(__file__).resolve().parents[1] / "experiments" / "papers"
 SPEEDS: Final = {
@@ -62,13 +65,16 @@ def accuracy(gains: Sequence[tuple[Mapping[str, str], float]]) -> str:
     scored = [(float(row["published"]), gain) for row, gain in gains if not row["chosen_after"]]
     if not scored:
         return "No row is scored."
-    num_right = sum((gain > 1) == (published > 1) for published, gain in scored)
-    error = median(abs(gain / published - 1) for published, gain in scored)
-    no_gain_error = median(abs(1 / published - 1) for published, _ in scored)
+    found = scores(scored)
     return (
-        f"Right direction: {num_right} of {len(scored)} scored rows; "
-        f"median error: {error:.0%}, or {no_gain_error:.0%} if no gain were predicted"
+        f"Right direction: {found.num_right} of {len(scored)} scored rows; "
+        f"median error: {found.error:.0%}, or {found.no_gain_error:.0%} if no gain were predicted"
     )
+
+
+def _difference(sweep: SweepResult, row: Mapping[str, str]) -> str:
+    baseline, method = (sweep.runs({"method": row[each]})[0].record.config for each in ("baseline", "method"))
+    return str(job_difference(baseline, method))
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -79,10 +85,14 @@ def main(argv: Sequence[str] | None = None) -> int:
     parser.add_argument("experiments", nargs="*", metavar="EXPERIMENT", help=", ".join(known))
     parser.add_argument("--out", type=Path, default=Path("runs/papers"))
     parser.add_argument("--fresh", action="store_true", help="replace the sweeps in --out")
+    parser.add_argument("--publish", action="store_true", help="also replace the study's result file")
     args = parser.parse_args(argv)
+    if args.publish and args.experiments:
+        parser.error(f"--publish needs all experiments; leave out {args.experiments[0]}")
     if unknown := sorted(set(args.experiments) - set(known)):
         parser.error(f"{unknown[0]}: no such experiment; choose from {', '.join(known)}")
-    gains: list[tuple[Mapping[str, str], float]] = []
+    claim_folder(args.out, publishes=args.publish)
+    gains: list[Gain] = []
     for name in dict.fromkeys(args.experiments or known):
         try:
             sweep = sim.sweep(
@@ -97,8 +107,10 @@ def main(argv: Sequence[str] | None = None) -> int:
         for row, means in speeds:
             gain = means[row["method"]] / means[row["baseline"]]
             print(describe(row, means[row["baseline"]], gain), flush=True)
-            gains.append((row, gain))
-    print(accuracy(gains))
+            gains.append(Gain(row, gain, means[row["baseline"]], _difference(sweep, row)))
+    print(accuracy([(each.row, each.simulated) for each in gains]))
+    if args.publish:
+        publish(summary(gains))
     return 0
 
 

@@ -118,7 +118,7 @@ def compare(measured: Mapping[str, Sequence[float]], predicted: Mapping[str, flo
 
 
 def markdown(result: Mapping[str, Any]) -> str:
-    """Return the table and the sentence for docs/evidence.md."""
+    """Return the printed table and its verdict."""
     lines = ["| Method | Measured (range) | Predicted | Error |", "|---|---|---|---|"]
     lines += [
         f"| `{name}` | {arm['measured']:.2f} ({arm['least']:.2f} to {arm['most']:.2f}) | {arm['predicted']:.2f} "

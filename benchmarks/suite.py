@@ -6,10 +6,10 @@
     python -m benchmarks.suite halves
 
 `setups` compares each scenario's setups with the winner of a search, and stores the winner for `sync`. `write`
-simulates the references, and rewrites `experiments/benchmark/v2/references.json` and the manual's plot. `seeds` runs
-the ranked references on four other seeds and at three times the steps. It stores the pairs that are no longer apart
-as ties, and fails if one changes places. `halves` runs the default policies of each scenario on half of its GPUs.
-The exit status is 1 if a check fails.
+simulates the references, and rewrites `experiments/benchmark/v2/references.json` and the manual's plot and result.
+`seeds` runs the ranked references on four other seeds and at three times the steps. It stores the pairs that are no
+longer apart as ties, and fails if one changes places. `halves` runs the default policies of each scenario on half of
+its GPUs. The exit status is 1 if a check fails.
 """
 
 import argparse
@@ -22,7 +22,9 @@ from pathlib import Path
 from statistics import geometric_mean
 from typing import Any, Final
 
+from benchmarks._results.store import publish
 from benchmarks._suite_setups import check_setups, throughput
+from benchmarks._suite_summary import summary
 from benchmarks._suite_ties import check_pairs
 from libra.core.errors import ResultWarning
 from libra.record.results._plots.style import png_bytes
@@ -57,6 +59,7 @@ def write(methods: Iterable[str], jobs: int, scenarios: Sequence[Scenario] = ())
     result = BenchmarkResult(shipped_outcomes(), "", Path(), ties=shipped.read_ties())
     PLOT.write_bytes(png_bytes(result.plot()))
     print(result)
+    publish(summary(result))
     return 0
 
 
@@ -73,12 +76,11 @@ def _simulations(folder: str, jobs: int) -> Simulations:
 
 def halved(setup: Mapping[str, Any]) -> dict[str, Any]:
     """Return a setup with half of the replicas and of the trainer's GPUs. The trainer gets a layout that fits."""
-    (replicas,) = setup[_INSTANCES]
     kept = {key: value for key, value in setup.items() if not key.startswith("trainer.train_")}
     return kept | {
         "train_gpus": setup["train_gpus"] // 2,
         "trainer.logits_chunk_tokens": 1024,
-        _INSTANCES: [replicas | {"count": replicas["count"] // 2}],
+        _INSTANCES: [each | {"count": each["count"] // 2} for each in setup[_INSTANCES] if each["count"] > 1],
     }
 
 

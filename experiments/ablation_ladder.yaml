@@ -1,8 +1,8 @@
-# The steps of the Libra paper's ablation on R2E-Gym (arXiv 2606.03077: 423, 510, 551, 666, 763 tokens/s), one after the
-# other: lengths drift as they did there, from 2.5K to 11.5K tokens. docs/evidence.md has ours beside them.
+# Libra's mechanisms one after the other on R2E-Gym, while lengths grow from 2.5K to 11.5K tokens. The router is Libra's
+# own cmlfq_cost, and the staleness bound is 4. libra_paper.yaml has the ablation of arXiv 2606.03077, with C-MLFQ.
 base_config: base/qwen3_14b_a800_48gpu.yaml
 name: ablation_ladder
-description: From a uniform split to planner, mixed TP, causal routing and elastic pool; 40 GRPO steps on 48 A800.
+description: From a uniform split to planner, mixed TP, cmlfq_cost and elastic pool; 40 GRPO steps on 48 A800.
 total_steps: 40
 workload: {kind: preset, preset: r2e_gym, num_prompts: 680, drift: {from_mean_tokens: 2500, to_mean_tokens: 11500, over_groups: 680}}
 sweep:

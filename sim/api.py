@@ -77,6 +77,7 @@ _GLOBAL_RANDOM = (
     "a policy drew from the global random generator, so the same seed will not repeat this run; draw from the rng "
     "that its constructor gets"
 )
+_WINNER = "winner"
 _BACKENDS = ("local", "slurm", "ray")
 
 
@@ -190,6 +191,8 @@ def sweep(
     or seed is new are simulated, and all others are kept. fresh: delete them first. allow_code_change: also use
     cells that another version of Libra or of a policy made.
 
+    If the experiment is the result of `search`, each of these axes begins with `winner`, which keeps its policy.
+
     backend: `local`, `slurm`, `ray`, or a mapping such as `{"kind": "slurm", "partition": "cpu"}` or `{"kind": "ray",
     "address": "head:6379"}`. On a cluster, `out` must be shared, and is `runs/NAME` by default. jobs: cells at a
     time; by default 1 locally, 100 on Slurm, and one for each core on Ray. wait: with False, return as soon as Slurm
@@ -205,7 +208,8 @@ def sweep(
     document = given_document(experiment, set, None)
     others = {"admissions": admissions, "planners": planners, "trainings": trainings}
     named = baseline_arm(baseline, [policies, *others.values()])
-    put_sweep(document, policies, named, seeds, metric, **others)
+    as_is = _WINNER if isinstance(experiment, SearchResult) else ""
+    put_sweep(document, policies, named, seeds, metric, as_is=as_is, **others)
     if out is None and chosen.kind != "local":
         out = Path("runs") / sweep_name(document)
     begun = Begun() if fresh or out is None else Begun.read(Path(out), document)

@@ -4,6 +4,7 @@ import gc
 import os
 import re
 import sys
+import tempfile
 
 import pytest
 
@@ -26,6 +27,10 @@ def pytest_configure(config):
         del os.environ[name]
     # Tests run side by side, and the idle threads of OpenMP and OpenBLAS spin on the cores that the others need.
     os.environ.setdefault("OMP_NUM_THREADS", "1")
+    # Parsed dumps are kept apart from the user's own.
+    kept = tempfile.TemporaryDirectory(prefix="libra-cache-", ignore_cleanup_errors=True)
+    config.add_cleanup(kept.cleanup)
+    os.environ["LIBRA_CACHE_DIR"] = kept.name
 
 
 @pytest.hookimpl(wrapper=True)

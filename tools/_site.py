@@ -11,9 +11,13 @@ from pathlib import Path
 from typing import Any, Final
 
 from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.exceptions import PluginError
 from mkdocs.plugins import event_priority
 from mkdocs.structure.files import File, Files
 from mkdocs.structure.pages import Page
+
+from benchmarks._results.store import read_results
+from tools._figures import PageError, filled
 
 _ROOT: Final = Path(__file__).resolve().parents[1]
 _OUTSIDE: Final = "repository/"
@@ -85,8 +89,12 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
-    """Point each relative link at its target's place in the site."""
+    """Fill in the studies' figures, and point each relative link at its target's place in the site."""
     place = page.file.src_uri
     source = _repository_path(place)
+    try:
+        markdown = filled(markdown, source, read_results())
+    except PageError as error:
+        raise PluginError(str(error)) from None
     folder = posixpath.dirname(place) or "."
     return _LINK.sub(lambda link: posixpath.relpath(_site_path(_linked(source, link[0])), folder), markdown)

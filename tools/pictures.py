@@ -11,21 +11,22 @@ from typing import Final
 from tools._examples import ROOT, follow, section
 
 _EXAMPLES: Final = (
-    ("README.md", ["An example"], "steps.png"),
-    ("docs/start.md", ["2.", "3.", "4."], "gpu_time.png"),
-    ("docs/mechanisms.md", [None], "mechanisms.png"),
-    ("docs/evidence.md", [None], "turns.png"),
+    ("README.md", ["Find the fastest"], "runs/reasoning-search/figures/steps.png", "search.png"),
+    ("README.md", ["Write a policy"], "steps.png", "steps.png"),
+    ("docs/start.md", ["2.", "3.", "4."], "gpu_time.png", "gpu_time.png"),
+    ("docs/mechanisms.md", [None], "mechanisms.png", "mechanisms.png"),
+    ("docs/evidence.md", ["Repeat a check"], "turns.png", "turns.png"),
 )
-"""A page, its sections to follow, and the picture that they write."""
+"""A page, its sections to follow, the picture that they write, and its name in the manual."""
 
 
 def _draw(folder: Path) -> None:
-    for name in ("libra", "benchmarks"):  # One example reads files of the checkout.
-        (folder / name).symlink_to(ROOT / name)
-    for page, headings, picture in _EXAMPLES:
+    for package in ("libra", "benchmarks"):  # One example reads files of the checkout.
+        (folder / package).symlink_to(ROOT / package)
+    for page, headings, picture, name in _EXAMPLES:
         for heading in headings:
             follow(section(page, heading), folder)
-        print(shutil.copy(folder / picture, ROOT / "docs" / "assets"))
+        print(shutil.copy(folder / picture, ROOT / "docs" / "assets" / name))
 
 
 if __name__ == "__main__":

@@ -1,13 +1,17 @@
-"""Writes the reference pages from the config dataclasses and the table of variables: `python -m tools.references`.
+"""Writes the generated parts of the manual: `python -m tools.references`.
 
-What stands above a page's marker is written by hand and kept.
+The reference pages come from the config dataclasses and the table of variables. What stands above a page's marker
+is kept. The marked figures of all pages come from the studies' result files. With `--changed`, nothing is written,
+and the studies whose inputs have changed are listed.
 """
 
+import argparse
 import dataclasses
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, get_type_hints
 
+from benchmarks._results.store import ROOT, changed_inputs, read_results
 from executor.config import ExecutorConfig
 from executor.tasks.environments.registry import BUILT_IN as ENVIRONMENTS
 from libra.config._sources.env_table import REFUSALS, ROUTER, SCHEDULER_TYPE, TABLE, TASKS, Variable
@@ -24,6 +28,7 @@ from sim.fleet.config import FleetSimConfig
 from sim.model.config import SimConfig
 from sim.sweeps.config import SweepConfig
 from tools._compatibility import compatibility
+from tools._figures import PageError, filled, pages
 from tools._trl_names import names_of_others
 from tools.config_tables import block, default_of, shown, table, without_repeats
 
@@ -137,6 +142,29 @@ def page(name: str) -> str:
     return "\n\n".join([above.rstrip(), MARKER, below]).rstrip() + "\n"
 
 
+def _write_pages() -> None:
+    for name in (*PAGES, *TABLES):
+        (DOCS / name).write_text(page(name), encoding="utf-8")
+    results = read_results()
+    for path in pages():
+        before = path.read_text(encoding="utf-8")
+        if (after := filled(before, str(path.relative_to(ROOT)), results)) != before:
+            path.write_text(after, encoding="utf-8")
+
+
+def _list_changed_studies() -> None:
+    lines = [
+        f"{name}: its inputs have changed in {', '.join(paths)}; its command is: {result.command}"
+        for name, result in read_results().items()
+        if (paths := changed_inputs(result))
+    ]
+    print(*lines or ["No study's inputs have changed."], sep="\n")
+
+
 if __name__ == "__main__":
-    for each in (*PAGES, *TABLES):
-        (DOCS / each).write_text(page(each), encoding="utf-8")
+    parser = argparse.ArgumentParser(prog="python -m tools.references", description=__doc__)
+    parser.add_argument("--changed", action="store_true", help="list the studies whose inputs have changed")
+    try:
+        _list_changed_studies() if parser.parse_args().changed else _write_pages()
+    except PageError as error:
+        parser.exit(2, f"error: {error}\n")

@@ -1,12 +1,13 @@
 """Simulate the speed-ups that verl publishes for its fully asynchronous mode.
 
-    python -m benchmarks.asynchrony.published
+    python -m benchmarks.asynchrony.published [--publish]
 
 The source is docs/advance/fully_async.md of verl at 1dda039b9: Qwen2.5-Math-7B on 128 H20, with four updates between
 two weight syncs. A quarter of its GPUs and batch is simulated. It gives no lengths, so they are those of
 `benchmarks.published`, with a mean that matches its training time. The exit status is 1 if an error exceeds 10 %.
 """
 
+import argparse
 import logging
 import sys
 import tempfile
@@ -15,6 +16,8 @@ from pathlib import Path
 from typing import Final
 
 import sim
+from benchmarks._results.store import SIMULATOR, Result, hashes, publish
+from benchmarks._results.wording import percent, signed
 from benchmarks.published import steps
 from benchmarks.published.rows import Row, turn_table
 
@@ -70,18 +73,33 @@ def simulated_s(threshold: float, folder: Path) -> float:
 
 def main() -> int:
     """Print each speed-up over a threshold of 0."""
+    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
+    parser.add_argument("--publish", action="store_true", help="also replace the study's result file")
+    args = parser.parse_args()
     logging.disable(logging.WARNING)
     warnings.simplefilter("ignore")
     with tempfile.TemporaryDirectory() as folder:
         found_s = {threshold: simulated_s(threshold, Path(folder)) for threshold in PUBLISHED_S}
     errors: list[float] = []
+    table = [["`staleness_threshold`", "Published speed-up", "Simulated", "Error"]]
     for threshold in filter(None, PUBLISHED_S):
         published, simulated = (times[0.0] / times[threshold] for times in (PUBLISHED_S, found_s))
         errors.append(simulated / published - 1)
-        print(
-            f"threshold {threshold}: simulated {simulated:.2f}, published {published:.2f}, {errors[-1]:+.0%}"
-        )
-    return int(max(map(abs, errors)) > MOST_ERROR)
+        table.append([str(threshold), f"{published:.2f}", f"{simulated:.2f}", signed(errors[-1])])
+    worst = max(map(abs, errors))
+    result = Result(
+        "verl_asynchrony",
+        command="python -m benchmarks.asynchrony.published",
+        hardware="verl measured Qwen2.5-Math-7B on 128 H20. A quarter of those GPUs and of the batch is simulated.",
+        inputs=hashes(["benchmarks/asynchrony/published.py", "benchmarks/published/steps.py", *SIMULATOR]),
+        differences=["The arms differ in `max_batches_ahead`, and the baseline has a threshold of 0."],
+        values={"error": percent(worst)},
+        tables={"speedups": table},
+    )
+    print(result)
+    if args.publish:
+        publish(result)
+    return int(worst > MOST_ERROR)
 
 
 if __name__ == "__main__":

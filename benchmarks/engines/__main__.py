@@ -1,6 +1,6 @@
 """Scores the engine model on published measurements: `python -m benchmarks.engines FOLDER`.
 
-The folder has `engines.csv` and `dp_attention_decode.csv`, whose columns benchmarks/published/README.md names. No
+The folder has `engines.csv` and `dp_attention_decode.csv`, whose columns docs/studies/engines.md names. No
 constant is fitted to the first. The one that is fitted to the second is fitted again without each series.
 """
 
@@ -12,11 +12,17 @@ from typing import Any, Final
 
 import pandas as pd
 
+from benchmarks._results.store import SIMULATOR, Result, Table, hashes, publish
 from benchmarks.engines import closed_loop, decode_steps
 from libra.config._findings.margins import error_of
 from libra.core.errors import UserError
 
 _MOST_MEDIAN: Final = {"dense": 7, "moe": 10, "dp": 10}
+_KINDS: Final = {
+    "dense": "Dense models, a request's latency",
+    "moe": "MoE models with TP, a request's latency",
+    "dp": "MoE models with data-parallel attention, a decode step",
+}
 _MOST_OF_A_MODEL: Final = 20
 _MOST_DP_80TH: Final = 20
 
@@ -84,11 +90,32 @@ def _misses(scored: Any) -> list[str]:
     return [f"{name} is {found:.1f} %, above {most}" for name, found, most in limits if found > most]
 
 
+def _table(summary: Any, title: str, names: dict[str, str]) -> Table:
+    table = [[title, "Rows", "Bias, %", "Median error, %", "80th percentile, %"]]
+    for name, row in summary.iterrows():
+        errors = [f"{row['bias']:+z.0f}", f"{row['median']:.1f}", f"{row['p80']:.0f}"]
+        table.append([names.get(name, str(name)), f"{row['rows']:.0f}", *errors])
+    return table
+
+
+def _result(scored: Any) -> Result:
+    kinds, models = _summary(scored, ["kind"]), _summary(scored[scored.kind != "dp"], ["model"])
+    return Result(
+        "engines",
+        command="python -m benchmarks.engines FOLDER",
+        hardware=f"The {len(scored)} measurements are others', on {', '.join(sorted(set(scored.gpu)))}.",
+        inputs=hashes(["benchmarks/engines", *SIMULATOR]),
+        values={kind: f"{median:.0f} %" for kind, median in kinds["median"].items()},
+        tables={"kinds": _table(kinds, "Engines", _KINDS), "models": _table(models, "Model", {})},
+    )
+
+
 def main() -> int:
     """Print the errors in per cent: by model, by the classes that have an error bar, and by kind. A refusal fails."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.engines", description=__doc__)
     parser.add_argument("folder", type=Path)
     parser.add_argument("--csv", type=Path, help="write each row's error")
+    parser.add_argument("--publish", action="store_true", help="also replace the study's result file")
     args = parser.parse_args()
     logging.getLogger("libra").setLevel(logging.ERROR)
     refused: list[str] = []
@@ -100,6 +127,8 @@ def main() -> int:
     print(
         *(f"refused: {line}" for line in refused), *(f"missed: {line}" for line in _misses(scored)), sep="\n"
     )
+    if args.publish and not refused:
+        publish(_result(scored))
     return int(bool(refused))
 
 

@@ -1,7 +1,7 @@
 """Fit a framework's profile to its published whole steps on H100, and check it on rows that are left out.
 
     python -m benchmarks.published rl_steps.csv --json errors.json
-    python -m benchmarks.published.fit_profile rl_steps.csv errors.json --profile nemo_rl
+    python -m benchmarks.published.fit_profile rl_steps.csv errors.json --profile nemo_rl [--publish]
 
 A step is the sum of its stages if colocated, and otherwise the longer of generation and training, plus the sync.
 That form is scaled so that it gives the simulated time of `errors.json` under the profile's present values.
@@ -21,7 +21,8 @@ from typing import Any, Final
 import numpy as np
 from scipy.optimize import least_squares
 
-from benchmarks.published import steps
+from benchmarks._results.store import publish
+from benchmarks.published import _steps_summary, steps
 from benchmarks.published.rows import Row, read_rows, summary
 from libra.config.document import Document
 from libra.config.resolve import resolve
@@ -137,6 +138,7 @@ def main() -> int:
     parser.add_argument("table", type=Path)
     parser.add_argument("errors", type=Path)
     parser.add_argument("--profile", default="nemo_rl")
+    parser.add_argument("--publish", action="store_true", help="also replace the study's result file")
     args = parser.parse_args()
     try:
         found = _read(args.table, args.errors, args.profile)
@@ -158,10 +160,14 @@ def main() -> int:
         (step.gpu, [step.ratios(each) for each in (fitted, without[step.model], folds[fold[step.group]])])
         for step in found
     ]
+    errors: dict[tuple[str, str], np.ndarray] = {}
     for gpu, key in sorted({(gpu, key) for gpu, ratios in pairs for key in ratios[0]}):
         both = [[each[key] for each in ratios] for name, ratios in pairs if name == gpu and key in ratios[0]]
-        both = 100 * np.array(both).T - 100
+        both = errors[gpu, key] = 100 * np.array(both).T - 100
         print(f"{gpu:6s}{key:14s}{both.shape[1]:4d} rows {' | '.join(map(summary, both))}")
+    if args.publish:
+        simulated = json.loads(args.errors.read_text())["rows"]
+        publish(_steps_summary.summary(read_rows(args.table)[1], simulated, errors))
     return 0
 
 

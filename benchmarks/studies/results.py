@@ -1,6 +1,6 @@
-"""Compare the setup that `sim search` finds with the best static ones, and write that section of README.md here.
+"""Compare the setup that `sim search` finds with the best static ones, and write a page of the results.
 
-    python -m benchmarks.studies.results [--jobs N] [--out runs/results] [--page benchmarks/studies/README.md]
+    python -m benchmarks.studies.results [--jobs N] [--out runs/results] [--page FILE]
 
 Every simulation is kept under `--out`, so the command resumes where it stopped.
 """
@@ -222,12 +222,7 @@ def main(argv: list[str] | None = None) -> int:
     add("--experiment", type=Path, nargs="+", default=EXPERIMENTS, help="the grid, then single larger jobs")
     add("--set", action="append", default=[], dest="sets", metavar="KEY.PATH=VALUE")
     add("--out", type=Path, default=Path("runs/results"), help="folder of the simulations")
-    add(
-        "--page",
-        type=Path,
-        default=ROOT / "benchmarks/studies/README.md",
-        help="the page that gets the section",
-    )
+    add("--page", type=Path, help="the page that gets the section (default: README.md in --out)")
     add("--candidates", type=int, default=16, help="setups in the first round of each search")
     add("--seeds", type=int, default=3, help="fresh seeds of the three winners")
     add("--jobs", type=int, default=0, help="simulations at a time (default: one per core)")
@@ -235,6 +230,7 @@ def main(argv: list[str] | None = None) -> int:
     add("--cpu-cost", action="store_true", help="also print the CPU time of simulating each mechanism")
     add("--allow-code-change", action="store_true", help="keep simulations that other code made")
     args = parser.parse_args(argv)
+    args.page = args.page or args.out / "README.md"
     if min(args.candidates, args.seeds) < 1 or args.jobs < 0:
         parser.error("--candidates and --seeds must be at least 1, and --jobs at least 0")
     try:

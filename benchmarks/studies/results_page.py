@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from statistics import fmean, geometric_mean
 from typing import Final
 
+from benchmarks._results.store import markdown
 from libra.config.schema import ExperimentConfig
 from sim.model.bounds.any_setup import SetupBounds
 from sim.search.setups import Setup
@@ -121,8 +122,7 @@ def with_section(page: str, section: str) -> str:
 
 
 def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    lines = [f"| {' | '.join(row)} |" for row in (head, *rows)]
-    return "\n".join([lines[0], "|---" * len(head) + "|", *lines[1:]])
+    return "\n".join(markdown([list(row) for row in (head, *rows)]))
 
 
 def _text(text: str) -> str:

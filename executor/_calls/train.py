@@ -29,6 +29,7 @@ from executor.system.launchers.base import import_path
 from executor.system.launchers.local import guarded
 from libra.config._completion.model import name_of
 from libra.config._completion.planned_file import dumped, may_replace, standing_alone
+from libra.config._reading.moved import with_origin
 from libra.config._reading.origin import SET, Rank, argument
 from libra.config._sources.arguments import Experiment, Policy, given_document, plain, put_policies
 from libra.config._sources.backends import BackendName, chosen_backend
@@ -103,7 +104,8 @@ def run(
     root = Path(out or default_root(name_of(document) or "job")).expanduser().absolute()
     file = _free_job_file(root, chosen.kind)
     files = move_to_files(document, file.parent, by_hash=False)
-    files[file.name] = f"{_HEADER}run.\n{dumped(standing_alone(document.copy()))}".encode()
+    text = f"{_HEADER}run.\n{dumped(standing_alone(document.copy()))}"
+    files[file.name] = with_origin(text, file.parent).encode()
     with JobFolder(file.parent, root) as folder:
         folder.write(files)
         trained = _start(folder, _given(document), chosen.kind, fresh=fresh)
@@ -170,8 +172,8 @@ def train(
     with JobFolder(file.parent, root) as folder:
         job = JobWriter(start, given, keys, folder, None if fresh else stored_config(root))
         job.add_tasks(data, reward, eval_data)
-        text = job.as_yaml(root.name)
-        folder.write({**files, file.name: f"{_HEADER}train.\n{text}".encode()})
+        text = with_origin(f"{_HEADER}train.\n{job.as_yaml(root.name)}", file.parent)
+        folder.write({**files, file.name: text.encode()})
         for line in job.notes:
             _say(line)
         if start.is_empty_folder:

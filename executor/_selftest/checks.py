@@ -2,8 +2,6 @@
 
 import asyncio
 import os
-import subprocess
-import sys
 import time
 import traceback
 from collections.abc import Awaitable, Callable, Collection, Iterator
@@ -12,13 +10,13 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from executor._selftest import hosts, runs
-from executor._selftest.report import CACHES, LOGS, Row
+from executor._selftest.model import write_tiny_model
+from executor._selftest.report import CACHES, LINKS, LOGS, Row
 from executor._selftest.site import MODEL, Site
 from executor.runtime.store.run_state import RunState
 from executor.startup._checks.memory import Verdict
 from libra.config._sources.env_table import VARIABLES
 from libra.core.errors import UserError, file_system_error
-from libra.system._usercode.shadowing import module_command
 
 
 class Check(NamedTuple):
@@ -48,46 +46,42 @@ CHECKS: Final = {
     "colocation": Check(runs.colocation, _CLUSTER),
     "swap": Check(runs.swap, _CLUSTER),
     "loan": Check(runs.loan, _CLUSTER),
+    "whole_nodes": Check(runs.whole_nodes, _CLUSTER),
 }
-_MODEL_S: Final = 300.0
 _STEPS_S: Final = 120.0
 """What a check gets beyond two starts of its programs."""
 _ARCHIVE_S: Final = 45.0
 """Kept back from a job's time limit, to end the programs and write the archive."""
-_CACHE_VARIABLES: Final = (
-    "XDG_CACHE_HOME",
-    "XDG_STATE_HOME",
-    "HF_HOME",
-    "VLLM_CACHE_ROOT",
+_GENERAL_FOLDERS: Final = ("XDG_CACHE_HOME", "XDG_STATE_HOME")
+_BELOW_THE_CACHE: Final = ("HF_HOME", "VLLM_CACHE_ROOT")
+_OTHER_CACHES: Final = (
     "VLLM_CONFIG_ROOT",
     "TRITON_CACHE_DIR",
-    "TORCHINDUCTOR_CACHE_DIR",
     "CUDA_CACHE_PATH",
     "FLASHINFER_WORKSPACE_BASE",
 )
+"""Each of these variables moves a folder that would otherwise be in the user's home."""
 
 
 def write_model(site: Site) -> None:
     """Write the tiny model into the site's folder. Raises UserError."""
-    argv = module_command(sys.executable, "executor.testing.tiny_model")
-    argv += [str(site.folder / MODEL), "--initializer-range", "0.1"]
-    try:
-        done = subprocess.run(argv, capture_output=True, text=True, timeout=_MODEL_S, check=False)
-    except subprocess.TimeoutExpired:
-        raise UserError(
-            f"no model was written in {_MODEL_S:g} s; check its file system", place=site.folder
-        ) from None
-    if done.returncode:
-        said = done.stderr.strip().rpartition("\n")[2]
-        fix = "free space there, and use the Python of `make install-gpu` or `make install-real`"
-        raise UserError(f"the tiny model cannot be written ({said})", place=site.folder, fix=fix)
+    write_tiny_model(site.folder / MODEL)
 
 
-def set_variables(folder: Path) -> None:
-    """Keep this process's children inside the folder, off the internet, and on the self-test's own job."""
+def set_variables(folder: Path, *, has_container: bool = False) -> None:
+    """Keep this process's children out of the home folder, off the internet, and on the self-test's own job.
+
+    The caches that the site has placed stay there.
+    """
     for name in VARIABLES:  # What they say of the hosts is in the stored experiment.
         os.environ.pop(name, None)
-    os.environ.update({name: str(folder / CACHES / name.lower()) for name in _CACHE_VARIABLES})
+    names = [*_OTHER_CACHES]
+    if "XDG_CACHE_HOME" not in os.environ:
+        names += _BELOW_THE_CACHE
+    if not has_container:  # The cache of its images would move too.
+        names += _GENERAL_FOLDERS
+    for name in names:
+        os.environ.setdefault(name, str(folder / CACHES / name.lower()))
     os.environ["HF_HUB_OFFLINE"] = "1"
     os.environ["NCCL_DEBUG"] = "INFO"
 
@@ -102,7 +96,8 @@ def run_checks(site: Site, names: Collection[str], time_left_s: Callable[[], flo
         word, found = _outcome(name, site, min(limit_s, time_left_s() - _ARCHIVE_S), on_one_host=bool(causes))
         if causes:
             found += f" (tried on one host, since {causes[0]} failed)"
-        if word == "failed":
+        # Links that were timed do work, however slowly.
+        if word == "failed" and not (site.folder / LOGS / name / LINKS).exists():
             failed.append(name)
         yield Row(name, word, " ".join(found.split()), time.monotonic() - began_s)
 

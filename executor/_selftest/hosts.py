@@ -5,15 +5,18 @@ Each takes the site and a folder for its logs, and returns a verdict or raises U
 
 import asyncio
 import json
-import re
 import sys
 import uuid
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any, Final
 
-from executor._selftest import facts, probe
+import yaml
+
+from executor._selftest import facts, links, probe
+from executor._selftest.report import COSTS, LINKS
 from executor._selftest.site import MODEL, Site
 from executor.startup._checks.memory import Verdict
 from executor.startup._checks.mounts import mount_of
@@ -32,13 +35,14 @@ from executor.system.launchers._containers import uses_container
 from executor.system.launchers.base import Launcher, Node, Program, import_path, last_words
 from libra.core._parts import ANOTHER_OUT, OUT
 from libra.core.errors import UserError
+from libra.cost.hardware import find_gpu
 from libra.system import atomic
 from libra.system.locks import take_lock
 
 _DISK_GIB: Final = 1.0
 """For the tiny runs and the compilers' caches."""
 _OLDEST_PYTHON: Final = (3, 11)
-_TRANSPORT: Final = re.compile(r"NCCL INFO Channel .* via (P2P/\w+|SHM|NET/[\w ]+)")
+_ONE_NODE: Final = "there is one node; to test several, give a job with more, and --submit"
 
 
 @asynccontextmanager
@@ -198,21 +202,23 @@ async def network(site: Site, logs: Path) -> Verdict:
     """Connect from every node to every other."""
     async with _opened(site) as (_, launcher):
         found = await check_links(launcher)
-    return found[0] if found else Verdict("", "skipped", "there is one node")
+    return found[0] if found else Verdict("", "skipped", _ONE_NODE)
 
 
 async def collective(site: Site, logs: Path) -> Verdict:
-    """Time an all-reduce over all GPUs or nodes, and read NCCL's transports from its logs."""
+    """Sum over all GPUs or nodes, time their links, and read NCCL's transports from its logs."""
     async with _opened(site) as (plan, launcher):
-        verdict = await check_collective(plan, launcher, logs=logs)
-    if verdict.word == "skipped":
-        return verdict
-    said = "\n".join(log.read_text(errors="replace") for log in logs.glob("*.log"))
-    transports = ", ".join(sorted(set(_TRANSPORT.findall(said))))
-    if not plan.layout.on_gpus:
-        transports = "TCP"
-    found = f"{verdict.found}; transport: {transports or 'not in the logs of NCCL'}"
-    if "NET/Socket" in transports:
-        advice = "if the nodes have InfiniBand or RoCE, see NCCL_IB_HCA and the logs"
-        return Verdict("", "warning", f"{found}, which is slow; {advice}")
-    return Verdict("", "ok", found)
+        summed = await check_collective(plan, launcher, logs=logs, times_links=True)
+        nodes = [node.name for node in launcher.nodes]
+    if summed.word == "skipped":
+        return Verdict("", "skipped", _ONE_NODE)
+    on_gpus, hardware = plan.layout.on_gpus, plan.resolved.experiment.hardware_config
+    said = "\n".join(log.read_text(errors="replace") for log in sorted(logs.glob("*.log")))
+    found = links.links_in(said, nodes, on_gpus=on_gpus)
+    atomic.write_file(logs / LINKS, json.dumps([asdict(link) for link in found], indent=1))
+    costs = yaml.safe_dump(links.measured_costs(found, find_gpu(hardware)))
+    atomic.write_file(site.folder / COSTS, f"# Measured by the self-test. Use it as a base_config.\n{costs}")
+    word, text = links.judge(found, links.known_gpu(hardware), said if on_gpus else None)
+    if word == "failed":
+        raise UserError(text)
+    return Verdict("", word, text)

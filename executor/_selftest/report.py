@@ -11,19 +11,26 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from executor._selftest.redacting import Redactor
+from executor._selftest.site import Site
 from executor.runtime.store.run_folder import SOURCES
-from executor.system._secrets import known_secrets, without_secret_text
 from libra.record.host import git_state
 from libra.record.manifest import package_versions
 from libra.system import atomic
 from libra.system.version import __version__
 
 ARCHIVE: Final = "selftest.tar.gz"
+COSTS: Final = "costs.yaml"
+LINKS: Final = "links.json"
 LOGS: Final = "checks"
 CACHES: Final = "caches"
 _ROWS: Final = "results.json"
 _TEXT: Final = frozenset({".log", ".json", ".jsonl", ".yaml", ".sbatch"})
 _NETWORK_VARIABLES: Final = ("NCCL_", "GLOO_", "UCX_", "FI_")
+WHAT_REMAINS: Final = (
+    "It has versions, logs, host names, addresses, paths, your user name, and your Slurm account and partition. Of "
+    "variables, the prologue, options, arguments and URLs, it keeps only what is known to be harmless."
+)
 
 
 class Row(NamedTuple):
@@ -57,17 +64,21 @@ def stored_rows(folder: Path) -> list[Row]:
     return []
 
 
-def write_archive(folder: Path, rows: Sequence[Row]) -> None:
-    """Pack the table, the versions, the settings and every log, without this process's secrets. Raises OSError."""
+def write_archive(folder: Path, rows: Sequence[Row], site: Site | None = None) -> None:
+    """Pack the table, the versions, the settings and every log, without secrets. Raises OSError.
+
+    site: by default the one that the folder stores.
+    """
+    site = site or Site.stored_in(folder)
     shutil.rmtree(folder / CACHES, ignore_errors=True)
     texts = {"table.txt": table(rows) + "\n", "versions.json": json.dumps(_versions(), indent=1)}
     for path in sorted(folder.rglob("*")):
         if path.suffix in _TEXT and path.is_file() and not path.name.startswith("tokenizer"):
             texts[str(path.relative_to(folder))] = path.read_text(encoding="utf-8", errors="replace")
-    secrets, packed = known_secrets(), io.BytesIO()
+    redactor, packed = Redactor(site.document), io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w:gz") as archive:
         for name, text in texts.items():
-            content = without_secret_text(text, secrets).encode()
+            content = redactor.file(name, text).encode()
             member = tarfile.TarInfo(f"selftest/{name}")
             member.size = len(content)
             archive.addfile(member, io.BytesIO(content))

@@ -4,6 +4,7 @@ Each takes the site and a folder for its run, and returns a verdict or raises Us
 """
 
 import asyncio
+import re
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -12,6 +13,7 @@ from typing import Any, Final
 import numpy as np
 import yaml
 
+from executor._selftest.model import write_tiny_model
 from executor._selftest.site import Site
 from executor.runtime.store.plan_file import PlanFile
 from executor.runtime.store.run_state import Exit, RunState, request_stop
@@ -48,6 +50,8 @@ _STEPS: Final = 3
 _ENDLESS: Final = 100_000
 _RUN: Final = "run"
 _POLL_S: Final = 0.5
+_WARNING: Final = " warning: "
+"""Follows the time of an incident that was no fault."""
 
 
 class TooSmall(Exception):
@@ -161,6 +165,32 @@ async def loan(site: Site, folder: Path) -> Verdict:
     return await _train(site, folder, settings, "an engine's GPU joined the trainer", has_trained_since)
 
 
+async def whole_nodes(site: Site, folder: Path) -> Verdict:
+    """Train a mixture of experts on all GPUs of up to two nodes, with every kind of parallelism that they allow."""
+    layout = site.plan().layout
+    num_nodes, per_node = min(2, len(layout.train_gpus)), layout.gpus_per_node // 2 * 2
+    if not per_node:
+        raise TooSmall(f"it needs 2 {'GPUs' if layout.on_gpus else 'processes'} on a node")
+    num_gpus = num_nodes * per_node
+    pp = 2 if num_gpus % 4 == 0 else 1
+    tp = 2 if per_node > 2 else 1
+    dp = per_node // tp
+    model = folder / "model"
+    await asyncio.to_thread(write_tiny_model, model, num_experts=2 * per_node)
+    settings = _colocated(site) | {
+        "cluster": {"num_nodes": num_nodes, "gpus_per_node": per_node},
+        "train_gpus": num_gpus,
+        "trainer.train_tp_size": 2,
+        "trainer.train_pp_size": pp,
+        "trainer.train_ep_size": 2,
+        "heterogeneous_rollout.instances": [{"tp": tp, "dp": dp, "count": num_nodes}],
+        "model_arch_config": str(model),
+        "executor.model_path": str(model),
+    }
+    what = f"experts on {num_gpus} ranks with TP 2, PP {pp} and EP 2, and engines with TP {tp} and DP {dp}"
+    return await _train(site, folder, settings, what)
+
+
 async def _train(
     site: Site, folder: Path, settings: dict[str, Any], what: str, is_over: Callable[[], bool] | None = None
 ) -> Verdict:
@@ -180,18 +210,22 @@ async def _train(
         await process.stop()
     if process.returncode != expected:
         raise UserError(_cause(root, log, process.returncode))
-    if incidents := RunState.read(root).incidents:
-        raise UserError(f"it recovered from a fault: {incidents[0]}")
+    incidents = RunState.read(root).incidents
+    if faults := [line for line in incidents if _WARNING not in line]:
+        raise UserError(f"it recovered from a fault: {faults[0]}")
     num_nodes = settings["cluster"]["num_nodes"]
     where = f"on {num_nodes} nodes" if num_nodes > 1 else "on one node"
-    return Verdict("", "ok", f"{what}, {where}; {_compare_logprobs(_steps_of(folder))}")
+    found = f"{what}, {where}; {_compare_logprobs(_steps_of(folder))}"
+    if incidents:
+        return Verdict("", "warning", f"{incidents[0].partition(_WARNING)[2]}; {found}")
+    return Verdict("", "ok", found)
 
 
 def _cause(root: Path, log: Path, status: int | None) -> str:
     said = [line for line in last_lines(log) if line.strip()]
     errors = [line.removeprefix("error: ") for line in said if line.startswith("error: ")]
     if cause := RunState.read(root).first_error or "".join(errors[-1:]):
-        return cause
+        return re.sub(r"last lines of (\S+):$", r"see \1", cause)  # Those lines do not fit into a row.
     return f"the run ended with status {status}: {said[-1] if said else 'it said nothing'}"
 
 

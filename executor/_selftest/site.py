@@ -1,9 +1,10 @@
 """The hosts under test, and the tiny experiment that runs on them."""
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import yaml
 
@@ -12,6 +13,7 @@ from executor.system.launchers._containers import uses_container
 from libra.config._completion.job import job_of
 from libra.config._completion.this_machine import find_gpus, hardware_of
 from libra.config._launchers import abilities_of
+from libra.config._runnable.vllm import flag_name
 from libra.config._sources.env import apply_settings
 from libra.config.document import Document, apply_overrides, load_document, locate_files, mapping_document
 from libra.config.resolve import REAL_RUN
@@ -32,8 +34,19 @@ _SITE_KEYS: Final = (
     *(f"executor.engines.{key}" for key in _ENGINE_KEYS),
     "heterogeneous_rollout.engine.enforce_eager",
 )
-_MOST_ON_A_NODE: Final = 4
-"""The GPUs, or processes on a CPU, that the largest check uses on one node."""
+_EXTRA_ARGS: Final = "executor.engines.extra_args"
+_SITE_FLAGS: Final = (
+    "--compilation-config",
+    "-cc",
+    "--disable-custom-all-reduce",
+    "--distributed-executor-backend",
+    "--moe-backend",
+    "--numa-bind",
+    "--numa-bind-nodes",
+    "--numa-bind-cpus",
+)
+"""The arguments of vLLM that a site needs whatever the model is."""
+_PROCESSES_ON_A_CPU: Final = 4
 _TINY_JOB: Final[dict[str, Any]] = {
     "name": "selftest",
     "model_arch_config": "Qwen3-tiny",
@@ -68,10 +81,14 @@ _SMALLEST: Final[dict[str, Any]] = {
 
 @dataclass(frozen=True)
 class Site:
-    """document: the tiny experiment with the site's settings, but without a placement. folder: the self-test's."""
+    """document: the tiny experiment with the site's settings, but without a placement. folder: the self-test's.
+
+    left_out: the job's arguments of vLLM that may belong to its model.
+    """
 
     document: Document
     folder: Path
+    left_out: tuple[str, ...] = ()
 
     @classmethod
     def stored_in(cls, folder: Path) -> "Site":
@@ -95,7 +112,7 @@ class Site:
 
     def largest_plan(self) -> RunPlan:
         """Return a plan that needs at least the host memory of any check, for a job that shares its nodes."""
-        num_gpus = min(_MOST_ON_A_NODE, self.plan().layout.gpus_per_node)
+        num_gpus = self.plan().layout.gpus_per_node
         instances = [{"tp": 1, "count": num_gpus}]
         return self.plan({"train_gpus": num_gpus, "heterogeneous_rollout.instances": instances})
 
@@ -128,13 +145,32 @@ def read_site(experiment: Path | None, sets: Sequence[str], launcher: str | None
     for key in _SITE_KEYS:
         if (value := value_at(given, key)) is not None:
             document.replace(key, value, origin_at(given, key))
+    is_for_the_test = any(each.partition("=")[0].strip() == _EXTRA_ARGS for each in sets)
+    left_out = () if is_for_the_test else _keep_site_arguments(document)
     locate_files(document.tree, document)
     _fill_hardware(document)
     dtype = "float32" if value_at(document, "hardware_config") == "CPU" else "bfloat16"
     own = {"executor.engines.dtype": dtype, "executor.trainer.dtype": dtype, "slurm.max_requeues": 0}
-    site = Site(document, folder).with_settings(own | {"executor.model_path": str(folder / MODEL)})
+    site = Site(document, folder, left_out).with_settings(own | {"executor.model_path": str(folder / MODEL)})
     site.plan()
     return site
+
+
+def _keep_site_arguments(document: Document) -> tuple[str, ...]:
+    """Remove the other flags with their values, and return their names."""
+    given = value_at(document, _EXTRA_ARGS)
+    if not isinstance(given, list):  # Validation explains anything else.
+        return ()
+    kept: list[str] = []
+    left_out: list[str] = []
+    is_kept = False
+    for word in map(str, cast(list[object], given)):
+        if flag := re.match(r"--?[a-zA-Z][\w-]*", word):
+            is_kept = flag_name(flag[0]) in _SITE_FLAGS
+            left_out += [flag[0]] * (not is_kept)
+        kept += [word] * is_kept
+    document.replace(_EXTRA_ARGS, kept, origin_at(document, _EXTRA_ARGS))
+    return tuple(left_out)
 
 
 def _check_key(key: str) -> None:
@@ -161,6 +197,6 @@ def _fill_hardware(document: Document) -> None:
     gpus = [] if value_at(document, "hardware_config") == "CPU" else find_gpus() or []
     found = {
         "hardware_config": hardware_of(gpus[0]["name"], gpus[0]["total_gib"]) if gpus else "CPU",
-        "cluster": {"num_nodes": 1, "gpus_per_node": len(gpus) or _MOST_ON_A_NODE},
+        "cluster": {"num_nodes": 1, "gpus_per_node": len(gpus) or _PROCESSES_ON_A_CPU},
     }
     apply_overrides(document, {key: found[key] for key in missing}, "this machine")

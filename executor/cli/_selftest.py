@@ -12,7 +12,8 @@ from typing import Final
 
 from executor._selftest import report
 from executor._selftest.checks import CHECKS, run_checks, set_variables, write_model
-from executor._selftest.report import ARCHIVE, Row
+from executor._selftest.redacting import JOB_BEGINS
+from executor._selftest.report import ARCHIVE, COSTS, WHAT_REMAINS, Row
 from executor._selftest.site import EXPERIMENT, Site, read_site
 from executor.cli._check_job import run_in_job
 from executor.cli.checking import say
@@ -20,8 +21,10 @@ from executor.runtime._dead_job import not_started
 from executor.runtime.batch_job import job_log, short_script, time_left_s
 from executor.runtime.store.run_state import Exit
 from executor.startup._checks.submitting import check_reach, cluster_hosts
+from executor.system.launchers._containers import uses_container
 from executor.system.launchers.allocation import current_allocation
 from libra.config._launchers import abilities_of
+from libra.config.unchecked import value_at
 from libra.core._parts import ANOTHER_OUT
 from libra.core.errors import UserError, file_system_error
 from libra.system._usercode.shadowing import module_command
@@ -36,6 +39,7 @@ def selftest(args: argparse.Namespace) -> int:
     """Return 0 if no check failed, and 1 otherwise. Raises UserError before any check has run."""
     names = _chosen(args.only)
     if args.in_job:
+        say(JOB_BEGINS)
         return _run_here(Site.stored_in(args.out), names)
     if args.submit and not abilities_of(args.launcher or "slurm").needs_allocation:
         raise UserError("--submit: queues a Slurm job; leave out --launcher")
@@ -43,6 +47,11 @@ def selftest(args: argparse.Namespace) -> int:
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise UserError("is not an empty folder", place=folder, fix=ANOTHER_OUT)
     site = read_site(args.job, args.sets, "slurm" if args.submit else args.launcher, folder)
+    if site.left_out:
+        say(
+            f"note: the tiny models run without {', '.join(site.left_out)}, which may belong to your model; "
+            "to try such arguments, give executor.engines.extra_args with --set"
+        )
     if args.submit:
         return _run_in_job(site, names)
     plan = site.plan()
@@ -50,12 +59,14 @@ def selftest(args: argparse.Namespace) -> int:
         raise UserError(
             "slurm runs inside a job", key="executor.launcher", fix="add --submit, or --launcher local"
         )
+    if not plan.on_slurm and (value_at(site.document, "slurm") or {}).keys() - {"max_requeues"}:
+        say("note: this tests this machine alone, without the slurm block; --submit tests the job's nodes")
     _prepare(site)
     return _run_here(site, names)
 
 
 def _chosen(only: Sequence[str]) -> list[str]:
-    wanted = [name for each in only for name in each.split(",")]
+    wanted = [name.strip() for each in only for name in each.split(",")]
     for name in wanted:
         if name not in CHECKS:
             raise UserError("is no check", place=f"--only {name}", fix=f"choose from {', '.join(CHECKS)}")
@@ -71,7 +82,7 @@ def _prepare(site: Site) -> None:
 
 def _run_here(site: Site, names: Sequence[str]) -> int:
     plan, rows = site.plan(), list[Row]()
-    set_variables(site.folder)
+    set_variables(site.folder, has_container=uses_container(plan.slurm))
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # A cancelled job leaves its archive too.
     job_id = os.environ.get("SLURM_JOB_ID") if plan.on_slurm else None
     ends_s = time.monotonic() + (time_left_s(find_job(job_id)) if job_id else math.inf)
@@ -81,9 +92,9 @@ def _run_here(site: Site, names: Sequence[str]) -> int:
             report.store_rows(site.folder, rows)
             _tell(row)
     except KeyboardInterrupt:
-        _conclude(site.folder, _with_rest(rows, names, "the self-test was interrupted"))
+        _conclude(site, _with_rest(rows, names, "the self-test was interrupted"))
         return Exit.STOPPED
-    return _conclude(site.folder, rows)
+    return _conclude(site, rows)
 
 
 def _run_in_job(site: Site, names: Sequence[str]) -> int:
@@ -94,7 +105,8 @@ def _run_in_job(site: Site, names: Sequence[str]) -> int:
         say(f"warning: {warning.found}")
     argv = module_command(sys.executable, "executor")
     argv += ["selftest", "--in-job", "--out", str(folder), "--only", ",".join(names)]
-    text = short_script(site.largest_plan(), "selftest", folder, argv, _JOB_S)
+    limit_s = plan.slurm.time_s or _JOB_S
+    text = short_script(site.largest_plan(), "selftest", folder, argv, limit_s)
     script.check(plan.slurm, text)
     _prepare(site)
     told: list[Row] = []
@@ -105,7 +117,7 @@ def _run_in_job(site: Site, names: Sequence[str]) -> int:
             _tell(row)
 
     try:
-        job_id, job = run_in_job(text, folder, say, timeout_s=_QUEUE_S, meanwhile=tell_new_rows)
+        job_id, job = run_in_job(text, folder, say, timeout_s=_QUEUE_S + limit_s, meanwhile=tell_new_rows)
     except KeyboardInterrupt:
         say(f"interrupted; the job is cancelled, and what it has found stays in {folder}")
         return Exit.STOPPED
@@ -115,7 +127,7 @@ def _run_in_job(site: Site, names: Sequence[str]) -> int:
         cause = ended if rows else str(UserError(not_started(job_id, job, job_log(folder, job_id), folder)))
         rows = _with_rest(rows, names, cause)
     # The job's own archive is preferred, since only the job knows the secrets that its prologue exports.
-    return _conclude(folder, rows, is_packed=(folder / ARCHIVE).exists())
+    return _conclude(site, rows, is_packed=(folder / ARCHIVE).exists())
 
 
 def _tell(row: Row) -> None:
@@ -129,13 +141,16 @@ def _with_rest(rows: Sequence[Row], names: Sequence[str], cause: str) -> list[Ro
     return [*rows, *failed, *(Row(name, "skipped", "it was not reached") for name in rest[1:])]
 
 
-def _conclude(folder: Path, rows: Sequence[Row], *, is_packed: bool = False) -> int:
+def _conclude(site: Site, rows: Sequence[Row], *, is_packed: bool = False) -> int:
+    folder = site.folder
     print(f"\n{report.table(rows)}", flush=True)
     try:
         if not is_packed:
-            report.write_archive(folder, rows)
+            report.write_archive(folder, rows, site)
     except OSError as error:
         say(f"error: the archive cannot be written: {file_system_error(error)}")
         return Exit.FAILED
-    print(f"To report a result, send {folder / ARCHIVE}", flush=True)
+    if (folder / COSTS).exists():
+        print(f"To simulate with the measured links, use {folder / COSTS} as a base_config")
+    print(f"To report a result, send {folder / ARCHIVE}\n{WHAT_REMAINS}", flush=True)
     return Exit.FAILED if any(row.word == "failed" for row in rows) else Exit.DONE

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from executor.engines import cpu_server
-from executor.engines.vllm_plugins import _all_ranks, _scheduler, _token_route
+from executor.engines.vllm_plugins import _all_ranks, _rank_seeds, _scheduler, _token_route
 from executor.system import access
 from executor.system.launchers.base import import_path, thread_variables
 from libra.config._executor.engines import EnginesConfig
@@ -199,7 +199,7 @@ def engine_command(
         str(spec.seed),
     ]
     argv += ["--tensor-parallel-size", str(spec.tp // spec.dp), "--max-model-len", str(spec.max_model_len)]
-    argv += _data_parallel_args(spec)
+    argv += _data_parallel_args(config, spec)
     argv += ["--max-num-seqs", str(engine.max_num_seqs)]
     argv += ["--max-num-batched-tokens", str(engine.max_num_batched_tokens)]
     argv += ["--block-size", str(engine.block_size), "--scheduling-policy", engine.scheduling_policy]
@@ -256,11 +256,14 @@ def _keeps_draft(config: EnginesConfig, engine: EngineConfig, spec: EngineSpec) 
     return drafts and (spec.colocated or spec.lendable) and not has_own_worker_extension(config)
 
 
-def _data_parallel_args(spec: EngineSpec) -> list[str]:
+def _data_parallel_args(config: EnginesConfig, spec: EngineSpec) -> list[str]:
     if spec.dp == 1:
         return []
-    answers = f"{_all_ranks.__name__}.{_all_ranks.AllRanks.__name__}"
-    return ["--data-parallel-size", str(spec.dp), "--enable-expert-parallel", "--middleware", answers]
+    args = ["--data-parallel-size", str(spec.dp), "--enable-expert-parallel"]
+    args += ["--middleware", f"{_all_ranks.__name__}.{_all_ranks.AllRanks.__name__}"]
+    if not has_own_worker_extension(config):
+        args += ["--middleware", f"{_rank_seeds.__name__}.{_rank_seeds.SeedRanks.__name__}"]
+    return args
 
 
 def _fp8_args(engine: EngineConfig) -> list[str]:
@@ -308,7 +311,7 @@ def _gpu_extension_args(config: EnginesConfig, engine: EngineConfig, spec: Engin
     drafts = engine.speculation.enabled and engine.speculation.group_drafts
     adapts = "--enable-lora" in config.extra_args
     extends = spec.colocated or (
-        (sleeps or drafts or adapts or spec.transfer is Transfer.DIRECT)
+        (sleeps or drafts or adapts or spec.dp > 1 or spec.transfer is Transfer.DIRECT)
         and not has_own_worker_extension(config)
     )
     return ["--enable-sleep-mode"] * sleeps + ["--worker-extension-cls", _GPU_EXTENSION] * extends

@@ -21,7 +21,7 @@ def default_root(name: str) -> Path:
 
 def fleet_root(path: Path) -> Path | None:
     """The default folder of the fleet that `path` describes; None if that is no fleet file. Raises UserError."""
-    if not (path.suffix in (".yaml", ".yml") and path.is_file()):
+    if not (path.suffix.lower() in (".yaml", ".yml") and path.is_file()):
         return None
     tree = load_document(path).tree
     return default_root(tree["name"]) if "fleet" in tree and "name" in tree else None

@@ -12,9 +12,14 @@ _FILE: Final = "logs/warnings.log"
 _PREFIX: Final = "warning: "
 
 
+def is_warning(line: str) -> bool:
+    """Whether a printed line is a warning."""
+    return line.startswith(_PREFIX)
+
+
 def keep_warning(root: Path, line: str) -> None:
     """Store a printed line if it is a warning. A full disk is reported by what needs it more."""
-    if line.startswith(_PREFIX):
+    if is_warning(line):
         with suppress(OSError):
             (root / _FILE).parent.mkdir(exist_ok=True)
             with (root / _FILE).open("a", encoding="utf-8", errors="replace") as file:

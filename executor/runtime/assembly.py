@@ -24,6 +24,7 @@ from executor.runtime.giving_up import GivingUp, nothing_trained
 from executor.runtime.heap import release_free_pages
 from executor.runtime.results._acceptance import AcceptanceWatch
 from executor.runtime.results._constant_rewards import ConstantRewards
+from executor.runtime.results._copied_samples import CopiedSamples
 from executor.runtime.results._gap import GapWatch
 from executor.runtime.results.dashboards import Dashboard
 from executor.runtime.results.evaluation import Evaluator
@@ -239,7 +240,7 @@ class RealWorld:
         utilization = plan.resolved.experiment.heterogeneous_rollout.gpu_memory_utilization
         share = share_beside_trainer(utilization, total_gib, total_gib - free_gib)
         if share < plan.engine_memory_share:
-            self.status.say(
+            self.status.show(
                 f"the idle trainer leaves {free_gib:.1f} of a GPU's {total_gib:.1f} GiB, so engines take "
                 f"{share:.0%} of it instead of {plan.engine_memory_share:.0%}"
             )
@@ -254,7 +255,7 @@ class RealWorld:
         if not (plan.trainer.fsdp or fp8_keys(plan.resolved.experiment)):
             return None
         for line in filter(None, (described_backend(plan.trainer, plan.shape), *self._trainer.notes)):
-            self.status.say(line)
+            self.status.show(line)
         longest = plan.resolved.experiment.heterogeneous_rollout.max_model_len - 1
         length = probe_tokens(plan.model_path, longest, plan.shape.priced, on_gpus=plan.layout.on_gpus)
         return await self._weights.probe_model(plan.shape.vocab_size, length, bool(plan.trainer.lora))
@@ -458,6 +459,13 @@ class RealWorld:
     @cached_property
     def _constant_rewards(self) -> ConstantRewards:
         return ConstantRewards(rewards_of(self._plan.environment))
+
+    @cached_property
+    def _copied_samples(self) -> CopiedSamples:
+        # With truncated or greedy sampling, the engines' log-probs are not those of the draws.
+        sampling = self._plan.config.sampling
+        is_known = sampling.temperature > 0 and not (sampling.is_truncated or self._plan.config.playback)
+        return CopiedSamples(is_watching=is_known)
 
     def _evaluator_of(self, held_out: HeldOut, tokens: ChatTokens) -> Evaluator:
         experiment, config = self._plan.resolved.experiment, self._plan.config
@@ -675,6 +683,8 @@ class RealWorld:
         self._log.add_batch(version, episodes)
         is_last = version == self._plan.resolved.experiment.total_steps
         for line in self._constant_rewards.warnings(episodes, is_last=is_last):
+            self.status.say(line)
+        for line in self._copied_samples.warnings(episodes):
             self.status.say(line)
 
     def _record(self, step: Step) -> None:

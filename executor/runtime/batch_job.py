@@ -75,7 +75,7 @@ def check_script(plan: RunPlan, experiment: Path, root: Path, sets: Sequence[str
 def short_script(plan: RunPlan, name: str, root: Path, argv: Sequence[str], limit_s: int) -> str:
     """Return the script of a job that runs a command once on the plan's nodes, for at most this time."""
     site = plan.slurm
-    if not 0 < site.time_s < limit_s:
+    if not 0 < site.time_s <= limit_s:
         site = replace(site, time=time.strftime("%H:%M:%S", time.gmtime(limit_s)))
     options, site = _node_options([plan], site, plan.resolved.experiment.cluster, root)
     return script.render(site, name, job_log(root), [*options, "--no-requeue"], argv)

@@ -23,6 +23,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from executor.runtime._warnings import is_warning
 from executor.runtime.assembly import Outcome, RealWorld
 from executor.runtime.store.checkpoints import version_reached
 from executor.runtime.store.run_folder import CHECKPOINTS
@@ -253,7 +254,8 @@ class Supervisor:
     def _keep(self, trouble: str) -> None:
         self._look()
         line = trouble.partition("\n")[0]
-        self.state.first_error = self.state.first_error or line
+        if not is_warning(line):  # A warning would hide the error that follows it.
+            self.state.first_error = self.state.first_error or line
         self.state.incidents.append(f"{time.strftime('%Y-%m-%d %H:%M:%S')} {line}")
 
     def _look(self) -> None:

@@ -19,6 +19,7 @@ from executor.engines.command import Device, Installed
 from executor.runtime.store.run_folder import stored_config
 from executor.trainer._models.shape import ModelShape
 from libra.config._findings.bucket_cost import bucket_warnings
+from libra.config._findings.unmodelled import unmodelled_warnings
 from libra.config._launchers import abilities_of
 from libra.config._runnable.planning import abilities_of_trainer, check_plan_exists
 from libra.config._runnable.planning import forced_plan as forced_plan  # released under this module
@@ -174,6 +175,8 @@ def planning_note(resolved: Resolved) -> str:
     ignored = resolved.experiment.global_resource_planner.ignored.replace("global_resource_planner.", "")
     notes = (_lending_note(resolved), _plans_note(resolved), *_missing_settings(resolved), ignored)
     notes += tuple(bucket_warnings(resolved))
+    if resolved.experiment.global_resource_planner.enabled:
+        notes += tuple(unmodelled_warnings(resolved))
     return "; ".join(filter(None, notes))
 
 

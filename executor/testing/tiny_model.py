@@ -220,6 +220,9 @@ def _main() -> None:
         "--num-experts", type=int, default=0, help="number of experts; above 0 writes a Qwen3-MoE"
     )
     parser.add_argument(
+        "--experts-per-token", type=int, default=2, help="experts that a token takes (default: 2)"
+    )
+    parser.add_argument(
         "--initializer-range", type=float, default=0.2, help="standard deviation of the weights"
     )
     parser.add_argument(

@@ -1,8 +1,10 @@
 """Preflight's collective: `RANK=N python -m executor.trainer.round_trip ADDRESS PORT NUM_RANKS BACKEND TIMEOUT_S`.
 
 Ends with status 0 only where the sum is right and all ranks have the same torch and megatron-core.
+With the number of ranks on each node as a further argument, it then times the links, and prints them as JSON.
 """
 
+import json
 import os
 import sys
 import time
@@ -13,11 +15,14 @@ import torch
 import torch.distributed as dist
 
 from executor.trainer._common.transfer import rendezvous_store
+from executor.trainer._link_speeds import time_links
 
 _SIZE_MIB: Final = 16
 
 
-def main(address: str, port: str, num_ranks: str, backend: str, timeout_s: str) -> None:
+def main(
+    address: str, port: str, num_ranks: str, backend: str, timeout_s: str, ranks_per_node: str = ""
+) -> None:
     """See the module."""
     rank, size = int(os.environ["RANK"]), int(num_ranks)
     if backend == "nccl":
@@ -34,6 +39,9 @@ def main(address: str, port: str, num_ranks: str, backend: str, timeout_s: str) 
     dist.all_reduce(ones)
     is_right = bool((ones == size).all())
     took_ms = (time.perf_counter() - began_s) * 1e3
+    if ranks_per_node:
+        nodes = [range(first, first + int(ranks_per_node)) for first in range(0, size, int(ranks_per_node))]
+        sys.stdout.write(f"links: {json.dumps(time_links(store, nodes, ones.device.type))}\n")
     dist.barrier()
     dist.destroy_process_group()
     if own != first:

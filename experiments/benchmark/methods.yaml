@@ -63,6 +63,11 @@ sweep:
           - {name: short, tp: [1, 2, 4, 8], max_tokens: 5000}
           - {name: long, tp: [2, 4, 8], max_tokens: 50000}
 
+      # C-MLFQ's router alone, with its authors' rules, on the scenario's own replicas. These must have two sizes.
+      cmlfq_router:
+        heterogeneous_rollout.scheduling.scheduler_type: cmlfq
+        global_resource_planner: {require_heterogeneous_rollout_tp: true}
+
       # No published method: the mechanisms that Libra has without `libra.methods`, all at once.
       built_in:
         stream_training: true

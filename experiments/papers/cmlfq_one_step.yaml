@@ -1,5 +1,5 @@
 # Every input here was chosen after cmlfq.yaml had run. Notes on the paper give a staleness of one step, and steps of 454 s
-# at 763 tokens/s, which is about 50 trajectories. None gives the TP size of its even split, so each is tried.
+# at 763 tokens/s, which is about 50 trajectories. Each TP size is tried for its even split.
 # Still unlike the paper: a move recomputes the KV cache, the prefix tree starts empty, and the planner has Libra's step model.
 base_config: ../ablation_ladder.yaml
 name: papers_cmlfq_one_step

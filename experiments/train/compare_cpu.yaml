@@ -1,5 +1,5 @@
 # Without a GPU, SmolLM2-135M-Instruct is trained on questions like "Which is larger, 23 or 41?".
-# One vLLM engine and one Megatron rank take turns on the same device. Results: docs/training.md.
+# One vLLM engine and one Megatron rank take turns on the same device.
 name: compare
 description: GRPO on SmolLM2-135M-Instruct, colocated, with held-out evaluation.
 hardware_config: CPU

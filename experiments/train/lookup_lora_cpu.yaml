@@ -1,4 +1,4 @@
-# The task of `make train` with a LoRA adapter, on transformers and FSDP2. Results: docs/training.md.
+# The task of `make train` with a LoRA adapter, on transformers and FSDP2. Results: docs/studies/learning.md.
 base_config: lookup_cpu.yaml
 name: lookup_lora
 trainer:

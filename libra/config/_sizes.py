@@ -86,4 +86,4 @@ def check_command(words: Sequence[str]) -> None:
 
 def _is_experiment(path: Path) -> bool:
     """A pipe can be read only once, and `sim check` takes a trace."""
-    return path.suffix in (".yaml", ".yml") and path.is_file()
+    return path.suffix.lower() in (".yaml", ".yml") and path.is_file()

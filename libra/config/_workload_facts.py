@@ -1,4 +1,4 @@
-"""What planning reads from an experiment's workload: start latencies, and the share that is trained."""
+"""What planning reads from an experiment's workload: start latencies, and the shares that are kept and trained."""
 
 from typing import Any, Final
 
@@ -8,8 +8,9 @@ from libra.config._workload import workload_of
 from libra.config.document import apply_overrides
 from libra.config.resolve import Resolved, resolve
 from libra.config.schema import ExperimentConfig
-from libra.planner.history import MAX_HISTORY
-from libra.workloads._shaping.equal_rewards import computed_share
+from libra.core.errors import UserError
+from libra.planner.history import LEAST_KEPT_SHARE, MAX_HISTORY
+from libra.workloads._shaping.equal_rewards import computed_share, unequal_share
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.preset import load_preset, preset_names
 from libra.workloads.synthetic import PresetWorkload
@@ -45,9 +46,29 @@ def start_latencies(source: WorkloadSource) -> Floats:
     return np.array(found[:MAX_HISTORY])
 
 
+def filters_groups(experiment: ExperimentConfig) -> bool:
+    """Return whether the experiment has dynamic sampling."""
+    return bool(experiment.policies.training.get("dynamic_sampling"))
+
+
+def kept_share(resolved: Resolved, source: WorkloadSource | None = None) -> float:
+    """Return the share of a workload's groups that dynamic sampling keeps, or 1 if only a run can tell.
+
+    source: by default the experiment's own.
+    """
+    experiment = resolved.experiment
+    if not (filters_groups(experiment) and experiment.global_resource_planner.counts_all_work):
+        return 1.0
+    try:
+        return max(LEAST_KEPT_SHARE, unequal_share(source or opened_workload(resolved), MAX_HISTORY))
+    except UserError:  # Real episodes have no rewards before they run.
+        return 1.0
+
+
 def trained_share(resolved: Resolved, source: WorkloadSource | None = None) -> float:
     """Return the share of a workload's tokens that the trainer computes. source: by default the experiment's own."""
-    if not resolved.experiment.cost.train.skip_equal_rewards:
+    # Under dynamic sampling, no group with equal rewards reaches the trainer.
+    if not resolved.experiment.cost.train.skip_equal_rewards or filters_groups(resolved.experiment):
         return 1.0
     return max(_LEAST_COMPUTED, computed_share(source or opened_workload(resolved), MAX_HISTORY))
 

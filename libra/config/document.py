@@ -16,6 +16,7 @@ import yaml
 
 from libra.config._models.hub_config import locate_model
 from libra.config._reading.examples import example_hint, find_experiment, outside_package
+from libra.config._reading.moved import relocate
 from libra.config._reading.origin import OUTSIDE_FILES as OUTSIDE_FILES  # released under this module
 from libra.config._reading.origin import Origin, assignment, in_file
 from libra.config._reading.short_keys import expand_short_keys
@@ -144,6 +145,7 @@ def parse_file(path: Path) -> Document:
         raise UserError(f"{path}: an experiment is a mapping of keys to values{_other_kind(path)}")
     document = Document()
     document.tree = _Builder(path, document.origins).build(node, ())
+    relocate(document.tree, text, path)
     return document
 
 

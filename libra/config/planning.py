@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, Final
 
 from libra.config._reading.origin import Origin
-from libra.config._workload_facts import opened_workload, with_mean_skipping
+from libra.config._workload_facts import kept_share, opened_workload, with_mean_skipping
 from libra.config._workload_facts import (
     preset_for_episodes as preset_for_episodes,  # released under this module
 )
@@ -33,7 +33,8 @@ PLANNED_BEFORE: Final = Origin("the split of the resumed run")
 def problem_of(resolved: Resolved, abilities: TrainerAbilities | None = None, num_gpus: int = 0) -> Problem:
     """See `planning_problem`. What a plan has set for the trainer, the next one may change."""
     experiment, router = resolved.experiment, resolved.policies["routing"].config
-    return replace(planning_problem(experiment, router, abilities, num_gpus), trainer=_own_trainer(resolved))
+    problem = planning_problem(experiment, router, abilities, num_gpus)
+    return replace(problem, trainer=_own_trainer(resolved), kept_share=kept_share(resolved))
 
 
 def solver_of(

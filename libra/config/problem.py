@@ -74,6 +74,12 @@ def planning_problem(
         group_size=experiment.n_samples,
         max_batches_ahead=experiment.max_batches_ahead if syncs else None,
         waits_for_old=experiment.policies.training.get("on_stale", "wait") == "wait",
+        filters_groups=bool(experiment.policies.training.get("dynamic_sampling")),
+        recomputes_after_load=syncs
+        and experiment.partial_rollout
+        and not rollout.engine.keep_prefix_cache_on_load,
+        max_num_batched_tokens=rollout.engine.max_num_batched_tokens,
+        counts_all_work=experiment.global_resource_planner.counts_all_work,
     )
 
 

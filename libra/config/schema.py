@@ -186,7 +186,7 @@ class InstanceConfig:
     count: int = 1
     """Number of replicas of this size. With `max_count` in its place, as many of them as fit beside the trainer."""
     dp: int = 1
-    """Data-parallel attention ranks of `tp` GPUs each, over all of which a mixture's experts are spread."""
+    """Data-parallel attention ranks of `tp` GPUs each, over all of which a MoE model's experts are spread."""
 
     def __post_init__(self) -> None:
         at_least(self, 1, "tp", "count", "dp")
@@ -299,7 +299,7 @@ class ExperimentConfig:
     hardware_config: str | dict[str, Any] = "A800"
     """The GPU: a catalogue name (`python -m sim list hardware`), a mapping of its figures, or a file of them."""
     model_arch_config: str | dict[str, Any] = "Qwen3-14B"
-    """The model to price: a catalogue name, a hub id, a `config.json` or its folder (relative to the experiment
+    """The model to simulate: a catalogue name, a hub id, a `config.json` or its folder (relative to the experiment
     file), or a mapping of that file's keys."""
     cluster: ClusterConfig = field(default_factory=ClusterConfig)
     train_gpus: int = 0

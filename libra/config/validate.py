@@ -19,6 +19,7 @@ from pydantic_core import ErrorDetails
 from libra.config._executor.block import ExecutorConfig
 from libra.config._trl.table import LORA, key_for
 from libra.config.document import Document, KeyPath, Tree
+from libra.core._names import alternatives
 from libra.core._parts import Subject
 from libra.core.errors import UserError, all_of
 from libra.workloads.environment import keys_under_simulated
@@ -172,17 +173,17 @@ def named_field(error: ValueError) -> tuple[str, str]:
 
 
 def nearest_hint(key: str, known: Sequence[str]) -> str:
-    """`; did you mean x?` or the list of known keys."""
-    return _hint(_nearest(key, known), known)
+    """`; did you mean x?`, or else the known keys or the nearest of them."""
+    return _hint(key, _nearest(key, known), known)
 
 
 def hint_for(path: KeyPath, known: Sequence[str]) -> str:
     """Like `nearest_hint`, but also recognise a training setting under another framework's name or section."""
-    return _hint(_meant(path, known), known)
+    return _hint(str(path[-1]), _meant(path, known), known)
 
 
-def _hint(meant: str, known: Sequence[str]) -> str:
-    return f"; did you mean {meant}?" if meant else f"; known keys: {', '.join(known)}"
+def _hint(key: str, meant: str, known: Sequence[str]) -> str:
+    return f"; did you mean {meant}?" if meant else f"; {alternatives(key, known, 'known keys')}"
 
 
 def _nearest(key: str, known: Sequence[str], cutoff: float = 0.6) -> str:

@@ -6,6 +6,9 @@ from types import FrameType, TracebackType
 from typing import Final
 
 _PACKAGES: Final = frozenset({"libra", "sim", "executor", *sys.stdlib_module_names})
+_HEAD: Final = "Traceback (most recent call last):"
+_CAUSED: Final = "The above exception was the direct cause of the following exception:"
+_MEANWHILE: Final = "During handling of the above exception, another exception occurred:"
 
 
 class ShownBriefly(Exception):
@@ -31,11 +34,31 @@ def _package_of(frame: FrameType) -> str:
     return str(name).partition(".")[0]
 
 
+def _earlier_errors(last: ShownBriefly) -> list[str]:
+    """Return the errors that are chained to this one, oldest first, each with the user's own frames."""
+    lines: list[str] = []
+    seen: list[BaseException] = [last]
+    while (earlier := _chained_to(error := seen[-1])) is not None and earlier not in seen:
+        seen.append(earlier)
+        frames = _users_frames(earlier.__traceback__)
+        is_reworded = isinstance(earlier, ShownBriefly) and not frames
+        is_shown = earlier is last.__cause__ and last._is_caused_by_users_code  # pyright: ignore[reportPrivateUsage]
+        if not (is_reworded or is_shown):
+            text = "".join(traceback.format_exception_only(earlier)).rstrip()
+            link = _CAUSED if earlier is error.__cause__ else _MEANWHILE
+            lines = [*([_HEAD, *frames] if frames else []), text, "", link, "", *lines]
+    return lines
+
+
+def _chained_to(error: BaseException) -> BaseException | None:
+    return error.__cause__ or (None if error.__suppress_context__ else error.__context__)
+
+
 def _show_uncaught(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
     """Print the error that ends a script. One that escapes Libra's own programs is a defect, and is shown whole."""
     if isinstance(error, ShownBriefly) and (calls := _users_frames(trace)):
         explanation = error._render_traceback_()  # pyright: ignore[reportPrivateUsage]
-        lines = ["Traceback (most recent call last):", *calls, *explanation]
+        lines = [*_earlier_errors(error), _HEAD, *calls, *explanation]
         sys.stderr.write("\n".join(lines) + "\n")
     else:
         sys.__excepthook__(kind, error, trace)

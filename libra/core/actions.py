@@ -105,7 +105,7 @@ class MigrateTrajectory:
 
 @value
 class DropTrajectory:
-    """Give the trajectory up at once. A turn in flight is aborted, and its environment is torn down.
+    """Drop the trajectory at once. A turn in flight is aborted, and its environment is torn down.
 
     A turn, start, preparation or migration of it that is in flight still ends with its own event.
     """
@@ -182,7 +182,7 @@ class PublishWeights:
 
 @value
 class LoadWeights:
-    """Refresh a replica's weights in place to `version`; turns in flight go on under the new weights."""
+    """Load the weights of `version` into a replica. Its turns in flight continue under the new weights."""
 
     replica_id: ReplicaId
     version: WeightVersion
@@ -191,7 +191,7 @@ class LoadWeights:
 
 @value
 class StartReplica:
-    """Start a serving engine of `tp` GPUs on a node: one that is down, where it was, or under a new id a new one."""
+    """Start a replica of `tp` GPUs on a node. A known id restarts that replica, and a new id adds one."""
 
     replica_id: ReplicaId
     tp: int
@@ -256,12 +256,13 @@ class ResizeTrainer:
 
 @value
 class SolvePlan:
-    """Find the best plan for trajectories like these; nothing waits for it, and nothing changes by it.
+    """Find the best plan for trajectories like these. The run continues meanwhile, and the plan is not applied.
 
     Position i of each `recent_*` is of the same finished trajectory: tokens of its first prompt, of its whole context
     at the end, and generated; turns; seconds in all its tools. train_layout, rollout_tp: the plan in force.
     wanted_train_gpus, wanted_rollout_tp: the split that the plan must have; 0 and empty leave it to the search.
     train_scale, rollout_scale: factors on the predicted times, from the run's measured steps.
+    kept_share: the share of groups that dynamic sampling has kept lately; 0 takes it from the workload.
     """
 
     recent_prompt_tokens: tuple[int, ...]
@@ -276,18 +277,19 @@ class SolvePlan:
     wanted_rollout_tp: tuple[int, ...] = ()
     train_scale: float = 1.0
     rollout_scale: float = 1.0
+    kept_share: float = 0.0
 
 
 @value
 class DeclinePlan:
-    """Leave the plan that was just found unapplied. Nothing happens in the world: the record keeps the reason."""
+    """Leave the plan that was just found unapplied. This only puts the reason into the record."""
 
     reason: str
 
 
 @value
 class StopRun:
-    """End the run as failed, because going on would only waste the cluster. `reason` is shown to the user."""
+    """End the run as failed, because continuing would only waste the cluster. `reason` is shown to the user."""
 
     reason: str
 

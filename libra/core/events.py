@@ -41,8 +41,8 @@ LAYOUT: Final = ("tp", "pp", "cp", "dp", "ep", "etp", "micro_batch_tokens")
 class RunStarted:
     """The first event of a run. `supply` says whether prompts are pulled or pushed.
 
-    version: of the weights that trainer and replicas begin with; not 0 where a run goes on from a checkpoint.
-    num_nodes, gpus_per_node: the cluster; 0 where the world does not tell, and then nobody counts GPUs (I11).
+    version: of the weights that trainer and replicas begin with; not 0 where a run resumes from a checkpoint.
+    num_nodes, gpus_per_node: the cluster; 0 if the driver does not report it, and GPUs are not counted (I11).
     train_layout, node_gpus: the trainer's. colocated: those GPUs are the replicas' too, and they take turns.
     dedicated_replicas: those of a colocated run that are not on the trainer's GPUs.
     """
@@ -59,7 +59,7 @@ class RunStarted:
 
 @value
 class PlanReady:
-    """The plan that a solver found best: the trainer's layout, and the TP degree of each replica, largest first.
+    """The plan that a solver found best: the trainer's layout, and the TP size of each replica, largest first.
 
     Times of a step as it predicts them: step_s under this plan, train_s and rollout_s what trainer and rollout would
     each take; current_step_s under the plan in force; lower_bound_s, which no plan undercuts. solve_s: of the solver.
@@ -85,7 +85,7 @@ class PlanReady:
 
 @value
 class TrainerResized:
-    """The trainer has another layout, and what it left is free. `started_s`: when it stopped training for that."""
+    """The trainer has its new layout, and the GPUs that it left are free. It stopped training at `started_s`."""
 
     closes: ActionId
     train_layout: tuple[int, ...]
@@ -113,7 +113,7 @@ class TrajectoryArrived:
 
 @value
 class PromptsFetched:
-    """Answer to `FetchPrompts` or `RequeueGroup`, after the arrivals. `exhausted`: the source has no more."""
+    """All arrivals of a `FetchPrompts` or `RequeueGroup` are in. `exhausted` says that the source has no more."""
 
     closes: ActionId
     num_trajectories: int
@@ -308,7 +308,7 @@ class WeightsPublished:
 
 @value
 class WeightsLoaded:
-    """A replica serves `version` from now on. `started_s`: when it stopped stepping for the load.
+    """A replica serves `version` from now on. It paused for the load at `started_s`.
 
     Without an action: the pipeline's own loop gave it the weights.
     """
@@ -322,7 +322,7 @@ class WeightsLoaded:
 
 @value
 class ReplicaReady:
-    """A replica accepts turns. The answer to `StartReplica` or `WakeReplica`.
+    """A replica accepts turns. This ends a `StartReplica` or a `WakeReplica`.
 
     Without an action: it was there at the start, or the pool that it belongs to has woken it.
     """
@@ -384,7 +384,7 @@ class TurnPlaced:
 
 @value
 class PeerLoadsSampled:
-    """What other routers have on the replicas that they share with this one, summed over them.
+    """The loads that other routers have on the shared replicas, summed over those routers.
 
     Position i of each tuple belongs to `replica_ids[i]`; a replica that is not named has nothing of theirs. Counts
     are those of `ReplicaView.num_resident` and `num_turns` as the others last told them.

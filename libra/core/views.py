@@ -34,7 +34,7 @@ class SampledMetrics:
 
 
 class ReplicaView(Protocol):
-    """One serving engine."""
+    """A replica, which is one inference engine with its GPUs."""
 
     @property
     def replica_id(self) -> ReplicaId: ...
@@ -46,14 +46,14 @@ class ReplicaView(Protocol):
     def status(self) -> ReplicaStatus: ...
     @property
     def wanted(self) -> bool:
-        """It should be up, also while it is not: nobody has asked to drain or stop it since it was last started."""
+        """Whether the replica should be up: no policy has drained or stopped it since its last start."""
         ...
 
     @property
     def weight_version(self) -> WeightVersion: ...
     @property
     def loading(self) -> bool:
-        """A `LoadWeights` is pending."""
+        """Whether a `LoadWeights` is pending."""
         ...
 
     @property
@@ -64,27 +64,27 @@ class ReplicaView(Protocol):
     def max_model_len(self) -> int: ...
     @property
     def num_turns(self) -> int:
-        """Turns submitted and not ended."""
+        """The number of turns in flight on the replica."""
         ...
 
     @property
     def num_resident(self) -> int:
-        """Unfinished trajectories whose `replica_id` this is, those in a tool included."""
+        """The number of unfinished trajectories that are placed on the replica, including those in a tool call."""
         ...
 
     @property
     def num_incoming(self) -> int:
-        """Pending `MigrateTrajectory` actions whose target this is; they are not in `num_resident` yet."""
+        """The number of trajectories that are migrating to the replica. `num_resident` does not count them yet."""
         ...
 
     @property
     def peer_resident(self) -> int:
-        """What other routers told last that they have resident here; not in `num_resident`."""
+        """The resident trajectories that other routers last reported here. `num_resident` does not count them."""
         ...
 
     @property
     def peer_turns(self) -> int:
-        """What other routers told last that they have in flight here; not in `num_turns`."""
+        """The turns in flight that other routers last reported here. `num_turns` does not count them."""
         ...
 
     @property
@@ -96,7 +96,7 @@ class TrainerView(Protocol):
 
     @property
     def version(self) -> WeightVersion:
-        """Optimizer steps made."""
+        """The number of train steps that have finished."""
         ...
 
     @property
@@ -107,32 +107,32 @@ class TrainerView(Protocol):
     def publishing(self) -> bool: ...
     @property
     def resizing(self) -> bool:
-        """A `ResizeTrainer` is pending. Steps and publications may be asked for all the same."""
+        """Whether a `ResizeTrainer` is pending. A policy may still start steps and publish weights."""
         ...
 
     @property
     def layout(self) -> tuple[int, ...]:
-        """How its GPUs share the model (`libra.core.events.LAYOUT`); empty where there is no trainer."""
+        """The trainer's parallel layout (`libra.core.events.LAYOUT`). It is empty if the run has no trainer."""
         ...
 
     @property
     def node_gpus(self) -> tuple[int, ...]:
-        """Its GPUs on each node, those that a pending `ResizeTrainer` adds not counted."""
+        """The trainer's GPUs on each node, without those that a pending `ResizeTrainer` adds."""
         ...
 
     @property
     def colocated(self) -> bool:
-        """It shares the replicas' GPUs, and computes only while these replicas are asleep or down (I11)."""
+        """Whether the trainer shares the replicas' GPUs, and computes only while they are asleep or down (I11)."""
         ...
 
     @property
     def dedicated_replicas(self) -> tuple[ReplicaId, ...]:
-        """The replicas of a colocated run that have GPUs of their own, and serve while it computes."""
+        """The replicas of a colocated run that have GPUs of their own, and serve while the trainer computes."""
         ...
 
     @property
     def accumulating(self) -> bool:
-        """An `AccumulateGradients` is pending."""
+        """Whether an `AccumulateGradients` is pending."""
         ...
 
     @property
@@ -142,12 +142,12 @@ class TrainerView(Protocol):
 
     @property
     def blocks_replicas(self) -> bool:
-        """Only dedicated replicas may start: it is colocated, and has gradients or an unpublished step."""
+        """Whether only dedicated replicas may start, as a colocated trainer has gradients or unpublished weights."""
         ...
 
 
 class TrajectoryView(Protocol):
-    """One trajectory."""
+    """A trajectory, which is one rollout of one prompt."""
 
     @property
     def trajectory_id(self) -> TrajectoryId: ...
@@ -161,29 +161,29 @@ class TrajectoryView(Protocol):
     def place(self) -> Place: ...
     @property
     def turn(self) -> int:
-        """Index of the turn that is next or under way."""
+        """The index of the turn that is next or in flight."""
         ...
 
     @property
     def prompt_tokens(self) -> int:
-        """Length of that turn's prompt."""
+        """The length of the prompt of the turn that is next or in flight."""
         ...
 
     @property
     def output_tokens(self) -> int:
-        """Tokens generated so far, without those of the request in flight."""
+        """The number of tokens generated so far, without those of the request in flight."""
         ...
 
     @property
     def start_latency_s(self) -> float:
-        """What it waited for its environment after admission; 0 before that has ended."""
+        """The time that the trajectory waited for its environment after admission. It is 0 until that is up."""
         ...
 
     @property
     def replica_id(self) -> ReplicaId:
-        """Where it is or was last served; its prefix cache is there.
+        """The replica that serves the trajectory or last served it, and so has its prefix cached.
 
-        `NO_REPLICA` before the first turn, once it has come to rest after that replica went away, and when finished.
+        It is `NO_REPLICA` before the first turn, after the last, and between turns once that replica is gone.
         """
         ...
 
@@ -194,12 +194,12 @@ class TrajectoryView(Protocol):
 
     @property
     def migrating(self) -> bool:
-        """A `MigrateTrajectory` is pending: its next turn may not be submitted before that has ended (I7)."""
+        """Whether a `MigrateTrajectory` is pending. The next turn must wait for its end (I7)."""
         ...
 
     @property
     def version_min(self) -> WeightVersion:
-        """Oldest weight version among its tokens and those that a turn in flight may make; -1 where there are none.
+        """The oldest weight version of the trajectory's tokens, including those of a turn in flight, or -1.
 
         It falls when a turn goes to a replica whose weights lag, and rises again if that turn makes no token there.
         """
@@ -207,12 +207,12 @@ class TrajectoryView(Protocol):
 
     @property
     def num_failures(self) -> int:
-        """Failed turns, aborted ones aside, since the last one that succeeded."""
+        """The number of turns that have failed since the last success. Aborted turns do not count."""
         ...
 
 
 class GroupView(Protocol):
-    """The samples of one prompt that GRPO compares with each other."""
+    """A group, which is the trajectories of one prompt that GRPO compares with each other."""
 
     @property
     def group_id(self) -> GroupId: ...
@@ -220,7 +220,7 @@ class GroupView(Protocol):
     def prompt_id(self) -> PromptId: ...
     @property
     def columns(self) -> Mapping[str, Any]:
-        """The prompt's own columns that the policies name in `prompt_columns`; None where a cell is empty."""
+        """The prompt's own columns that the policies name in `prompt_columns`. An empty cell is None."""
         ...
 
     @property
@@ -233,26 +233,26 @@ class GroupView(Protocol):
     def num_dropped(self) -> int: ...
     @property
     def num_unscored(self) -> int:
-        """Finished trajectories that await the group's reward."""
+        """The number of finished trajectories that await the group's reward."""
         ...
 
     @property
     def num_tokens(self) -> int:
-        """Context tokens (prompt + output) of its finished trajectories: what the trainer processes."""
+        """The prompt and output tokens of the group's finished trajectories, which the trainer processes."""
         ...
 
     @property
     def version_min(self) -> WeightVersion:
-        """Oldest `version_min` among its trajectories that are not dropped; -1 where none has any."""
+        """The oldest `version_min` of the group's trajectories that are not dropped, or -1 if none has one."""
         ...
 
     def members(self) -> Iterator[TrajectoryView]:
-        """Its live trajectories."""
+        """Yield the group's trajectories that are neither trained on nor dropped."""
         ...
 
 
 class ClusterView(Protocol):
-    """Everything the controller knows."""
+    """Everything that the controller knows of the run."""
 
     @property
     def supply(self) -> Supply: ...
@@ -265,24 +265,24 @@ class ClusterView(Protocol):
     def source_exhausted(self) -> bool: ...
     @property
     def fetching(self) -> bool:
-        """A `FetchPrompts` or `RequeueGroup` is pending."""
+        """Whether a `FetchPrompts` or a `RequeueGroup` is pending."""
         ...
 
     @property
     def trajectories(self) -> Mapping[TrajectoryId, TrajectoryView]:
-        """Live trajectories: those not yet trained on or dropped."""
+        """The trajectories that are neither trained on nor dropped."""
         ...
 
     @property
     def backlog(self) -> Mapping[TrajectoryId, TrajectoryView]:
-        """Arrived and not started, oldest first; members of a group are neighbours."""
+        """The trajectories that have not started, oldest first. Those of a group are next to each other."""
         ...
 
     @property
     def groups(self) -> Mapping[GroupId, GroupView]: ...
     @property
     def complete_groups(self) -> Mapping[GroupId, GroupView]:
-        """Groups with every member finished or dropped and not yet trained on, in order of completion."""
+        """The untrained groups whose trajectories are all finished or dropped, in the order of their completion."""
         ...
 
     @property
@@ -291,42 +291,42 @@ class ClusterView(Protocol):
     def trainer(self) -> TrainerView: ...
     @property
     def gpus_per_node(self) -> int:
-        """0 where the world does not tell its cluster."""
+        """The number of GPUs in a node, or 0 if the driver does not report its cluster."""
         ...
 
     @property
     def free_gpus(self) -> Sequence[int]:
-        """GPUs of each node that neither trainer nor replica has (I11); empty where the world does not tell."""
+        """The number of unused GPUs on each node (I11). It is empty if the driver does not report its cluster."""
         ...
 
     @property
     def num_active(self) -> int:
-        """Trajectories started and not finished."""
+        """The number of trajectories in flight."""
         ...
 
     @property
     def num_prepared(self) -> int:
-        """Trajectories of the backlog whose environment was started ahead."""
+        """The number of trajectories in the backlog whose environment is being prewarmed or is up."""
         ...
 
     @property
     def num_groups_started(self) -> int:
-        """Groups of which a member was started, over the whole run."""
+        """The number of groups of which a trajectory has started, over the whole run."""
         ...
 
     @property
     def num_groups_discarded(self) -> int:
-        """Started groups that were given up without training on them."""
+        """The number of started groups that were dropped without being trained on."""
         ...
 
     @property
     def serving_version(self) -> WeightVersion:
-        """Oldest weight version among replicas that serve."""
+        """The oldest weight version among the replicas that serve."""
         ...
 
     @property
     def num_pending(self) -> int:
-        """Actions that have not been closed."""
+        """The number of actions that have not ended yet."""
         ...
 
     @property
@@ -336,32 +336,32 @@ class ClusterView(Protocol):
 
     @property
     def failure(self) -> str:
-        """The reason of the first `StopRun`; empty while there was none."""
+        """The reason of the first `StopRun`, or an empty string if there has been none."""
         ...
 
     def count(self, place: Place) -> int:
-        """Trajectories in a place."""
+        """Return the number of trajectories in this state."""
         ...
 
     def replicas_in(self, status: ReplicaStatus) -> Sequence[ReplicaView]:
-        """Replicas that have this status now, in the order of `replicas`.
+        """Return the replicas that have this status, in the order of `replicas`.
 
-        Constant time, except for the first call after a replica's status has changed.
+        This takes constant time, except for the first call after a replica's status has changed.
         """
         ...
 
     def tp_degrees(self) -> tuple[int, ...]:
-        """TP degrees of the replicas that are ready, ascending."""
+        """Return the TP sizes of the replicas that are ready, in ascending order."""
         ...
 
     def least_resident(self, tp: int | None = None) -> tuple[ReplicaId, int] | None:
-        """Ready replica with the fewest resident trajectories (of one TP degree, or of all) and that number.
+        """Return the ready replica with the fewest resident trajectories, and their number. `tp` limits its TP size.
 
         Those of other routers count as well (`ReplicaView.peer_resident`).
-        Constant time in the number of replicas; linear in the number of TP degrees when `tp` is None.
+        The time does not grow with the replicas. Without `tp`, it is linear in the number of TP sizes.
         """
         ...
 
     def least_turns(self, tp: int | None = None) -> tuple[ReplicaId, int] | None:
-        """The same by turns in flight, `peer_turns` included."""
+        """Return the ready replica with the fewest turns in flight, and their number, including `peer_turns`."""
         ...

@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from typing import Final, Literal, TypeAlias
 
 from libra.cost.hardware import Gpu, Model, catalogue_twin
+from libra.cost.serving._data_parallel import crosses_network
+from libra.cost.serving.analytic import GPUS_PER_NODE
 from libra.cost.serving.step_time import ReplicaCost
 
 Basis: TypeAlias = Literal["measured", "checked", "unchecked"]
@@ -71,6 +73,8 @@ def cost_error(
         if cost.method != "analytic" or not fitted:
             return _UNCHECKED, "unchecked", "this source of costs"
         if cost.attention_ranks > 1:
+            if crosses_network(gpu, cost.tp, GPUS_PER_NODE):
+                return _UNCHECKED, "unchecked", "data-parallel attention across nodes"
             if name in _WITH_RANKS:
                 return _WITH_RANKS[name], "checked", ""
             return _UNCHECKED, "unchecked", f"data-parallel attention on {gpu.name}"

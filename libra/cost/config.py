@@ -29,7 +29,7 @@ class CostConfig:
     transition: TransitionCostConfig = field(default_factory=TransitionCostConfig)
     migration: MigrationCostConfig = field(default_factory=MigrationCostConfig)
     profile: Literal["generic", "libra", "nemo_rl", "slime", "verl"] | None = None
-    """The RL framework to price, whose settings fill what the experiment leaves out; null is `libra` for a real job
+    """The RL framework to simulate, whose settings fill what the job leaves out; null is `libra` for a real job
     and otherwise `generic`."""
     fitted_sizes: dict[str, tuple[float, float]] = field(default_factory=dict[str, tuple[float, float]])
     """The range of each size in the run that `calibrate --run` fitted these costs to. A simulation outside one

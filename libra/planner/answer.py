@@ -37,8 +37,10 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
     # Only what the numbers leave out comes from these degrees.
     layout = layout_of(problem, Degrees(1, 1, 1, 1, 1), 0).with_numbers(asked.train_layout)
     current = Plan(layout, tuple(sorted(asked.rollout_tp, reverse=True)), problem.model.attention_dp)
-    if (asked.train_scale, asked.rollout_scale) != (1.0, 1.0):
-        corrected = replace(problem, train_scale=asked.train_scale, rollout_scale=asked.rollout_scale)
+    kept_share = asked.kept_share or problem.kept_share
+    if (asked.train_scale, asked.rollout_scale, kept_share) != (1.0, 1.0, problem.kept_share):
+        scales = {"train_scale": asked.train_scale, "rollout_scale": asked.rollout_scale}
+        corrected = replace(problem, **scales, kept_share=kept_share)
         problem, evaluation = corrected, evaluation and with_correction(evaluation, problem, corrected)
     if asked.wanted_rollout_tp:
         problem, evaluation = _with_wanted_split(problem, asked, current), None

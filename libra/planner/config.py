@@ -121,7 +121,7 @@ class PlannerConfig(ElasticHybridConfig):
     """Apply plans by `cluster_swap`, overriding the configured strategy."""
     decouple_communication_domains: bool = True
     """Join lent ranks outside the trainer's own process groups; with false a loan costs a restart, as a swap does."""
-    correct_by_measured_steps: bool | None = None
+    correct_by_measured_steps: bool | None = True
     """Scale the predictions for plans and loans to the run's own step times; null does so in real jobs only."""
     plain_gain_ratio: float | None = 0.08
     """A plan that saves this share of a step may repay its change over the rest of the run, unless lengths drift;
@@ -130,6 +130,11 @@ class PlannerConfig(ElasticHybridConfig):
     """How growing lengths are expected to continue."""
     spread_after_change: bool = True
     """After a change, the router places again what has gathered on the replicas that were up meanwhile."""
+    counts_all_work: bool = True
+    """Count recomputed contexts, discarded groups and late batches in predictions; old records have false."""
+    undo_losing_changes: bool = True
+    """Return to an earlier plan whose measured steps were faster, and refuse one whose steps were slower. It needs
+    `correct_by_measured_steps`."""
 
     def __post_init__(self) -> None:
         ElasticHybridConfig.__post_init__(self)

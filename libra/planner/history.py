@@ -15,6 +15,9 @@ from libra.workloads.table import Floats, Ints, WorkloadSource
 MAX_HISTORY: Final = 4096
 """Trajectories that a plan is made from, as many as the planner of Libra's public artifact remembers."""
 
+LEAST_KEPT_SHARE: Final = 0.02
+"""Plans assume that dynamic sampling keeps at least this share of the groups."""
+
 GOLDEN: Final = 0.6180339887498949
 """For samples without chance: its multiples fall evenly between whole numbers, and in step with no size of groups."""
 

@@ -8,6 +8,7 @@ lacks.
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import cache
 from typing import Any, Final, TypeAlias
 
 from libra.core._parts import Key
@@ -26,7 +27,7 @@ MAX_TIMES_NODES: Final = 16
 
 def require_plan(problem: Problem) -> None:
     """Raise UserError, as a search would, where no plan is possible whatever trajectories are like."""
-    if not _splits(problem):
+    if not _has_split(problem):
         raise why_not(problem)
 
 
@@ -46,7 +47,7 @@ def why_not(problem: Problem) -> UserError:
     open_sizes = replace(
         problem.trainer, train_tp_size=0, train_pp_size=0, train_dp_size=0, train_ep_size=0, train_cp_size=1
     )
-    if _splits(replace(problem, trainer=open_sizes)):
+    if open_sizes != problem.trainer and _has_split(replace(problem, trainer=open_sizes)):
         return UserError(
             f"{start}: none has the sizes that trainer gives; leave out train_tp_size and the like"
         )
@@ -64,15 +65,18 @@ def _larger(problem: Problem) -> Problem | None:
     whole = problem.whole_node_gpus or problem.gpus_per_node
     for size in range(problem.gpus_per_node + 1, whole):
         larger = replace(problem, gpus_per_node=size)
-        if not problem.constraints.misfit(size) and _splits(larger):
+        if not problem.constraints.misfit(size) and _has_split(larger):
             return larger
-    # More nodes never take a plan away, so the least number of them can be found by halving.
+    # More nodes never take a plan away. Large clusters are slow to look at, so the steps start small and double.
     first = problem.num_nodes + (problem.gpus_per_node == whole)
     sizes = [
         replace(problem, num_nodes=num, gpus_per_node=whole)
         for num in range(first, MAX_TIMES_NODES * problem.num_nodes + 1)
     ]
-    fewest = bisect_left(sizes, True, key=lambda larger: bool(_splits(larger)))
+    low, high = 0, 0
+    while high < len(sizes) and not _has_split(sizes[high]):
+        low, high = high + 1, 2 * high + 1
+    fewest = bisect_left(sizes, True, low, min(high, len(sizes)), key=_has_split)
     return sizes[fewest] if fewest < len(sizes) else None
 
 
@@ -95,6 +99,14 @@ def _splits(problem: Problem) -> list[int]:
         return []
     sizes = {layout.num_gpus for layout in train_layouts(problem, problem.num_gpus - 1)}
     return [size for size in sorted(sizes) if sets.is_possible(size)]
+
+
+def _has_split(problem: Problem) -> bool:
+    """Whether `_splits` has any. It stops at the first."""
+    sets = ReplicaSets.of(problem)
+    layouts = train_layouts(problem, problem.num_gpus - 1)
+    is_possible = cache(sets.is_possible)
+    return bool(sets.mixes) and any(is_possible(layout.num_gpus) for layout in layouts)
 
 
 def _what_lacks(problem: Problem, start: str) -> UserError:
@@ -129,6 +141,9 @@ def _free_gpus(problem: Problem, splits: Sequence[int]) -> int:
 def _instead_of_list(problem: Problem, splits: Sequence[int], value: Any) -> str:
     sets = ReplicaSets.of(problem)
     unable = set(value) - set(sets.tp[list(sets.allowed)].tolist())
+    allowed = problem.constraints.rollout_tp
+    if allowed and (excluded := unable - set(allowed)):
+        return f"TP {min(excluded)} is not in global_resource_planner.allowed_rollout_tp"
     if unable:
         return f"no replica of TP {min(unable)} holds model and longest trajectory on one node"
     return f"beside the smallest trainer {_free_gpus(problem, splits)} GPUs can serve"

@@ -4,7 +4,7 @@ The question asked is: with which set does a step take no more than S seconds? F
 the numbers of replicas. One of degree t finishes `max(0, Y - base_t) / work_t` trajectories in Y seconds
 (`libra.planner.step_model`), and Y follows from S; so the sum over all replicas has to reach what a cycle holds, and
 likewise what is decoded at once. Where there is such a set, the question is asked again with less; where there is
-none, S is proved to be a lower bound.
+none, S is proved to be a lower bound. KV caches that overflow are not linear, so a set may be slower than was asked.
 """
 
 from itertools import combinations
@@ -36,24 +36,23 @@ def set_within(
     most = np.where(allowed, places, 0).astype(np.float64)
     # Variables: how many replicas of each degree there are, and whether there are any, [2 d].
     rows = _Rows(num)
-    steps = problem.cycle
     finished = model.cycle.finished(model.longest_cycle_s(step_s, train_s))
     if problem.routing == "by_length":
-        value = finished / steps.num_trajectories
+        value = finished / model.num_in_cycle
         rows.add(value, 1.0)
     else:
-        # Each degree that there is has to finish its share: num_trajectories * shares / sum(counts * shares).
+        # Each degree that there is has to finish its share: num_in_cycle * shares / sum(counts * shares).
         value = model.shares
         most[finished == 0.0] = 0.0
         for i in np.flatnonzero(most):
-            needed = steps.num_trajectories * model.shares[i] / finished[i]
+            needed = model.num_in_cycle * model.shares[i] / finished[i]
             rows.add(model.shares / needed, 0.0, present={int(i): -1.0})
-    decoding_s = problem.max_concurrent_rollouts * step_s / problem.batch_size - model.waits_s
+    decoding_s = problem.max_concurrent_rollouts * step_s / model.num_started - model.waits_s
     if decoding_s <= 0.0:
         return None
-    at_once = problem.batch_size * decoding_s / step_s
+    at_once = model.num_started * decoding_s / step_s
     rows.add(model.decoding.finished(decoding_s) / at_once, 1.0)
-    rows.add(model.full.finished(step_s) / problem.batch_size, 1.0)
+    rows.add(model.full.finished(step_s) / model.num_started, 1.0)
     rows.add(sets.tp / problem.constraints.min_rollout_gpus, 1.0)
     for i in range(num):
         rows.add(np.where(sets.tp >= sets.tp[i], -sets.tp, 0), -float(places[i] * sets.tp[i]))

@@ -112,6 +112,9 @@ class Problem:
     accumulates gradients as groups of `group_size` trajectories complete. train_scale, rollout_scale: factors on the
     predicted times of training and of rollout, which a run finds from its measured steps. max_batches_ahead: None
     for `max_head_offpolicyness`. waits_for_old: the trainer waits for groups that would pass that limit.
+    filters_groups: dynamic sampling is on. kept_share: of the groups that it keeps. recomputes_after_load:
+    trajectories in flight lose their KV cache in a weight load. max_num_batched_tokens: of an engine's step.
+    counts_all_work: see `PlannerConfig`.
     """
 
     gpu: Gpu
@@ -138,6 +141,11 @@ class Problem:
     rollout_scale: float = 1.0
     max_batches_ahead: float | None = None
     waits_for_old: bool = True
+    filters_groups: bool = False
+    kept_share: float = 1.0
+    recomputes_after_load: bool = True
+    max_num_batched_tokens: int = 2048
+    counts_all_work: bool = True
 
     def __post_init__(self) -> None:
         least = (self.num_nodes, self.gpus_per_node, self.batch_size, self.max_concurrent_rollouts)
@@ -150,6 +158,8 @@ class Problem:
                 "planning problem: max_head_offpolicyness must not be negative, got "
                 f"{self.max_head_offpolicyness}"
             )
+        if not 0 < self.kept_share <= 1:
+            raise UserError(f"planning problem: kept_share must lie in (0, 1], got {self.kept_share}")
         pattern = self.constraints.node_pattern
         if sum(pattern) > self.gpus_per_node:
             raise UserError(

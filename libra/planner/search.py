@@ -6,12 +6,13 @@ can win. The replica sets of a split are evaluated as one array, or by MILP when
 also says why the runners-up lost.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import isfinite, log
 from typing import Final, NamedTuple
 
 import numpy as np
 
+from libra.planner._stages import USUAL_STAGES, shallowest
 from libra.planner.history import TrajectorySizes
 from libra.planner.infeasible import why_not
 from libra.planner.plan import Plan
@@ -117,6 +118,7 @@ class _Search:
         self.layouts = [option.layout for option in options.undominated]
         self.train_gpus = np.array([layout.num_gpus for layout in self.layouts], dtype=np.int64)
         self.train_s = np.array([option.train_s for option in options.undominated])
+        self.by_stages = options.by_stages
         self.num_plans = options.num_layouts
         self.found: list[_Found] = []
         self.best_s = self.lower_s = np.inf
@@ -155,7 +157,7 @@ class _Search:
         free = self.problem.num_gpus - self.train_gpus
         allowed = list(self.sets.allowed)
         uniform = np.eye(len(self.sets.tp))[allowed] / self.sets.tp
-        rows = self.model.rollout((free[:, None, None] * uniform).reshape(-1, len(self.sets.tp)))
+        rows = self.model.least_rollout((free[:, None, None] * uniform).reshape(-1, len(self.sets.tp)))
         return self.model.step_s(rows.reshape(3, len(free), len(allowed)).min(axis=2), self.train_s)
 
     def _evaluate(self, option: Ints, counts: Ints) -> None:
@@ -184,8 +186,11 @@ class _Search:
                 break
             before_s = self.best_s
             self._evaluate(np.array([option]), counts[None])
-            if self.best_s >= before_s:  # the solver's tolerance; it had nothing better
-                bound_s = target_s
+            if self.best_s >= before_s:
+                # The solver's tolerance means that it had nothing better. An overflowing KV cache proves nothing.
+                one = counts[None].astype(np.float64)
+                if np.array_equal(self.model.rollout(one), self.model.least_rollout(one)):
+                    bound_s = target_s
                 break
         self.lower_s = min(self.lower_s, bound_s)
 
@@ -197,7 +202,11 @@ class _Search:
         prediction = self.model.prediction(
             float(self.train_s[found.option[best]]), found.counts[best].astype(float)
         )
-        plan = self._plan(found, best)
+        fastest, least_s = self._plan(found, best), prediction.step_s
+        plan = self._with_fewer_stages(fastest, least_s)
+        if plan != fastest:
+            prediction = self.model.predict(plan)
+        leaders = [self._plan(found, row) for row in _first_that_differ(found, order, num_best)]
         runners_up: list[RunnerUp] = []
         for row in self._others(found, order):
             other = self.model.prediction(
@@ -207,13 +216,26 @@ class _Search:
         return Solution(
             plan=plan,
             prediction=prediction,
-            lower_bound_s=min(prediction.step_s, self.lower_s),
+            lower_bound_s=min(least_s, self.lower_s),
             idle_gpus=self.problem.num_gpus - plan.num_gpus,
             runners_up=tuple(runners_up),
             num_plans=self.num_plans,
             current=None if current is None else self.model.predict(current),
-            best=tuple([self._plan(found, row) for row in _first_that_differ(found, order, num_best)]),
+            best=tuple(plan if each == fastest else each for each in leaders),
         )
+
+    def _with_fewer_stages(self, plan: Plan, step_s: float) -> Plan:
+        """Return the plan, or its replicas beside a shallower pipeline that is about as fast."""
+        if plan.train.pp <= USUAL_STAGES:
+            return plan
+        rows = self.model.rollout(self.model.counts(plan.rollout_tp)[None])
+        timed = [(plan, step_s)]
+        for option in self.by_stages:
+            if option.layout.num_gpus <= plan.train_gpus:
+                timed.append(
+                    (replace(plan, train=option.layout), float(self.model.step_s(rows, option.train_s)[0]))
+                )
+        return shallowest(timed)
 
     def _plan(self, found: _Found, row: int) -> Plan:
         counts = found.counts[row].tolist()

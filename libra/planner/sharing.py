@@ -2,8 +2,7 @@
 
 Such a plan lists all replicas, and its trainer has the GPUs of some or all of them. The rollout is that of
 `libra.planner.step_model`, on as many replicas as the trainer leaves on average. A trainer on all GPUs also pauses
-it for the part of each step that streaming does not hide. The smaller KV caches, and prefills after a wake-up, are
-left out.
+it for the part of each step that streaming does not hide. The smaller KV caches are left out.
 """
 
 from collections.abc import Iterator
@@ -19,6 +18,7 @@ from libra.cost.training.memory import AUTO_MEMORY_SHARE
 from libra.cost.training.step_time import TrainCost
 from libra.cost.training.streaming import part_s
 from libra.cost.transitions import TransitionCost
+from libra.planner._stages import shallowest
 from libra.planner.history import TrajectorySizes, expected_longest
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
@@ -42,21 +42,27 @@ class SharedModel:
 
     def predict(self, plan: Plan) -> Prediction:
         """Raises UserError for a TP degree whose cost the problem does not have."""
-        model, num_steps = self._model, self._model.steps_in_a_cycle
+        model = self._model
+        # With dynamic sampling, one step may take several cycles.
+        num_steps, num_cycles = max(1.0, model.steps_in_a_cycle), max(1.0, 1 / model.steps_in_a_cycle)
         counts, share = model.counts(plan.rollout_tp), plan.train_gpus / plan.rollout_gpus
         train_s, last_s = self._train_s(plan)
         # Before the batch is complete, one set of replicas stays awake.
         speed = 1.0 if share < 1 else 1.0 - max(plan.train.copy_gpus, plan.rollout_tp[0]) / plan.train_gpus
+        # Replicas that all sleep take their weights as they wake, which `train_s` already counts.
+        is_counted_twice = share == 1 and self._problem.counts_all_work
+        load_s = float(((counts > 0) * model.full.base_s).max()) if is_counted_twice else 0.0
+        loads_s = load_s * self._problem.cycle.num_steps
         awake, cycle_s, left_s = 1.0, 0.0, train_s
         for _ in range(_ROUNDS):
-            cycle_s = float(model.rollout(awake * counts[None])[CYCLE, 0])
+            cycle_s = num_cycles * (float(model.rollout(awake * counts[None])[CYCLE, 0]) - loads_s)
             left_s = float(model.arrivals.end_s(cycle_s * speed, train_s)) - cycle_s * speed
             left_s = min(train_s, max(left_s, last_s))
             beside_s = num_steps * train_s - left_s * (1 if share < 1 else num_steps)
             awake = (awake + max(1.0 - share * speed, 1.0 - share * beside_s / cycle_s)) / 2
         paused_s = 0.0 if share < 1 else left_s
         staleness_s = (cycle_s + left_s + (num_steps - 1) * paused_s) / num_steps
-        rollout_s = float(model.rollout(counts[None])[ROLLOUT, 0].max()) + share * train_s
+        rollout_s = float(model.rollout(counts[None])[ROLLOUT, 0].max()) - load_s + share * train_s
         return Prediction(max(train_s, rollout_s, staleness_s), train_s, rollout_s, cycle_s, staleness_s)
 
     def _train_s(self, plan: Plan) -> tuple[float, float]:
@@ -98,9 +104,11 @@ def best_shared(problem: Problem, sizes: TrajectorySizes) -> tuple[Plan, Predict
     if problem.sync_interval > 1 or problem.sync.config.mode == "none" or not problem.constraints.is_free:
         return None
     model = SharedModel(problem, sizes)
-    return min(
-        ((plan, model.predict(plan)) for plan in model.plans()), key=lambda each: each[1].step_s, default=None
-    )
+    predicted = {plan: model.predict(plan) for plan in model.plans()}
+    if not predicted:
+        return None
+    best = shallowest((plan, prediction.step_s) for plan, prediction in predicted.items())
+    return best, predicted[best]
 
 
 def _shared_layouts(problem: Problem) -> dict[TrainLayout, float]:

@@ -5,8 +5,8 @@ A decode step of n sequences takes `base + n * each` seconds, so m concurrent tr
     base * (steps until the longest has ended)  +  work * m
 
 where `work` is what one trajectory adds by its tokens and prefills. Solving for m gives a replica's throughput, and
-throughputs add up. Prefixes recomputed after a weight load and prompts shared by a group are left out, because they
-roughly cancel.
+throughputs add up. The work includes groups that are discarded, and contexts that are computed again after a weight
+load or an eviction (`libra.planner._contexts`).
 
 Rollout and training overlap, so a step takes the longest of three times:
 
@@ -14,8 +14,8 @@ Rollout and training overlap, so a step takes the longest of three times:
 - Rollout: one batch at the throughput that Little's law gives for the concurrency limit or the engines' capacity.
 - Staleness: (cycle + training) / (K + 1) for K = max_head_offpolicyness, because at most K + 1 steps end while the
   longest trajectory is generated, trained on and published. With streaming, only the training that is left
-  when the batch is complete counts here (`libra.planner.streaming`). Where `max_batches_ahead` differs from K,
-  `libra.planner._work_ahead` takes the place of this term.
+  when the batch is complete counts here (`libra.planner.streaming`). Above K = 0, and with dynamic sampling,
+  `libra.planner._pace` refines this term by how much the lives of groups and batches differ.
 
 A cycle must finish K + 1 batches, and any replica may hold a longest trajectory. A length-aware router gives each
 replica what it can finish in the cycle. Other routers give fixed shares, and the slowest replica counts.
@@ -26,17 +26,21 @@ from typing import Any, Final, Literal, TypeAlias
 
 import numpy as np
 
-from libra.core._asynchrony import NO_AGE_LIMIT
-from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.training._shared_prompts import sharing_factors
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.step_time import TrainCost
-from libra.planner._work_ahead import WorkAhead, cycle_of, group_lives
-from libra.planner.history import TrajectorySizes, chance_of_longest, expected_longest
+from libra.planner._contexts import evicted_share
+from libra.planner._rates import QUEUE_PARTS as QUEUE_PARTS  # These five were released under this module.
+from libra.planner._rates import Flow, degrees_of, rates_of
+from libra.planner._rates import ReplicaRates as ReplicaRates
+from libra.planner._rates import TrajectoryLoads as TrajectoryLoads
+from libra.planner._rates import replica_rates as replica_rates
+from libra.planner._rates import trajectory_loads as trajectory_loads
+from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.streaming import Arrivals
-from libra.workloads.table import Floats, Ints
+from libra.workloads.table import Floats
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -69,202 +73,8 @@ class SideBySide:
 
 
 _BISECTIONS: Final = 50
-QUEUE_PARTS: Final = 8
-"""Places in the queue for a start that are told apart."""
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class ReplicaRates:
-    """One entry a TP degree, rising, [d]; seconds.
-
-    work_s: what a mean trajectory adds to a replica's time. steps_s: the steps of a mean trajectory without what
-    sequences add to them. longest_s: life of the longest trajectory of a batch on a replica that it has to itself,
-    decoding and waits. overlap: share of a cycle's work that others do meanwhile. slots: sequences that a replica
-    holds at once. load_s: how long it serves nothing in a train step, because it takes new weights.
-    """
-
-    tp: Ints
-    work_s: Floats
-    steps_s: Floats
-    longest_s: Floats
-    overlap: Floats
-    slots: Floats
-    load_s: Floats
-
-
-def replica_rates(problem: Problem, sizes: TrajectorySizes) -> ReplicaRates:
-    """Rates of all degrees whose cost the problem has."""
-    company = _Company.of(problem, sizes)
-    costs = sorted(problem.replicas, key=lambda cost: cost.tp)
-    rows = [_Degree(cost, problem, sizes).rates(company) for cost in costs]
-    return ReplicaRates(np.array([cost.tp for cost in costs], dtype=np.int64), *np.array(rows).T)
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class TrajectoryLoads:
-    """What single trajectories ask of replicas of one TP degree; seconds.
-
-    life_s: of each on a replica that it has to itself, decoding and waits, [n]. work_s: what each adds to a replica's
-    time, [n]. redo_s: what one adds that is cut off in the middle of a turn and goes on elsewhere, with the tokens
-    that it has: its context is computed again. slots: sequences that a replica holds at once.
-    """
-
-    life_s: Floats
-    work_s: Floats
-    redo_s: float
-    slots: float
-
-
-def trajectory_loads(problem: Problem, sizes: TrajectorySizes, tp: int) -> TrajectoryLoads:
-    """By the same law as `replica_rates`, trajectory by trajectory. Raises UserError for a degree without a cost."""
-    return _Degree(problem.replica(tp), problem, sizes).loads(_Company.of(problem, sizes))
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class _Company:
-    """Who else is there while a trajectory generates, if all trajectories of a cycle begin side by side.
-
-    longest_tokens: output of the longest trajectory. overlap: by trajectory, the share of a cycle's work that others
-    do while it generates, or before it may begin, [n]; no more than the limit on those under way lets them.
-    queueing: for equal parts of those that begin together, how far they stand in the queue for a place, from 0
-    (none) to 1 (its end), [parts, 1].
-    """
-
-    longest_tokens: float
-    overlap: Floats
-    queueing: Floats
-
-    @classmethod
-    def of(cls, problem: Problem, sizes: TrajectorySizes) -> "_Company":
-        """See the class."""
-        output, cycle = sizes.output_tokens.astype(np.float64), problem.cycle
-        rising = np.sort(output)
-        shorter = np.searchsorted(rising, output)
-        sums = np.concatenate([[0.0], np.cumsum(rising)])
-        # E[min(another's output, its own)]
-        beside = (sums[shorter] + (len(rising) - shorter) * output) / len(rising)
-        at_once = min(1.0, problem.max_concurrent_rollouts / cycle.num_trajectories)
-        before = cycle.num_queued / cycle.num_trajectories
-        overlap = np.minimum(np.minimum(beside, at_once * output) / output.mean() + before, 1.0)
-        begun = 1.0 - cycle.num_queued / cycle.num_beginning
-        parts = (np.arange(QUEUE_PARTS) + 0.5) / QUEUE_PARTS
-        queueing = np.maximum(parts - begun, 0.0) / max(1.0 - begun, 1e-9)
-        return cls(expected_longest(output, cycle.num_beginning), overlap, queueing[:, None])
-
-
-class _Degree:
-    """Replicas of one TP degree, and trajectories of these sizes."""
-
-    def __init__(self, cost: ReplicaCost, problem: Problem, sizes: TrajectorySizes) -> None:
-        self.cost = cost
-        self.problem = problem
-        self.sizes = sizes
-        self.context_tokens = sizes.mean_context_tokens()
-        self.context_s = cost.decode_per_context_token_s * cost.dispersed_kv_factor
-        # Of what is done side by side, a replica's part if half of the GPUs served. It decides how many experts of a
-        # mixture a step reads, and whether the host keeps up; of a dense model on a good host nothing depends on it.
-        self.part = 2.0 * cost.tp / problem.num_gpus
-        self.held_tokens = self.context_tokens + problem.model.state_tokens(cost.tp)
-        self.max_num_seqs = problem.max_num_seqs * cost.attention_ranks
-        self.at_once = min(self.max_num_seqs, problem.max_concurrent_rollouts * self.part)
-        self.seq_s = cost.decode_per_seq_s
-        if cost.draft_steps:  # a sequence's costs are spread over the tokens that a step gives it
-            batch = min(max(1, round(self.at_once)), len(cost.draft_steps) - 1)
-            step = cost.draft_steps[batch]
-            self.seq_s *= (1.0 + step.drafted_tokens / batch) / (1.0 + step.accepted)
-            self.context_s = step.context_s / cost.crowding(batch) / (1.0 + step.accepted)
-        self.each_s = self.seq_s + self.context_s * self.context_tokens
-
-    def rates(self, company: _Company) -> tuple[float, ...]:
-        """Fields of `ReplicaRates` after `tp`."""
-        problem = self.problem
-        steps_s = float(self.sizes.output_tokens.mean()) * self._base_s(self.at_once)
-        slots = min(self.max_num_seqs, self.cost.kv_capacity_tokens / self.held_tokens)
-        loads = problem.sync.config.mode != "none"
-        load_s = problem.sync.load_s(self.cost.tp) / problem.sync_interval if loads else 0.0
-        return self._work_s(), steps_s, *self._longest(company, steps_s), slots, load_s
-
-    def loads(self, company: _Company) -> TrajectoryLoads:
-        """See `trajectory_loads`."""
-        sizes = self.sizes
-        output = sizes.output_tokens.astype(np.float64)
-        return TrajectoryLoads(
-            life_s=self._life_s(company),
-            work_s=self._work_s() * output / output.mean(),
-            redo_s=self._prefill_s(self.context_tokens),
-            slots=min(self.max_num_seqs, self.cost.kv_capacity_tokens / self.held_tokens),
-        )
-
-    def arrivals(self, company: _Company) -> Arrivals:
-        """When the groups of a batch complete, among the other trajectories of a cycle."""
-        problem, life_s = self.problem, self.shared_life_s(company)
-        return Arrivals.of(life_s, self.sizes.context_tokens, problem.group_size, problem.batch_size)
-
-    def shared_life_s(self, company: _Company) -> Floats:
-        """Of each trajectory among the others of a cycle."""
-        others_s = self._work_s() * self.problem.cycle.num_trajectories * self.part
-        return self._life_s(company) + company.overlap * others_s
-
-    def _work_s(self) -> float:
-        """A mean trajectory's tokens, its first prompt, and what tools return."""
-        sizes = self.sizes
-        prompt, turns = float(sizes.prompt_tokens.mean()), float(sizes.num_turns.mean())
-        output = float(sizes.output_tokens.mean())
-        # Turns begin as often as they end. Only the prompts of a batch that nothing holds back begin together.
-        per_step = self.at_once * turns / output
-        cycle = self.problem.cycle
-        together = per_step if cycle.num_queued else max(per_step, self.at_once / cycle.num_steps)
-        work_s = output * self.each_s + self._prefill_s(prompt, together)
-        if turns > 1.0:
-            payload = (float(sizes.fresh_tokens.mean()) - prompt) / (turns - 1.0)
-            work_s += (turns - 1.0) * self._prefill_s(payload, per_step)
-        return work_s
-
-    def _longest(self, company: _Company, steps_s: float) -> tuple[float, float]:
-        """Expected life of the longest trajectory, and its overlap.
-
-        Which one is the longest is decided in company. Alone on a fast replica it would be one that waits for tools,
-        which others hardly delay; among others it is one that generates much.
-        """
-        sizes, cycle = self.sizes, self.problem.cycle
-        life_s = self._life_s(company)
-        overlap = company.overlap
-        if cycle.num_queued:
-            # Who has to queue waits until as many as stand before it have passed through.
-            rounds = cycle.num_queued / self.problem.max_concurrent_rollouts
-            queue_s = (steps_s + float(sizes.waits_s.mean())) * rounds * company.queueing
-            life_s, overlap = (life_s + queue_s).ravel(), np.tile(overlap, len(queue_s))
-        others_s = self._work_s() * cycle.num_trajectories * self.part
-        chance = chance_of_longest(life_s + overlap * others_s, cycle.num_beginning)
-        return float(chance @ life_s), float(chance @ overlap)
-
-    def _life_s(self, company: _Company) -> Floats:
-        """Of each trajectory on a replica that it has to itself."""
-        sizes = self.sizes
-        tokens = self.problem.cycle.num_trajectories * self.part * float(sizes.output_tokens.mean())
-        token_s = self._base_s(tokens / company.longest_tokens) + self.seq_s
-        context_s = self.context_s * self.cost.attention_ranks * sizes.decode_context_tokens
-        return sizes.output_tokens * (token_s + context_s) + sizes.waits_s
-
-    def _base_s(self, num_seqs: float) -> float:
-        """A decode step of so many sequences, without what each of them adds."""
-        cost, batch = self.cost, max(1, round(num_seqs))
-        if cost.draft_steps:
-            batch = min(batch, len(cost.draft_steps) - 1)
-            token_s = cost.draft_steps[batch].token_s(batch * self.context_tokens)
-            return max(0.0, token_s - batch * self.each_s)
-        gpu_s = cost.decode_fixed_s(batch) + self.context_s * batch * self.context_tokens
-        return max(0.0, max(gpu_s, cost.decode_host_s(batch)) - batch * self.each_s)
-
-    def _prefill_s(self, tokens: float, num_prompts: float = 1.0) -> float:
-        """What a step takes longer that prefills so many tokens as well. num_prompts: that begin together."""
-        cost, batch, fresh = self.cost, max(1, round(self.at_once)), max(1, round(tokens))
-        decode_s = max(cost.decode_fixed_s(batch), cost.decode_host_s(batch))
-        gpu_s = cost.prefill_gpu_s(batch, 0, fresh, fresh * self.context_tokens)
-        gpu_s += cost.crowded_prefill_s(max(1, round(num_prompts)), fresh, fresh * self.context_tokens)
-        # The host launches such a step kernel by kernel; ahead, if the engine lets it.
-        host_s = cost.host_s(batch + fresh, batch + 1) - (decode_s if cost.async_scheduling else 0.0)
-        return max(0.0, max(gpu_s, host_s) - decode_s)
+_NOTABLE_WAIT: Final = 1.05
+"""A rare late batch lengthens the mean step a little, even where training or rollout sets the pace."""
 
 
 Limit: TypeAlias = Literal["training", "rollout", "staleness"]
@@ -286,11 +96,11 @@ class Prediction:
 
     @property
     def limit(self) -> Limit:
-        """What a step waits for."""
+        """What a step mostly waits for."""
         parts: tuple[tuple[float, Limit], ...] = (
             (self.train_s, "training"),
             (self.rollout_s, "rollout"),
-            (self.staleness_s, "staleness"),
+            (self.staleness_s / _NOTABLE_WAIT, "staleness"),
         )
         return max(parts, key=lambda part: part[0])[1]
 
@@ -323,39 +133,33 @@ def shared_fraction(problem: Problem, layout: TrainLayout, sizes: TrajectorySize
     return shared_s / modelled_train_s(problem, layout, problem.batch_size * mean, mean)
 
 
-def _work_ahead(problem: Problem, sizes: TrajectorySizes) -> WorkAhead:
-    """The lives of groups keep their proportions on other replicas, so those on the smallest stand for all."""
-    smallest = min(problem.replicas, key=lambda cost: cost.tp)
-
-    def lives_s(each: Problem) -> Floats:
-        return _Degree(smallest, each, sizes).shared_life_s(_Company.of(each, sizes))
-
-    life_s, stretch = lives_s(problem), None
-    if problem.waits_for_old and problem.max_head_offpolicyness < NO_AGE_LIMIT:
-        waited_for_s = lives_s(replace(problem, max_batches_ahead=None))
-        stretch = cycle_of(waited_for_s, problem) / cycle_of(life_s, problem)
-    return WorkAhead(problem, group_lives(life_s, sizes.prompt_tokens, problem), stretch)
-
-
 class StepModel:
     """The objective for one problem and one history: what does not depend on the plan is computed once.
 
     tp: degrees whose cost is known, rising, [d]. counts: replicas of each, [n, d], in whole numbers or not.
     cycle, decoding, full: trajectories side by side: all of a cycle; those that are decoded at once; those that pass
-    through engines which always hold as many as they can.
+    through engines which always hold as many as they can. num_in_cycle, num_started: the trajectories whose work a
+    cycle and a step hold.
     """
 
     def __init__(self, problem: Problem, sizes: TrajectorySizes) -> None:
-        rates, scale = replica_rates(problem, sizes), problem.rollout_scale
+        flow, degrees, scale = Flow.of(problem, sizes), degrees_of(problem, sizes), problem.rollout_scale
+        rates = rates_of(degrees, flow.company)
         times = {name: scale * getattr(rates, name) for name in ("work_s", "steps_s", "longest_s", "load_s")}
         rates = replace(rates, **times)
         self.problem = problem
         self.tp = rates.tp
+        self.num_in_cycle, self.num_started = flow.company.num_trajectories, flow.num_started
+        self._eviction_s = scale * np.array([each.eviction_s() for each in degrees])
+        self._peak = flow.contexts.peak
+        self._capacity_tokens = np.array([each.cost.kv_capacity_tokens for each in degrees])
+        self._num_ranks = np.array([each.cost.attention_ranks for each in degrees])
+        self._tail_s = rates.longest_s - rates.steps_s - scale * float(sizes.waits_s.mean())
         self.waits_s = scale * float(sizes.waits_s.mean())
         self.shares = np.ones(len(rates.tp)) if problem.routing == "evenly" else rates.tp.astype(np.float64)
         self._sizes, self._mean_tokens = sizes, float(sizes.context_tokens.mean())
         # Replicas take new weights once a step, and a trajectory is under way for so many steps.
-        steps_under_way = problem.max_concurrent_rollouts / problem.batch_size
+        steps_under_way = problem.max_concurrent_rollouts / self.num_started
         self.cycle = SideBySide(
             rates.longest_s + rates.load_s * problem.cycle.num_steps, rates.work_s * rates.overlap
         )
@@ -363,14 +167,13 @@ class StepModel:
         self.full = SideBySide(rates.load_s, rates.steps_s / rates.slots + rates.work_s)
         self.arrivals = Arrivals.whole()
         if problem.stream_training:
-            largest = _Degree(problem.replica(int(rates.tp[-1])), problem, sizes)
-            self.arrivals = largest.arrivals(_Company.of(problem, sizes))
-        self._work_ahead = _work_ahead(problem, sizes) if problem.has_two_limits else None
+            self.arrivals = degrees[-1].arrivals(flow.company)
+        self._pace = flow.pace
 
     @property
     def steps_in_a_cycle(self) -> float:
         """The steps that may end while the longest trajectory is generated, if training takes no time."""
-        return self._work_ahead.steps_in_a_cycle if self._work_ahead else self.problem.cycle.num_steps
+        return self._pace.steps_in_a_cycle if self._pace else self.problem.cycle.num_steps
 
     def train_s(self, layout: TrainLayout) -> float:
         """A train step and its share of a weight sync."""
@@ -381,10 +184,32 @@ class StepModel:
     def rollout(self, counts: Floats) -> Floats:
         """Seconds by row, [3, n]: the CYCLE; a batch as far as trajectories UNDER_WAY allow, and as FULL engines
         do."""
-        full_s = self.full.seconds(counts, self.problem.batch_size)
+        rows = self.least_rollout(counts)
+        if not self.problem.counts_all_work:
+            return rows
+        rows += self._evictions_s(counts)
+        if self.problem.cycle.num_steps == 1 and self.problem.kept_share == 1:
+            # No next batch keeps full engines busy, so the longest of those that they admit last ends on its own.
+            rows[CYCLE] = np.maximum(rows[CYCLE], rows[FULL] + ((counts > 0) * self._tail_s).max(axis=1))
+        return rows
+
+    def least_rollout(self, counts: Floats) -> Floats:
+        """The same if no KV cache overflowed. Only these rows are linear, as the bounds of a search need them."""
+        full_s = self.full.seconds(counts, self.num_started)
         num = self.problem.max_concurrent_rollouts
-        under_way_s = self.problem.batch_size * self._unqueued_life_s(counts, num) / num
+        under_way_s = self.num_started * self._unqueued_life_s(counts, num) / num
         return np.stack([self._cycle_s(counts), under_way_s, full_s])
+
+    def _evictions_s(self, counts: Floats) -> Floats:
+        """What overflowing KV caches add to each row, on the replica where that is most."""
+        shares = self.tp if self.problem.routing == "by_length" else self.shares
+        each = shares / np.maximum(counts @ shares, 1e-9)[:, None]
+        held = self._peak.on_replica(each, self._num_ranks, self.problem.group_size) / self._capacity_tokens
+        added_s = (counts > 0) * evicted_share(held) * self._eviction_s * each
+        # Engines that evict are never idle, so all batches in flight delay the longest trajectory.
+        in_cycle = max(self.num_in_cycle, self.problem.cycle.num_trajectories)
+        nums = np.array([in_cycle, self.num_started, self.num_started])
+        return nums[:, None] * added_s.max(axis=1)
 
     def life_s(self, counts: Floats, num_under_way: Floats) -> Floats:
         """Of a mean trajectory among so many, [n], on one set of replicas, [d]: decoding, waits and queueing."""
@@ -402,8 +227,8 @@ class StepModel:
     def _staleness_s(self, cycle_s: Any, train_s: Any) -> Any:
         """A step's part of a cycle and of the train steps that close it."""
         steps = self.problem.cycle
-        if self._work_ahead is not None:
-            return self._work_ahead.step_s(cycle_s, self._left_s(cycle_s, train_s))
+        if self._pace is not None:
+            return self._pace.step_s(cycle_s, self._left_s(cycle_s, train_s))
         if not self.problem.stream_training:
             return (cycle_s + steps.num_closing * train_s) / steps.num_steps
         return (self.arrivals.end_s(cycle_s, train_s) + (steps.num_closing - 1) * train_s) / steps.num_steps
@@ -417,7 +242,7 @@ class StepModel:
 
     def longest_cycle_s(self, step_s: float, train_s: float) -> float:
         """The longest cycle with which the staleness bound allows a step of `step_s`."""
-        if self._work_ahead is not None:
+        if self._pace is not None:
             low_s, high_s = 0.0, step_s * self.steps_in_a_cycle
             for _ in range(_BISECTIONS):
                 middle_s = (low_s + high_s) / 2
@@ -453,9 +278,9 @@ class StepModel:
 
     def _cycle_s(self, counts: Floats) -> Floats:
         if self.problem.routing == "by_length":
-            return self.cycle.seconds(counts, self.problem.cycle.num_trajectories)
+            return self.cycle.seconds(counts, self.num_in_cycle)
         with np.errstate(divide="ignore"):
-            each = self.problem.cycle.num_trajectories / (counts @ self.shares)
+            each = self.num_in_cycle / (counts @ self.shares)
         life_s = self.cycle.base_s + self.cycle.work_s * self.shares * each[:, None]
         return np.where(counts > 0, life_s, 0.0).max(axis=1)
 

@@ -26,27 +26,31 @@ class TrainOption:
 
 @dataclass(frozen=True, slots=True)
 class TrainOptions:
-    """undominated: rising in GPUs, falling in time. num_layouts: that fit and were timed."""
+    """undominated: rising in GPUs, falling in time. num_layouts: that fit and were timed. by_stages: the fastest
+    for each number of GPUs and of pipeline stages."""
 
     undominated: tuple[TrainOption, ...]
     num_layouts: int
+    by_stages: tuple[TrainOption, ...] = ()
 
 
 def train_options(model: StepModel, most_gpus: int) -> TrainOptions:
     """Of the model's problem, with at most so many GPUs."""
+    by_stages: dict[tuple[int, int], TrainOption] = {}
     fastest: dict[int, TrainOption] = {}
     num_layouts = 0
     for layout in train_layouts(model.problem, most_gpus):
         num_layouts += 1
         option = TrainOption(layout, model.train_s(layout))
-        known = fastest.get(layout.num_gpus)
-        if known is None or option.train_s < known.train_s:
+        if option.train_s < by_stages.setdefault((layout.num_gpus, layout.pp), option).train_s:
+            by_stages[layout.num_gpus, layout.pp] = option
+        if option.train_s < fastest.setdefault(layout.num_gpus, option).train_s:
             fastest[layout.num_gpus] = option
     undominated: list[TrainOption] = []
     for _, option in sorted(fastest.items()):
         if not undominated or option.train_s < undominated[-1].train_s:
             undominated.append(option)
-    return TrainOptions(tuple(undominated), num_layouts)
+    return TrainOptions(tuple(undominated), num_layouts, tuple(by_stages.values()))
 
 
 def train_layouts(problem: Problem, most_gpus: int) -> Iterator[TrainLayout]:

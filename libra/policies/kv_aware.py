@@ -227,7 +227,9 @@ class KvAware(Admission):
     @property
     def idle_because(self) -> str:
         """See `Policy`."""
-        return "" if self._budget.has_paused else "the contexts always fitted into the KV caches"
+        return (
+            "" if self._budget.has_paused else "it paused no trajectory, which it can do only between turns"
+        )
 
     def gate(self, router: Policy) -> Policy:
         """The policy that takes the router's place."""

@@ -54,11 +54,14 @@ def slices(spans: Frame, args: Frame | None = None, **fields: Any) -> Entries:
 def overlapping(spans: Frame, args: Frame, **fields: Any) -> list[Entries]:
     """Return pairs of async events, for intervals that overlap. spans: as for `slices`."""
     start_s, end_s = spans.to_numpy(np.float64).T
-    ids = pa.array(np.arange(len(spans))).cast(_TEXT)
+    # Viewers take a plain `id` as global, and would show the interval outside its process.
+    ids = {"local": pa.array(np.arange(len(spans))).cast(_TEXT)}
     is_instant = microseconds(end_s) <= microseconds(start_s)
     return [
-        entries("b", start_s, args, id=ids, **fields),
-        entries("e", np.maximum(start_s, end_s), id=ids, rank=np.where(is_instant, 3, _ORDER["e"]), **fields),
+        entries("b", start_s, args, id2=ids, **fields),
+        entries(
+            "e", np.maximum(start_s, end_s), id2=ids, rank=np.where(is_instant, 3, _ORDER["e"]), **fields
+        ),
     ]
 
 
@@ -82,7 +85,10 @@ def _members(fields: Mapping[str, Any]) -> list[Any]:
     pieces: list[Any] = []
     for name, value in fields.items():
         pieces.append(f"{',' if pieces else ''}{json.dumps(name)}:")
-        pieces.append(json.dumps(value) if isinstance(value, str | int) else _as_json(value))
+        if isinstance(value, dict):
+            pieces += ["{", *_members(value), "}"]
+        else:
+            pieces.append(json.dumps(value) if isinstance(value, str | int) else _as_json(value))
     return pieces
 
 

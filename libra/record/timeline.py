@@ -108,14 +108,14 @@ def _replicas(turns: Frame, events: Frame) -> Iterator[Entries]:
 
 def _turns(tables: Tables, actions: Frame | None) -> list[Entries]:
     turns = tables.turns.merge(tables.trajectories[["trajectory_id", "group_id", "train_step"]], how="left")
-    shown = ["attempt", "prompt_tokens", "output_tokens", "cached_tokens", "status", "group_id", "train_step"]
+    shown = ["trajectory_id", "turn", "attempt", "prompt_tokens", "output_tokens", "cached_tokens", "status"]
+    shown += ["group_id", "train_step"]
     if actions is not None:
         turns = turns.assign(reason=_reasons(turns, actions))
         shown.append("reason")
-    pairs = zip(turns["trajectory_id"].tolist(), turns["turn"].tolist(), strict=True)
-    names = [f"trajectory {trajectory_id} turn {turn}" for trajectory_id, turn in pairs]
     spans, pids = turns[["submitted_s", "finished_s"]], _pids(turns["replica_id"])
-    return overlapping(spans, turns[shown], cat="turn", name=names, pid=pids, tid=1)
+    # Perfetto makes a track for each name, so all turns have one.
+    return overlapping(spans, turns[shown], cat="turn", name="turn", pid=pids, tid=1)
 
 
 def _reasons(turns: Frame, actions: Frame) -> Any:

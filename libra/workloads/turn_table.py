@@ -34,7 +34,9 @@ from libra.workloads._shaping.groups import (
     step_ranks,
 )
 from libra.workloads._shaping.limits import check_limits
+from libra.workloads._shaping.repairs import Rollouts, usual_size
 from libra.workloads._shaping.steps import share_notes
+from libra.workloads._shaping.tidying import contents_of, filled_step_sizes, odd_steps, without_surplus
 from libra.workloads.arrivals import rebased
 from libra.workloads.formats.detect import read_trace
 from libra.workloads.formats.tokens import CHARS_PER_TOKEN, tokenizer_source
@@ -400,7 +402,8 @@ class TurnTableWorkload:
     columns: dict[str, str] = field(default_factory=dict[str, str], hash=False)
     """The file's name or dotted path for each of Libra's columns, as in `{tool_latency_s: timing.tool}`."""
     tokenizer: str | None = None
-    """Tokenizer of text logs: a `tokenizer.json`, its folder or a hub id. Null estimates characters / 4."""
+    """Tokenizer of text logs: a `tokenizer.json`, its folder or a hub id. Null takes the model's if it is at
+    hand, and otherwise estimates."""
     time_unit: TimeUnit | None = None
     """Unit of numeric arrival times; null means seconds."""
     rebase_times: bool = True
@@ -413,6 +416,9 @@ class TurnTableWorkload:
     """Passes over the trace, each with the same order and lengths."""
     regroup: bool = True
     """With a trainer, split recorded groups or fill them with copies to `n_samples`; false lets the batch vary."""
+    tidy: bool = True
+    """Whether to [repair what trainers leave in a dump](formats.md#untidy-dumps). With false, as in old records,
+    every row is a rollout, the largest step is the batch, and a token is estimated as four characters."""
 
     def __post_init__(self) -> None:
         """Raise `UserError` for a value out of its domain."""
@@ -455,14 +461,13 @@ class TurnTableSource:
         trained_groups: int | None = None,
     ) -> None:
         tokenizer = tokenizer_source(config.tokenizer, base_dir)
-        options = ReadOptions(config.columns, config.limit, tokenizer, config.time_unit)
+        options = ReadOptions(config.columns, config.limit, tokenizer, config.time_unit, tidy=config.tidy)
         trace = trace or read_trace(base_dir / config.path, "turns", options)
+        self._read(trace, config, base_dir)
+        if config.tidy and (repaired := self._repaired(trace)) is not None:
+            trace = repaired
+            self._read(trace, config, base_dir)
         table = trace.table
-        self._turns = read_columns(
-            table, tool_timeout_s=config.tool_timeout_s, shared_tokens=trace.shared_tokens
-        )
-        facts_path = None if config.trajectories_path is None else base_dir / config.trajectories_path
-        self._facts: TrajectoryFacts = read_facts(table, self._turns, facts_path)
         self.notes: list[str] = [*trace.notes, *self._turns.notes, *self._facts.notes]
         if self._facts.arrival_s is not None and config.rebase_times:
             self._facts = replace(self._facts, arrival_s=rebased(self._facts.arrival_s, self.notes))
@@ -491,12 +496,39 @@ class TurnTableSource:
             self._form_groups(n_samples)
             self.notes.remove(_NO_TASKS)
         if self.supply is Supply.PULL and config.repeat is None:
-            self.notes += _copies_note(self._group_ids(self._groups_by_step)[: config.limit], n_samples)
+            copies = _copies_note(self._group_ids(self._groups_by_step)[: config.limit], n_samples)
+            (self.warnings if trained_groups else self.notes).extend(copies)
         self._arrangement = config, seed, n_samples
+        if trained_groups and self._has_batches and config.limit is None and len(sizes := self._step_sizes()):
+            self.warnings += odd_steps(sizes)
         self._trained_groups = trained_groups
         self._fit_to_run(config, n_samples, trained_groups)
         self._next = 0
         self._next_trajectory = 0
+
+    def _read(self, trace: Trace, config: TurnTableWorkload, base_dir: Path) -> None:
+        table = trace.table
+        self._turns = read_columns(
+            table, tool_timeout_s=config.tool_timeout_s, shared_tokens=trace.shared_tokens
+        )
+        facts_path = None if config.trajectories_path is None else base_dir / config.trajectories_path
+        self._facts: TrajectoryFacts = read_facts(table, self._turns, facts_path)
+
+    def _repaired(self, trace: Trace) -> Trace | None:
+        """Return the trace without the rollouts that its job did not generate for training, if it has any."""
+        turns, facts, table = self._turns, self._facts, trace.table
+        if facts.arrival_s is not None or not trace.has_batches:
+            return None
+        steps = step_ranks(table, turns.rows, turns.first_turn, [])
+        if steps is None:
+            return None
+        labels, codes = table.codes("step")
+        first_rows = turns.rows[turns.first_turn[np.unique(steps, return_index=True)[1]]]
+        prompts = facts.prompt_id if facts.has_prompts else None
+        contents = contents_of(turns.first_turn, turns.prompt_tokens, turns.output_tokens, prompts)
+        first_codes: list[int] = codes[first_rows].tolist()
+        rollouts = Rollouts(steps, [labels[code] for code in first_codes], prompts, contents)
+        return without_surplus(trace, rollouts, turns.rows, turns.first_turn)
 
     def _fit_to_run(self, config: TurnTableWorkload, n_samples: int, trained_groups: int | None) -> None:
         """Say which of the trace's steps the run plays, and repeat formed groups if it needs more of them."""
@@ -544,14 +576,23 @@ class TurnTableSource:
         return np.unique(ids[:limit], return_counts=True)[1]
 
     def step_size(self) -> int:
-        """Return the trajectories of the largest recorded train step, or 0 if the table has no steps.
+        """Return the trajectories of the usual recorded train step, or 0 if the table has no steps.
 
         Where the steps are no batches, it is those of the median step.
         """
-        if self._steps is None:
+        sizes = np.sort(self._step_sizes())
+        if not len(sizes):
             return 0
-        sizes = np.sort(np.unique(self._steps, return_counts=True)[1])
-        return int(sizes[-1] if self._has_batches else sizes[len(sizes) // 2])
+        if not self._has_batches:
+            return int(sizes[len(sizes) // 2])
+        return usual_size(sizes) if self._arrangement[0].tidy else int(sizes[-1])
+
+    def _step_sizes(self) -> Ints:
+        if self._steps is None:
+            return np.zeros(0, dtype=np.int64)
+        if self._arrangement[0].tidy and self._facts.has_prompts:
+            return filled_step_sizes(self._steps, self._group_ids(by_step=True))
+        return np.unique(self._steps, return_counts=True)[1]
 
     def trajectory_names(self) -> tuple[str, ...]:
         """Return the id of each trajectory, in the order of the file."""

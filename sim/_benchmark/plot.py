@@ -1,5 +1,6 @@
 """The benchmark's plot: a row for each method, in a panel for each scenario."""
 
+from collections.abc import Collection
 from math import ceil
 from typing import Any, Final
 
@@ -12,14 +13,17 @@ from libra.record.results._plots import style
 from sim._benchmark.suite import BASELINE
 
 _WIDTH_IN: Final = 10.5
-_COMPARED, _APART = style.PALETTE[0], style.PALETTE[4]
+_COMPARED, _APART, _OWN = style.PALETTE[0], style.PALETTE[4], style.PALETTE[2]
 
 
 @style.styled
-def plot_ratios(frame: Frame, axes: Any = None) -> Figure:
-    """Draw the rows of `BenchmarkResult.frame` that have a ratio, the fastest of each scenario on top."""
+def plot_ratios(frame: Frame, axes: Any = None, own: Collection[str] = ()) -> Figure:
+    """Draw the rows of `BenchmarkResult.frame` that have a ratio, the fastest of each scenario on top.
+
+    own: the methods that are the user's.
+    """
     parts = list(frame.groupby("scenario", sort=False))
-    num_columns = min(3, len(parts))
+    num_columns = style.num_side_by_side(axes, _WIDTH_IN, min(3, len(parts)))
     num_rows = ceil(len(parts) / num_columns)
     most_methods = max(part["speedup"].count() for _, part in parts)
     heights_in = [0.9 + 0.19 * most_methods] * num_rows
@@ -29,27 +33,35 @@ def plot_ratios(frame: Frame, axes: Any = None) -> Figure:
     for spare in panels[len(parts) :]:
         spare.remove()
     for ax, (scenario, part) in zip(panels, parts, strict=False):
-        _panel(ax, part.dropna(subset="speedup").sort_values("speedup").to_dict("records"))
+        _panel(ax, part.dropna(subset="speedup").sort_values("speedup").to_dict("records"), own)
         ax.set(title=str(scenario), xlabel=f"Throughput over {BASELINE}")
     handles = [
         Line2D([], [], marker="o", color=_COMPARED),
         Line2D([], [], marker="o", color=_APART, fillstyle="none"),
     ]
     labels = ["Compared, with its 95 % interval", "Not compared, for the reason given"]
+    if own:
+        handles.append(Line2D([], [], marker="D", color=_OWN))
+        labels.append("Your method")
     style.legend_below(figure, handles, labels, _WIDTH_IN, panels[len(parts) - 1])
     return figure
 
 
-def _panel(ax: Any, rows: list[dict[Any, Any]]) -> None:
+def _panel(ax: Any, rows: list[dict[Any, Any]], own: Collection[str]) -> None:
     ax.axvline(1, color=style.IDLE, linewidth=1)
     labels: list[str] = []
     for place, row in enumerate(rows):
         why = _why_apart(row)
-        colour = _APART if why else _COMPARED
+        colour, marker = (_OWN, "D") if row["method"] in own else (_APART if why else _COMPARED, "o")
         ax.hlines(place, row["speedup_low"], row["speedup_high"], color=colour, linewidth=1.2)
-        ax.plot(row["speedup"], place, "o", color=colour, fillstyle="none" if why else "full", markersize=5)
+        ax.plot(
+            row["speedup"], place, marker, color=colour, fillstyle="none" if why else "full", markersize=5
+        )
         labels.append(f"{row['method']} ({why})" if why else row["method"])
     style.label_rows(ax, range(len(rows)), labels)
+    for row, name in zip(rows, ax.get_yticklabels(), strict=True):
+        if row["method"] in own:
+            name.set_fontweight("bold")
     ax.set_ylim(-0.7, max(1, len(rows)) - 0.3)
 
 

@@ -17,6 +17,7 @@ from libra.record.frames import Frame
 from libra.record.reader import Run
 from libra.record.results._arguments import refuse
 from libra.record.results._plots.steps import plot_steps
+from libra.record.results._plots.style import house_style
 from sim._benchmark import text
 from sim._benchmark.plot import plot_ratios
 from sim._benchmark.ratios import THROUGHPUT, Ratio, are_same_runs, paired_ratio
@@ -29,7 +30,7 @@ from sim.results.report import page
 from sim.results.report._parts import explanation, render, write_page
 from sim.results.report.files import csv_bytes
 from sim.results.report.pictures import Picture
-from sim.results.text import columns_of_text, markup, paragraphs
+from sim.results.text import markup, paragraphs
 
 BOUND: Final = "bound_tokens_per_s"
 AVERAGED: Final = [
@@ -76,8 +77,29 @@ class Outcome:
     record: Callable[[], Run] | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """The user's method. matched: the name of its second entry, if the best reference has further switches.
+
+    By scenario, switches: those that the second entry adds; differences: what then sets it apart from that reference.
+    """
+
+    name: str
+    matched: str = ""
+    switches: Mapping[str, Mapping[str, Any]] = field(default_factory=dict[str, Mapping[str, Any]])
+    differences: Mapping[str, str] = field(default_factory=dict[str, str])
+
+    @property
+    def names(self) -> list[str]:
+        """Its rows, the one for a fair comparison first."""
+        return [name for name in (self.matched, self.name) if name]
+
+
 class BenchmarkResult:
-    """Every method's throughput and distortion in each scenario. `entry` names your method, if you gave one."""
+    """Every method's throughput and distortion in each scenario. `entry` names your method, if you gave one.
+
+    The result then prints only what concerns your method, and `details` has the rest.
+    """
 
     def __init__(
         self,
@@ -88,7 +110,9 @@ class BenchmarkResult:
         *,
         is_own_job: bool = False,
         ties: Collection[tuple[str, str, str]] = (),
+        about: Entry | None = None,
     ) -> None:
+        self._own = about or Entry(entry)
         self._ties = ties
         self._is_own_job = is_own_job
         self._outcomes, self.entry, self.directory, self._about = outcomes, entry, directory, notes
@@ -208,12 +232,13 @@ class BenchmarkResult:
     def over_best(self, method: str | type, rivals: Iterable[str] | None = None) -> pd.Series:
         """Return a method's throughput over that of the best undistorted rival, in each scenario.
 
-        rivals: by default all other methods but oracles. It is nan for a method that is not ranked.
+        rivals: by default all other methods but oracles and your own. It is nan for a method that is not ranked.
         Raises UserError for a method that is not in the table.
         """
         frame = self.frame[self.frame["is_ranked"]]
         method = self._method(method)
-        others = list(frame.loc[~frame["is_oracle"], "method"])
+        left_out = self._own.names if method in self._own.names else [self._own.matched]
+        others = list(frame.loc[~frame["is_oracle"] & ~frame["method"].isin(left_out), "method"])
         if rivals is not None:
             is_several = isinstance(rivals, Iterable) and not isinstance(rivals, str)
             others = [self._method(each) for each in (rivals if is_several else [rivals])]
@@ -229,7 +254,11 @@ class BenchmarkResult:
         return name
 
     def _tables(self) -> Iterator[text.Table]:
-        for track, part in self.frame.groupby("track", sort=False):
+        yield from self._overviews(self.frame)
+        yield from text.details(self.frame, with_throughput=self._is_own_job)
+
+    def _overviews(self, frame: Frame) -> Iterator[text.Table]:
+        for track, part in frame.groupby("track", sort=False):
             baseline = dict.fromkeys(part["scenario"], BASELINE)
             means = {method: self._ratio(method, baseline) for method in part["method"].unique()}
             known = {name: mean for name, mean in means.items() if mean}
@@ -237,25 +266,47 @@ class BenchmarkResult:
                 each.scenario.batches_ahead for each in self._outcomes if each.scenario.track == track
             )
             yield from text.overviews(str(track), part, known, with_age=with_age)
-        yield from text.details(self.frame, with_throughput=self._is_own_job)
 
     def _notes(self) -> list[str]:
         seeds = sorted({seed for each in self._outcomes for seed in each.scenario.seeds[1:]})
-        warnings = [
-            (each.method, f"{each.scenario.name} ({place})", line)
-            for each in sorted(self._outcomes, key=lambda each: each.method != self.entry)
-            for place, line in each.warnings
-        ]
         return [
             *text.LEGEND,
             f"Intervals are paired over these seeds: {', '.join(map(str, seeds))}.",
-            *text.remarks(self.frame),
-            *text.caveat_lines(self.frame),
-            *text.warning_lines(warnings),
+            *self._remarks(self.frame),
             *self._about,
             *self._own_job_lines(),
-            *(line for _, part in self.frame.groupby("track", sort=False) for line in self._conclusion(part)),
+            *self._conclusions(),
         ]
+
+    def _remarks(self, frame: Frame) -> list[str]:
+        """Return the remarks, caveats and warnings of these rows' methods."""
+        outcomes = [each for each in self._outcomes if each.method in set(frame["method"])]
+        warnings = [
+            (each.method, f"{each.scenario.name} ({place})", line)
+            for each in sorted(outcomes, key=lambda each: each.method != self.entry)
+            for place, line in each.warnings
+        ]
+        return [*text.remarks(frame), *text.caveat_lines(frame), *text.warning_lines(warnings)]
+
+    def _main_rows(self) -> Frame:
+        """Return the user's rows, and in each track those of its best references and of the default policies."""
+        parts: list[Frame] = []
+        for _, track in self.frame.groupby("track", sort=False):
+            names = dict.fromkeys([*self._own.names, *self._rivals(track).values(), DEFAULTS, BASELINE])
+            parts += [track[track["method"] == name] for name in names]
+        return pd.concat(parts)
+
+    def _main_tables(self) -> Iterator[text.Table]:
+        rows = self._main_rows()
+        has_finished = (self.entry, self._scenarios[0]) in self._runs
+        if len(self._scenarios) > 1 or not has_finished:
+            return self._overviews(rows)
+        return text.details(rows, with_throughput=self._is_own_job, is_ordered=True)
+
+    def _main_notes(self) -> list[str]:
+        own = self.frame[self.frame["method"].isin(self._own.names)]
+        legend = text.short_legend(self._main_rows())
+        return [*legend, *self._remarks(own), *self._own_job_lines(), *self._about, text.MORE]
 
     def _own_job_lines(self) -> Iterator[str]:
         """Yield each scenario's job, and the fastest method of all, since ratios compare only within a scenario."""
@@ -271,33 +322,63 @@ class BenchmarkResult:
                 f"{best[THROUGHPUT]:,.0f} tokens/s."
             )
 
-    def _conclusion(self, track: Frame) -> Iterator[str]:
-        """Yield the entry's ratio over the best references, if it has one in every scenario of a track."""
+    def _rivals(self, track: Frame) -> dict[str, str]:
+        """Return the best reference of each scenario."""
+        return _highest(track[~track["method"].isin(self._own.names)])
+
+    def _conclusions(self) -> list[str]:
+        """Return the verdicts on the user's entries in each track, and what sets them apart from the references."""
+        tracks = [part for _, part in self.frame.groupby("track", sort=False)]
+        verdicts = [
+            line for track in tracks for name in self._own.names for line in self._verdict_on(name, track)
+        ]
+        own = self._own
+        return [
+            *verdicts,
+            *text.entry_lines(own.names, own.switches, own.differences, self._rivals(self.frame)),
+        ]
+
+    def _verdict_on(self, entry: str, track: Frame) -> Iterator[str]:
+        """Yield an entry's ratio over the best references, if it has one in every scenario of a track."""
         scenarios = track["scenario"].unique()
-        if not self.entry or (ratios := self.over_best(self.entry).reindex(scenarios)).isna().any():
+        is_repeat = entry == self._own.matched and self._own.switches.keys().isdisjoint(scenarios)
+        if is_repeat or (ratios := self.over_best(entry).reindex(scenarios)).isna().any():
             return
-        own = track[track["method"] == self.entry]
-        rivals = _highest(track.drop(index=own.index))
-        if mean := self._ratio(self.entry, rivals):
+        own, rivals = track[track["method"] == entry], self._rivals(track)
+        if mean := self._ratio(entry, rivals):
             name = track["track"].iloc[0]
+            worst = f", and {ratios.min():.2f} in {ratios.idxmin()}, its worst scenario"
             yield (
-                f"{f'{name.capitalize()}: ' if name else ''}{self.entry} has {mean.mean:.2f} times the throughput of "
-                f"the best undistorted reference ({', '.join(dict.fromkeys(rivals.values()))}) in the geometric "
-                "mean (95 % interval: "
-                f"{text.interval(mean.low, mean.high)}), and {ratios.min():.2f} in {ratios.idxmin()}"
-                f"{', its worst scenario' if len(scenarios) > 1 else ''}{text.ending(own, mean)}"
+                f"{f'{name.capitalize()}: ' if name else ''}{entry} has {mean.mean:.2f} times the throughput of "
+                f"the best undistorted reference ({', '.join(dict.fromkeys(rivals.values()))})"
+                f"{' in the geometric mean' * (len(scenarios) > 1)} (95 % interval: "
+                f"{text.interval(mean.low, mean.high)}){worst * (len(scenarios) > 1)}{text.ending(own, mean)}"
             )
 
-    def __repr__(self) -> str:
-        tables = ["\n".join(columns_of_text(table, 1, max_cell=60)) for table in self._tables()]
-        return "\n\n".join([*tables, "\n".join(self._notes())])
+    def details(self) -> str:
+        """Every method in every scenario, with all notes and warnings."""
+        return text.joined([*map(text.aligned, self._tables()), self._notes()])
 
-    def _repr_html_(self) -> str:
+    def _details_html(self) -> str:
         return "".join(markup(head, rows) for head, *rows in self._tables()) + paragraphs(self._notes())
 
+    def __repr__(self) -> str:
+        if not self.entry:
+            return self.details()
+        return text.joined([self._conclusions(), *map(text.aligned, self._main_tables()), self._main_notes()])
+
+    def _repr_html_(self) -> str:
+        if not self.entry:
+            return self._details_html()
+        tables = "".join(markup(head, rows) for head, *rows in self._main_tables())
+        return paragraphs(self._conclusions()) + tables + paragraphs(self._main_notes())
+
     def plot(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
-        """Plot each method's ratio with its interval and its distortion, with one panel for each scenario."""
-        return plot_ratios(self.frame, ax)
+        """Plot each method's ratio with its interval and its distortion, with one panel for each scenario.
+
+        Your entries have a colour of their own, and bold names.
+        """
+        return plot_ratios(self.frame, ax, self._own.names)
 
     def plot_steps(
         self,
@@ -321,6 +402,7 @@ class BenchmarkResult:
         ]
         return plot_steps(self._records(methods, scenario), window_s=window_s, ax=ax)
 
+    @house_style
     def report(self, out: str | Path | None = None) -> Path:
         """Write `report.html` into `out`, by default the result's folder, and return its path.
 
@@ -329,7 +411,7 @@ class BenchmarkResult:
         folder = report_folder(out, self.directory, "benchmark")
         files = {"tables/benchmark.csv": csv_bytes(self.frame)}
         caption = "Each method's throughput over that of the best synchronous setup."
-        sections = [render(Picture("benchmark", caption, self.plot()), files), self._repr_html_()]
+        sections = [render(Picture("benchmark", caption, self.plot()), files), self._details_html()]
         for scenario in self._scenarios:
             methods = [
                 each for each in (BASELINE, self._featured(scenario)) if (each, scenario) in self._runs
@@ -349,6 +431,12 @@ class BenchmarkResult:
                 raise UserError(f"{each.method}: has no run in {scenario}, where it is {each.status}")
             records[f"{each.method} on {each.setup}"] = each.record()
         return records
+
+
+def best_references(outcomes: Sequence[Outcome]) -> list[Outcome]:
+    """Return the outcome of the fastest comparable method in each scenario."""
+    best = _highest(BenchmarkResult(outcomes, "", Path()).frame)
+    return [each for each in outcomes if best.get(each.scenario.name) == each.method]
 
 
 def _is_sorted(outcome: Outcome) -> bool:

@@ -22,9 +22,10 @@ from sim._benchmark import shipped
 from sim._benchmark import suite as suites
 from sim._benchmark.citation import citation
 from sim._benchmark.own_job import scenarios_of, searched_setup
-from sim._benchmark.result import BenchmarkResult, Outcome
+from sim._benchmark.result import BenchmarkResult, Outcome, best_references
 from sim._benchmark.runner import Simulations
 from sim._benchmark.suite import BASELINE, Scenario
+from sim._benchmark.switches import matched_entry
 from sim.runner.provenance import provenance
 from sim.search.setups import Setup
 from sim.search.space import Space
@@ -66,6 +67,7 @@ def benchmark(
     out: where results are kept. Those of other code or settings are replaced. fresh: simulate everything again, the
     references too. jobs: cells at a time.
 
+    If the best reference has switches that you did not set, your policies also run with those, as `NAME + switches`.
     A method that fails in a scenario is shown as failed there, and one that does not make the scenario's updates
     is listed apart. Raises UserError if no scenario accepts it.
     """
@@ -106,7 +108,7 @@ def benchmark(
             raise UserError(sweep.refused[chosen[-1].name].splitlines()[-1])
         own = list(simulations.outcomes(entry, sweep, chosen))
         if not settings.keys().isdisjoint(suites.LAYOUT_KEYS):
-            own = [replace(each, setup=each.setup and f"{each.setup}, changed") for each in own]
+            own = [replace(each, setup=each.setup and each.setup + suites.CHANGED) for each in own]
     stored, notes = {}, [_SUPERSEDED] if is_superseded else []
     if suite == "v2" and known == fixed and not fresh:
         stored, note = shipped.reproduced(simulations, known, chosen)
@@ -130,8 +132,19 @@ def benchmark(
     arguments |= {"seeds": None if seeds is None else list(chosen[0].seeds[1:])}
     notes += citation(label if experiment is None else "", policy, arguments)
     ties = shipped.read_ties() if suite == "v2" else ()
+    best = {each.scenario.name: (each, methods[each.method]) for each in best_references(outcomes) if entry}
+    has_policies = any(each is not None for each in roles.values())
+    about, matched = matched_entry(
+        simulations, settings, own, best, list(known.values()), has_policies=has_policies
+    )
     return BenchmarkResult(
-        [*outcomes, *own], entry, folder, notes, is_own_job=experiment is not None, ties=ties
+        [*outcomes, *own, *matched],
+        entry,
+        folder,
+        notes,
+        is_own_job=experiment is not None,
+        ties=ties,
+        about=about,
     )
 
 
@@ -171,7 +184,8 @@ def _some_of(known: list[str], given: Iterable[str] | None, what: str) -> list[s
     for name in names:
         if name not in known:
             fix = ("or give ", option("suite", "v2")) if name in suites.read_scenarios("v2") else ""
-            raise UserError(f"{name}: the benchmark has no such {what}; it has {', '.join(known)}", fix=fix)
+            others = f"it has {', '.join(known)}"
+            raise UserError(f"{name}: the benchmark has no such {what}; {others}", fix=fix)
     if not names and what == "scenario":
         raise UserError(f"scenarios=: give at least one of {', '.join(known)}")
     return [name for name in known if name in names]

@@ -31,6 +31,9 @@ OPEN_LAYOUT: Final = "open_layout"
 """The folder of the scenarios in which a method may choose its layout."""
 SYNC_SETUPS: Final = "sync_setups.json"
 """By scenario, the further setups that only the baseline tries. `benchmarks.suite setups` finds them."""
+_OWN_TRACKS: Final = {"math_balanced": "balanced", "shell_mixed": "mixed"}
+"""These scenarios are ranked apart, so that the means of the other tracks stay comparable with published ones."""
+_FOR_MIXED_REPLICAS: Final = "cmlfq_router"
 BASELINE: Final = "sync"
 DEFAULTS: Final = "pipelinerl"
 """The reference that has the default policies and the scenario's staleness bound."""
@@ -38,16 +41,16 @@ MAX_SEEDS: Final = 100
 AXIS: Final = "case"
 STALENESS: Final = "max_head_offpolicyness"
 _QUEUE: Final = f"{section_key('routing')}.max_queue_length"
-METHOD_KEYS: Final = (
-    "policies",
-    section_key("routing"),
-    "global_resource_planner",
+SWITCHES: Final = (
     "stream_training",
     "start_ahead.enabled",
     "partial_rollout",
     "rollout_weight_reload_strategy",
-    STALENESS,
 )
+"""The settings that speed a job up whichever policies it has."""
+CHANGED: Final = ", changed"
+"""Ends the name of a setup whose layout the method has set."""
+METHOD_KEYS: Final = ("policies", section_key("routing"), "global_resource_planner", *SWITCHES, STALENESS)
 """What a method may set. Everything else belongs to the scenario."""
 LAYOUT_KEYS: Final = (
     "colocate",
@@ -123,6 +126,8 @@ def read_scenarios(suite: str = "v1") -> dict[str, Scenario]:
         )
         if is_open:
             track = f"open layout, staleness {tree[STALENESS]}"
+        elif track and path.stem in _OWN_TRACKS:
+            track = f"{_OWN_TRACKS[path.stem]} {track}"
         sync_setups = {name: tree | own for name, own in searched.get(path.stem, {}).items()}
         seeds = tuple(sweep["seeds"])
         found.append(
@@ -156,13 +161,22 @@ def with_seeds(scenarios: Mapping[str, Scenario], seeds: int | Iterable[int]) ->
 
 def read_references() -> dict[str, dict[str, Any]]:
     """Return the settings of each reference method that every suite has."""
-    return methods_in(METHODS)
+    return {name: each for name, each in methods_in(METHODS).items() if name != _FOR_MIXED_REPLICAS}
 
 
 def references_for(scenarios: Iterable[Scenario]) -> dict[str, dict[str, Any]]:
-    """Return those, and the methods that change the layout if any of the scenarios allows that."""
+    """Return those, and the methods that change the layout or need mixed replicas, if any scenario allows them."""
+    scenarios = list(scenarios)
     is_open = any(each.is_open for each in scenarios)
-    return read_references() | (methods_in(LAYOUT_METHODS) if is_open else {})
+    references = read_references()
+    if any(_has_mixed_replicas(setup) for each in scenarios if each.track for setup in each.setups.values()):
+        references[_FOR_MIXED_REPLICAS] = methods_in(METHODS)[_FOR_MIXED_REPLICAS]
+    return references | (methods_in(LAYOUT_METHODS) if is_open else {})
+
+
+def _has_mixed_replicas(setup: Mapping[str, Any]) -> bool:
+    instances: list[dict[str, Any]] = setup.get("heterogeneous_rollout.instances", [])
+    return len({each.get("tp") for each in instances}) > 1
 
 
 def check_method_keys(keys: Iterable[str], *, is_open: bool = False) -> None:

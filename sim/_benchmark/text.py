@@ -1,13 +1,16 @@
 """The benchmark's tables, and the notes under them."""
 
+import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import isnan
 from typing import Any, Final
 
+from libra.core._names import listed
 from libra.record.frames import Frame
 from sim._benchmark.ratios import THROUGHPUT, Ratio
 from sim._benchmark.suite import BASELINE
+from sim.results.text import columns_of_text
 
 Table = list[list[str]]
 
@@ -20,7 +23,47 @@ LEGEND: Final = (
     "Staleness: the mean, in versions. Spread: the largest mean length of a step over the smallest.",
     "Bound: the share of the most that the scenario allows in any layout, which may be unreachable.",
 )
+MORE: Final = "All methods and notes: details() in Python, --details in a command, or the report."
 _NUMBER: Final = re.compile(r"(?<![\w.])\d[\d,.]*( to \d[\d,.]*)?")
+
+
+def aligned(table: Table) -> list[str]:
+    """Return a table's lines."""
+    return columns_of_text(table, 1, max_cell=60)
+
+
+def joined(blocks: Iterable[Sequence[str]]) -> str:
+    """Return blocks of lines as one text."""
+    return "\n\n".join("\n".join(block) for block in blocks if block)
+
+
+def short_legend(frame: Frame) -> list[str]:
+    """Return what the ratios are, and what the marks mean if these rows have any."""
+    cells = [_cell(row) for row in frame.to_dict("records")]
+    has_marks = any(cell[-1] in "*~" for cell in cells)
+    return list(LEGEND[: 2 if has_marks else 1])
+
+
+def entry_lines(
+    names: Sequence[str],
+    switches: Mapping[str, Mapping[str, Any]],
+    differences: Mapping[str, str],
+    rivals: Mapping[str, str],
+) -> Iterator[str]:
+    """Yield what the first of the user's entries adds to the second, and in what it differs from the best references.
+
+    The mappings are by scenario.
+    """
+    places: dict[str, list[str]] = {}
+    for scenario, added in switches.items():
+        keys = listed(f"{key}={json.dumps(value)}" for key, value in added.items())
+        places.setdefault(f"{names[0]} is {names[-1]} with {keys}, as the best reference has", []).append(
+            scenario
+        )
+    for scenario, difference in differences.items():
+        places.setdefault(f"{names[0]} differs from {rivals[scenario]} {difference}", []).append(scenario)
+    for line, scenarios in places.items():
+        yield f"{line}." if len(scenarios) == len(differences) else f"In {listed(scenarios)}, {line}."
 
 
 def overviews(
@@ -39,8 +82,11 @@ def overviews(
             yield _with_age(table, part) if with_age else table
 
 
-def details(frame: Frame, *, with_throughput: bool = False) -> Iterator[Table]:
-    """Yield a table for each scenario. with_throughput: add each method's tokens per second."""
+def details(frame: Frame, *, with_throughput: bool = False, is_ordered: bool = False) -> Iterator[Table]:
+    """Yield a table for each scenario, the fastest first unless the frame is ordered.
+
+    with_throughput: add each method's tokens per second.
+    """
     for scenario, part in frame[frame["status"] == "finished"].groupby("scenario", sort=False):
         head = [
             f"In {scenario}",
@@ -52,7 +98,7 @@ def details(frame: Frame, *, with_throughput: bool = False) -> Iterator[Table]:
             "Spread",
             "Bound",
         ]
-        rows = part.sort_values("speedup", ascending=False).to_dict("records")
+        rows = (part if is_ordered else part.sort_values("speedup", ascending=False)).to_dict("records")
         table = [head, *map(_details, rows)]
         if with_throughput:
             for cells, text in zip(
@@ -121,7 +167,7 @@ def ending(own: Frame, mean: Ratio) -> str:
         return ", but it knows the future."
     if own["changes_setup"].any():
         return ", but on a setup of its own."
-    return f"; verdict: {mean.verdict}{', with the caveat above' if own['caveats'].any() else ''}."
+    return f"; verdict: {mean.verdict}{', with a caveat' if own['caveats'].any() else ''}."
 
 
 def remarks(frame: Frame) -> Iterator[str]:

@@ -8,14 +8,13 @@ from dataclasses import astuple, replace
 from pathlib import Path
 from typing import Any, Final
 
-from tqdm import tqdm
-
 from libra._frameworks.job import MAX_GPUS, Deployment, Mode
 from libra._frameworks.options import GPU, GPUS
 from libra.config._findings.margins import TOO_CLOSE, error_of, margin_percent
 from libra.config.document import Document
 from libra.core._asynchrony import NO_AGE_LIMIT, plain_number
 from libra.core.errors import UserError, without_place
+from libra.system._progress_bar import Bar
 from sim.advice._diagnosis import diagnosed
 from sim.advice._evidence import LEAST_GAIN, LEAST_MEMORY_GAIN, LEAST_TP_GAIN, Evidence, ranges_of
 from sim.advice._lengths import LENGTHS_FILE
@@ -44,7 +43,7 @@ EXECUTOR: Final = "Libra's executor"
 
 def advice_for(inputs: Inputs, *, progress: bool) -> Advice:
     """Return the advice, without writing anything. Raises UserError."""
-    bar = tqdm(
+    bar = Bar(
         total=_BUDGET_TURNS,
         disable=not progress,
         leave=False,

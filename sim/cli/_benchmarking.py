@@ -59,6 +59,9 @@ def add_arguments(verbs: Any) -> None:
     add(
         "--fresh", action="store_true", help="simulate everything again, the references too; other files stay"
     )
+    add(
+        "--details", action="store_true", help="print all methods and notes, and not only what concerns yours"
+    )
     parser.set_defaults(verb=_benchmark_verb)
 
 
@@ -77,7 +80,7 @@ def _benchmark_verb(args: argparse.Namespace) -> int:
         jobs=args.jobs or cpu_count(),
         **{name: getattr(args, name) for name in given},
     )
-    print(result)
+    print(result.details() if getattr(args, "details", False) else result)
     table, plot = result.directory / "benchmark.csv", result.directory / "benchmark.png"
     atomic.write_file(table, result.frame.to_csv(index=False))
     atomic.write_file(plot, png_bytes(result.plot()))

@@ -8,10 +8,9 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from tqdm import tqdm
-
 from libra.core.errors import UserError
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
+from libra.system._progress_bar import Bar
 from libra.workloads.preset import preset_names
 from libra.workloads.synthetic import PresetWorkload
 from sim.results._writing import write_whole
@@ -176,7 +175,7 @@ def _curve(
 
 
 def _progress(unit: str) -> Any:
-    return tqdm(unit=unit, disable=not sys.stderr.isatty(), leave=False, file=sys.stderr)
+    return Bar(unit=unit, disable=not sys.stderr.isatty(), leave=False, file=sys.stderr)
 
 
 def _refuse(args: argparse.Namespace, names: tuple[str, ...], why: str) -> None:

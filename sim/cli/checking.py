@@ -36,7 +36,7 @@ def add_arguments(verbs: Any) -> None:
         help="read Libra's column NAME from the file's column or dotted path YOURS; may be repeated",
     )
     add("--limit", type=int, metavar="N", help="only the first N requests or trajectories")
-    add("--tokenizer", help="tokenizer.json, its folder, or a Hugging Face model (default: characters / 4)")
+    add("--tokenizer", help="tokenizer.json, its folder, or a Hugging Face model (default: an estimate)")
     add("--time-unit", choices=get_args(TimeUnit), help="unit of arrival times (default: that of the format)")
     add("--block-tokens", type=int, default=BLOCK_TOKENS, metavar="N", help="tokens of a block in hash_ids")
     add(
@@ -79,7 +79,7 @@ def check(args: argparse.Namespace) -> int:
 
 
 def _is_experiment(given: Path) -> bool:
-    if given.suffix in (".yaml", ".yml"):
+    if given.suffix.lower() in (".yaml", ".yml"):
         return True
     return not given.exists() and given.as_posix() in named_experiments()
 

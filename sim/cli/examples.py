@@ -14,6 +14,16 @@ from libra.core.errors import UserError
 from libra.system import atomic
 
 _IN_A_COMMAND = re.compile(r"(?<= )(?:examples|requirements)/\S+")
+_FIRST = {
+    "tutorial": "The job of the tutorial, on a table of synthetic lengths; Qwen3-8B on 8 H100.",
+    "reasoning": "On-policy GRPO with long-tailed answers, to try a policy on; Qwen3-8B on 8 H100.",
+    "quickstart_methods": "",
+    "train/lookup_cpu": "",
+    "train/lookup_gpu": "",
+    "own_reward": "",
+}
+"""The experiments that a newcomer needs, with a description for those that have none. Adding one to the file would
+make it another job than that of its stored sweeps and runs."""
 
 
 def copy(args: argparse.Namespace) -> int:
@@ -62,11 +72,12 @@ def _files_of(example: Path, root: Path) -> list[Path]:
 
 
 def described_experiments() -> list[tuple[str, str]]:
-    """The name and the first line of the description of each experiment."""
+    """The name and the first line of the description of each experiment, beginning with a newcomer's."""
     rows: list[tuple[str, str]] = []
-    for name, path in examples.named_experiments().items():
+    named = examples.named_experiments()
+    for name, path in ({name: named[name] for name in _FIRST} | named).items():
         try:
-            description = str(load_document(path).tree.get("description") or "")
+            description = str(load_document(path).tree.get("description") or _FIRST.get(name, ""))
         except UserError as error:
             description = f"cannot be read: {error}"
         rows.append((name, description.strip().partition("\n")[0]))

@@ -6,8 +6,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tqdm import tqdm
-
 from libra.config._findings.concurrency import concurrency_warnings, staleness_window
 from libra.config._findings.margins import error_of
 from libra.config.document import Document, apply_overrides, apply_sets, load_document
@@ -15,6 +13,7 @@ from libra.config.fleet import ResolvedFleet, resolve_fleet
 from libra.core.errors import UserError
 from libra.record.fleet_runs.figures import FleetFigures, fleet_figures
 from libra.record.host import HostClock
+from libra.system._progress_bar import Bar
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.record import FleetRecord
 from sim.fleet.seat import Standing
@@ -145,7 +144,7 @@ def _run(resolved: ResolvedFleet, directory: Path, fresh: bool) -> tuple[FleetFi
 
     clock, record = HostClock(), FleetRecord()
     warned: list[str] = []
-    with tqdm(unit=" sim-s", disable=not sys.stderr.isatty(), leave=False, bar_format=_BAR) as bar:
+    with Bar(unit=" sim-s", disable=not sys.stderr.isatty(), leave=False, bar_format=_BAR) as bar:
 
         def on_progress(now_s: float) -> None:
             bar.update(now_s - bar.n)

@@ -23,6 +23,13 @@ from sim.validation.replay import runs_below
 
 def report(args: argparse.Namespace) -> int:
     """Write and print the report of a run, a sweep or a search."""
+    if (point := getattr(args, "point", None)) is not None:
+        from sim.results import SweepResult
+
+        sweep = SweepResult(args.directory)
+        print(f"report: {sweep.report(args.out, point=point)}", file=sys.stderr)
+        print(sweep.details(point))
+        return 0
     write_and_print_report(args.directory, args.out, details=getattr(args, "details", False))
     return 0
 

@@ -126,6 +126,9 @@ def _parser(chosen: str, prog: str) -> argparse.ArgumentParser:
     )
     report.add_argument("--out", type=Path, help="output folder (default: the given directory)")
     _add_details(report, _SWEEP_DETAILS)
+    report.add_argument(
+        "--point", help="the arm of a sweep to explain (default: the best of your own, else the largest win)"
+    )
     report.set_defaults(verb=_verb("inspect", "report"))
 
     _add_replay(verbs)

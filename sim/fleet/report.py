@@ -11,7 +11,7 @@ from libra.record.directory import read_json
 from libra.record.fleet_runs.figures import FleetFigures
 from libra.record.fleet_runs.record import read_figures, read_slices
 from libra.record.fleet_runs.timeline import Slice, Use
-from libra.record.results._plots.style import png_bytes
+from libra.record.results._plots.style import house_style, png_bytes
 from sim.fleet._plot import plot_gpus
 from sim.fleet.simulation import FleetRun
 from sim.results.report.files import write_files
@@ -117,7 +117,7 @@ def report_record(record: Path, out: Path) -> tuple[list[str], Path]:
 def _page(
     name: str, slices: Sequence[Slice], figures: FleetFigures, costs: str, problems: Sequence[str]
 ) -> tuple[bytes, str]:
-    png = png_bytes(plot_gpus(slices, figures.num_gpus, figures.end_s, title=name))
+    png = png_bytes(house_style(plot_gpus)(slices, figures.num_gpus, figures.end_s, title=name))
     parts = [
         lead(f"{len(figures.pipelines)} pipelines on {figures.num_gpus} GPUs"),
         lead(costs),

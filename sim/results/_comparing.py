@@ -18,6 +18,7 @@ from libra.record.results._gpu_time import run_metrics
 from libra.record.results._plots.steps import plot_steps
 from sim.results._explaining.cause import cause
 from sim.results._explaining.conditions import played_workload, setting, setup_parts
+from sim.results._explaining.job_differences import job_difference
 from sim.results._explaining.summary import wrapped
 from sim.results._report_folder import report_folder
 from sim.results._verdicts import LENGTH_TOLERANCE
@@ -42,10 +43,11 @@ _MORE: Final = "more: details() or .loc[metric] in Python, --details in a comman
 class Comparison(pd.DataFrame):
     """A frame of all metrics, which prints as the leading ones, its `warnings`, and the difference with its cause."""
 
-    _metadata: ClassVar[list[str]] = ["warnings", "_conclusions", "_runs"]  # pyright: ignore[reportIncompatibleVariableOverride]
+    _metadata: ClassVar[list[str]] = ["warnings", "_conclusions", "_runs", "_jobs"]  # pyright: ignore[reportIncompatibleVariableOverride]
     warnings: list[str]
     _conclusions: list[str]
     _runs: Mapping[str, Run]
+    _jobs: list[str]
 
     def plot_steps(
         self, *, window_s: tuple[float, float] | None = None, ax: Axes | Sequence[Axes] | None = None
@@ -73,7 +75,7 @@ class Comparison(pd.DataFrame):
         return [["metric", *map(str, values.columns)], *rows]
 
     def _notes(self) -> list[str]:
-        return [_MORE, *(f"warning: {line}" for line in self.warnings)]
+        return [*self._jobs, _MORE, *(f"warning: {line}" for line in self.warnings)]
 
     def __repr__(self) -> str:
         rows = self._rows()
@@ -104,6 +106,10 @@ def comparison_of(runs: Mapping[str, Run], base: str) -> Comparison:
     lines = (line for name in others for line in _conclusion(runs, base, name, unlike[name]))
     found._conclusions = list(lines)  # pyright: ignore[reportPrivateUsage]
     found._runs = {str(name): run for name, run in runs.items()}  # pyright: ignore[reportPrivateUsage]
+    jobs = {name: job_difference(runs[base].config, runs[name].config) for name in others}
+    found._jobs = [  # pyright: ignore[reportPrivateUsage]
+        f"the job of {name} differs from that of {base} {each}" for name, each in jobs.items() if each
+    ]
     return found
 
 

@@ -16,7 +16,7 @@ def is_watched() -> bool:
 
 def progress_bar(unit: str, **options: Any) -> Any:
     """Return a tqdm bar that appears after a second, and is erased at its end. Its `write` always prints."""
-    from tqdm import tqdm
+    from libra.system._progress_bar import Bar
 
     shown: dict[str, Any] = {
         "disable": not is_watched(),
@@ -24,7 +24,7 @@ def progress_bar(unit: str, **options: Any) -> Any:
         "leave": False,
         "mininterval": 0.25,
     }
-    return tqdm(unit=unit, smoothing=0.1, file=sys.stderr, **(shown | options))
+    return Bar(unit=unit, smoothing=0.1, file=sys.stderr, **(shown | options))
 
 
 @contextmanager

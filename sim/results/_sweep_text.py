@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from sim.results._explaining import explanation
+from sim.results._explaining.fairness import difference_lines, reservations
 from sim.results._explaining.summary import wrapped
 from sim.results.labels import label, sentence
 from sim.results.regret import REGRET_TITLE, regret_notes, regret_rows
@@ -45,6 +46,7 @@ def details(sweep: SweepResult) -> str:
             _title(sweep),
             *lines,
             *wrapped([*sweep.footnotes(), sweep.setup, *sweep.job_summary.splitlines(), sweep.costs]),
+            *wrapped(difference_lines(sweep)),
         ],
         _about_policies(sweep),
         _why(sweep),
@@ -71,6 +73,7 @@ def _notes(sweep: SweepResult, basis: str) -> list[str]:
     return [
         basis,
         *sweep.job_summary.splitlines(),
+        *difference_lines(sweep),
         more,
         *verdict_notes(sweep),
         *(f"warning: {line}" for line in sweep.warnings),
@@ -78,9 +81,9 @@ def _notes(sweep: SweepResult, basis: str) -> list[str]:
 
 
 def _conclusion(sweep: SweepResult) -> list[str]:
-    """Return the verdict of the featured comparison, or else of the first, and its cause."""
+    """Return the verdict of the featured comparison, or else of the first, its cause, and what qualifies it."""
     row = explanation.featured(sweep) or next(iter(sweep.differences()), None)
-    return [sentence(row), cause_of(sweep, row)] if row else []
+    return [sentence(row), cause_of(sweep, row), *reservations(sweep, row)] if row else []
 
 
 def cause_of(sweep: SweepResult, row: PairedDifference) -> str:

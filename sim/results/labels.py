@@ -133,7 +133,7 @@ def interval(row: PairedDifference) -> str:
 def sentence(row: PairedDifference) -> str:
     """The comparison in plain words, with its interval and number of pairs."""
     where = _where(row.others)
-    point, baseline = (_named(row.axis, each) for each in (row.point, row.baseline_point))
+    point, baseline = (named(row.axis, each) for each in (row.point, row.baseline_point))
     against = f"{baseline}{where}"
     seeds = _seeds(row)
     if row.num_pairs == 0:
@@ -178,7 +178,7 @@ def _unit(row: PairedDifference) -> str:
     return f" {unit}" if unit else ""
 
 
-def _named(axis: str, point: str) -> str:
+def named(axis: str, point: str) -> str:
     """Return a point's name, with its axis where it is a bare value such as 1 or true."""
     return f"{axis}={point}" if re.fullmatch(r"[-+.\de]*\d|true|false|null", point, re.IGNORECASE) else point
 

@@ -1,6 +1,7 @@
 """One run: its tables as frames, its figures as a series, its plots."""
 
 from collections.abc import Mapping
+from html import escape
 from os import PathLike
 from pathlib import Path
 
@@ -12,10 +13,15 @@ from libra.record.results._arguments import folder_of, refuse
 from libra.record.results.run import RecordedRun
 from sim.results._comparing import leading_first
 from sim.results._explaining.bottleneck import Bottleneck
-from sim.results._explaining.changes import change_lines
 from sim.results._explaining.conditions import costs_line, job_statement
 from sim.results._explaining.explanation import mean_bottleneck
-from sim.results._explaining.summary import closing_lines, run_warnings, wrapped
+from sim.results._explaining.summary import (
+    closing_lines,
+    conclusion_lines,
+    main_metric_lines,
+    run_warnings,
+    wrapped,
+)
 from sim.results._report_folder import report_folder
 from sim.results.labels import label, number
 from sim.results.text import MAX_WIDTH, columns_of_text, markup, paragraphs
@@ -95,11 +101,24 @@ class RunResult(RecordedRun):
     def __repr__(self) -> str:
         return f"RunResult({str(self.directory)!r})"
 
+    def __str__(self) -> str:
+        """The job, its few main figures and its warnings."""
+        return "\n".join([*wrapped(self._answer()), *main_metric_lines(self.record), *wrapped(self._notes())])
+
+    def _answer(self) -> list[str]:
+        return [*conclusion_lines(self.record, hint=False), *self._real_lines()]
+
+    def _notes(self) -> list[str]:
+        more = "more: table(), summary, bottleneck or report()"
+        return [self.costs, more, *(f"warning: {line}" for line in self.warnings)]
+
     def _repr_html_(self) -> str:
         rows = [list(row) for row in self.figures().itertuples(index=False)]
-        notes = [*(f"warning: {line}" for line in self.warnings), self.costs, str(self.bottleneck or "")]
-        return paragraphs([*job_statement([self.record]), *change_lines(self.record), *notes]) + markup(
-            ["metric", "value", "meaning"], rows, caption=self.name
+        table = markup(["metric", "value", "meaning"], rows, caption=self.name)
+        figures = "\n".join(main_metric_lines(self.record))
+        return (
+            f"{paragraphs(self._answer())}<pre>{escape(figures)}</pre>{paragraphs(self._notes())}"
+            f"<details><summary>All metrics</summary>{table}</details>"
         )
 
 
@@ -107,6 +126,8 @@ def run_of(name: str, given: object) -> RecordedRun:
     """Return a result as it is, and open a run's folder. Raises UserError for anything else."""
     if isinstance(given, RecordedRun):
         return given
+    if isinstance(getattr(given, "job", None), Path):
+        refuse(name, given, "a search has many runs; to run its winner, give it to sim.run")
     folder = given if isinstance(given, str | PathLike) else getattr(given, "directory", None)
     if isinstance(folder, str | Path) and Path(folder, SWEEP_FILE).is_file():
         refuse(

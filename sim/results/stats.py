@@ -15,7 +15,7 @@ and one pair gives none.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from math import isfinite, nan, sqrt
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeAlias
@@ -88,6 +88,8 @@ class PairedDifference:
     verdict: Verdict
     caveat: str = ""
     data_difference: str = ""
+    is_preferred: bool = field(default=False, compare=False)
+    """Whether the arm is the one that the user asked about, or else has a policy of the user's."""
 
     @property
     def points(self) -> tuple[dict[str, str], dict[str, str]]:

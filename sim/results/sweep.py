@@ -8,10 +8,11 @@ no plot over cells: it did less work than the cells that it would be compared wi
 import reprlib
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from dataclasses import replace
 from functools import cached_property
 from itertools import product
-from math import isfinite
+from math import isfinite, nan
 from numbers import Integral
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NoReturn, cast
@@ -31,7 +32,7 @@ from libra.record.reader import Run
 from libra.record.results._arguments import folder_of, refuse
 from libra.record.results._gpu_time import run_metrics
 from libra.record.results._plots.steps import plot_steps
-from sim.results import _sweep_text, plots
+from sim.results import _curves, _sweep_text, plots
 from sim.results._explaining import explanation
 from sim.results._explaining.bottleneck import Bottleneck
 from sim.results._explaining.cause import cause
@@ -45,11 +46,14 @@ from sim.results._explaining.conditions import (
     setting,
     setup_line,
 )
+from sim.results._explaining.job_differences import Config, own_roles, policy_section
 from sim.results._explaining.unused import NEVER_ACTED, same_outcome, stored_warnings, unused_settings
 from sim.results._naming import Arm, meant_metric, points_of
 from sim.results._report_folder import report_folder
+from sim.results._settings import Setting, setting_columns
 from sim.results._verdicts import DataDifference, as_one_seed, copies_warning, final_verdict, seeds_are_copies
 from sim.results.labels import label
+from sim.results.plots._curves import plot_curves
 from sim.results.reading import CellKey, FailedCell, SweepFile, finished_cells, read_failed, read_sweep_file
 from sim.results.regret import MAKESPAN, makespan_frame, policy_axis
 from sim.results.run import RunResult
@@ -75,6 +79,7 @@ class SweepResult:
             cell for cell in read_failed(self.directory, self.file) if cell.key not in self._cells
         ]
         self._differences: dict[str, list[PairedDifference]] = {}
+        self._asked_about: dict[str, str] = {}
 
     @property
     def name(self) -> str:
@@ -109,7 +114,39 @@ class SweepResult:
     @cached_property
     def frame(self) -> Frame:
         """One row per cell of the grid: the axes, seed, status (finished, failed, missing, or how it was cut off:
-        `time_limit`), error, and a column per metric in the metric's own unit (nan unless finished)."""
+        `time_limit`), error, and a column per metric in the metric's own unit (nan unless finished).
+
+        The last columns have the numeric `settings`.
+        """
+        arms = list(self._measured[self.axes].itertuples(index=False, name=None))
+        arms = arms or [()] * len(self._measured)
+        columns = {name: [each.values.get(arm, nan) for arm in arms] for name, each in self._settings.items()}
+        return pd.concat([self._measured, pd.DataFrame(columns, dtype="float64")], axis="columns")
+
+    @property
+    def settings(self) -> list[str]:
+        """The columns of `frame` that hold a number of the job: those of your policies, and all that vary.
+
+        A policy's setting has its own name, and any other its key. The column of an axis names its points, so an
+        axis of numbers has a second one that ends in `_value`.
+        """
+        return list(self._settings)
+
+    @cached_property
+    def _settings(self) -> dict[str, Setting]:
+        arms = (tuple(point.values()) for point in self.file.points())
+        return setting_columns(
+            self.file.axes, {arm: self._configs.get(arm) for arm in arms}, set(self._measured)
+        )
+
+    @cached_property
+    def _configs(self) -> dict[CellKey, Config]:
+        """The resolved job of each arm that has a record."""
+        return {key[:-1]: run.record.config for key, run in self._cells.items()}
+
+    @cached_property
+    def _measured(self) -> Frame:
+        """`frame` without the settings."""
         errors = {cell.key: cell.error for cell in self.failed}
         rows: list[dict[str, Any]] = []
         for point in self.file.points():
@@ -133,7 +170,7 @@ class SweepResult:
     @property
     def metrics(self) -> list[str]:
         """Metrics that at least one cell knows."""
-        return list(self.frame.iloc[:, len(self.axes) + 3 :].dropna(axis="columns", how="all").columns)
+        return list(self._measured.iloc[:, len(self.axes) + 3 :].dropna(axis="columns", how="all").columns)
 
     def differences(self, metric: str | None = None) -> list[PairedDifference]:
         """Arms against the baseline, one axis of the baseline after the other. Raises UserError."""
@@ -153,7 +190,24 @@ class SweepResult:
         margin = self.cost_margin_percent(*row.points, row.metric)
         unequal = self.unequal_work(*row.points, row.metric)
         verdict, caveat = final_verdict(row.verdict, row.relative_percent, margin, data, unequal)
-        return replace(row, verdict=verdict, caveat=caveat, data_difference=str(data) if data else "")
+        row = replace(row, verdict=verdict, caveat=caveat, data_difference=str(data) if data else "")
+        return replace(row, is_preferred=self._is_preferred(row))
+
+    def _is_preferred(self, row: PairedDifference) -> bool:
+        if self._asked_about:
+            return self._asked_about.items() <= row.points[1].items()
+        base, arm = (self._configs.get(self._arm_key(point), {}) for point in row.points)
+        return any(policy_section(role, base) != policy_section(role, arm) for role in own_roles(arm))
+
+    def _about(self, point: Arm | None) -> "SweepResult":
+        """Return the same sweep, whose explanations are about this arm."""
+        if point is None:
+            return self
+        about = copy(self)
+        about._differences, about._asked_about = {}, points_of(point, self.file.axes)
+        if not any(row.is_preferred for row in about.differences()):
+            refuse("point", point, "it is the baseline, so give one of the arms that are compared with it")
+        return about
 
     def _data_difference(self, baseline: Arm, arm: Arm) -> DataDifference:
         return DataDifference.of(self._paired_metrics(baseline, arm))
@@ -390,12 +444,13 @@ class SweepResult:
         best = max(full, key=closeness, default=None)
         return None if best is None else best[1]
 
-    def details(self) -> str:
+    def details(self, point: Arm | None = None) -> str:
         """The comparison with further metrics, and regret, wins, GPU time, bottlenecks and training data.
 
         A `*` marks a mean whose paired difference from the baseline has an interval without 0.
+        point: the arm to explain; by default the best of your own, or else the largest win.
         """
-        return _sweep_text.details(self)
+        return _sweep_text.details(self._about(point))
 
     def table(self) -> str:
         """The same as `details`."""
@@ -420,7 +475,7 @@ class SweepResult:
         if not isinstance(metric, str | None):
             refuse("metric", metric, f"give one name, such as {self.file.metric!r}")
         chosen = metric or self.file.metric
-        if chosen not in self.frame.columns[len(self.axes) + 3 :]:
+        if chosen not in self._measured.columns[len(self.axes) + 3 :]:
             raise UserError(f"{self.directory}: no metric {chosen}", fix=meant_metric(chosen, self.metrics))
         return chosen
 
@@ -431,15 +486,16 @@ class SweepResult:
             refuse("seed", seed, f"give one of the sweep's seeds, {reprlib.repr(self.file.seeds)}")
         return int(seed)
 
-    def report(self, out: str | Path | None = None) -> Path:
+    def report(self, out: str | Path | None = None, *, point: Arm | None = None) -> Path:
         """Write `report.html` with its figures, tables and traces, and return its path.
 
         out: by default the result's folder, or `runs/NAME-report` if it has none of its own.
+        point: the arm to explain, as in `details`.
         """
         from sim.results.report.build import report_of  # It imports this module.
 
         own = self.directory if read_sweep_file(self.directory) == self.file else None
-        return report_of(self, self.directory, report_folder(out, own, self.name))
+        return report_of(self._about(point), self.directory, report_folder(out, own, self.name))
 
     def _colours(self, axis: str) -> dict[str, str]:
         return plots.colours_of(self.file.axes.get(axis, [self.name]))
@@ -458,6 +514,18 @@ class SweepResult:
         return plots.plot_differences(
             rows, seeds, colours, shown.name, unit=shown.unit, scale=shown.scale, remarks=remarks, ax=ax
         )
+
+    def plot_curve(
+        self, setting: str, metric: str | None = None, *, paired: bool = False, ax: Axes | None = None
+    ) -> Figure:
+        """A metric against one of the `settings`, with 95 % intervals. An arm without that setting is a level line.
+
+        paired: draw the difference from the baseline in percent, whose intervals are those of the verdicts.
+        """
+        chosen, along = self._metric(metric), _curves.setting_named(setting, self._settings)
+        values = _curves.changes(self, chosen) if paired else _curves.means(self, chosen)
+        quantity = f"difference in {label(chosen).name} [%]" if paired else label(chosen).text
+        return plot_curves(_curves.curves_of(self, along, self._settings, values), along.name, quantity, ax)
 
     def plot_steps(
         self,

@@ -4,6 +4,8 @@ from collections.abc import Collection, Iterable, Sequence
 from html import escape
 from unicodedata import east_asian_width
 
+from libra.core._names import shortened
+
 MAX_WIDTH = 110
 MAX_CELL = 30
 
@@ -11,9 +13,10 @@ MAX_CELL = 30
 def columns_of_text(rows: Sequence[Sequence[str]], left: int, max_cell: int = MAX_CELL) -> list[str]:
     """Lines of aligned columns, the first row being the head: the first `left` of them flush left.
 
-    Cells longer than `max_cell` end in an ellipsis.
+    Cells longer than `max_cell` lose their middle, unless two would then look alike.
     """
-    cells = [[cell if len(cell) <= max_cell else f"{cell[: max_cell - 1]}…" for cell in row] for row in rows]
+    short = shortened((cell for row in rows for cell in row), max_cell)
+    cells = [[short[cell] for cell in row] for row in rows]
     widths = [max(map(_columns, column)) for column in zip(*cells, strict=True)]
     lines = []
     for row in cells:
@@ -33,14 +36,15 @@ def _columns(text: str) -> int:
 
 def fit_columns(rows: Sequence[Sequence[str]], left: int, keep: int) -> list[str]:
     """`columns_of_text` in at most `MAX_WIDTH` characters: columns after the first `keep` go from the right,
-    then cells are shortened."""
-    for count in range(len(rows[0]), keep - 1, -1):
-        kept = [row[:count] for row in rows]
-        if _width(kept, left, MAX_CELL) <= MAX_WIDTH:
-            return columns_of_text(kept, left)
-    kept = [row[:keep] for row in rows]
-    max_cell = next((size for size in range(MAX_CELL - 1, 4, -1) if _width(kept, left, size) <= MAX_WIDTH), 4)
-    return [line[:MAX_WIDTH] for line in columns_of_text(kept, left, max_cell)]
+    then cells are shortened. Names that cannot be shortened may leave it wider."""
+    counts = range(len(rows[0]), keep - 1, -1)
+    tables = ([row[:count] for row in rows] for count in counts)
+    kept = next((each for each in tables if _width(each, left, MAX_CELL) <= MAX_WIDTH), None)
+    kept = kept or [row[:keep] for row in rows]
+    longest = min(MAX_WIDTH, max(len(cell) for row in kept for cell in row))
+    sizes = range(max(longest, MAX_CELL), 3, -1)
+    max_cell = next((size for size in sizes if _width(kept, left, size) <= MAX_WIDTH), MAX_CELL)
+    return columns_of_text(kept, left, max_cell)
 
 
 def _width(rows: Sequence[Sequence[str]], left: int, max_cell: int) -> int:

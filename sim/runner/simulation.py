@@ -14,6 +14,7 @@ import numpy as np
 from libra.config._findings.bucket_cost import bucket_warnings
 from libra.config._findings.concurrency import concurrency_warnings
 from libra.config._findings.margins import error_of
+from libra.config._findings.unmodelled import unmodelled_warnings
 from libra.config.planning import with_initial_plan
 from libra.config.policies._snapshots import store
 from libra.config.resolve import Resolved
@@ -37,6 +38,7 @@ from sim.model.cluster import build_world
 from sim.model.driver import SimDriver, World
 from sim.model.world.engines import SimEngines
 from sim.runner._as_asked import RunCheck
+from sim.runner._plan_doubts import PlanDoubts
 from sim.runner._twins import ChangeLog, judge
 from sim.runner.assembly import both, evidence_of, make_driver, warm_evidence
 from sim.runner.endings import ending_problem
@@ -104,9 +106,12 @@ def simulate(
         demand = Demand(experiment, world.workload.supply, lambda: driver.view)
         record = both(both(check.observing(writer.append), demand.observer), watch.on_step if watch else None)
         log, plans = ChangeLog(), "planning" in resolved.policies
-        driver = make_driver(
-            resolved, world, both(record, log.on_step if plans else None), on_progress, learnt
-        )
+        doubts = PlanDoubts()
+        if plans:
+            record = both(record, log.on_step)
+        if _replans(resolved):
+            record = both(record, doubts.on_step)
+        driver = make_driver(resolved, world, record, on_progress, learnt)
         if plans:
             log.begin(resolved, driver)
         if watch is not None:
@@ -133,7 +138,7 @@ def simulate(
             on_problem(problem)
         learnt.close()
         ended = info(reason, [*notes, *learnt.notes], demand.most())
-        ended = replace(ended, warnings=(*ended.warnings, *log.warnings))
+        ended = replace(ended, warnings=(*ended.warnings, *log.warnings, *doubts.warnings()))
         gains: dict[str, float] = {}
         if log.changes and max_twins and not problem:
             verdict = judge(resolved, driver, log.changes, max_twins, warm, on_progress)
@@ -143,6 +148,13 @@ def simulate(
     for note in notes:
         on_note(note)
     return reason, figures
+
+
+def _replans(resolved: Resolved) -> bool:
+    """Return whether the built-in planner chooses the run's layouts."""
+    planning = resolved.policies.get("planning")
+    is_enabled = resolved.experiment.global_resource_planner.enabled
+    return is_enabled and planning is not None and planning.entry.kind == "replan"
 
 
 def _add_inputs(
@@ -236,6 +248,7 @@ def _run_info(
             warnings=(
                 *findings.warnings,
                 *bucket_warnings(resolved),
+                *(unmodelled_warnings(resolved) if _replans(resolved) else ()),
                 *concurrency_warnings(resolved, wanted),
             ),
             job=findings.marks,

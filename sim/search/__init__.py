@@ -16,6 +16,9 @@ class _CallablePackage(ModuleType):
 
     __wrapped__ = __call__  # for `inspect.signature`
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return import_module, (self.__name__,)
+
     @property
     def __doc__(self) -> str:  # pyright: ignore[reportIncompatibleVariableOverride]
         summary, _, rest = str(inspect.getdoc(self.__call__)).partition("\n\n")

@@ -10,10 +10,13 @@ import numpy as np
 from libra.config._findings.margins import error_of, least_certain, margin_percent
 from libra.config._findings.statement import PLACEMENT, job_lines
 from libra.config.job._origins import is_chosen
+from libra.config.resolve import resolve
 from libra.config.unchecked import value_at
 from libra.record._summary.data_text import describe_data
+from sim.model.config import SimConfig
 from sim.results._explaining.cause import cause
 from sim.results._explaining.conditions import describe_costs
+from sim.results._explaining.job_differences import job_difference
 from sim.results._explaining.summary import wrapped
 from sim.results._explaining.unused import warnings_of_seeds
 from sim.results._verdicts import (
@@ -31,7 +34,7 @@ from sim.runner._fitted_sizes import OUTSIDE
 from sim.runner.inputs._checked import findings_of
 from sim.search._notes import has_no_split
 from sim.search.halving import Standings
-from sim.search.setups import Setup
+from sim.search.setups import Setup, same_trajectories, with_settings
 from sim.search.space import Space
 from sim.search.trials import Measurement, throughput
 
@@ -64,11 +67,14 @@ def report(
     described = {"policies": _policies(space, winner), "tie": _tie(standings), "costs": costs}
     print(f"\nwinner: {winner}", *wrapped([described["policies"], described["tie"]]), sep="\n")
     statement = _job_lines(space, winner)
+    baseline = "the planner's setup" if has_no_split(space) else "the experiment as given"
+    as_run = resolve(with_settings(space.document, same_trajectories(space.given)), {"sim": SimConfig})
+    if difference := job_difference(as_run.tree(), space.resolved(winner).tree()):
+        statement.append(f"it differs from {baseline} {difference}")
     print(f"its experiment file is {job}", *wrapped([*statement, trainable]), sep="\n")
     duration = _duration(best, experiment.total_steps, experiment.cluster.num_gpus)
     is_one_run = seeds_are_copies([(a.metrics, b.metrics) for a, b in zip(given, best, strict=True)])
     copies = copies_warning(space.given.tree()["workload"]) if is_one_run else ""
-    baseline = "the planner's setup" if has_no_split(space) else "the experiment as given"
     confirmation = confirm(baseline, given, best, num_steps, _margin_percent(space, winner), copies)
     return (
         confirmation | duration | described | {"warnings": warnings, "job": statement, "trainable": trainable}

@@ -27,8 +27,9 @@ TRIALS: Final = "trials"
 
 
 class SearchResult:
-    """A finished search. winner: its setup in words. job: its experiment file, for `sim.run` or `executor.run`.
+    """A finished search. winner: its setup in words. job: its experiment file.
 
+    `sim.run`, `sim.sweep` and `executor.run` take the result itself as that experiment.
     ranking: a row for each setup, the winner first, with its settings and the throughput of each round that it ran.
     confirmation: the winner's throughput on fresh seeds, that of the experiment as given, the `verdict` and its
     `cause`. Printing the result gives the winner, the verdict and the cause.
@@ -87,6 +88,10 @@ class SearchResult:
         winner = [f"winner: {self.winner}", found.get("policies", ""), found.get("tie", "")]
         winner += [*found.get("job", ()), found.get("trainable", "")]
         return [*caveats, *winner, comparison, found.get("cause", "")]
+
+    def __fspath__(self) -> str:
+        """The result stands for the winner's experiment, wherever a call takes one."""
+        return str(self.job)
 
     def __str__(self) -> str:
         return "\n".join(wrapped(self._answer()))

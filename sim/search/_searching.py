@@ -11,12 +11,13 @@ from numbers import Integral
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._completion.planned_file import planned_experiment
+from libra.config._completion.planned_file import planned_experiment, standing_alone
+from libra.config._reading.moved import with_origin
 from libra.config._sampling import sample_trace
 from libra.config._sources.arguments import say
 from libra.config.document import Document
 from libra.config.policies._earlier_rules import keep_earlier_rules
-from libra.config.policies._snapshots import move_to_files
+from libra.config.policies._snapshots import move_to_files, spare_copies
 from libra.core._parts import ANOTHER_OUT, option
 from libra.core.errors import UserError
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
@@ -203,10 +204,12 @@ def _write_setup(file: Path, space: Space, setup: Setup) -> None:
         sample_trace(original)
     if began_under_earlier_rules(directory / TRIALS):
         keep_earlier_rules(original)
-    for name, pickled in move_to_files(original, directory, by_hash=True).items():
+    saved = move_to_files(original, directory, by_hash=True)
+    copies, spares = spare_copies(standing_alone(original.copy()))
+    for name, pickled in (spares | saved).items():
         atomic.write_file(directory / name, pickled)
     body = planned_experiment(original, setup.plan, space.settings(setup)).partition("\n")[2]
-    _write_beside_earlier(file, f"{_HEADER}: {setup}.\n{body}")
+    _write_beside_earlier(file, with_origin(f"{_HEADER}: {setup}.\n{body}", directory, copies))
 
 
 def _write_result(directory: Path, space: Space, standings: Standings, confirmation: dict[str, Any]) -> None:

@@ -12,7 +12,7 @@ from libra.config._completion.job import complete
 from libra.config.document import Document
 from libra.config.job._origins import fill, stored_choice
 from libra.config.resolve import hash_tree
-from libra.system._usercode.reads import digest_of
+from libra.system._usercode.reads import is_unchanged
 from sim.sweeps.config import SWEEP_FILE
 
 CHOSEN: Final = "chosen"
@@ -43,7 +43,8 @@ class Begun:
             if CHOSEN not in described:
                 return cls(is_earlier=True)
             files = dict(described["inputs"]["files"])
-            has_same_files = all(digest_of(path) == digest for path, digest in files.items())
+            folder = document.folder_of(("workload", "path"))
+            has_same_files = all(is_unchanged(path, digest, folder) for path, digest in files.items())
             if has_same_files and described.get("experiment_hash") == hash_tree(without_site(document)):
                 return cls(chosen={arm: dict(each) for arm, each in dict(described[CHOSEN]).items()})
         return cls()

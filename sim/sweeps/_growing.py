@@ -9,7 +9,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,7 +20,7 @@ from libra.core.errors import UserError
 from libra.record.directory import read_json
 from libra.record.own_files import remove, report_files
 from libra.system import atomic
-from libra.system._usercode.reads import digest_of, is_input
+from libra.system._usercode.reads import is_input, is_unchanged
 from libra.system.locks import is_in_use, wait_until_free
 from sim.runner.locks import BusyError, only_writer, wait_for_writer
 from sim.sweeps._adopting import adopted_stamps
@@ -148,7 +148,7 @@ def _change(
 
 def _stored_cells(directory: Path, adopted: Mapping[str, str]) -> list[_Stored]:
     """Return all finished cells, those of the present grid first."""
-    digest = cache(digest_of)
+    is_same = cache(partial(is_unchanged, folder=Path()))
     manifests = sorted((directory / CELLS).glob("[!.]*/manifest.json"))
     manifests += sorted((directory / EARLIER).glob("*/*/manifest.json"))
     stored: list[_Stored] = []
@@ -157,7 +157,7 @@ def _stored_cells(directory: Path, adopted: Mapping[str, str]) -> list[_Stored]:
         place: dict[str, Any] = manifest.get("cell") or {}
         files: dict[str, str] = read_json(folder / "host.json").get("files", {})
         stamp = place.get("stamp") or adopted.get(folder.name, "")
-        changed = (path for path, before in files.items() if is_input(path) and digest(path) != before)
+        changed = (path for path, before in files.items() if is_input(path) and not is_same(path, before))
         stored.append(_Stored(folder, stamp, manifest.get("code_hash", ""), next(changed, "")))
     return stored
 

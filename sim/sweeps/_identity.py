@@ -17,12 +17,13 @@ from libra.config._completion.model import name_of
 from libra.config._key_tree import dotted, leaves
 from libra.config._sources.cell_files import cell_name
 from libra.config.document import Document
-from libra.config.resolve import Resolved, hash_tree, policy_hash
+from libra.config.resolve import Resolved, hash_tree, policy_hash, to_plain
 from libra.core._parts import ANOTHER_OUT, FRESH, option
 from libra.core.errors import Text, UserError
+from libra.policies.base import SHARED_SETTINGS
 from libra.record.directory import read_json
 from libra.record.versions import VERSION_KEY, stored_version
-from libra.system._usercode.reads import Reads, digest_of, is_input, watching_reads
+from libra.system._usercode.reads import Reads, digest_of, is_input, is_unchanged, watching_reads
 from sim.sweeps._choices import CHOSEN
 from sim.sweeps._choices import without_site as without_site  # released under this module
 from sim.sweeps.config import CELLS, SWEEP_FILE, SWEEP_VERSION
@@ -144,6 +145,15 @@ def _began_without(directory: Path, key: str) -> bool:
     return False
 
 
+def own_settings(resolved: Resolved) -> Iterator[object]:
+    """Yield each value among the settings of the user's policies, any of which may name a file."""
+    for chosen in resolved.policies.values():
+        if chosen.entry.is_own:
+            tree = to_plain(chosen.config)
+            own = {name: value for name, value in tree.items() if name not in SHARED_SETTINGS}
+            yield from (value for _, value in leaves(own, lambda _, each: isinstance(each, dict | list)))
+
+
 def further_files(resolved: Resolved, reads: Reads, frozen: Mapping[str, str], sweep: Path) -> dict[str, str]:
     """Return the digests of the files that a cell has read besides those of `frozen`, which the sweep began with.
 
@@ -233,7 +243,7 @@ def _changed_further_file(directory: Path) -> str:
     hosts = sorted((directory / CELLS).glob("[!.]*/host.json"))
     recorded = dict.fromkeys(entry for host in hosts for entry in read_json(host).get("files", {}).items())
     for path, digest in recorded:
-        if is_input(path) and digest_of(path) != digest:
+        if is_input(path) and not is_unchanged(path, digest, Path()):
             return path
     return ""
 

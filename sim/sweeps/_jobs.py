@@ -6,9 +6,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from libra.config._completion.planned_file import dumped, may_replace, standing_alone
+from libra.config._reading.moved import with_origin
 from libra.config._sources.cell_files import HEADER, JOBS, cell_file
 from libra.config.job.trainer_spec import is_real_job
-from libra.config.policies._snapshots import move_to_files
+from libra.config.policies._snapshots import move_to_files, spare_copies
 from libra.core._parts import ANOTHER_OUT
 from libra.core.errors import UserError
 from libra.system import atomic
@@ -25,10 +26,13 @@ def write_jobs(directory: Path, cells: Sequence[Cell]) -> None:
                 continue
             file.parent.mkdir(exist_ok=True)
             document = standing_alone(cell.document.copy())
+            copies: dict[str, str] = {}
             with suppress(UserError):  # The executor then says that the class must move to a module.
-                for name, content in move_to_files(document, file.parent, by_hash=True).items():
+                saved = move_to_files(document, file.parent, by_hash=True)
+                copies, spares = spare_copies(document)
+                for name, content in (spares | saved).items():
                     _write(file.parent / name, content)
-            _write(file, f"{HEADER}: {cell.name}\n{dumped(document)}")
+            _write(file, with_origin(f"{HEADER}: {cell.name}\n{dumped(document)}", file.parent, copies))
     except OSError as error:
         raise UserError(
             f"cannot be written ({error.strerror})", place=directory / JOBS, fix=ANOTHER_OUT

@@ -40,6 +40,7 @@ from sim.sweeps._identity import (
     check_same,
     description,
     further_files,
+    own_settings,
     read_description,
 )
 from sim.sweeps._identity import without_site as without_site  # released under this module
@@ -225,6 +226,7 @@ def _simulate_cell(output: Output, cell: Cell) -> None:
     if output.stamps:
         place["stamp"] = output.stamps[arm_name(cell)]
     with watching_reads() as reads, isolated(cell) as own:
+        reads.add_named(own_settings(own.resolved))
 
         def host() -> HostInfo:  # It is asked before the cell gets its name, so an error leaves no cell.
             files = further_files(own.resolved, reads, output.files, output.directory)

@@ -13,6 +13,7 @@ from libra.system.locks import in_use
 from sim.model.cluster import build_world
 from sim.runner.inputs._defaults import input_notes
 from sim.runner.provenance import Provenance
+from sim.sweeps._first_paths import FirstPaths
 from sim.sweeps._growing import grow, only_opener
 from sim.sweeps._identity import (
     STAMPS,
@@ -71,14 +72,19 @@ def opened_sweep(
             keep_file_order(cell.document)
     code, files = hash_with_policies(known.code_hash, resolved), hash_files(resolved)
     arms = arms_of(grid.cells)
-    identity = identity_of_arms(arms.values(), grid.baseline, document)
+    identity = present = identity_of_arms(arms.values(), grid.baseline, document)
+    first = FirstPaths({}) if fresh else FirstPaths.of(directory, present)
+    hashed = first.document(document)
+    if first.folders:
+        arms = {name: first.arm(arm) for name, arm in arms.items()}
+        identity = first.identity(identity_of_arms(arms.values(), grid.baseline, hashed))
     stamps = {name: arm.stamp(level) for name, arm in arms.items()} if grows else {}
     with ExitStack() as stack:
         if fresh:
             stack.enter_context(replacing_sweep(directory, identity.files))
         with only_opener(directory):
             if grows and (directory / SWEEP_FILE).exists():
-                described = description(grid, document, code, files, level, identity) | {STAMPS: stamps}
+                described = description(grid, hashed, code, files, level, identity) | {STAMPS: stamps}
                 warning = grow(
                     directory, grid, document, described, known.code_hash, allow_code_change=allow_code_change
                 )
@@ -86,7 +92,7 @@ def opened_sweep(
                 warning = prepare(
                     directory,
                     grid,
-                    document,
+                    hashed,
                     code,
                     trace_hash=files,
                     level=level,
@@ -104,4 +110,4 @@ def opened_sweep(
             warn(f"{directory}: {KEPT_RULES}")
         for warning in grid.warnings:
             warn(warning)
-        yield Output(directory, level, known, identity.files, stamps)
+        yield Output(directory, level, known, present.files, stamps)

@@ -12,6 +12,7 @@ import os
 import re
 import sys
 from dataclasses import replace
+from importlib import import_module
 from itertools import zip_longest
 from pathlib import Path
 from types import ModuleType
@@ -235,6 +236,9 @@ class _CallableModule(ModuleType):
     """`sim.replay` was released as this module, and users call it as they call `sim.run`."""
 
     __call__ = staticmethod(replay)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return import_module, (self.__name__,)
 
 
 sys.modules[__name__].__class__ = _CallableModule

@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 
+from executor.engines.command import find_vllm
 from executor.startup._checks.ask_vllm import engine_commands
 from tests.support.hostgpu.runs import PYTHON, ROOT, plan_of, tiny_model
 from tests.support.tiny_families import make_family
@@ -51,5 +52,5 @@ def test_libras_engines_keep_every_tensor(found, case):
 
 
 def test_the_strides_that_cutlass_experts_rebuild_are_found(found):
-    assert found["CUTLASS"]["lost"]
+    assert bool(found["CUTLASS"]["lost"]) == find_vllm(PYTHON).is_before(0, 34)
     assert all("strides" in name for name in found["CUTLASS"]["lost"])

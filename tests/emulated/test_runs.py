@@ -6,6 +6,7 @@ import re
 import pytest
 import yaml
 
+from executor.engines.command import find_vllm
 from executor.runtime.store.plan_file import PlanFile
 from libra.cost.serving._speculation import KEY
 from tests.real.test_loans import checkpoints_of, ranks_of
@@ -13,6 +14,7 @@ from tests.real.test_run import attempts_of, steps_of
 from tests.support.drafts import with_eagle3, with_mtp
 from tests.support.hostgpu.runs import (
     JOB,
+    PYTHON,
     assert_engines_follow,
     assert_trained_as_on_the_cpu,
     finished,
@@ -126,6 +128,8 @@ def test_experts_in_fp8_follow_a_trainer_with_ep_2(tmp_path):
         f"{ENGINE}.quantization=fp8",
         f"{ENGINE}.kv_cache_dtype=fp8",
     )
+    if not find_vllm(PYTHON).is_before(0, 34):  # It would take CUTLASS's kernels, which have no values here.
+        sets += ("executor.engines.extra_args=[--moe-backend=triton]",)
     assert_engines_follow(finished(model, tmp_path / "run", *sets), most=0.2)
 
 

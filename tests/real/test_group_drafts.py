@@ -46,13 +46,15 @@ pytestmark = [
 
 CONFIG = EnginesConfig(dtype="float32", startup_timeout_s=900.0)
 GROUPS = replace(SPECULATION, group_drafts=True)
+ENGINE = EngineConfig(max_num_seqs=8, block_size=32, speculation=GROUPS)
 
 
 class Pair:
     """Two replicas behind the executor's port. A trajectory's group is its id divided by 10."""
 
-    def __init__(self, runner, root):
-        source = find_source(MODEL, root)
+    def __init__(self, runner, root, model=MODEL, max_model_len=512):
+        self.max_model_len = max_model_len
+        source = find_source(model, root)
         source.download()
         (root / "v0").symlink_to(source.folder)
         self.run, self.root, self.weights = runner.run, root, FakeWeights(root)
@@ -61,16 +63,16 @@ class Pair:
         self.store, self.prompts = FakeStore(), {}
         self.store.prompt_of = self.prompts.__getitem__
 
-    async def start(self):
+    async def start(self, config=CONFIG, engine=ENGINE, gpus=((), ())):
         self.session = new_session()
-        engine = EngineConfig(max_num_seqs=8, block_size=32, speculation=GROUPS)
+        plans = [ReplicaPlan(ReplicaId(i), 1, gpus=gpus[i]) for i in range(2)]
         launcher = VllmLauncher(
-            this_machine(), find_vllm(CONFIG.python), CONFIG, engine, max_model_len=512,
+            this_machine(), find_vllm(config.python), config, engine, max_model_len=self.max_model_len,
             gpu_memory_utilization=0.9, transfer=Transfer.DISK, log_folder=self.root,
         )  # fmt: skip
         self.rollout = fake_rollout.Rollout(
             lambda rollout: VllmEngines(
-                [ReplicaPlan(ReplicaId(i), 1) for i in range(2)], launcher, self.weights, self.store, config=CONFIG,
+                plans, launcher, self.weights, self.store, config=config,
                 engine=engine, partial_rollout=True, load_deadline_s=600.0, session=self.session,
                 around=Surroundings(time.monotonic, rollout.emit, rollout.notes.append), fail=rollout.fail,
             ),

@@ -34,7 +34,7 @@ def rows_of(process, out, status=1):
 
 def programs_in(out):
     found = psutil.process_iter(["environ"])
-    return [each for each in found if str(out) in (each.info["environ"] or {}).get("HF_HOME", "")]
+    return [each for each in found if str(out) in (each.info["environ"] or {}).get("CUDA_CACHE_PATH", "")]
 
 
 def script(path, text):

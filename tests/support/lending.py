@@ -15,6 +15,7 @@ from libra.policies.planning.lending import Lending
 from libra.policies.planning.replan import Replan, ReplanConfig
 from libra.policies.recovery import RecoveryConfig
 from libra.policies.train_loop import TrainLoopConfig
+from tests.support import small_plans
 from tests.support.costs import round_cost
 from tests.support.fake_world import FakeWorld, controller, policies, ready, rng
 from tests.support.gpu_world import COSTS
@@ -60,16 +61,15 @@ def planning(total_steps: int = 100, drain_s: float = 100.0, **settings) -> Repl
 
     drain_s: for so long it pays to wait for the turns of any replica.
     """
-    config = PlannerConfig(
-        **{"elastic_hybrid_planning_enabled": True, "warmup_steps": 0, "min_history_size": 1} | settings
-    )
+    usual = {"elastic_hybrid_planning_enabled": True, "warmup_steps": 0, "min_history_size": 1}
+    config = PlannerConfig(**usual | {"correct_by_measured_steps": False} | settings)  # No time passes here.
     replan = Replan(
         ReplanConfig(global_resource_planner=config, total_steps=total_steps, max_concurrent_rollouts=4),
         rng(),
         costs={1: round_cost(), 4: round_cost(tp=4)},
         transitions=COSTS,
         train_layout=TrainLayout(dp=sum(TRAINER)),
-        problem=None,
+        problem=small_plans.problem(),
     )
     replan._borrower = Told()
     drains = replan._drains

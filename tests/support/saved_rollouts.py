@@ -1,6 +1,6 @@
 """Saves one job in the form of each trainer, as that trainer's own writer lays it out.
 
-A token is a text of four characters, so that estimates from texts are exact but for the markers of a chat template.
+A token is a word of three letters, so that estimates from texts are exact but for the markers of a chat template.
 """
 
 import dataclasses
@@ -29,7 +29,8 @@ class Sample:
 
     @property
     def question(self):
-        return f"{self.prompt:04d}" + PROMPT * (self.prompt_tokens - 1)
+        name = "".join(chr(ord("a") + self.prompt // 26**place % 26) for place in range(3))
+        return f"{name} " + PROMPT * (self.prompt_tokens - 1)
 
     @property
     def texts(self):

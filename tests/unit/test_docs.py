@@ -8,7 +8,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted(
     page
-    for each in ("", "docs/**/", "tests/", "benchmarks/**/", "experiments/**/")
+    for each in ("", "docs/**/", "tests/", "benchmarks/**/", "experiments/**/", "sim/**/")
     for page in ROOT.glob(f"{each}*.md")
 )
 FOLDERS = "libra|sim|executor|benchmarks|tools|tests|docs|experiments|configs|scripts|examples|notebooks"

@@ -2,7 +2,7 @@
 
     python -m benchmarks.studies.mechanisms [--jobs N] [--out runs/mechanisms] [--publish]
 
-It takes about an hour of CPU time, and resumes where it stopped.
+It takes about 80 CPU minutes, and resumes where it stopped.
 """
 
 import argparse
@@ -14,7 +14,9 @@ from typing import Final
 
 import pandas as pd
 
+from benchmarks._results.store import claim_folder, publish
 from benchmarks.studies.mechanisms import setups
+from benchmarks.studies.mechanisms._summary import summary
 from benchmarks.studies.mechanisms.measuring import Study
 from benchmarks.studies.mechanisms.picture import draw, ratios
 from libra.core.errors import UserError
@@ -32,8 +34,11 @@ def main() -> int:
     )
     parser.add_argument("--jobs", type=int, default=cpu_count(), help="simulations at a time")
     parser.add_argument("--out", type=Path, default=Path("runs/mechanisms"))
-    parser.add_argument("--publish", action="store_true", help="also replace the manual's table and picture")
+    parser.add_argument(
+        "--publish", action="store_true", help="also replace the study's table, picture and result"
+    )
     args = parser.parse_args()
+    claim_folder(args.out, publishes=args.publish)
     try:
         table = pd.concat(_tables(Study(args.out, jobs=args.jobs)), ignore_index=True)
     except UserError as error:
@@ -43,8 +48,10 @@ def main() -> int:
     table.to_csv(args.out / _TABLE.name, index=False, float_format="%.6g")
     draw(table).savefig(args.out / _PICTURE.name, dpi=110)
     print(f"table and picture: {args.out}", file=sys.stderr)
-    for path in (_TABLE, _PICTURE) if args.publish else ():
-        shutil.copy(args.out / path.name, path)
+    if args.publish:
+        for path in (_TABLE, _PICTURE):
+            shutil.copy(args.out / path.name, path)
+        publish(summary(pd.read_csv(_TABLE)))
     return 0
 
 

@@ -26,7 +26,8 @@ def make_scheduler(*args: Any, vllm_config: Any, **kwargs: Any) -> Any:
 
     kind = AsyncScheduler if vllm_config.scheduler_config.async_scheduling else Scheduler
     scheduler: Any = kind(*args, vllm_config=vllm_config, **kwargs)
-    # The route reads vLLM's arrays as well, so a version with other fields only loses speed.
+    # The route reads vLLM's arrays as well, so a version with other fields needs no hook. From 0.36 on, vLLM
+    # sends one table a step by itself.
     if {"logprobs", "cu_num_generated_tokens"} <= set(LogprobsLists._fields) and {
         "new_logprobs",
         "kv_transfer_params",

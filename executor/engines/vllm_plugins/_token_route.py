@@ -136,6 +136,30 @@ class _Turn:
         return {"choices": [choice], "usage": {"prompt_tokens_details": details}}
 
 
+class _PackedLogprobs:
+    """From vLLM 0.36 on, a step's log-probs are one table, in which an output has its rows by its position."""
+
+    def __init__(self, packed_logprobs: Any, first_output_idx: int = 0, **_: Any) -> None:
+        self._table, self._first = packed_logprobs, first_output_idx
+        self._sampled: list[float] = packed_logprobs.logprobs[:, 0].tolist()
+        self._others: list[tuple[int, int, int]] = []
+
+    def sampled(self, index: int, count: int) -> list[float]:
+        """Return the log-probs of an output's tokens."""
+        row = self._table.cu_num_generated_tokens[self._first + index]
+        return self._sampled[row : row + count]
+
+    def pass_on(self, index: int, new_index: int) -> None:
+        """Keep the rows of an output that came by another route, which gets a new position."""
+        count = len(self._table.slice_request(self._first + index).logprobs)
+        self._others.append((new_index, self._first + index, count))
+
+    def for_others(self, num_outputs: int) -> dict[str, Any]:
+        """Return vLLM's arguments for the outputs that it still processes."""
+        table = self._table.gather_requests(self._others, num_outputs) if self._others else None
+        return {"packed_logprobs": table, "first_output_idx": 0}
+
+
 class _Server:
     """Runs turns on vLLM's `AsyncLLM`, and takes their tokens before vLLM processes the engine's outputs."""
 
@@ -208,7 +232,8 @@ class _Server:
         """Replace `OutputProcessor.process_outputs`. This loop is all that the server does for most tokens."""
         version = kwargs.get("weight_version")
         states, turns, passed_on = self._states, self._turns, []
-        for output in outputs:
+        packed = None if kwargs.get("packed_logprobs") is None else _PackedLogprobs(**kwargs)
+        for index, output in enumerate(outputs):
             if output.kv_transfer_params and LOGPROBS_KEY in output.kv_transfer_params:
                 rank, names, rows, self._logprobs = output.kv_transfer_params[LOGPROBS_KEY]
                 names = self._names[rank] = names or self._names.get(rank, [])
@@ -216,6 +241,8 @@ class _Server:
             state = states.get(output.request_id)
             turn = None if state is None else turns.get(state.external_req_id)
             if state is None or turn is None:
+                if packed is not None:
+                    packed.pass_on(index, len(passed_on))
                 passed_on.append(output)
                 continue
             tokens = output.new_token_ids
@@ -223,7 +250,9 @@ class _Server:
                 turn.version = version
                 turn.starts.append((version, turn.num_sent + len(turn.tokens)))
             turn.tokens += tokens
-            if output.new_logprobs is not None:  # the engine runs another scheduler than ours
+            if packed is not None:
+                turn.logprobs += packed.sampled(index, len(tokens))
+            elif getattr(output, "new_logprobs", None) is not None:  # from another scheduler than ours
                 turn.logprobs += output.new_logprobs.logprobs[:, 0].tolist()
                 output.new_logprobs = None
             elif (row := self._rows.pop(output.request_id, None)) is not None:
@@ -240,6 +269,8 @@ class _Server:
                 stats.num_generation_tokens += len(tokens)
                 state.stats.num_generation_tokens += len(tokens)
                 state.stats.last_token_ts = timestamp
+        if packed is not None:
+            kwargs |= packed.for_others(len(passed_on))
         return self._process(passed_on, timestamp, stats, *args, **kwargs)
 
 

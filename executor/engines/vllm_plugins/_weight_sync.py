@@ -18,6 +18,7 @@ from torch import Tensor
 from executor.engines.vllm_plugins._adapter import AdapterLoader
 from executor.engines.vllm_plugins._frozen_draft import FrozenDraft
 from executor.engines.vllm_plugins._group_drafts import GroupDrafts
+from executor.engines.vllm_plugins._rank_seeds import RankSeeds
 from executor.sharing.colocation._bucket_loader import BucketLoader
 from executor.sharing.colocation.loader import SnapshotLoader
 from executor.trainer._communicators import ABORT_KEY, Abortable, join_unless
@@ -80,7 +81,7 @@ def _is_aborted(store: Any) -> bool:
         return True
 
 
-class WeightSyncExtension(BucketLoader, SnapshotLoader, GroupDrafts, AdapterLoader, FrozenDraft):
+class WeightSyncExtension(BucketLoader, SnapshotLoader, GroupDrafts, AdapterLoader, FrozenDraft, RankSeeds):
     """Its methods are called through /collective_rpc."""
 
     _libra_membership: _Membership | None = None

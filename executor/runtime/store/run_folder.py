@@ -147,6 +147,18 @@ def _with_classes_of(now: dict[str, Any], before: dict[str, Any]) -> dict[str, A
     return before
 
 
+def _with_moved_files(now: Any, before: Any) -> Any:
+    """A file that is gone, and whose name the job now has elsewhere, has moved. Its digest shows a change."""
+    if isinstance(now, dict) and isinstance(before, dict):
+        return {key: _with_moved_files(now.get(key), value) for key, value in before.items()}
+    if isinstance(now, list) and isinstance(before, list) and len(now) == len(before):
+        return list(map(_with_moved_files, now, before))
+    if isinstance(now, str) and isinstance(before, str) and os.path.isabs(before):
+        is_gone = not any(map(os.path.exists, (before, before.rpartition(":")[0])))
+        return now if is_gone and Path(now).name == Path(before).name else before
+    return before
+
+
 def with_new_defaults(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Resolve a stored configuration again, so that keys added since it was written have their defaults.
 
@@ -318,9 +330,10 @@ class RunFolder:
     def _check_identity(self, known: Mapping[str, Any], config: Mapping[str, Any]) -> None:
         stored_version(known, self.root / RUN_FILE, newest=RUN_VERSION)
         now = identity(config)
-        before = _with_classes_of(now, identity(known["config"]))
+        stored = _with_moved_files(dict(config), known["config"])
+        before = _with_classes_of(now, identity(stored))
         if before != now:
-            before = _with_classes_of(now, identity(with_new_defaults(known["config"])))
+            before = _with_classes_of(now, identity(with_new_defaults(stored)))
         if before != now:
             raise UserError(
                 ("belongs to another configuration (", _first_difference(before, now, ""), ")"),

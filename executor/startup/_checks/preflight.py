@@ -463,12 +463,14 @@ async def check_collective(
     num_gpus: Mapping[Node, int] | None = None,
     out: Path | None = None,
     logs: Path | None = None,
+    *,
+    times_links: bool = False,
 ) -> Verdict:
     """An all-reduce with a rank on each GPU or node, in the trainer's interpreter, and its versions there.
 
     num_gpus: the nodes and how many GPUs of each take part; by default all that the run may use.
     out: the run's folder, beside which the logs of a failure stay; by default they stay in a temporary folder.
-    logs: a folder that keeps them in any case.
+    logs: a folder that keeps them in any case. times_links: also time the links, and have NCCL log into that folder.
     """
     counts = num_gpus or dict.fromkeys(launcher.nodes, _gpus_needed(plan))
     nodes, on_gpus = list(counts), plan.layout.on_gpus
@@ -480,6 +482,7 @@ async def check_collective(
     gpus = {node: tuple(range(counts[node] * on_gpus)) for node in nodes}
     places = [(node, local_rank) for node in nodes for local_rank in gpus[node] or (0,)]
     argv += map(str, (port, len(places), "nccl" if on_gpus else "gloo", timeout_s))
+    argv += [str(len(places) // len(nodes))] * times_links
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(nodes[0].give_back, port)
         logs = logs or stack.enter_context(_logs_kept_on_failure(out))
@@ -487,6 +490,9 @@ async def check_collective(
         for rank, (node, local_rank) in enumerate(places):
             name = f"probe on {node.name}" + (f" GPU {local_rank}" if on_gpus else "")
             env = rank_environment(rank, local_rank, on_gpus)
+            if times_links:  # These win over a site's own variables and its nccl.conf.
+                env |= {"NCCL_DEBUG": "INFO", "NCCL_DEBUG_SUBSYS": "INIT,NET,P2P,SHM,ENV"}
+                env["NCCL_DEBUG_FILE"] = str(logs / f"nccl-{rank}.log")
             ranks.append(await node.start(Program(name, argv, logs / f"rank-{rank}.log", env, gpus[node])))
             stack.push_async_callback(ranks[-1].stop, 0.0)
         try:

@@ -44,7 +44,7 @@ class CompareConfig:
     task_seed: int = 0
     """Seed for generating synthetic tasks."""
     max_turn_tokens: int = 8
-    """Length limit of an answer."""
+    """Length limit of a response."""
 
     def __post_init__(self) -> None:
         if "{a}" not in self.question or "{b}" not in self.question:

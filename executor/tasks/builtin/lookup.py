@@ -46,7 +46,7 @@ class LookupConfig:
     task_seed: int = 0
     """Seed for generating synthetic tasks."""
     max_turn_tokens: int = 8
-    """Length limit of an answer."""
+    """Length limit of a response."""
 
     def __post_init__(self) -> None:
         if not 2 <= self.num_facts <= len(_COLORS):

@@ -40,12 +40,17 @@ def install() -> bool:
 def _import_uncompiled() -> None:
     """Import Megatron without `torch.compile` and wandb, which double its import time and serve nothing here."""
     namespace: Any = torch
-    original, namespace.compile = torch.compile, lambda function: function
+    original, namespace.compile = torch.compile, _uncompiled
     try:
         with without_module("wandb"):
             importlib.import_module("megatron.core")
     finally:
         namespace.compile = original
+
+
+def _uncompiled(function: Any = None, **options: Any) -> Any:
+    """Stand in for `torch.compile`, as a call or as a decorator with options."""
+    return _uncompiled if function is None else function
 
 
 class _NoStream:
@@ -116,7 +121,8 @@ def _share_equal_groups() -> None:
     from megatron.core import parallel_state
 
     namespace: Any = parallel_state
-    create, made = namespace.create_group, dict[Any, Any]()
+    create, destroy = namespace.create_group, namespace.destroy_model_parallel
+    made: dict[Any, Any] = {}
 
     def shared(ranks: Any = None, *arguments: Any, **settings: Any) -> Any:
         key = (torch.distributed.group.WORLD, tuple(ranks or ()))
@@ -124,7 +130,11 @@ def _share_equal_groups() -> None:
             made[key] = create(ranks, *arguments, **settings)
         return made[key]
 
-    namespace.create_group = shared
+    def destroy_and_forget() -> None:
+        made.clear()  # Megatron-Core 0.21 destroys the groups themselves.
+        destroy()
+
+    namespace.create_group, namespace.destroy_model_parallel = shared, destroy_and_forget
 
 
 def _install_rng_tracker() -> None:

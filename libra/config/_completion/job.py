@@ -25,6 +25,7 @@ from libra.config._completion.real_job import (
 from libra.config._completion.recorded_job import fill_from_record, sample_long_record
 from libra.config._completion.remedies import REMEDIES
 from libra.config._completion.table import TABLE_KEYS, fill_from_table, has_table
+from libra.config._completion.tokenizer import fill_tokenizer
 from libra.config._reading.short_keys import expand_short_keys
 from libra.config.document import Document
 from libra.config.job._aliases import rename_aliases
@@ -108,7 +109,7 @@ def complete(
     warnings = [*two_files_warnings(document), *fill_priced_model(document, stored, runs=runs)]
     is_smallest = is_smallest_job(document)
     is_placed = _is_placed(document, frees_trainer)
-    notes: list[str] = []
+    notes = [] if runs else fill_tokenizer(document)
     if stored is not None:
         notes += _keep_choices(document, stored, is_smallest=is_smallest, is_placed=is_placed)
     assumed: list[str] = []

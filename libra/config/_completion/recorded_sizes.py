@@ -23,7 +23,7 @@ from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 class RecordedSizes:
     """groups: the trajectories of each group, with the copies that `workload.repeat` asks for.
 
-    step: those of the largest train step, or 0 if no steps are recorded. longest_tokens: the longest context.
+    step: those of the usual train step, or 0 if no steps are recorded. longest_tokens: the longest context.
     has_groups: otherwise consecutive trajectories form them.
     """
 

@@ -36,7 +36,7 @@ class Episode(Tokens, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class OverlongConfig:
-    """How training treats answers that approach or reach the token limit."""
+    """How training treats responses that approach or reach the token limit."""
 
     mask: bool = False
     """Do not train on a sequence whose last turn was cut off or whose context ran out; its reward still counts

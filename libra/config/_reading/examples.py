@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Final
 
 from libra.config._shipped import ROOT
+from libra.core._names import alternatives
 from libra.core.errors import UserError
 
 _PACKAGE: Final = Path(__file__).resolve().parents[2]
@@ -56,7 +57,7 @@ def select(name: str, known: dict[str, Path]) -> Path:
         raise UserError(f"{name}: several experiments have this name; give one of {', '.join(found)}")
     if not found:
         close = difflib.get_close_matches(name, known, n=1, cutoff=0.8)
-        hint = f"did you mean {close[0]}?" if close else f"known: {', '.join(known) or 'none'}"
+        hint = f"did you mean {close[0]}?" if close else alternatives(name, known)
         raise UserError(f"{name}: neither a file nor the name of an experiment; {hint}")
     return known[found[0]]
 

@@ -1,6 +1,7 @@
 """What the executor can do with engines that have data-parallel attention."""
 
 from libra.config._launchers import abilities_of
+from libra.config._runnable.vllm import Installed, has_own_worker_extension
 from libra.config.resolve import Resolved
 from libra.core.errors import UserError
 
@@ -11,6 +12,24 @@ def check_data_parallel(resolved: Resolved) -> None:
     """Raise UserError if a replica has `dp`, and the job has a setting that real engines cannot combine with it."""
     if resolved.experiment.heterogeneous_rollout.attention_dp and (found := dp_obstacle(resolved)):
         raise found
+
+
+def check_rank_seeds(resolved: Resolved, installed: Installed | None) -> None:
+    """Raise UserError if the ranks of an engine would draw the same samples, since Libra cannot seed them."""
+    executor = resolved.executor
+    is_unseeded = resolved.experiment.heterogeneous_rollout.attention_dp and not executor.sampling.seeded
+    if (
+        is_unseeded
+        and installed
+        and installed.is_before(0, 32)
+        and has_own_worker_extension(executor.engines)
+    ):
+        raise UserError(
+            f"false, but vLLM {installed.version} gives all ranks of an engine one seed, and your "
+            "--worker-extension-cls replaces Libra's remedy",
+            key="executor.sampling.seeded",
+            fix="set true, or use vLLM 0.32 or later",
+        )
 
 
 def dp_obstacle(resolved: Resolved) -> UserError | None:

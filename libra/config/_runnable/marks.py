@@ -12,6 +12,8 @@ from libra.core.errors import UserError, changed
 
 _REFUSES: Final = "the executor would refuse this"
 _NO_MODEL: Final = "no model to train"
+_FORESIGHT: Final = "foresight"
+"""A policy that asks for this is meant as a yardstick, so it is no fault of the job."""
 
 
 def faults(resolved: Resolved) -> list[UserError]:
@@ -21,9 +23,9 @@ def faults(resolved: Resolved) -> list[UserError]:
     such a job. Any other may describe another framework, of which only vLLM is known.
     """
     if resolved.executor.model_path:
-        return obstacles(resolved)
+        return obstacles(resolved, [_FORESIGHT])
     if resolved.experiment.trainer.implementation == "libra":
-        return setup_obstacles(resolved)
+        return setup_obstacles(resolved, [_FORESIGHT])
     return engine_obstacles(resolved)
 
 
@@ -47,6 +49,8 @@ def simulated_only(resolved: Resolved, errors: list[UserError]) -> list[str]:
         reasons.append("engines over several nodes")
     if resolved.experiment.heterogeneous_rollout.attention_dp and (found := dp_obstacle(resolved)):
         reasons = [*(each for each in reasons if each != found.key), f"{found.key} with dp"]
+    if resolved.asks_for(_FORESIGHT):
+        reasons.append("a policy that knows the future")
     if not resolved.executor.model_path:
         reasons.append(_NO_MODEL)
     return list(dict.fromkeys(reasons))

@@ -7,7 +7,7 @@ The executor alone checks what needs its machine or its code: the model's files,
 data, vLLM's version and command line, and the nodes' memory.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import TypeAlias
@@ -51,14 +51,17 @@ def require_model_and_engines(resolved: Resolved, model: Model, installed: Insta
         rule()
 
 
-def obstacles(resolved: Resolved) -> list[UserError]:
-    """Return every rule that the job breaks, judged by its priced model and a vLLM of no particular version."""
-    return _broken([*_of_inputs(resolved), *_on_paper(resolved)])
+def obstacles(resolved: Resolved, given: Collection[str] = ()) -> list[UserError]:
+    """Return every rule that the job breaks, judged by its priced model and a vLLM of no particular version.
+
+    given: what its policies may ask for, although a real run lacks it.
+    """
+    return _broken([*_of_inputs(resolved), *_on_paper(resolved, given)])
 
 
-def setup_obstacles(resolved: Resolved) -> list[UserError]:
+def setup_obstacles(resolved: Resolved, given: Collection[str] = ()) -> list[UserError]:
     """Return those of `obstacles` that would remain if the job named a model to train and its tasks."""
-    return _broken(_on_paper(resolved))
+    return _broken(_on_paper(resolved, given))
 
 
 def engine_obstacles(resolved: Resolved) -> list[UserError]:
@@ -88,14 +91,14 @@ def _broken(rules: Iterable[Rule]) -> list[UserError]:
     return errors
 
 
-def _on_paper(resolved: Resolved) -> Iterator[Rule]:
+def _on_paper(resolved: Resolved, given: Collection[str]) -> Iterator[Rule]:
     """Yield the rules with the stand-ins that `executor check --plan-only` has for the model and for vLLM."""
     experiment = resolved.experiment
     model = find_model(experiment.model_arch_config)
     installed = vllm_on_paper(resolved) if abilities_of(resolved.executor.launcher).starts_engines else None
     yield partial(check_real_profile, resolved.document)
     yield partial(_check_sync_and_trainer, resolved)
-    yield from _of_settings(resolved)
+    yield from _of_settings(resolved, given)
     yield partial(trainer.check_trainable, model, fsdp=experiment.trainer.fsdp)
     yield from _of_model_and_engines(resolved, model, installed)
     # The executor checks these later, with the trainer, the files and the tasks that it has found.
@@ -105,6 +108,7 @@ def _on_paper(resolved: Resolved) -> Iterator[Rule]:
     )
     executor = resolved.executor
     yield partial(speculation.check_speculation, experiment, executor, installed, executor.sampling.stop)
+    yield partial(data_parallel.check_rank_seeds, resolved, installed)
     if experiment.training:
         yield experiment.require_trainer_fits
         yield partial(planning.check_plan_exists, resolved, experiment.train_layout().numbers)
@@ -117,12 +121,12 @@ def _of_inputs(resolved: Resolved) -> Iterator[Rule]:
     yield partial(tasks.check_has_trainer, resolved)
 
 
-def _of_settings(resolved: Resolved) -> Iterator[Rule]:
+def _of_settings(resolved: Resolved, given: Collection[str] = ()) -> Iterator[Rule]:
     executor = resolved.executor
     advantage = located(
         executor.trainer.grpo.advantage, resolved.document.folder_of((*SECTION.split("."), "advantage"))
     )
-    yield resolved.check_policies
+    yield partial(resolved.check_policies, given)
     yield partial(_check_sync_waiver, resolved)
     yield partial(tasks.check_evaluation, resolved)
     yield partial(sampling.check_sampling, executor.sampling, executor.engines, executor.trainer.grpo)

@@ -12,7 +12,7 @@ from libra.core.errors import UserError
 FP8_WEIGHTS = "fp8_per_channel"
 """vLLM rounds each matrix as it loads it, with a scale for each row. Scales by block need widths that 128 divides."""
 SPECULATIVE_FLAG = re.compile(r"-sc\b|--spec(-|_|u)")
-VLLM_RANGE = ((0, 26), (0, 35))
+VLLM_RANGE = ((0, 26), (0, 36))
 """The oldest and the newest vLLM against whose argument parser the command is tested."""
 _CPU_BLOCK = 32
 

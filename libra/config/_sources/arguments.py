@@ -23,6 +23,7 @@ from libra.config.document import Document, apply_overrides, load_document, mapp
 from libra.config.policies._roles import check_built_in_role, check_role
 from libra.config.policies.sections import kind_key, section_key
 from libra.config.schema import ExperimentConfig
+from libra.config.unchecked import origin_at, value_at
 from libra.core._parts import Option
 from libra.core.errors import UserError
 from libra.policies.base import SHARED_SETTINGS
@@ -31,7 +32,7 @@ from libra.system._usercode.loading import config_class, located
 from libra.system.bounded_yaml import MAX_DEPTH
 from libra.system.tables._frames import is_frame, stored_frame
 
-Experiment: TypeAlias = str | Path | Mapping[str, Any]
+Experiment: TypeAlias = str | os.PathLike[str] | Mapping[str, Any]
 Policy: TypeAlias = type[Any] | str | Mapping[str, Any] | tuple[type[Any] | str, Any]
 """A class, a name, a section of an experiment, or a pair of a class or name and its settings."""
 Arms: TypeAlias = Mapping[str, Policy | None] | Iterable[Policy | None]
@@ -128,7 +129,23 @@ def put_policies(document: Document, roles: Mapping[Role, Policy | None], config
     for role, policy in given.items():
         _check_own_settings(document, policy)
         own, argument = config if role == "routing" or len(given) == 1 else None, f"{_AXES[role][0]}="
+        assigned = _assigned_settings(document, role)
         apply_overrides(document, _overrides(role, policy, own, argument), origin.argument(argument))
+        for name, value in assigned.items():
+            key = f"{section_key(role)}.{name}"
+            if value_at(document, key) != value:
+                fix = f"give it with the policy, as (POLICY, {{{name!r}: {value!r}}})"
+                say([f"warning: set=: {key} has no effect, since {argument} replaces that block; {fix}"])
+
+
+def _assigned_settings(document: Document, role: Role) -> dict[str, Any]:
+    """Return the settings of a role's policy that come from `set=`."""
+    section = value_at(document, section_key(role))
+    return {
+        name: value
+        for name, value in (section.items() if isinstance(section, dict) else ())
+        if name != kind_key(role) and origin_at(document, f"{section_key(role)}.{name}") == SET
+    }
 
 
 def _check_own_settings(document: Document, policy: Policy) -> None:
@@ -185,8 +202,12 @@ def put_sweep(
     admissions: Arms | None = None,
     planners: Arms | None = None,
     trainings: Arms | None = None,
+    as_is: str = "",
 ) -> None:
-    """Write the arguments of `sweep` into the document's `sweep:` block."""
+    """Write the arguments of `sweep` into the document's `sweep:` block.
+
+    as_is: the name of a first point on each new axis, which leaves the experiment as it is.
+    """
     if document.tree.get("sweep") is None:
         document.replace("sweep", {}, "sweep()")
     block = document.tree["sweep"]
@@ -205,7 +226,8 @@ def put_sweep(
     new: dict[tuple[str, str], dict[str, dict[str, Any]]] = {}
     for role, given in arms.items():
         if given is not None:
-            new[_AXES[role]] = _points(role, given)
+            first: dict[str, dict[str, Any]] = {as_is: {}} if as_is else {}
+            new[_AXES[role]] = first | _points(role, given)
             _check_settings_of_arms(role, new[_AXES[role]], keys)
     if new:
         # Replacing only these axes keeps the origins of the others, which their relative paths depend on.

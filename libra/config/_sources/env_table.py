@@ -145,7 +145,7 @@ CPU_SCALE: Final = Variable("LIBRA_CPU_SCALE", "", POSITIVE,
 
 _RUN: Final = (
     MODEL_PATH,
-    Variable("MODEL_ARCH_CONFIG", "model_arch_config", TEXT, "Catalogue name or `config.json` of the priced model."),
+    Variable("MODEL_ARCH_CONFIG", "model_arch_config", TEXT, "Catalogue name or `config.json` of the model."),
     Variable("HARDWARE_CONFIG", "hardware_config", TEXT, "Catalogue name of the GPU."),
     Variable("TOTAL_STEPS", "total_steps", POSITIVE, "Train steps."),
     Variable("TRAIN_BATCH_SIZE", "batch_size", POSITIVE, "Trajectories per train step."),

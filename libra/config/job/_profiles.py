@@ -17,6 +17,7 @@ _ADDED: Final = (
     (_COMPUTE, "bounded"),
     ("cost.rollout", "bounded"),
     ("cost.rollout", "slow_kernels"),
+    ("cost.rollout", "network_latency"),
 )
 """Switches that are on by default, and were off in effect before they existed."""
 
@@ -69,6 +70,8 @@ def _keep_recorded_workload(document: Document, key: str) -> None:
     stored = cast(Tree, workload)
     if stored.get("kind") in ("turns", "run") and "regroup" not in stored:
         document.replace(f"{key}.regroup", False, DEFAULT)
+    if stored.get("kind") == "turns" and "tidy" not in stored:
+        document.replace(f"{key}.tidy", False, DEFAULT)
     if stored.get("drift") and "over_groups" not in stored["drift"]:
         document.replace(f"{key}.drift.over_groups", stored["num_prompts"] * stored["num_epochs"], DEFAULT)
 

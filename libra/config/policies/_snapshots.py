@@ -132,6 +132,22 @@ def move_to_files(document: Document, folder: Path, *, by_hash: bool) -> dict[st
     return files
 
 
+def spare_copies(document: Document) -> tuple[dict[str, str], dict[str, bytes]]:
+    """Return snapshots of the policies that a document names by a file or module of the user's.
+
+    They serve where those are missing. Returns their file names by policy, and their contents by file name.
+    """
+    entries = {
+        key: entry
+        for key, entry in own_policies(document).items()
+        if not is_saved(key[1]) and not key[1].startswith("libra.")
+    }
+    if not entries or not (policies := CapturedPolicies(entries)).snapshot.can_travel:
+        return {}, {}
+    names = {key[1]: policies.file_name(key) for key in policies}
+    return names, {policies.file_name(key): policies.pickled(key) for key in policies}
+
+
 def _environment(document: Document) -> Snapshot | None:
     """Capture the environment's class if this process has loaded it. Any other is what its file gives."""
     kind = located(str(value_at(document, _ENVIRONMENT)), document.folder_of(tuple(_ENVIRONMENT.split("."))))

@@ -121,6 +121,8 @@ def as_recorded(config: Tree, roles: Container[str]) -> Tree:
             "plain_gain_ratio": None,
             "length_trend": "exponential",
             "spread_after_change": False,
+            "counts_all_work": False,
+            "undo_losing_changes": False,
         }
         config = {**config, _PLANNER: {**earlier, **config[_PLANNER]}}
     if "planning" in roles or not isinstance(config.get("policies"), dict):

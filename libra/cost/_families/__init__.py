@@ -130,13 +130,22 @@ def _weight_dtype(config: ModelConfig) -> str:
     is_float8 = formats and all((each.get("type"), each.get("num_bits")) == ("float", 8) for each in formats)
     if "fp8" in method or is_float8:
         return "fp8"
+    is_int4 = formats and all((each.get("type"), each.get("num_bits")) == ("int", 4) for each in formats)
+    if is_int4 and _quantizes_only_experts(config, section):
+        return "int4"
     if method not in ("mxfp4", "int4"):
         config.refuse_kind(
             key,
-            f"{method[:40]} is not supported, only fp8 and mxfp4 are",
+            f"{method[:40]} is not supported, only fp8, mxfp4 and INT4 experts are",
             f"to price the model in bfloat16, set model_arch_config: {{base: PATH_OR_HUB_ID, {key}: null}}",
         )
     return method
+
+
+def _quantizes_only_experts(config: ModelConfig, quantization: ModelConfig) -> bool:
+    """Whether the model is a mixture whose attention is among the layers that compressed-tensors ignores."""
+    has_experts = any(map(config.fields.get, ("n_routed_experts", "num_experts", "num_local_experts")))
+    return has_experts and "self_attn" in str(quantization.fields.get("ignore"))
 
 
 def _kv_dtype(config: ModelConfig) -> str:

@@ -53,6 +53,11 @@ def across_ranks(
     return replace(whole, **each)
 
 
+def crosses_network(gpu: Gpu, num_gpus: int, gpus_per_node: int) -> bool:
+    """Return whether an engine of so many GPUs is larger than a node, and than an NVLink domain."""
+    return num_gpus > max(gpu.nvlink_domain_gpus, gpus_per_node)
+
+
 def _exchange_token_s(gpu: Gpu, model: Model, num_gpus: int, gpus_per_node: int) -> float:
     """Return what a token adds to a step on the links, of which each GPU has its own."""
     far_share = max(0.0, 1 - max(gpu.nvlink_domain_gpus, gpus_per_node) / num_gpus)

@@ -130,9 +130,9 @@ class SpeculationConfig:
     acceptance: AcceptanceConfig = field(default_factory=AcceptanceConfig)
     group_drafts: bool = False
     """Also draft from what a sequence's siblings have sampled on any replica, from its prompt's last epoch, and from
-    other groups of its replica. It acts only with `enabled`, and needs vLLM 0.32 to 0.35."""
+    other groups of its replica. It acts only with `enabled`, and needs vLLM 0.32 to 0.36."""
     draft_model: str = ""
-    """The folder of an EAGLE-3 draft, relative to the experiment file. A simulation prices one of the usual size."""
+    """The folder of an EAGLE-3 draft, relative to the experiment file. A simulation assumes one of the usual size."""
 
     def __post_init__(self) -> None:
         longest = self.num_speculative_tokens

@@ -16,7 +16,7 @@ from typing import Final
 from libra.cost.collectives import CollectiveConfig, Fabric
 from libra.cost.hardware import BF16_BYTES, Gpu, Model
 from libra.cost.serving import _fp8, _slow_kernels
-from libra.cost.serving._data_parallel import across_ranks
+from libra.cost.serving._data_parallel import across_ranks, crosses_network
 from libra.cost.serving._peak import dense_read_bytes, prefilled_params, unread_params
 from libra.cost.serving.step_time import ReplicaCost
 
@@ -58,6 +58,11 @@ class AnalyticShares:
     exchange_layer_s: what sending tokens to their experts and back adds to a layer under data-parallel attention,
         whatever the batch.
 
+    From the README of perplexityai/pplx-kernels (8d4a82e9), whose dispatch and combine of one token a GPU take 83 µs
+    on NVLink, and 165, 171 and 180 µs on 16, 32 and 64 GPUs with InfiniBand:
+
+    exchange_network_s: what the network adds to `exchange_layer_s` in an engine that spans several NVLink domains.
+
     batch_share: a decoding sequence costs at least this share of its matrix products. The rest hides behind the
         reading of the weights until the batch is bound by compute.
     is_fitted: false leaves out that bound, the GPU's own factors, FP8's overheads, and all that an all-reduce costs a
@@ -93,6 +98,7 @@ class AnalyticShares:
     is_bounded: bool = True
     exchange_layer_s: float = 71e-6
     has_slow_kernels: bool = True
+    exchange_network_s: float = 89e-6
 
     def host_per_seq_s(self, tp: int) -> float:
         """At TP > 1 launching is the workers' and scheduling the engine's own process, which work side by side."""
@@ -146,7 +152,10 @@ def analytic_cost(
     if model.dp_of(tp) > 1:
         alone = replace(model, attention_dp=())
         rank = analytic_cost(gpu, alone, model.rank_tp(tp), kv_capacity_tokens, shares, expert_parallel=True)
-        return across_ranks(rank, gpu, model, tp, shares.exchange_layer_s, GPUS_PER_NODE)
+        layer_s = shares.exchange_layer_s
+        if crosses_network(gpu, tp, GPUS_PER_NODE):
+            layer_s += shares.exchange_network_s
+        return across_ranks(rank, gpu, model, tp, layer_s, GPUS_PER_NODE)
     sustained = gpu.sustained_factor if shares.is_fitted else 1.0
     bandwidth = gpu.memory_bytes_per_s * (gpu.engine_bandwidth_factor if shares.is_fitted else 1.0)
     peak = gpu.peak_bf16_flops * sustained

@@ -62,12 +62,12 @@ class RolloutCostConfig:
     time per sequence and its time per prefilled token. A fourth scales a resubmission, which otherwise follows the
     second."""
     kv_cache_bytes: int | None = None
-    """KV cache per GPU, priced in bfloat16; null uses the free memory. A real job takes it from its engines."""
+    """KV cache per GPU, counted in bfloat16; null uses the free memory. A real job takes it from its engines."""
     api_server_per_token_s: float | None = None
     """CPU time of an engine's API server per generated token, which caps its throughput. Null is none in a study, and
     follows `executor.engines.transport` in a real job."""
     estimates: Literal["fitted", "tables"] = "fitted"
-    """What prices an engine without a calibration: one analytic model that is `fitted` to measurements, or
+    """The costs of an engine without a calibration: one analytic model that is `fitted` to measurements, or
     aiconfigurator's operator `tables` where they exist, which are too optimistic at high TP."""
     async_scheduling: bool = True
     """Schedule a step while the previous one runs, as vLLM does from 0.14; false adds the host's time to a step."""
@@ -85,6 +85,8 @@ class RolloutCostConfig:
     """Price steps of more tokens without a CUDA graph; null is vLLM's default: twice `max_num_seqs`, up to 512."""
     slow_kernels: bool = True
     """Price sparse attention, recurrences and 4-bit experts as their kernels were timed; old records have false."""
+    network_latency: bool = True
+    """Add the network's latency to each exchange between experts on different nodes; old records have false."""
 
     def __post_init__(self) -> None:
         if self.max_graph_tokens is not None and self.max_graph_tokens < 1:
@@ -227,7 +229,8 @@ def _with_ranks(
 
 
 def _fitted_shares(config: RolloutCostConfig) -> AnalyticShares:
-    return replace(SHARES, is_bounded=config.bounded, has_slow_kernels=config.slow_kernels)
+    shares = replace(SHARES, is_bounded=config.bounded, has_slow_kernels=config.slow_kernels)
+    return shares if config.network_latency else replace(shares, exchange_network_s=0.0)
 
 
 def _known_as(gpu: Gpu, model: Model) -> tuple[str, str]:

@@ -71,7 +71,7 @@ class TrainerLayoutConfig(TrainerKeys, _RELEASED):
     mini_batches: int = 1
     """Optimizer steps per batch."""
     implementation: Implementation = "generic"
-    """The trainer to price: the executor's (`libra`, the default of a real job) or Megatron-Core as published
+    """The trainer to simulate: the executor's (`libra`, the default of a real job) or Megatron-Core as published
     (`generic`, simulated only)."""
     fp8: bool = False
     """Run the layers' matrix products in FP8, with bfloat16 weights; simulated only."""

@@ -13,6 +13,7 @@ Memory: the last `_LOOK_BACK` x `most` trajectories, and a sum for each group un
 """
 
 from collections import deque
+from collections.abc import Iterable
 from dataclasses import dataclass
 from math import exp, inf, log
 from typing import Final, NamedTuple, TypeAlias
@@ -21,7 +22,7 @@ import numpy as np
 
 from libra.core import events as ev
 from libra.core.ids import GroupId, TrajectoryId
-from libra.core.views import ClusterView
+from libra.core.views import ClusterView, TrajectoryView
 from libra.planner.history import GOLDEN, TrajectorySizes
 
 History: TypeAlias = tuple[
@@ -121,14 +122,26 @@ class Trend:
 
 class LengthHistory:
     """See the module. most: trajectories that the planner is given. ahead_steps: batches beyond the newest for which
-    lengths are expected. batch_size: trajectories of a train step. is_linear: trends continue as straight lines."""
+    lengths are expected. batch_size: trajectories of a train step. is_linear: trends continue as straight lines.
+    keeps_groups: the planner gets whole groups, also those that dynamic sampling drops as they end."""
 
-    def __init__(self, most: int, ahead_steps: float, batch_size: int, is_linear: bool = False) -> None:
+    def __init__(
+        self,
+        most: int,
+        ahead_steps: float,
+        batch_size: int,
+        is_linear: bool = False,
+        *,
+        keeps_groups: bool = False,
+    ) -> None:
+        self._keeps_groups = keeps_groups
         self._is_linear = is_linear
         self._batch_size = batch_size
         self._most = most
         self._ahead_steps = ahead_steps
         self._live: dict[TrajectoryId, list[float]] = {}  # first prompt's tokens, waits so far
+        self._views: dict[TrajectoryId, TrajectoryView] = {}  # of the same, if groups are kept whole
+        self._turn_ends_s: dict[TrajectoryId, float] = {}  # of those that await their environment
         self._groups: dict[GroupId, _Group] = {}  # in the order in which they began; not counted yet
         self._recent: deque[tuple[float, _Finished]] = deque(maxlen=_LOOK_BACK * most)  # with positions
         self._trend, self._payload_trend, self._latency_trend = Trend(), Trend(), Trend()
@@ -163,11 +176,14 @@ class LengthHistory:
                 live = self._live.get(event.trajectory_id)
                 if live is not None:
                     live[1] += event.latency_s
+                    self._turn_ends_s.pop(event.trajectory_id, None)
                     self._count_call(event, view)
             case ev.TrajectoryStarted():
                 trajectory = view.trajectories.get(event.trajectory_id)
                 if trajectory is not None:
                     self._live[event.trajectory_id] = [trajectory.prompt_tokens, trajectory.start_latency_s]
+                    if self._keeps_groups:
+                        self._views[event.trajectory_id] = trajectory
                     if trajectory.group_id not in self._groups:
                         self._groups[trajectory.group_id] = _Group(self._position)
                         self._position += view.groups[trajectory.group_id].size / self._batch_size
@@ -179,6 +195,16 @@ class LengthHistory:
                 pass
         return []
 
+    def time_reward(self, now: float, event: ev.TurnFinished | ev.TrajectoryFinished) -> None:
+        """Count the wait for a reward, whose length no event states. To be called before `on_event`."""
+        live = self._live.get(event.trajectory_id)
+        if live is None:
+            return
+        if isinstance(event, ev.TurnFinished):
+            self._turn_ends_s[event.trajectory_id] = now
+        else:
+            live[1] += now - self._turn_ends_s.pop(event.trajectory_id, now)
+
     def _count_call(self, event: ev.ToolReturned, view: ClusterView) -> None:
         trajectory = view.trajectories.get(event.trajectory_id)
         if trajectory is not None and (group := self._groups.get(trajectory.group_id)) is not None:
@@ -187,16 +213,16 @@ class LengthHistory:
             group.num_calls += 1
 
     def _finished(self, event: ev.TrajectoryFinished, view: ClusterView) -> None:
-        live, trajectory = (
-            self._live.pop(event.trajectory_id, None),
-            view.trajectories.get(event.trajectory_id),
-        )
+        live = self._live.pop(event.trajectory_id, None)
+        trajectory = self._views.pop(event.trajectory_id, None) or view.trajectories.get(event.trajectory_id)
         if live is None or trajectory is None or trajectory.output_tokens < 1:
             return
         # An agent that rewrote its history may end with less context than its first prompt and its outputs.
         context = max(trajectory.prompt_tokens - event.forked_tokens, int(live[0]) + trajectory.output_tokens)
         sizes = (context, trajectory.output_tokens, event.num_turns)
-        group = self._groups[trajectory.group_id]
+        group = self._groups.get(trajectory.group_id)
+        if group is None:
+            return
         self._recent.append((group.position, _Finished(int(live[0]), *sizes, live[1])))
         group.log_outputs += log(trajectory.output_tokens)
         group.num_finished += 1
@@ -204,6 +230,8 @@ class LengthHistory:
     def _after_step(self, view: ClusterView) -> list[float]:
         for gone in [known for known in self._live if known not in view.trajectories]:
             del self._live[gone]
+            self._views.pop(gone, None)
+            self._turn_ends_s.pop(gone, None)
         begun = self._first if self._first is not None else view.groups
         self._first = {each for each in begun if _is_open(each, view) and view.groups[each].num_started}
         for trend in (self._trend, self._payload_trend, self._latency_trend):
@@ -227,6 +255,8 @@ class LengthHistory:
         counted = [each for each in self._recent if each[0] < until]
         known = counted if 2 * len(counted) >= len(self._recent) else self._recent
         share = self._most / len(known)
+        if self._keeps_groups:
+            return _whole_groups(known, share)
         return [each for number, each in enumerate(known) if number * GOLDEN % 1.0 < share]
 
     def expected(self, view: ClusterView) -> History:
@@ -258,6 +288,15 @@ class LengthHistory:
     def sizes(self, view: ClusterView) -> TrajectorySizes:
         """The same for the model of a step. Raises UserError for lengths that none can have."""
         return TrajectorySizes(*(np.array(column) for column in self.expected(view)))
+
+
+def _whole_groups(known: Iterable[tuple[float, _Finished]], share: float) -> list[tuple[float, _Finished]]:
+    """Return this share of the groups, siblings side by side. Short groups come last, to shift no others."""
+    groups: dict[float, list[tuple[float, _Finished]]] = {}
+    for each in known:
+        groups.setdefault(each[0], []).append(each)
+    drawn = [group for number, group in enumerate(groups.values()) if number * GOLDEN % 1.0 < share]
+    return [each for group in sorted(drawn, key=len, reverse=True) for each in group]
 
 
 def _is_open(group_id: GroupId, view: ClusterView) -> bool:

@@ -57,6 +57,7 @@ class PlanChange:
         self.failed_starts: Counter[tuple[int, ...]] = Counter()
         self._version = 0  # of the newest plan that anybody tried to apply
         self._waiting: Transition | None = None  # for loans in its way
+        self.refused_replicas: dict[int, str] = {}  # why the world has no replica of a TP size
         self._run: TransitionRun | None = None
         self._open: dict[_Asked, Step] = {}  # steps under way
 
@@ -151,6 +152,8 @@ class PlanChange:
             return
         if isinstance(action, ResizeTrainer) and event.kind is FailureKind.ENGINE_ERROR:
             self.failed_starts[action.train_layout] += 1
+        if isinstance(action, StartReplica) and event.kind is FailureKind.REFUSED:
+            self.refused_replicas[action.tp] = event.message
         if isinstance(action, StartReplica) and view.replicas[action.replica_id].wanted:
             yield StopReplica(action.replica_id, "did not come up")  # and nobody else shall try it again
         yield from self._ask(now, run.failed(step), view)

@@ -15,10 +15,11 @@ is applied (`plan_change`) if it gains `min_gain_ratio` and
 
 A split that lasted n steps is expected to last n more, at least `plan_interval` and at most to the end of the run.
 A gain of `plain_gain_ratio` is too large to be noise, so it counts until the lengths' trend could undo it.
-The cost covers the transition and the recomputed contexts. A real job prices the transition by the
-times that it has measured (`measured`), and steps likewise (`_step_times`). No search starts during a change, a
-replica's restart, or a search whose plan may be applied. A layout under which the trainer failed to start twice
-is not tried again.
+The cost covers the transition and the recomputed contexts. A real job prices the transition by the times that it has
+measured (`measured`), and every run corrects the predicted steps likewise (`_corrections`). A change whose measured
+steps are clearly slower than those before it is undone (`_trials`). No search starts during a change, a replica's
+restart, or a search whose plan may be applied. A layout under which the trainer failed to start twice is not tried
+again.
 
 Between changes replicas may be lent to the trainer (`borrowing`, `lending`). A plan is compared with the current
 split including loans, and its transition starts from the split without them.
@@ -47,7 +48,8 @@ from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.transition import Transition, plan_transition
 from libra.policies.colocation import Spreading
-from libra.policies.planning._step_times import StepTimes
+from libra.policies.planning._corrections import Corrections
+from libra.policies.planning._routed_shares import RoutedShares
 from libra.policies.planning.borrowing import Borrower
 from libra.policies.planning.lending import Drains, Lending, drains
 from libra.policies.planning.length_history import History, LengthHistory
@@ -93,7 +95,13 @@ class Triggers:
         self._config = config
         self._max_concurrent_rollouts = max_concurrent_rollouts
         is_linear = config.length_trend == "linear"
-        self.history = LengthHistory(config.max_history, config.plan_interval / 2, batch_size, is_linear)
+        self.history = LengthHistory(
+            config.max_history,
+            config.plan_interval / 2,
+            batch_size,
+            is_linear,
+            keeps_groups=config.counts_all_work,
+        )
         # Log outputs of groups since the last look, and those that it had.
         self._since, self._before = _Mean(), _Mean()
         self._looked_at = -1  # train step
@@ -215,6 +223,13 @@ class _Cluster:
     gpus_per_node: int
 
 
+def _sizes_in(asked: SolvePlan) -> TrajectorySizes:
+    """Return the lengths that a search is given. Raises UserError."""
+    tokens = asked.recent_prompt_tokens, asked.recent_context_tokens, asked.recent_output_tokens
+    columns = (*tokens, asked.recent_num_turns, asked.recent_waits_s)
+    return TrajectorySizes(*(np.array(column) for column in columns))
+
+
 def _crowded(view: ClusterView) -> list[ReplicaId]:
     """Return the replicas that took the others' work, because they stayed up or came up first."""
     ready = view.replicas_in(ReplicaStatus.READY)
@@ -225,7 +240,7 @@ def _crowded(view: ClusterView) -> list[ReplicaId]:
 class Replan:
     """See the module."""
 
-    ignores = frozenset({ev.TurnFinished, ev.TrajectoryArrived})
+    ignores: frozenset[type] = frozenset({ev.TurnFinished, ev.TrajectoryArrived})
 
     def __init__(
         self,
@@ -239,16 +254,18 @@ class Replan:
     ) -> None:
         self._config = config
         self._planner = config.global_resource_planner
+        if self._planner.counts_all_work:
+            self.ignores = self.ignores - {ev.TurnFinished}
         self._costs = costs
         self._transitions = transitions
         self._layout = train_layout
         self._triggers = Triggers(self._planner, config.max_concurrent_rollouts, config.batch_size)
         self._borrower = Borrower(self._planner, problem, transitions, config.total_steps)
         self._measured = Measurements(transitions) if train_layout.implementation == "libra" else None
-        corrects = self._planner.correct_by_measured_steps
-        corrects = self._measured is not None if corrects is None else corrects
-        self._step_times = StepTimes(problem, train_layout) if corrects else None
+        self._corrections = Corrections(self._planner, problem, train_layout)
         self._searching = False
+        self._chance_gain = 0.0  # of the last search
+        self._routed = RoutedShares()
         self._spreading = Spreading("the new replicas serve")
         self._changes: PlanChange | None = None  # from the first train step with all replicas up
 
@@ -256,9 +273,14 @@ class Replan:
         """Look for a better plan after a train step, or for replicas to lend; apply a plan that is found."""
         if isinstance(event, ev.TurnFailed):
             return self._spreading.after_turn(event.trajectory_id, view)
+        if self._planner.counts_all_work:
+            self._routed.on_event(event)
+            if isinstance(event, ev.TurnFinished | ev.TrajectoryFinished):
+                self._triggers.history.time_reward(now, event)
+            if isinstance(event, ev.TurnFinished):
+                return ()
         self._triggers.on_event(event, view)
-        if self._step_times is not None:
-            self._step_times.on_event(event, view)
+        self._corrections.on_event(event, view)
         changes = self._changes
         if changes is None:
             if not (isinstance(event, ev.TrainStepFinished) and view.free_gpus and all_serve(view)):
@@ -318,14 +340,18 @@ class Replan:
         return asked
 
     def _with_scales(self, asked: Action) -> Action:
-        if self._step_times is None or not isinstance(asked, SolvePlan):
+        if not isinstance(asked, SolvePlan):
             return asked
-        tokens = asked.recent_prompt_tokens, asked.recent_context_tokens, asked.recent_output_tokens
-        columns = (*tokens, asked.recent_num_turns, asked.recent_waits_s)
+        corrections = self._corrections
         with suppress(UserError):  # the search meets the same lengths, and reports them
-            self._step_times.corrected(TrajectorySizes(*(np.array(column) for column in columns)))
-        problem = self._step_times.problem
-        return replace(asked, train_scale=problem.train_scale, rollout_scale=problem.rollout_scale)
+            sizes = _sizes_in(asked)
+            corrections.corrected(sizes)
+            self._chance_gain = corrections.chance_gain(sizes)
+        scales = {
+            "train_scale": corrections.known.train_scale,
+            "rollout_scale": corrections.known.rollout_scale,
+        }
+        return replace(asked, **scales, kept_share=corrections.kept_share)
 
     def _look(self, step: int, view: ClusterView) -> tuple[Action, ...]:
         """Search for a better plan, if something asks for it. Not in the last steps, which are no steady state."""
@@ -334,7 +360,16 @@ class Replan:
             return ()
         history = self._triggers.take_history(step, view)
         tp_list = sorted((r.tp for r in view.replicas.values() if r.wanted), reverse=True)
-        return (SolvePlan(*history, view.trainer.layout, tuple(tp_list), reason),)
+        asked = SolvePlan(*history, view.trainer.layout, tuple(tp_list), reason)
+        earlier = None
+        if self._changes is not None and not self._planner.force_runtime_reconfigure:
+            with suppress(UserError):  # the search meets the same lengths, and reports them
+                plan = self._changes.lending.pool.placement.plan
+                earlier = self._corrections.faster_earlier_plan(plan, _sizes_in(asked))
+        if earlier is None:
+            return (asked,)
+        wanted = {"wanted_train_gpus": earlier.train_gpus, "wanted_rollout_tp": earlier.rollout_tp}
+        return (replace(asked, reason="undo: an earlier plan's steps were faster", **wanted),)
 
     def _lend(self, now: float, step: int, view: ClusterView, lending: Lending) -> Iterable[Action]:
         """Lend replicas to the trainer, or call them back, if that pays."""
@@ -344,8 +379,7 @@ class Replan:
         pressure = max(triggers.queue_pressure(view), triggers.active_pressure(view))
         try:
             sizes, settled = triggers.history.sizes(view), triggers.history.is_settled
-            if self._step_times is not None:
-                self._borrower.problem = self._step_times.corrected(sizes)
+            self._borrower.problem = self._corrections.corrected(sizes)
             signal, live = self._borrower.signal(step, lending.pool, sizes, pressure, view, settled=settled)
         except UserError:  # lengths that no trajectory has, or a replica without a price
             return ()
@@ -364,9 +398,24 @@ class Replan:
             return (DeclinePlan(f"{setting} rules it out"),)
         if plan.train != before.layout and changes.failed_starts[event.train_layout] >= _MAX_FAILED_STARTS:
             return (DeclinePlan(f"the trainer failed {_MAX_FAILED_STARTS} times to start as {plan.train}"),)
+        refusals = [why for tp, why in changes.refused_replicas.items() if tp in plan.rollout_tp]
+        if refusals and planner.undo_losing_changes:
+            return (DeclinePlan(f"one of its replicas was refused before: {refusals[0]}"),)
         gain_s = event.current_step_s - event.step_s
-        forced = planner.force_runtime_reconfigure
+        if len(set(plan.rollout_tp)) == 1:  # On equal replicas, the router can no longer favour a size.
+            with suppress(UserError):
+                problem, sizes = self._corrections.known, self._triggers.history.sizes(view)
+                slowdown = self._routed.slowdown(problem, before.plan, sizes, view)
+                gain_s += (slowdown - 1) * event.current_step_s
+        forced, trials = planner.force_runtime_reconfigure, self._corrections.trials
+        measured_gain = trials.measured_gain(before.plan, plan)
+        if measured_gain is not None:
+            gain_s = measured_gain * event.current_step_s
+        elif trials.has_lost(plan):
+            return (DeclinePlan("it was slower when it ran (measured), and too little has changed since"),)
         noise = planner.evaluate_min_gain_ratio if event.modelled_layout else 0.0  # of simulated steps
+        if measured_gain is None:
+            noise = max(noise, self._chance_gain)
         least_s = max(planner.min_gain_ratio, noise) * event.current_step_s
         if not forced and gain_s < least_s:
             why = f"it gains {gain_s:.1f} s a step (predicted), and the least gain is {least_s:.1f} s"
@@ -379,7 +428,9 @@ class Replan:
             return (DeclinePlan(str(error)),)
         if transition.touched and not planner.runtime_manage_rollout_processes:
             return (DeclinePlan("runtime_manage_rollout_processes rules it out"),)
-        steps = self._steps_to_gain(view, changes.applied_at, gain_s / event.current_step_s)
+        # A measured gain is no noise, whatever its size.
+        plainness = gain_s / event.current_step_s if measured_gain is None else 1.0
+        steps = self._steps_to_gain(view, changes.applied_at, plainness)
         cost_s = self._cost_s(transition, leaving)
         if not forced and gain_s * steps <= cost_s:
             why = f"it gains {gain_s * steps:.1f} s in {steps} steps, and costs {cost_s:.1f} s (predicted)"

@@ -166,8 +166,20 @@ class Cmlfq:
         self._completed: list[CompletedTrajectory] = []  # since the last rebuild
         self._jobs: dict[TrajectoryId, _Job] = {}
         self._queues = BucketQueues(len(buckets), len(self._level_tokens) + 1, config.cmlfq_ageing_s)
+        self._has_heard_tools = self._has_had_a_choice = self._has_moved = False
         for trajectory in evidence:
             self._trees.insert(trajectory)
+
+    @property
+    def idle_because(self) -> str:
+        """Why no prediction has sent a trajectory to replicas of another size; empty once one has."""
+        if self._has_moved:
+            return ""
+        if not self._has_had_a_choice:
+            return "its replicas all have one size, on which it only balances load"
+        if not self._has_heard_tools:
+            return "no tool returned a result to predict from"
+        return "no prediction pointed to another bucket"
 
     def on_event(self, now: float, event: ev.Event, view: ClusterView) -> Iterable[Action]:
         """Place turns that have become ready, and learn from what has ended."""
@@ -179,6 +191,7 @@ class Cmlfq:
                 self._jobs.pop(event.trajectory_id, None)
             case ev.ReplicaReady() | ev.ReplicaStopped():
                 self._tps = self._bucket_sizes({each.tp for each in view.replicas.values() if each.wanted})
+                self._has_had_a_choice |= len(view.tp_degrees()) > 1
                 if type(event) is ev.ReplicaReady and others_are_waking(view):
                     return ()
             case _:
@@ -204,10 +217,11 @@ class Cmlfq:
         if job is None:
             job = self._new_job(trajectory, view)
         if type(event) is ev.ToolReturned:
+            self._has_heard_tools = True
             job.states.append(self._signals.state(event.tool_name, event.status, event.payload_tokens))
             why = self._reconsider(job, trajectory, view)
         else:
-            why = self._begin(job, trajectory) if type(event) is ev.TrajectoryStarted else "again"
+            why = self._begin(job, trajectory, view) if type(event) is ev.TrajectoryStarted else "again"
         level = bisect_right(self._level_tokens, trajectory.output_tokens - job.base)
         if not len(self._queues):
             chosen = self._choose(trajectory, job, view)
@@ -225,13 +239,13 @@ class Cmlfq:
         job = jobs[trajectory.trajectory_id] = _Job(self._start)
         return job
 
-    def _begin(self, job: _Job, trajectory: TrajectoryView) -> str:
+    def _begin(self, job: _Job, trajectory: TrajectoryView, view: ClusterView) -> str:
         """The first bucket, of the whole length."""
         if not self._predicts_start:
             return "start"
         target, why = self._agreed(job, trajectory)
         if target is not None:
-            job.enter(target, trajectory.output_tokens)
+            self._move(job, target, trajectory, view)
         return why
 
     def _reconsider(self, job: _Job, trajectory: TrajectoryView, view: ClusterView) -> str:
@@ -254,8 +268,15 @@ class Cmlfq:
         if target == job.bucket:
             job.away = False
             return why
-        job.enter(target, trajectory.output_tokens)
+        self._move(job, target, trajectory, view)
         return why
+
+    def _move(self, job: _Job, target: int, trajectory: TrajectoryView, view: ClusterView) -> None:
+        if not self._has_moved and target != job.bucket:
+            ready = set(view.tp_degrees())
+            before, after = (ready.intersection(self._own_tps(each, view)) for each in (job.bucket, target))
+            self._has_moved = before != after
+        job.enter(target, trajectory.output_tokens)
 
     def _agreed(self, job: _Job, trajectory: TrajectoryView) -> tuple[int | None, str]:
         found = self._trees.lookup(trajectory.prompt_id, job.states)

@@ -1,14 +1,15 @@
 """Finds the user's files that a piece of code reads, whichever setting or policy names them.
 
 Python reports each `open` to an audit hook. A library that opens files in native code goes unseen, so the readers of
-workloads also declare their files (`sim.sweeps.grid.file_digests`). Imported modules count as code, by what was
-loaded, but a Python file that the user's code reads or runs by its path is an input like any other.
+workloads also declare their files (`sim.sweeps.grid.file_digests`), and a policy's settings name its own. Imported
+modules count as code, by what was loaded, but a Python file that the user's code reads or runs by its path is an
+input like any other.
 """
 
 import hashlib
 import os
 import sys
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -36,14 +37,22 @@ class Reads:
 
     opened: dict[str, _Stamp | None] = field(default_factory=dict[str, _Stamp | None])
     written: set[str] = field(default_factory=set[str])
+    named: dict[str, _Stamp] = field(default_factory=dict[str, _Stamp])
 
     def files(self) -> list[str]:
         """Return the absolute paths of the user's files that were only read, or that were missing."""
+        unchanged = {path: stamp for path, stamp in self.named.items() if stamp == _stamp(path)}
         return [
             path
-            for path, stamp in self.opened.items()
+            for path, stamp in (unchanged | self.opened).items()
             if (stamp or not os.path.lexists(path)) and path not in self.written and is_input(path)
         ]
+
+    def add_named(self, texts: Iterable[object]) -> None:
+        """Count the files that these values name as read, unless they turn out to be written."""
+        for text in texts:
+            if isinstance(text, str) and "\0" not in text and (stamp := _stamp(text)):
+                self.named[os.path.abspath(text)] = stamp
 
     def has_changed(self, path: str) -> bool:
         """Return whether a file was changed after it was first opened."""
@@ -62,6 +71,15 @@ def watching_reads() -> Generator[Reads]:
         yield reads
     finally:
         _current.reset(token)
+
+
+def is_unchanged(path: str, digest: str, folder: Path) -> bool:
+    """Return whether a file has this digest: where it was, or else below the folder that its project has now."""
+    if os.path.exists(path) or not digest:
+        return digest_of(path) == digest
+    parts = Path(path).parts
+    moved = (folder.joinpath(*parts[start:]).absolute() for start in range(1, len(parts)))
+    return any(digest_of(str(each)) == digest for each in moved)
 
 
 def digest_of(path: str) -> str:

@@ -18,8 +18,13 @@ def find_name(name: str, names: Collection[str]) -> str | None:
     """Return `name` as `names` spells it. An exact match wins, and otherwise the first."""
     if name in names:
         return name
-    wanted = folded(name)
-    return next((each for each in names if folded(each) == wanted), None)
+    return _spellings(tuple(names)).get(folded(name))
+
+
+@lru_cache(maxsize=256)
+def _spellings(names: tuple[str, ...]) -> dict[str, str]:
+    """Return the first name of each folded form. The rows of a file mostly have the same names."""
+    return {folded(name): name for name in reversed(names)}
 
 
 def top_name(path: str, names: Collection[str]) -> str | None:

@@ -35,3 +35,12 @@ def computed_share(source: WorkloadSource, most: int) -> float:
         total += int(tokens.sum())
         count += chunk.num_trajectories
     return computed / total if total else 1.0
+
+
+def unequal_share(source: WorkloadSource, most: int) -> float:
+    """Return the share of trajectories outside such groups, among about `most` first ones."""
+    count = unequal = 0
+    while count < most and (chunk := source.next_chunk()) is not None:
+        unequal += int((~in_equal_groups(chunk)).sum())
+        count += chunk.num_trajectories
+    return unequal / count if count else 1.0

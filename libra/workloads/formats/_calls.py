@@ -2,15 +2,19 @@
 
 import json
 import re
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final, cast
 
-_THOUGHT: Final = re.compile(r"<think>.*?</think>", re.S)
+from libra.workloads.formats._marks import Marks
+
+_THOUGHT: Final = re.compile(r"<think>[^<]*+(?:<(?!/think>)[^<]*+)*+</think>")
 _OPENING: Final = re.compile(
     r"<function=(?P<function>[^>\n]+)>|<invoke name=\"(?P<invoke>[^\"]+)\""
     r"|<tool_call>\s*(?P<glm>[\w.-]+)\s*<(?:arg|/)"
     r"|(?P<json><tool_call>|\[TOOL_CALLS\]|<\|python_tag\|>|\A)\s*\[?\s*(?=\{)"
 )
+_OPENING_MARKS: Final = Marks("<function=", "<invoke name=", "<tool_call>", "[TOOL_CALLS]", "<|python_tag|>")
 _NAME: Final = re.compile(r'"name"\s*:\s*"([^"]+)"')
 _PLAIN: Final = re.compile(r"</(\w+)>\s*\Z")
 _NO_TOOLS: Final = frozenset(("think", "thinking", "thought", "reasoning", "answer", "response", "tool_call"))
@@ -49,11 +53,16 @@ def called_in(text: str) -> str:
     """Return the tool of the first call that a message writes outside its thoughts, or ""."""
     said = _THOUGHT.sub("", text) if "</think>" in text else text
     before, end, after = said.partition("</think>")
-    return (_first_call(after) if end and not _OPENING.search(before) else "") or _first_call(said)
+    return (_first_call(after) if end and not any(_openings(before)) else "") or _first_call(said)
+
+
+def _openings(said: str) -> Iterator[re.Match[str]]:
+    may_be_json = said.lstrip().startswith(("[", "{"))
+    return _OPENING.finditer(said, 0 if may_be_json else _OPENING_MARKS.first_in(said))
 
 
 def _first_call(said: str) -> str:
-    for opening in _OPENING.finditer(said):
+    for opening in _openings(said):
         if name := opening["function"] or opening["invoke"] or opening["glm"]:
             return name.strip()
         try:

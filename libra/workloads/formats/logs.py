@@ -11,8 +11,10 @@ from libra.system.tables.names import find_name, items_of, value_at
 from libra.system.tables.reader import TableFile
 from libra.system.tables.streams import BadRecord, Unreadable
 from libra.workloads.formats import _agent_logs
+from libra.workloads.formats._kept import kept_trace
 from libra.workloads.formats._rollout_table import has_column
 from libra.workloads.formats._rollouts import slime
+from libra.workloads.formats._rollouts.batches import rows_of_batch
 from libra.workloads.formats._rollouts.collecting import SPEAKERS, Collector, Record
 from libra.workloads.formats._rollouts.dumps import DUMPS, dump_with
 from libra.workloads.formats._rollouts.fields import COMPLETION_FIELDS, FIELDS
@@ -88,8 +90,13 @@ def read_logs(path: Path, form: str, options: ReadOptions) -> Trace:
         options = replace(options, columns={k: v for k, v in options.columns.items() if k not in unread})
     allowed = [name for name in FIELDS if name not in unread]
     check_mapping(options.columns, [*allowed, *SPEAKERS[1:]] if has_pairs else allowed, f"a {form}")
+    files = log_files(path)
+    return kept_trace(path, files, options, lambda: _parsed(path, files, form, options))
+
+
+def _parsed(path: Path, files: Sequence[Path], form: str, options: ReadOptions) -> Trace:
     collector = Collector(form, options)
-    with closing(_records(path, form, options, collector.unread)) as records:
+    with closing(_records(path, files, form, options, collector.unread)) as records:
         for record in records:
             collector.add(record)
             if len(collector.rollouts) == options.limit:
@@ -97,10 +104,12 @@ def read_logs(path: Path, form: str, options: ReadOptions) -> Trace:
     return collector.trace(path)
 
 
-def _records(source: Path, form: str, options: ReadOptions, unread: Faults) -> Generator[Record]:
+def _records(
+    source: Path, files: Sequence[Path], form: str, options: ReadOptions, unread: Faults
+) -> Generator[Record]:
     """unread: counts the lines that are no records, such as the last one of a job that was killed."""
     seen: set[str] = set()
-    for path in log_files(source):
+    for path in files:
         stem = re.sub(r"(\.traj)?(\.\w+)?(\.gz)?$", "", path.name, count=1)
         if slime.is_torch_file(path):
             for number, sample in enumerate(slime.saved_samples(path), 1):
@@ -133,7 +142,12 @@ def _rows(
             rows = _agent_logs.joined_sessions(listed_rows)
         for number, value, messages in rows:
             label = stem if ".traj" in path.suffixes else f"{stem}:{number}"
-            yield Record(f"{path}, {file.unit} {number}", label, value, messages, step)
+            place = f"{path}, {file.unit} {number}"
+            batch = rows_of_batch(value, options.columns) if form in (VERL, COMPLETIONS) else None
+            if batch is None:
+                yield Record(place, label, value, messages, step)
+            for index, row in enumerate(batch or ()):
+                yield Record(f"{place}, item {index + 1}", f"{label}.{index}", row, None, step)
 
 
 def _readable(file: TableFile, unread: Faults) -> Generator[tuple[int, Any]]:

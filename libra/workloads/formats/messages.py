@@ -6,7 +6,7 @@ next assistant message.
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import accumulate
@@ -22,6 +22,7 @@ from libra.workloads.formats._calls import (
     return_code_in,
     stated_failure,
 )
+from libra.workloads.formats._marks import Marks
 from libra.workloads.formats.tokens import TokenCounter
 
 USER_REPLY: Final = "user_reply"
@@ -38,6 +39,19 @@ _RESULTS: Final = re.compile(
     re.S,
 )
 """What an environment wrote into a decoded response: Qwen's results, tags after a call, and Search-R1's complaint."""
+_RESULT_TAGS: Final = (
+    "tool_response",
+    "information",
+    "result",
+    "output",
+    "observation",
+    "interpreter",
+    "tool_result",
+)
+_RESULT_MARKS: Final = Marks(
+    *(f"<{tag}>" for tag in _RESULT_TAGS), "```output\n", "My previous action is invalid"
+)
+"""Each match of `_RESULTS` has one of these, after no more than white space and the word `user`."""
 
 
 class BadMessage(ValueError):
@@ -88,7 +102,7 @@ def parse_messages(values: Sequence[Any]) -> list[Message]:
 def parse_rollout(prompt: str, response: str) -> list[Message]:
     """Split a decoded response into turns at the results of its tools, such as `<tool_response>` blocks."""
     messages, done = [Message("user", prompt)], 0
-    for result in _RESULTS.finditer(response):
+    for result in _results_in(response):
         text = response[done : result.start()]
         tool = (
             called_in(text)
@@ -107,6 +121,17 @@ def parse_rollout(prompt: str, response: str) -> list[Message]:
     if response[done:] or not done:
         messages.append(Message("assistant", response[done:], called_in(response[done:])))
     return messages
+
+
+def _results_in(response: str) -> Iterator[re.Match[str]]:
+    done = 0
+    while (mark := _RESULT_MARKS.first_in(response, done)) < len(response):
+        before = response[done:mark].rstrip().removesuffix("user")
+        result = _RESULTS.search(response, done + len(before))
+        if result is None:
+            return
+        yield result
+        done = result.end()
 
 
 def text_of(content: Any) -> str:

@@ -7,8 +7,11 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.core.errors import UserError
+from libra.workloads.formats._estimate import estimated_tokens
 
 CHARS_PER_TOKEN: Final = 4
+ESTIMATED: Final = "lengths are estimated from"
+"""How the warning about lengths without a tokenizer begins."""
 
 
 def tokenizer_source(name: str | None, base_dir: Path) -> str | None:
@@ -22,20 +25,45 @@ def tokenizer_source(name: str | None, base_dir: Path) -> str | None:
 
 
 class TokenCounter:
-    """Counts with the tokenizer at `source`, or estimates if that is None. Raises UserError."""
+    """Counts with the tokenizer at `source`, or estimates if that is None. Raises UserError.
 
-    def __init__(self, source: str | None) -> None:
+    by_kind: estimate from words, digits and punctuation, and not from the number of characters.
+    """
+
+    def __init__(self, source: str | None, *, by_kind: bool = False) -> None:
         self._tokenizer = None if source is None else load_tokenizer(source)
-        self.note = (
-            f"tokens are estimated as characters / {CHARS_PER_TOKEN}; set workload.tokenizer to count them"
-            if source is None
-            else f"tokens are counted with {'/'.join(Path(source).parts[-2:])}, without a chat template"
-        )
+        self._by_kind = by_kind
+        self._last = ("", 0.0)
+        exact = "set workload.tokenizer to count them"
+        if source is not None:
+            self.note = (
+                f"tokens are counted with {'/'.join(Path(source).parts[-2:])}, without a chat template"
+            )
+        elif by_kind:
+            self.note = (
+                f"{ESTIMATED} the text's words, digits and marks, and may be off by about 15 %; {exact}"
+            )
+        else:
+            self.note = f"{ESTIMATED} characters / {CHARS_PER_TOKEN}, and may be off by a third; {exact}"
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether a tokenizer counts."""
+        return self._tokenizer is not None
 
     def count(self, texts: Sequence[str]) -> list[float]:
         """Return the tokens of each text. Estimates are not rounded, so that they add up."""
+        if not texts:
+            return []
+        if texts[0] != self._last[0]:  # Siblings follow each other, and begin with the same prompt.
+            self._last = texts[0], self._count(texts[:1])[0]
+        return [self._last[1], *self._count(texts[1:])]
+
+    def _count(self, texts: Sequence[str]) -> list[float]:
         if self._tokenizer is None:
-            return [len(text) / CHARS_PER_TOKEN for text in texts]
+            return [
+                estimated_tokens(text) if self._by_kind else len(text) / CHARS_PER_TOKEN for text in texts
+            ]
         valid = [text.encode(errors="replace").decode() for text in texts]
         return [len(self._tokenizer.encode(text, add_special_tokens=False)) for text in valid]
 

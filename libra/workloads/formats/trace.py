@@ -36,6 +36,7 @@ COLUMNS: Final[dict[Kind, tuple[str, ...]]] = {
 }
 """Libra's own columns."""
 
+AS_WRITTEN: Final = "workload.tidy=false reads every row as it stands"
 MAPPING_HINT: Final = (Key("workload.columns"), Option(" (or --column of `check`)", ""))
 
 
@@ -48,6 +49,7 @@ class ReadOptions:
     tokenizer: str | None = None
     time_unit: TimeUnit | None = None
     block_tokens: int = BLOCK_TOKENS
+    tidy: bool = True
 
 
 @dataclass(frozen=True)

@@ -17,8 +17,9 @@ from libra.config._completion.real_job import INSTANCES
 from libra.config._findings.bucket_cost import bucket_cost
 from libra.config._findings.concurrency import queue_warnings, staleness_window
 from libra.config._findings.margins import error_of
+from libra.config._findings.unmodelled import unmodelled_warnings
 from libra.config._sources.arguments import say
-from libra.config._workload_facts import with_mean_skipping
+from libra.config._workload_facts import kept_share, with_mean_skipping
 from libra.config.document import Document, apply_overrides
 from libra.config.job._origins import PLANNED
 from libra.config.job.trainer_spec import ready_for_plan
@@ -39,6 +40,7 @@ from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.recorded import RecordedSource
 from sim.cli._one_run import show_config
 from sim.cli._plans.colocated_plans import Option, best_split, colocated_options, split_settings
+from sim.cli._plans.host_memory import host_memory_note
 from sim.cli._plans.simulated_plans import MAX_PLAN, plan_content, simulate_best
 from sim.cli.loading import gather
 from sim.model.config import SimConfig
@@ -101,14 +103,17 @@ def plan(args: argparse.Namespace) -> int:
     _check_outputs(args, document)
     sizes, notes = _sizes(args.history, resolved)
     source = None if args.history else opened_workload(resolved)[0]
-    history = None if args.history is None else RecordedSource(last_attempt(args.history))
-    resolved = with_mean_skipping(resolved, history)
+    resolved = with_mean_skipping(resolved, _recorded(args.history))
     given = problem_of(resolved, num_gpus=args.gpus or 0)
+    if args.history is not None:
+        given = replace(given, kept_share=kept_share(resolved, _recorded(args.history)))
     problem = with_best_layouts(resolved, given, sizes)
     if experiment.global_resource_planner.ignored:
         print(f"note: {experiment.global_resource_planner.ignored}", file=sys.stderr)
     decide = _plan_colocated if experiment.colocate else _plan_split
     best, content = decide(args, resolved, problem, sizes, current, given)
+    if note := host_memory_note(problem, best.plan, is_colocated=bool(best.further.get("colocate"))):
+        print(note)
     planned = _planned(resolved, problem, best)
     findings = findings_of(planned, source)
     for note in notes:
@@ -139,6 +144,10 @@ def _load(args: argparse.Namespace) -> Job:
     job = job_of(document, {"sim": SimConfig}, frees_trainer=True, has_lengths=args.history is not None)
     say([*notes, *job.notes])
     return job
+
+
+def _recorded(history: Path | None) -> RecordedSource | None:
+    return None if history is None else RecordedSource(last_attempt(history))
 
 
 def _cluster(problem: Problem) -> dict[str, Any]:
@@ -259,6 +268,7 @@ def _warnings(resolved: Resolved, problem: Problem, sizes: TrajectorySizes, best
     """Yield what the plan rests on without the table showing it."""
     yield from plan_warnings(resolved, best.plan, sizes, _cluster(problem) | best.further)
     yield from bucket_cost(resolved, problem, sizes)
+    yield from unmodelled_warnings(resolved)
     longest = problem.longest_sequence_tokens
     if count := int((sizes.context_tokens > longest).sum()):
         fix = "Truncate them with workload.max_new_tokens or workload.max_context_tokens"
@@ -331,6 +341,10 @@ def _print_table(problem: Problem, sizes: TrajectorySizes, options: list[Option]
         f"{problem.num_gpus} x {problem.gpu.name}, {problem.model.name}; {problem.batch_size} trajectories a step "
         f"of {output.mean():,.0f} output tokens on average and {output.max():,} at most"
     )
+    if problem.kept_share < 1:
+        print(
+            f"dynamic sampling keeps {100 * problem.kept_share:.0f} % of the groups, going by their rewards"
+        )
     rows = [["", "plan", "waits for", "step s", "training", "rollout", "staleness"]]
     rows += [_row(each.name, each.plan, each.prediction) for each in options]
     print(*columns_of_text(rows, left=3, max_cell=MAX_PLAN), sep="\n")

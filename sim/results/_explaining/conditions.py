@@ -73,12 +73,11 @@ def chosen_setup_warnings(runs: Sequence[Run]) -> list[str]:
         return [
             f"the planner gave the arms different placements, which is part of their differences; for one, {fix}"
         ]
-    routers = {str(setting(run, "heterogeneous_rollout.scheduling")) for run in placed}
-    replicas = [
-        sum(each["count"] for each in setting(run, "heterogeneous_rollout.instances")) for run in placed
-    ]
-    if len(routers) > 1 and max(replicas) == 1:
-        return [f"the planner chose a single replica, which leaves a router no choice; for several, {fix}"]
+    routers = {str(setting(run, "heterogeneous_rollout.scheduling")) for run in runs}
+    layouts = (setting(run, "heterogeneous_rollout.instances", []) for run in runs)
+    if len(routers) > 1 and max(sum(each["count"] for each in layout) for layout in layouts) == 1:
+        subject = "the planner chose" if placed else "the job has"
+        return [f"{subject} a single replica, which leaves a router no choice; for several, {fix}"]
     return []
 
 

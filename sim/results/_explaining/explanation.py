@@ -18,7 +18,7 @@ from libra.record.results._gpu_time import run_metrics as run_metrics
 from sim.results._explaining.bottleneck import Bottleneck, find_bottleneck
 from sim.results._explaining.hints import checked
 from sim.results.labels import label, number
-from sim.results.stats import DECIDED, PairedDifference
+from sim.results.stats import DECIDED, PairedDifference, direction
 
 if TYPE_CHECKING:  # It loads pandas, which a run's summary does not need.
     from libra.record.frames import Frame
@@ -82,16 +82,25 @@ def _means(summaries: Sequence[Mapping[str, float]]) -> dict[str, float]:
 
 
 def featured(sweep: Sweep) -> PairedDifference | None:
-    """The comparison to explain: the largest win, else the largest decided difference, else the largest one."""
-    rows = [
-        row for row in sweep.differences() if row.num_pairs and row.verdict not in ("equal", "unequal work")
-    ]
+    """The comparison to explain: the largest win, else the largest decided difference, else the largest one.
+
+    If the user has arms of their own, it is the best of those.
+    """
+    known = [row for row in sweep.differences() if row.num_pairs]
+    if own := [row for row in known if row.is_preferred]:
+        return max(own, key=lambda row: (row.verdict == "better", _gain(row)))
+    rows = [row for row in known if row.verdict not in ("equal", "unequal work")]
 
     def weight(row: PairedDifference) -> tuple[bool, bool, float]:
-        size = row.relative_percent if isfinite(row.relative_percent) else row.difference
-        return row.verdict == "better", row.verdict in DECIDED, abs(size)
+        return row.verdict == "better", row.verdict in DECIDED, abs(_gain(row))
 
     return max(rows, key=weight, default=None)
+
+
+def _gain(row: PairedDifference) -> float:
+    """Return the difference in the metric's better direction, or its size if the metric has none."""
+    size = row.relative_percent if isfinite(row.relative_percent) else row.difference
+    return {"higher": size, "lower": -size, "neutral": abs(size)}[direction(row.metric)]
 
 
 def movers(sweep: Sweep, row: PairedDifference) -> str:

@@ -2,6 +2,7 @@
 """Throughput against the age of the trained samples."""
 
 from collections.abc import Sequence
+from itertools import cycle
 from math import inf
 from typing import Final
 
@@ -9,7 +10,15 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from libra.record.frames import Frame
-from libra.record.results._plots.style import MUTED, PALETTE, panels, styled
+from libra.record.results._plots.style import (
+    legend_below,
+    muted,
+    note,
+    optional,
+    palette,
+    panels,
+    styled,
+)
 
 _AGES: Final = {"staleness_mean": "Mean age [train steps]", "staleness_max": "Oldest age [train steps]"}
 
@@ -19,15 +28,16 @@ def plot_staleness(frame: Frame, ax: Axes | Sequence[Axes] | None) -> Figure:
     """Draw `StalenessResult.frame`. In the first panel, each point is labelled with its age limit."""
     figure, axes = panels(ax, [3.2], 7.0, num_columns=2)
     for own, (column, label) in zip(axes, _AGES.items(), strict=True):
-        for number, (ahead, rows) in enumerate(frame.groupby("max_batches_ahead")):
-            rates, colour = rows["trained_tokens_per_s"], PALETTE[number % len(PALETTE)]
+        for colour, (ahead, rows) in zip(cycle(palette()), frame.groupby("max_batches_ahead"), strict=False):
+            rates = rows["trained_tokens_per_s"]
             own.plot(rows[column], rates, marker="o", markersize=4, color=colour, label=f"{ahead:g} ahead")
             if own is axes[0]:
                 _name_limits(own, rows)
         own.set_xlabel(label)
         own.set_ylim(0, 1.15 * frame["trained_tokens_per_s"].max())
     axes[0].set_ylabel("Trained tokens/s")
-    axes[0].legend(title="Points show the age limit", loc="lower right", title_fontsize=8)
+    note(axes[0], "points show the age limit")
+    legend_below(figure, *axes[0].get_legend_handles_labels(), 7.0, axes[-1])
     return figure
 
 
@@ -36,4 +46,8 @@ def _name_limits(ax: Axes, rows: Frame) -> None:
     place = ["staleness_mean", "trained_tokens_per_s"]
     for age, rate, limit in rows.drop_duplicates(subset=place)[[*place, "max_head_offpolicyness"]].to_numpy():
         text, offset = ("none", (-4, 4)) if limit == inf else (f"{limit:g}", (4, -8))
-        ax.annotate(text, (age, rate), offset, textcoords="offset points", fontsize=7, color=MUTED)
+        optional(
+            ax.annotate(
+                text, (age, rate), offset, textcoords="offset points", fontsize="small", color=muted()
+            )
+        )

@@ -8,7 +8,16 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from libra.record.results._plots.fonts import legible
-from libra.record.results._plots.style import MUTED, empty, label_rows, note, place, styled
+from libra.record.results._plots.style import (
+    beside,
+    empty,
+    ink,
+    label_rows,
+    muted,
+    note,
+    place,
+    styled,
+)
 from sim.results.stats import DECIDED, Floats, PairedDifference, direction
 
 
@@ -46,16 +55,23 @@ def plot_differences(
         mean, decided = row.difference * factor, row.verdict in DECIDED
         ax.plot(bounds, [at, at], color=colour, linewidth=3.0, solid_capstyle="butt")
         ax.plot(pairs * factor, np.full(len(pairs), at + 0.24), ".", color=colour, markersize=4, alpha=0.7)
-        ax.plot(mean, at, "o", color=colour, markersize=8, markerfacecolor=colour if decided else "white")
+        ax.plot(
+            mean,
+            at,
+            "o",
+            color=colour,
+            markersize=8,
+            markerfacecolor=colour if decided else ax.get_facecolor(),
+        )
         text = f"{mean:+.1f} {unit}" if relative else f"{mean:+.3g} {unit}"
         text += f", {row.verdict}" if row.method != "none" or row.caveat else ""
         text += f"\n{remark}" if remark else ""
-        style = {"fontweight": "bold"} if decided else {"color": MUTED}
-        ax.text(1.02, at, text, transform=ax.get_yaxis_transform(), va="center", fontdict=style)
+        style = {"fontweight": "bold"} if decided else {"color": muted()}
+        beside(ax, at, text, **style)
     baselines = list(dict.fromkeys(row.baseline_point for row, *_ in shown))
     label_rows(ax, range(len(shown)), [", ".join([row.point, *row.others.values()]) for row, *_ in shown])
     ax.set_ylim(len(shown) - 0.4, -0.6)
-    ax.axvline(0.0, color="black", linewidth=0.9, zorder=1)
+    ax.axvline(0.0, color=ink(), linewidth=0.9, zorder=1)
     ax.grid(axis="x")
     better = direction(shown[0][0].metric)
     axis_label = f"difference in {name}{f' [{unit}]' if unit else ''}"

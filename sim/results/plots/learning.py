@@ -10,7 +10,15 @@ from matplotlib.ticker import MaxNLocator, PercentFormatter
 
 from libra.record.derived._evaluations import curve_of
 from libra.record.derived._learning import REWARD, TRUNCATED, Metric, metrics_of
-from libra.record.results._plots.style import PALETTE, legend_below, new_chart, styled
+from libra.record.results._plots.style import (
+    PALETTE,
+    house_style,
+    legend_below,
+    new_chart,
+    num_side_by_side,
+    place,
+    styled,
+)
 
 _WIDTH_IN: Final = 9.5
 _PANEL_IN: Final = (3.5, 2.1)
@@ -26,10 +34,12 @@ _Rows = Sequence[Mapping[str, Any]]
 def plot_learning(steps: Sequence[Mapping[str, Any]], evaluations: Sequence[Mapping[str, Any]]) -> Figure:
     """Plot the rows of `steps.jsonl` and `eval.jsonl`. A metric that no row has gets no panel."""
     metrics = plotted_metrics(steps, evaluations)
-    num_rows = -(-len(metrics) // 3)
+    num_columns = num_side_by_side(None, _WIDTH_IN, min(3, len(metrics)))
+    num_rows = -(-len(metrics) // num_columns)
     figure = new_chart(_WIDTH_IN, 0.6 + 2.4 * num_rows)
     for number, metric in enumerate(metrics, 1):
-        _draw(figure.add_subplot(num_rows, min(3, len(metrics)), number), metric, steps, evaluations)
+        _, ax = place(figure.add_subplot(num_rows, num_columns, number), *_PANEL_IN)
+        _draw(ax, metric, steps, evaluations)
     legend_below(figure, *figure.axes[0].get_legend_handles_labels(), _WIDTH_IN)
     return figure
 
@@ -41,6 +51,7 @@ def plotted_metrics(steps: _Rows, evaluations: _Rows) -> list[Metric]:
     return [metric for metric in metrics if metric not in surplus]
 
 
+@house_style
 @styled
 def plot_panel(metric: Metric, steps: _Rows, evaluations: _Rows) -> Figure:
     """Plot one metric at the width of a phone. Fixed margins align the panels, and save the cost of a layout."""
@@ -68,7 +79,8 @@ def _draw(ax: Axes, metric: Metric, steps: _Rows, evaluations: _Rows) -> None:
         ax.plot(x, y, style, color=colour, label=label, linewidth=1.2, markersize=4 * is_marked)
         if metric is REWARD and rows is not steps:
             ax.errorbar(x, y, [row.get("reward_stderr", 0) for row in rows], fmt="none", color=colour)
-    ax.set_title(metric.title, fontsize=min(10.0, 300 / max(1, len(metric.title))))
+    title = ax.set_title(metric.title)
+    title.set_fontsize(float(title.get_fontsize()) * min(1.0, 30 / max(1, len(metric.title))))
     versions = [row["version"] for row in (*steps, *evaluations)]
     margin = max(0.1, 0.04 * (max(versions) - min(versions)))
     ax.set_xlim(min(versions) - margin, max(versions) + margin)

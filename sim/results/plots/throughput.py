@@ -9,8 +9,19 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, FuncFormatter
 
 from libra.record.frames import Frame
+from libra.record.results._plots.crowding import labels_of
 from libra.record.results._plots.fonts import legible
-from libra.record.results._plots.style import MUTED, colours_of, empty, label_rows, note, place, styled
+from libra.record.results._plots.style import (
+    MUTED,
+    colours_of,
+    empty,
+    ink,
+    label_rows,
+    muted,
+    note,
+    place,
+    styled,
+)
 from sim.results._grouping import grouped
 from sim.results.stats import interval_over_seeds
 
@@ -50,15 +61,16 @@ def plot_bars(
     for points, part in groups:
         if other_axes:
             title = ", ".join(f"{name}: {point}" for name, point in points.items())
-            ax.text(
+            heading = ax.text(
                 0.006,
                 at - 0.62,
                 legible(title),
-                fontsize=8.5,
-                color=MUTED,
+                fontsize="small",
+                color=muted(),
                 va="bottom",
                 transform=ax.get_yaxis_transform(),
             )
+            labels_of(ax).headings.append(heading)
             at += 0.15
         for point, arm in part.groupby(axis, sort=False):
             seeds = arm[metric].to_numpy(dtype=np.float64) * scale
@@ -85,8 +97,8 @@ def _bar(ax: Axes, at: float, seeds: np.ndarray, colour: str) -> None:
     found = interval_over_seeds(seeds)
     ax.barh(at, found.mean, height=0.72, color=colour, alpha=0.75)
     if isfinite(found.low):
-        ax.plot([found.low, found.high], [at, at], color="black", linewidth=1.6, solid_capstyle="butt")
-        ax.plot([found.low, found.high], [at, at], "|", color="black", markersize=8)
+        ax.plot([found.low, found.high], [at, at], color=ink(), linewidth=1.6, solid_capstyle="butt")
+        ax.plot([found.low, found.high], [at, at], "|", color=ink(), markersize=8)
     if len(seeds) > 1:
         spread = at + np.linspace(-0.2, 0.2, len(seeds))
         ax.plot(seeds, spread, "o", color="white", markeredgecolor="black", markersize=3, markeredgewidth=0.6)

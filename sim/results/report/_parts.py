@@ -6,7 +6,7 @@ from typing import Final
 
 from libra.core.errors import UserError
 from libra.record.reader import Run
-from libra.record.results._plots.style import fix_layout, png_bytes, svg_bytes
+from libra.record.results._plots.style import fix_layout, house_style, png_bytes, svg_bytes
 from libra.record.results._steps import stragglers
 from libra.record.timeline import trace_json
 from sim.results.labels import number
@@ -59,6 +59,7 @@ def traces(runs: Mapping[str, Run]) -> dict[str, bytes]:
     }
 
 
+@house_style
 def explanation(runs: Mapping[str, Run], files: dict[str, bytes], suffix: str = "") -> list[str]:
     """Add the picture and the traces of some runs to `files`, and return their HTML. suffix: of the files' names."""
     if not runs or not all(map(_is_full, runs.values())):

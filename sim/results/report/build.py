@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from libra.record.frames import Frame, step_times
+from libra.record.results._plots.style import house_style
 from sim.results import RunResult, SweepResult, open_result
 from sim.results._explaining.learning import Learning
 from sim.results.report import page
@@ -31,6 +32,7 @@ def write_report(directory: Path | str, out: Path | str | None = None) -> Path:
     return report_of(open_result(directory), Path(directory), Path(directory if out is None else out))
 
 
+@house_style
 def report_of(result: RunResult | SweepResult, directory: Path, target: Path) -> Path:
     """Write the report of an open result. directory: the folder that was named. Raises as `write_report`."""
     is_run = isinstance(result, RunResult)

@@ -10,6 +10,7 @@ from libra.record.frames import step_times
 from sim.results import RunResult, SweepResult
 from sim.results._explaining.conditions import setup_line
 from sim.results._explaining.explanation import featured, gpu_time_rows, movers
+from sim.results._explaining.fairness import difference_lines, reservations
 from sim.results._sweep_text import cause_of
 from sim.results.labels import HEADLINE, label, number, sentence
 from sim.results.regret import BOUND, LOOSE_BOUND, regret_notes, regret_rows
@@ -51,7 +52,10 @@ def _verdicts(sweep: SweepResult) -> Iterator[str]:
     shown = told[:MAX_SENTENCES]
     moved = [text and f"Moved most: {text}." for text in (movers(sweep, row) for row in shown)]
     details = [f"{cause_of(sweep, row)} {text}".strip() for row, text in zip(shown, moved, strict=True)]
+    if first is not None:
+        details[0] = " ".join([details[0], *reservations(sweep, first)]).strip()
     yield page.items([(sentence(row), row.verdict) for row in shown], details)
+    yield from map(page.lead, difference_lines(sweep))
     if len(told) > MAX_SENTENCES:
         yield page.notes([f"{len(told) - MAX_SENTENCES} more comparisons are in the table."])
 

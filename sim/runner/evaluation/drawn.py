@@ -8,6 +8,7 @@ Each pass through the history plays every trajectory once, but for a rest that f
 replacement, whose mean length hardly differs from the history's own.
 """
 
+from dataclasses import replace
 from math import inf
 
 import numpy as np
@@ -23,7 +24,7 @@ class DrawnSource:
 
     least: after so many trajectories it ends with the pass; None for never. starts_s: the part of each entry's waits
     that its environment takes to start; None spreads that over the turns too. groups: the entries that every pass
-    plays in this order, [groups, samples]; None draws them.
+    plays in this order, [groups, samples]; None draws them. kept_share: the other groups get equal rewards.
     """
 
     supply = Supply.PULL
@@ -37,7 +38,9 @@ class DrawnSource:
         least: int | None = None,
         starts_s: Floats | None = None,
         groups: Ints | None = None,
+        kept_share: float = 1.0,
     ) -> None:
+        self._kept_share = kept_share
         self._groups = groups
         self._starts_s = np.zeros(len(sizes)) if starts_s is None else starts_s
         self._sizes = sizes
@@ -55,7 +58,13 @@ class DrawnSource:
         first_group = self._num_groups
         self._num_passes += 1
         self._num_groups += len(groups)
-        return _played(self._sizes, self._starts_s, groups, first_group)
+        chunk = _played(self._sizes, self._starts_s, groups, first_group)
+        if self._kept_share == 1:
+            return chunk
+        is_kept = (
+            stream(self._seed, "evaluation.rewards", self._num_passes).random(len(groups)) < self._kept_share
+        )
+        return replace(chunk, reward=np.where(np.repeat(is_kept, groups.shape[1]), np.nan, 0.0))
 
     def _drawn_groups(self) -> Ints:
         rng = stream(self._seed, "evaluation.groups", self._num_passes)

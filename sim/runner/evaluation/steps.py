@@ -6,9 +6,11 @@ left out: a replica that is lost under one plan and not under another would deci
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from math import inf
 from typing import Any, Final
 
+from libra.config._workload_facts import kept_share
 from libra.config.document import apply_overrides
 from libra.config.planning import plan_settings
 from libra.config.resolve import Resolved, resolve
@@ -49,6 +51,10 @@ class StepSimulator:
         """See `Evaluator`."""
         return tuple([self._step_s(plan, sizes, num_steps) for plan in plans])
 
+    @cached_property
+    def _kept_share(self) -> float:
+        return kept_share(self._resolved)
+
     def _step_s(self, plan: Plan, sizes: TrajectorySizes, num_steps: int) -> float:
         ends_s = [0.0]
 
@@ -71,7 +77,8 @@ class StepSimulator:
             sizes,
             seed=experiment.seed,
             n_samples=experiment.n_samples,
-            least=_MOST_DRAWN * num_steps * experiment.batch_size,
+            least=round(_MOST_DRAWN * num_steps * experiment.batch_size / self._kept_share),
+            kept_share=self._kept_share,
         )
         make_driver(resolved, build_world(resolved, workload=workload), record).run()
 

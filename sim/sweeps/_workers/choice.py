@@ -2,12 +2,11 @@
 
 import sys
 
-from tqdm import tqdm
-
 from libra.config._sources.backends import ChosenBackend
 from libra.config.document import Document, apply_overrides
 from libra.config.validate import validate
 from libra.record.host import cpu_count
+from libra.system._progress_bar import Bar
 from libra.system.slurm.config import SlurmConfig
 from sim.sweeps._workers.ray_tasks import RayTasks
 from sim.sweeps._workers.slurm_array import SlurmArray
@@ -23,7 +22,7 @@ def open_backend(
         document = document.copy()  # The cells' own job files keep the experiment's site, which has GPUs.
         apply_overrides(document, chosen.overrides, "backend=")
         site = validate(SlurmConfig, document.tree.get("slurm") or {}, document, ("slurm",))
-        return SlurmArray(site, jobs, inputs, lambda line: tqdm.write(line, file=sys.stderr), follows=follows)
+        return SlurmArray(site, jobs, inputs, lambda line: Bar.write(line, file=sys.stderr), follows=follows)
     if chosen.kind == "ray":
         return RayTasks(chosen.address, jobs, inputs)
     return LocalProcesses(jobs or cpu_count())

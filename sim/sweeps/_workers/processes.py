@@ -14,7 +14,14 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, nullcontext
-from multiprocessing import forkserver, get_context, parent_process, resource_tracker
+from multiprocessing import (
+    forkserver,
+    get_context,
+    get_start_method,
+    parent_process,
+    resource_tracker,
+    set_start_method,
+)
 from multiprocessing.connection import wait
 from types import ModuleType
 from typing import Any, cast
@@ -35,9 +42,9 @@ def worker_pool(
     """
     context = get_context("forkserver")
     context.set_forkserver_preload([] if is_shadowed() else [preload])  # It would search the current folder.
-    with _main_hidden():
+    with _start_method_kept(), _main_hidden():
         _start_fork_server()
-    with nullcontext() if import_main else _main_hidden(), _interrupts_noted():
+    with _start_method_kept(), nullcontext() if import_main else _main_hidden(), _interrupts_noted():
         barrier = context.Barrier(num_workers)
         pool = ProcessPoolExecutor(
             num_workers, mp_context=context, initializer=_start_worker, initargs=(barrier,)
@@ -59,6 +66,16 @@ def worker_pool(
             manager.join(_MANAGER_TIMEOUT_S)
         raise
     pool.shutdown()
+
+
+@contextmanager
+def _start_method_kept() -> Iterator[None]:
+    """Starting a process in any context fixes the default one, which the program may not have chosen yet."""
+    chosen = get_start_method(allow_none=True)
+    try:
+        yield
+    finally:
+        set_start_method(chosen, force=True)
 
 
 @contextmanager

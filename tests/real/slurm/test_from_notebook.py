@@ -76,6 +76,25 @@ sim.sweep("job.yaml", [Counting], seeds=2, out="sweep", backend="slurm", jobs=1,
 print(jobs[0].wait().frame["status"].tolist(), jobs[0].status)
 """
 STEPS = 12
+ON_THE_LAPTOP = """
+import os, shutil, sim
+os.makedirs("laptop")
+sim.sweep("job.yaml", [Counting], seeds=1, set={"total_steps": 2}, out="laptop/sweep")
+shutil.copytree("laptop/sweep", "cluster/sweep")
+shutil.rmtree("laptop")
+"""
+ON_THE_CLUSTER = """
+import executor, sim
+real = executor.run(sim.reopen("cluster/sweep").job_file("Counting"), out="cluster/run", backend="slurm")
+print(len(real.train_steps), "Counting" in set(real.decisions["policy"]))
+"""
+MOVED_AGAIN = """
+import executor, shutil, sim
+shutil.move("cluster", "elsewhere")
+job = sim.reopen("elsewhere/sweep").job_file("Counting")
+real = executor.run(job, set={"total_steps": 3}, out="elsewhere/run", backend="slurm")
+print(real.train_steps["version"].tolist())
+"""
 
 
 @pytest.fixture
@@ -115,12 +134,21 @@ def errors(outputs):
 
 
 def test_submitted_jobs_can_be_reopened_cancelled_and_waited_for(kernel):
-    outputs = kernel(POLICY, HANDLES)
-    assert errors(outputs) == []
-    lines = "".join("".join(each["text"]) for each in outputs if each.get("name") == "stdout").splitlines()
+    lines = printed(kernel(POLICY, HANDLES))
     assert lines[-5:-3] == ["queued", "queued"]
     assert lines[-3].endswith("is cancelled")
     assert lines[-2:] == ["stopped", "['finished', 'finished'] done"]
+
+
+def printed(outputs):
+    assert errors(outputs) == []
+    return "".join("".join(each["text"]) for each in outputs if each.get("name") == "stdout").splitlines()
+
+
+def test_an_arm_of_a_copied_sweep_trains_and_its_run_resumes_after_another_move(kernel):
+    assert errors(kernel(POLICY, ON_THE_LAPTOP)) == []
+    assert printed(kernel(ON_THE_CLUSTER))[-1] == "2 True"
+    assert printed(kernel(MOVED_AGAIN))[-1] == "[3]"
 
 
 def test_a_class_from_a_cell_is_swept_trained_killed_and_resumed_with_its_state(hosts, kernel):

@@ -40,7 +40,9 @@ def test_a_short_outage_under_an_engine_a_rank_or_the_driver_costs_no_restart(
         run.until_in_step(step + 1)
     run.assert_finishes(from_steps=[0])
     assert len(run.programs()) == 4
-    assert (run.state.incidents, run.events(ev.ReplicaLost), run.job.num_requeues) == ([], [], 0)
+    # The stand-in engines give the same tokens for every sample, of which the run rightly warns.
+    incidents = [line for line in run.state.incidents if "began as copies" not in line]
+    assert (incidents, run.events(ev.ReplicaLost), run.job.num_requeues) == ([], [], 0)
 
 
 def test_the_turns_of_a_silent_engine_move_and_its_programs_end_when_its_link_returns(run):

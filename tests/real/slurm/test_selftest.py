@@ -65,6 +65,15 @@ def test_every_check_passes(hosts):
     assert "checks/loan/run/logs/replica_1.log" in files
 
 
+@pytest.mark.soak
+def test_one_run_takes_whole_nodes(hosts):
+    status, rows, _ = selftest(hosts, only="whole_nodes")
+    assert (status, not_ok(rows)) == (0, {})
+    assert re.match(
+        "experts on 4 ranks with TP 2, PP 2 and EP 2, .* DP 2, on 2 nodes", rows["whole_nodes"][1]
+    )
+
+
 def test_the_archive_has_logs_and_versions_and_no_secret(hosts):
     secrets = {
         "HF_TOKEN": "first-secret-1",
@@ -76,8 +85,8 @@ def test_the_archive_has_logs_and_versions_and_no_secret(hosts):
     proxy = "http://user:fifth-secret-5@127.0.0.1:9"
     status, rows, files = selftest(hosts, f"--set=slurm.prologue={prologue}", https_proxy=proxy, **secrets)
     assert (status, not_ok(rows)) == (0, {})
-    assert re.fullmatch(r"gloo all-reduce .* 2 nodes .* Gbit/s; .*transport: TCP", rows["collective"][1])
-    assert "LATE_TOKEN=<removed>" in job_log(files)
+    assert re.fullmatch(r"[\d.]+ Gbit/s between nodes; .*not judged.*transport: TCP", rows["collective"][1])
+    assert "lines of the prologue's output are left out" in job_log(files)
     assert not [name for name, text in files.items() if "-secret-" in text]
     assert '"megatron-core"' in files["checks/python/executor.trainer_python-node2.log"]
     assert "checks/collective/rank-1.log" in files
@@ -93,6 +102,16 @@ def test_after_a_dead_link_the_runs_use_one_host(hosts):
     assert re.search("on one node; .*since network failed", rows["colocation"][1])
 
 
+def test_a_slow_link_is_named_with_its_speed(hosts):
+    rule = "qdisc replace dev eth0 root tbf rate 20mbit burst 64kb latency 50ms"
+    assert hosts.run("node2", "tc", *rule.split()).returncode == 0
+    status, rows, files = selftest(hosts, only="collective")
+    assert (status, not_ok(rows)) == (1, {"collective": "failed"})
+    speed = re.match(r"node2 to node1 has ([\d.]+) Gbit/s, where the best link has", rows["collective"][1])
+    assert 0.005 < float(speed[1]) < 0.022
+    assert "network_efficiency" in files["costs.yaml"]
+
+
 def test_a_folder_that_one_node_lacks(hosts):
     (hosts.shared / "scratch").mkdir()
     cover(hosts, "node2", hosts.shared / "scratch")
@@ -101,7 +120,7 @@ def test_a_folder_that_one_node_lacks(hosts):
     assert rows["shared_folder"][1].endswith(
         "on node2; mount it there, or give an --out that all nodes share"
     )
-    assert "2 nodes" in rows["collective"][1]
+    assert "between nodes" in rows["collective"][1]
 
 
 def test_a_nearly_full_disk(small_disk, hosts):

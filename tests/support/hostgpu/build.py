@@ -74,5 +74,8 @@ def build(venv, out):
         "LD_LIBRARY_PATH": str(out),
         "LD_PRELOAD": " ".join(str(out / name) for name in _PRELOADED),
         "TRITON_LIBCUDA_PATH": str(out),
+        # With a CUDA toolkit, FlashInfer would download and compile kernels, which have no values here.
+        "CUDA_HOME": str(out),
+        "FLASHINFER_NO_DOWNLOAD": "1",
         "PYTHONPATH": f"{HERE / 'site'}:{HERE.parents[2]}",
     }

@@ -14,7 +14,7 @@ from sim.validation.replay import replay
 from tests.real.test_run import ROOT, Command, attempts_of, steps_of
 from tests.support.oracle import train_again
 
-VENV = ROOT / ".venv-gpu"
+VENV = ROOT / os.environ.get("GPU_VENV", ".venv-gpu")
 PYTHON = str(VENV / "bin/python")
 JOB = ROOT / "tests/emulated/job.yaml"
 _GROUP_SIZE, _LR = 4, 1e-3
@@ -53,6 +53,7 @@ def running(model, out, *sets, experiment=JOB):
             os.killpg(command.process.pid, signal.SIGINT)
         command.end()
     command.assert_gone()
+    assert "slower stock route" not in command.text()
 
 
 def finished(model, out, *sets):
@@ -106,8 +107,8 @@ def assert_trained_as_on_the_cpu(out, model):
     assert apart < 0.2 * moved
 
 
-def plan_of(model, *sets, python=PYTHON):
-    """Return the plan of the tests' job, with the engines of this interpreter."""
+def plan_of(model, *sets):
+    """Return the plan of the tests' job, with the engines of the GPU packages."""
     document = load_document(JOB)
-    apply_sets(document, [f"executor.model_path={model}", f"executor.engines.python={python}", *sets])
+    apply_sets(document, [f"executor.model_path={model}", f"executor.engines.python={PYTHON}", *sets])
     return make_plan(resolve_for_executor(document))

@@ -7,7 +7,7 @@ from functools import partial, partialmethod
 from itertools import pairwise
 
 import torch
-from torch.nn.functional import silu
+from torch.nn.functional import linear, silu
 
 from tests.support.hostgpu import triton_kernels
 from tests.support.hostgpu.dispatch import override
@@ -77,7 +77,14 @@ def _route(weights, chosen, _places, logits, normalizes, *_):
     chosen.copy_(best.indices)
 
 
+def _embed(out, ids, weight, first, end, *_added):
+    """A rank gives zeros for the tokens of other ranks."""
+    is_own = (first <= ids) & (ids < end)
+    out.copy_(weight[(ids.long() - first) * is_own] * is_own[:, None])
+
+
 _VALUES = {
+    "_C::vocab_parallel_embedding": _embed,
     "_moe_C::topk_softmax": _route,
     "_C::rms_norm": lambda out, x, weight, eps: out.copy_(rms_norm(x, None, weight, eps)[0]),
     "_C::fused_add_rms_norm": lambda x, residual, *rest: x.copy_(rms_norm(residual.add_(x), None, *rest)[0]),
@@ -156,6 +163,14 @@ def _override_operators():
             override(op, _VALUES.get(full) or partial(_missing, full))
 
 
+def _route_by_torch(self, forward, x):
+    """For a router in float32, vLLM would compile a kernel."""
+    if self.weight.dtype != torch.float32:
+        return forward(self, x)
+    logits = linear(x.to(self.weight.dtype), self.weight, self.bias)
+    return logits.to(self.out_dtype or logits.dtype), None
+
+
 def _launched(self, method, *args):
     launch(method, self, *args)
 
@@ -166,14 +181,17 @@ def install():
     from vllm.distributed.device_communicators.pynccl_wrapper import NCCLLibrary
     from vllm.lora.punica_wrapper.punica_gpu import PunicaWrapperGPU
     from vllm.model_executor.layers.fused_moe.experts.triton_moe import TritonExperts
-    from vllm.v1.sample.ops import topk_topp_sampler
+    from vllm.model_executor.layers.fused_moe.router.gate_linear import GateLinear
+    from vllm.v1.sample.ops import topk_topp_sampler, topk_topp_triton
     from vllm.v1.worker.gpu.sample import sampler
 
     _override_operators()
     triton_kernels.install()
     sampler.gumbel_sample = _gumbel_sample
-    topk_topp_sampler.apply_top_k_top_p_triton = topk_topp_sampler.apply_top_k_top_p_pytorch
+    for module in (topk_topp_sampler, topk_topp_triton):  # Releases differ in where they look for it.
+        module.apply_top_k_top_p_triton = topk_topp_sampler.apply_top_k_top_p_pytorch
     PunicaWrapperGPU.add_lora_linear, TritonExperts.apply = _add_lora_linear, _apply_experts
+    GateLinear.forward = partialmethod(_route_by_torch, GateLinear.forward)
     # Graphs capture the collectives too.
     for name in ("ncclAllReduce", "ncclAllGather", "ncclReduceScatter", "ncclReduce", "ncclBroadcast"):
         setattr(NCCLLibrary, name, partialmethod(_launched, getattr(NCCLLibrary, name)))

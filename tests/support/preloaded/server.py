@@ -152,7 +152,7 @@ def _without_starting_cuda():
     """FlashInfer's import asks for the GPU's properties, after which no fork could use CUDA."""
     if "HOSTGPU_DIR" not in os.environ:
         return contextlib.nullcontext()
-    properties = SimpleNamespace(major=9, minor=0, multi_processor_count=132)
+    properties = SimpleNamespace(name="NVIDIA H200", major=9, minor=0, multi_processor_count=132)
     return mock.patch("torch.cuda.get_device_properties", return_value=properties)
 
 

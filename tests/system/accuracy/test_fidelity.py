@@ -11,6 +11,7 @@ from functools import cache
 import numpy as np
 import pytest
 
+from benchmarks.studies._h200 import ttft_error_at
 from libra.cost.serving.calibration import COEFFICIENTS
 from libra.cost.serving.fit import read_points
 from libra.cost.serving.sources import committed_calibrations
@@ -127,23 +128,6 @@ def test_traces_of_qwen3_4b(name, concurrency, held_out):
     assert errors["prefix_hit_tokens"] == 0.0
 
 
-def ttft_error_at(low: int, high: int) -> float:
-    """Of taubench's turns with a cached prefix that found `low` to `high` requests in flight.
-
-    Terminalbench cannot tell: it was cut off, so its last turns ran beside requests that it does not list.
-    """
-    known, trace = committed("H200", "Qwen3-4B"), read_turn_trace(H200 / TAU)
-    means = []
-    for turns in (trace, replay(trace, known.cost, known.settings, 96)):
-        at = turns.submit_s[:, None]
-        in_flight = ((turns.submit_s < at) & (at < turns.end_s)).sum(axis=1)
-        chosen = turns.ttft_s[(low <= in_flight) & (in_flight <= high) & (turns.cached_tokens > 0)]
-        print(f"{low} to {high} in flight: {len(chosen)} turns, mean TTFT {chosen.mean() * 1e3:.1f} ms")
-        means.append(float(chosen.mean()))
-    print(f"error {means[1] / means[0] - 1:+.3f}")
-    return means[1] / means[0] - 1
-
-
 @pytest.mark.parametrize(
     ("low", "high", "within"), [(0, 7, 0.18), (8, 16, 0.22), (17, 47, 0.26), (48, 96, 0.08)]
 )
@@ -152,7 +136,7 @@ def test_time_to_first_token_by_requests_in_flight(low, high, within):
     assert abs(ttft_error_at(low, high)) <= within
 
 
-@pytest.mark.xfail(strict=True, reason="about a fifth too low; docs/evidence.md has what the model omits")
+@pytest.mark.xfail(strict=True, reason="about a fifth too low; docs/studies/h200.md has what the model omits")
 def test_time_to_first_token_with_8_to_16_in_flight_meets_its_target():
     assert abs(ttft_error_at(8, 16)) <= 0.15
 

@@ -38,7 +38,7 @@ YAML = {
     "date": ("name: 2020-01-01\n", "tiny.yaml:1: 2020-01-01 reads as a date; put it in quotes"),
     "merge of a number": ("name: a\n<<: 1\n", "tiny.yaml:2: << takes a mapping or a list of mappings"),
     "alias of itself": ("name: &a [*a]\n", "tiny.yaml:1: an alias refers to itself; write the value out"),
-    "number as a key": ("4: 4\n", "tiny.yaml:1: 4: unknown key; known keys: name,"),
+    "number as a key": ("4: 4\n", "tiny.yaml:1: 4: unknown key; the nearest of "),
     "base that is missing": ("base_config: no.yaml\n", "tiny.yaml:1: base_config: there is no file no.yaml"),
     "base that is a folder": ("base_config: .\n", "tiny.yaml:1: base_config: there is no file ."),
     "two bases": ("base_config: [a, b]\n", "tiny.yaml:1: base_config must be the path of one file"),

@@ -31,6 +31,7 @@ WRONG = (
     pd.DataFrame({"a": [1, 2]}),
 )
 RIGHT = {"first": "round_robin", "second": "First", "metric": "makespan_s", "method": "sync"}
+RIGHT |= {"setting": "max_head_offpolicyness"}
 """For the required arguments beside the wrong one."""
 
 

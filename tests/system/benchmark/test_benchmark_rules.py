@@ -190,7 +190,7 @@ def test_other_updates_than_the_scenarios_are_listed_apart(enter, trick, reason)
     assert (row.is_ranked, row.is_undistorted, row.verdict) == (False, False, "not ranked")
     assert result.frame.verdict[0] == "highest"
     assert result.over_best("mine").isna().all()
-    ranked, apart, *_, notes = str(result).split("\n\n")
+    ranked, apart, *_, notes = result.details().split("\n\n")
     assert "mine" not in ranked
     assert apart.startswith("Not ranked")
     assert f"mine broke a rule in tiny: {row.broken_rule}" in notes
@@ -230,7 +230,7 @@ def test_with_a_free_age_the_work_ahead_is_a_rule_and_the_age_stands_beside_the_
     result = entered(set={"max_head_offpolicyness": 1})
     row = result.frame.iloc[-1]
     assert (row.track, row.broken_rule) == ("split, 0.5 batches ahead, no age limit", "")
-    assert re.search(rf"Mean age  Length bias\n.*\n.*\nmine .* {row.staleness_mean:.2f} ", str(result))
+    assert re.search(rf"Mean age  Length bias\n.*\n.*\nmine .* {row.staleness_mean:.2f} ", result.details())
     greedy = entered(admission=(Admits, {"changes": {"max_batches_ahead": 2}})).frame.iloc[-1]
     assert "it started more than max_batches_ahead=0.5 allows" in greedy.broken_rule
 
@@ -385,13 +385,14 @@ def test_intervals_are_paired_and_close_methods_are_not_ranked(tmp_path):
     assert frame.loc["best", ["speedup_low", "speedup_high"]].tolist() == pytest.approx([2, 2])
     logs = pd.Series([0, log(2), log(2.5)])
     assert frame.speedup_high["noisy"] == pytest.approx(exp(logs.mean() + 4.30265 * logs.sem()), rel=1e-4)
-    assert str(result).endswith("verdict: undecided.")
+    assert str(result).splitlines()[0].endswith("verdict: undecided.")
     outcomes[-1] = replace(outcomes[-1], runs=runs["noisy"].assign(length_bias=-0.1))
-    assert str(BenchmarkResult(outcomes, "noisy", tmp_path)).endswith("its own data are distorted.")
+    assert BenchmarkResult(outcomes, "noisy", tmp_path).details().endswith("its own data are distorted.")
 
 
 def test_the_manual_names_only_members_that_costs_have():
-    section = (Path(__file__).parents[3] / "docs/policies.md").read_text().split("## Costs")[1].split("##")[0]
+    page = (Path(__file__).parents[3] / "docs/reference/interface.md").read_text()
+    section = page.split("## Costs")[1].split("##")[0]
     members = re.findall(r"^\| `(\w+)", section.partition("| Member")[2], flags=re.MULTILINE)
     assert "decode_s" in members
     assert all(hasattr(ReplicaCost, each) for each in members)

@@ -110,7 +110,7 @@ def test_a_method_is_tuned_on_one_seed_and_reported_on_the_others(tiny):
     assert frame.loc[("Mine", "fresh"), "speedup"] == pytest.approx(1)
     assert frame.loc[("one_step", "fresh"), "status"] == "refused"
     assert (frame.query("status == 'finished'").distortion == 0).all()
-    assert len(written("entries")) == 2 * 3
+    assert len(written("entries")) == (2 + 1) * 3  # In one scenario, it also ran with one_step's switches.
     best = max(1, frame.loc[("one_step", "stale"), "speedup"])
     assert result.over_best("Mine").tolist() == pytest.approx([1, stale / fresh / best])
     assert len(result.plot().axes) == 2
@@ -136,7 +136,7 @@ def test_results_are_reused_until_their_code_changes(tiny, monkeypatch):
 def test_a_policy_that_stalls_in_one_scenario_is_shown_as_failed_there_without_a_mean(tiny, capsys):
     assert main(["benchmark", "--admission", "entrant.py:Stalls", "--reference", "sync", "--jobs", "1"]) == 1
     lines = capsys.readouterr().out.splitlines()
-    assert next(line for line in lines if line.startswith("Stalls")).split() == [
+    assert next(line for line in lines if line.startswith("Stalls  ")).split() == [
         *("Stalls", "1.00~", "failed", "0", "%")
     ]
     assert any(
@@ -153,7 +153,7 @@ def test_oracles_and_distorted_data_are_marked(tiny):
     row = result.frame.iloc[-1]
     assert row.untrained == pytest.approx(1 / 12)
     assert row.distortion == pytest.approx(1 / 12 + abs(row.length_bias))
-    line = next(line for line in str(result).splitlines() if line.startswith("../both (oracle)"))
+    line = next(line for line in result.details().splitlines() if line.startswith("../both (oracle)"))
     assert "*" in line
     assert "../both broke a rule in fresh: its updates had 6 to 8 samples" in str(result)
     assert written("entries")

@@ -19,6 +19,7 @@ from libra.workloads.preset import load_preset
 from sim._benchmark import shipped, suite
 from sim._benchmark.result import BenchmarkResult
 from sim._benchmark.runner import Simulations
+from sim._benchmark.suite import EXAMPLES
 from sim.cli.main import main
 from sim.runner.provenance import provenance
 from sim.sweeps.execute import LocalProcesses
@@ -83,6 +84,7 @@ class Reads(api.Admission):
     [
         ("code math search code_split math_split airline shell", "9dd1fa4dd775851b"),
         ("long_kv long_math drift large_moe", "632dc5dbb242f0fe"),
+        ("math_balanced shell_mixed", "66abc70e32234f77"),
     ],
 )
 def test_version_2_is_fixed(names, expected):
@@ -111,6 +113,24 @@ def test_the_scenarios_are_like_real_jobs():
     is_open = frame.track.str.startswith("open")
     assert not frame.cause[(frame.status == "finished") & ~is_open].any(), "a reference lost a setup"
     assert "failed" not in set(frame.status)
+
+
+def test_c_mlfq_is_marked_where_it_never_acted_and_routes_by_tool_results_in_one_scenario():
+    outcomes = {(each.method, each.scenario.name): each for each in shipped_outcomes()}
+    assert outcomes["cmlfq", "math_split"].never_acted
+    routing = outcomes["cmlfq_router", "shell_mixed"]
+    assert (routing.status, routing.changes_setup, list(routing.never_acted)) == ("finished", False, [])
+
+
+def test_the_rungs_that_the_manual_shows_as_c_mlfq_run_its_router():
+    setups = yaml.safe_load((EXAMPLES / "libra_paper.yaml").read_text())["sweep"]["axes"]["setup"]
+    routers = {
+        name: each.get("heterogeneous_rollout.scheduling.scheduler_type") for name, each in setups.items()
+    }
+    assert {name: router for name, router in routers.items() if router} == {"cmlfq": "cmlfq", "full": "cmlfq"}
+    page = (EXAMPLES.parent / "docs/paper.md").read_text()
+    assert "experiments/libra_paper.yaml" in page
+    assert "ablation_ladder" not in page
 
 
 def test_one_scenario_is_short_of_kv_cache_and_slower_on_half_of_its_gpus():
@@ -164,7 +184,7 @@ def test_a_reference_whose_settings_changed_is_not_taken_from_the_file(enter, mo
 
 def test_each_placement_and_bound_is_ranked_apart(enter):
     result = enter(set={"stream_training": True}, name="mine")
-    shared, apart, *_, notes = str(result).split("\n\n")
+    shared, apart, *_, notes = result.details().split("\n\n")
     assert shared.startswith("Colocated, staleness 0  shared  Mean")
     assert apart.startswith("Split, staleness 1  apart  Mean")
     assert "seer" in shared
@@ -173,7 +193,7 @@ def test_each_placement_and_bound_is_ranked_apart(enter):
         "seer refused in apart: its staleness bound is 0, so it is ranked only in scenarios with that bound"
         in notes
     )
-    assert [line.partition(": mine has")[0].lower() for line in notes.splitlines()[-2:]] == list(
+    assert [line.partition(": mine has")[0].lower() for line in str(result).splitlines()[:2]] == list(
         result.frame.track.unique()
     )
     assert "This is not the whole benchmark: it leaves out the references one_step," in notes
@@ -245,22 +265,22 @@ def test_drawing_stragglers_again_is_distortion(enter):
     row = result.frame.iloc[-1]
     assert row.untrained > 0.1
     assert (row.is_ranked, row.is_undistorted, row.verdict) == (True, False, "")
-    assert str(result).endswith("its own data are distorted.")
+    assert str(result).splitlines()[0].endswith("its own data are distorted.")
 
 
 def test_a_method_that_plans_its_own_setup_is_compared_with_nobody(enter):
     result = enter(set={"global_resource_planner.enabled": True}, name="mine", scenarios="apart")
     assert result.frame.verdict.iloc[-1] == ""
     assert "highest" in result.frame.verdict.tolist()
-    assert "mine (own setup)" in str(result)
-    assert str(result).endswith("on a setup of its own.")
+    assert "mine (own setup)" in result.details()
+    assert str(result).splitlines()[0].endswith("on a setup of its own.")
 
 
 def test_reading_a_file_is_a_caveat(enter):
     Path("lengths.txt").write_text("1 2 3")
     result = enter(admission=Reads, scenarios="shared")
     assert "read lengths.txt" in result.frame.caveats.iloc[-1]
-    assert str(result).endswith("with the caveat above.")
+    assert str(result).splitlines()[0].endswith("with a caveat.")
 
 
 def test_sorting_an_epoch_by_length_is_a_caveat():

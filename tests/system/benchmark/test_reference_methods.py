@@ -15,6 +15,9 @@ from sim._benchmark import suite
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
 
 METHODS = suite.references_for(suite.read_scenarios("v2").values())
+del METHODS[
+    "cmlfq_router"
+]  # It refuses the equal replicas of this job. The reference `cmlfq` has the same router.
 BATCH = 64
 JOB = {
     "hardware_config": "H100",

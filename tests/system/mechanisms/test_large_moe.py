@@ -1,6 +1,7 @@
 """Engines with data-parallel attention in simulations, plans and searches, and the other costs of large mixtures."""
 
 import json
+import re
 import statistics
 from pathlib import Path
 
@@ -234,3 +235,57 @@ def test_published_checkpoints_have_their_sizes():
     ).served_bytes() == pytest.approx(594e9, rel=0.01)
     with pytest.raises(UserError, match="INT4 is priced only for routed experts"):
         find_model("Qwen3-8B-INT4")
+
+
+def test_an_exchange_between_experts_takes_longer_across_nodes():
+    """pplx-kernels times one token's dispatch and combine at 83 µs on NVLink, and at 171 µs on four nodes."""
+
+    def token_s(dp, **settings):
+        job = rollout_job({"tp": 1, "dp": dp}, [(100, 400)]) | {
+            "cluster": {"num_nodes": dp // 8, "gpus_per_node": 8}
+        }
+        run = sim.run(job, set=settings)
+        turn = run.turns.iloc[0]
+        return (turn.finished_s - turn.first_token_s) / 399, run.costs
+
+    (near_s, near), (far_s, far) = token_s(8), token_s(32)
+    assert 44e-6 < (far_s - near_s) / 48 < 100e-6
+    assert "across nodes" in far
+    assert "across nodes" not in near
+    assert token_s(32, **{"cost.rollout.network_latency": False})[0] < near_s
+
+
+def test_int4_experts_are_read_from_a_compressed_tensors_config():
+    """As moonshotai/Kimi-K2.5 states them."""
+    weights = {"type": "int", "num_bits": 4, "group_size": 32, "strategy": "group", "symmetric": True}
+    stated = {
+        "quant_method": "compressed-tensors",
+        "config_groups": {"group_0": {"targets": ["Linear"], "weights": weights}},
+        "ignore": ["lm_head", "re:.*self_attn.*", "re:.*shared_experts.*"],
+    }
+    read = find_model({"base": "Kimi-K2", "quantization_config": stated})
+    assert read.served_bytes() == find_model("Kimi-K2-INT4").served_bytes()
+    for base, config in (("Qwen3-8B", stated), ("Kimi-K2", stated | {"ignore": ["lm_head"]})):
+        with pytest.raises(UserError, match="only fp8, mxfp4 and INT4 experts are"):
+            find_model({"base": base, "quantization_config": config})
+
+
+def test_a_large_plan_states_its_host_memory(capsys):
+    job = {
+        "hardware_config": "H200",
+        "model_arch_config": "Qwen3-235B-A22B",
+        "cluster": {"num_nodes": 8, "gpus_per_node": 8},
+        "colocate": True,
+        "train_gpus": 64,
+        "heterogeneous_rollout": {"instances": [{"tp": 8, "count": 8}], "max_model_len": 8192},
+        "trainer": {"train_tp_size": 2, "train_pp_size": 4, "train_ep_size": 16},
+        "workload": {"kind": "preset", "preset": "polytrace_math", "max_context_tokens": 8192},
+    }
+    Path("job.yaml").write_text(yaml.safe_dump(job))
+    assert main(["plan", "job.yaml", "--set", "trainer.optimizer.optimizer_cpu_offload=true"]) == 0
+    printed = capsys.readouterr().out
+    (offloaded,) = re.findall(r"GiB of host memory: (\d+) for offloaded state", printed)
+    (fastest,) = re.findall(r"fastest: (.+)", printed)
+    (num_gpus,) = re.findall(rf"^{fastest} +(\d+) train", printed, re.MULTILINE)
+    # Adam's state has 12 bytes for each of 235 billion parameters, and a node has the share of eight GPUs.
+    assert int(offloaded) == pytest.approx(235e9 * 12 * 8 / int(num_gpus) / GIB, rel=0.1)

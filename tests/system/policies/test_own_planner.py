@@ -67,6 +67,13 @@ def test_a_split_that_the_trainer_cannot_have_is_reported(experiment):
     assert result.plans["status"].tolist() == ["applied", "refused", "refused"]
 
 
+def test_a_split_outside_the_allowed_tp_sizes_is_refused_for_that_reason(experiment):
+    settings = {"total_steps": 2, "heterogeneous_rollout.instances": [{"tp": 2, "count": 4}]}
+    settings["global_resource_planner.allowed_rollout_tp"] = [2]
+    with pytest.warns(UserWarning, match="TP 4 is not in global_resource_planner.allowed_rollout_tp"):
+        sim.run(experiment, planner=Always, set=settings)
+
+
 @pytest.mark.parametrize(
     ("changes", "message"),
     [

@@ -1,4 +1,4 @@
-"""The recipes of docs/policies.md and CONTRIBUTING.md work as written."""
+"""The recipes of docs/policies.md and docs/how-to/environments.md work as written."""
 
 import os
 import re
@@ -17,7 +17,7 @@ from tests.support.fake_run import run_fake
 from tests.system.tiny import write_experiment
 
 ROOT = Path(__file__).resolve().parents[3]
-TEXT = (ROOT / "docs" / "policies.md").read_text() + (ROOT / "CONTRIBUTING.md").read_text()
+TEXT = (ROOT / "docs" / "policies.md").read_text() + (ROOT / "docs/how-to/environments.md").read_text()
 ROUTER, ADMISSION, PLANNER, CHECK, ENVIRONMENT = re.findall(r"```python title=.*?\n(.*?)```", TEXT, re.DOTALL)
 
 

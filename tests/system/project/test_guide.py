@@ -7,6 +7,7 @@ import pytest
 import yaml
 
 import libra
+from benchmarks._results.store import read_results
 from tools._examples import ROOT, Block, follow, missing_output, section
 
 SIMULATED = ["concepts", "policies", "comparing", "benchmark", "workloads", "mechanisms", "evidence"]
@@ -19,6 +20,7 @@ def test_every_chapter_has_a_test():
         "start",
         "training",
         "clusters",
+        "paper",  # It has no example. The benchmark's tests check its setups.
     }
 
 
@@ -28,9 +30,21 @@ def test_the_opening_example(chapter, tmp_path):
     for name in ("libra", "benchmarks"):
         (tmp_path / name).symlink_to(ROOT / name)
     follow(section(TUTORIAL, "3."), tmp_path)
-    blocks = section(f"docs/{chapter}.md")
+    blocks = section(f"docs/{chapter}.md", "Repeat a check" if chapter == "evidence" else None)
     assert any(each.language == "text" for each in blocks)
     assert missing_output(blocks, follow(blocks, tmp_path)) == []
+
+
+def test_the_readmes_search_is_the_quickstart_and_gains_what_its_study_says(tmp_path):
+    command, _ = blocks = section("README.md", "Find the fastest")
+    assert (
+        f"-m sim {command.text.removeprefix('libra ').strip()} --fresh\n" in (ROOT / "Makefile").read_text()
+    )
+    printed = follow(blocks, tmp_path)
+    assert missing_output(blocks, printed) == []
+    assert read_results()["search"].values["verdict"] in printed, (
+        "run: python -m benchmarks.studies search --publish"
+    )
 
 
 def test_the_tutorial_goes_from_a_table_to_the_cause_of_a_win(tmp_path):

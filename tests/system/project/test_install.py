@@ -126,7 +126,7 @@ def test_every_verb_takes_a_name(tmp_path, monkeypatch, capsys, program, words):
 
 def test_an_unknown_name_and_a_checkouts_path_name_the_examples(refused):
     for verb in ("run", "copy"):
-        assert "known: ablation_ladder" in refused(verb, "zzz")
+        assert "the nearest of " in refused(verb, "zzz")
         assert "did you mean quickstart?" in refused(verb, "quickstrat")
     assert refused("run", "experiments/quickstart.yaml").endswith("give its name: quickstart")
     assert refused("run", "examples/agent/experiment.yaml").endswith("run: libra copy agent")

@@ -108,7 +108,7 @@ def test_every_plot_draws_on_the_callers_axes(sweep, moving):
         (name, plot)
         for result in (sweep, moving, sim.compare(sweep.runs()))
         for name, plot in inspect.getmembers(type(result))
-        if name.startswith("plot_")
+        if name.startswith("plot_") and name != "plot_curve"  # That needs a setting; see tests/system/study.
         for plot in [getattr(result, name)]
     ]
     assert len(plots) == 13
@@ -140,8 +140,8 @@ def test_the_trace_follows_the_trace_event_format(entries):
     """The rules are those of Google's document of that name."""
     needed = {
         "X": {"dur"},
-        "b": {"id", "cat"},
-        "e": {"id", "cat"},
+        "b": {"id2", "cat"},
+        "e": {"id2", "cat"},
         "s": {"id", "cat"},
         "f": {"id", "cat", "bp"},
     }
@@ -151,7 +151,8 @@ def test_the_trace_follows_the_trace_event_format(entries):
     slices, unfinished = set(), set()
     for each in entries:
         assert {"name", "pid", "tid", "ts", *needed[each["ph"]]} <= each.keys()
-        track, key = (each["pid"], each["tid"], each["ts"]), (each.get("cat"), each.get("id"), each["name"])
+        number = (each["pid"], each["id2"]["local"]) if "id2" in each else each.get("id")
+        track, key = (each["pid"], each["tid"], each["ts"]), (each.get("cat"), number, each["name"])
         if each["ph"] == "X":
             slices.add(track)
         if each["ph"] in "sf":

@@ -75,16 +75,17 @@ def test_the_readmes_sweep_is_short_and_explains_its_win_by_less_waiting(tmp_pat
     monkeypatch.syspath_prepend(tmp_path)
     sweep = __import__("short_example").sweep
     out, err = capsys.readouterr()
-    assert (len((out + err).splitlines()) <= 15, num_tables(out)) == (True, 1)
+    assert (len((out + err).splitlines()) <= 16, num_tables(out)) == (True, 1)
     ending = r"seeds\): better\. It uses \S+ % less GPU time, through less waiting in the replicas [^:]*\)\."
+    ending += r" The gain may not last on a better layout: [^:]* of a search\."
     assert re.search(f"{ending}$", squeezed(out))
-    assert missing_output(section("README.md", "An example"), out) == []
+    assert missing_output(section("README.md", "Write a policy"), out) == []
     assert re.search(f"{ending}</p>$", sweep._repr_html_())
     assert ("hit rate" in out, "regret" in out) == (False, False)
 
 
 @pytest.mark.soak
-def test_the_quickstart_prints_at_most_thirty_lines(tmp_path, capsys):
+def test_the_sweep_quickstart_prints_at_most_thirty_lines(tmp_path, capsys):
     assert main(["sweep", "quickstart", "--out", str(tmp_path)]) == 0
     assert len("".join(capsys.readouterr()).splitlines()) <= 30
 

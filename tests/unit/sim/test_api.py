@@ -224,7 +224,7 @@ def test_compare_by_name_and_in_a_row():
 @pytest.mark.parametrize(
     ("call", "message"),
     [
-        (lambda: sim.run("no_such"), "neither a file nor the name of an experiment; known: .*quickstart"),
+        (lambda: sim.run("no_such"), "neither a file nor the name of an experiment; the nearest of"),
         (lambda: sim.run("quikstart"), r"did you mean quickstart\?"),
         (lambda: sim.run("no/such.yaml"), "no/such.yaml: there is no such file"),
         (lambda: sim.run(QUICKSTART, set=["total_steps=1"]), "set=: give a mapping"),

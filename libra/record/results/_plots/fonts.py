@@ -38,7 +38,8 @@ def use_fallback_fonts(figure: Figure) -> None:
     for text in figure.findobj(Text):
         families = {_family_of(char) for char in text.get_text()} - {DEFAULT_FAMILY, ""}
         if families:
-            text.set_fontfamily([DEFAULT_FAMILY, *sorted(families), "sans-serif"])
+            own = [each for each in text.get_fontfamily() if each != "sans-serif"]
+            text.set_fontfamily(list(dict.fromkeys([*own, DEFAULT_FAMILY, *sorted(families), "sans-serif"])))
 
 
 @cache

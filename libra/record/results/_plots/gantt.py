@@ -23,12 +23,14 @@ from matplotlib.figure import Figure
 from matplotlib.patches import Patch, Rectangle
 
 from libra.record.frames import Frame
+from libra.record.results._plots.crowding import labels_of
 from libra.record.results._plots.style import (
     IDLE,
     PALETTE,
     PAUSED,
     WAITING,
     empty,
+    label_rows,
     legend_below,
     note,
     place,
@@ -247,7 +249,8 @@ def _draw_turns(
         bar = figure.colorbar(
             ScalarMappable(norm, "viridis_r"), ax=ax, pad=0.01, fraction=0.025, extend="max"
         )
-        bar.set_label("trajectory age [s]", fontsize=8.5)
+        bar.set_label("trajectory age [s]")
+        labels_of(ax).has_colour_bar = True
         bar.outline.set_visible(False)
     else:
         groups = facts["group_id"].reindex(turns["trajectory_id"]).to_numpy(np.int64)
@@ -294,9 +297,10 @@ def _decorate(
         ticks.append(low + lanes / 2)
         names.append(f"replica {replica_id}, TP {degrees[replica_id]}")
         if number % 2 == 0:
-            ax.axhspan(low - _GAP / 2, low + lanes + _GAP / 2, color="#F4F4F4", zorder=0, linewidth=0)
-    ax.set_yticks(ticks, names)
-    ax.tick_params(axis="y", length=0)
+            ax.axhspan(
+                low - _GAP / 2, low + lanes + _GAP / 2, color="grey", alpha=0.09, zorder=0, linewidth=0
+            )
+    label_rows(ax, ticks, names)
     ax.set_ylim(height - _GAP / 2, -5.0 if trains else -_GAP / 2)
     ax.set_xlim(*sample.window_s)
     ax.set_xlabel("time [s]")

@@ -12,10 +12,12 @@ from libra.record.results._plots.style import (
     PALETTE,
     PAUSED,
     RUNNING,
+    beside,
     empty,
     label_rows,
     legend_below,
     note,
+    optional,
     place,
     styled,
 )
@@ -55,13 +57,16 @@ def plot_gpu_time(
         handles.append(ax.barh(positions, lengths, left=left, height=0.72, color=fill, linewidth=0))
         for at in np.flatnonzero(lengths >= _LABELLED_SHARE * totals.max()).tolist():
             text = f"{100 * lengths[at] / totals[at]:.0f} %"
-            ax.text(left[at] + lengths[at] / 2, at, text, ha="center", va="center", color=ink, fontsize=8)
+            span = (float(left[at]), float(left[at] + lengths[at]))
+            optional(
+                ax.text(sum(span) / 2, at, text, ha="center", va="center", color=ink, fontsize="small"), span
+            )
         left = left + lengths
     for at, total in enumerate(totals):
-        ax.text(total + 0.008 * totals.max(), at, f"{total:,.1f}", va="center", fontsize=8.5)
+        beside(ax, at, f"{total:,.1f}")
     label_rows(ax, positions.tolist(), map(str, frame.index))
     ax.set_ylim(len(frame) - 0.45, -0.55)
-    ax.set_xlim(0.0, 1.08 * totals.max())
+    ax.set_xlim(0.0, totals.max())
     ax.set_xlabel(f"GPU time of the whole cluster [{unit}]")
     ax.set_title("Where the GPU time went")
     note(ax, "%: share of the bar")

@@ -17,8 +17,10 @@ from libra.record.results._plots.style import (
     empty,
     legend_below,
     line_styles,
-    new_chart,
+    muted,
     note,
+    optional,
+    panels,
     place,
     styled,
 )
@@ -49,11 +51,10 @@ def plot_latency_cdf(
     """
     width = 9.0
     if ax is None:
-        figure = new_chart(width, 3.6 + 0.16 * len(latencies))
-        panels: list[Axes] = list(figure.subplots(1, 2))
+        figure, axes = panels(None, [2.8], width, 2)
     else:
-        figure, panels = place(ax, width, 3.4)[0], [ax]
-    body, tail = panels[0], panels[1] if len(panels) > 1 else None
+        figure, axes = place(ax, width, 3.4)[0], [ax]
+    body, tail = axes[0], axes[1] if len(axes) > 1 else None
     known = {label: np.sort(values) for label, values in latencies.items() if len(values)}
     if not known:
         empty(body, "no finished turn")
@@ -81,15 +82,16 @@ def plot_latency_cdf(
     body.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{100 * value:.0f} %"))
     for percent in (50, 95):
         body.axhline(percent / 100, color=MUTED, linewidth=0.6, linestyle=(0, (4, 4)))
-        body.text(
+        mark = body.text(
             0.01,
             percent / 100,
             f"p{percent}",
             transform=body.get_yaxis_transform(),
-            fontsize=7.5,
-            color=MUTED,
-            va="bottom",
+            fontsize="small",
+            color=muted(),
+            va="top",
         )
+        optional(mark)
     body.set_title(legible(title) or "Turn latency")
     if tail is not None:
         _axis(tail, least)
@@ -99,9 +101,8 @@ def plot_latency_cdf(
         tail.yaxis.set_minor_formatter(NullFormatter())
         tail.set_title("Tail")
         note(tail, f"{min(map(len, known.values())):,} turns or more a curve")
-        legend_below(figure, handles, list(known), width)
-    elif len(known) > 1:
-        body.legend(handles, [legible(label) for label in known])
+    if tail is not None or len(known) > 1:
+        legend_below(figure, handles, list(known), width, body)
     return figure
 
 

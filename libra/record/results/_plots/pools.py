@@ -12,6 +12,7 @@ from libra.record.results._plots.style import (
     PAUSED,
     RUNNING,
     empty,
+    ink,
     legend_below,
     note,
     place,
@@ -45,7 +46,7 @@ def plot_pools(
     handles = ax.stackplot(at, *counts, colors=[colour for *_, colour in _ROLES], step="post", linewidth=0)
     applied = plans[(plans["status"] == "applied") & (plans["plan_id"] > 0)]
     for plan in applied.itertuples(index=False):
-        ax.axvline(plan.applied_s, color="black", linewidth=0.8)
+        ax.axvline(plan.applied_s, color=ink(), linewidth=0.8)
     ax.set_xlim(at[0], end_s)
     ax.set_ylim(0, sum(count[0] for count in counts))
     ax.set_xlabel("time [s]")

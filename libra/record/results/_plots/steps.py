@@ -45,6 +45,7 @@ _TRAINER: Final = {
 _MOVES: Final = (PALETTE[4], "#7B3294", "#8C6D1F")
 """The colours of the most frequent reasons. Other moves are grey."""
 
+_ABOVE: Final[Any] = {"ha": "right", "va": "bottom"}
 _SPAN: Final = ["started_s", "finished_s"]
 
 _Legend = dict[str, Any]
@@ -66,7 +67,7 @@ def plot_steps(
     legend: _Legend = {
         f"requests (every row: 0 to {most:,.0f}, log scale)": Patch(color=_FILLS["replica"]),
         "awake and idle": Patch(color=_IDLE),
-        "starting, asleep or down": Patch(facecolor="white", edgecolor="#CCCCCC"),
+        "starting, asleep or down": Patch(facecolor="none", edgecolor="#CCCCCC"),
     }
     for panel, (title, run), own_rows, own_moves in zip(axes, runs.items(), rows, moved, strict=True):
         _draw_rows(panel, own_rows, edges, most, legend)
@@ -110,7 +111,7 @@ def _draw_rows(ax: Axes, rows: Sequence[Row], edges: Floats, most: float, legend
         ax.axhline(floor, color="#CCCCCC", linewidth=0.5)
         if row.kind == "replica":
             idle_s = float(row.idle @ np.diff(edges))
-            _beside(ax, number, f"idle {idle_s:,.0f} s")
+            style.beside(ax, number + 0.6, f"idle {idle_s:,.0f} s", fontsize="small", color=style.muted())
             if row.loading.any():
                 legend["weight sync"] = Patch(color=_TRAINER["weight sync"])
 
@@ -130,9 +131,8 @@ def _draw_trainer(ax: Axes, run: Run, edges: Floats, legend: _Legend) -> None:
             legend[name] = Patch(color=_TRAINER[name])
     in_view = steps[steps["finished_s"].between(edges[0], edges[-1])]
     for step in in_view.itertuples() if len(in_view) <= _MOST_LABELLED else ():
-        ax.text(
-            step.finished_s, 0.0, f"step {step.version}", ha="right", va="bottom", fontsize=7.5, color=MUTED
-        )
+        name = f"step {step.version}"
+        style.optional(ax.text(step.finished_s, 0.0, name, fontsize="small", color=style.muted(), **_ABOVE))
 
 
 def _draw_stragglers(ax: Axes, run: Run, rows: Sequence[Row], edges: Floats, legend: _Legend) -> None:
@@ -146,21 +146,23 @@ def _draw_stragglers(ax: Axes, run: Run, rows: Sequence[Row], edges: Floats, leg
     by_trajectory = turns.assign(height=heights).groupby("trajectory_id")
     ended_s = turns["trajectory_id"].map(last.set_index("trajectory_id")["finished_s"])
     until_s = by_trajectory["submitted_s"].shift(-1).fillna(ended_s)
-    _lines(ax, turns["submitted_s"], heights, turns["finished_s"], heights, color="black", linewidth=1.5)
-    _lines(ax, turns["finished_s"], heights, until_s, heights, color="black", linewidth=0.8, linestyle=":")
+    _lines(ax, turns["submitted_s"], heights, turns["finished_s"], heights, color=style.ink(), linewidth=1.5)
+    _lines(
+        ax, turns["finished_s"], heights, until_s, heights, color=style.ink(), linewidth=0.8, linestyle=":"
+    )
     ends = last.assign(height=last["trajectory_id"].map(by_trajectory["height"].last())).dropna(
         subset="height"
     )
     ends = ends[ends["finished_s"].between(edges[0], edges[-1])]
-    ax.plot(ends["finished_s"], ends["height"], "o", color="black", markersize=3.5)
+    ax.plot(ends["finished_s"], ends["height"], "o", color=style.ink(), markersize=3.5)
     legend["the trajectory that a step waited for"] = Line2D(
-        [], [], color="black", marker="o", markersize=3.5
+        [], [], color=style.ink(), marker="o", markersize=3.5
     )
     if (until_s - turns["finished_s"]).max() > (edges[-1] - edges[0]) / 200:
-        legend["the same, on no replica"] = Line2D([], [], color="black", linewidth=0.8, linestyle=":")
+        legend["the same, on no replica"] = Line2D([], [], color=style.ink(), linewidth=0.8, linestyle=":")
     for end in ends.itertuples() if len(ends) <= _MOST_LABELLED else ():
         text = f"{end.output_tokens:,} tokens"
-        ax.text(end.finished_s, end.height - 0.14, text, ha="right", va="bottom", fontsize=7, clip_on=True)
+        style.optional(ax.text(end.finished_s, end.height - 0.14, text, fontsize="small", **_ABOVE))
 
 
 def _draw_moves(
@@ -183,7 +185,8 @@ def _draw_moves(
 
 def _decorate(ax: Axes, title: str, run: Run, rows: Sequence[Row], edges: Floats, num_moves: int) -> None:
     style.label_rows(ax, np.arange(len(rows) + 1) + 0.6, ["trainer", *(row.label for row in rows)])
-    ax.set(xlim=(edges[0], edges[-1]), ylim=(len(rows) + 1.05, -0.45))
+    ax.set(xlim=(edges[0], edges[-1]), ylim=(len(rows) + 1.05, -0.55))
+    ax.grid(False)
     ax.spines["left"].set_visible(False)
     ax.axvline(run.end_s, color=MUTED, linewidth=0.8, linestyle="--")
     ax.set_title(legible(title))
@@ -198,9 +201,3 @@ def _lines(ax: Axes, *columns: Any, **look: Any) -> None:
     """Draw a line for each row of the four columns: x and y of its start, and of its end."""
     ends = np.column_stack([np.asarray(each, np.float64) for each in columns])
     ax.add_collection(LineCollection(list(ends.reshape(-1, 2, 2)), **look))
-
-
-def _beside(ax: Axes, number: int, text: str) -> None:
-    ax.text(
-        1.008, number + 0.6, text, transform=ax.get_yaxis_transform(), va="center", fontsize=7.5, color=MUTED
-    )

@@ -2,27 +2,31 @@
 """How every figure looks, and figures that show themselves in a notebook without pyplot.
 
 Guarantees that drawing leaves matplotlib's global state as it was (no pyplot; settings hold for the drawing
-alone), so a figure looks the same whatever the reader's own settings, and that equal figures give equal PNG
-bytes on one machine (no date, no version in the file).
+alone). A figure follows the user's own style, and has the house's only where that has matplotlib's defaults. A report
+has the house style alone, so equal figures give equal PNG bytes on one machine (no date, no version in the file).
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from functools import wraps
 from io import BytesIO
-from math import ceil
-from textwrap import fill
+from itertools import cycle
 from typing import Any, Final, ParamSpec, TypeVar, cast
 
 import matplotlib as mpl
 import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
+from matplotlib.colors import to_hex, to_rgb
 from matplotlib.figure import Figure
+from matplotlib.font_manager import FontProperties
+from matplotlib.rcsetup import cycler
 from matplotlib.text import Text
-from matplotlib.transforms import ScaledTranslation
+from matplotlib.transforms import ScaledTranslation, blended_transform_factory
 
 from libra.record.results._arguments import refuse
-from libra.record.results._plots import inline
+from libra.record.results._plots import inline, room
+from libra.record.results._plots.crowding import Labels, labels_of
 from libra.record.results._plots.fonts import DEFAULT_FAMILY, legible, restore_characters, use_fallback_fonts
 
 P = ParamSpec("P")
@@ -36,28 +40,44 @@ RUNNING, WAITING, PAUSED, IDLE = "#0072B2", "#E69F00", "#CC79A7", "#D9D9D9"
 MUTED: Final = "#555555"
 DPI: Final = 130
 
-_SETTINGS: Final[Any] = {
+_FONT_PT: Final = 9.0
+_NARROWEST_PANEL_IN: Final = 2.6
+
+_LOOK: Final[Any] = {
     "font.family": [DEFAULT_FAMILY, "sans-serif"],  # the second is for viewers of SVG files
-    "font.size": 9.0,
-    "axes.titlesize": 10.0,
+    "font.size": _FONT_PT,
     "axes.titleweight": "bold",
     "axes.titlelocation": "left",
     "axes.spines.top": False,
     "axes.spines.right": False,
-    "axes.facecolor": "white",
     "axes.edgecolor": "#444444",
-    "axes.grid": False,
     "axes.axisbelow": True,
+    "axes.prop_cycle": cycler(color=PALETTE),
     "grid.color": "#E3E3E3",
     "grid.linewidth": 0.6,
-    "legend.frameon": False,
+}
+"""For a figure of Libra's own, where the user's style has the default."""
+_SIZES: Final = {
+    "axes.titlesize": 10.0,
     "legend.fontsize": 8.5,
-    "figure.facecolor": "white",
-    "figure.autolayout": False,
-    "figure.constrained_layout.use": False,
     "xtick.labelsize": 8.5,
     "ytick.labelsize": 8.5,
-    "savefig.facecolor": "white",
+}
+"""The same, in a font of the house's size."""
+_COMPACT: Final[Any] = {
+    "legend.frameon": False,
+    "legend.handlelength": 1.5,
+    "legend.handletextpad": 0.5,
+    "legend.columnspacing": 1.2,
+    "legend.labelspacing": 0.3,
+    "legend.borderpad": 0.2,
+    "legend.borderaxespad": 0.2,
+    "axes.prop_cycle": cycler(color=PALETTE),
+}
+"""For the user's own figures too."""
+_ALWAYS: Final[Any] = {
+    "figure.autolayout": False,
+    "figure.constrained_layout.use": False,
     "text.usetex": False,
     "text.parse_math": False,  # labels are users' text, in which $ is a character
     "axes.formatter.use_mathtext": False,
@@ -77,13 +97,14 @@ class Chart(Figure):
 
 
 def styled(draw: Callable[P, R]) -> Callable[P, R]:
-    """Hold the house settings while `draw` runs."""
+    """Hold the settings while `draw` runs, and then fit the texts of its figure into their room."""
 
     @wraps(draw)
     def drawn(*args: P.args, **kwargs: P.kwargs) -> R:
-        with mpl.rc_context(_SETTINGS):
+        with _settings(is_users_figure=any(map(_holds_axes, (*args, *kwargs.values())))):
             result = draw(*args, **kwargs)
             if isinstance(result, Figure):
+                _fit(result)
                 use_fallback_fonts(result)
             if isinstance(result, Chart):
                 inline.show_after_cell(result)
@@ -92,9 +113,100 @@ def styled(draw: Callable[P, R]) -> Callable[P, R]:
     return drawn
 
 
+def house_style(write: Callable[P, R]) -> Callable[P, R]:
+    """Set the user's style aside while `write` runs, for files that are the same whoever writes them."""
+
+    @wraps(write)
+    def written(*args: P.args, **kwargs: P.kwargs) -> R:
+        with mpl.rc_context():
+            mpl.rcdefaults()
+            return write(*args, **kwargs)
+
+    return written
+
+
+def _holds_axes(argument: object) -> bool:
+    first = next(iter(np.ravel(argument)), None) if isinstance(argument, np.ndarray) else argument
+    first = first[0] if isinstance(first, list | tuple) and first else first
+    return isinstance(first, Axes)
+
+
+def _settings(*, is_users_figure: bool) -> AbstractContextManager[None]:
+    house = dict(_COMPACT)
+    if not is_users_figure:
+        scale = 1.0 if _is_default("font.size") else mpl.rcParams["font.size"] / _FONT_PT
+        house |= _LOOK | {key: size * scale for key, size in _SIZES.items()}
+        if not _is_default("font.sans-serif"):
+            del house["font.family"]
+    return mpl.rc_context({key: value for key, value in house.items() if _is_default(key)} | _ALWAYS)
+
+
+def _is_default(key: Any) -> bool:
+    return mpl.rcParams[key] == mpl.rcParamsDefault[key]
+
+
+def _fit(figure: Figure) -> None:
+    """Wrap the texts of the axes that have just been drawn on. Libra's own figure grows by the further lines."""
+    added = 0.0
+    for ax in figure.axes:
+        is_own = any(isinstance(artist, Labels) for artist in ax.artists)
+        if not is_own or (labels := labels_of(ax)).is_fitted:
+            continue
+        labels.is_fitted = True
+        space = room.fit_labels(ax, labels.beside, labels.has_colour_bar)
+        for heading in labels.headings:
+            room.wrap_text(heading, space.inside)
+        added += room.fit_titles(ax, space) * room.share_of(ax)[1] + _wrapped_rows(ax, labels)
+        if labels.legend is not None:
+            added += _add_legend(figure, ax, *labels.legend)
+    if isinstance(figure, Chart):
+        figure.set_figheight(figure.get_figheight() + added / room.POINTS_PER_INCH)
+
+
+def _wrapped_rows(ax: Axes, labels: Labels) -> float:
+    """Return the height that rows need for the lines of their texts, beyond the two that they usually have."""
+    texts = [*(ax.get_yticklabels() if labels.has_named_rows else ()), *labels.beside]
+    tallest = max(
+        (room.height_of(text) - 2 * room.LINE * float(text.get_fontsize()) for text in texts), default=0
+    )
+    return max(0.0, tallest) * len(ax.get_yticks()) * room.share_of(ax)[1]
+
+
+def _add_legend(figure: Figure, ax: Axes, handles: list[Any], labels: list[str]) -> float:
+    """Put the legend under Libra's own figure, or else under the axes. Returns the height of its further rows."""
+    if isinstance(figure, Chart):
+        labels, columns = room.legend_columns(labels, figure.get_figwidth() * room.POINTS_PER_INCH)
+        legend = figure.legend(handles, labels, loc="outside lower center", ncols=columns)
+        heights = [room.height_of(text) for text in legend.texts]
+        return 1.1 * (sum(heights) / columns - min(heights, default=0.0))
+    labels, columns = room.legend_columns(labels, room.size_of(ax)[0])
+    tick_pt = FontProperties(size=mpl.rcParams["xtick.labelsize"]).get_size_in_points()
+    pads_pt = sum(mpl.rcParams[key] for key in ("xtick.major.size", "xtick.major.pad", "axes.labelpad"))
+    drop_in = (pads_pt + room.LINE * tick_pt + room.height_of(ax.xaxis.label)) / room.POINTS_PER_INCH
+    # It is centred in the axes' part of the figure, where the names of the rows leave it room too.
+    under = blended_transform_factory(ax.figure.transSubfigure, ax.transAxes)
+    under += ScaledTranslation(0, -drop_in, figure.dpi_scale_trans)
+    anchor = (room.share_of(ax)[0], 0)
+    ax.legend(handles, labels, loc="upper center", bbox_to_anchor=anchor, bbox_transform=under, ncols=columns)
+    return 0.0
+
+
+def figure_width(usual_in: float) -> float:
+    """The width of a new figure: that of the user's style, or else the usual one of this plot."""
+    return usual_in if _is_default("figure.figsize") else mpl.rcParams["figure.figsize"][0]
+
+
+def num_side_by_side(ax: Any, usual_in: float, most: int) -> int:
+    """How many panels fit beside each other in these axes, or in a new figure."""
+    room_in = room.size_of(ax)[0] / room.POINTS_PER_INCH if isinstance(ax, Axes) else figure_width(usual_in)
+    narrowest_in = _NARROWEST_PANEL_IN * mpl.rcParams["font.size"] / _FONT_PT
+    return max(1, min(most, int(room_in / narrowest_in)))
+
+
 def new_chart(width_in: float, height_in: float) -> Chart:
-    """An empty figure of that size in inches, laid out so that nothing is cut off."""
-    figure = Chart(figsize=(width_in, height_in), dpi=DPI, layout="constrained")
+    """An empty figure, laid out so that nothing is cut off. The user's style can change its size in inches."""
+    scale = mpl.rcParams["font.size"] / _FONT_PT
+    figure = Chart(figsize=(figure_width(width_in), height_in * scale), dpi=DPI, layout="constrained")
     FigureCanvasAgg(figure)
     return figure
 
@@ -103,20 +215,26 @@ def place(ax: Axes | None, width_in: float, height_in: float) -> tuple[Figure, A
     """The caller's axes and their figure, or those of a new figure."""
     if ax is None:
         figure = new_chart(width_in, height_in)
-        return figure, figure.add_subplot()
+        labels_of(ax := figure.add_subplot())
+        return figure, ax
     if not isinstance(cast(object, ax), Axes):
         refuse("ax", ax, "give one matplotlib Axes")
     figure = ax.get_figure(root=True)
     assert isinstance(figure, Figure), "the axes belong to no figure"
-    _keep_text_plain(ax)
+    _adopt(ax)
     return figure, ax
 
 
 def panels(
     ax: Any, heights_in: Sequence[float], width_in: float, num_columns: int = 1
 ) -> tuple[Figure, list[Axes]]:
-    """Return a figure and its axes, row by row. ax: None, one for each panel, or one whose place they divide."""
+    """Return a figure and its axes, row by row. ax: None, one for each panel, or one whose place they divide.
+
+    Panels that would be too narrow beside each other stand in one column.
+    """
     count = len(heights_in) * num_columns
+    if num_side_by_side(ax, width_in, num_columns) < num_columns:
+        heights_in, num_columns = [height for height in heights_in for _ in range(num_columns)], 1
     if ax is None:
         ax = new_chart(width_in, 0.8 + sum(heights_in)).add_subplot()
     given: list[Any] = np.ravel(np.asarray(ax, dtype=object)).tolist()
@@ -130,12 +248,13 @@ def panels(
         given[0].set_subplotspec(grid[0])
         given += [given[0].figure.add_subplot(grid[number]) for number in range(1, count)]
     for each in given:
-        _keep_text_plain(each)
+        _adopt(each)
     return figure, given
 
 
-def _keep_text_plain(ax: Axes) -> None:
+def _adopt(ax: Axes) -> None:
     """The caller's axes were made under other settings, by which a `$` in a name would begin a formula."""
+    labels_of(ax).is_fitted = False
     for text in ax.findobj(Text):
         text.set_parse_math(False)
 
@@ -168,54 +287,70 @@ def svg_bytes(figure: Figure) -> bytes:
 
 def colours_of(names: Iterable[str]) -> dict[str, str]:
     """A colour for each name by its position, so that figures of a subset can keep them."""
-    return {name: PALETTE[number % len(PALETTE)] for number, name in enumerate(names)}
+    return dict(zip(names, cycle(palette()), strict=False))
+
+
+def palette() -> Sequence[str]:
+    """The colours of the user's style, or else the house's."""
+    own = [to_hex(each).upper() for each in mpl.rcParams["axes.prop_cycle"].by_key().get("color", ())]
+    return own if own and not _is_default("axes.prop_cycle") else PALETTE
+
+
+def ink() -> str:
+    """The colour of the style's text, for marks that must stand out from its background."""
+    return to_hex(mpl.rcParams["text.color"])
+
+
+def muted() -> str:
+    """The colour of texts that matter less."""
+    return MUTED if sum(to_rgb(ink())) < 1.5 else IDLE
 
 
 def line_styles() -> Iterator[tuple[str, str]]:
     """(colour, dash) pairs; the dash changes when the colours have all been used."""
-    number = 0
-    while True:
-        yield PALETTE[number % len(PALETTE)], LINES[number // len(PALETTE) % len(LINES)]
-        number += 1
+    for dash in cycle(LINES):
+        for colour in palette():
+            yield colour, dash
 
 
 def legend_below(
     figure: Figure, handles: list[Any], labels: list[str], width_in: float, ax: Axes | None = None
 ) -> None:
-    """A legend under the axes, where it covers nothing; as many columns as the longest label leaves room for.
+    """A legend under the axes, where it covers nothing, in as few rows as fit. It is made when the plot is done.
 
-    ax: the axes that get the legend if the figure is the caller's, which may hold other plots.
+    ax: the axes that get the legend if the figure is the caller's, which may hold other plots. width_in: unused.
     """
-    labels = [legible(label) for label in labels]
-    under = None if isinstance(figure, Chart) else ax
-    if under is not None:
-        width_in = under.get_position().width * figure.get_figwidth()
-    longest = max((len(label) for label in labels), default=1)
-    fitting = max(1, int(width_in * 15 / (longest + 9)))  # 15 characters an inch, 9 for the handle
-    rows = ceil(len(labels) / fitting) or 1
-    columns = ceil(len(labels) / rows) or 1
-    if under is None:
-        figure.legend(handles, labels, loc="outside lower center", ncols=columns)
-        return
-    below = under.transAxes + ScaledTranslation(0, -0.45, figure.dpi_scale_trans)
-    under.legend(
-        handles, labels, loc="upper center", bbox_to_anchor=(0.5, 0), bbox_transform=below, ncols=columns
-    )
+    labels_of(ax or figure.axes[0]).legend = handles, [legible(label) for label in labels]
 
 
 def label_rows(ax: Axes, positions: Iterable[float], names: Iterable[str]) -> None:
     """Name the rows of a horizontal plot. Long names wrap, so that they leave room for the axes."""
-    ax.set_yticks(list(positions), [legible(fill(name, 44, max_lines=2, placeholder="…")) for name in names])
+    ax.set_yticks(list(positions), room.row_names(ax, [legible(name) for name in names]))
     ax.tick_params(axis="y", length=0)
+    labels_of(ax).has_named_rows = True
+
+
+def beside(ax: Axes, position: float, text: str, **look: Any) -> None:
+    """A text to the right of a row."""
+    drawn = ax.text(1.01, position, text, transform=ax.get_yaxis_transform(), va="center", **look)
+    labels_of(ax).beside.append(drawn)
+
+
+def optional(text: Text, span: tuple[float, float] | None = None) -> None:
+    """Leave this text out where it would cover another, or not fit into its axes or into this range of x."""
+    assert isinstance(text.axes, Axes)
+    text.set_in_layout(False)
+    labels_of(text.axes).optional.append((text, span))
 
 
 def note(ax: Axes, text: str) -> None:
-    """A muted remark over the axes, right of the title."""
-    ax.set_title(text, loc="right", fontsize=8, fontweight="normal", color=MUTED)
+    """A muted remark over the axes, right of the title or under it."""
+    ax.set_title(text, loc="right", fontsize="small", fontweight="normal", color=muted())
 
 
 def empty(ax: Axes, text: str) -> None:
     """Say in the axes why there is nothing to see."""
-    ax.text(0.5, 0.5, text, transform=ax.transAxes, ha="center", va="center", color=MUTED)
+    said = ax.text(0.5, 0.5, text, transform=ax.transAxes, ha="center", va="center", color=muted())
+    labels_of(ax).headings.append(said)
     ax.set_xticks([])
     ax.set_yticks([])

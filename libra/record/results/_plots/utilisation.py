@@ -170,9 +170,9 @@ def plot_utilisation(
     for each in axes[-1]:
         each.set_xlabel("time [s]")
     if title:
-        figure.suptitle(title, fontsize=10, fontweight="bold", x=0.01, ha="left")
+        figure.suptitle(title, fontsize="large", fontweight="bold", x=0.01, ha="left")
     legend_below(
-        figure, handles, ["running", "waiting for a first step", "weight load", "idle"], width, flat[-2]
+        figure, handles, ["running", "waiting for a first step", "weight load", "idle"], width, flat[-1]
     )
     return figure
 

@@ -1,5 +1,6 @@
 """AReaL's dump of rollouts, `rollout/VERSION/TASK.jsonl`, as `WorkflowExecutor._dump_trajectory` writes it."""
 
+from collections import Counter
 from typing import Any, Final
 
 from libra.system.tables.names import items_of, value_at
@@ -43,3 +44,21 @@ def _span(segment: Any) -> Span:
     if role not in ("prompt", "gen", "context"):
         raise BadMessage(f"a segment has the role {role!s:.40}, and not prompt, gen or context")
     return role == "gen", count_of(value_at(segment, "len"), "a segment's len")
+
+
+class Attempts:
+    """Tells the groups of a resumed job apart. It counts its tasks anew, and appends them to the earlier files."""
+
+    def __init__(self) -> None:
+        self._samples: dict[str, set[str]] = {}
+        self._num_earlier = Counter[str]()
+
+    def group_of(self, record: Any, task: str) -> str:
+        """Return the group of the next record. Another one begins when a task has a sample's number again."""
+        sample = text_of(value_at(record, "sample_idx"))
+        samples = self._samples.setdefault(task, set())
+        if sample and sample in samples:
+            self._num_earlier[task] += 1
+            samples.clear()
+        samples.add(sample)
+        return f"{task}#{self._num_earlier[task]}" if self._num_earlier[task] else task

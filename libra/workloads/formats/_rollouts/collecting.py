@@ -9,7 +9,9 @@ from typing import Any, Final
 
 from libra.core.errors import UserError
 from libra.system.tables.names import find_name, listed, top_name, value_at
+from libra.workloads.formats._rollouts import areal
 from libra.workloads.formats._rollouts.dumps import DUMPS
+from libra.workloads.formats._rollouts.episodes import Episodes
 from libra.workloads.formats._rollouts.fields import COMPLETION_FIELDS, FieldReader, keys_of, names_of
 from libra.workloads.formats._rollouts.folders import FROM_NAMES
 from libra.workloads.formats._rollouts.record import (
@@ -22,7 +24,7 @@ from libra.workloads.formats._rollouts.text import Speakers, Texts
 from libra.workloads.formats._spoilt import MISSING_WORDS, Faults
 from libra.workloads.formats.messages import USER_REPLY, BadMessage, is_message, text_of
 from libra.workloads.formats.tokens import TokenCounter
-from libra.workloads.formats.trace import MAPPING_HINT, ReadOptions, Trace, counted
+from libra.workloads.formats.trace import AS_WRITTEN, MAPPING_HINT, ReadOptions, Trace, counted
 
 SPEAKERS: Final[tuple[Speakers, ...]] = ("output", "generated", "dialogue")
 
@@ -51,17 +53,19 @@ class Collector:
         self._mapping = {"output" if key in SPEAKERS else key: name for key, name in options.columns.items()}
         self._speakers: Speakers = speakers[0] if speakers else "output"
         self._form, self._dump = form, DUMPS.get(form)
-        self._texts = Texts(TokenCounter(options.tokenizer), self._speakers)
+        self._texts = Texts(TokenCounter(options.tokenizer, by_kind=options.tidy), self._speakers)
         self._fields = FieldReader(form, replace(options, columns=self._mapping), self._texts)
         self._keys: dict[str, None] = {}
-        self._num_empty, self._has_named_steps = 0, False
+        self._num_empty, self._num_padding, self._has_named_steps = 0, 0, False
+        self._episodes = Episodes(are_in_a_row=form == areal.NAME) if options.tidy else None
+        self._attempts = areal.Attempts() if options.tidy and form == areal.NAME else None
         self._bad_rewards, self._unclear = Faults(), Faults()
         self.unread = Faults()
         self.rollouts: list[Rollout] = []
 
     def add(self, record: Record) -> None:
         """Take the next record."""
-        self._texts.unclear = ""
+        self._texts.unclear, self._texts.last = "", None
         try:
             value = self._fields.rewritten(record.value)
             rollout = self._read(value, record.messages)
@@ -69,7 +73,8 @@ class Collector:
             self.unread.add(UserError(f"{record.place}: {error}", fix=("correct it, or set ", MAPPING_HINT)))
             return
         if not rollout.turns:
-            self._num_empty += 1
+            self._num_padding += rollout.is_padding
+            self._num_empty += not rollout.is_padding
             return
         if not is_message(value):
             self._keys.update(dict.fromkeys(names_of(value)))
@@ -79,10 +84,16 @@ class Collector:
         if record.step and not rollout.step:
             rollout.step, self._has_named_steps = record.step, True
         rollout.reward = self._reward(rollout.reward, record.place)
+        if self._attempts is not None:
+            rollout.group = self._attempts.group_of(value, rollout.group)
         if rollout.continues and self.rollouts and self.rollouts[-1].group == rollout.group:
             self.rollouts[-1].turns += rollout.turns
-        else:
+        elif not self._continues_a_call(rollout):
             self.rollouts.append(rollout)
+
+    def _continues_a_call(self, rollout: Rollout) -> bool:
+        texts = self._texts.last
+        return self._episodes is not None and texts is not None and self._episodes.join(rollout, *texts)
 
     def trace(self, path: Path) -> Trace:
         """Return the rollouts as a turn table."""
@@ -101,7 +112,7 @@ class Collector:
         if not has_batches:
             date_groups_by_their_end(self.rollouts)
         if not all(each.step for each in self.rollouts):  # Some steps would only split the groups.
-            notes += counted(
+            warnings += counted(
                 sum(bool(each.step) for each in self.rollouts), "steps are ignored, as others lack one"
             )
             for rollout in self.rollouts:
@@ -114,7 +125,7 @@ class Collector:
             groups_by_step=True,
             groups=group_numbers(self.rollouts),
             has_batches=has_batches,
-            warnings=tuple(warnings),
+            warnings=(*self._guesses(), *warnings),
         )
 
     def _read(self, value: Any, joined: list[Any] | None) -> Rollout:
@@ -158,13 +169,27 @@ class Collector:
                 f"no record of {path} has {self._mapping[ours]}; correct it", key=f"workload.columns.{key}"
             )
 
+    def _guesses(self) -> list[str]:
+        """Say what may make this another job than the one that ran."""
+        counter, rollouts = self._texts.counter, self.rollouts
+        is_estimated = not counter.is_exact and not all(each.is_counted for each in rollouts)
+        guesses = [counter.note] if is_estimated else []
+        guesses += counted(self._num_empty, "conversations without an assistant message are left out")
+        if self._episodes is not None and self._episodes.num_joined:
+            guesses.append(
+                f"{self._episodes.num_joined:,} rows continue an earlier call, so they are read as further turns of "
+                f"{sum(bool(each.forked_tokens) for each in rollouts):,} episodes; {AS_WRITTEN}"
+            )
+        return guesses
+
     def _notes(self) -> list[str]:
         """Say how tokens were counted, and what was left out."""
         rollouts, fields = self.rollouts, self._fields
         num_counted = sum(each.is_counted for each in rollouts)
-        notes = [self._texts.counter.note] if num_counted < len(rollouts) else []
+        counter = self._texts.counter
+        notes = [counter.note] if counter.is_exact and num_counted < len(rollouts) else []
         notes += counted(num_counted, "trajectories have the token counts of their recorded usage")
-        notes += counted(self._num_empty, "conversations without an assistant message are left out")
+        notes += counted(self._num_padding, "rows only pad a batch, and are left out")
         notes += counted(
             fields.num_joined,
             "sessions have a row for each request: output_length gives a turn's tokens, and the time between two "

@@ -147,7 +147,7 @@ class FieldReader:
         if self._form == VERL and (key := _VERL_KEY.fullmatch(rollout.group)):
             rollout.group, rollout.continues = key[1], key[2] != "0"
             if re.fullmatch("pad[0-9a-f]{32}", key[1]):  # verl fills up a batch with these.
-                rollout.turns = []
+                rollout.turns, rollout.is_padding = [], True
 
     def _trl_reward(self, record: Any) -> float | None:
         """TRL names a column after each reward function, and puts those between `completion` and `advantage`."""
@@ -186,7 +186,10 @@ class FieldReader:
         if self._form == VERL:
             return self._texts.messages(prompt, response)
         self.unknown_roles |= unknown_roles(stored_messages(response) or [])
-        return self._texts.messages(prompt, response or [], tools_text(record))
+        if not response:
+            # The engine has generated the end of a text, unless the rollout has no messages at all.
+            response = "" if self._options.tidy and response != [] else list[Any]()
+        return self._texts.messages(prompt, response, tools_text(record))
 
 
 def names_of(record: Any) -> list[str]:

@@ -25,6 +25,7 @@ _LAYOUTS: Final = (
     r"(?P<run>.*?)_\d+_[0-9a-f]+\.table\.json",
 )
 """The paths below a folder, in the order in which they are looked for. Files with the same `run` belong together."""
+_VALIDATION: Final = re.compile(r"(?:^|[_-])(?:val|valid|validation|eval|evals|evaluation)(?:[_-]|$)", re.I)
 _STEP: Final = re.compile(
     r"(?:^|/)(?:\d+_)?(?:[a-z_-]*(?:step|iter|iteration|rollouts?|completions)[_-]?)(\d+)(?:_evals)?(?:\.[a-z.]+$|/)"
     r"|(?:^|/)(\d+)\.[a-z.]+$|_(\d+)_[0-9a-f]+\.table\.json$",
@@ -36,10 +37,11 @@ def data_files(folder: Path) -> list[Path]:
     """Return the rollouts of a trainer's run folder, or else the folder's own data files. Raises UserError."""
     own = [path for path in folder.iterdir() if data_suffix(path) in SUFFIXES]
     if own and all(step_of(path) and ".table." not in path.name for path in own):
-        return [path for path in own if not path.name.startswith("val_data_step")]  # NeMo RL's evaluations
+        return list(_without_validation({path: path.name for path in own}))
     paths = {path.relative_to(folder).as_posix().removesuffix(".gz"): path for path in folder.rglob("*")}
     for layout in map(re.compile, _LAYOUTS):
         found = {path: match["run"] for name, path in paths.items() if (match := layout.fullmatch(name))}
+        found = _without_validation(found)
         runs = sorted(set(found.values()))
         if len(runs) > 1:
             raise UserError(
@@ -49,6 +51,11 @@ def data_files(folder: Path) -> list[Path]:
         if found:
             return list(found)
     return [*own, *folder.glob("*/subagents/*.jsonl")]
+
+
+def _without_validation(names: dict[Path, str]) -> dict[Path, str]:
+    """Leave out the files whose name or folder says that they are no training data, unless there are no others."""
+    return {path: name for path, name in names.items() if not _VALIDATION.search(Path(name).name)} or names
 
 
 def step_of(path: Path) -> str:

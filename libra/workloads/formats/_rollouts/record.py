@@ -21,6 +21,7 @@ class Rollout:
     step: the train step. prompt: the same in every epoch. group: by default, the rollouts of a prompt in one step.
     reward: as it is stored. remarks: what was assumed of it, each of which continues "12 rollouts".
     continues: its turns belong to the rollout before it, which was saved in several parts.
+    forked_tokens: trained on besides its last context. is_padding: the trainer made it up to fill a batch.
     """
 
     turns: list[Turn]
@@ -32,6 +33,8 @@ class Rollout:
     reward: Any = None
     remarks: tuple[str, ...] = ()
     continues: bool = False
+    forked_tokens: int = 0
+    is_padding: bool = False
 
 
 def identity_of(prompt: object) -> str:
@@ -68,8 +71,10 @@ def turn_table(path: Path, rollouts: Sequence[Rollout]) -> Table:
         if rollout.group:  # A group has one prompt, even if its environment words that anew for each sample.
             prompt = prompts.setdefault((rollout.step, rollout.group), prompt or rollout.group)
         facts = rollout.step or None, prompt or None, rollout.reward
-        rows += [(name, number, *facts, *turn) for number, turn in enumerate(rollout.turns)]
-    names = ("trajectory_id", "turn", "step", "prompt_id", "reward", *Turn._fields)
+        for number, turn in enumerate(rollout.turns):
+            forked_tokens = rollout.forked_tokens if number == 0 else 0
+            rows.append((name, number, *facts, forked_tokens or None, *turn))
+    names = ("trajectory_id", "turn", "step", "prompt_id", "reward", "forked_tokens", *Turn._fields)
     columns = zip(names, map(list, zip(*rows, strict=True)), strict=True)
     known = {name: values for name, values in columns if any(value is not None for value in values)}
     return Table(path, known, range(1, len(rows) + 1), "turn")

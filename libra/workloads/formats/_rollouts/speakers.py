@@ -4,11 +4,14 @@ import re
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
+from libra.workloads.formats._marks import Marks
+
 _ROLES: Final = "user|tool|ipython|observation|environment|system"
 _SPECIAL_OPENING: Final = re.compile(
     rf"\n?(?:(?:<\|im_start\|>|<\|start_header_id\|>|<start_of_turn>)({_ROLES})|<[|\uff5c]({_ROLES})[|\uff5c]>)",
     re.I,
 )
+_SPECIAL_MARKS: Final = Marks("<|", "<\uff5c", "<s", "<S")
 _SPECIAL_CLOSING: Final = re.compile(
     r"(?:<\|im_start\|>assistant|<\|start_header_id\|>assistant<\|end_header_id\|>|<start_of_turn>model"
     r"|<[|\uff5c]assistant[|\uff5c]>)\n*",
@@ -49,7 +52,8 @@ def replies_in(prompt: str, response: str) -> list[Reply]:
 
 def _special(response: str) -> Iterator[Reply]:
     done = 0
-    while opening := _SPECIAL_OPENING.search(response, done):
+    first = _SPECIAL_MARKS.first_in(response)
+    while opening := _SPECIAL_OPENING.search(response, max(done, first - 1)):
         closing = _SPECIAL_CLOSING.search(response, opening.end())
         done = closing.end() if closing else len(response)
         yield Reply(opening.start(), done, (opening[1] or opening[2]).lower())
@@ -57,6 +61,8 @@ def _special(response: str) -> Iterator[Reply]:
 
 def _bare(response: str, speaker: str, *, is_template: bool) -> Iterator[Reply]:
     """is_template: the prompt ends in such a marker, so a role on its own line opens a reply even if none ends it."""
+    if speaker not in response and "user\n" not in response:  # This test is far cheaper than the patterns.
+        return
     done = 0
     for closing in _BARE_CLOSING[speaker].finditer(response):
         openings = list(_BARE_OPENING.finditer(response, done, closing.start() + 1))

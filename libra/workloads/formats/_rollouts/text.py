@@ -45,11 +45,15 @@ def tools_text(record: Any) -> str:
 
 
 class Texts:
-    """Counts the turns of completions. unclear: a part of the last one that either side may have written."""
+    """Counts the turns of completions. unclear: a part of the last one that either side may have written.
+
+    last: its prompt and completion, where each is one text.
+    """
 
     def __init__(self, counter: TokenCounter, speakers: Speakers = "output") -> None:
         self.counter, self._speakers = counter, speakers
         self.unclear = ""
+        self.last: tuple[str, str] | None = None
 
     def turns(self, prompt: Any, completion: Any, preamble: str = "") -> list[Turn]:
         """Return the turns. All of the prompt is input, even its examples of replies. Raises BadMessage."""
@@ -64,7 +68,15 @@ class Texts:
         text = "".join(each.text for each in parse_messages(asked)) if asked else text_of(prompt)
         opening = Message("user", preamble + text)
         if answered or completion in ([], "[]"):
-            return [opening, *parse_messages(answered or [])]
+            messages = parse_messages(answered or [])
+            self.last = (text, messages[0].text) if len(messages) == 1 else None
+            return [opening, *messages]
+        if len(items_of(completion)) > 1 and isinstance(completion[0], str) and self._speakers == "output":
+            raise BadMessage(
+                f"its completion is a list of {len(completion)} texts, which may be as many samples or "
+                "the parts of one; give each sample a line or a reward of its own, or name the column as generated"
+            )
+        self.last = text, text_of(completion)
         if self._speakers == "generated":
             return [opening, Message("assistant", text_of(completion))]
         return [opening, *self._split(text, text_of(completion))]

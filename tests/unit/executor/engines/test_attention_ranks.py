@@ -1,17 +1,23 @@
 """What the driver and the API server do for an engine with data-parallel attention."""
 
 import asyncio
+import random
+from contextlib import nullcontext
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 
 from executor.engines._http.client import read_metrics
 from executor.engines._ranks import RankBalancer
 from executor.engines.command import EngineSpec, Installed, engine_command
 from executor.engines.vllm_plugins._all_ranks import answer_for_all
+from executor.engines.vllm_plugins._rank_seeds import RankSeeds, SeedRanks
 from executor.sharing.colocation._place import device_index
 from libra.config._executor.engines import EnginesConfig
+from libra.config._runnable.data_parallel import check_rank_seeds
 from libra.config.schema import EngineConfig
+from libra.core.errors import UserError
 
 
 def test_the_command_splits_the_gpus_into_ranks():
@@ -19,6 +25,43 @@ def test_the_command_splits_the_gpus_into_ranks():
     line = " ".join(engine_command(Installed("vllm", "0.26.0"), EnginesConfig(), EngineConfig(), spec).argv)
     assert "--tensor-parallel-size 2 " in line
     assert "--data-parallel-size 4 --enable-expert-parallel " in line
+    assert "SeedRanks" in line
+    assert "--worker-extension-cls" in line
+
+
+def test_ranks_are_seeded_apart_before_the_first_request(monkeypatch):
+    torch = pytest.importorskip("torch")
+    seeds, order = [], []
+    for module, name in ((torch, "manual_seed"), (np.random, "seed"), (random, "seed")):
+        monkeypatch.setattr(module, name, seeds.append)
+
+    async def collective_rpc(method):
+        await asyncio.sleep(0)
+        for rank in (0, 0, 1):
+            parallel, model = SimpleNamespace(data_parallel_index=rank), SimpleNamespace(seed=7)
+            getattr(RankSeeds, method)(SimpleNamespace(parallel_config=parallel, model_config=model))
+
+    async def serve(*_):
+        order.append(len(seeds))
+
+    async def two_requests():
+        state = SimpleNamespace(engine_client=SimpleNamespace(collective_rpc=collective_rpc))
+        scope, app = {"type": "http", "app": SimpleNamespace(state=state)}, SeedRanks(serve)
+        await asyncio.gather(app(scope, None, None), app(scope, None, None))
+
+    asyncio.run(two_requests())
+    assert order == [9, 9]
+    assert set(seeds[:6]) == {seeds[0]} != set(seeds[6:])
+
+
+@pytest.mark.parametrize(("version", "is_refused"), [("0.26.0", True), ("0.32.0", False)])
+def test_unseeded_ranks_with_another_extension_need_a_vllm_that_seeds_them(version, is_refused):
+    engines = EnginesConfig(extra_args=("--worker-extension-cls", "my.Extension"))
+    executor = SimpleNamespace(engines=engines, sampling=SimpleNamespace(seeded=False))
+    rollout = SimpleNamespace(attention_dp=((2, 2),))
+    resolved = SimpleNamespace(executor=executor, experiment=SimpleNamespace(heterogeneous_rollout=rollout))
+    with pytest.raises(UserError, match="one seed") if is_refused else nullcontext():
+        check_rank_seeds(resolved, Installed("vllm", version))
 
 
 def test_a_trajectory_keeps_its_rank_and_a_new_one_gets_the_emptiest():

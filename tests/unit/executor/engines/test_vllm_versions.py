@@ -21,7 +21,7 @@ def python_with(folder, version):
 def test_an_older_vllm_is_refused(tmp_path, version):
     with pytest.raises(
         UserError,
-        match=f"has vllm {version}, and Libra supports 0.26 to 0.35; on a GPU host run `pip install ",
+        match=f"has vllm {version}, and Libra supports 0.26 to 0.36; on a GPU host run `pip install ",
     ):
         find_vllm(python_with(tmp_path, version))
 
@@ -30,8 +30,8 @@ def test_an_older_vllm_is_refused(tmp_path, version):
     ("version", "tested", "device"),
     [
         ("0.26.0rc1+cu129", True, Device.CUDA),
-        ("0.35.2+cpu", True, Device.CPU),
-        ("0.36.0", False, Device.CUDA),
+        ("0.36.2+cpu", True, Device.CPU),
+        ("0.37.0", False, Device.CUDA),
         ("0.1.dev7+g0123abc", False, Device.CUDA),
     ],
 )

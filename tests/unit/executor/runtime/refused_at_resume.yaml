@@ -6,7 +6,7 @@ cluster: gpus_per_node num_nodes
 cost: fitted_sizes profile
 cost.migration: latency_s network_share node_share
 cost.rollout: allow_mixed async_scheduling bounded calibrations eager_factor estimates expert_parallel
-  host_per_token_s max_graph_tokens step_time_factors slow_kernels
+  host_per_token_s max_graph_tokens step_time_factors slow_kernels network_latency
 cost.sync: d2h_gib_per_s h2d_gib_per_s handover_fixed_s load_fixed_s network_gib_per_s nic_gib_per_s publish_fixed_s
   sharded storage_read_gib_per_s storage_write_gib_per_s stream_gib_per_s tensor_s
 cost.train: adam_efficiency collectives.copy_floor_s collectives.copy_latency_s collectives.floor_s collectives.hop_s
@@ -40,7 +40,7 @@ global_resource_planner: allocation_granularity_gpus allowed_rollout_tp allowed_
   runtime_prewarm_no_spare_fallback_strategy runtime_queue_pressure_threshold runtime_reconfigure_training
   runtime_rejected_rollout_delta_threshold runtime_replan_cooldown_steps runtime_rollout_reconfigure_strategy
   runtime_rollout_train_imbalance_threshold runtime_training_pool_plan_only runtime_training_pool_target_gpus
-  length_trend plain_gain_ratio spread_after_change warmup_steps
+  counts_all_work undo_losing_changes length_trend plain_gain_ratio spread_after_change warmup_steps
 heterogeneous_rollout: enabled instances max_model_len
 heterogeneous_rollout.engine: block_size enable_prefix_caching enforce_eager keep_prefix_cache_on_load kv_transfer
   kv_watermark_fraction max_num_batched_tokens num_gpu_blocks_override num_redundant_experts scheduling_policy
@@ -64,7 +64,7 @@ policies.planning: kind
 policies.recovery: batch_collection_max_retries batch_collection_timeout_s kind max_turn_failures
 policies.training: dynamic_sampling kind min_group_size on_stale sync_retry_s
 workload: block_tokens columns failure_lengthens group_correlation kind length_scale limit max_context_tokens
-  max_new_tokens max_prompts num_epochs num_prompts order path preset rate_scale rebase_times regroup repeat
+  max_new_tokens max_prompts num_epochs num_prompts order path preset rate_scale rebase_times regroup repeat tidy
   reward_probability shuffle tail_weight time_unit tokenizer tool_timeout_s trajectories_path
 workload.drift: from_mean_tokens over_groups payload_factor to_mean_tokens tool_latency_factor
 workload.environment: allowed_characters answer_length answer_share backend bare_command case_time_limit_s

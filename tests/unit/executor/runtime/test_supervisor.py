@@ -93,6 +93,17 @@ def test_a_trainer_that_gets_no_further_ends_the_run_with_its_first_error(scene)
     assert (ending.status, ending.why, state.first_error) == (Exit.FAILED, "second", "first")
 
 
+def test_a_warning_is_an_incident_but_never_the_first_error(scene):
+    async def warns_and_fails(on_world):
+        on_world(scene)
+        scene.status.on_trouble("warning: the reward has not varied")
+        return Outcome(EndReason.FAILED, {}, scene.root, TrainerLost("first"))
+
+    _, state = scene.play(warns_and_fails, scene.reaches(0, TrainerLost("second")))
+    assert state.first_error == "first"
+    assert state.incidents[0].endswith("warning: the reward has not varied")
+
+
 @pytest.mark.parametrize(
     ("step", "error", "loses_node", "status"),
     [

@@ -62,7 +62,8 @@ def job(folder, grpo, source="", top=""):
 
 
 def test_the_manuals_estimator_runs_from_a_file_beside_the_job(tmp_path):
-    source = re.search(r"```python\n(import numpy.*?)```", (ROOT / "docs/training.md").read_text(), re.S)[1]
+    page = (ROOT / "docs/reference/trainer.md").read_text()
+    source = re.search(r"```python\n(import numpy.*?)```", page, re.S)[1]
     resolved = resolve_for_executor(job(tmp_path, "{advantage: 'mine.py:beats_median'}", source))
     plan = planned(batch_of(0).samples, _own_trainer(resolved).grpo.advantage)
     assert sorted(plan.advantages) == [-1] * 4 + [1] * 4

@@ -6,10 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.gpu.shapes import shape_of, write_model
-from benchmarks.gpu.whole_run.e2e import _predict, write_experiment
-from benchmarks.gpu.whole_run.job import Job
-from libra.config.document import apply_sets, load_document
+from benchmarks.studies._h200 import measured_and_predicted
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.memory import feasibility
@@ -38,13 +35,9 @@ def test_the_memory_estimate_covers_the_measured_peak_of_mixed_lengths():
 
 
 @pytest.mark.parametrize("name", ["qwen3-0.6b", "qwen3-4b"])
-def test_whole_steps_that_are_in_no_fit_are_predicted_within_15_percent(tmp_path, name):
-    run = json.loads((DATA / f"e2e_{name}.json").read_text())
-    job, shape = Job(**run["job"]), shape_of(name)
-    model = write_model(tmp_path / "model", shape, "bfloat16")
-    document = load_document(write_experiment(tmp_path, job, shape.name, "H200", str(model)))
-    apply_sets(document, run["sets"])
-    assert _predict(document, tmp_path, job)["step_s"] == pytest.approx(run["measured"]["step_s"], rel=0.15)
+def test_whole_steps_that_are_in_no_fit_are_predicted_within_15_percent(name):
+    measured, predicted = measured_and_predicted(name)
+    assert predicted["step_s"] == pytest.approx(measured["step_s"], rel=0.15)
 
 
 @pytest.mark.parametrize(

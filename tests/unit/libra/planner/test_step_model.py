@@ -53,7 +53,7 @@ def test_one_trajectory_at_a_time_takes_as_long_as_it_lives():
 
 
 def test_engines_that_are_full_set_the_rate():
-    full = model(max_num_seqs=4, max_concurrent_rollouts=1_000, batch_size=32)
+    full = model(max_num_seqs=4, max_concurrent_rollouts=1_000, batch_size=32, recomputes_after_load=False)
     load_s = full.problem.sync.load_s(1)
     assert rows(full, 1.0)[FULL] == pytest.approx(load_s + 32 / 4 * (20.0 + 4.0), rel=1e-6)
     assert rows(full, 2.0)[FULL] == pytest.approx(load_s + 32 / 8 * (20.0 + 4.0), rel=1e-6)
@@ -65,8 +65,18 @@ def test_slack_shares_the_longest_among_more_steps():
     synchronous = predict(problem(max_head_offpolicyness=0), plan, tail)
     slack = predict(problem(max_head_offpolicyness=4), plan, tail)
     assert synchronous.limit == slack.limit == "staleness"
-    assert slack.step_s < 0.35 * synchronous.step_s
-    assert slack.step_s == pytest.approx((slack.cycle_s + slack.train_s) / 5)
+    # Such a batch comes with this chance, and the trainer then waits for all of its life but four steps.
+    chance = 1 - 0.99**32
+    assert slack.step_s == pytest.approx((slack.train_s + slack.cycle_s) / (1 + 4 * chance), rel=0.1)
+    assert slack.step_s < 0.6 * synchronous.step_s
+
+
+def test_batches_that_are_alike_share_their_longest_among_all_steps_in_time():
+    plan = Plan(TrainLayout(tp=4, micro_batch_tokens=8_192), (8, 8, 8))
+    found = predict(
+        problem(max_head_offpolicyness=4, max_concurrent_rollouts=160), plan, history([500], waits_s=900.0)
+    )
+    assert found.step_s == pytest.approx((found.cycle_s + found.train_s) / 5, rel=1e-3)
 
 
 def test_a_slow_replica_hurts_only_where_nobody_looks_at_lengths():

@@ -20,7 +20,10 @@ SIZES = history(output=(400, 500, 600), prompt=20_000, waits_s=0.1)
 
 def borrower(total_steps: int = 100, mixes=(), **settings) -> Borrower:
     config = PlannerConfig(elastic_hybrid_planning_enabled=True, **settings)
-    asked = replace(problem(num_nodes=2, max_head_offpolicyness=50), constraints=Constraints(mixes=mixes))
+    # The long prompts fit into the caches and stay there, so rollout has little to do.
+    given = problem(num_nodes=2, max_head_offpolicyness=50, recomputes_after_load=False)
+    roomy = tuple(replace(each, kv_capacity_tokens=10_000_000) for each in given.replicas)
+    asked = replace(given, replicas=roomy, constraints=Constraints(mixes=mixes))
     return Borrower(config, asked, COSTS, total_steps)
 
 

@@ -58,6 +58,9 @@ def test_the_next_plan_may_use_its_gpus():
     ],
 )
 def test_a_plan_is_declined_with_its_reason_and_nothing_else_happens(settings, reason):
+    settings = settings | {
+        "counts_all_work": False
+    }  # The made-up turns' shares would add to the made-up gain.
     world = world_without_one(enabled=True, elastic_hybrid_planning_enabled=False, **settings)
     world.train()
     times = (1.0, 1.0, 0.5, 2.0, 0.5, 0.1)

@@ -27,8 +27,8 @@ def entries(run):
 
 REQUIRED = {
     "X": {"name", "ts", "dur", "pid", "tid"},
-    "b": {"name", "cat", "id", "ts", "pid", "tid"},
-    "e": {"name", "cat", "id", "ts", "pid", "tid"},
+    "b": {"name", "cat", "id2", "ts", "pid", "tid"},
+    "e": {"name", "cat", "id2", "ts", "pid", "tid"},
     "C": {"name", "ts", "pid", "args"},
     "M": {"name", "pid", "args"},
 }
@@ -44,10 +44,21 @@ def test_every_entry_has_what_its_phase_requires(entries):
 
 
 def test_turns_are_pairs(entries, run):
-    begun = Counter((e["cat"], e["id"], e["pid"]) for e in entries if e["ph"] == "b")
-    assert begun == Counter((e["cat"], e["id"], e["pid"]) for e in entries if e["ph"] == "e")
+    begun = Counter((e["cat"], e["id2"]["local"], e["pid"]) for e in entries if e["ph"] == "b")
+    assert begun == Counter((e["cat"], e["id2"]["local"], e["pid"]) for e in entries if e["ph"] == "e")
     assert set(begun.values()) == {1}
     assert len(begun) == len(run.turns)
+
+
+def test_turns_stay_under_their_replica_on_one_track(entries, run):
+    """Perfetto takes a plain `id` as global, and makes a track for each name."""
+    begun = [entry for entry in entries if entry["ph"] == "b"]
+    assert not any("id" in entry for entry in begun)
+    assert {entry["name"] for entry in begun} == {"turn"}
+    places = [(e["args"]["trajectory_id"], e["args"]["turn"], e["pid"] - FIRST_REPLICA_PID) for e in begun]
+    assert sorted(places) == sorted(
+        run.turns[["trajectory_id", "turn", "replica_id"]].itertuples(index=False)
+    )
 
 
 def test_counters_end_at_zero_and_never_fall_below(entries):

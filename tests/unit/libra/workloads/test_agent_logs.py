@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.unit.libra.workloads.test_formats import lines, play, rollout, said, tools  # noqa: F401
+from tests.unit.libra.workloads.test_formats import four_characters_a_token, lines, play, rollout, said, tools  # noqa: F401
 
 
 @pytest.fixture

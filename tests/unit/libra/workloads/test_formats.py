@@ -33,7 +33,14 @@ def said(role, content, **more):
 
 
 @pytest.fixture
-def play(tmp_path):
+def four_characters_a_token(monkeypatch, tmp_path_factory):
+    """Make the estimate one that a reader can repeat by hand, to see which text counts for which turn."""
+    monkeypatch.setattr("libra.workloads.formats.tokens.estimated_tokens", lambda text: len(text) / 4)
+    monkeypatch.setenv("LIBRA_CACHE_DIR", str(tmp_path_factory.mktemp("cache")))
+
+
+@pytest.fixture
+def play(tmp_path, four_characters_a_token):
     """Return the only chunk and the notes of a file whose name says nothing."""
 
     def play(content, kind=None, **options):
@@ -44,7 +51,7 @@ def play(tmp_path):
         else:
             source = open_workload(kind(path="trace", **options), seed=0, n_samples=1, base_dir=tmp_path)
         (chunk,) = drain(source)
-        return chunk, "\n".join(source.notes)
+        return chunk, "\n".join([*source.notes, *getattr(source, "warnings", ())])
 
     return play
 
@@ -168,7 +175,7 @@ def test_each_assistant_message_is_a_turn(play, content):
     assert (chunk.prompt_tokens.tolist(), chunk.output_tokens.tolist()) == ([10, 18], [3, 2])
     assert (tools(chunk), chunk.tool_status.tolist()) == (["ls", "none"], [1, 0])
     assert chunk.payload_tokens.tolist() == [5, 0]
-    assert "tokens are estimated as characters / 4" in notes
+    assert "lengths are estimated from" in notes
 
 
 @pytest.mark.parametrize(
@@ -236,7 +243,7 @@ def rollout(output, score, step=1):
 def test_verl_s_samples_of_a_prompt_in_one_step_are_a_group(play):
     chunk, notes = play(lines(rollout("It is 5.", 1.0), rollout("It is 6.", 0.0), rollout("", 0.0, step=2)))
     assert (chunk.group_size.tolist(), chunk.reward.tolist()) == ([2, 2, 1], [1, 0, 0])
-    assert "tokens are estimated as characters / 4" in notes
+    assert "lengths are estimated from" in notes
 
 
 def test_verl_s_tool_responses_are_not_generated_tokens(play):
@@ -265,7 +272,7 @@ def test_a_named_tokenizer_counts_the_tokens(play, tmp_path, monkeypatch):
         play(None, TurnTableWorkload, tokenizer="absent.json")
     monkeypatch.setitem(sys.modules, "tokenizers", None)
     with pytest.raises(UserError, match="pip install 'tokenizers<1'"):
-        play(None, TurnTableWorkload, tokenizer="words")
+        play(lines(rollout("It is 6.", 0)), TurnTableWorkload, tokenizer="words")
 
 
 def test_a_mapping_reads_any_log(play, tmp_path):
@@ -366,7 +373,7 @@ DATA = Path(__file__).parents[5] / "shared" / "data"
 
 @pytest.mark.data
 @pytest.mark.skipif(not DATA.is_dir(), reason="needs the development data in ../shared/data")
-def test_the_published_files_agree_with_tables_that_were_converted_separately():
+def test_the_published_files_agree_with_tables_that_were_converted_separately(four_characters_a_token):
     def columns(name, *wanted):
         chunks = drain(open_trace(DATA / name).source)
         return [np.concatenate([getattr(chunk, each) for chunk in chunks]) for each in wanted]

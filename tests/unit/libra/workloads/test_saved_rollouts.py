@@ -12,6 +12,7 @@ import pytest
 import sim
 from libra.core.errors import UserError
 from libra.workloads.check import check_trace, drain
+from libra.workloads.formats._estimate import estimated_tokens
 from libra.workloads.opening import open_workload, workload_notes
 from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 from tests.support import saved_rollouts as forms
@@ -88,7 +89,9 @@ def test_what_an_environment_says_between_role_markers_is_input(tmp_path, prompt
 
 def test_words_that_name_a_role_are_the_models_own(tmp_path):
     output = "First I ask the user\nand then the tool\nfor a model\nof it." + "abc " * 100
-    assert read(saved(tmp_path, [answer(output)]))[0].output_tokens.tolist() == [114]
+    assert read(saved(tmp_path, [answer(output)]))[0].output_tokens.tolist() == [
+        round(estimated_tokens(output))
+    ]
 
 
 def test_text_whose_speaker_is_unclear_is_refused_with_both_readings_unless_it_is_rare(tmp_path):
@@ -98,10 +101,11 @@ def test_text_whose_speaker_is_unclear_is_refused_with_both_readings_unless_it_i
         UserError, match=r"line 1: 'User: obs.*\{generated: output\} or to \{dialogue: output\}"
     ):
         read(path)
-    assert read(path, columns={"generated": "output"})[0].output_tokens.tolist() == [405]
+    whole = round(estimated_tokens(unclear["output"]))
+    assert read(path, columns={"generated": "output"})[0].output_tokens.tolist() == [whole]
     assert read(path, columns={"dialogue": "output"})[0].output_tokens.tolist() == [100, 100]
     said = read(saved(tmp_path, [unclear, *[answer("abc")] * 39]))[1]
-    assert said[0].startswith("1 of 40 rollouts may hold an environment's text")
+    assert said[1].startswith("1 of 40 rollouts may hold an environment's text")
 
 
 @pytest.mark.parametrize(("spans", "resumed"), [([6000], 5500), ([6000], 6000), ([3000, 500, 3000], 4000)])
@@ -198,8 +202,8 @@ def test_the_last_line_of_a_killed_job_is_named_and_left_out(tmp_path):
     path.write_text(path.read_text()[:-20])
     turns, said = read(path)
     assert len(turns.reward) == 39
-    assert "1 of 40 records cannot be read" in said[0]
-    assert "line 40" in said[0]
+    assert "1 of 40 records cannot be read" in said[1]
+    assert "line 40" in said[1]
 
 
 def test_a_folder_of_tables_names_the_file_of_a_fault_and_takes_no_steps_from_shards(tmp_path):

@@ -201,13 +201,13 @@ def test_bars_without_a_value_say_so():
     assert text.get_text() == "no finished cell has makespan [s]"
 
 
-def test_drawing_leaves_the_readers_settings_as_they_were(run_dir):
+def test_drawing_follows_the_readers_settings_and_leaves_them_as_they_were(run_dir):
     run = RunResult(run_dir)
     with mpl.rc_context({"font.size": 33.0, "axes.facecolor": "black"}):
         figure = run.plot_utilisation()
         png_bytes(figure)
         assert (mpl.rcParams["font.size"], mpl.rcParams["axes.facecolor"]) == (33.0, "black")
-    assert figure.axes[0].get_facecolor() == (1.0, 1.0, 1.0, 1.0)
+    assert figure.axes[0].get_facecolor() == (0.0, 0.0, 0.0, 1.0)
 
 
 def test_equal_figures_are_equal_bytes_and_show_themselves(run_dir):

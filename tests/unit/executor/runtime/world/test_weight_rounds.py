@@ -199,7 +199,7 @@ def test_a_gpu_engine_empties_torchs_cache_before_it_maps_its_kv_cache(tmp_path,
     with_cluster(tmp_path, body)
 
 
-@pytest.mark.parametrize("version", ["0.36.0", "0.1.dev5"])
+@pytest.mark.parametrize("version", ["0.37.0", "0.1.dev5"])
 def test_a_vllm_whose_format_is_unknown_gets_single_tensors(version):
     assert Packing.for_engines(Installed("vllm", version)) == Packing.for_engines(None) == UNPACKED
 

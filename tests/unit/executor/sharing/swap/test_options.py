@@ -67,7 +67,7 @@ ROWS = [
     ("free", "allowed_rollout_tp", "[1]", "last tps", {2}, {1}),
     ("free", "allocation_granularity_gpus", "4", "train gpus", 6, 4),
     ("free", "fixed_train_gpus", "3", "train gpus", 6, 3),
-    ("dry", "initial_allocation_strategy", "grp", "first", "2 + 2:2:1:1", "6 + 2"),
+    ("dry", "initial_allocation_strategy", "grp", "first", "2 + 2:2:1:1", "4 + 4"),
     ("dry", "GRP_INTERVAL", "2", "steps between searches", {1}, {2}),
     ("dry", "plan_interval", "3", "steps between searches", {1}, {3}),
     ("dry", "GRP_WARMUP_STEPS", "4", "searches before step 3", True, False),

@@ -1,14 +1,19 @@
 """The self-test's input, its deadlines, and what it makes of a run's figures."""
 
 import asyncio
+import json
 import math
+import os
+import re
 
 import pytest
 
-from executor._selftest import checks, hosts, runs
+from executor._selftest import checks, runs
 from executor._selftest.site import read_site
+from executor.cli import _selftest as command
 from executor.cli.main import main
 from executor.startup._checks.memory import Verdict
+from executor.testing.tiny_model import make_tiny_model
 from libra.core.errors import UserError
 
 
@@ -93,23 +98,48 @@ def test_a_run_whose_engines_did_not_follow_fails(gaps, updated, line):
 
 @pytest.mark.parametrize("size", [(1, 1), (1, 2), (1, 3), (1, 6), (2, 1), (2, 2), (2, 3), (4, 1), (16, 8)])
 def test_each_run_is_valid_or_skipped_on_any_cluster(tmp_path, monkeypatch, size):
+    def write_model(folder, num_experts):
+        make_tiny_model(folder, num_experts=num_experts, experts_per_token=num_experts)
+
     async def plan(site, folder, settings, *_):
         site.plan({"colocate": False} | settings).as_forced()
         return Verdict("", "ok", "")
 
     monkeypatch.setattr(runs, "_train", plan)
+    monkeypatch.setattr(runs, "write_tiny_model", write_model)
     names = [name for name, check in checks.CHECKS.items() if check.run.__module__ == runs.__name__]
     rows = list(checks.run_checks(site_of(tmp_path, *size), names, lambda: math.inf))
     assert [row for row in rows if row.word == "failed"] == []
     assert {"resume", "colocation"} <= {row.check for row in rows if row.word == "ok"}
 
 
-def test_transports_are_read_as_nccl_logs_them():
-    lines = [
-        "a:1:2 [0] NCCL INFO Channel 00/0 : 0[0] -> 1[1] via P2P/CUMEM/read",
-        "a:1:2 [0] NCCL INFO Channel 00 : 0[0] -> 1[1] via SHM/direct/direct",
-        "a:1:2 [0] NCCL INFO Channel 00/0 : 4[0] -> 0[0] [receive] via NET/IB/0/GDRDMA",
-        "a:1:2 [0] NCCL INFO Channel 01/0 : 1[1] -> 5[1] [send] via NET/AWS Libfabric/1/GDRDMA",
-        "a:1:2 [0] NCCL INFO NET/Socket : Using [0]eth0",
-    ]
-    assert hosts._TRANSPORT.findall("\n".join(lines)) == ["P2P/CUMEM", "SHM", "NET/IB", "NET/AWS Libfabric"]
+def test_the_arguments_of_the_jobs_model_are_left_out(tmp_path):
+    arguments = ["--enable-expert-parallel", "--hf-overrides", "{}", "--moe-backend", "triton"]
+    job = {"hardware_config": "CPU", "executor": {"engines": {"extra_args": arguments}}}
+    (tmp_path / "job.yaml").write_text(json.dumps(job))
+    site = read_site(tmp_path / "job.yaml", [], None, tmp_path / "out")
+    assert site.left_out == ("--enable-expert-parallel", "--hf-overrides")
+    assert site.plan().config.engines.extra_args[:2] == ("--moe-backend", "triton")
+
+
+@pytest.mark.parametrize(("given", "asked"), [("04:00:00",) * 2, ("2-00:00:00",) * 2, ("", "01:00:00")])
+def test_the_job_asks_for_the_sites_time(tmp_path, monkeypatch, given, asked):
+    def refuse(_site, text):
+        raise UserError(re.search(r"--time=(\S+)", text)[1])
+
+    monkeypatch.setattr(command.script, "check", refuse)
+    site = site_of(tmp_path).with_settings({"slurm.time": given} if given else {})
+    monkeypatch.setattr(command.commands, "is_here", lambda: True)
+    monkeypatch.setattr(command, "cluster_hosts", lambda _: ())
+    monkeypatch.setattr(command, "check_reach", lambda *_: ())
+    with pytest.raises(UserError, match=f"^{asked}$"):
+        command._run_in_job(site, ["hosts"])
+
+
+def test_the_sites_own_caches_stand(tmp_path, monkeypatch):
+    site = site_of(tmp_path)
+    monkeypatch.setattr(os, "environ", {"TRITON_CACHE_DIR": "/scratch/triton", "XDG_CACHE_HOME": "/scratch"})
+    checks.set_variables(site.folder)
+    assert (os.environ["TRITON_CACHE_DIR"], os.environ["XDG_CACHE_HOME"]) == ("/scratch/triton", "/scratch")
+    assert "VLLM_CACHE_ROOT" not in os.environ
+    assert os.environ["CUDA_CACHE_PATH"].startswith(str(tmp_path))

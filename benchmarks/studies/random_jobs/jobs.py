@@ -1,0 +1,133 @@
+"""Draws jobs from a seed. Their lengths come from the presets that were fitted to recorded runs."""
+
+from dataclasses import dataclass
+from math import ceil
+from typing import Any, Final, TypeAlias, TypeVar
+
+import numpy as np
+
+Settings: TypeAlias = dict[str, Any]
+_T = TypeVar("_T")
+
+STEPS: Final = 100
+_GROUP_SIZE: Final = 8
+_GPUS: Final = ("H100", "H200", "H20", "A800")
+_SIZES: Final = {
+    "Qwen3-4B": (8, 16, 24),
+    "Qwen3-8B": (8, 16, 32),
+    "Qwen3-14B": (16, 24, 32),
+    "Qwen3-30B-A3B": (24, 32),
+}
+"""Numbers of GPUs, by model."""
+_RULES: Final = (
+    (0, 0, "wait"),
+    (1, 1, "wait"),
+    (2, 2, "wait"),
+    (4, 4, "wait"),
+    (1, "none", "wait"),
+    (2, 4, "drop"),
+    (4, 4, "drop"),
+)
+"""The batches ahead, the age limit, and what happens to a group that would pass it."""
+_FILTERING_SHARE: Final = 0.3
+
+
+@dataclass(frozen=True)
+class _Lengths:
+    """A preset, with batch sizes that keep a simulated step at about a thousand turns or fewer."""
+
+    preset: str
+    batch_sizes: tuple[int, ...]
+    max_context_tokens: int
+    mean_tokens: int
+    has_tools: bool
+
+
+_LENGTHS: Final = (
+    _Lengths("polytrace_code", (64, 128), 20480, 9500, has_tools=False),
+    _Lengths("polytrace_long_math", (64, 128), 32768, 9500, has_tools=False),
+    _Lengths("polytrace_math", (128, 256), 24576, 600, has_tools=False),
+    _Lengths("polytrace_search", (64, 128), 12288, 200, has_tools=True),
+    _Lengths("tau_dialogue", (32, 64), 16384, 700, has_tools=True),
+    _Lengths("terminal_agent", (32,), 32768, 4800, has_tools=True),
+)
+
+
+@dataclass(frozen=True)
+class Job:
+    """A job without a layout. settings: by key path."""
+
+    seed: int
+    drifts: bool
+    description: str
+    settings: Settings
+
+    @property
+    def name(self) -> str:
+        """A name that is unique among all jobs."""
+        return f"{'drifting' if self.drifts else 'steady'}_{self.seed}"
+
+
+def draw_job(seed: int, *, drifts: bool = False) -> Job:
+    """Return the job of this seed."""
+    rng = np.random.default_rng([seed, drifts])
+    model = _pick(rng, tuple(_SIZES))
+    gpu = _pick(rng, _GPUS)
+    num_gpus = _pick(rng, _SIZES[model])
+    lengths = _pick(rng, _LENGTHS)
+    batch_size = _pick(rng, lengths.batch_sizes)
+    ahead, age, on_stale = _pick(rng, _RULES)
+    in_flight = batch_size * max(1, ceil((ahead + 1) * _pick(rng, (1.0, 1.0, 0.5))))
+    filters = bool(rng.random() < _FILTERING_SHARE)
+    workload: Settings = {
+        "kind": "preset",
+        "preset": lengths.preset,
+        "num_prompts": 8 * STEPS * batch_size // _GROUP_SIZE,
+        "max_context_tokens": lengths.max_context_tokens,
+        "reward_probability": _pick(rng, (0.5, 0.65, 0.8)),
+    }
+    if drifts:
+        workload["drift"] = _drift(rng, lengths)
+    settings: Settings = {
+        "name": "random_job",
+        "seed": seed,
+        "hardware_config": gpu,
+        "model_arch_config": model,
+        "cluster": {"num_nodes": num_gpus // 8, "gpus_per_node": 8},
+        "batch_size": batch_size,
+        "n_samples": _GROUP_SIZE,
+        "total_steps": STEPS,
+        "max_concurrent_rollouts": in_flight,
+        "max_batches_ahead": ahead,
+        "max_head_offpolicyness": age,
+        "policies.training": {"on_stale": on_stale, "dynamic_sampling": filters},
+        "heterogeneous_rollout.max_model_len": lengths.max_context_tokens,
+        "heterogeneous_rollout.scheduling": {"scheduler_type": "load_balance", "max_queue_length": in_flight},
+        "workload": workload,
+        "sim.metrics_period_s": 0,
+    }
+    parts = [
+        f"{model} on {num_gpus} {gpu}",
+        f"{batch_size} of {lengths.preset}",
+        f"{in_flight} in flight",
+        f"ahead {ahead}, age {age}, {on_stale}",
+    ]
+    if filters:
+        parts.append("dynamic sampling")
+    return Job(seed, drifts, "; ".join(parts), settings)
+
+
+def _drift(rng: np.random.Generator, lengths: _Lengths) -> Settings:
+    """Outputs triple or shrink to a third, or else tools' outputs or latencies grow."""
+    short, usual = lengths.mean_tokens / 3, lengths.mean_tokens
+    drifts: list[Settings] = [
+        {"from_mean_tokens": short, "to_mean_tokens": usual},
+        {"from_mean_tokens": usual, "to_mean_tokens": short},
+    ]
+    if lengths.has_tools:
+        drifts += [{"payload_factor": 3.0}, {"tool_latency_factor": 3.0}]
+    return _pick(rng, tuple(drifts))
+
+
+def _pick(rng: np.random.Generator, choices: tuple[_T, ...]) -> _T:
+    return choices[int(rng.integers(len(choices)))]

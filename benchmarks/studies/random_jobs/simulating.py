@@ -1,0 +1,51 @@
+"""Simulates a drawn job under one layout."""
+
+from dataclasses import dataclass
+
+from benchmarks.studies.random_jobs.jobs import Job, Settings
+from libra.config.document import Document, apply_overrides
+from libra.config.planning import PLANNED
+from libra.config.resolve import Resolved, resolve
+from libra.core.actions import StartTrainStep
+from libra.core.events import TrainStepFinished
+from libra.core.step import Step
+from sim.model.cluster import build_world
+from sim.model.config import SimConfig
+from sim.runner.assembly import make_driver
+
+
+@dataclass(frozen=True)
+class Pace:
+    """A run's trained output tokens a second, and its mean step after the first one."""
+
+    throughput: float
+    step_s: float
+
+
+def resolved_of(job: Job, layout: Settings, settings: Settings | None = None) -> Resolved:
+    """Return the job under a layout, which does not bind later plans, and with these further settings."""
+    document = Document({})
+    apply_overrides(document, job.settings, "the drawn job")
+    apply_overrides(document, layout, PLANNED)
+    apply_overrides(document, settings or {}, "the study")
+    return resolve(document, {"sim": SimConfig})
+
+
+def pace_of(resolved: Resolved) -> Pace:
+    """Simulate a run without writing a record."""
+    trained_tokens: list[int] = []
+    ends_s: list[float] = []
+
+    def note(step: Step) -> None:
+        if isinstance(step.event, TrainStepFinished):
+            ends_s.append(step.now_s)
+        for action in step.actions:
+            if isinstance(action, StartTrainStep):
+                groups = (driver.view.groups[each] for each in action.group_ids)
+                trained_tokens.extend(each.output_tokens for group in groups for each in group.members())
+
+    driver = make_driver(resolved, build_world(resolved), note)
+    driver.run()
+    if len(ends_s) < resolved.experiment.total_steps:
+        raise RuntimeError(f"the run ended after {len(ends_s)} steps")
+    return Pace(sum(trained_tokens) / ends_s[-1], (ends_s[-1] - ends_s[0]) / (len(ends_s) - 1))

@@ -1,0 +1,32 @@
+"""Writes the self-test's models, in a child process, so that this one needs no torch."""
+
+import subprocess
+import sys
+from pathlib import Path
+from typing import Final
+
+from libra.core.errors import UserError
+from libra.system._usercode.shadowing import module_command
+
+_MODEL_S: Final = 300.0
+
+
+def write_tiny_model(folder: Path, num_experts: int = 0) -> None:
+    """Write a tiny model into this folder. Raises UserError.
+
+    Every token takes all experts, because in bfloat16 engine and trainer would sometimes choose other ones.
+    """
+    argv = module_command(sys.executable, "executor.testing.tiny_model")
+    argv += [str(folder), "--initializer-range", "0.1"]
+    if num_experts:
+        argv += ["--num-experts", str(num_experts), "--experts-per-token", str(num_experts)]
+    try:
+        done = subprocess.run(argv, capture_output=True, text=True, timeout=_MODEL_S, check=False)
+    except subprocess.TimeoutExpired:
+        raise UserError(
+            f"no model was written in {_MODEL_S:g} s; check its file system", place=folder.parent
+        ) from None
+    if done.returncode:
+        said = done.stderr.strip().rpartition("\n")[2]
+        fix = "free space there, and use the Python of `make install-gpu` or `make install-real`"
+        raise UserError(f"the tiny model cannot be written ({said})", place=folder.parent, fix=fix)

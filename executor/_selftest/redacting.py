@@ -1,0 +1,178 @@
+"""Keeps out of the archive whatever the site has given, unless it is known to be harmless.
+
+A secret cannot be told by its look. So each word of the site's free-form settings, and each variable's value, counts
+as one unless a rule here clears it. It is removed wherever it appears.
+"""
+
+import json
+import os
+import re
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final, cast
+
+import yaml
+
+from executor.system._secrets import KEY_NAME, REMOVED, SECRET_NAME, known_secrets, without_secret_text
+from libra.config.document import Document
+from libra.config.unchecked import value_at
+
+JOB_BEGINS: Final = "the checks begin"
+"""The self-test's first line in a job's log. What comes before it is the prologue's."""
+
+_VARIABLES: Final = re.compile(
+    r"(SLURM|SLURMD|SBATCH|NCCL|GLOO|UCX|FI|CUDA|NVIDIA|OMP|MKL|TORCH|PYTORCH|LC|XDG|LMOD|CONDA)_\w+"
+    r"|HF_HUB_OFFLINE|HOSTNAME|USER|LOGNAME|SHELL|TERM|LANG|TZ|LOADEDMODULES|\w*PATH"
+)
+_COMMANDS: Final = re.compile(
+    r"(module|ml|ulimit|umask|unset|(conda|mamba|micromamba) activate)\b[\w ./+-]*|set [+-][a-z]+( pipefail)?"
+)
+_OPTIONS: Final = re.compile(
+    r"--(gres|gpus[\w-]*|mem[\w-]*|cpus[\w-]*|ntasks[\w-]*|nodes|nodelist|exclude|partition|account|qos|time"
+    r"|constraint|reservation|network|clusters|exclusive|hint|switches|distributed-executor-backend"
+    r"|moe-backend)"
+)
+"""The values of these options of sbatch and vLLM stay."""
+_FLAG: Final = re.compile(r"--[a-z][a-z_-]*|-[a-zA-Z]")
+_NAME: Final = re.compile(r"[A-Za-z_]\w*")
+_PROGRAMS: Final = (
+    "export",
+    "source",
+    ".",
+    "cd",
+    "env",
+    "apptainer",
+    "singularity",
+    "enroot",
+    "docker",
+    "podman",
+)
+_URL: Final = re.compile(r"(\b[a-z][a-z\d+.-]*://)(?:[^/\s\"']*@)?([\w.\[\]:-]*)([^\s\"'\\]*)", re.I)
+_FAILURES: Final = re.compile(
+    r"(slurmstepd|srun|sbatch|Lmod has|ERROR: Unable to locate|Traceback|  File \"|\w+Error:"
+    r"|\S+: line \d+: \S+: (command not found|No such file or directory|Permission denied)$)"
+)
+"""How the lines begin that explain why a job ended before the self-test began."""
+_SHORTEST: Final = 8
+"""A shorter value of a variable, or a shorter plain word, is too common to be removed from every log."""
+
+
+class Redactor:
+    """Removes the secrets of one site from the files of its self-test."""
+
+    def __init__(self, site: Document) -> None:
+        self._whole: dict[str, str] = {}
+        self._words: set[str] = set()
+        for line in value_at(site, "slurm.prologue") or ():
+            self._add_line(line)
+        for option in value_at(site, "slurm.options") or ():
+            self._whole[option] = " ".join(self._arguments(_split(option)))
+        for key in ("slurm.container", "executor.engines.extra_args"):
+            words: list[str] = [str(each) for each in value_at(site, key) or ()]
+            self._whole |= dict(zip(words, self._arguments(words), strict=True))
+        for name, value in os.environ.items():
+            if len(value) >= _SHORTEST and not _is_harmless_variable(name):
+                self._add_secret(value, shortest=_SHORTEST)
+        self._known = known_secrets()
+        self._whole = {text: shown for text, shown in self._whole.items() if text != shown}
+        longest_first = sorted(self._words, key=len, reverse=True) or [REMOVED]
+        self._pattern = re.compile("|".join(map(_bounded, longest_first)))
+
+    def file(self, name: str, text: str) -> str:
+        """Return a file without secrets. Structured ones are read, since their formats may escape or fold a word."""
+        with suppress(ValueError, yaml.YAMLError):
+            if name.endswith(".json"):
+                return json.dumps(self._tree(json.loads(text)), indent=1)
+            if name.endswith(".yaml"):
+                return yaml.safe_dump(self._tree(yaml.safe_load(text)), allow_unicode=True)
+        if re.fullmatch(r"logs/slurm-.*\.log", name):
+            text = _without_prologue_output(text)
+        return self._text(text)
+
+    def _tree(self, value: Any) -> Any:
+        if isinstance(value, dict):
+            return {key: self._tree(each) for key, each in cast(Mapping[Any, Any], value).items()}
+        if isinstance(value, list):
+            return [self._tree(each) for each in cast(list[Any], value)]
+        return self._text(self._whole.get(value, value)) if isinstance(value, str) else value
+
+    def _text(self, text: str) -> str:
+        for whole, shown in self._whole.items():
+            if len(whole) >= _SHORTEST:
+                text = text.replace(whole, shown)
+        text = _URL.sub(lambda url: url[1] + url[2] + f"/{REMOVED}" * bool(url[3].strip("/,.;)")), text)
+        return without_secret_text(self._pattern.sub(REMOVED, text), self._known)
+
+    def _add_line(self, line: str) -> None:
+        """A line of shell keeps its first word if that only names a program or a variable."""
+        if _COMMANDS.fullmatch(line.strip()):
+            return
+        first, *rest = _split(line) or [""]
+        is_program = first in _PROGRAMS or (first.isalpha() and first.islower())
+        shown = [first, *self._arguments(rest)] if is_program else list(self._arguments([first, *rest]))
+        self._whole[line] = " ".join(shown) if REMOVED in "".join(shown) or "#" in line else line
+
+    def _arguments(self, words: Sequence[str]) -> Iterator[str]:
+        """Yield each word as it may be shown, and note the secrets."""
+        for before, word in zip(["", *words], words, strict=False):
+            name, equals, value = word.partition("=")
+            is_named = bool(equals and (_FLAG.fullmatch(name) or _NAME.fullmatch(name)) and value.strip("="))
+            is_cleared = _OPTIONS.fullmatch(name if is_named else before) or (
+                is_named and _is_harmless_variable(name)
+            )
+            if (
+                is_cleared
+                or word in _PROGRAMS
+                or _FLAG.fullmatch(word)
+                or _is_path(value if is_named else word)
+            ):
+                yield word
+            else:
+                self._add_secret(value if is_named else word, shortest=4)
+                yield f"{name}={REMOVED}" if is_named else REMOVED
+
+    def _add_secret(self, value: str, shortest: int) -> None:
+        """Note a value, and its parts, which a program may print alone."""
+        if _is_path(value):
+            return
+        parts = [] if "://" in value else re.split(r"""[\s:=,;@&"'{}()\[\]]+""", value)
+        for word in (
+            value,
+            *parts,
+            *(each for url in _URL.findall(value) for each in re.split(r"\W", url[2])),
+        ):
+            is_plain = word.isalpha() and word.islower() and len(word) < _SHORTEST
+            if len(word) >= (shortest if word == value else _SHORTEST) and not (is_plain or _is_path(word)):
+                self._words.add(word)
+
+
+def _is_harmless_variable(name: str) -> bool:
+    looks_secret = SECRET_NAME.search(name) or KEY_NAME.search(name) or "JWT" in name
+    return bool(_VARIABLES.fullmatch(name)) and not looks_secret
+
+
+def _is_path(value: str) -> bool:
+    """Whether it is a file of this host, or a list of files or of mounts."""
+    return all(os.path.isabs(each) and os.path.exists(each) for each in re.split("[:,]", value))
+
+
+def _split(line: str) -> list[str]:
+    try:
+        return shlex.split(line)
+    except ValueError:  # The quote ends in a later line.
+        return line.split()
+
+
+def _bounded(word: str) -> str:
+    """A short word is removed only where it stands alone."""
+    return re.escape(word) if len(word) >= _SHORTEST else rf"(?<![\w.]){re.escape(word)}(?![\w.])"
+
+
+def _without_prologue_output(log: str) -> str:
+    """A prologue can print anything, such as a file with a key."""
+    before, mark, after = log.rpartition(JOB_BEGINS) if JOB_BEGINS in log else (log, "", "")
+    lines = before.splitlines()
+    kept = [line for line in lines if _FAILURES.match(line)]
+    count = [f"({len(lines) - len(kept)} lines of the prologue's output are left out)"] * (kept != lines)
+    return "\n".join([*count, *kept, mark + after])

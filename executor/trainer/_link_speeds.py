@@ -1,0 +1,79 @@
+"""Times large transfers between the ranks of the self-test's collective, inside each node and between nodes."""
+
+import json
+import time
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final
+
+import torch
+import torch.distributed as dist
+
+_FIRST_BYTES: Final = 2**20
+_MOST_BYTES: Final = {"cuda": 2**28, "cpu": 2**26}
+_LONG_ENOUGH_S: Final = 0.25
+"""A slow link gets smaller transfers, so that it cannot use up the check's time."""
+_REPEATS: Final = 3
+_MOST_ROUNDS: Final = 7
+"""So every pair of up to eight nodes is timed, and each node of a larger cluster with seven others."""
+
+
+def time_links(store: Any, ranks_by_node: Sequence[Sequence[int]], device: str) -> list[dict[str, Any]]:
+    """Return on every rank all measurements, each with its nodes by number and its bytes per second."""
+    rank, buffer = dist.get_rank(), torch.zeros(_MOST_BYTES[device], dtype=torch.uint8, device=device)
+    (node,) = (number for number, ranks in enumerate(ranks_by_node) if rank in ranks)
+    own, found = ranks_by_node[node], list[dict[str, Any]]()
+    if len(own) > 1:
+        group = [dist.new_group(list(ranks)) for ranks in ranks_by_node][node]
+        reduce = partial(dist.all_reduce, group=group)
+        rate = _rate(reduce, buffer.view(torch.float32), store, f"inside/{node}", is_timer=rank == own[0])
+        # Each rank of a ring sends 2 (n - 1) / n times the data, which nccl-tests calls the bus bandwidth.
+        bus_rate = rate * 2 * (len(own) - 1) / len(own)
+        found += [{"source": node, "target": node, "bytes_per_s": bus_rate}] * (rank == own[0])
+    for pairs in _rounds(len(ranks_by_node)):
+        for directed in (pairs, [pair[::-1] for pair in pairs]):
+            dist.barrier()  # All GPUs of a node send at once, as in training.
+            for source, target in (pair for pair in directed if node in pair):
+                gpu, is_receiver = own.index(rank), node == target
+                peer = ranks_by_node[source if is_receiver else target][gpu]
+                transfer = partial(dist.recv, src=peer) if is_receiver else partial(dist.send, dst=peer)
+                rate = _rate(transfer, buffer, store, f"{source}/{target}/{gpu}", is_timer=is_receiver)
+                found += [{"source": source, "target": target, "gpu": gpu, "bytes_per_s": rate}] * is_receiver
+    store.set(f"links/{rank}", json.dumps(found))
+    return [link for each in range(dist.get_world_size()) for link in json.loads(store.get(f"links/{each}"))]
+
+
+def _rounds(num_nodes: int) -> Iterator[list[tuple[int, ...]]]:
+    """Yield pairs of nodes as a round-robin tournament does, with no node twice in a round."""
+    seats = list(range(num_nodes + num_nodes % 2))
+    for _ in range(min(_MOST_ROUNDS, len(seats) - 1)):
+        pairs = zip(seats[: len(seats) // 2], reversed(seats), strict=False)
+        yield [pair for pair in pairs if num_nodes not in pair]
+        seats.insert(1, seats.pop())
+
+
+def _rate(
+    transfer: Callable[[torch.Tensor], object], buffer: torch.Tensor, store: Any, name: str, *, is_timer: bool
+) -> float:
+    """Return the best of a few transfers. The growing ones before them warm the connection up.
+
+    All members go by the times of one, so that they agree on the sizes.
+    """
+    count = 0
+
+    def seconds(num_bytes: int) -> float:
+        nonlocal count
+        count += 1
+        began_s = time.perf_counter()
+        transfer(buffer[: num_bytes // buffer.element_size()])
+        if buffer.is_cuda:
+            torch.cuda.synchronize()
+        if is_timer:
+            store.set(f"{name}/{count}", repr(time.perf_counter() - began_s))
+        return float(store.get(f"{name}/{count}"))
+
+    size = _FIRST_BYTES
+    seconds(size)  # This one makes the connection.
+    while seconds(size) < _LONG_ENOUGH_S and size < buffer.nbytes:
+        size *= 4
+    return size / min(seconds(size) for _ in range(_REPEATS))

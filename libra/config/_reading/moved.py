@@ -1,0 +1,81 @@
+"""Lets an experiment file that Libra wrote find its inputs after its folder was copied elsewhere.
+
+Such a file names them by absolute paths, so it can move alone. A comment says where it was written, so it can also
+move with them. The comment lists the snapshots that stand in for policies whose own files stayed behind.
+"""
+
+import json
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any, Final, cast
+
+from libra.config._key_tree import leaves
+
+_MARK: Final = "# If this file is moved: "
+_CODE: Final = (".py", ".pickle")
+
+
+def with_origin(text: str, folder: Path, copies: Mapping[str, str] | None = None) -> str:
+    """Return an experiment's text with that comment as its second line. copies: file names, by policy."""
+    if not copies and " /" not in text and " '/" not in text:
+        return text
+    first, _, rest = text.partition("\n")
+    origin = {"written_in": str(folder.resolve())} | ({"copies": dict(copies)} if copies else {})
+    return f"{first}\n{_MARK}{json.dumps(origin)}\n{rest}"
+
+
+def relocate(tree: dict[str, Any], text: str, file: Path) -> None:
+    """Change the paths in a file's tree to where those files are now. text: the file's own."""
+    if not text.startswith("# Written by"):
+        return
+    here = file.resolve().parent
+    texts = [(path, value) for path, value in leaves(tree, _is_container) if isinstance(value, str)]
+    before, copies = _origin(text)
+    for path, value in texts:
+        holder: Any = tree
+        for key in path[:-1]:
+            holder = holder[key]
+        holder[path[-1]] = _relocated(value, before, here, copies)
+
+
+def _is_container(path: tuple[Any, ...], value: object) -> bool:
+    return isinstance(value, dict | list)
+
+
+def _origin(text: str) -> tuple[Path | None, Mapping[str, str]]:
+    """Earlier releases wrote no such comment, and one that was edited counts as none."""
+    second = text.partition("\n")[2].partition("\n")[0]
+    with suppress(ValueError, KeyError, TypeError):
+        origin = cast(dict[str, Any], json.loads(second.removeprefix(_MARK)))
+        return Path(origin["written_in"]), dict(origin.get("copies", {}))
+    return None, {}
+
+
+def _relocated(value: str, before: Path | None, here: Path, copies: Mapping[str, str]) -> str:
+    source, colon, name = value.rpartition(":")
+    file, ending = (source, colon + name) if source.endswith(_CODE) else (value, "")
+    if os.path.isabs(file) and (moved := _moved_file(Path(file), before, here)):
+        return f"{moved}{ending}"
+    if value in copies and before != here and not _can_be_loaded(source):
+        return f"{here / copies[value]}:{name}"
+    return value
+
+
+def _moved_file(file: Path, before: Path | None, here: Path) -> Path | None:
+    """A file of the folder itself has moved with it. Any other counts as moved only if it is gone from its place."""
+    is_there = os.path.exists(file)
+    if before is None and file.suffix == ".pickle" and not is_there:
+        before = file.parent  # Snapshots have always been written beside the experiment.
+    if before is None or before == here or (is_there and not file.is_relative_to(before)):
+        return None
+    moved = os.path.normpath(here / os.path.relpath(file, before))
+    return Path(moved) if os.path.exists(moved) else None
+
+
+def _can_be_loaded(source: str) -> bool:
+    return (
+        os.path.exists(source) if source.endswith(".py") else find_spec(source.partition(".")[0]) is not None
+    )

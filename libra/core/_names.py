@@ -1,0 +1,41 @@
+"""Names in messages and tables: the nearest to an unknown one, and short forms that stay distinct."""
+
+from collections import Counter
+from collections.abc import Collection, Iterable
+from difflib import get_close_matches
+from typing import Final
+
+_MOST_LISTED: Final = 16
+_NUM_NEAREST: Final = 3
+
+
+def alternatives(given: str, known: Collection[str], title: str = "known") -> str:
+    """Return `title:` with all known names if they are few, and else the three that are nearest to the given one."""
+    if len(known) <= _MOST_LISTED:
+        return f"{title}: {', '.join(known) or 'none'}"
+    word = given.lower()
+    containing = sorted((name for name in known if word and word in name.lower()), key=len)
+    similar = get_close_matches(given, known, n=_NUM_NEAREST, cutoff=0.0)
+    nearest = list(dict.fromkeys([*containing, *similar]))[:_NUM_NEAREST]
+    return f"the nearest of {len(known)} are {listed(nearest)}"
+
+
+def listed(words: Iterable[str]) -> str:
+    """Return `a, b and c`."""
+    *others, last = list(words) or [""]
+    return f"{', '.join(others)} and {last}" if others else last
+
+
+def shortened(texts: Iterable[str], most: int) -> dict[str, str]:
+    """Return each text in at most so many characters, without its middle or else its end.
+
+    Texts that would look alike either way stay whole.
+    """
+    forms = {text: text for text in texts}
+    left = [text for text in forms if len(text) > most]
+    for head in ((most - 1) // 2, most - 1):
+        short = {text: f"{text[:head]}…{text[len(text) - (most - 1 - head) :]}" for text in left}
+        counts = Counter(short.values())
+        forms |= {text: form for text, form in short.items() if counts[form] == 1}
+        left = [text for text, form in short.items() if counts[form] > 1]
+    return forms

@@ -1,0 +1,78 @@
+"""All that a run has measured about its own steps, as corrections of the planning problem."""
+
+from dataclasses import replace
+from math import sqrt
+from typing import Final
+
+from libra.core import events as ev
+from libra.core.views import ClusterView
+from libra.cost.training.layout import TrainLayout
+from libra.planner.config import PlannerConfig
+from libra.planner.history import TrajectorySizes
+from libra.planner.plan import Plan
+from libra.planner.problem import Problem
+from libra.planner.step_model import StepModel
+from libra.policies.planning._filtering import Filtering
+from libra.policies.planning._step_times import StepTimes
+from libra.policies.planning._trials import Trials
+
+_CLEAR: Final = 1.5
+"""Standard errors of the mean length that a predicted gain must exceed."""
+
+
+class Corrections:
+    """trials: of the plans that have run, which stay empty unless losing changes are undone."""
+
+    def __init__(self, config: PlannerConfig, problem: Problem, layout: TrainLayout) -> None:
+        corrects = config.correct_by_measured_steps
+        if corrects is None:
+            corrects = layout.implementation == "libra"
+        self._problem = problem
+        self._step_times = StepTimes(problem, layout) if corrects else None
+        self._filtering = Filtering() if problem.filters_groups and problem.counts_all_work else None
+        self._undoes = config.undo_losing_changes
+        self.trials = Trials(config.min_gain_ratio)
+
+    def on_event(self, event: ev.Event, view: ClusterView) -> None:
+        """To be called with every event."""
+        if self._step_times is not None:
+            self._step_times.on_event(event, view)
+        if self._filtering is not None:
+            self._filtering.on_event(event, view)
+
+    @property
+    def kept_share(self) -> float:
+        """The share of groups that dynamic sampling has kept lately, or 0 if none was judged."""
+        return 0.0 if self._filtering is None else self._filtering.kept_share
+
+    @property
+    def known(self) -> Problem:
+        """The problem as it was last corrected."""
+        return self._problem if self._step_times is None else self._step_times.problem
+
+    def corrected(self, sizes: TrajectorySizes) -> Problem:
+        """Return the problem for trajectories of these sizes. Raises UserError."""
+        kept_share = self.kept_share or 1.0
+        if self._step_times is None:
+            return replace(self._problem, kept_share=kept_share)
+        return self._step_times.corrected(sizes, kept_share)
+
+    def chance_gain(self, sizes: TrajectorySizes) -> float:
+        """Return the share of a step that a plan may seem to save only because these are few trajectories.
+
+        Training follows their mean length, and rollout often their longest, so the mean's error shifts the balance.
+        """
+        size = self._problem.group_size
+        num_groups = len(sizes) // size
+        if num_groups < 2 or not self._problem.counts_all_work:
+            return 0.0
+        tokens = sizes.context_tokens[: num_groups * size].reshape(num_groups, size).mean(axis=1)
+        return _CLEAR * float(tokens.std() / tokens.mean()) / sqrt(num_groups)
+
+    def faster_earlier_plan(self, plan: Plan, sizes: TrajectorySizes) -> Plan | None:
+        """Note the steps of the plan in force, and return an earlier one that beat it. Raises UserError."""
+        if self._step_times is None or not self._undoes:
+            return None
+        model = StepModel(replace(self._problem, kept_share=self.kept_share or 1.0), sizes)
+        self.trials.update(model, plan, self._step_times.measured_step(plan, sizes))
+        return self.trials.to_return_to(plan)

@@ -1,0 +1,188 @@
+# pyright: standard
+"""Wraps the titles, labels and legend of an axes to the width that it has in its figure.
+
+A layout engine makes room for texts, but neither wraps them nor looks at the width of a title. Widths are in points,
+and are estimated from the texts alone, which saves laying the figure out twice.
+"""
+
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import pairwise
+from typing import Any, Final, cast
+
+import matplotlib as mpl
+from matplotlib.axes import Axes
+from matplotlib.font_manager import FontProperties
+from matplotlib.text import Text
+from matplotlib.textpath import text_to_path
+from matplotlib.transforms import ScaledTranslation
+
+from libra.core._names import shortened
+
+POINTS_PER_INCH: Final = 72
+LINE: Final = 1.25
+"""The height of a line of text, in font sizes."""
+_SLACK: Final = 1.06
+"""Hinted text on a screen is up to this much wider than its outline."""
+_PAD: Final = 5.0
+_ROW_SHARE, _SIDE_SHARE = 0.36, 0.24
+"""Of the width, the most that the names of rows take, and the texts beside the axes."""
+_MOST_NAME_CHARACTERS: Final = 88
+_BREAKS: Final = (r"(?<= )(?!%)", r"(?<==)", r"(?<=[_/])|(?<=\.)(?=\D)", r"")
+"""Where a line may break, the best first: between words, before a value, inside a name, and anywhere."""
+
+
+@dataclass(frozen=True, slots=True)
+class Room:
+    """An axes' part of the figure's width, and how much of that its decorations take on either side."""
+
+    width: float
+    left: float
+    right: float
+
+    def for_text(self, align: str) -> float:
+        """Return the most that a text may measure if it is aligned with the axes in this way."""
+        centre = (self.left + self.width - self.right) / 2
+        spans = {"left": self.width - self.left, "right": self.width - self.right}
+        return spans.get(align, 2 * min(centre, self.width - centre)) - _PAD
+
+    @property
+    def inside(self) -> float:
+        """The width of the axes itself."""
+        return self.width - self.left - self.right
+
+
+def share_of(ax: Axes) -> tuple[float, float, float]:
+    """Return the centre and the width of the columns that the axes has, and the height of its rows, as shares."""
+    spec = ax.get_subplotspec()
+    if spec is None:
+        box = ax.get_position()
+        return box.x0 + box.width / 2, box.width, box.height
+    start, width, height = 0.0, 1.0, 1.0
+    while spec is not None:
+        grid = spec.get_gridspec()
+        widths, heights = list(cast(Any, grid.get_width_ratios())), list(cast(Any, grid.get_height_ratios()))
+        share = sum(widths[each] for each in spec.colspan) / sum(widths)
+        start, width = sum(widths[: spec.colspan.start]) / sum(widths) + start * share, width * share
+        height *= sum(heights[each] for each in spec.rowspan) / sum(heights)
+        spec = getattr(grid, "_subplot_spec", None)  # A nested grid has no public way to its parent.
+    return start + width / 2, width, height
+
+
+def size_of(ax: Axes) -> tuple[float, float]:
+    """Return the width and the height of the axes' part of its figure."""
+    _, width, height = share_of(ax)
+    box, scale = ax.figure.bbox, POINTS_PER_INCH / ax.figure.dpi
+    return width * box.width * scale, height * box.height * scale
+
+
+def width_of(text: str, font: FontProperties) -> float:
+    """Return the width of a text's longest line."""
+    return max(_line_width(line, font.copy()) for line in text.split("\n"))
+
+
+@lru_cache(maxsize=4096)
+def _line_width(line: str, font: FontProperties) -> float:
+    # Other scripts come from other fonts, whose characters are at most as wide as they are high.
+    known = "".join(char for char in line if ord(char) < 0x500 or char == "…")
+    measured = (
+        text_to_path.get_text_width_height_descent(known, font, ismath=False)[0] if known.strip() else 0.0
+    )
+    return _SLACK * (measured + (len(line) - len(known)) * font.get_size_in_points())
+
+
+def wrapped(text: str, font: FontProperties, most: float) -> str:
+    """Return the text in lines of at most this width."""
+    return "\n".join(part for line in text.split("\n") for part in _broken(line, font, most, _BREAKS))
+
+
+def _broken(line: str, font: FontProperties, most: float, breaks: Sequence[str]) -> list[str]:
+    """Break a line at the first kind of place, and a piece that is still too wide at the next kind."""
+    if not breaks or width_of(line, font) <= most:
+        return [line]
+    lines = [""]
+    for piece in re.split(breaks[0], line):
+        if lines[-1] and width_of((lines[-1] + piece).rstrip(), font) > most:
+            lines.append("")
+        lines[-1] += piece
+    return [part for each in lines for part in _broken(each.rstrip(), font, most, breaks[1:])]
+
+
+def wrap_text(text: Text, most: float) -> None:
+    """Wrap a text in place."""
+    text.set_text(wrapped(text.get_text(), text.get_fontproperties(), most))
+
+
+def height_of(text: Text) -> float:
+    """Return the height of a text's lines, or 0 for an empty one."""
+    return LINE * float(text.get_fontsize()) * len(text.get_text().splitlines())
+
+
+def row_names(ax: Axes, names: Sequence[str]) -> list[str]:
+    """Return the names of rows, wrapped so that they leave room for the axes."""
+    short = shortened(names, _MOST_NAME_CHARACTERS)
+    font = FontProperties(size=mpl.rcParams["ytick.labelsize"])
+    return [wrapped(short[name], font, _ROW_SHARE * size_of(ax)[0]) for name in names]
+
+
+def fit_labels(ax: Axes, beside: Sequence[Text], has_colour_bar: bool) -> Room:
+    """Wrap the labels of both axes and the texts beside the axes, and return the room that is left."""
+    width, height = size_of(ax)
+    em = float(mpl.rcParams["font.size"])
+    for text in beside:
+        wrap_text(text, _SIDE_SHARE * width)
+    wrap_text(ax.yaxis.label, max(0.7 * height, height - 5 * em))
+    left = _widest(ax.get_yticklabels()) + height_of(ax.yaxis.label) + 3 * _PAD
+    right = _widest(beside) + 2 * _PAD + 6 * em * has_colour_bar
+    room = Room(width, left, right)
+    wrap_text(ax.xaxis.label, room.for_text("center"))
+    return room
+
+
+def fit_titles(ax: Axes, room: Room) -> float:
+    """Put the note under the title unless both fit into one line. Returns the height that this adds."""
+    # Axes has public ways to the strings of its titles, but none to their artists.
+    note: Text = cast(Any, ax)._right_title
+    title: Text = ax.title if ax.title.get_text() else cast(Any, ax)._left_title
+    align = "center" if title is ax.title else "left"
+    own, of_note = (width_of(each.get_text(), each.get_fontproperties()) for each in (title, note))
+    end = (room.inside + own) / 2 if align == "center" else own
+    if end + 2 * _PAD + of_note <= room.inside:
+        return 0.0
+    wrap_text(title, room.for_text(align))
+    wrap_text(note, room.for_text("right"))
+    lift_pt = height_of(note) + 0.3 * float(title.get_fontsize())  # Its descenders lie below its position.
+    lift = ScaledTranslation(0, lift_pt / POINTS_PER_INCH, ax.figure.dpi_scale_trans)
+    title.set_transform(title.get_transform() + lift)
+    return max(0.0, lift_pt + height_of(title) - LINE * float(title.get_fontsize()))
+
+
+def legend_columns(labels: Sequence[str], width: float) -> tuple[list[str], int]:
+    """Return the labels, wrapped if they must be, and the number of columns that gives the fewest rows."""
+    font = FontProperties(size=mpl.rcParams["legend.fontsize"])
+    em = font.get_size_in_points()
+    handle = em * (mpl.rcParams["legend.handlelength"] + mpl.rcParams["legend.handletextpad"])
+    gap = em * mpl.rcParams["legend.columnspacing"]
+    room = (
+        width - 2 * _PAD - 2 * em * (mpl.rcParams["legend.borderpad"] + mpl.rcParams["legend.borderaxespad"])
+    )
+    labels = [wrapped(label, font, room - handle) for label in labels]
+    widths = [handle + width_of(label, font) for label in labels]
+    for num_rows in range(1, len(labels)):
+        count = -(-len(labels) // num_rows)
+        if sum(map(max, _columns(widths, count))) + gap * (count - 1) <= room:
+            return labels, count
+    return labels, 1
+
+
+def _columns(values: Sequence[float], count: int) -> list[Sequence[float]]:
+    """Split as a legend does, whose first columns have one entry more."""
+    size, num_longer = divmod(len(values), count)
+    ends = [number * size + min(number, num_longer) for number in range(count + 1)]
+    return [values[start:end] for start, end in pairwise(ends)]
+
+
+def _widest(texts: Iterable[Text]) -> float:
+    return max((width_of(each.get_text(), each.get_fontproperties()) for each in texts), default=0.0)

@@ -1,0 +1,55 @@
+"""Checks the shape of a trace of any format: what to leave out, how large its steps are, and which ones are odd."""
+
+from dataclasses import replace
+
+import numpy as np
+
+from libra.workloads._shaping.repairs import Rollouts, surplus, usual_size
+from libra.workloads.formats.trace import AS_WRITTEN, Trace
+from libra.workloads.table import Ints
+
+
+def contents_of(first_turn: Ints, prompt_tokens: Ints, output_tokens: Ints, prompts: Ints | None) -> Ints:
+    """Return a number for each rollout that is equal for the same prompt and lengths, and all but never otherwise."""
+    starts = first_turn[:-1]
+    parts = [prompt_tokens[starts], np.add.reduceat(output_tokens, starts), np.diff(first_turn)]
+    contents = np.zeros(len(starts), dtype=np.int64) if prompts is None else prompts
+    for part in parts:
+        contents = contents * 1_000_003 + part  # An overflow does no harm.
+    return contents
+
+
+def without_surplus(trace: Trace, rollouts: Rollouts, rows: Ints, first_turn: Ints) -> Trace | None:
+    """Return the trace without repeats and validation, or None if it has none. rows: the table's row of each turn."""
+    is_surplus, reasons = surplus(rollouts)
+    if not reasons:
+        return None
+    kept_rows = np.sort(rows[np.repeat(~is_surplus, np.diff(first_turn))])
+    return replace(
+        trace,
+        table=trace.table.take(kept_rows),
+        groups=None if trace.groups is None else trace.groups[~is_surplus],
+        warnings=(*trace.warnings, *(f"{reason}; {AS_WRITTEN}" for reason in reasons)),
+    )
+
+
+def filled_step_sizes(steps: Ints, groups: Ints) -> Ints:
+    """Return the rollouts of each step, with its short groups filled to the usual size."""
+    _, first, sizes = np.unique(groups, return_index=True, return_counts=True)
+    filled = np.maximum(sizes, np.bincount(sizes).argmax())
+    totals = np.bincount(steps[first], weights=filled).astype(np.int64)
+    return totals[totals > 0]
+
+
+def odd_steps(sizes: Ints) -> list[str]:
+    """Return a warning if some steps are not as large as the usual one."""
+    usual = usual_size(sizes)
+    odd = sizes[sizes != usual]
+    if not len(odd):
+        return []
+    low, high = int(odd.min()), int(odd.max())
+    span = f"{low:,}" if low == high else f"{low:,} to {high:,}"
+    return [
+        f"{len(odd):,} of the {len(sizes):,} recorded steps have {span} rollouts, and the usual one {usual:,}; "
+        "batches of one size are formed from them in their order"
+    ]

@@ -1,0 +1,66 @@
+"""Estimates the tokens of a text from its words, digits and punctuation.
+
+Four characters make a token only in prose: formulas need about twice as many tokens. Here each byte counts by its own
+kind and that of the byte before it. The weights are a least-squares fit to Qwen's tokenizer on dialogue,
+documentation, arithmetic, LaTeX, Python, JSON and Chinese. `benchmarks.token_estimate` scores them on other text.
+"""
+
+import re
+import string
+from typing import Final
+
+import numpy as np
+
+_INNER, _LETTER, _CAPITAL, _DIGIT, _SPACE, _NEWLINE, _MARK, _ACCENTED, _WIDE = range(9)
+"""The kinds of bytes. The last two begin a character of two bytes, and a longer one, such as a Chinese one."""
+_NUM_KINDS: Final = 9
+_ASCII: Final = {
+    string.ascii_lowercase: _LETTER,
+    string.ascii_uppercase: _CAPITAL,
+    string.digits: _DIGIT,
+    " \t": _SPACE,
+    "\r\n": _NEWLINE,
+}
+
+
+def _kind_of(byte: int) -> int:
+    if byte >= 0xE0:
+        return _WIDE
+    if byte >= 0xC0:
+        return _ACCENTED
+    if byte >= 0x80:
+        return _INNER
+    return next((kind for characters, kind in _ASCII.items() if chr(byte) in characters), _MARK)
+
+
+def _hundredths(before: int, kind: int) -> int:
+    """Return what a byte adds, in hundredths of a token."""
+    if kind in (_LETTER, _CAPITAL):
+        # A mark often shares its token with the word after it.
+        in_word = {_LETTER: 1, _CAPITAL: 1, _MARK: 58}.get(before, 98)
+        return in_word + 4 * (kind == _CAPITAL)
+    if kind == _DIGIT:  # Each digit is a token, and so is a space before it.
+        return 200 if before == _SPACE else 100
+    if kind == _MARK:
+        return 11 if before == _MARK else 112
+    if kind == _NEWLINE:
+        return 0 if before == _NEWLINE else 66
+    if kind == _SPACE:
+        return 49 if before == _NEWLINE else 0
+    return {_ACCENTED: 158, _WIDE: 75}.get(kind, 0)
+
+
+_SPECIAL_TOKEN: Final = re.compile(r"<[|\uff5c][^<>\s]{1,30}[|\uff5c]>")
+_KINDS: Final = bytes(map(_kind_of, range(256)))
+_WEIGHTS: Final = bytes(_hundredths(*divmod(pair, _NUM_KINDS)) for pair in range(256))
+
+
+def estimated_tokens(text: str) -> float:
+    """Return about how many tokens a text has. The number is not rounded, so that those of parts add up."""
+    text, num_special = _SPECIAL_TOKEN.subn(" ", text)
+    kinds = np.frombuffer((b" " + text.encode(errors="replace")).translate(_KINDS), np.uint8)
+    pairs = kinds[:-1] * _NUM_KINDS + kinds[1:]
+    return (
+        num_special
+        + int(np.frombuffer(pairs.tobytes().translate(_WEIGHTS), np.uint8).sum(dtype=np.int64)) / 100
+    )

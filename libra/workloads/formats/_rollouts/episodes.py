@@ -1,0 +1,95 @@
+"""Joins the rows of a log that has one for each call of an agent, as AReaL's default export does.
+
+A call continues an earlier one if its prompt repeats that call's prompt, and then its completion.
+"""
+
+import re
+from collections import deque
+from dataclasses import dataclass
+from typing import Final
+
+from libra.workloads.formats._rollouts.record import Rollout
+
+_OPEN_EPISODES: Final = 256
+_HEADER_CHARS: Final = 32
+"""A template may word the opening of an answer anew in later prompts, so the end of a prompt is not compared."""
+_ENDING_CHARS: Final = 48
+_LEAST_ENDING_CHARS: Final = 12
+_LEAST_GROWTH: Final = 4
+"""Tokens by which a later call's prompt is longer, if only by the template's markers."""
+_END_MARKS: Final = re.compile(r"(?:\s*<[|\uff5c][^<>]{1,30}[|\uff5c]>)*\s*\Z")
+
+
+@dataclass(slots=True, eq=False)
+class _Episode:
+    """stem: the last call's prompt without its end. ending: the last words of its completion."""
+
+    rollout: Rollout
+    stem: str
+    prompt_chars: int
+    ending: str
+
+
+class Episodes:
+    """Remembers the latest rollouts. are_in_a_row: the writer keeps the calls of an episode together."""
+
+    def __init__(self, *, are_in_a_row: bool) -> None:
+        self._are_in_a_row = are_in_a_row
+        self._open: deque[_Episode] = deque(maxlen=1 if are_in_a_row else _OPEN_EPISODES)
+        self._first_prompt = ""
+        self.num_joined = 0
+
+    def join(self, call: Rollout, prompt: str, completion: str) -> bool:
+        """Add a call to the episode that it continues, and return whether there is one."""
+        earlier = None if prompt == self._first_prompt else self._continued(call, prompt)
+        if earlier is None:
+            self._first_prompt = prompt
+        else:
+            self._open.remove(earlier)
+            _extend(earlier.rollout, call)
+            self.num_joined += 1
+        rollout = call if earlier is None else earlier.rollout
+        stem = prompt[: max(len(prompt) - _HEADER_CHARS, len(prompt) // 2)]
+        self._open.append(_Episode(rollout, stem, len(prompt), _last_words(completion)))
+        return earlier is not None
+
+    def _continued(self, call: Rollout, prompt: str) -> _Episode | None:
+        for each in reversed(self._open):
+            if len(prompt) <= each.prompt_chars or not prompt.startswith(each.stem):
+                continue
+            is_same_task = each.rollout.group == call.group
+            if self._are_in_a_row:  # A template may rewrite a tool call, so its words need not return.
+                if (
+                    is_same_task
+                    and call.turns[0].prompt_tokens > each.rollout.turns[-1].prompt_tokens + _LEAST_GROWTH
+                ):
+                    return each
+            elif is_same_task and each.rollout.step == call.step and _repeats(prompt, each):
+                return each
+        return None
+
+
+def _last_words(completion: str) -> str:
+    """Return the end of a completion, without the special tokens that close it."""
+    ending = completion[-2 * _ENDING_CHARS :].rstrip()
+    if ending.endswith(">"):
+        ending = _END_MARKS.sub("", ending, count=1)
+    return ending[-_ENDING_CHARS:]
+
+
+def _repeats(prompt: str, episode: _Episode) -> bool:
+    """Whether the completion's last words follow the earlier prompt. A few characters would be there by chance."""
+    return len(episode.ending) >= _LEAST_ENDING_CHARS and episode.ending in prompt[len(episode.stem) :]
+
+
+def _extend(episode: Rollout, call: Rollout) -> None:
+    """The trainer has a sequence for each call, so the earlier contexts are trained on too."""
+    last = episode.turns[-1]
+    context = last.prompt_tokens + last.output_tokens
+    payload = max(0, call.turns[0].prompt_tokens - context)
+    episode.turns[-1] = last._replace(tool_name=last.tool_name or "tool", payload_tokens=payload)
+    episode.turns += call.turns
+    episode.forked_tokens += context
+    episode.step = call.step
+    if call.reward is not None:
+        episode.reward = call.reward

@@ -1,0 +1,73 @@
+"""Runs the user's policies once more with the switches of the best reference, so that only policies are compared."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Final
+
+from libra.config._key_tree import dotted, leaves
+from sim._benchmark import suite
+from sim._benchmark.result import Entry, Outcome
+from sim._benchmark.runner import Simulations
+from sim._benchmark.suite import Scenario
+from sim.results._explaining.job_differences import Config, job_difference, other_settings
+
+_SUFFIX: Final = " + switches"
+
+
+def matched_entry(
+    simulations: Simulations,
+    settings: Mapping[str, Any],
+    own: Sequence[Outcome],
+    best: Mapping[str, tuple[Outcome, Mapping[str, Any]]],
+    known: Sequence[Scenario],
+    *,
+    has_policies: bool,
+) -> tuple[Entry, list[Outcome]]:
+    """Return what is said about the user's method, and the outcomes of its second entry if it needs one.
+
+    best: by scenario, the best reference's outcome and settings. known: all scenarios of the suite.
+    """
+    name = simulations.entry
+    matched: list[Outcome] = []
+    added: dict[str, dict[str, Any]] = {}
+    differences: dict[str, str] = {}
+    for outcome in own:
+        place = outcome.scenario.name
+        if outcome.status == "finished" and place in best:
+            rival, its_settings = best[place]
+            rival_job, job = _job_of(rival, its_settings), _job_of(outcome, settings)
+            if has_policies and (switches := _missing_switches(settings, job, rival_job)):
+                added[place] = switches
+                outcome = _with_switches(simulations, settings, switches, outcome.scenario, known)
+                job = _job_of(outcome, {**settings, **switches}) if outcome.status == "finished" else job
+            differences[place] = str(job_difference(rival_job, job) or "in nothing")
+        matched.append(replace(outcome, method=name + _SUFFIX))
+    if not added:
+        return Entry(name, differences=differences), []
+    return Entry(name, name + _SUFFIX, added, differences), matched
+
+
+def _job_of(outcome: Outcome, settings: Mapping[str, Any]) -> Config:
+    sweep = suite.accepted_setups(outcome.method, settings, [outcome.scenario])
+    setups = [setup for _, setup in sweep.cases.values()]
+    return sweep.resolved[setups.index(outcome.setup.removesuffix(suite.CHANGED))].tree()
+
+
+def _missing_switches(settings: Mapping[str, Any], job: Config, rival_job: Config) -> dict[str, Any]:
+    """Return the rival's switches that the job lacks. One that the user has set is a part of the method."""
+    given = {dotted(path) for path, _ in leaves(settings)}
+    own, rival = other_settings(job), other_settings(rival_job)
+    return {key: rival[key] for key in suite.SWITCHES if key not in given and own[key] != rival[key]}
+
+
+def _with_switches(
+    simulations: Simulations,
+    settings: Mapping[str, Any],
+    switches: Mapping[str, Any],
+    scenario: Scenario,
+    known: Sequence[Scenario],
+) -> Outcome:
+    """Each set of switches has a sweep of its own, since the best reference differs between scenarios."""
+    label = "+".join([simulations.entry, *switches])
+    sweep = suite.accepted_setups(label, {**settings, **switches}, known)
+    return replace(simulations, entry=label).outcomes(label, sweep, [scenario])[0]

@@ -1,0 +1,103 @@
+"""Arranges the arms of a sweep as curves over one of their settings."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import isfinite, nan
+from typing import TYPE_CHECKING, cast
+
+import numpy as np
+
+from libra.core._names import alternatives
+from libra.record.results._arguments import refuse
+from sim.results._explaining.job_differences import policy_name
+from sim.results._settings import Setting
+from sim.results.labels import label, named
+from sim.results.plots._curves import Curves
+from sim.results.reading import CellKey
+from sim.results.stats import Interval, interval_over_seeds
+
+if TYPE_CHECKING:
+    from sim.results.sweep import SweepResult
+
+
+def setting_named(given: str, columns: Mapping[str, Setting]) -> Setting:
+    """Return the setting that has this column, name or key. Raises UserError."""
+    for column, setting in columns.items():
+        if isinstance(cast(object, given), str) and given in (column, setting.name, setting.key):
+            return setting
+    known = [setting.name for setting in columns.values()]
+    refuse("setting", given, f"give a number that varies in this sweep; {alternatives(str(given), known)}")
+
+
+def means(sweep: SweepResult, metric: str) -> dict[CellKey, Interval]:
+    """Return each arm's mean over its seeds, in the unit that is shown."""
+    found: dict[CellKey, Interval] = {}
+    for point in sweep.file.points():
+        values = sweep.at(point)[metric].dropna().to_numpy(np.float64)
+        if len(values):
+            found[tuple(point.values())] = interval_over_seeds(values * label(metric).scale)
+    return found
+
+
+def changes(sweep: SweepResult, metric: str) -> dict[CellKey, Interval]:
+    """Return each arm's paired difference from its baseline in percent, and 0 for the baselines."""
+    found: dict[CellKey, Interval] = {}
+    for row in sweep.differences(metric):
+        if row.axis == sweep.axis and isfinite(row.relative_percent):
+            baseline, arm = (tuple(point[axis] for axis in sweep.axes) for point in row.points)
+            found[baseline] = Interval(0.0, nan, nan, "none")
+            found[arm] = Interval(row.relative_percent, row.low_percent, row.high_percent, row.method)
+    return found
+
+
+def curves_of(
+    sweep: SweepResult, setting: Setting, others: Mapping[str, Setting], values: Mapping[CellKey, Interval]
+) -> Curves:
+    """Join the arms that differ only along the setting's axis. An arm without the setting is a level line."""
+    places = {arm: place for arm, place in setting.values.items() if isfinite(place) and arm in values}
+    along = _axis_of(places, len(sweep.axes))
+    members: dict[str, list[CellKey]] = {}
+    for arm in places:
+        words = [named(axis, point) for axis, point in zip(sweep.axes, arm, strict=True)]
+        words[along : along + 1] = _policy_of(sweep, arm, setting, others)
+        members.setdefault(", ".join(words), []).append(arm)
+    lines: dict[str, list[tuple[float, Interval]]] = {}
+    for name, arms in members.items():
+        is_function = len({places[arm] for arm in arms}) == len(arms)
+        for arm in sorted(arms, key=places.__getitem__):
+            lines.setdefault(name if is_function else _name(sweep, arm), []).append(
+                (places[arm], values[arm])
+            )
+    levels = {_name(sweep, arm): value for arm, value in values.items() if arm not in places}
+    return Curves(lines, levels)
+
+
+def _axis_of(places: Mapping[CellKey, float], num_axes: int) -> int:
+    """Return the position of the axis along which the setting takes the most values."""
+
+    def most_values(position: int) -> int:
+        found: dict[CellKey, set[float]] = {}
+        for arm, place in places.items():
+            found.setdefault(arm[:position] + arm[position + 1 :], set()).add(place)
+        return max(map(len, found.values()), default=0)
+
+    return max(range(num_axes), key=most_values, default=0)
+
+
+def _policy_of(
+    sweep: SweepResult, arm: CellKey, setting: Setting, others: Mapping[str, Setting]
+) -> list[str]:
+    """Return the policy that has the setting, with its other settings that vary; nothing for a job's setting."""
+    if setting.role is None or not (runs := sweep.runs(dict(zip(sweep.axes, arm, strict=True)))):
+        return []
+    words = [policy_name(setting.role, runs[0].record.config)]
+    for other in others.values():
+        values = {value for each, value in other.values.items() if each in setting.values}
+        if other.role == setting.role and other is not setting and len(values) > 1 and arm in other.values:
+            words.append(f"{other.name}={other.values[arm]:g}")
+    return [" ".join(words)]
+
+
+def _name(sweep: SweepResult, arm: CellKey) -> str:
+    return ", ".join(named(axis, point) for axis, point in zip(sweep.axes, arm, strict=True))

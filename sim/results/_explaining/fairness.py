@@ -1,0 +1,64 @@
+"""The lines that say what a sweep's comparisons measure: what differs between the arms, and on which layout."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Final
+
+from libra.core._names import listed
+from sim.results._explaining.job_differences import JobDifference, job_difference
+from sim.results._explaining.layout import better_layout
+from sim.results.labels import named
+from sim.results.stats import PairedDifference
+
+if TYPE_CHECKING:
+    from sim.results.sweep import SweepResult
+
+_MOST_LINES: Final = 8
+_MOST_NAMED: Final = 3
+
+
+def difference_of(sweep: SweepResult, row: PairedDifference) -> JobDifference | None:
+    """Return in what the jobs of a comparison differ, or None while one of them has no record."""
+    base, arm = (sweep.runs(point) for point in row.points)
+    return job_difference(base[0].record.config, arm[0].record.config) if base and arm else None
+
+
+def difference_lines(sweep: SweepResult) -> list[str]:
+    """Return a line for each way in which arms differ from their baseline, the mixed ones first."""
+    arms: dict[tuple[str, JobDifference], dict[str, None]] = {}
+    for row in sweep.differences():
+        if found := difference_of(sweep, row):
+            baseline = named(row.axis, row.baseline_point)
+            arms.setdefault((baseline, found), {})[named(row.axis, row.point)] = None
+    lines = [
+        f"{_subject(list(arms[baseline, found]))} from {baseline} {found}"
+        for baseline, found in sorted(arms, key=lambda each: not each[1].is_mixed)
+    ]
+    if num_more := len(lines[_MOST_LINES:]):
+        return [
+            *lines[:_MOST_LINES],
+            f"{num_more} more arms differ in other ways; sweep.frame has their settings",
+        ]
+    return lines
+
+
+def _subject(names: list[str]) -> str:
+    if len(names) > _MOST_NAMED:
+        return f"{names[0]} and {len(names) - 1} more differ"
+    return f"{listed(names)} differ{'s' * (len(names) == 1)}"
+
+
+def reservations(sweep: SweepResult, row: PairedDifference) -> Iterator[str]:
+    """Yield why the result of a comparison may not be that of its policies, or may not last."""
+    found = difference_of(sweep, row)
+    if not (found and found.policies):
+        return
+    if found.is_mixed:
+        keys = listed(each.partition(" (")[0] for each in found.settings[:_MOST_NAMED])
+        yield f"The arms also differ in {keys}, so this is no comparison of policies alone."
+    if row.verdict.startswith("better") and (better := better_layout(sweep.runs(row.points[0])[0].record)):
+        yield (
+            f"The gain may not last on a better layout: {better.placement} gives the baseline "
+            f"{100 * better.gain:.0f} % more throughput on one seed. To compare there, sweep the result of a search."
+        )

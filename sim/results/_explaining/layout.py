@@ -1,0 +1,93 @@
+"""Finds out whether a simulated job is far from its best layout: the planner proposes, and a simulation decides."""
+
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from libra.config._findings.statement import PLACEMENT, placement_of
+from libra.config.planning import configured_plan, plan_settings, problem_of, workload_sizes
+from libra.config.policies.sections import section_key
+from libra.config.resolve import Resolved, hash_tree
+from libra.core.errors import UserError
+from libra.planner.search import solve
+from libra.planner.sharing import SharedModel, best_shared
+from libra.planner.step_model import predict
+from libra.record.reader import Run
+from sim.results._explaining.conditions import setting
+from sim.results._explaining.job_differences import own_roles
+from sim.results._explaining.variants import baseline_metrics, shortened, simulated, variant
+
+_FAR: Final = 0.1
+"""A layout counts as better if it gains this share, in the planner's prediction and in the simulation."""
+_RATE: Final = "trained_tokens_per_s"
+_QUEUE: Final = "max_queue_length"
+_OPEN_SIZES: Final = {
+    **dict.fromkeys(("train_tp_size", "train_pp_size", "train_dp_size", "train_ep_size"), 0),
+    "train_cp_size": 1,
+}
+
+
+@dataclass(frozen=True, slots=True)
+class BetterLayout:
+    """placement: in words. gain: in throughput, as a share, on the run's seed."""
+
+    placement: str
+    gain: float
+
+
+_found: dict[str, BetterLayout | None] = {}
+"""By run, since a table and a report ask for the same one."""
+
+
+def better_layout(run: Run) -> BetterLayout | None:
+    """Return a layout that is much faster than the run's.
+
+    There is none for a layout that Libra chose, with fitted costs, and where the workload's files are gone.
+    """
+    is_chosen = PLACEMENT in (run.manifest.get("job") or {}).get("chosen", ())
+    is_fixed = setting(run, "train_gpus") and not setting(run, "global_resource_planner.enabled")
+    if is_chosen or not is_fixed or not run.manifest.get("cost_methods"):
+        return None
+    key = hash_tree([run.manifest, str(run.directory)])
+    if key not in _found:
+        try:
+            _found[key] = _try_plan(run)
+        except (UserError, OSError):
+            return None
+    return _found[key]
+
+
+def _try_plan(run: Run) -> BetterLayout | None:
+    # Reading a result must not run the user's code, so the default policies stand in for that.
+    common: dict[str, Any] = {section_key(role): {} for role in own_roles(run.config)}
+    given = variant(run, common)
+    if not (plan := _much_better_plan(given)):
+        return None
+    if hasattr(given.policies["routing"].config, _QUEUE):  # The limit of many replicas would throttle fewer.
+        plan[f"{section_key('routing')}.{_QUEUE}"] = given.experiment.max_concurrent_rollouts
+    common |= shortened(run)[0]
+    before = baseline_metrics(run, common)
+    gain = simulated(run, common | plan)[0][_RATE] / before[_RATE] - 1
+    return BetterLayout(placement_of(variant(run, common | plan).tree()), gain) if gain >= _FAR else None
+
+
+def _much_better_plan(resolved: Resolved) -> dict[str, Any]:
+    """Return the settings of the planner's best split or colocated plan, if it predicts a large gain for that."""
+    current, sizes, problem = (
+        configured_plan(resolved.experiment),
+        workload_sizes(resolved),
+        problem_of(resolved),
+    )
+    assert current is not None
+    if resolved.experiment.colocate:
+        current_s = SharedModel(problem, sizes).predict(current).step_s
+    else:
+        current_s = predict(problem, current, sizes).step_s
+    problem = replace(problem, trainer=replace(problem.trainer, **_OPEN_SIZES))
+    options: list[tuple[float, dict[str, Any]]] = [(current_s / (1 + _FAR), {})]
+    with suppress(UserError):  # No split fits.
+        split = solve(problem, sizes)
+        options.append((split.prediction.step_s, {"colocate": False, **plan_settings(split.plan)}))
+    if shared := best_shared(problem, sizes):
+        options.append((shared[1].step_s, {"colocate": True, **plan_settings(shared[0])}))
+    return min(options, key=lambda each: each[0])[1]

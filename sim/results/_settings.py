@@ -1,0 +1,81 @@
+"""The numeric settings of a sweep's arms, as columns of its frame."""
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from math import nan
+from typing import Any, Final
+
+from libra.config._key_tree import dotted, leaves
+from libra.config.policies.sections import SECTIONS, section_key
+from libra.policies.registry import Role
+from sim.results._explaining.job_differences import Config, own_roles
+from sim.results.reading import CellKey
+
+_TAKEN: Final = "_value"
+"""Ends the name of a column if an axis or a metric has that name."""
+_NO_NUMBER: Final = ("None", "none")
+
+
+@dataclass(frozen=True, slots=True)
+class Setting:
+    """key: as `set=` takes it. role: of the policy that has it, if any. values: by arm, of those that have it."""
+
+    key: str
+    role: Role | None
+    values: Mapping[CellKey, float]
+
+    @property
+    def name(self) -> str:
+        """A policy's setting goes by its own name, and any other by its key."""
+        return self.key.removeprefix(f"{section_key(self.role)}.") if self.role else self.key
+
+
+def setting_columns(
+    axes: Mapping[str, Sequence[str]], configs: Mapping[CellKey, Config | None], taken: Collection[str]
+) -> dict[str, Setting]:
+    """Return by column the numeric axes, the settings of the user's policies, and all others that vary.
+
+    configs: of each arm, or None while it has no record. taken: the names of the frame's other columns.
+    """
+    values: dict[str, dict[CellKey, float]] = {}
+    of_users: set[str] = set()
+    for arm, config in configs.items():
+        own = tuple(f"{section_key(role)}." for role in own_roles(config or {}))
+        for key, value in _numbers(config or {}):
+            values.setdefault(key, {})[arm] = value
+            if key.startswith(own):
+                of_users.add(key)
+    kept = {key: each for key, each in values.items() if key in of_users or len(set(each.values())) > 1}
+    for place, (axis, points) in enumerate(axes.items()):
+        if numbers := _as_numbers(points):
+            kept[axis] = {arm: numbers[arm[place]] for arm in configs}
+    settings = [Setting(key, _role_of(key), each) for key, each in kept.items()]
+    counts = Counter(each.name for each in settings)
+    names = (each.name if counts[each.name] == 1 else each.key for each in settings)
+    return {name + _TAKEN * (name in taken): each for name, each in zip(names, settings, strict=True)}
+
+
+def _numbers(config: Config) -> Iterator[tuple[str, float]]:
+    for path, value in leaves(config, _is_section):
+        if type(value) in (int, float) and path != ("seed",):
+            yield dotted(path), float(value)
+
+
+def _is_section(path: tuple[Any, ...], value: object) -> bool:
+    return isinstance(value, dict) or path == ("heterogeneous_rollout", "instances")
+
+
+def _as_numbers(points: Sequence[str]) -> dict[str, float]:
+    """Return the value of each point, or nothing unless the axis lists numbers."""
+    try:
+        return {point: nan if point in _NO_NUMBER else float(point) for point in points}
+    except ValueError:
+        return {}
+
+
+def _role_of(key: str) -> Role | None:
+    for role in SECTIONS:
+        if key.startswith(f"{section_key(role)}."):
+            return role
+    return None

@@ -1,0 +1,68 @@
+# pyright: standard
+"""A metric against a numeric setting, with its intervals."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from math import isfinite
+from typing import Any, Final
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.ticker import FuncFormatter
+
+from libra.record.results._plots import style
+from libra.record.results._plots.fonts import legible
+from sim.results.stats import Interval
+
+_WIDTH_IN: Final = 6.0
+_MARKERS: Final = "os^Dv"
+_WIDE_RANGE: Final = 8.0
+"""Values that span this factor get a logarithmic axis."""
+_MOST_TICKS: Final = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Curves:
+    """lines: by name, the points in the order of the setting. levels: the arms that do not have the setting."""
+
+    lines: Mapping[str, Sequence[tuple[float, Interval]]]
+    levels: Mapping[str, Interval]
+
+
+@style.styled
+def plot_curves(curves: Curves, setting: str, quantity: str, ax: Axes | None = None) -> Figure:
+    """Draw a line for each curve, and a dashed level with a band for each arm without the setting."""
+    figure, ax = style.place(ax, _WIDTH_IN, 3.0)
+    if not curves.lines:
+        style.empty(ax, f"no finished cell has {setting}")
+        return figure
+    colours = style.colours_of([*curves.lines, *curves.levels])
+    handles: dict[str, Any] = {}
+    for number, (name, points) in enumerate(curves.lines.items()):
+        places = [place for place, _ in points]
+        mean, low, high = np.array([(each.mean, each.low, each.high) for _, each in points]).T
+        marker = _MARKERS[number % len(_MARKERS)]
+        handles[name] = ax.plot(places, mean, marker=marker, markersize=4, color=colours[name])[0]
+        ax.vlines(places, low, high, color=colours[name], linewidth=1.0)
+    for name, level in curves.levels.items():
+        handles[name] = ax.axhline(level.mean, color=colours[name], linestyle="--", linewidth=1.0)
+        if isfinite(level.low):
+            ax.axhspan(level.low, level.high, color=colours[name], alpha=0.12, linewidth=0)
+    _mark_places(ax, sorted({place for points in curves.lines.values() for place, _ in points}))
+    ax.yaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.10g}"))
+    ax.set(xlabel=legible(setting), ylabel=quantity)
+    has_interval = any(isfinite(each.low) for points in curves.lines.values() for _, each in points)
+    style.note(ax, "means with 95 % intervals" if has_interval else "the seeds give no interval")
+    if named := {name: handle for name, handle in handles.items() if name}:
+        style.legend_below(figure, list(named.values()), list(named), _WIDTH_IN, ax)
+    return figure
+
+
+def _mark_places(ax: Axes, places: Sequence[float]) -> None:
+    if places[0] > 0 and places[-1] >= _WIDE_RANGE * places[0]:
+        ax.set_xscale("log")
+        ax.minorticks_off()
+    if len(places) <= _MOST_TICKS:
+        ax.set_xticks(places)
+    ax.xaxis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,.10g}"))

@@ -1,0 +1,33 @@
+"""A study that stores its raw figures has the result file that those figures give."""
+
+from dataclasses import replace
+from pathlib import Path
+
+import pandas as pd
+import pytest
+
+from benchmarks import _suite_summary
+from benchmarks._results.store import ROOT, read_results
+from benchmarks.studies import _cpu_runs
+from benchmarks.studies.mechanisms import _summary as mechanisms
+from benchmarks.studies.random_jobs import _summary as random_jobs
+from benchmarks.suite import shipped_outcomes
+from sim._benchmark import shipped
+from sim._benchmark.result import BenchmarkResult
+
+STUDIES = ROOT / "benchmarks/studies"
+SUMMARIES = {
+    "static_split": lambda: mechanisms.summary(pd.read_csv(STUDIES / "mechanisms/throughput.csv")),
+    "random_jobs": lambda: random_jobs.summary(pd.read_csv(STUDIES / "random_jobs/ratios.csv")),
+    "ranking": lambda: _cpu_runs.ranking(Path(), 1),
+    "learning": lambda: _cpu_runs.learning(Path(), 1),
+    "benchmark": lambda: _suite_summary.summary(
+        BenchmarkResult(shipped_outcomes(), "", Path(), ties=shipped.read_ties())
+    ),
+}
+
+
+@pytest.mark.parametrize("name", SUMMARIES)
+def test_the_result_file_sums_up_the_stored_figures(name):
+    stored = read_results()[name]
+    assert replace(SUMMARIES[name](), inputs=stored.inputs) == stored

@@ -1,0 +1,193 @@
+"""The planner counts all of a job's work, keeps a good split, and undoes a change that lost. The simulator judges."""
+
+from dataclasses import replace
+
+import pandas as pd
+import pytest
+import yaml
+
+import sim
+from benchmarks.studies.random_jobs.__main__ import TABLE, drawn_jobs, goals
+from benchmarks.studies.random_jobs.grid import placeholder
+from benchmarks.studies.random_jobs.jobs import Job, draw_job
+from benchmarks.studies.random_jobs.simulating import pace_of, resolved_of
+from libra.config._findings.unmodelled import _has_finer_costs
+from libra.config.planning import configured_plan, problem_of, with_initial_plan, workload_sizes
+from libra.planner.step_model import predict
+from sim.cli.main import main
+
+pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
+
+PLANNER, INSTANCES = "global_resource_planner", "heterogeneous_rollout.instances"
+CODE = {
+    "name": "code",
+    "hardware_config": "H20",
+    "model_arch_config": "Qwen3-8B",
+    "cluster": {"num_nodes": 4, "gpus_per_node": 8},
+    "train_gpus": 12,
+    "batch_size": 128,
+    "n_samples": 8,
+    "total_steps": 20,
+    "max_concurrent_rollouts": 1024,
+    "max_head_offpolicyness": 4,
+    "heterogeneous_rollout": {
+        "max_model_len": 20480,
+        "instances": [{"tp": 2, "count": 10}],
+        "scheduling": {"max_queue_length": 1024},
+    },
+    "workload": {"kind": "preset", "preset": "polytrace_code", "num_prompts": 2000},
+    "sim": {"metrics_period_s": 0},
+}
+FILTERED = {"policies.training.dynamic_sampling": True, "workload.reward_probability": 0.8}
+SMALL = {"cluster.num_nodes": 1, "train_gpus": 4, INSTANCES: [{"tp": 2, "count": 2}], "batch_size": 32}
+
+
+def resolved(settings):
+    return resolved_of(Job(0, False, "", CODE), {}, settings)
+
+
+def predicted_s(job, **changes):
+    problem = replace(problem_of(job), **changes)
+    return predict(problem, configured_plan(job.experiment), workload_sizes(job)).step_s
+
+
+def test_the_planner_counts_the_groups_that_dynamic_sampling_discards():
+    by_hand = resolved(FILTERED | {"seed": 1})
+    planned = with_initial_plan(resolved(FILTERED | {"seed": 1, f"{PLANNER}.enabled": True}))
+    pace = pace_of(by_hand)
+    assert pace_of(planned).throughput > 0.97 * pace.throughput
+    assert predicted_s(by_hand) == pytest.approx(pace.step_s, rel=0.1)
+    assert predicted_s(by_hand, kept_share=1.0) < 0.85 * pace.step_s
+
+
+def test_replanning_stays_on_a_split_that_suits_steady_lengths():
+    settings = {"seed": 9003, "total_steps": 50, "workload.num_prompts": 1000, f"{PLANNER}.enabled": True}
+    run = sim.run(CODE, set=settings | {f"{PLANNER}.runtime_cluster_swap_enabled": True}, record="summary")
+    assert run.summary["num_plan_changes"] == 0
+    assert not run.warnings
+
+
+def test_a_plan_whose_replica_was_refused_is_not_tried_again():
+    """A calibration prices TP 2 of this model and GPU, and none prices the planner's TP 4."""
+    job = draw_job(1015).settings | {"total_steps": 25, "train_gpus": 14, INSTANCES: [{"tp": 2}]}
+    job |= {f"{PLANNER}.enabled": True, f"{PLANNER}.runtime_cluster_swap_enabled": True}
+    run = sim.run({}, set=job | {f"{PLANNER}.initial_allocation_strategy": "configured"})
+    assert (run.record.actions["type"] == "StartReplica").sum() <= 3
+    assert run.plans["declined"].str.contains("refused before: tp 4 has no cost").any()
+
+
+def test_contexts_that_a_weight_load_discards_are_counted():
+    starved = SMALL | {
+        "train_gpus": 6,
+        INSTANCES: [{"tp": 2}],
+        "max_head_offpolicyness": 8,
+        "total_steps": 40,
+    }
+    keeping = {"heterogeneous_rollout.engine.keep_prefix_cache_on_load": True}
+    jobs = [resolved(starved | {"workload.length_scale": 0.3} | each) for each in ({}, keeping)]
+    simulated = pace_of(jobs[0]).step_s / pace_of(jobs[1]).step_s
+    assert simulated > 1.2
+    assert predicted_s(jobs[0]) / predicted_s(jobs[1]) == pytest.approx(simulated, rel=0.12)
+
+
+@pytest.mark.parametrize(
+    ("preset", "staleness", "batch_size", "blocks"),
+    [("polytrace_code", 0, 64, 2000), ("polytrace_search", 1, 256, 900)],
+)
+def test_a_kv_cache_that_overflows_is_counted(preset, staleness, batch_size, blocks):
+    settings = {
+        "hardware_config": "H100",
+        "cluster.num_nodes": 2,
+        INSTANCES: [{"tp": 2, "count": 2}],
+        "batch_size": batch_size,
+        "total_steps": 10,
+        "max_head_offpolicyness": staleness,
+        "workload.preset": preset,
+        "heterogeneous_rollout.max_model_len": 16 * blocks - 2000,
+        "heterogeneous_rollout.engine.num_gpu_blocks_override": blocks,
+    }
+    job = resolved(settings)
+    step_s = pace_of(job).step_s
+    assert predicted_s(job) == pytest.approx(step_s, rel=0.12)
+    assert predicted_s(job, counts_all_work=False) < 0.85 * step_s
+
+
+def test_a_change_that_lost_is_undone_and_not_tried_again():
+    """Engines of TP 4 hold far fewer sequences than the planner believes, so no factor can mend its ranking."""
+    settings = SMALL | {
+        "total_steps": 70,
+        "max_head_offpolicyness": 1,
+        "hardware_config": "H100",
+        "workload.length_scale": 0.5,
+        "sim.max_num_seqs_by_tp": {4: 8},
+        PLANNER: {"enabled": True, "initial_allocation_strategy": "configured", "force_train_gpus": 4},
+    }
+    run = sim.run(CODE, set=settings)
+    plans = run.plans.iloc[1:]
+    applied = plans.query("status == 'applied'")
+    assert applied["rollout_tp"].tolist() == ["4", "2:2"]
+    assert applied["reason"].iloc[1].startswith("undo")
+    later = plans[plans["asked_s"] > applied["applied_s"].iloc[1]]
+    assert "it was slower when it ran" in later.to_csv()
+    assert not sim.replay(run).difference
+
+    staying = sim.run(CODE, set=settings | {f"{PLANNER}.undo_losing_changes": False}, record="summary")
+    assert run.summary["trained_tokens_per_s"] > 1.05 * staying.summary["trained_tokens_per_s"]
+
+
+def test_a_run_says_when_it_kept_a_layout_that_its_planner_would_have_left():
+    planner = {"enabled": True, "initial_allocation_strategy": "configured", "reconfiguration_cost_s": 1e6}
+    wrong = {
+        "train_gpus": 6,
+        INSTANCES: [{"tp": 1, "count": 2}],
+        "workload.length_scale": 0.3,
+        PLANNER: planner,
+    }
+    run = sim.run(CODE, set=SMALL | wrong, record="summary")
+    assert [line for line in run.warnings if line.startswith("the plans that the run found would have saved")]
+
+
+@pytest.mark.parametrize(
+    ("setting", "named"),
+    [
+        ("partial_rollout=false", "partial_rollout: false"),
+        ("policies.admission.kind=kv_aware", "the admission policy kv_aware"),
+        ("sim.faults.slow_tool.fraction=0.1", "sim.faults"),
+        ("policies.training.dynamic_sampling=true", ""),
+    ],
+)
+def test_a_plan_names_what_its_model_leaves_out(tmp_path, capsys, setting, named):
+    path = tmp_path / "job.yaml"
+    path.write_text(yaml.safe_dump(CODE))
+    assert main(["plan", str(path), "--set", setting]) == 0
+    printed = capsys.readouterr()
+    warning = f"the step time model leaves out {named}, so another layout may be faster; check it with"
+    assert (warning in printed.err) if named else ("leaves out" not in printed.err)
+    assert ("dynamic sampling keeps" in printed.out) == (not named)
+
+
+def test_the_published_study_has_the_jobs_that_the_generator_draws_and_meets_its_goals():
+    table = pd.read_csv(TABLE)
+    assert table["description"].tolist() == [job.description for job in drawn_jobs(develop=False)]
+    assert not {job.name for job in drawn_jobs(develop=True)} & set(table["job"])
+    missed = [result for result, is_met in goals(table) if not is_met]
+    assert missed == [], "restate docs/mechanisms.md"
+
+
+@pytest.mark.parametrize(("seed", "warns"), [(1014, True), (1000, False)])
+def test_a_plan_warns_if_only_its_own_replicas_are_calibrated(seed, warns):
+    job = draw_job(seed)
+    resolved = with_initial_plan(
+        resolved_of(job, placeholder(job), {"global_resource_planner.enabled": True})
+    )
+    assert _has_finer_costs(resolved) == warns
+
+
+def test_the_study_measures_the_throughput_that_a_run_reports():
+    job = draw_job(3)
+    short = placeholder(job) | {"total_steps": 4}
+    run = sim.run({}, set=job.settings | short, record="summary")
+    assert run.summary["num_dropped"] > 0
+    assert pace_of(resolved_of(job, {}, short)).throughput == pytest.approx(
+        run.summary["trained_tokens_per_s"]
+    )
