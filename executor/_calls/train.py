@@ -98,9 +98,8 @@ def run(
         config,
     )
     apply_overrides(document, chosen.overrides, argument("backend="))
-    document.tree.setdefault(
-        "name", name_of(document)
-    )  # The job's file has another name than the experiment's.
+    if document.tree.get("name") is None:
+        document.tree["name"] = name_of(document)  # The job's file has another name than the experiment's.
     root = Path(out or default_root(name_of(document) or "job")).expanduser().absolute()
     file = _free_job_file(root, chosen.kind)
     files = move_to_files(document, file.parent, by_hash=False)

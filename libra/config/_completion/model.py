@@ -23,7 +23,7 @@ _DEFAULT_MODEL: Final = str(ExperimentConfig.__dataclass_fields__[_PRICED].defau
 
 def name_of(document: Document) -> str:
     """Return the experiment's name, or else that of its file, or else that of its table."""
-    if "name" in document.tree:
+    if document.tree.get("name") is not None:
         return str(document.tree["name"])
     if Path(document.source).suffix:
         return Path(document.source).stem

@@ -33,6 +33,11 @@ def loaded(folder, text, *sets, fresh=False):
     )
 
 
+def test_a_job_with_an_empty_name_is_named_after_its_file(tmp_path, machine):
+    machine(8)
+    assert loaded(tmp_path, "name:\n" + SMALLEST).experiment.name == "mine"
+
+
 @pytest.mark.parametrize(("count", "model"), [(1, "Qwen3-1.7B"), (3, "Qwen3-4B"), (8, "Qwen3-32B")])
 def test_three_lines_get_a_layout_that_fits_the_gpus_found(tmp_path, machine, capsys, count, model):
     machine(count)
