@@ -6,20 +6,20 @@ from libra._frameworks.job import HostCosts
 from libra.cost.hardware import Model
 
 COSTS: Final = {
-    "eager": 1.31,
+    "eager": 1.3,
     "eager_plain": 0.601,
     "token_s": 0.000162,
     "fsdp": 1.4,
-    "megatron": 1.21,
+    "megatron": 1.22,
     "old_trainer": 1.59,
     "unbound": 1.08,
-    "moe": 2.47,
+    "moe": 2.52,
     "launch_s": 0.00245,
-    "fixed_s": 0.729,
-    "padded_token_s": 4.12e-08,
-    "offloaded_byte_s": 4.14e-11,
-    "layer_s": 0.0014,
-    "reallocation_s": 1.13,
+    "fixed_s": 0.727,
+    "padded_token_s": 4.01e-08,
+    "offloaded_byte_s": 3.89e-11,
+    "layer_s": 0.00139,
+    "reallocation_s": 1.14,
 }
 _OLD_VLLM_TOKEN_S: Final = {2: 200e-6, 3: 130e-6}
 """By verl's minor version, the host's time for each generated token, from logs of sources that are not scored."""

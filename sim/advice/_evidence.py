@@ -13,7 +13,7 @@ from libra.cost.hardware import Gpu, Model, catalogue_name
 
 Range = tuple[float, float]
 STEP: Final = (0.75, 1.5)
-RATIO: Final = (0.85, 1.16)
+RATIO: Final = (0.83, 1.17)
 """Measured over predicted, at the 10th and 90th percentile. A ratio is of the faster setup over the slower."""
 PAIRS: Final[dict[str, tuple[int, float, float]]] = {
     "dynamic batching": (3, 0.48, 1.0),
