@@ -1,7 +1,7 @@
 """How reading saved rollouts scales: `python -m benchmarks.dumps [--rows 1280] [--gate]`.
 
-Each trainer's form is read with so many rollouts and with ten times as many. Time is the CPU time of reading, the
-better of two tries, and memory is the peak of what Python, NumPy and Arrow allocate meanwhile.
+Each trainer's form is read with so many rollouts and with ten times as many. Time is the CPU time of reading, as the
+median of five tries, and memory is the peak of what Python, NumPy and Arrow allocate meanwhile.
 """
 
 import argparse
@@ -13,6 +13,7 @@ import tempfile
 import time
 import tracemalloc
 from pathlib import Path
+from statistics import fmean, median
 from typing import Any, Final
 
 import pyarrow as pa
@@ -21,6 +22,7 @@ from libra.workloads.check import check_trace
 from tests.support.saved_rollouts import WITH_COUNTS, WITH_TEXT, Sample
 
 MAX_RATIO: Final = 11.0
+_NUM_TRIES: Final = 5
 _GROUP_SIZE: Final = 8
 _STEP_SIZE: Final = 128
 
@@ -42,6 +44,22 @@ def cpu_s(folder: Path) -> float:
     began_s = time.process_time()
     check_trace(folder)
     return time.process_time() - began_s
+
+
+def timed(small: Path, large: Path) -> tuple[float, float]:
+    """Return the CPU time of reading the large folder, and its ratio to that of the small one.
+
+    A shared core changes its speed within seconds. So each try reads the small folder five times before the large one
+    and five times after it, which takes as long and has the same middle.
+    """
+    times_s, ratios = list[float](), list[float]()
+    before_s = fmean(cpu_s(small) for _ in range(5))
+    for _ in range(_NUM_TRIES):
+        times_s.append(cpu_s(large))
+        after_s = fmean(cpu_s(small) for _ in range(5))
+        ratios.append(times_s[-1] / fmean((before_s, after_s)))
+        before_s = after_s
+    return median(times_s), median(ratios)
 
 
 def peak_mib(folder: Path) -> float:
@@ -78,16 +96,14 @@ def main() -> int:
             folders = Path(small), Path(large)
             save(folders[0], job(args.rows))
             save(folders[1], job(10 * args.rows))
-            # The small one is read ten times, so that both are timed for equally long.
-            short_s = min(sum(cpu_s(folders[0]) for _ in range(10)) / 10 for _ in range(2))
-            long_s = min(cpu_s(folders[1]) for _ in range(2))
+            long_s, time_ratio = timed(*folders)
             small_mib, large_mib = map(peak_mib, folders)
         print(
-            f"{save.__name__:18s} {long_s:5.2f} s ({long_s / short_s:4.1f} x)  "
+            f"{save.__name__:18s} {long_s:5.2f} s ({time_ratio:4.1f} x)  "
             f"{large_mib:5.1f} MiB ({large_mib / small_mib:4.1f} x)",
             flush=True,
         )
-        worst = max(worst, long_s / short_s, large_mib / small_mib)
+        worst = max(worst, time_ratio, large_mib / small_mib)
     return int(args.gate and worst > MAX_RATIO)
 
 
