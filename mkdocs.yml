@@ -89,16 +89,20 @@ nav:
       - studies/benchmark.md
       - studies/static_split.md
       - studies/random_jobs.md
+      - studies/planner_steps.md
       - paper.md
       - studies/streaming.md
       - studies/routing.md
       - studies/kv_pressure.md
       - studies/elastic_pool.md
       - studies/rollout_speedups.md
+      - studies/shared_pools.md
       - studies/verl_gains.md
       - studies/h200.md
       - studies/engines.md
       - studies/published_steps.md
+      - studies/advice.md
+      - studies/length_prediction.md
       - studies/routers.md
       - studies/ranking.md
       - studies/asynchrony_checks.md

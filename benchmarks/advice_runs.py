@@ -1,6 +1,6 @@
 """Scores `libra advise` on the runs in `benchmarks/data/advice_runs.yaml`, with each source left out in turn.
 
-    python -m benchmarks.advice_runs [--cache FILE]
+    python -m benchmarks.advice_runs [--cache FILE] [--publish]
 
 Each run is simulated from its settings, GPU and mean lengths, without its log, and with constants that are fitted
 to the other sources. Its range comes from the errors on those, each of which is predicted without both sources. A
@@ -24,6 +24,8 @@ from typing import Any, Final
 import numpy as np
 import yaml
 
+from benchmarks._results.store import ROOT, SIMULATOR, Result, hashes, publish
+from benchmarks._results.wording import percent, signed
 from benchmarks.advice_fit import Predictor, Response, Surrogate, response_of
 from benchmarks.advice_sources import DATA, STAGES, Run, runs_of
 from libra.workloads.table import Floats
@@ -162,24 +164,72 @@ def starred(pairs: Sequence[Score]) -> list[Score]:
     ]
 
 
+def _by_source(scores: Sequence[Score]) -> dict[str, list[Score]]:
+    return {each.source: [own for own in scores if own.source == each.source] for each in scores}
+
+
+def _differing(pairs: Sequence[Score]) -> list[Score]:
+    return [each for each in pairs if not 1 / _DIFFERENT <= each.measured <= _DIFFERENT]
+
+
+def _median_error(scores: Sequence[Score]) -> float:
+    return median(abs(each.percent) for each in scores)
+
+
+def _row(name: str, scores: Sequence[Score], *, has_range: bool = True) -> list[str]:
+    bias = median(each.percent for each in scores) / 100
+    inside = percent(sum(each.is_covered for each in scores) / len(scores)) if has_range else ""
+    return [name, str(len(scores)), percent(_median_error(scores) / 100), signed(bias), inside]
+
+
+def _result(scores: Scores) -> Result:
+    steps, differing = scores.stages["step"], _differing(scores.pairs)
+    by_source = _by_source(steps)
+    table = [
+        ["Predicted", "Count", "Median error", "Bias", "Inside the 80 % range"],
+        _row("Step", steps),
+        _row("Ratio of two runs", scores.pairs),
+        _row("Ratio, where they differ by over 10 %", differing),
+        *(
+            _row(stage.capitalize(), scores.stages[stage], has_range=False)
+            for stage in ("generation", "update")
+        ),
+    ]
+    scripts = [f"benchmarks/advice_{each}.py" for each in ("runs", "fit", "sources")]
+    data = str(DATA.resolve().relative_to(ROOT))
+    return Result(
+        "advice",
+        command="python -m benchmarks.advice_runs",
+        hardware=f"It simulates published runs from {len(by_source)} sources, each on the GPUs that it used.",
+        inputs=hashes([data, *scripts, "libra/_frameworks", "sim/advice", *SIMULATOR]),
+        values={
+            "step_error": percent(_median_error(steps) / 100),
+            "step_error_by_source": percent(median(map(_median_error, by_source.values())) / 100),
+            "right_direction": f"{sum(each.measured < 1 for each in differing)} of {len(differing)}",
+            "misjudged": f"{len(scores.misjudged)} of {scores.num_runs}",
+        },
+        tables={"errors": table},
+    )
+
+
 def _line(name: str, scores: Sequence[Score], *, has_range: bool = True) -> str:
-    errors, covered = [each.percent for each in scores], sum(each.is_covered for each in scores)
-    error, bias = median(map(abs, errors)), median(errors)
+    covered = sum(each.is_covered for each in scores)
+    error, bias = _median_error(scores), median(each.percent for each in scores)
     text = f"{name:<30} {len(scores):>3}  median error {error:3.0f} %  bias {bias:+3.0f} %"
     return f"{text}  covered {covered} ({covered / len(scores):.0%})" if has_range else text
 
 
 def _print_summary(scores: Scores) -> None:
     steps, pairs = scores.stages["step"], scores.pairs
-    by_source = {each.source: [step for step in steps if step.source == each.source] for each in steps}
+    by_source = _by_source(steps)
     print(*(_line(source, own) for source, own in by_source.items()), sep="\n")
-    typical = median(median(abs(each.percent) for each in own) for own in by_source.values())
+    typical = median(map(_median_error, by_source.values()))
     print(f"the median of {len(by_source)} sources has a median error of {typical:.0f} %\n")
     print(_line("step", steps))
     print(_line("step, range not widened", [each for each in steps if not each.evidence.doubts]))
     print(*(_line(stage, scores.stages[stage], has_range=False) for stage in STAGES[1:]), sep="\n")
     print(_line("ratio", pairs))
-    differing = [each for each in pairs if not 1 / _DIFFERENT <= each.measured <= _DIFFERENT]
+    differing = _differing(pairs)
     print(_line("ratio of runs that differ", differing))
     print(
         f"direction: right in {sum(each.measured < 1 for each in differing)} of {len(differing)} that differ"
@@ -199,7 +249,11 @@ def main() -> int:
     parser.add_argument(
         "--cache", type=Path, metavar="FILE", help="keep simulations; delete it when the costs change"
     )
-    scores = scores_of(parser.parse_args().cache)
+    parser.add_argument("--publish", action="store_true", help="also replace the study's result file")
+    args = parser.parse_args()
+    if args.publish and args.cache:
+        parser.error("--publish simulates every run anew; leave out --cache")
+    scores = scores_of(args.cache)
     every = [each for own in scores.stages.values() for each in own]
     for name in dict.fromkeys(each.name for each in every):
         print(
@@ -210,6 +264,8 @@ def main() -> int:
     for pair in scores.pairs:
         print(f"{pair.kind:<17} {pair.name:<28} measured {pair.measured:.2f}  predicted {pair.predicted:.2f}")
     _print_summary(scores)
+    if args.publish:
+        publish(_result(scores))
     return 0
 
 

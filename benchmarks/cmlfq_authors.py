@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple
 import pandas as pd
 
 import sim
-from benchmarks._cmlfq_summary import summary
+from benchmarks._results.cmlfq import summary
 from benchmarks._results.store import publish
 from libra.config.document import apply_sets, load_document
 from libra.config.resolve import resolve

@@ -18,7 +18,8 @@ from typing import Final
 import pandas as pd
 
 import sim
-from benchmarks._papers_summary import Gain, scores, summary
+from benchmarks._results.command import status_of
+from benchmarks._results.papers import Gain, scores, summary
 from benchmarks._results.store import claim_folder, publish
 from libra.core.errors import UserError
 from sim.results._explaining.job_differences import job_difference
@@ -115,4 +116,4 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(status_of(main))

@@ -26,6 +26,8 @@ import psutil
 
 import executor
 import sim
+from benchmarks._results import store
+from benchmarks.studies._cpu_runs import ranking_table
 from executor.testing.tiny_model import make_tiny_model
 from libra.core.errors import ResultWarning, UserError
 from libra.record.host import cpu_count
@@ -119,13 +121,7 @@ def compare(measured: Mapping[str, Sequence[float]], predicted: Mapping[str, flo
 
 def markdown(result: Mapping[str, Any]) -> str:
     """Return the printed table and its verdict."""
-    lines = ["| Method | Measured (range) | Predicted | Error |", "|---|---|---|---|"]
-    lines += [
-        f"| `{name}` | {arm['measured']:.2f} ({arm['least']:.2f} to {arm['most']:.2f}) | {arm['predicted']:.2f} "
-        f"| {100 * arm['error']:+z.0f} % |"
-        for name, arm in result["arms"].items()
-        if name != BASELINE
-    ]
+    lines = store.markdown(ranking_table(result))
     num_pairs, wrong = result["num_distinct_pairs"], result["misordered_pairs"]
     verdict = (
         f"The median error is {100 * result['median_error']:.0f} %. Of the {num_pairs} pairs whose ranges do not "

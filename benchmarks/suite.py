@@ -18,13 +18,14 @@ import sys
 import tempfile
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from statistics import geometric_mean
 from typing import Any, Final
 
-from benchmarks._results.store import publish
+from benchmarks._results.store import publish, read_results
+from benchmarks._results.suite import summary
 from benchmarks._suite_setups import check_setups, throughput
-from benchmarks._suite_summary import summary
 from benchmarks._suite_ties import check_pairs
 from libra.core.errors import ResultWarning
 from libra.record.results._plots.style import png_bytes
@@ -52,6 +53,7 @@ def write(methods: Iterable[str], jobs: int, scenarios: Sequence[Scenario] = ())
     """Simulate these references, by default in all scenarios, and store their outcomes."""
     known = list(suite.read_scenarios("v2").values())
     chosen, references = scenarios or known, suite.references_for(known)
+    methods = list(methods)
     with tempfile.TemporaryDirectory() as folder:
         for method in methods:
             sweep = suite.accepted_setups(method, references[method], chosen)
@@ -59,7 +61,11 @@ def write(methods: Iterable[str], jobs: int, scenarios: Sequence[Scenario] = ())
     result = BenchmarkResult(shipped_outcomes(), "", Path(), ties=shipped.read_ties())
     PLOT.write_bytes(png_bytes(result.plot()))
     print(result)
-    publish(summary(result))
+    summed = summary(result)
+    if set(methods) != set(references) or any(each not in chosen for each in known):
+        # The other outcomes are as old as before, so the study must still count as changed.
+        summed = replace(summed, inputs=read_results()[summed.name].inputs)
+    publish(summed)
     return 0
 
 

@@ -1,5 +1,5 @@
 # Does it pay to look at the split of the GPUs again while lengths drift? Against splits that stay as they are, the one
-# that is best in hindsight among them (benchmarks/studies/README.md). A run takes about 90 CPU seconds.
+# that is best in hindsight among them. A run takes about 90 CPU seconds.
 base_config: base/qwen3_14b_a800_48gpu.yaml
 name: planner_drift
 description: Replanning against static splits, 100 GRPO steps on 48 A800 while lengths grow from 2.5K to 11.5K tokens.

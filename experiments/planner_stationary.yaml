@@ -1,5 +1,5 @@
 # Does the planner keep still where lengths only vary by chance? The cluster of planner_drift.yaml, without its drift.
-# Changes are `num_plan_changes` and `gpu_lent_share` of each run (benchmarks/studies/README.md).
+# Changes are `num_plan_changes` and `gpu_lent_share` of each run.
 base_config: base/qwen3_14b_a800_48gpu.yaml
 name: planner_stationary
 description: Planner and elastic pool under stationary noise, 100 GRPO steps on 48 A800.

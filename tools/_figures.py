@@ -16,7 +16,7 @@ _Item = TypeVar("_Item")
 VALUE: Final = re.compile(r"<!--=([\w.]+)-->(?:(?!<!--).)*<!--=-->")
 BLOCK: Final = re.compile(r"<!-- (table|method) (\S+) -->")
 END: Final = "<!-- end -->"
-_FOLDERS: Final = ("", "docs/**/", "tests/", "benchmarks/**/", "experiments/**/")
+_FOLDERS: Final = ("", "docs/**/", "tests/", "benchmarks/**/", "experiments/**/", "sim/**/")
 _LEADING_MARK: Final = re.compile(r"\s*([-*] |\d+\. )?<!--=")
 
 

@@ -3,13 +3,13 @@
 import ast
 import hashlib
 import json
-import sys
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import cache
 from pathlib import Path
 from typing import Final, TypeAlias
 
+from libra.core.errors import UserError
 from libra.system.atomic import write_file
 
 Table: TypeAlias = list[list[str]]
@@ -63,13 +63,13 @@ def publish(result: Result, folder: Path = FOLDER) -> None:
 
 
 def claim_folder(folder: Path, *, publishes: bool) -> None:
-    """Note which simulator fills a study's folder. Exit if another one's figures would be published as this one's."""
+    """Note which simulator fills a study's folder. Raises UserError if another one's figures would be published."""
     stamp, present = folder / _STAMP, json.dumps(hashes(SIMULATOR))
     if not folder.exists() or not any(folder.iterdir()):
         folder.mkdir(parents=True, exist_ok=True)
         write_file(stamp, present)
     elif publishes and not (stamp.exists() and stamp.read_text(encoding="utf-8") == present):
-        sys.exit(f"error: {folder}: has simulations of other code; delete it, or give another --out")
+        raise UserError(f"{folder}: has simulations of other code; delete it, or give another --out")
 
 
 def _as_json(result: Result) -> str:

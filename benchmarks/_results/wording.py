@@ -5,8 +5,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from libra.core._names import listed
-from sim.results._explaining.fairness import difference_of
-from sim.results._explaining.job_differences import JobDifference
+from sim.results._explaining.fairness import arms_by_difference
 from sim.results.sweep import SweepResult
 
 
@@ -43,11 +42,8 @@ def simulated_job(sweep: SweepResult) -> str:
 
 def arm_differences(sweep: SweepResult) -> list[str]:
     """Return in what each arm differs from the baseline, as their resolved jobs have it."""
-    arms: dict[tuple[str, JobDifference], dict[str, None]] = {}
-    for row in sweep.differences():
-        if found := difference_of(sweep, row):
-            arms.setdefault((row.baseline_point, found), {})[f"`{row.point}`"] = None
+    arms = arms_by_difference(sweep, lambda _axis, point: f"`{point}`")
     return [
-        f"{listed(names)} differ{'s' * (len(names) == 1)} from `{baseline}` {found}."
+        f"{listed(names)} differ{'s' * (len(names) == 1)} from {baseline} {found}."
         for (baseline, found), names in arms.items()
     ]

@@ -2,7 +2,7 @@
 
     python -m benchmarks.studies NAME... [--jobs N] [--out runs/studies] [--publish]
 
-`routing` takes about ten CPU minutes, and the others at most two. The larger studies have commands of their own.
+Each takes at most about ten CPU minutes. The larger studies have commands of their own.
 """
 
 import argparse
@@ -13,10 +13,18 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from benchmarks._results.command import add_jobs, status_of
 from benchmarks._results.store import Result, claim_folder, publish
-from benchmarks.studies import _cpu_runs, _h200, _setups, _sweeps
-from libra.core.errors import ResultWarning, UserError
-from libra.record.host import cpu_count
+from benchmarks.studies import (
+    _cpu_runs,
+    _h200,
+    _length_prediction,
+    _setups,
+    _sweeps,
+    fleet_sharing,
+    planner_accuracy,
+)
+from libra.core.errors import ResultWarning
 
 _STUDIES: Final[dict[str, Callable[[Path, int], Result]]] = {
     "search": _setups.search,
@@ -26,6 +34,9 @@ _STUDIES: Final[dict[str, Callable[[Path, int], Result]]] = {
     "kv_pressure": _sweeps.kv_pressure,
     "elastic_pool": _sweeps.elastic_pool,
     "rollout_speedups": _sweeps.rollout_speedups,
+    "shared_pools": lambda _folder, _jobs: fleet_sharing.shared_pools(),
+    "planner_steps": lambda _folder, _jobs: planner_accuracy.planner_steps(),
+    "length_prediction": lambda _folder, _jobs: _length_prediction.length_prediction(),
     "h200": _h200.h200,
     "ranking": _cpu_runs.ranking,
     "learning": _cpu_runs.learning,
@@ -37,7 +48,7 @@ def _main() -> int:
         prog="python -m benchmarks.studies", description=(__doc__ or "").partition("\n")[0]
     )
     parser.add_argument("names", nargs="+", choices=_STUDIES, metavar="NAME", help=", ".join(_STUDIES))
-    parser.add_argument("--jobs", type=int, default=cpu_count(), help="simulations at a time")
+    add_jobs(parser)
     parser.add_argument("--out", type=Path, default=Path("runs/studies"), help="folder of the simulations")
     parser.add_argument("--publish", action="store_true", help="also replace each study's result file")
     args = parser.parse_args()
@@ -45,11 +56,7 @@ def _main() -> int:
     warnings.simplefilter("ignore", ResultWarning)
     for name in args.names:
         claim_folder(args.out / name, publishes=args.publish)
-        try:
-            result = _STUDIES[name](args.out / name / "simulations", args.jobs)
-        except UserError as error:
-            print(f"error: {name}: {error}", file=sys.stderr)
-            return 2
+        result = _STUDIES[name](args.out / name / "simulations", args.jobs)
         print(result, end="\n\n")
         if args.publish:
             publish(result)
@@ -57,4 +64,4 @@ def _main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(_main())
+    sys.exit(status_of(_main))

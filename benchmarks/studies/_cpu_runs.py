@@ -1,11 +1,12 @@
 """The studies on real CPU engines, summed up from their stored measurements."""
 
 import json
+from collections.abc import Mapping
 from pathlib import Path
 from statistics import fmean, stdev
 from typing import Any, Final
 
-from benchmarks._results.store import ROOT, Result, hashes
+from benchmarks._results.store import ROOT, Result, Table, hashes
 from benchmarks._results.wording import percent, settings_of, signed, span, with_interval
 from sim._benchmark.suite import BASELINE, read_references
 
@@ -14,14 +15,20 @@ _BESIDE_TRL: Final = "benchmarks/data/beside_trl.json"
 _STEPS: Final = 16
 
 
+def ranking_table(measured: Mapping[str, Any]) -> Table:
+    """Return each method's measured and predicted speed-up, from what `benchmarks.ranking` stores."""
+    table = [["Method", "Measured (range)", "Predicted", "Error"]]
+    for name, arm in measured["arms"].items():
+        if name != BASELINE:
+            speedup = with_interval(arm["measured"], arm["least"], arm["most"])
+            table.append([f"`{name}`", speedup, f"{arm['predicted']:.2f}", signed(arm["error"])])
+    return table
+
+
 def ranking(folder: Path, jobs: int) -> Result:
     """Compare the measured speed-ups of five methods with their predictions."""
     stored = json.loads((ROOT / _RANKING).read_bytes())
     arms = {name: arm for name, arm in stored["arms"].items() if name != BASELINE}
-    table = [["Method", "Measured (range)", "Predicted", "Error"]]
-    for name, arm in arms.items():
-        measured = with_interval(arm["measured"], arm["least"], arm["most"])
-        table.append([f"`{name}`", measured, f"{arm['predicted']:.2f}", signed(arm["error"])])
     packages, methods = stored["packages"], read_references()
     return Result(
         "ranking",
@@ -38,7 +45,7 @@ def ranking(folder: Path, jobs: int) -> Result:
             "num_distinct": str(stored["num_distinct_pairs"]),
             "num_ordered": str(stored["num_distinct_pairs"] - len(stored["misordered_pairs"])),
         },
-        tables={"methods": table},
+        tables={"methods": ranking_table(stored)},
     )
 
 

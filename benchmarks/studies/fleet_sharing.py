@@ -23,6 +23,7 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, Final, NamedTuple
 
+from benchmarks._results.store import SIMULATOR, Result, hashes
 from libra.config.document import Document, apply_overrides, load_document
 from libra.config.fleet import ResolvedFleet, resolve_fleet
 from libra.core.errors import UserError
@@ -178,6 +179,25 @@ def row(names: Sequence[str], label: str, allocator: Mapping[str, Any], seeds: r
             f"{moving:.1%}",
         )
     return found[max(found)]
+
+
+def shared_pools() -> Result:
+    """Compare a shared pool with separate clusters, for more and more pipelines."""
+    head = ["Pipelines", "GPUs of each trainer", "Separate split clusters", "Separate colocated clusters"]
+    table = [[*head, "One after another", "Speed of each, against alone on 48 GPUs"]]
+    for names in CROWDS:
+        label, trainers, *ratios, speed, _, _ = row(names, str(len(names)), {"kind": "fair_share"}, range(1))
+        table.append(
+            [label, trainers, *(each.removesuffix("x") for each in ratios), speed.replace("%", " %")]
+        )
+    code = ["benchmarks/studies/fleet_sharing.py", "libra/fleet", "sim/fleet", *SIMULATOR]
+    return Result(
+        "shared_pools",
+        command="python -m benchmarks.studies shared_pools",
+        hardware=f"It simulates {NUM_GPUS} A800 under the allocator `fair_share`, on one seed.",
+        inputs=hashes([str(FLEET), *code]),
+        tables={"pipelines": table},
+    )
 
 
 def main() -> int:

@@ -14,9 +14,9 @@ from typing import Any, Final
 import pandas as pd
 
 import sim
+from benchmarks._results.command import add_jobs, status_of
 from benchmarks._results.store import SIMULATOR, Result, Table, claim_folder, hashes, publish
 from benchmarks._results.wording import arm_differences, span, with_interval
-from libra.record.host import cpu_count
 from sim.results.stats import difference_of_pairs
 
 EXPERIMENT: Final = "libra_paper"
@@ -115,7 +115,7 @@ def _ablation(table: pd.DataFrame) -> Table:
 def main() -> int:
     """Command line."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.studies.paper", description=__doc__)
-    parser.add_argument("--jobs", type=int, default=cpu_count(), help="simulations at a time")
+    add_jobs(parser)
     parser.add_argument("--out", type=Path, default=Path("runs/paper"))
     parser.add_argument("--publish", action="store_true", help="also replace the study's result file")
     args = parser.parse_args()
@@ -130,4 +130,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(status_of(main))

@@ -12,11 +12,14 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import fmean
 from typing import Any, Final, TypeAlias
 
 import numpy as np
 from scipy.stats import spearmanr
 
+from benchmarks._results.store import SIMULATOR, Result, hashes
+from benchmarks._results.wording import percent
 from libra.config.document import apply_overrides, apply_sets, load_document
 from libra.config.planning import configured_plan, problem_of, workload_sizes
 from libra.config.resolve import Resolved, resolve
@@ -100,6 +103,27 @@ def main() -> int:
                     flush=True,
                 )
     return 0
+
+
+def planner_steps() -> Result:
+    """Compare the planner's step times with simulated ones, under load balancing."""
+    table = [["Workload", "Mean error", "Worst error", "The chosen split is slower than the best by"]]
+    worst = 0.0
+    for preset in ("r2e_gym", "search_r1"):
+        found = compare(preset, "load_balance")
+        errors = [abs(each.error) for each in found]
+        chosen = min(found, key=lambda each: each.predicted_s)
+        lost = chosen.simulated_s / min(each.simulated_s for each in found) - 1
+        table.append([f"`{preset}`", percent(fmean(errors)), percent(max(errors)), percent(lost)])
+        worst = max(worst, *errors)
+    return Result(
+        "planner_steps",
+        command="python -m benchmarks.studies planner_steps",
+        hardware=f"It simulates Qwen3-14B on {len(SPLITS)} splits of 48 A800, each on one seed.",
+        inputs=hashes([str(EXPERIMENT), "benchmarks/studies/planner_accuracy.py", *SIMULATOR]),
+        values={"worst_error": percent(worst)},
+        tables={"workloads": table},
+    )
 
 
 def compare(

@@ -5,12 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from tools._figures import pages
+
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = sorted(
-    page
-    for each in ("", "docs/**/", "tests/", "benchmarks/**/", "experiments/**/", "sim/**/")
-    for page in ROOT.glob(f"{each}*.md")
-)
+PAGES = pages()
 FOLDERS = "libra|sim|executor|benchmarks|tools|tests|docs|experiments|configs|scripts|examples|notebooks"
 
 pytestmark = pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))

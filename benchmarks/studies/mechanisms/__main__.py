@@ -14,13 +14,12 @@ from typing import Final
 
 import pandas as pd
 
+from benchmarks._results.command import add_jobs, status_of
 from benchmarks._results.store import claim_folder, publish
 from benchmarks.studies.mechanisms import setups
 from benchmarks.studies.mechanisms._summary import summary
 from benchmarks.studies.mechanisms.measuring import Study
 from benchmarks.studies.mechanisms.picture import draw, ratios
-from libra.core.errors import UserError
-from libra.record.host import cpu_count
 
 _TABLE: Final = setups.ROOT / "benchmarks/studies/mechanisms/throughput.csv"
 _PICTURE: Final = setups.ROOT / "docs/assets/against_static.png"
@@ -32,18 +31,14 @@ def main() -> int:
         prog="python -m benchmarks.studies.mechanisms",
         description="Mechanisms against the best static split.",
     )
-    parser.add_argument("--jobs", type=int, default=cpu_count(), help="simulations at a time")
+    add_jobs(parser)
     parser.add_argument("--out", type=Path, default=Path("runs/mechanisms"))
     parser.add_argument(
         "--publish", action="store_true", help="also replace the study's table, picture and result"
     )
     args = parser.parse_args()
     claim_folder(args.out, publishes=args.publish)
-    try:
-        table = pd.concat(_tables(Study(args.out, jobs=args.jobs)), ignore_index=True)
-    except UserError as error:
-        print(f"error: {error}", file=sys.stderr)
-        return 2
+    table = pd.concat(_tables(Study(args.out, jobs=args.jobs)), ignore_index=True)
     print(ratios(table).to_string(index=False, float_format="{:.3f}".format))
     table.to_csv(args.out / _TABLE.name, index=False, float_format="%.6g")
     draw(table).savefig(args.out / _PICTURE.name, dpi=110)
@@ -66,4 +61,4 @@ def _tables(study: Study) -> Iterator[pd.DataFrame]:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(status_of(main))

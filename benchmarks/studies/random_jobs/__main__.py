@@ -18,11 +18,11 @@ from typing import Final
 
 import pandas as pd
 
+from benchmarks._results.command import add_jobs, status_of
 from benchmarks._results.store import claim_folder, publish
 from benchmarks.studies.random_jobs._summary import summary
 from benchmarks.studies.random_jobs.arms import GOOD, measure
 from benchmarks.studies.random_jobs.jobs import Job, draw_job
-from libra.record.host import cpu_count
 
 TABLE: Final = Path(__file__).with_name("ratios.csv")
 _FIRST_REPORTED_SEED: Final = 1000
@@ -57,7 +57,7 @@ def main() -> int:
     """Command line."""
     parser = argparse.ArgumentParser(prog="python -m benchmarks.studies.random_jobs", description=__doc__)
     parser.add_argument("--develop", action="store_true", help="take the jobs for tuning")
-    parser.add_argument("--jobs", type=int, default=cpu_count(), help="simulations at a time")
+    add_jobs(parser)
     parser.add_argument("--out", type=Path, default=Path("runs/random_jobs"))
     parser.add_argument(
         "--publish", action="store_true", help=f"also replace the study's {TABLE.name} and result"
@@ -85,4 +85,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(status_of(main))

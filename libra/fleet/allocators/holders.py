@@ -22,7 +22,7 @@ TURN_PER_MOVE: Final = 9
 
 TAIL: Final = 4
 """A rollout lasts at least so many times its work over its GPUs: its longest trajectories end late. One of r2e_gym
-takes 512 s on 8 GPUs and still 438 s on 48, so more than five times there (benchmarks/studies/README.md)."""
+takes 512 s on 8 GPUs and still 438 s on 48, so more than five times there."""
 
 
 DRAFTED: Final = -1

@@ -23,7 +23,7 @@ _SPREAD_WEIGHT: Final = 50.0
 """Rows that the spread of all weighs as much as, against that of one class; likewise the first weight of siblings."""
 _FIRST_WEIGHT: Final = 0.3
 """Where the weight of siblings starts: between what the two measured tables end at, 0.43 and 0.17
-(benchmarks/studies/README.md)."""
+(docs/studies/length_prediction.md)."""
 _NUM_ROUNDS: Final = 8
 """Of expectation maximisation: by then a round moves no weight of the measured tables and presets by more than 0.01.
 Stopped early, it stays nearer to where it starts; 30 rounds end up to 0.09 away."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from libra.core._names import listed
@@ -24,15 +24,23 @@ def difference_of(sweep: SweepResult, row: PairedDifference) -> JobDifference | 
     return job_difference(base[0].record.config, arm[0].record.config) if base and arm else None
 
 
-def difference_lines(sweep: SweepResult) -> list[str]:
-    """Return a line for each way in which arms differ from their baseline, the mixed ones first."""
+def arms_by_difference(
+    sweep: SweepResult, name: Callable[[str, str], str] = named
+) -> dict[tuple[str, JobDifference], list[str]]:
+    """Return the arms that differ from a baseline in the same way. name: words for a point of an axis."""
     arms: dict[tuple[str, JobDifference], dict[str, None]] = {}
     for row in sweep.differences():
         if found := difference_of(sweep, row):
-            baseline = named(row.axis, row.baseline_point)
-            arms.setdefault((baseline, found), {})[named(row.axis, row.point)] = None
+            baseline = name(row.axis, row.baseline_point)
+            arms.setdefault((baseline, found), {})[name(row.axis, row.point)] = None
+    return {key: list(names) for key, names in arms.items()}
+
+
+def difference_lines(sweep: SweepResult) -> list[str]:
+    """Return a line for each way in which arms differ from their baseline, the mixed ones first."""
+    arms = arms_by_difference(sweep)
     lines = [
-        f"{_subject(list(arms[baseline, found]))} from {baseline} {found}"
+        f"{_subject(arms[baseline, found])} from {baseline} {found}"
         for baseline, found in sorted(arms, key=lambda each: not each[1].is_mixed)
     ]
     if num_more := len(lines[_MOST_LINES:]):

@@ -6,7 +6,7 @@ from pathlib import Path
 import pandas as pd
 import pytest
 
-from benchmarks import _suite_summary
+from benchmarks._results import suite
 from benchmarks._results.store import ROOT, read_results
 from benchmarks.studies import _cpu_runs
 from benchmarks.studies.mechanisms import _summary as mechanisms
@@ -21,7 +21,7 @@ SUMMARIES = {
     "random_jobs": lambda: random_jobs.summary(pd.read_csv(STUDIES / "random_jobs/ratios.csv")),
     "ranking": lambda: _cpu_runs.ranking(Path(), 1),
     "learning": lambda: _cpu_runs.learning(Path(), 1),
-    "benchmark": lambda: _suite_summary.summary(
+    "benchmark": lambda: suite.summary(
         BenchmarkResult(shipped_outcomes(), "", Path(), ties=shipped.read_ties())
     ),
 }

@@ -8,6 +8,7 @@ import pytest
 
 from benchmarks._results import store
 from benchmarks._results.store import ROOT, Result, changed_inputs, hashes, publish, read_results
+from libra.core.errors import UserError
 from tools._figures import BLOCK, END, VALUE, PageError, filled, pages
 
 RESULTS = read_results()
@@ -148,5 +149,5 @@ def test_simulations_of_other_code_are_not_published(tmp_path, monkeypatch):
         store.claim_folder(tmp_path / "study", publishes=True)
     monkeypatch.setattr(store, "hashes", lambda paths: {"sim/model": "after"})
     store.claim_folder(tmp_path / "study", publishes=False)
-    with pytest.raises(SystemExit, match="study: has simulations of other code; delete it"):
+    with pytest.raises(UserError, match="study: has simulations of other code; delete it"):
         store.claim_folder(tmp_path / "study", publishes=True)

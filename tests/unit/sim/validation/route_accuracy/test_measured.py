@@ -18,7 +18,7 @@ TABLES = {
     "terminalbench_miniswe_turns.csv": ("_([0-9]+)$", ((2000.0, 6000.0), (1000.0, 4000.0), None)),
     "taubench_airline_turns.csv": ("^(tau_[0-9]+)_", ((300.0, 800.0), (200.0, 600.0), None)),
 }
-"""Pattern of the prompt, and edges: as published (benchmarks/studies/README.md), others, terciles."""
+"""Pattern of the prompt, and edges: as published (docs/studies/length_prediction.md), others, terciles."""
 
 
 @pytest.mark.data
