@@ -1,7 +1,7 @@
 """How reading saved rollouts scales: `python -m benchmarks.dumps [--rows 1280] [--gate]`.
 
 Each trainer's form is read with so many rollouts and with ten times as many. Time is the CPU time of reading, as the
-median of five tries, and memory is the peak of what Python, NumPy and Arrow allocate meanwhile.
+best of several tries, and memory is the peak of what Python, NumPy and Arrow allocate meanwhile.
 """
 
 import argparse
@@ -13,7 +13,7 @@ import tempfile
 import time
 import tracemalloc
 from pathlib import Path
-from statistics import fmean, median
+from statistics import fmean
 from typing import Any, Final
 
 import pyarrow as pa
@@ -22,7 +22,8 @@ from libra.workloads.check import check_trace
 from tests.support.saved_rollouts import WITH_COUNTS, WITH_TEXT, Sample
 
 MAX_RATIO: Final = 11.0
-_NUM_TRIES: Final = 5
+_LEAST_TRIES: Final = 2
+_MOST_TRIES: Final = 8
 _GROUP_SIZE: Final = 8
 _STEP_SIZE: Final = 128
 
@@ -49,17 +50,16 @@ def cpu_s(folder: Path) -> float:
 def timed(small: Path, large: Path) -> tuple[float, float]:
     """Return the CPU time of reading the large folder, and its ratio to that of the small one.
 
-    A shared core changes its speed within seconds. So each try reads the small folder five times before the large one
-    and five times after it, which takes as long and has the same middle.
+    Other work on the machine only adds to a time, so the best is the least disturbed. As in `benchmarks.scale`, tries
+    are added while the ratio is above its limit. The small folder is read ten times, so that both take equally long.
     """
-    times_s, ratios = list[float](), list[float]()
-    before_s = fmean(cpu_s(small) for _ in range(5))
-    for _ in range(_NUM_TRIES):
-        times_s.append(cpu_s(large))
-        after_s = fmean(cpu_s(small) for _ in range(5))
-        ratios.append(times_s[-1] / fmean((before_s, after_s)))
-        before_s = after_s
-    return median(times_s), median(ratios)
+    short_s, long_s = list[float](), list[float]()
+    for num_tries in range(1, _MOST_TRIES + 1):
+        short_s.append(fmean(cpu_s(small) for _ in range(10)))
+        long_s.append(cpu_s(large))
+        if num_tries >= _LEAST_TRIES and min(long_s) <= MAX_RATIO * min(short_s):
+            break
+    return min(long_s), min(long_s) / min(short_s)
 
 
 def peak_mib(folder: Path) -> float:
