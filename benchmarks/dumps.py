@@ -1,7 +1,7 @@
 """How reading saved rollouts scales: `python -m benchmarks.dumps [--rows 1280] [--gate]`.
 
-Each trainer's form is read with so many rollouts and with ten times as many. Time is the CPU time of reading, as the
-best of several tries, and memory is the peak of what Python, NumPy and Arrow allocate meanwhile.
+Each trainer's form is read with so many rollouts and with ten times as many. Time is the CPU time of reading, the
+better of two tries, and memory is the peak of what Python, NumPy and Arrow allocate meanwhile.
 """
 
 import argparse
@@ -13,7 +13,6 @@ import tempfile
 import time
 import tracemalloc
 from pathlib import Path
-from statistics import fmean
 from typing import Any, Final
 
 import pyarrow as pa
@@ -22,8 +21,6 @@ from libra.workloads.check import check_trace
 from tests.support.saved_rollouts import WITH_COUNTS, WITH_TEXT, Sample
 
 MAX_RATIO: Final = 11.0
-_LEAST_TRIES: Final = 2
-_MOST_TRIES: Final = 8
 _GROUP_SIZE: Final = 8
 _STEP_SIZE: Final = 128
 
@@ -45,21 +42,6 @@ def cpu_s(folder: Path) -> float:
     began_s = time.process_time()
     check_trace(folder)
     return time.process_time() - began_s
-
-
-def timed(small: Path, large: Path) -> tuple[float, float]:
-    """Return the CPU time of reading the large folder, and its ratio to that of the small one.
-
-    Other work on the machine only adds to a time, so the best is the least disturbed. As in `benchmarks.scale`, tries
-    are added while the ratio is above its limit. The small folder is read ten times, so that both take equally long.
-    """
-    short_s, long_s = list[float](), list[float]()
-    for num_tries in range(1, _MOST_TRIES + 1):
-        short_s.append(fmean(cpu_s(small) for _ in range(10)))
-        long_s.append(cpu_s(large))
-        if num_tries >= _LEAST_TRIES and min(long_s) <= MAX_RATIO * min(short_s):
-            break
-    return min(long_s), min(long_s) / min(short_s)
 
 
 def peak_mib(folder: Path) -> float:
@@ -96,14 +78,16 @@ def main() -> int:
             folders = Path(small), Path(large)
             save(folders[0], job(args.rows))
             save(folders[1], job(10 * args.rows))
-            long_s, time_ratio = timed(*folders)
+            # The small one is read ten times, so that both are timed for equally long.
+            short_s = min(sum(cpu_s(folders[0]) for _ in range(10)) / 10 for _ in range(2))
+            long_s = min(cpu_s(folders[1]) for _ in range(2))
             small_mib, large_mib = map(peak_mib, folders)
         print(
-            f"{save.__name__:18s} {long_s:5.2f} s ({time_ratio:4.1f} x)  "
+            f"{save.__name__:18s} {long_s:5.2f} s ({long_s / short_s:4.1f} x)  "
             f"{large_mib:5.1f} MiB ({large_mib / small_mib:4.1f} x)",
             flush=True,
         )
-        worst = max(worst, time_ratio, large_mib / small_mib)
+        worst = max(worst, long_s / short_s, large_mib / small_mib)
     return int(args.gate and worst > MAX_RATIO)
 
 
