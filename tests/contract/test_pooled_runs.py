@@ -20,6 +20,7 @@ from libra.record.fleet_runs.record import fields_text
 from sim.fleet.config import FleetSimConfig
 from sim.fleet.simulation import simulate_fleet
 from sim.model.config import SimConfig
+from tests.support.examples import soak_except
 from tests.support.fake_fleet import LAYOUTS, fleet_document, for_both, run_fake_fleet
 from tests.support.virtual_time import use_virtual_time
 
@@ -136,7 +137,7 @@ def test_both_drivers_tell_a_contended_pool_the_same(play):
     assert [kind for kind, _ in real.own_events("a")].count("ProgressReported") == 3 * 8
 
 
-@pytest.mark.parametrize("streams", [False, True])
+@pytest.mark.parametrize("streams", soak_except([False, True], 1))
 def test_replicas_sleep_and_wake_alike_and_a_streaming_trainer_asks_before_the_batch_is_complete(
     play, streams
 ):
@@ -168,7 +169,7 @@ SETTINGS = {
 }
 
 
-@pytest.mark.parametrize("setting", SETTINGS)
+@pytest.mark.parametrize("setting", soak_except(SETTINGS, 1, 2, 3))
 def test_a_training_setting_changes_both_fleets_alike(play, setting):
     sets, changes = SETTINGS[setting]
     simulated, real, _ = play("one GPU", *for_both(*sets))

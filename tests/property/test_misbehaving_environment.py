@@ -23,7 +23,7 @@ from libra.core.ids import EndReason, ToolStatus
 from libra.record.reader import Run
 from sim.validation.replay import replay
 from tests.support.draws import SampleDraws
-from tests.support.examples import examples
+from tests.support.examples import soak_except
 from tests.support.fake_run import plan_of, run_fake, tokens_of
 
 
@@ -189,7 +189,7 @@ def assert_sound(run):
     assert replay(run.outcome.attempt).difference == ""
 
 
-@pytest.mark.parametrize("seed", range(examples(12) // 5))
+@pytest.mark.parametrize("seed", soak_except(range(2), 1))
 def test_every_fault_costs_one_trajectory_and_the_run_resumes(tmp_path, seed):
     sets = unruly(rate=0.6, is_async=bool(seed % 2)), f"seed={seed}", "policies.recovery.max_failure_rate=0.9"
     for steps in (30, 32):

@@ -236,7 +236,7 @@ def other_spellings(fixed, varied, expected):
 
 
 @pytest.mark.timeout(1800)
-@settings(max_examples=examples(80), phases=UNSHRUNK)
+@settings(max_examples=examples(80, in_ci=4), phases=UNSHRUNK)
 @given(st.sampled_from(sorted(WORKLOADS)), PLACEMENTS, some_of(SETTINGS, 4), st.data())
 def test_every_form_and_command_gives_the_same_job_or_the_same_refusal(kind, placement, chosen, data):
     def fixed():
@@ -368,7 +368,7 @@ def real_jobs(draw):
 
 
 @pytest.mark.timeout(1800)
-@settings(max_examples=examples(400, in_ci=25), phases=UNSHRUNK)
+@settings(max_examples=examples(400, in_ci=12), phases=UNSHRUNK)
 @given(real_jobs())
 def test_the_executor_accepts_what_a_simulation_accepts_without_a_mark(job):
     with scratch_folder(), contextlib.redirect_stderr(io.StringIO()):

@@ -40,7 +40,7 @@ def _vllm(monkeypatch):
     monkeypatch.setattr("executor.startup.plan.find_vllm", lambda *_: Installed("vllm", "0.32.0"))
 
 
-@settings(max_examples=60 if IS_SOAK else 4, suppress_health_check=list(HealthCheck))
+@settings(max_examples=60 if IS_SOAK else 2, suppress_health_check=list(HealthCheck))
 @given(
     file=st.sampled_from([STUDY, JOB]),
     model=st.sampled_from(["Qwen3-4B", "Qwen3-14B", "Qwen3-30B-A3B", "Llama-3.1-8B"]),

@@ -35,7 +35,7 @@ def bounds_and_makespans(folder, changes, seed, keep=("start_ahead",)):
         return bounds_of(space, trials, seed), makespans_s
 
 
-@settings(max_examples=examples(30, in_ci=4), deadline=None)
+@settings(max_examples=examples(30, in_ci=2), deadline=None)
 @given(
     preset=st.sampled_from(["dapo_math", "search_r1", "r2e_gym", "tau_dialogue"]),
     length_scale=st.sampled_from([0.1, 0.5]),

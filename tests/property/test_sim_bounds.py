@@ -57,7 +57,7 @@ def world_without_handovers(resolved, **options):
     return dataclasses.replace(world, replicas=replicas, publish_s=0.0)
 
 
-@settings(max_examples=examples(400), deadline=None, suppress_health_check=list(HealthCheck))
+@settings(max_examples=examples(400, in_ci=25), deadline=None, suppress_health_check=list(HealthCheck))
 @given(small=scheduled())
 def test_no_schedule_ends_before_the_bound_on_its_own_batches(base, small):
     folder = base / str(next(counter))

@@ -227,6 +227,7 @@ def test_a_job_gets_every_kind_of_value_as_it_is_loaded(place):
     check(dict.fromkeys(HOLDERS, 1), "late import", place, in_memory=True)
 
 
+@pytest.mark.soak  # The test of every kind of value has each holder in both places.
 @settings(max_examples=examples(96, in_ci=4))
 @given(
     st.dictionaries(st.sampled_from(sorted(HOLDERS)), st.integers(1, 8), min_size=1, max_size=4),

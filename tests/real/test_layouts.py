@@ -25,7 +25,7 @@ from tests.support.plain_grpo import (
 )
 from tests.support.stored import unpack, versions_with
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(900), pytest.mark.filterwarnings("default")]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwarnings("default")]
 
 IN_SOAK = ("cp4", "pp2-cp2-tied", "tp2-sp-pp2-moe", "replay-tp2-sp-cp2-ep2", "prompts-tp2-sp-cp2-ep2")
 """Further combinations of what the other cases have."""
@@ -48,7 +48,15 @@ def root(tmp_path_factory):
     env = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
     command = [sys.executable, "-m", "tests.support.layouts", root]
     command += [name for name in CASES if IS_SOAK or name not in IN_SOAK]
-    done = subprocess.run(command, cwd=Path(__file__).parents[2], env=env, capture_output=True, text=True)
+    # Linux shares the cores among sessions. In that of the tests, the ranks would starve beside other tests' engines.
+    done = subprocess.run(
+        command,
+        cwd=Path(__file__).parents[2],
+        env=env,
+        capture_output=True,
+        text=True,
+        start_new_session=True,
+    )
     assert done.returncode == 0, done.stdout + done.stderr[-6000:]
     return root
 

@@ -73,6 +73,7 @@ def assert_same(fresh, known):
 
 
 class TestCommittedCalibrations:
+    @pytest.mark.soak  # The two tests below fit a grid and requests anew.
     def test_qwen3_4b_comes_from_grid_mixed_table_and_development_trace(self):
         names = ("grid_q4b_tp1.csv", "mixed_q4b_tp1.csv", "engine_facts.csv", TERMINAL)
         fresh = calibrate([H200 / name for name in names], h200_target("Qwen3-4B", 1), concurrency=64)

@@ -8,6 +8,7 @@ import sim
 from libra.core.errors import UserError
 from sim.advice._preparing import prepare
 from sim.advice._request import Request, read_inputs
+from tests.unit.sim.advice import jobs
 
 SLIME = """python3 train.py --hf-checkpoint /models/GLM-4.5-Air --colocate --actor-num-nodes 4 \\
   --tensor-model-parallel-size 4 --pipeline-model-parallel-size 2 --expert-model-parallel-size 8 \\
@@ -67,10 +68,17 @@ def as_given(text, **options):
     return sim.advise(written(text), max_staleness=0, **options).options[0]
 
 
+def given_step_s(text, **options):
+    """The step time of `as_given`, without the search for a faster setup."""
+    options = {"gpu": "H200", "mean_response_tokens": 6000, "max_staleness": 0} | options
+    return jobs.step_s(jobs.prepared(written(text), **options))
+
+
 def priced(text):
     """The rollout section of the experiment that prices a recipe, and what the advice says about it."""
     request = Request(written(text), "H200", mean_response_tokens=500, max_staleness=0)
-    prepared = prepare(read_inputs(request), Path.cwd(), lambda work: None)
+    with jobs.without_executor():
+        prepared = prepare(read_inputs(request), Path.cwd(), lambda work: None)
     said = "\n".join([*prepared.assumptions, *prepared.not_modelled])
     return prepared.study.given().tree["heterogeneous_rollout"], said
 
@@ -90,9 +98,9 @@ def test_a_measured_engine_decodes_as_fast_in_a_slime_job():
       --rollout-max-prompt-len 64 --rollout-num-gpus 32 --rollout-num-gpus-per-engine 32 \\
       --sglang-enable-dp-attention --sglang-dp-size 32 --sglang-ep-size 32 --sglang-kv-cache-dtype fp8_e4m3 \\
       --sglang-mem-fraction-static 0.82 --sglang-server-concurrency {batch} --sglang-cuda-graph-max-bs 1024"""
-    given = as_given(script, gpu="GB200", workload="lengths.csv", mean_response_tokens=None)
+    step_s = given_step_s(script, gpu="GB200", workload="lengths.csv", mean_response_tokens=None)
     generating_s = 4 * output * 0.0179
-    assert 0.85 * generating_s < given.step_s < 1.15 * generating_s + 120  # The rest is the weight sync.
+    assert 0.85 * generating_s < step_s < 1.15 * generating_s + 120  # The rest is the weight sync.
 
 
 def test_nemo_rl_spreads_experts_beyond_a_tp_group():
@@ -101,12 +109,14 @@ def test_nemo_rl_spreads_experts_beyond_a_tp_group():
 
 
 def test_a_verl_engine_with_ranks_is_not_the_tp_engine_of_its_gpus():
-    ranked, plain = (as_given(VERL.format(tp=tp, dp=32 // tp), framework_version="0.9.0") for tp in (4, 32))
-    assert ranked.step_s < 0.95 * plain.step_s
+    ranked_s, plain_s = (
+        given_step_s(VERL.format(tp=tp, dp=32 // tp), framework_version="0.9.0") for tp in (4, 32)
+    )
+    assert ranked_s < 0.95 * plain_s
 
 
 def test_mtp_drafts_shorten_a_small_batch_of_long_responses():
-    assert as_given(SLIME + DRAFTS).step_s < 0.95 * as_given(SLIME).step_s
+    assert given_step_s(SLIME + DRAFTS) < 0.95 * given_step_s(SLIME)
 
 
 def test_the_limits_of_sglang_hold_for_all_ranks_together_and_those_of_vllm_for_each():
@@ -167,7 +177,7 @@ def test_ranks_that_do_not_divide_an_engine_are_refused():
 def test_a_graph_limit_holds_for_each_rank():
     flags = "--sglang-enable-dp-attention --sglang-dp-size 8 --sglang-ep-size 8 --sglang-cuda-graph-max-bs"
     # Each of the four engines gets 16 sequences, which are two for a rank.
-    too_few, enough, more = (as_given(f"{SLIME} {flags} {limit}").step_s for limit in (1, 2, 64))
+    too_few, enough, more = (given_step_s(f"{SLIME} {flags} {limit}") for limit in (1, 2, 64))
     assert too_few > enough == more
 
 

@@ -176,12 +176,9 @@ class Warns(api.Admission):
             ({"set": {"policies.training.dynamic_sampling": True}}, "its updates had|it made"),
         ],
         0,
-        3,
         5,
         6,
-        7,
         8,
-        9,
     ),
 )
 def test_other_updates_than_the_scenarios_are_listed_apart(enter, trick, reason):
@@ -273,13 +270,19 @@ def test_sorting_prompts_by_length_counts_as_distortion(enter):
 
 @pytest.mark.parametrize(
     ("trick", "cause"),
-    [
-        ({"training": Stops}, "enough"),
-        (changing(total_steps=2), "stall"),
-        (changing(max_head_offpolicyness=3), "I5"),
-        ({"training": (Trains, {"changes": {"sync_interval": 4}})}, "stall"),
-        ({"training": HidesTokens}, "StartTrainStep"),
-    ],
+    soak_except(
+        [
+            ({"training": Stops}, "enough"),
+            (changing(total_steps=2), "stall"),
+            (changing(max_head_offpolicyness=3), "I5"),
+            ({"training": (Trains, {"changes": {"sync_interval": 4}})}, "stall"),
+            ({"training": HidesTokens}, "StartTrainStep"),
+        ],
+        0,
+        2,
+        3,
+        4,
+    ),
 )
 def test_a_trick_that_the_simulator_stops_has_no_ratio(enter, trick, cause):
     result, row = enter(**trick)

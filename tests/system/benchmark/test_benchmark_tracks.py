@@ -146,7 +146,8 @@ def test_a_shipped_run_of_each_reference_repeats(number, tmp_path):
     own = [each for each in shipped_outcomes() if each.method == method and each.status == "finished"]
     if not IS_SOAK:  # A run of these takes up to half a minute.
         own = [each for each in own if each.scenario.name not in ("long_kv", "large_moe")]
-    sample = own if method == suite.BASELINE else [own[number % len(own)]]
+    # The methods take the scenarios in turn. In soak, the baseline takes all.
+    sample = own if IS_SOAK and method == suite.BASELINE else [own[number % len(own)]]
     assert not shipped.differences(simulations(tmp_path), sample, suite.read_scenarios("v2")), (
         "the simulator's results have changed; run `python -m benchmarks.suite write`, and restate docs/benchmark.md"
     )
@@ -161,7 +162,7 @@ def test_shipped_references_give_the_table_that_simulating_them_gives(enter):
     pd.testing.assert_frame_equal(quick.frame, slow.frame)
 
 
-@pytest.mark.parametrize("damage", soak_except(["other figures", "not json", "missing"], 0, 1))
+@pytest.mark.parametrize("damage", soak_except(["other figures", "not json", "missing"], 0))
 def test_references_that_do_not_repeat_are_simulated_with_a_note(enter, monkeypatch, capsys, damage):
     expected, rows = enter().frame, json.loads(shipped.file().read_text())
     for row in rows.values():

@@ -15,6 +15,7 @@ from sim.cli.main import main
 from sim.results import SweepResult
 from sim.results._explaining.bottleneck import Bottleneck
 from sim.sweeps.grid import expand
+from tests.support.examples import soak_except
 from tests.support.full_size import for_simulator
 from tests.system.tiny import write_experiment
 
@@ -140,6 +141,7 @@ def test_a_run_warns_of_a_default_limit_only_if_it_binds(tmp_path, changes, key)
     assert [line.split()[0] for line in warnings if "at its default" in line] == ([key] if key else [])
 
 
+@pytest.mark.soak  # tests/unit/sim/test_search.py has the setups' sync modes.
 def test_the_winner_of_a_search_names_its_sync_mode_and_is_not_behind_a_direct_split(libra):
     small = ("batch_size=64", "total_steps=3", "policies.admission.beyond_last_step=false")
     said = libra(
@@ -244,7 +246,7 @@ def test_a_plan_needs_no_split_to_start_from(libra, experiment):
     assert for_simulator(Path("plan.yaml").resolve()).experiment.train_gpus == plan["plan"]["train_gpus"] > 0
 
 
-@pytest.mark.parametrize("fastest", ["colocated", "split"])
+@pytest.mark.parametrize("fastest", soak_except(["colocated", "split"], 1))
 def test_a_plan_shows_the_best_split_beside_a_colocated_setup(libra, fastest):
     slow_handover = ["cost.sync.handover_fixed_s=1000"] * (fastest == "split")
     job = REAL_JOB | {"cluster": {"num_nodes": 2}, "colocate": True, "train_gpus": 16, "batch_size": 16}

@@ -207,6 +207,7 @@ def test_a_winner_with_host_sync_comes_with_a_setup_that_the_executor_accepts(ca
     assert "weight sync  direct" in capsys.readouterr().out
 
 
+@pytest.mark.soak  # tests/system/benchmark/test_benchmark_tracks.py has the searched setups and a user's table.
 def test_a_benchmark_on_a_job_has_the_best_static_setup_and_prints_throughputs():
     job = CLUSTER | {"name": "mine", "workload": "rollouts.csv", "total_steps": 2}
     found = sim.search(job, out="search", static=True, seeds=1)
@@ -226,15 +227,19 @@ def test_a_benchmark_on_a_job_has_the_best_static_setup_and_prints_throughputs()
 
 @pytest.mark.parametrize(
     ("assignment", "said"),
-    [
-        (
-            "executor.engines.transport=Stock",
-            "executor.engines.transport: input should be 'batched' or 'stock'",
-        ),
-        ("executor.sampling.top_p=2", "executor.sampling.top_p must lie in (0, 1]"),
-        ("slurm.partitoin=gpu", "slurm.partitoin: unknown key; did you mean partition?"),
-        ("batch_size=20", "(Libra chose n_samples=8 for the table; set what differs in your job)"),
-    ],
+    soak_except(
+        [
+            (
+                "executor.engines.transport=Stock",
+                "executor.engines.transport: input should be 'batched' or 'stock'",
+            ),
+            ("executor.sampling.top_p=2", "executor.sampling.top_p must lie in (0, 1]"),
+            ("slurm.partitoin=gpu", "slurm.partitoin: unknown key; did you mean partition?"),
+            ("batch_size=20", "(Libra chose n_samples=8 for the table; set what differs in your job)"),
+        ],
+        0,
+        3,
+    ),
 )
 def test_every_command_refuses_a_wrong_value_with_the_same_line(assignment, said, refused, capsys):
     real = {"workload": "rollouts.csv", "executor": {"model_path": "Qwen/Qwen3-0.6B", "playback": True}}

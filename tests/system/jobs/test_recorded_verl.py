@@ -119,6 +119,7 @@ def test_the_record_has_the_servers_and_tokens_of_verls_own_requests_and_replays
     assert played["output_tokens"].tolist() == [job.lengths[int(each)] for each in played["source_id"]]
 
 
+@pytest.mark.usefixtures("small_advice")
 def test_an_asynchronous_record_is_fitted_by_advice_and_not_by_calibrate(tmp_path):
     job = TimedJob([600] * 6, num_groups=4, settings=ASYNCHRONOUS)
     record = job.record(tmp_path / "job")
@@ -210,6 +211,14 @@ def test_a_search_stays_within_what_verl_can_do(tmp_path):
     )
 
 
+@pytest.fixture
+def small_advice(monkeypatch):
+    """Search only the job's own number of GPUs, within a small budget."""
+    monkeypatch.setattr("sim.advice._advising._BUDGET_TURNS", 4000)
+    monkeypatch.setattr("sim.advice._advising._OTHER_SIZES", ())
+
+
+@pytest.mark.usefixtures("small_advice")
 def test_advice_fits_the_recorded_steps_and_names_verls_own_flags(growing, tmp_path, capsys):
     job, record = growing
     assert main(["advise", str(record), "--out", str(tmp_path)]) == 0

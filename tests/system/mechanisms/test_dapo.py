@@ -46,7 +46,6 @@ def simulate(folder: Path, **changes) -> int:
             {"colocate": True, "cluster__gpus_per_node": 4},
         ],
         0,
-        4,
         7,
     ),
     ids=str,

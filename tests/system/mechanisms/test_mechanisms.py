@@ -45,6 +45,7 @@ def applied_plans(job, settings, seed=7):
     return [((ends_s <= row.asked_s).sum(), row.train_gpus, row.rollout_tp) for row in plans.itertuples()]
 
 
+@pytest.mark.soak  # test_replan.py mends a split, and tests/unit/libra/policies/test_replan.py has the plain gain.
 def test_a_plain_mis_split_is_mended_in_one_change_while_the_first_stragglers_run():
     cut = {"sim.max_sim_s": 1200}
     assert applied_plans(SEARCH_R1, cut) == [(4, 8, "4:4:4:4")]

@@ -13,6 +13,7 @@ from sim.fleet._plot import plot_gpus
 from sim.results.plots.fidelity import plot_measured_simulated
 from sim.results.plots.learning import plot_learning
 from tests.support.drawn_texts import drawn_texts, faults
+from tests.support.examples import soak_except
 from tests.support.study import JOB, TailAwareRouter
 
 STYLES = {"serif": {"font.size": 7, "font.family": "serif"}, "ggplot": "ggplot"}
@@ -50,7 +51,7 @@ def plots(tmp_path_factory):
     }
 
 
-@pytest.mark.parametrize("width_in", [3.3, 7.0])
+@pytest.mark.parametrize("width_in", soak_except([3.3, 7.0], 0))
 @pytest.mark.parametrize("style", STYLES)
 def test_no_text_of_any_plot_overlaps_or_is_cut_off(plots, style, width_in):
     found = {}

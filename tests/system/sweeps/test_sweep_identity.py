@@ -172,6 +172,7 @@ def changes(draw):
     return file, draw(st.integers(0, 200)), draw(st.sampled_from("12468"))
 
 
+@pytest.mark.soak  # The test of changed inputs has an edit of each kind.
 @settings(max_examples=examples(48, in_ci=4))
 @given(changes())
 @example(("notes.txt", 0, "1"))

@@ -44,13 +44,9 @@ def run_with(folder, policy, *sets, **options):
             ("BreaksAnInvariant", "invariant I6"),
         ],
         0,
-        1,
         2,
-        3,
         5,
-        6,
         7,
-        8,
         9,
     ),
 )

@@ -1,7 +1,9 @@
 """Small verl jobs and logs for the tests of advice."""
 
+from contextlib import nullcontext
 from pathlib import Path
 from tempfile import mkdtemp
+from unittest import mock
 
 from sim.advice._diagnosis import diagnosed
 from sim.advice._request import Request, read_inputs
@@ -42,10 +44,17 @@ def log(folder: Path, times_s: dict[str, float], more: str = "", head: str = "")
     return path
 
 
-def prepared(path: Path, scratch: Path | None = None, **request):
+def without_executor():
+    """Leave out the same job for Libra's executor, whose plan takes most of the time of a preparation."""
+    return mock.patch("sim.advice._preparing._add_executor")
+
+
+def prepared(path: Path, scratch: Path | None = None, *, for_executor: bool = False, **request):
     """Return the job with its fit, before any search."""
     scratch = Path(mkdtemp(dir=scratch or path.parent))
-    return diagnosed(read_inputs(Request(path, **({"gpu": "H100"} | request))), scratch, lambda work: None)
+    inputs = read_inputs(Request(path, **({"gpu": "H100"} | request)))
+    with nullcontext() if for_executor else without_executor():
+        return diagnosed(inputs, scratch, lambda work: None)
 
 
 def step_s(job) -> float:

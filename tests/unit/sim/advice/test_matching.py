@@ -115,7 +115,7 @@ def files(folder, form, head="", batch=32):
     ("name", "shown"),
     [
         *soak_except([(name, "nothing") for name in FORMS], 0),
-        *((name, "trace") for name in FORMS),
+        *soak_except([(name, "trace") for name in FORMS], 3, 4),
         *((name, "configuration") for name, form in FORMS.items() if form.printed),
         ("slime", "ray"),
     ],

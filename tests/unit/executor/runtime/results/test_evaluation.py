@@ -13,6 +13,7 @@ from executor.tasks.tools.result import ToolResult
 from executor.testing import fake_engine
 from libra.core.ids import EndReason, ToolStatus
 from libra.record.derived.curves import read_curve
+from tests.support.examples import soak_except
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake
 
 EVERY_STEP = "executor.evaluation.interval_steps=1"
@@ -101,7 +102,7 @@ def final_step(run):
 
 @pytest.mark.parametrize(
     ("mode", "interval", "versions"),
-    [("disk", 2, [0, 2, 3]), ("direct", 1, [0, 1, 2, 3]), ("none", 0, [0, 3])],
+    soak_except([("disk", 2, [0, 2, 3]), ("direct", 1, [0, 1, 2, 3]), ("none", 0, [0, 3])], 0, 1),
 )
 def test_evaluates_and_writes_the_final_model(probe, capsys, mode, interval, versions):
     run = probe(
@@ -134,7 +135,7 @@ def test_resume_discards_evaluations_after_the_checkpoint(probe):
     assert evaluated(probe(*sets)) == [0, 1, 2, 3, 4, 5]
 
 
-@pytest.mark.parametrize("version", [1, 3])
+@pytest.mark.parametrize("version", soak_except([1, 3], 0))
 def test_an_interrupted_evaluation_is_repeated_on_resume(probe, version):
     run = probe(EVERY_STEP, during=(version, lambda run: run.driver.stop(EndReason.INTERRUPTED)))
     assert run.outcome.reason is EndReason.INTERRUPTED
@@ -142,7 +143,7 @@ def test_an_interrupted_evaluation_is_repeated_on_resume(probe, version):
     assert evaluated(probe(EVERY_STEP)) == [0, 1, 2, 3]
 
 
-@pytest.mark.parametrize("version", [2, 3])
+@pytest.mark.parametrize("version", soak_except([2, 3], 1))
 def test_the_time_limit_does_not_wait_for_an_evaluation(probe, version):
     run = probe(EVERY_STEP, during=(version, lambda run: run.world.save_and_stop(EndReason.TIME_LIMIT)))
     assert run.outcome.reason is EndReason.TIME_LIMIT

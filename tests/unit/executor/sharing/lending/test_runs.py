@@ -117,7 +117,6 @@ def trained_with(*pattern):
         ],
         0,
         1,
-        4,
         5,
     ),
 )

@@ -11,12 +11,10 @@ import pandas as pd
 import pytest
 
 import executor
-from executor._calls import train as _train
 from executor.tasks._rewards.reward_function import RewardFailed
 from executor.tasks.environments.registry import find_environment
 from libra.config.document import load_document
 from libra.core.errors import UserError
-from sim.results.report._samples import sample_rollouts
 
 CHAT = [{"role": "user", "content": "2 + 2?"}]
 
@@ -24,7 +22,7 @@ CHAT = [{"role": "user", "content": "2 + 2?"}]
 @pytest.fixture
 def written(tmp_path, monkeypatch):
     """Return the job's document, without running it."""
-    monkeypatch.setattr(_train, "_run", lambda *_: None)
+    monkeypatch.setattr("executor._calls.train._run", lambda *_: None)
     monkeypatch.chdir(tmp_path)
     return lambda *given, **more: load_document(
         executor.train("Qwen/Qwen3-4B", *given, out="mine", **more).job
@@ -155,6 +153,8 @@ def test_the_report_shows_samples_as_text(tmp_path):
     (tmp_path / "samples").mkdir()
     for step in (1, 2, 3):
         (tmp_path / f"samples/train-00000{step}.jsonl").write_text(json.dumps(row) + '\n{"task": 1, "rew')
+    from sim.results.report._samples import sample_rollouts  # Each reward's worker would import it.
+
     html = sample_rollouts(tmp_path)
     assert "&lt;script&gt;alert(1)&lt;/script&gt;<b>&lt;img src=x&gt;</b>" in html
     assert "reward 1, &lt;b&gt; 0.5; reference: &lt;i&gt;" in html
@@ -168,7 +168,7 @@ def test_a_refused_call_keeps_the_files_of_the_earlier_job(written, tmp_path, mo
 
     written(["first"], len)
     before = {path: path.read_bytes() for path in (tmp_path / "mine.job").iterdir()}
-    monkeypatch.setattr(_train, "_run", refuse)
+    monkeypatch.setattr("executor._calls.train._run", refuse)
     with pytest.raises(UserError, match="seed"):
         written(["second"], len, set={"seed": "x"})
     assert {path: path.read_bytes() for path in before} == before

@@ -8,7 +8,6 @@ import types
 import pytest
 
 import executor
-from executor._calls import train as _train
 from executor.tasks._rewards.reward_function import RewardFailed, RewardFunction
 from executor.tasks._rewards.worker import in_trls_form
 from executor.tasks.builtin.dataset import Dataset, DatasetConfig
@@ -211,7 +210,7 @@ def test_a_data_set_knows_the_form_before_its_first_episode(tmp_path):
 
 
 def test_reward_funcs_are_trls_in_their_own_processes_even_if_nothing_shows_it(tmp_path, monkeypatch):
-    monkeypatch.setattr(_train, "_run", lambda *_: None)
+    monkeypatch.setattr("executor._calls.train._run", lambda *_: None)
 
     def opaque(*args, **kwargs):
         return [len(kwargs["complet" + "ions"[:: len(args) + 1]][0])]

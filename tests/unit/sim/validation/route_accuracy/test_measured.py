@@ -11,6 +11,7 @@ from sim.validation.route_accuracy.asked import read_trace, rows_of
 from sim.validation.route_accuracy.keyed import KEYS, keyed, majority
 from sim.validation.route_accuracy.learned import learned
 from sim.validation.route_accuracy.scores import bucket_of, terciles
+from tests.support.examples import soak_except
 
 DATA = Path(__file__).parents[6] / "shared" / "data"
 LIMITS = (500.0, 5000.0)
@@ -22,7 +23,7 @@ TABLES = {
 
 
 @pytest.mark.data
-@pytest.mark.parametrize("name", TABLES)
+@pytest.mark.parametrize("name", soak_except(TABLES, 1))
 def test_ours_is_not_below_prompt_and_turn(name: str):
     if not (DATA / name).exists():
         pytest.skip(f"needs {name} of the development data in ../shared/data")
