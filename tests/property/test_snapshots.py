@@ -228,7 +228,7 @@ def test_a_job_gets_every_kind_of_value_as_it_is_loaded(place):
 
 
 @pytest.mark.soak  # The test of every kind of value has each holder in both places.
-@settings(max_examples=examples(96, in_ci=4))
+@settings(max_examples=examples(96))
 @given(
     st.dictionaries(st.sampled_from(sorted(HOLDERS)), st.integers(1, 8), min_size=1, max_size=4),
     st.sampled_from(["module", "notebook"]),

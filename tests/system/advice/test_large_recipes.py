@@ -63,13 +63,8 @@ def written(text):
     return path
 
 
-def as_given(text, **options):
-    options = {"gpu": "H200", "mean_response_tokens": 6000} | options
-    return sim.advise(written(text), max_staleness=0, **options).options[0]
-
-
 def given_step_s(text, **options):
-    """The step time of `as_given`, without the search for a faster setup."""
+    """The step time of a recipe as given, without the search for a faster setup."""
     options = {"gpu": "H200", "mean_response_tokens": 6000, "max_staleness": 0} | options
     return jobs.step_s(jobs.prepared(written(text), **options))
 
@@ -104,7 +99,7 @@ def test_a_measured_engine_decodes_as_fast_in_a_slime_job():
 
 
 def test_nemo_rl_spreads_experts_beyond_a_tp_group():
-    given = as_given(NEMO, gpu="H100", mean_response_tokens=1000)
+    given = sim.advise(written(NEMO), gpu="H100", mean_response_tokens=1000, max_staleness=0).options[0]
     assert (given.problem, given.rollout_tp, given.attention_dp) == ("", [32] * 4, ((32, 8),))
 
 

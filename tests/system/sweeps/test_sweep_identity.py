@@ -173,7 +173,7 @@ def changes(draw):
 
 
 @pytest.mark.soak  # The test of changed inputs has an edit of each kind.
-@settings(max_examples=examples(48, in_ci=4))
+@settings(max_examples=examples(48))
 @given(changes())
 @example(("notes.txt", 0, "1"))
 @pytest.mark.filterwarnings("ignore")
