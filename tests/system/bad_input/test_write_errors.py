@@ -8,7 +8,6 @@ import pyarrow.parquet as pq
 import pytest
 
 from sim.cli.main import main
-from tests.support.examples import soak_except
 from tests.system.sweeping import NUM_CELLS, check_whole, contents, finished_cells, write_sweep
 from tests.system.tiny import write_experiment
 
@@ -78,7 +77,7 @@ def test_a_run_that_cannot_be_written(tmp_path, monkeypatch, capsys, what):
     assert main(["run", "tiny.yaml", "--out", "out"]) == 0
 
 
-@pytest.mark.parametrize("what", soak_except(BREAKS, 0, 2, 3))
+@pytest.mark.parametrize("what", BREAKS)
 def test_a_cell_that_cannot_be_written(tmp_path, monkeypatch, capsys, what):
     monkeypatch.chdir(tmp_path)
     experiment = write_sweep(tmp_path, num_prompts=4)

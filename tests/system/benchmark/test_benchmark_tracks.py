@@ -162,7 +162,7 @@ def test_shipped_references_give_the_table_that_simulating_them_gives(enter):
     pd.testing.assert_frame_equal(quick.frame, slow.frame)
 
 
-@pytest.mark.parametrize("damage", soak_except(["other figures", "not json", "missing"], 0))
+@pytest.mark.parametrize("damage", soak_except(["other figures", "not json", "missing"], 0, 1))
 def test_references_that_do_not_repeat_are_simulated_with_a_note(enter, monkeypatch, capsys, damage):
     expected, rows = enter().frame, json.loads(shipped.file().read_text())
     for row in rows.values():

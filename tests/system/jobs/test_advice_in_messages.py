@@ -10,7 +10,6 @@ import pytest
 import sim
 from libra.api import Placement
 from libra.core.errors import UserError
-from tests.support.examples import soak_except
 from tests.system.tiny import write_experiment
 
 QUEUE = "heterogeneous_rollout.scheduling.max_queue_length"
@@ -49,23 +48,20 @@ CALLS = {
 @pytest.mark.parametrize("call", CALLS)
 @pytest.mark.parametrize(
     ("removed", "settings", "advice"),
-    soak_except(
-        [
-            ((), WIDE, rf"({QUEUE}) is at its default.* set it to (\d+)"),
-            (
-                ("max_concurrent_rollouts",),
-                {"workload": PRESET, "batch_size": 128},
-                r"set (max_concurrent_rollouts)=(\d+)",
-            ),
-            ((), {"executor.model_path": "Qwen/Qwen3-8B"}, r"set (executor.weight_sync.mode) to (direct)"),
-            (
-                (),
-                {"heterogeneous_rollout.gpu_memory_utilization": 1.0},
-                r"(heterogeneous_rollout.gpu_memory_utilization): 1, .* set it to ([\d.]+)",
-            ),
-        ],
-        0,
-    ),
+    [
+        ((), WIDE, rf"({QUEUE}) is at its default.* set it to (\d+)"),
+        (
+            ("max_concurrent_rollouts",),
+            {"workload": PRESET, "batch_size": 128},
+            r"set (max_concurrent_rollouts)=(\d+)",
+        ),
+        ((), {"executor.model_path": "Qwen/Qwen3-8B"}, r"set (executor.weight_sync.mode) to (direct)"),
+        (
+            (),
+            {"heterogeneous_rollout.gpu_memory_utilization": 1.0},
+            r"(heterogeneous_rollout.gpu_memory_utilization): 1, .* set it to ([\d.]+)",
+        ),
+    ],
     ids=["queue", "concurrency", "sync", "memory"],
 )
 def test_following_a_warning_ends_it(tmp_path, call, removed, settings, advice):

@@ -15,7 +15,6 @@ from sim.cli.main import main
 from sim.results import SweepResult
 from sim.results._explaining.bottleneck import Bottleneck
 from sim.sweeps.grid import expand
-from tests.support.examples import soak_except
 from tests.support.full_size import for_simulator
 from tests.system.tiny import write_experiment
 
@@ -246,7 +245,7 @@ def test_a_plan_needs_no_split_to_start_from(libra, experiment):
     assert for_simulator(Path("plan.yaml").resolve()).experiment.train_gpus == plan["plan"]["train_gpus"] > 0
 
 
-@pytest.mark.parametrize("fastest", soak_except(["colocated", "split"], 1))
+@pytest.mark.parametrize("fastest", ["colocated", "split"])
 def test_a_plan_shows_the_best_split_beside_a_colocated_setup(libra, fastest):
     slow_handover = ["cost.sync.handover_fixed_s=1000"] * (fastest == "split")
     job = REAL_JOB | {"cluster": {"num_nodes": 2}, "colocate": True, "train_gpus": 16, "batch_size": 16}

@@ -19,7 +19,6 @@ from libra.record.fleet_runs.figures import fleet_figures
 from libra.record.reader import Run
 from sim.cli.main import main as sim_main
 from sim.validation.replay import replay, runs_below
-from tests.support.examples import soak_except
 from tests.support.fake_fleet import LAYOUTS, for_both, run_fake_fleet
 from tests.support.fake_run import FakeTrainer
 
@@ -39,7 +38,7 @@ def commands(run, kind):
     return [row | json.loads(row["fields"]) for row in run.table("commands") if row["type"] == kind]
 
 
-@pytest.mark.parametrize("layout", soak_except(LAYOUTS, 0, 2))
+@pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("staleness", [0, pytest.param(2, marks=pytest.mark.soak)])
 def test_both_finish_with_the_preemptions_that_the_layout_demands(tmp_path, layout, staleness):
     run = run_fake_fleet(tmp_path, layout, *for_both(f"max_head_offpolicyness={staleness}"))

@@ -102,7 +102,7 @@ def final_step(run):
 
 @pytest.mark.parametrize(
     ("mode", "interval", "versions"),
-    soak_except([("disk", 2, [0, 2, 3]), ("direct", 1, [0, 1, 2, 3]), ("none", 0, [0, 3])], 0, 1),
+    [("disk", 2, [0, 2, 3]), ("direct", 1, [0, 1, 2, 3]), ("none", 0, [0, 3])],
 )
 def test_evaluates_and_writes_the_final_model(probe, capsys, mode, interval, versions):
     run = probe(
