@@ -208,6 +208,8 @@ class SpeculationConfig:
         if self.group_drafts and not self.acceptance.group_accepted_tokens:
             acceptance += ", and group drafts are assumed to add nothing to it"
         basis = "that no GPU has measured" if self.method == "ngram_gpu" else "from published speed-ups"
+        if self.method == "ngram":
+            basis += ", and were up to a third too low on an H200 with vLLM 0.26"
         if self.is_trained and self.longest > _SUPPORTED_TOKENS:
             basis += f", and far too low in some of them for drafts above {_SUPPORTED_TOKENS} tokens"
         return f"speculation: {acceptance}; its step costs are estimates {basis}"
