@@ -98,6 +98,7 @@ nav:
       - studies/rollout_speedups.md
       - studies/shared_pools.md
       - studies/verl_gains.md
+      - studies/h200_runs.md
       - studies/h200.md
       - studies/engines.md
       - studies/published_steps.md

@@ -15,6 +15,7 @@ Phases, in this order; each writes its table into DIR row by row:
     speculation  speculation.json: decode steps with and without speculative decoding, beside their costs
     admission  admission.json: kv_aware against the default admission on a small KV cache, beside the prediction
     policy  policy.json: over_provision against the default admission on long-tailed lengths, beside the prediction
+    chunks  chunks.json: rollouts whose turns go on in chunks of 64, 512 and 4,096 tokens, beside the prediction
     learn   learn.json: pretrained SmolLM2 on the task `compare`, killed once and resumed
     fleet   fleet.json: two tool-using pipelines on one GPU against one after the other, beside the prediction
     multi   multi.json: layouts, weight sync, a swap and a join over NCCL, also on one GPU; grids at TP 4 and 8
@@ -50,6 +51,7 @@ from benchmarks.gpu.shapes import MAX_MODEL_LEN, SHAPES
 from benchmarks.gpu.trace import Trajectory, random_ids, read_trace
 from benchmarks.gpu.train import add_train_options, run_train
 from benchmarks.gpu.trainer.verify import run_verify
+from benchmarks.gpu.whole_run._chunks import run_chunks
 from benchmarks.gpu.whole_run._emulation import check_emulation
 from benchmarks.gpu.whole_run._host import run_host
 from benchmarks.gpu.whole_run._policy import run_policy
@@ -94,7 +96,7 @@ def parser() -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="KEY=VALUE",
-        help="in the experiment of e2e, admission, policy, learn, fleet and multi",
+        help="in the experiment of e2e, admission, policy, chunks, learn, fleet and multi",
     )
     made.add_argument(
         "--emulate",
@@ -147,7 +149,7 @@ def measure(args: argparse.Namespace) -> None:
     """Run the phases; the trainer has left the GPU before an engine starts."""
     phases = parse_phases(args.phases)
     sets = [each for each in args.sets if not ("trl" in phases and each.startswith("trainer.lora"))]
-    if sets and not {"e2e", "admission", "policy", "learn", "fleet", "multi"} & set(phases):
+    if sets and not {"e2e", "admission", "policy", "chunks", "learn", "fleet", "multi"} & set(phases):
         raise UserError(f"--set {sets[0]}: none of these phases has an experiment; leave it out")
     for option, is_given, users in (
         ("--long-tail", args.long_tail, ("e2e", "trl", "bare")),
@@ -192,6 +194,7 @@ def _run_phases(
         "speculation": partial(run_speculation, args, is_small),
         "admission": partial(run_admission, args, plan.job),
         "policy": partial(run_policy, args, is_small),
+        "chunks": partial(run_chunks, args, is_small),
         "learn": partial(run_learn, args),
         "fleet": partial(run_fleet, args, is_small),
         "multi": partial(run_multi, args, plan.job),

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Run the measurements that docs/reference/status.md lacks, unattended, on one H200. The limits are in seconds, and
+# Run the measurements of docs/studies/h200_runs.md, and more, unattended on one H200. The limits are in seconds, and
 # LIMIT_FACTOR, a whole number, multiplies them for a slower host.
 #
 #   PY=.venv-gpu/bin/python bash benchmarks/gpu/jobs.sh OUT [JOB...]
@@ -8,8 +8,9 @@
 # MODEL names a folder with SmolLM2 on a host without the hub. The trl jobs need trl, and liger-kernel for their goal.
 # If Liger is missing or fails they run without it, and say so in their last lines and in trl.json.
 set -u
-JOBS=(e2e4 trl4 layouts wave join train policy spec draft e2etail fp8tail trltail lora shared moe trltiny e2elora
-  trllora e2e06 trl06 e2e4d fleet readme bare4 fp8train fp8resume)
+unset PYTHONDONTWRITEBYTECODE  # On a host whose packages lack bytecode, every process would compile them again.
+JOBS=(e2e4 trl4 layouts wave join train policy spec tuned4 selftest chunks draft e2etail fp8tail trltail lora shared
+  moe trltiny e2elora trllora e2e06 trl06 e2e4d fleet readme bare4 fp8train fp8resume)
 LIMIT_FACTOR=${LIMIT_FACTOR:-1}
 PY=${PY:-python}
 [[ $PY != */* || $PY == /* ]] || PY=$PWD/$PY
@@ -46,7 +47,7 @@ train() {  # NAME OPTIONS...: `make train`, whose goal is a held-out reward of 0
 shared_gpu() { TAIL=2 phase 230 "$1" multi "${LITTLE_MEMORY[@]}" "${@:2}"; }
 
 job_layouts() {  # It needs no vLLM.
-  for check in dp2 pp2 fsdp2; do TAIL=2 phase 150 $check multi --model-shape qwen3-0.6b --checks $check & done
+  for check in dp2 pp2 fsdp2; do TAIL=2 phase 240 $check multi --model-shape qwen3-0.6b --checks $check & done
   wait
 }
 
@@ -84,10 +85,16 @@ job_trltiny() { phase 130 trltiny trl --long-tail --trl-micro-batch-size 1 4; }
 
 # The goal is the ratio in benchmarks/data/h200/whole_run/policy_prediction.json, within 15 %.
 job_policy() { phase 400 policy policy --model-shape qwen3-4b; }
+job_chunks() { phase 400 chunks chunks --model-shape qwen3-4b; }  # The goal is each slowdown within 15 %.
+job_selftest() { TAIL=30 limited 600 selftest "$PY" -m executor selftest --out "$OUT/selftest"; }
 
 # Each trl job is compared with the e2e job before it. The goal is 1.5 times TRL's throughput.
 job_e2e4() { phase 270 4b e2e --model-shape qwen3-4b "${SHARED[@]}"; }
 job_trl4() { TAIL=12 phase 360 4b trl --model-shape qwen3-4b --trl-micro-batch-size 4 8; }
+job_tuned4() {  # e2e4 with three groups in a micro-batch, and a sixth less optimizer state to move
+  phase 270 4b_tuned e2e --model-shape qwen3-4b "${SHARED[@]}" --set trainer.micro_batch_tokens=19456 \
+    --set executor.trainer.micro_batch_size=19 --set trainer.optimizer.use_precision_aware_optimizer=true
+}
 job_e2etail() { phase 330 tail e2e --long-tail --model-shape qwen3-4b; }
 job_trltail() { TAIL=12 phase 420 tail trl --long-tail --model-shape qwen3-4b --trl-sleep --trl-micro-batch-size 1 4; }
 job_e2elora() { phase 240 lora4 e2e --model-shape qwen3-4b "${LORA[@]}"; }
@@ -106,8 +113,8 @@ job_readme() {  # its last example
 }
 
 # The goal is each step's cost within 15 %.
-job_spec() { TAIL=15 phase 280 spec speculation --model-shape qwen3-4b; }
-job_draft() { TAIL=15 phase 330 draft speculation --eagle3 --model-shape qwen3-4b; }
+job_spec() { TAIL=15 phase 450 spec speculation --model-shape qwen3-4b; }
+job_draft() { TAIL=15 phase 500 draft speculation --eagle3 --model-shape qwen3-4b; }
 
 job_fp8tail() {  # The goal is 1.25 times the rollout speed of e2etail, and 1.10 is predicted.
   phase 330 fp8tail e2e --long-tail --model-shape qwen3-4b "${FP8[@]}"

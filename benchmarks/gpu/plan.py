@@ -18,6 +18,7 @@ PHASES: Final = (
     "speculation",
     "admission",
     "policy",
+    "chunks",
     "learn",
     "fleet",
     "multi",

@@ -18,6 +18,7 @@ from benchmarks._results.store import Result, claim_folder, publish
 from benchmarks.studies import (
     _cpu_runs,
     _h200,
+    _h200_runs,
     _length_prediction,
     _setups,
     _sweeps,
@@ -38,6 +39,7 @@ _STUDIES: Final[dict[str, Callable[[Path, int], Result]]] = {
     "planner_steps": lambda _folder, _jobs: planner_accuracy.planner_steps(),
     "length_prediction": lambda _folder, _jobs: _length_prediction.length_prediction(),
     "h200": _h200.h200,
+    "h200_runs": _h200_runs.h200_runs,
     "ranking": _cpu_runs.ranking,
     "learning": _cpu_runs.learning,
 }

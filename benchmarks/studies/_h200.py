@@ -80,10 +80,10 @@ def ttft_error_at(low: int, high: int) -> float:
     return means[1] / means[0] - 1
 
 
-def measured_and_predicted(shape_name: str) -> tuple[dict[str, float], dict[str, float]]:
+def measured_and_predicted(name: str) -> tuple[dict[str, float], dict[str, float]]:
     """Return the times of a whole step as they were measured, and as the present costs give them."""
-    run = json.loads((ROOT / _DATA / f"whole_run/e2e_{shape_name}.json").read_bytes())
-    job, shape = Job(**run["job"]), shape_of(shape_name)
+    run = json.loads((ROOT / _DATA / f"whole_run/e2e_{name}.json").read_bytes())
+    job, shape = Job(**run["job"]), shape_of(run["model_shape"])
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         model = write_model(folder / "model", shape, "bfloat16")

@@ -51,7 +51,7 @@ from sim.search._rollout_notes import rollout_notes
 from sim.search.setups import untried_drafts
 
 _ACCEPTANCE: Final = {
-    "ngram": "n-gram drafts are accepted at a low rate, and their costs are unmeasured",
+    "ngram": "n-gram drafts are accepted at a low rate, and their costs are estimates",
     "eagle3": "the EAGLE-3 draft gives at most 2.4 tokens a step, the lowest figure in arXiv 2604.26779",
     "mtp": "the MTP head gives at most 2.4 tokens a step, the lowest figure for EAGLE-3 in arXiv 2604.26779",
 }

@@ -13,7 +13,7 @@ import time
 from contextlib import AsyncExitStack, closing
 from dataclasses import asdict, astuple, dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import aiohttp
 import numpy as np
@@ -54,7 +54,7 @@ class _Grid:
     window_tokens: int = 384
 
 
-_SMALL = _Grid((1, 4, 8), (128,), 128)
+_FULL, _SMALL = _Grid(), _Grid((1, 4, 8), (128,), 128)
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,17 +81,12 @@ async def read_counters(session: aiohttp.ClientSession, base_url: str) -> Counte
 
 def run_speculation(args: argparse.Namespace, small: bool, out: Path, progress: Progress) -> None:
     """Write speculation.json. Raises UserError."""
-    folder, grid = new_folder(out / "speculation"), _SMALL if small else _Grid()
+    folder, grid = new_folder(out / "speculation"), _SMALL if small else _FULL
     installed = find_vllm(EnginesConfig().python)
     plain = EngineConfig(
         max_num_seqs=grid.batches[-1], block_size=32 if installed.device is Device.CPU else 16
     )
-    speculation = SpeculationConfig(
-        enabled=True,
-        method=proposer_of(installed),
-        num_speculative_tokens=_DRAFT_TOKENS,
-        num_speculative_tokens_per_batch_size=((1, grid.batches[-2], _DRAFT_TOKENS),),
-    )
+    speculation = lookup_drafts(proposer_of(installed), grid)
     with tempfile.TemporaryDirectory(dir=out, prefix="model-") as weights:
         device, hardware, _ = device_and_model(args, Path(weights))
         model = shape_of(args.model_shape)
@@ -113,16 +108,15 @@ def run_speculation(args: argparse.Namespace, small: bool, out: Path, progress: 
         )
     served = find_gpu(hardware), model
     rows = [
-        _row(cell, without[cell], with_drafts[cell], engine, costs, served)
+        compared_cell(cell[0], without[cell], with_drafts[cell], engine, costs, served, RolloutCostConfig())
         for cell in with_drafts
         if cell in without
     ]
     for row in rows:
         progress.row("speculation", figures_line(row))
-    errors_s = [row["added_s"] - row["predicted_added_s"] for row in rows if row["drafted_per_step"]]
-    if not errors_s:
+    if not any(row["drafted_per_step"] for row in rows):
         raise UserError(f"the engine verified no draft; its log is in {folder}")
-    fitted_s = max(0.0, RolloutCostConfig().verification_s + statistics.median(errors_s))
+    fitted_s = fitted_verification_s(rows)
     result = {"device": device, "model_shape": args.model_shape, "tp": args.tp, "vllm": installed.version}
     write_json(
         out / "speculation.json",
@@ -133,25 +127,42 @@ def run_speculation(args: argparse.Namespace, small: bool, out: Path, progress: 
     progress.row("speculation", f"the largest error of a step's relative cost is {worst:+.0%}")
 
 
-def _row(
-    cell: _Cell,
+def lookup_drafts(method: Literal["ngram", "ngram_gpu"], grid: _Grid = _FULL) -> SpeculationConfig:
+    """Return the settings with which every batch but the largest drafts."""
+    return SpeculationConfig(
+        enabled=True,
+        method=method,
+        num_speculative_tokens=_DRAFT_TOKENS,
+        num_speculative_tokens_per_batch_size=((1, grid.batches[-2], _DRAFT_TOKENS),),
+    )
+
+
+def fitted_verification_s(rows: list[_Figures]) -> float:
+    """Return the `verification_s` that removes the median error of rows which were priced with the default."""
+    errors_s = [row["added_s"] - row["predicted_added_s"] for row in rows if row["drafted_per_step"]]
+    return max(0.0, RolloutCostConfig().verification_s + statistics.median(errors_s))
+
+
+def compared_cell(
+    batch: int,
     plain: _Figures,
     drafting: _Figures,
     engine: EngineConfig,
     costs: dict[int, ReplicaCost],
     served: tuple[Gpu, Model],
+    config: RolloutCostConfig,
 ) -> _Figures:
     """Predict the step from the drafts that were really verified, at the contexts of each measurement."""
-    batch, longest = cell[0], engine.speculation.longest
+    longest = engine.speculation.longest
     seen = AcceptanceConfig(
         (0.0,) * (longest - 1) + (min(longest, drafting["accepted_per_step"]),),
         min(1.0, drafting["drafted_per_step"] / longest),
     )
     engine = replace(engine, speculation=replace(engine.speculation, acceptance=seen))
-    (cost,) = engine.applied(costs, RolloutCostConfig(), served).values()
+    (cost,) = engine.applied(costs, config, served).values()
     step = cost.draft_steps[batch]
     predicted_s = step.token_s(batch * drafting["context_tokens"]) * (1 + step.accepted)
-    (before,) = replace(engine, speculation=SpeculationConfig()).applied(costs, RolloutCostConfig()).values()
+    (before,) = replace(engine, speculation=SpeculationConfig()).applied(costs, config).values()
     context_tokens = round(batch * plain["context_tokens"] * before.dispersed_kv_factor)
     predicted_plain_s = max(before.decode_s(batch, context_tokens), before.decode_host_s(batch))
     return {

@@ -11,11 +11,14 @@ import pytest
 from benchmarks.gpu import __main__ as benchmark
 from benchmarks.gpu.plan import FULL
 from benchmarks.gpu.shapes import write_model
+from benchmarks.gpu.whole_run import _chunks
+from benchmarks.gpu.whole_run._comparison import simulated
 from benchmarks.gpu.whole_run._policy import prediction
 from benchmarks.gpu.whole_run.e2e import write_experiment
 from executor.config import resolve_for_executor
 from libra.config.document import apply_sets, load_document
 from libra.cost.hardware import find_model
+from libra.record.reader import Run
 
 ROOT = Path(__file__).parents[3]
 RECORDS = '#!/bin/sh\nprintf "%s\\0" "$@" > "$CALLS/$$"\ncase "$*" in *--eagle3*) exit 3;; esac\n'
@@ -58,7 +61,7 @@ def test_every_job_is_accepted_and_a_failed_one_does_not_stop_the_next(tmp_path,
             continue
         apply_sets(document := load_document(path), sets)
         assert resolve_for_executor(document).experiment.colocate
-    assert set(phases) == {"multi", "e2e", "trl", "speculation", "fleet", "bare", "learn", "policy"}
+    assert set(phases) == {"multi", "e2e", "trl", "speculation", "fleet", "bare", "learn", "policy", "chunks"}
 
 
 def test_an_unknown_job_is_refused_before_any_runs(tmp_path):
@@ -89,9 +92,23 @@ def test_no_engine_that_sleeps_shares_the_gpu(tmp_path):
     assert {name for args in parsed for name in args.checks} == {"dp2", "pp2", "fsdp2", "sync", "swap"}
 
 
-def test_the_stored_prediction_is_for_the_job_policy_and_the_policy_wins():
+def test_the_stored_prediction_is_for_the_job_policy_and_agrees_with_the_measurement():
     stored = json.loads((ROOT / "benchmarks/data/h200/whole_run/policy_prediction.json").read_text())
     now = prediction()
     assert now["job"] == stored["job"]
     assert now["predicted"]["ratio"] == pytest.approx(stored["predicted"]["ratio"], rel=0.1)
+    measured = json.loads((ROOT / "benchmarks/data/h200/whole_run/policy.json").read_text())
+    assert measured["job"] == stored["job"]
+    assert now["predicted"]["ratio"] == pytest.approx(measured["measured"]["ratio"], rel=0.15)
     assert stored["predicted"]["ratio"] * 0.85 > 1
+
+
+def test_the_job_chunks_cuts_each_step_into_its_own_size(tmp_path):
+    job, sizes = _chunks._JOB, _chunks._SIZES
+    model = write_model(tmp_path / "model", find_model("Qwen3-4B"), "bfloat16")
+    runs = simulated(_chunks._arms(job, sizes, [], tmp_path, "Qwen3-4B", "H200", str(model)), tmp_path)
+    turns = Run.open(runs["chunks"]).turns
+    longest = turns.groupby(turns["trajectory_id"] // job.batch_size)["output_tokens"].max()
+    assert longest.tolist()[: job.steps] == [job.output_tokens, job.output_tokens, 64, 512, 4096]
+    slowdowns = _chunks._figures(sizes, runs, job)["slowdowns"]
+    assert slowdowns[64] > slowdowns[512] > 1

@@ -1,0 +1,155 @@
+"""Tabulates the executor's stored runs on one H200: beside TRL, with a policy, learning, over NCCL and drafting."""
+
+import json
+from pathlib import Path
+from typing import Any, Final
+
+from benchmarks._results.store import ROOT, Result, Table, hashes
+from benchmarks._results.wording import percent, signed, span
+from benchmarks.gpu.shapes import shape_of
+from benchmarks.gpu.whole_run._speculation import compared_cell, fitted_verification_s, lookup_drafts
+from libra.config.schema import EngineConfig
+from libra.cost.hardware import find_gpu
+from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
+
+_DATA: Final = "benchmarks/data/h200/whole_run"
+_LAYOUTS: Final = {"dp2": "Megatron, DP 2", "pp2": "Megatron, PP 2", "fsdp2": "FSDP2, two ranks"}
+_SYNCS: Final = {
+    "sync": "One rank sends to two engines",
+    "run_pp2": "Two pipeline stages send to one engine",
+    "run_fsdp2": "Two FSDP2 ranks send to one engine",
+    "swap": "A cluster swap",
+    "join": "A loan",
+}
+_LONG_CONTEXT_TOKENS: Final = 8192
+
+
+def h200_runs(folder: Path, jobs: int) -> Result:
+    """Read the stored runs. Only the costs of drafts are computed anew; the other predictions preceded their runs."""
+    trl, policy, ngram = _beside_trl(), _policy(), _ngram()
+    return Result(
+        "h200_runs",
+        command="python -m benchmarks.studies h200_runs",
+        hardware=(
+            "They are single runs on one H200 with 16 CPU cores, with torch 2.11.0, vLLM 0.26.0, "
+            "Megatron-Core 0.19.2, TRL 1.20.0 and Liger 0.8.7."
+        ),
+        inputs=hashes([_DATA, "benchmarks/studies/_h200_runs.py", "libra/cost/serving"]),
+        values=trl[0] | policy[0] | ngram[0] | _train_step() | _learning(),
+        tables={
+            "trl": trl[1],
+            "policy": policy[1],
+            "ngram": ngram[1],
+            "layouts": _layouts(),
+            "syncs": _syncs(),
+        },
+    )
+
+
+def _read(name: str) -> Any:
+    return json.loads((ROOT / _DATA / name).read_bytes())
+
+
+def _beside_trl() -> tuple[dict[str, str], Table]:
+    run, theirs = _read("e2e_qwen3-4b_shared.json"), _read("trl_qwen3-4b.json")
+    ours = run["measured"]
+    table = [["Trainer", "Trained tokens/s", "Step, s", "Training, s", "Until the first update, s"]]
+    for name, times in (("Libra", ours), ("TRL", theirs)):
+        throughput, first = f"{times['trained_tokens_per_s']:,.0f}", f"{times['first_step_s']:.0f}"
+        table.append([name, throughput, f"{times['step_s']:.2f}", f"{times['train_s']:.2f}", first])
+    values = {
+        "over_trl": f"{ours['trained_tokens_per_s'] / theirs['trained_tokens_per_s']:.2f}",
+        "mfu": percent(ours["train_mfu"]),
+        "step_error": percent(run["predicted"]["step_s"] / ours["step_s"] - 1),
+    }
+    return values, table
+
+
+def _train_step() -> dict[str, str]:
+    parts = _read("train_parts_qwen3-4b_shared.json")
+    profile = (ROOT / _DATA / "train_kernels_qwen3-4b_shared.txt").read_text(encoding="utf-8")
+    kernels = [line.split(maxsplit=2) for line in profile.splitlines()[1:]]
+
+    def kernels_s(word: str) -> str:
+        return f"{sum(float(ms) for ms, _, name in kernels if word in name) / 1000:.1f} s"
+
+    return {
+        "passes": f"{parts['passes_s']:.1f} s",
+        "larger_passes": f"{parts['passes_s_at_19200_tokens']:.1f} s",
+        "products": kernels_s("nvjet"),
+        "attention": kernels_s("pytorch_flash"),
+        "optimizer": f"{parts['optimizer_s']:.1f} s",
+        "optimizer_state": f"{parts['optimizer_state_bytes'] / 1e9:.0f} GB",
+    }
+
+
+def _policy() -> tuple[dict[str, str], Table]:
+    predicted, measured = _read("policy_prediction.json")["predicted"], _read("policy.json")["measured"]
+    table = [["Admission", "Simulated step, s", "Measured", "Simulated output tokens/s", "Measured"]]
+    for arm, name in (("baseline", "The default"), ("over_provision", "`over_provision`")):
+        both = predicted[arm], measured[arm]
+        steps = [f"{each['step_s']:.2f}" for each in both]
+        table.append([name, *steps, *(f"{each['output_tokens_per_s']:,.0f}" for each in both)])
+    values = {"simulated_gain": f"{predicted['ratio']:.2f}", "measured_gain": f"{measured['ratio']:.2f}"}
+    return values, table
+
+
+def _learning() -> dict[str, str]:
+    lines = (ROOT / _DATA / "make_train_eval.jsonl").read_text(encoding="utf-8").splitlines()
+    first, *_, last = (json.loads(line)["reward_mean"] for line in lines)
+    return {"reward_before": f"{first:.2f}", "reward_after": f"{last:.2f}"}
+
+
+def _layouts() -> Table:
+    table = [["Layout", "Error of the weights' change", "Error of the gradient's norm"]]
+    for file, name in _LAYOUTS.items():
+        (row,) = _read(f"multi/{file}.json")["rows"]
+        table.append([name, f"{row['update_error']:.0e}", f"{row['grad_norm_error']:.0e}"])
+    return table
+
+
+def _syncs() -> Table:
+    table = [["Run", "Model", "Steps", "Mean difference of log-probs"]]
+    for file, name in _SYNCS.items():
+        run = _read(f"multi/{file}.json")
+        (row,) = run["rows"]
+        table.append([name, f"`{run['model_shape']}`", str(row["steps"]), f"{row['logprob_diff_mean']:.4f}"])
+    return table
+
+
+def _ngram() -> tuple[dict[str, str], Table]:
+    default = _drafting_rows(RolloutCostConfig())
+    verification_s = round(fitted_verification_s(default), 4)
+    refitted = _drafting_rows(RolloutCostConfig(verification_s=verification_s))
+    table = [["Batch", "Context", "Plain step, ms", "With `ngram`, ms", "Error of their ratio", "Refitted"]]
+    for row, again in zip(default, refitted, strict=True):
+        size = f"{row['batch']:.0f}", f"{round(row['context_tokens'], -2):,.0f}"
+        steps = f"{1000 * row['plain_step_s']:.1f}", f"{1000 * row['step_s']:.1f}"
+        table.append([*size, *steps, signed(_ratio_error(row)), signed(_ratio_error(again))])
+    values = {
+        "ngram_cost": span(row["step_ratio"] for row in default),
+        "ngram_error": percent(max(map(_ratio_error, default), key=abs)),
+        "verification_s": f"{verification_s:g}",
+    }
+    return values, table
+
+
+def _ratio_error(row: dict[str, float]) -> float:
+    return row["predicted_step_ratio"] / row["step_ratio"] - 1
+
+
+def _drafting_rows(config: RolloutCostConfig) -> list[dict[str, float]]:
+    """Return each batch that both engines ran, beside its cost."""
+    plain, drafting = (_cells(name) for name in ("plain", "speculating"))
+    model = shape_of("qwen3-4b")
+    costs, served = rollout_costs("H200", model, [1]), (find_gpu("H200"), model)
+    engine = EngineConfig(max_num_seqs=128, block_size=16, speculation=lookup_drafts("ngram"))
+    return [
+        compared_cell(cell[0], plain[cell], drafting[cell], engine, costs, served, config)
+        for cell in drafting
+    ]
+
+
+def _cells(name: str) -> dict[tuple[int, bool], dict[str, float]]:
+    cells = _read(f"ngram/{name}.json")["cells"]
+    return {(cell["batch"], cell["context_tokens"] >= _LONG_CONTEXT_TOKENS): cell for cell in cells}
