@@ -147,11 +147,10 @@ def _scatter(arrow: Any, num_rows: int, parts: list[Part], valid: Any, texts: li
             codes[rows] = values
         return _from_codes(codes, texts)
     if pa.types.is_list(arrow):
-        lists: list[Any] = [None] * num_rows
+        lists: dict[int, Any] = {}
         for rows, values in parts:
-            for row, item in zip(rows.tolist(), values, strict=True):
-                lists[row] = item
-        return from_lists(lists, arrow)
+            lists.update(zip(rows.tolist(), values, strict=True))
+        return from_lists(lists, num_rows, arrow)
     column: Any = np.zeros(num_rows, dtype=arrow.to_pandas_dtype())
     for rows, values in parts:
         column[rows] = values

@@ -2,7 +2,7 @@
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false, reportMissingTypeStubs=false
 """Converts between Arrow and NumPy or lists. Arrow's own conversions import pandas."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from importlib import import_module
 from itertools import chain
 from typing import Any
@@ -38,13 +38,16 @@ def from_texts(texts: Sequence[str]) -> Any:
     return pa.Array.from_buffers(pa.string(), len(encoded), [None, offsets, pa.py_buffer(b"".join(encoded))])
 
 
-def from_lists(lists: Sequence[Sequence[Any] | None], kind: Any) -> Any:
-    """Return an Arrow array of lists of numbers, whose type is `kind`. None is null."""
-    is_null = np.array([each is None for each in lists], np.bool_)
-    offsets = _offsets([0 if each is None else len(each) for each in lists])
-    items = chain.from_iterable(each for each in lists if each is not None)
+def from_lists(by_row: Mapping[int, Sequence[Any]], num_rows: int, kind: Any) -> Any:
+    """Return an Arrow array of lists of numbers, whose type is `kind`. The other rows, usually most, are null."""
+    rows = sorted(by_row)
+    is_null = np.ones(num_rows, np.bool_)
+    is_null[rows] = False
+    lengths = np.zeros(num_rows, np.int32)
+    lengths[rows] = [len(by_row[row]) for row in rows]
+    items = chain.from_iterable(by_row[row] for row in rows)
     numbers = from_numbers(np.fromiter(items, kind.value_type.to_pandas_dtype()))
-    return pa.Array.from_buffers(kind, len(lists), [_validity(is_null), offsets], children=[numbers])
+    return pa.Array.from_buffers(kind, num_rows, [_validity(is_null), _offsets(lengths)], children=[numbers])
 
 
 def compute() -> Any:
@@ -52,8 +55,10 @@ def compute() -> Any:
     return import_module("pyarrow.compute")
 
 
-def _offsets(lengths: list[int]) -> Any:
-    return pa.py_buffer(np.cumsum([0, *lengths], dtype=np.int32))
+def _offsets(lengths: list[int] | npt.NDArray[np.int32]) -> Any:
+    offsets = np.zeros(len(lengths) + 1, np.int32)
+    offsets[1:] = np.cumsum(lengths)
+    return pa.py_buffer(offsets)
 
 
 def _validity(is_null: npt.NDArray[np.bool_] | None) -> Any:

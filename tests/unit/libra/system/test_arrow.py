@@ -23,4 +23,5 @@ def test_texts(texts):
 
 @given(st.lists(st.none() | st.lists(st.integers(-9, 9))), st.sampled_from([pa.int64(), pa.float64()]))
 def test_lists(lists, item):
-    assert from_lists(lists, pa.list_(item)).equals(pa.array(lists, pa.list_(item)))
+    by_row = {row: lists[row] for row in reversed(range(len(lists))) if lists[row] is not None}
+    assert from_lists(by_row, len(lists), pa.list_(item)).equals(pa.array(lists, pa.list_(item)))
