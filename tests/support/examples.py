@@ -17,12 +17,13 @@ def soak_except(cases, *kept: int) -> list:
     """Mark all cases as `soak` but those at the `kept` positions. A tuple holds several parameters."""
     cases = list(cases)
     in_ci = {position % len(cases) for position in kept}
-    return [
-        case
-        if i in in_ci
-        else pytest.param(*(case if isinstance(case, tuple) else [case]), marks=pytest.mark.soak)
-        for i, case in enumerate(cases)
-    ]
+    return [case if i in in_ci else _in_soak(case) for i, case in enumerate(cases)]
+
+
+def _in_soak(case):
+    if isinstance(case, type(pytest.param())):
+        return pytest.param(*case.values, marks=[*case.marks, pytest.mark.soak], id=case.id)
+    return pytest.param(*(case if isinstance(case, tuple) else [case]), marks=pytest.mark.soak)
 
 
 def load_profile() -> None:

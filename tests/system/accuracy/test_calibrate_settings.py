@@ -15,6 +15,7 @@ from sim.results._explaining import variants
 from sim.search.setups import MECHANISMS
 from sim.validation import calibrate_run as module
 from sim.validation.validate import validate
+from tests.support.advice import shrink_search
 from tests.support.examples import soak_except
 
 pytestmark = pytest.mark.filterwarnings("ignore::libra.core.errors.ResultWarning")
@@ -297,8 +298,7 @@ def test_every_prediction_warns_outside_the_fitted_sizes(fitted, tmp_path, capsy
 
 
 def test_advice_warns_of_each_row_outside_the_fitted_sizes(fitted, tmp_path, monkeypatch):
-    monkeypatch.setattr("sim.advice._advising._OTHER_SIZES", ())
-    monkeypatch.setattr("sim.advice._advising._BUDGET_TURNS", 2000)
+    shrink_search(monkeypatch, 2000)
     job = alike(tmp_path, 16, 64, base_config=str(fitted / "costs.yaml"))
     (path := tmp_path / "job.yaml").write_text(json.dumps(job))
     assert "as given: the costs" not in str(sim.advise(path, max_staleness=0).warnings)

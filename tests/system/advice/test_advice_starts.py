@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 import sim
+from tests.support.advice import shrink_search
 
 ROOT = Path(__file__).parents[3]
 PYTHON = Path(os.environ.get("FRAMEWORKS_PYTHON", ROOT / ".venv-frameworks/bin/python"))
@@ -68,7 +69,7 @@ def advised(job, folder, **arguments):
 
 @pytest.fixture(autouse=True)
 def no_other_sizes(monkeypatch, tmp_path):
-    monkeypatch.setattr("sim.advice._advising._OTHER_SIZES", ())
+    shrink_search(monkeypatch)
     monkeypatch.chdir(tmp_path)
 
 

@@ -15,6 +15,7 @@ from sim.advice._preparing import prepare
 from sim.advice._request import Request, read_inputs
 from sim.advice._steps import resolved_of
 from sim.cli.main import main
+from tests.support.advice import shrink_search
 
 FIXTURES = Path(__file__).parents[2] / "fixtures" / "advice"
 SOAK = pytest.mark.soak
@@ -22,9 +23,7 @@ SOAK = pytest.mark.soak
 
 @pytest.fixture(autouse=True)
 def small_search(monkeypatch, tmp_path):
-    monkeypatch.setattr("sim.advice._advising._BUDGET_TURNS", 12_000)
-    monkeypatch.setattr("sim.advice._steps._STEADY_STEPS", 8)
-    monkeypatch.setattr("sim.advice._advising._OTHER_SIZES", (2,))
+    shrink_search(monkeypatch, 12_000, other_sizes=(2,), steady_steps=8)
     monkeypatch.chdir(tmp_path)
 
 

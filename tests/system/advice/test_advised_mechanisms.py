@@ -13,6 +13,7 @@ from sim.cli.main import main
 from sim.search._notes import search_notes
 from sim.search.setups import SPECULATION
 from sim.search.space import Space
+from tests.support.advice import shrink_search
 from tests.system.tiny import write_experiment
 
 SCRIPT = Path(__file__).parents[2] / "fixtures" / "advice" / "verl.sh"
@@ -68,8 +69,7 @@ def test_drafts_whose_costs_nobody_has_measured_are_not_tried_and_that_is_said(t
 
 
 def test_measured_acceptance_speeds_up_only_the_executors_row(tmp_path, monkeypatch):
-    monkeypatch.setattr("sim.advice._advising._BUDGET_TURNS", 4_000)
-    monkeypatch.setattr("sim.advice._advising._OTHER_SIZES", ())
+    shrink_search(monkeypatch, 4_000)
     job = {"mean_response_tokens": 700, "gpus": 8, "max_staleness": 0}
     plain = sim.advise(SCRIPT, **job)
     drafting = sim.advise(

@@ -5,6 +5,7 @@ import pytest
 import sim
 from benchmarks.asynchrony import advice
 from libra.core._asynchrony import NO_AGE_LIMIT
+from tests.support.advice import shrink_search
 from tests.unit.sim.advice.jobs import prepared, step_s
 
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -37,10 +38,7 @@ def script(tmp_path):
 
 @pytest.fixture
 def small_search(monkeypatch):
-    monkeypatch.setattr("sim.advice._advising._BUDGET_TURNS", 4000)
-    monkeypatch.setattr("sim.advice._advising._OTHER_SIZES", ())
-    monkeypatch.setattr("sim.advice._steps._STEADY_STEPS", 8)
-    monkeypatch.setattr("sim.advice._preparing._add_executor", lambda *args, **keywords: None)
+    shrink_search(monkeypatch, 4000, steady_steps=8, with_executor=False)
 
 
 @pytest.mark.parametrize(

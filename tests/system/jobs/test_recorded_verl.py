@@ -13,6 +13,7 @@ from libra.core.errors import UserError
 from libra.record.reader import Run
 from sim.cli.main import main
 from sim.validation.calibrate_run import calibrate_run
+from tests.support.advice import shrink_search
 from tests.support.examples import soak_except
 from tests.support.verl_timed import FILTERING, TimedJob
 
@@ -214,8 +215,7 @@ def test_a_search_stays_within_what_verl_can_do(tmp_path):
 @pytest.fixture
 def small_advice(monkeypatch):
     """Search only the job's own number of GPUs, within a small budget."""
-    monkeypatch.setattr("sim.advice._advising._BUDGET_TURNS", 4000)
-    monkeypatch.setattr("sim.advice._advising._OTHER_SIZES", ())
+    shrink_search(monkeypatch, 4000)
 
 
 @pytest.mark.usefixtures("small_advice")

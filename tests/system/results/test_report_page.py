@@ -20,6 +20,7 @@ from sim.cli.main import main
 from sim.results.plots import png_bytes, svg_bytes
 from sim.results.report import write_report
 from tests.support import fake_run
+from tests.support.advice import shrink_search
 from tests.system.tiny import write_experiment
 
 LABELS = ["spot_$2_vs_$3", "$2/h or $3/h", "len<4k & <b>x</b>", "长尾", "_old", "=1+1"]
@@ -204,8 +205,7 @@ def test_the_report_of_a_real_run_leads_with_learning(real_report):
 
 def test_the_reports_of_a_run_a_sweep_and_an_advice_fit_a_phone(real_report, report, tmp_path, monkeypatch):
     """Chromium's window is at least 500 pixels wide, so each page gets a frame."""
-    monkeypatch.setattr("sim.advice._advising._BUDGET_TURNS", 3_000)
-    monkeypatch.setattr("sim.advice._advising._OTHER_SIZES", ())
+    shrink_search(monkeypatch, 3_000)
     script = Path(__file__).parents[2] / "fixtures/advice/verl.sh"
     words = [
         "--mean-response-tokens=100",

@@ -13,6 +13,7 @@ from libra.core.errors import UserError
 from sim.advice._preparing import prepare
 from sim.advice._readers.source import open_source
 from sim.advice._request import Request, read_inputs
+from tests.support.advice import shrink_search
 
 ACTOR = "actor_rollout_ref.actor."
 JOBS = {
@@ -130,7 +131,7 @@ def test_terms_that_are_left_out_are_named(tmp_path):
 
 @pytest.mark.parametrize("n", [1, pytest.param(4, marks=pytest.mark.soak)])
 def test_the_written_job_resolves_and_does_not_stream_a_whole_batch_estimator(n, monkeypatch):
-    monkeypatch.setattr("sim.advice._advising._OTHER_SIZES", ())
+    shrink_search(monkeypatch)
     path = script("verl", f"algorithm.adv_estimator=reinforce_plus_plus actor_rollout_ref.rollout.n={n}")
     advice = sim.advise(path, mean_response_tokens=200, max_staleness=0, out="out")
     assert advice.options[-1].file == "libra.yaml", advice.assumptions
