@@ -57,7 +57,12 @@ def _beside_trl() -> tuple[dict[str, str], Table]:
     for name, times in (("Libra", ours), ("TRL", theirs)):
         throughput, first = f"{times['trained_tokens_per_s']:,.0f}", f"{times['first_step_s']:.0f}"
         table.append([name, throughput, f"{times['step_s']:.2f}", f"{times['train_s']:.2f}", first])
+    unshared = _read("e2e_qwen3-4b.json")["measured"]
+    gain_s, training_gain_s = (theirs[key] - ours[key] for key in ("step_s", "train_s"))
     values = {
+        "unshared_over_trl": f"{unshared['trained_tokens_per_s'] / theirs['trained_tokens_per_s']:.2f}",
+        "gain_outside_training": percent(1 - training_gain_s / gain_s),
+        "memory_error": percent(run["predicted"]["peak_memory_gib"] / ours["peak_memory_gib"] - 1),
         "over_trl": f"{ours['trained_tokens_per_s'] / theirs['trained_tokens_per_s']:.2f}",
         "mfu": percent(ours["train_mfu"]),
         "step_error": percent(run["predicted"]["step_s"] / ours["step_s"] - 1),
