@@ -2,7 +2,7 @@
 
     python -m benchmarks.studies.mechanisms [--jobs N] [--out runs/mechanisms] [--publish]
 
-It takes about 80 CPU minutes, and resumes where it stopped.
+It takes 80 to 100 CPU minutes, and resumes where it stopped.
 """
 
 import argparse
