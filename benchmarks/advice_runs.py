@@ -195,7 +195,6 @@ def _result(scores: Scores) -> Result:
             for stage in ("generation", "update")
         ),
     ]
-    sources = [["Source", *table[0][1:]], *(_row(name, own) for name, own in by_source.items())]
     scripts = [f"benchmarks/advice_{each}.py" for each in ("runs", "fit", "sources")]
     data = str(DATA.resolve().relative_to(ROOT))
     return Result(
@@ -206,12 +205,10 @@ def _result(scores: Scores) -> Result:
         values={
             "step_error": percent(_median_error(steps) / 100),
             "step_error_by_source": percent(median(map(_median_error, by_source.values())) / 100),
-            "fastest_miss": percent(min(each.percent for each in steps) / 100),
-            "slowest_miss": percent(max(each.percent for each in steps) / 100),
             "right_direction": f"{sum(each.measured < 1 for each in differing)} of {len(differing)}",
             "misjudged": f"{len(scores.misjudged)} of {scores.num_runs}",
         },
-        tables={"errors": table, "sources": sources},
+        tables={"errors": table},
     )
 
 
