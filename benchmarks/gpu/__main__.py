@@ -37,7 +37,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from benchmarks.gpu._watchdog import watched
 from benchmarks.gpu.decode import run_decode
@@ -63,10 +63,12 @@ from benchmarks.gpu.whole_run.fleet import run_fleet
 from benchmarks.gpu.whole_run.learn import run_learn
 from benchmarks.gpu.whole_run.multi import run_multi
 from benchmarks.gpu.whole_run.peer import run_trl
+from libra.core._names import listed
 from libra.core.errors import UserError, refused_by_file_system
 from libra.cost.serving.fit import TRACE_COLUMNS
 
 Play = tuple[Path, list[Trajectory], int, float]
+_WITH_EXPERIMENT: Final = ("e2e", "admission", "policy", "chunks", "learn", "fleet", "multi")
 
 
 def parser() -> argparse.ArgumentParser:
@@ -96,7 +98,7 @@ def parser() -> argparse.ArgumentParser:
         action="append",
         default=[],
         metavar="KEY=VALUE",
-        help="in the experiment of e2e, admission, policy, chunks, learn, fleet and multi",
+        help=f"in the experiment of {listed(_WITH_EXPERIMENT)}",
     )
     made.add_argument(
         "--emulate",
@@ -149,7 +151,7 @@ def measure(args: argparse.Namespace) -> None:
     """Run the phases; the trainer has left the GPU before an engine starts."""
     phases = parse_phases(args.phases)
     sets = [each for each in args.sets if not ("trl" in phases and each.startswith("trainer.lora"))]
-    if sets and not {"e2e", "admission", "policy", "chunks", "learn", "fleet", "multi"} & set(phases):
+    if sets and not set(_WITH_EXPERIMENT) & set(phases):
         raise UserError(f"--set {sets[0]}: none of these phases has an experiment; leave it out")
     for option, is_given, users in (
         ("--long-tail", args.long_tail, ("e2e", "trl", "bare")),

@@ -7,7 +7,12 @@ from typing import Any, Final
 from benchmarks._results.store import ROOT, Result, Table, hashes
 from benchmarks._results.wording import percent, signed, span
 from benchmarks.gpu.shapes import shape_of
-from benchmarks.gpu.whole_run._speculation import compared_cell, fitted_verification_s, lookup_drafts
+from benchmarks.gpu.whole_run._speculation import (
+    compared_cell,
+    fitted_verification_s,
+    lookup_drafts,
+    ratio_error,
+)
 from libra.config.schema import EngineConfig
 from libra.cost.hardware import find_gpu
 from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
@@ -26,7 +31,10 @@ _LONG_CONTEXT_TOKENS: Final = 8192
 
 def h200_runs(folder: Path, jobs: int) -> Result:
     """Read the stored runs. Only the costs of drafts are computed anew; the other predictions preceded their runs."""
-    trl, policy, ngram = _beside_trl(), _policy(), _ngram()
+    trl_values, trl_table = _beside_trl()
+    policy_values, policy_table = _policy()
+    ngram_values, ngram_table = _ngram()
+    scripts = ["benchmarks/studies/_h200_runs.py", "benchmarks/gpu/whole_run/_speculation.py"]
     return Result(
         "h200_runs",
         command="python -m benchmarks.studies h200_runs",
@@ -34,12 +42,12 @@ def h200_runs(folder: Path, jobs: int) -> Result:
             "They are single runs on one H200 with 16 CPU cores, with torch 2.11.0, vLLM 0.26.0, "
             "Megatron-Core 0.19.2, TRL 1.20.0 and Liger 0.8.7."
         ),
-        inputs=hashes([_DATA, "benchmarks/studies/_h200_runs.py", "libra/cost/serving"]),
-        values=trl[0] | policy[0] | ngram[0] | _train_step() | _learning(),
+        inputs=hashes([_DATA, *scripts, "libra/cost/serving"]),
+        values=trl_values | policy_values | ngram_values | _train_step() | _learning(),
         tables={
-            "trl": trl[1],
-            "policy": policy[1],
-            "ngram": ngram[1],
+            "trl": trl_table,
+            "policy": policy_table,
+            "ngram": ngram_table,
             "layouts": _layouts(),
             "syncs": _syncs(),
         },
@@ -130,17 +138,13 @@ def _ngram() -> tuple[dict[str, str], Table]:
     for row, again in zip(default, refitted, strict=True):
         size = f"{row['batch']:.0f}", f"{round(row['context_tokens'], -2):,.0f}"
         steps = f"{1000 * row['plain_step_s']:.1f}", f"{1000 * row['step_s']:.1f}"
-        table.append([*size, *steps, signed(_ratio_error(row)), signed(_ratio_error(again))])
+        table.append([*size, *steps, signed(ratio_error(row)), signed(ratio_error(again))])
     values = {
         "ngram_cost": span(row["step_ratio"] for row in default),
-        "ngram_error": percent(max(map(_ratio_error, default), key=abs)),
+        "ngram_error": percent(max(map(ratio_error, default), key=abs)),
         "verification_s": f"{verification_s:g}",
     }
     return values, table
-
-
-def _ratio_error(row: dict[str, float]) -> float:
-    return row["predicted_step_ratio"] / row["step_ratio"] - 1
 
 
 def _drafting_rows(config: RolloutCostConfig) -> list[dict[str, float]]:

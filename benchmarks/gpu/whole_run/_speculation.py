@@ -123,7 +123,7 @@ def run_speculation(args: argparse.Namespace, small: bool, out: Path, progress: 
         result | {"speculation": asdict(speculation), "cells": rows, "verification_s": fitted_s},
     )
     progress.row("speculation", f"on {device}, cost.rollout.verification_s would be {fitted_s:.2g}")
-    worst = max((row["predicted_step_ratio"] / row["step_ratio"] - 1 for row in rows), key=abs)
+    worst = max(map(ratio_error, rows), key=abs)
     progress.row("speculation", f"the largest error of a step's relative cost is {worst:+.0%}")
 
 
@@ -135,6 +135,11 @@ def lookup_drafts(method: Literal["ngram", "ngram_gpu"], grid: _Grid = _FULL) ->
         num_speculative_tokens=_DRAFT_TOKENS,
         num_speculative_tokens_per_batch_size=((1, grid.batches[-2], _DRAFT_TOKENS),),
     )
+
+
+def ratio_error(row: _Figures) -> float:
+    """Return the error of a drafting step's predicted cost, relative to a plain step's."""
+    return row["predicted_step_ratio"] / row["step_ratio"] - 1
 
 
 def fitted_verification_s(rows: list[_Figures]) -> float:
