@@ -233,10 +233,9 @@ class Space:
         in_turn = chain.from_iterable(zip_longest(*(filter(self.allows, family) for family in families)))
         found: list[Setup] = list(islice(filter(None, in_turn), count))
         if not found:
-            setup, reason = min(self._refusals.items(), key=lambda each: len(each[0].mechanisms))
-            raise UserError(
-                (f"no setup fits the experiment; the simplest ({setup}) is refused: ", reason or "")
-            )
+            refused = [(setup, reason) for setup, reason in self._refusals.items() if reason]
+            setup, reason = min(refused, key=lambda each: len(each[0].mechanisms))
+            raise UserError((f"no setup fits the experiment; the simplest ({setup}) is refused: ", reason))
         return found
 
     def neighbours(self, setup: Setup) -> Iterator[tuple[str, Setup]]:

@@ -62,7 +62,7 @@ def check_speculation(
     for arg in extra_args:
         if SPECULATIVE_FLAG.match(arg):
             raise UserError(f"{re.split('[=. ]', arg)[0]} is set by {KEY}; leave it out", key=_EXTRA_ARGS)
-    vllm = f"{installed.package} {installed.version}"
+    vllm = f"{installed.package} {installed.version}".strip()
     offered = proposer_of(installed)
     if speculation.is_trained and has_own_worker_extension(config.engines):
         raise UserError(
@@ -93,7 +93,8 @@ def check_speculation(
 
 
 def _check_group_drafts(config: ExecutorConfig, installed: Installed) -> None:
-    if not (installed.is_tested and drafts_fully(installed)):
+    # A simulation and `check --plan-only` know no version, so only the real start can refuse one.
+    if installed.version and not (installed.is_tested and drafts_fully(installed)):
         versions = " to ".join(f"{major}.{minor}" for major, minor in (_COMPLETE_FROM, VLLM_RANGE[1]))
         raise UserError(
             f"extends the proposers of vLLM {versions}, but this is {installed.package} {installed.version}; "

@@ -11,7 +11,7 @@ from sim.advice._preparing import prepare
 from sim.advice._request import Request, read_inputs
 from sim.cli.main import main
 from sim.search._notes import search_notes
-from sim.search.setups import SPECULATION
+from sim.search.setups import FP8, GROUP_DRAFTS, SPECULATION
 from sim.search.space import Space
 from tests.support.advice import shrink_search
 from tests.system.tiny import write_experiment
@@ -46,6 +46,16 @@ def test_the_search_starts_with_the_drafts_whose_acceptance_is_given(tmp_path, a
     )
     speculation = space.resolved(space.first(1)[0]).experiment.heterogeneous_rollout.engine.speculation
     assert (speculation.enabled, speculation.group_drafts) == expected
+
+
+def test_a_job_that_is_priced_as_the_executors_may_have_every_mechanism(tmp_path):
+    """The executor's rules then apply, without a vLLM whose version they could ask for."""
+    changes = {f"{KEY}.acceptance": GROUP, "cost.profile": "libra"}
+    space = Space(load_document(write_experiment(tmp_path, changes | TIMED)), fp8=True)
+    first = next(each for each in space.first(3) if not each.colocated)
+    assert {SPECULATION, GROUP_DRAFTS, FP8} <= first.mechanisms
+    switched = {each.name: space.switched(first, each) for each in space.mechanisms}
+    assert [name for name, setup in switched.items() if not space.allows(setup)] == []
 
 
 def test_a_setup_without_speculation_has_no_drafts_from_the_group(tmp_path):

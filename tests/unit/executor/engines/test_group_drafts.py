@@ -181,6 +181,7 @@ def test_an_engine_that_takes_nothing_keeps_only_the_newest_chunks():
     ("installed", "sets", "said"),
     [
         (OLD, [ON_HOST], "group_drafts: extends the proposers of vLLM 0.32 to 0.36, but this is vllm 0.26.0"),
+        (Installed("vllm", "0.1.dev7"), [ON], "but this is vllm 0.1.dev7; use one of those"),
         (Installed("vllm", "0.37.0"), [ON], "but this is vllm 0.37.0; use one of those, or set it to false"),
         (
             NEW,
