@@ -34,7 +34,7 @@ end:
   output: {median_weight: 1, sigma: 0}
   failure: 0
   timeout: 0
-  timeout_s: 30
+  timeout_s: 180
   latency_s:
     median: 8
     sigma: 0.95

@@ -236,6 +236,14 @@ def test_every_number_of_a_preset_has_a_source(name):
         parse_preset(name, broken)
 
 
+@pytest.mark.parametrize("name", preset_names())
+def test_no_call_of_a_preset_outlasts_its_timeout(name):
+    preset = load_preset(name)
+    for tool in preset.tools:
+        (longest_s,) = tool.latency_s.at(np.array([40.0]))
+        assert longest_s * max(preset.call_latency_factors) <= tool.timeout_s, tool.name
+
+
 def test_a_preset_whose_mix_does_not_sum_to_one_is_refused():
     data = yaml.safe_load(
         (resources.files("libra.workloads.presets") / "tau_dialogue.yaml").read_text("utf-8")
