@@ -4,7 +4,7 @@ description: |
   Libra's planner, cost-aware router and elastic pool, added one by one, beside a hand-tuned split and colocation.
   The baseline is an even split with its best TP size. The methods' gains over it lie within the error of the costs, and colocation with partial rollouts is ahead of all these splits.
   The setting was chosen to show these methods; see benchmarks/studies/README.md.
-  Adding the router also changes the plan, from 3 x TP 4 to TP 8 + TP 4. The pool's gain probably comes from the last steps, and would fade in a longer run.
+  On one of the five seeds, adding the router also changes the plan, from 3 x TP 4 to TP 8 + TP 4. The pool's gain probably comes from the last steps, and would fade in a longer run.
 hardware_config: H100
 model_arch_config: Qwen3-8B
 cluster: {num_nodes: 2, gpus_per_node: 8}

@@ -39,10 +39,13 @@ def arms_by_difference(
 def difference_lines(sweep: SweepResult) -> list[str]:
     """Return a line for each way in which arms differ from their baseline, the mixed ones first."""
     arms = arms_by_difference(sweep)
-    lines = [
-        f"{_subject(arms[baseline, found])} from {baseline} {found}"
-        for baseline, found in sorted(arms, key=lambda each: not each[1].is_mixed)
-    ]
+    lines: list[str] = []
+    stated: set[tuple[str, str]] = set()
+    for baseline, found in sorted(arms, key=lambda each: not each[1].is_mixed):
+        is_repeated = found.base_placement and (baseline, found.base_placement) in stated
+        shown = found.without_base_placement() if is_repeated else found
+        lines.append(f"{_subject(arms[baseline, found])} from {baseline} {shown}")
+        stated.add((baseline, found.base_placement))
     if num_more := len(lines[_MOST_LINES:]):
         return [
             *lines[:_MOST_LINES],

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final, TypeAlias
 
 from libra.config._findings.statement import placement_of
@@ -24,6 +24,8 @@ _ROLES: Final[dict[Role, str]] = {
 _LABELS: Final = ("name", "description", "seed")
 _FIRST_PLAN: Final = "global_resource_planner.initial_allocation_strategy"
 """A planned job records its first plan as configured, so this key shows in the placement alone."""
+_PLANNER_SWITCH: Final = "global_resource_planner.enabled"
+"""Where only one job has a planner, this key says no more than that."""
 _PLACEMENT: Final = ("colocate", "train_gpus", "heterogeneous_rollout.instances")
 _TRAINER: Final = (
     *(f"trainer.train_{each}_size" for each in ("tp", "pp", "cp", "dp", "ep")),
@@ -35,10 +37,19 @@ _MOST_SETTINGS: Final = 6
 
 @dataclass(frozen=True, slots=True)
 class JobDifference:
-    """policies: the roles whose policy or its settings differ. settings: all else, each with both values."""
+    """policies: the roles whose policy or its settings differ. settings: all else, each with both values.
+
+    placement, base_placement: empty unless they differ, and then they are the first of the settings.
+    """
 
     policies: tuple[str, ...]
     settings: tuple[str, ...]
+    placement: str = ""
+    base_placement: str = ""
+
+    def without_base_placement(self) -> "JobDifference":
+        """Return the difference for a reader who already knows the baseline's placement."""
+        return replace(self, settings=(f"the placement ({self.placement})", *self.settings[1:]))
 
     @property
     def is_mixed(self) -> bool:
@@ -61,12 +72,16 @@ def job_difference(base: Config, own: Config) -> JobDifference:
     before, after = other_settings(base), other_settings(own)
     shared = [key for key in after if key in before and key not in (*_LABELS, _FIRST_PLAN)]
     keys = [key for key in shared if before[key] != after[key]]
+    if policy_name("planning", base) != policy_name("planning", own):
+        keys = [key for key in keys if key != _PLANNER_SWITCH]
     settings: list[str] = []
+    placement = base_placement = ""
     if any(key in keys for key in _PLACEMENT):
-        settings.append(f"the placement ({placement_of(own)} against {placement_of(base)})")
+        placement, base_placement = placement_of(own), placement_of(base)
+        settings.append(f"the placement ({placement} against {base_placement})")
         keys = [key for key in keys if key not in (*_PLACEMENT, *_TRAINER)]
     settings += [f"{key} ({_shown(after[key])} against {_shown(before[key])})" for key in keys]
-    return JobDifference(tuple(filter(None, policies)), tuple(settings))
+    return JobDifference(tuple(filter(None, policies)), tuple(settings), placement, base_placement)
 
 
 def other_settings(config: Config) -> dict[str, Any]:

@@ -87,7 +87,10 @@ def test_the_readmes_sweep_is_short_and_explains_its_win_by_less_waiting(tmp_pat
 @pytest.mark.soak
 def test_the_sweep_quickstart_prints_at_most_thirty_lines(tmp_path, capsys):
     assert main(["sweep", "quickstart", "--out", str(tmp_path)]) == 0
-    assert len("".join(capsys.readouterr()).splitlines()) <= 30
+    printed = "".join(capsys.readouterr())
+    assert len(printed.splitlines()) <= 30
+    assert squeezed(printed).count("against 2 x TP 4 and 8 training GPUs") == 1
+    assert "untuned differs from hand_tuned only in the placement (4 x TP 2 and 8 training GPUs)" in printed
 
 
 def test_the_command_ends_with_the_cause_and_its_flag_has_the_rest(tmp_path, monkeypatch):
