@@ -30,7 +30,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 NEW_FIELDS = [
     ("libra/config/schema.py", "ExperimentConfig", "new_key: int = 0"),
-    ("executor/config.py", "ExecutorConfig", "new_key: str = 'old'"),
+    ("libra/config/_executor/block.py", "ExecutorConfig", "new_key: str = 'old'"),
     ("libra/policies/routing/load_balance.py", "LoadBalanceConfig", "new_key: bool = False"),
     ("libra/core/events.py", "TrajectoryStarted", "new_text: str = 'x'; new_list: tuple[int, ...] = (1,)"),
     ("libra/core/events.py", "TrajectoryStarted", "num_tokens: int = 7"),  # other events have this column
@@ -52,12 +52,7 @@ REPLACEMENTS = [
 ]
 
 
-@pytest.mark.soak
-def test_stored_formats_survive_ordinary_edits(tmp_path):
-    """Run test_stored_formats.py on a copy of the sources that has all of the edits above."""
-    for package in ("libra", "sim", "executor", "tests"):
-        shutil.copytree(ROOT / package, tmp_path / package)
-    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+def apply_edits(tmp_path):
     for file, name, fields in NEW_FIELDS:
         module = ast.parse((tmp_path / file).read_text())
         (cls,) = [node for node in module.body if isinstance(node, ast.ClassDef) and node.name == name]
@@ -68,6 +63,22 @@ def test_stored_formats_survive_ordinary_edits(tmp_path):
         text, count = re.subn(pattern, replacement, (tmp_path / file).read_text(), flags=re.MULTILINE)
         assert count == 1, (file, pattern)
         (tmp_path / file).write_text(text)
+
+
+def test_the_ordinary_edits_still_apply_to_the_sources(tmp_path):
+    for file, *_ in (*NEW_FIELDS, *REPLACEMENTS):
+        (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / file, tmp_path / file)
+    apply_edits(tmp_path)
+
+
+@pytest.mark.soak
+def test_stored_formats_survive_ordinary_edits(tmp_path):
+    """Run test_stored_formats.py on a copy of the sources that has all of the edits above."""
+    for package in ("libra", "sim", "executor", "tests"):
+        shutil.copytree(ROOT / package, tmp_path / package)
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    apply_edits(tmp_path)
     command = [
         sys.executable,
         "-m",

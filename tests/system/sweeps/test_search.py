@@ -90,7 +90,7 @@ def test_a_search_that_is_continued_keeps_an_edited_winner(tmp_path, capsys):
     best, edited = tmp_path / "out/best.yaml", {}
     searched(tmp_path)
     searched(tmp_path)
-    assert list(best.parent.glob("*.yaml")) == [best]
+    assert sorted(best.parent.glob("*.yaml")) == [best, best.with_name("trainable.yaml")]
     for name, options in (("best.1.yaml", ["--candidates", "6"]), ("best.2.yaml", ["--fresh"])):
         edited[name] = f"{best.read_text()}description: mine\n"
         best.write_text(edited[name])
