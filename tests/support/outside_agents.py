@@ -254,8 +254,9 @@ def leave_things(client, row):
     child = subprocess.Popen(["sh", "-c", "trap '' TERM; exec sleep 600"], start_new_session=True)
     facts = {"pids": [os.getppid(), os.getpid(), child.pid], "key": client.api_key, "url": client.base_url}
     facts["node"] = os.environ.get("NODE") or os.environ.get("SLURMD_NODENAME", "")
-    (folder / f".{os.getpid()}").write_text(json.dumps(facts))
-    (folder / f".{os.getpid()}").rename(folder / f"agent-{os.getpid()}")
+    name = f"{facts['node']}{os.getpid()}"  # Each host counts its process IDs by itself.
+    (folder / f".{name}").write_text(json.dumps(facts))
+    (folder / f".{name}").rename(folder / f"agent-{name}")
     reward = once(client, row)
     time.sleep(600 if row.get("hangs_on") == facts["node"] else row.get("sleep_s", 0))
     return reward
