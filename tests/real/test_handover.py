@@ -5,6 +5,7 @@ import os
 import socket
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -154,7 +155,9 @@ def test_vllm_models_load_exactly_within_half_a_bucket(tmp_path):
     families = ("glm4_moe", "deepseek_v3", "qwen3", "gemma3", "phi3")
     command = [sys.executable, "-m", "tests.support.handover", tmp_path, *families]
     env = os.environ | {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo", "TMPDIR": str(tmp_path)}
-    done = subprocess.run(command, cwd=Path(__file__).parents[2], env=env, capture_output=True, text=True)
+    with tempfile.TemporaryDirectory() as sockets:  # A socket's path may have only 107 characters.
+        env["VLLM_RPC_BASE_PATH"] = sockets
+        done = subprocess.run(command, cwd=Path(__file__).parents[2], env=env, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr[-6000:]
     for path in (tmp_path / family / f"found-{rank}.json" for family in families for rank in (0, 1)):
         found = json.loads(path.read_text())

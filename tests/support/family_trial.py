@@ -175,6 +175,9 @@ class Engine:
             self._engine.collective_rpc("libra_serve_adapter")
             self._adapter = _request(_NOWHERE)
 
+    async def model_info(self):
+        return SimpleNamespace(num_ranks=1)
+
     async def score(self, tokens):
         import vllm
 
