@@ -24,15 +24,19 @@ from typing import Any, Final
 import numpy as np
 import yaml
 
+import sim
 from benchmarks._results.store import ROOT, SIMULATOR, Result, hashes, publish
-from benchmarks._results.wording import percent, signed
+from benchmarks._results.wording import percent, signed, span
 from benchmarks.advice_fit import Predictor, Response, Surrogate, response_of
 from benchmarks.advice_sources import DATA, STAGES, Run, runs_of
+from libra.core._names import listed
 from libra.workloads.table import Floats
 from sim.advice._evidence import LEAST_GAIN, LEAST_TP_GAIN, Evidence, Range, scale_of
 
 _DIFFERENT: Final = 1.1
 """Beyond this ratio, two runs count as different. Generation varies by about 15 % between equal setups."""
+_EXAMPLE, _EXAMPLE_TOKENS = "verl_qwen3_8b", 1500
+"""The script and its mean response in the first command of docs/how-to/advice.md."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +186,27 @@ def _row(name: str, scores: Sequence[Score], *, has_range: bool = True) -> list[
     return [name, str(len(scores)), percent(_median_error(scores) / 100), signed(bias), inside]
 
 
+def _extremes(percents: Sequence[float]) -> str:
+    return f"{signed(min(percents) / 100)} to {signed(max(percents) / 100)}"
+
+
+def _example(pairs: Sequence[Score]) -> dict[str, str]:
+    """Return what the advice for the shipped script saves, and what published pairs saved with the same change."""
+    advice = sim.advise(_EXAMPLE, mean_response_tokens=_EXAMPLE_TOKENS)
+    given, advised = advice.options[0], advice.options[advice.advised]
+    if not (given.step_s and advised.step_s and advised.ratio_range):
+        raise RuntimeError(f"{_EXAMPLE} cannot run: {given.problem or advised.problem}")
+    change = min(advised.shares, key=advised.shares.__getitem__)
+    most, least = (1 - each for each in advised.ratio_range)
+    measured = sorted(1 - each.measured for each in pairs if each.kind == change)
+    return {
+        "example_change": change,
+        "example_saving": percent(1 - advised.step_s / given.step_s),
+        "example_range": f"{100 * least:.0f} to {percent(most)}",
+        "example_measured": f"{listed(f'{100 * each:z.0f}' for each in measured)} %",
+    }
+
+
 def _result(scores: Scores) -> Result:
     steps, differing = scores.stages["step"], _differing(scores.pairs)
     by_source = _by_source(steps)
@@ -195,6 +220,8 @@ def _result(scores: Scores) -> Result:
             for stage in ("generation", "update")
         ),
     ]
+    step_range, ratio_range = ranges_of([*steps, *scores.pairs])
+    biases = [median(each.percent for each in own) for own in by_source.values()]
     scripts = [f"benchmarks/advice_{each}.py" for each in ("runs", "fit", "sources")]
     data = str(DATA.resolve().relative_to(ROOT))
     return Result(
@@ -207,6 +234,11 @@ def _result(scores: Scores) -> Result:
             "step_error_by_source": percent(median(map(_median_error, by_source.values())) / 100),
             "right_direction": f"{sum(each.measured < 1 for each in differing)} of {len(differing)}",
             "misjudged": f"{len(scores.misjudged)} of {scores.num_runs}",
+            "step_extremes": _extremes([each.percent for each in steps]),
+            "source_extremes": _extremes(biases),
+            "step_range": span(step_range),
+            "ratio_range": span(ratio_range),
+            **_example(scores.pairs),
         },
         tables={"errors": table},
     )
