@@ -44,7 +44,9 @@ JOB = {
 }
 COLOCATED = ("colocate=true", "cluster.gpus_per_node=1")
 TWO_REPLICAS = "heterogeneous_rollout.instances=[{tp: 1, count: 2}]"
+TWO_SIZES = "heterogeneous_rollout.instances=[{tp: 1}, {tp: 2}]"
 STREAMING = ("colocate=true", "cluster.gpus_per_node=2", "train_gpus=2", TWO_REPLICAS)
+ON_SECOND_REPLICA = "type == 'SubmitTurn' and replica_id == 1"
 CASES = {  # Settings, and a query for actions that show the method at work.
     "sync": (COLOCATED, "type == 'SleepReplica'"),
     "one_step": ((), "type == 'LoadWeights'"),
@@ -58,15 +60,18 @@ CASES = {  # Settings, and a query for actions that show the method at work.
     "pace": (STREAMING, "policy == 'PaceAdmission'"),
     "overlap": (STREAMING, "policy == 'OverlapTraining'"),
     "cmlfq": (
-        ("heterogeneous_rollout.instances=[{tp: 1}, {tp: 2}]",),
-        "type == 'SubmitTurn' and replica_id == 1",
+        (TWO_SIZES, "global_resource_planner.require_heterogeneous_rollout_tp=true"),
+        ON_SECOND_REPLICA,
     ),
+    # Under its authors' rules, a first turn leaves the short bucket only if that is full.
+    "cmlfq_router": ((TWO_SIZES, "heterogeneous_rollout.scheduling.max_queue_length=4"), ON_SECOND_REPLICA),
 }
+# CI collects this file without running it, and so notices a reference that has no case.
+EVERY_CASE = [pytest.param(name, *CASES[name], id=name) for name in REFERENCES]
 
 
-@pytest.mark.parametrize("name", REFERENCES)
-def test_a_reference_trains_and_replays(name, model, tmp_path):
-    sets, query = CASES[name]
+@pytest.mark.parametrize(("name", "sets", "query"), EVERY_CASE)
+def test_a_reference_trains_and_replays(name, sets, query, model, tmp_path):
     (file := tmp_path / "job.yaml").write_text(yaml.safe_dump(JOB), encoding="utf-8")
     entry = ("-m", "executor", "run", "--cell", f"method={name}")
     command = Command(str(file), model, tmp_path / "run", *sets, entry=entry)
