@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from benchmarks._results.store import ROOT, SIMULATOR, Result, hashes
-from benchmarks.gpu.shapes import shape_of, write_model
+from benchmarks.gpu.shapes import shape_of
 from benchmarks.gpu.whole_run.fleet import SMALL, ToolJob, predict, write_files
 
 _STORED: Final = "benchmarks/data/fleet_cpu.json"
@@ -39,9 +39,8 @@ def real_fleet(folder: Path, jobs: int) -> Result:
 
 
 def _gain_on_h200(shape_name: str, job: ToolJob) -> float:
-    shape = shape_of(shape_name)
-    with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        weights = write_model(folder / "model", shape, "bfloat16")
-        alone, together = write_files(folder, job, shape.name, "H200", str(weights), [])
+    model = shape_of(shape_name).name
+    with tempfile.TemporaryDirectory() as folder:
+        # A simulation never opens the weights.
+        alone, together = write_files(Path(folder), job, model, "H200", weights="model", sets=[])
         return predict(alone, together, job)["gain"]
