@@ -203,7 +203,11 @@ def test_the_manuals_example_gains_what_it_says_and_no_more_than_was_measured():
     advice = sim.advise("verl_qwen3_8b", mean_response_tokens=1500, max_staleness=0)
     given, best = advice.options[0], advice.options[advice.advised]
     saved, most, least = (100 * (1 - each) for each in (best.step_s / given.step_s, *best.ratio_range))
-    text = f"saves a simulated {saved:.0f} % of the time, with an 80 % range of {least:.0f} to {most:.0f} %"
-    assert text in (Path(__file__).parents[3] / "docs/how-to/advice.md").read_text(encoding="utf-8")
-    assert min(best.shares, key=best.shares.get) == "dynamic batching"
+    # The manual takes these values from the study's file.
+    published = json.loads((Path(__file__).parents[3] / "benchmarks/results/advice.json").read_text())[
+        "values"
+    ]
+    assert published["example_saving"] == f"{saved:.0f} %"
+    assert published["example_range"] == f"{least:.0f} to {most:.0f} %"
+    assert published["example_change"] == min(best.shares, key=best.shares.get) == "dynamic batching"
     assert saved < -pairs_of("dynamic batching")[1]
