@@ -1,8 +1,10 @@
-"""Tabulates the executor's stored runs on one H200: beside TRL, with a policy, learning, over NCCL and drafting."""
+"""Tabulates the executor's stored runs on one H200: beside TRL, policies, chunks, learning, NCCL and drafts."""
 
 import json
 from pathlib import Path
 from typing import Any, Final
+
+import pandas as pd
 
 from benchmarks._results.store import ROOT, Result, Table, hashes
 from benchmarks._results.wording import percent, signed, span
@@ -33,6 +35,7 @@ def h200_runs(folder: Path, jobs: int) -> Result:
     """Read the stored runs. Only the costs of drafts are computed anew; the other predictions preceded their runs."""
     trl_values, trl_table = _beside_trl()
     policy_values, policy_table = _policy()
+    chunk_values, chunk_table = _chunks()
     ngram_values, ngram_table = _ngram()
     scripts = ["benchmarks/studies/_h200_runs.py", "benchmarks/gpu/whole_run/_speculation.py"]
     return Result(
@@ -43,13 +46,15 @@ def h200_runs(folder: Path, jobs: int) -> Result:
             "Megatron-Core 0.19.2, TRL 1.20.0 and Liger 0.8.7."
         ),
         inputs=hashes([_DATA, *scripts, "libra/cost/serving"]),
-        values=trl_values | policy_values | ngram_values | _train_step() | _learning(),
+        values=trl_values | policy_values | chunk_values | ngram_values | _train_step() | _learning(),
         tables={
             "trl": trl_table,
             "policy": policy_table,
+            "chunks": chunk_table,
             "ngram": ngram_table,
             "layouts": _layouts(),
             "syncs": _syncs(),
+            "selftest": _selftest(),
         },
     )
 
@@ -105,6 +110,41 @@ def _policy() -> tuple[dict[str, str], Table]:
         table.append([name, *steps, *(f"{each['output_tokens_per_s']:,.0f}" for each in both)])
     values = {"simulated_gain": f"{predicted['ratio']:.2f}", "measured_gain": f"{measured['ratio']:.2f}"}
     return values, table
+
+
+def _chunks() -> tuple[dict[str, str], Table]:
+    run = _read("chunks/chunks.json")
+    predicted, measured = run["predicted"], run["measured"]
+    errors = {size: predicted["slowdowns"][size] / real - 1 for size, real in measured["slowdowns"].items()}
+    table = [["Chunk, tokens", "Simulated time, relative to whole turns", "Measured", "Error"]]
+    for size, error in errors.items():
+        both = (f"{each['slowdowns'][size]:.2f}" for each in (predicted, measured))
+        table.append([f"{int(size):,}", *both, signed(error)])
+    shortest = min(errors, key=int)
+    values = {
+        "chunk_slowdown": percent(measured["slowdowns"][shortest] - 1),
+        "simulated_chunk_slowdown": percent(predicted["slowdowns"][shortest] - 1),
+        "whole_turn_error": percent(predicted["whole_rollout_s"] / measured["whole_rollout_s"] - 1),
+        "chunk_ttft": _ttft("measured", int(shortest)),
+        "simulated_chunk_ttft": _ttft("predicted", int(shortest)),
+        "whole_turn_ttft": _ttft("measured", run["job"]["output_tokens"]),
+    }
+    return values, table
+
+
+def _ttft(kind: str, output_tokens: int) -> str:
+    """Return the mean TTFT of the requests with that many output tokens, after the step that warms up."""
+    turns: Any = pd.read_parquet(ROOT / _DATA / f"chunks/{kind}_turns.parquet")
+    timed = turns[(turns["output_tokens"] == output_tokens) & (turns["version_first"] > 0)]
+    ttft_s = (timed["first_token_s"] - timed["submitted_s"]).mean()
+    return f"{1000 * ttft_s:.0f} ms"
+
+
+def _selftest() -> Table:
+    names: dict[str, list[str]] = {}
+    for check in _read("selftest.json"):
+        names.setdefault(check["word"], []).append(f"`{check['check']}`")
+    return [["Result", "Checks"], *([word, ", ".join(checks)] for word, checks in names.items())]
 
 
 def _learning() -> dict[str, str]:
