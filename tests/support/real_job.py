@@ -63,6 +63,5 @@ class RealJob(SlurmRun):
         settled = len(prompts) - 2 * BATCH // 8
         assert prompts[:settled] == list(range(settled))
         assert trained_trajectories(self.out).trajectory_id.is_unique
-        assert [replay(attempt).difference for attempt in attempts_of(self.out)] == [""] * num_attempts, (
-            self.log()
-        )
+        differences = [replay(attempt).difference for attempt in attempts_of(self.out)]
+        assert differences == [""] * num_attempts, f"{differences}\n{self.log()}"

@@ -40,7 +40,9 @@ class JournaledRecord:
         self._journal.write(header_line(if_killed, files))
 
     def append(self, step: Step) -> None:
-        """Record a step."""
+        """Record a step. After one has failed, later ones are left out, because a record with a gap cannot replay."""
+        if not self.is_whole:
+            return
         self.is_whole = False
         self._journal.write(step_line(step))
         if isinstance(step.event, RunStarted | TrainStepFinished | MetricsSampled):

@@ -1,16 +1,19 @@
 """Records and checkpoints across attempts: of a driver that is killed, and of one that is asked to save."""
 
 import asyncio
+import errno
 import shutil
 import time
 
 import pytest
 
+from executor.runtime.store import journal
 from executor.runtime.store.checkpoints import Checkpoints, version_reached
 from executor.runtime.store.journal import recover
 from executor.runtime.store.run_state import RunState
 from executor.trainer.client import TrainerLost
 from libra.core.errors import UserError
+from libra.core.events import TrainStepFinished
 from libra.core.ids import EndReason
 from libra.system.locks import take_lock
 from sim.cli.main import main as sim_main
@@ -84,6 +87,21 @@ def test_a_journal_may_be_cut_anywhere(tmp_path, killed):
         assert [each.difference for each in replayed] == [""] * (length > 7)
         counts += [each.num_events for each in replayed]
     assert counts == sorted(set(counts))
+
+
+def test_a_disk_that_is_full_for_a_moment_leaves_no_gap_in_the_record(tmp_path, monkeypatch):
+    step_line = journal.step_line
+
+    def fail_once(step):
+        if isinstance(step.event, TrainStepFinished) and step.event.version == 3:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return step_line(step)
+
+    monkeypatch.setattr(journal, "step_line", fail_once)
+    with pytest.raises(OSError, match="No space left"):
+        run_fake(tmp_path, *SIX_STEPS)
+    monkeypatch.setattr(journal, "step_line", step_line)
+    assert_each_trained_once(run_fake(tmp_path, *SIX_STEPS).root, {"001": [1, 2], "002": [3, 4, 5, 6]})
 
 
 def test_steps_that_were_made_again_count_once(tmp_path):
