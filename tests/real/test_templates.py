@@ -1,10 +1,9 @@
 """Episodes with the families' published chat templates, against `apply_chat_template` of the whole chat.
 
-TRL ships the templates: `pip install --no-deps trl`. The tokenizer is the tiny model's with each template's special
-tokens.
+TRL ships the templates, which are read from `.venv-trl`. The tokenizer is the tiny model's with each template's
+special tokens.
 """
 
-import importlib.util
 import json
 import re
 from pathlib import Path
@@ -17,9 +16,9 @@ from executor.tasks.environments.base import Message, Observation
 from executor.testing.tiny_model import make_tiny_model
 from libra.core.errors import UserError
 
-TRL = importlib.util.find_spec("trl")
-pytestmark = [pytest.mark.real, pytest.mark.soak, pytest.mark.skipif(not TRL, reason="needs TRL's templates")]
+pytestmark = [pytest.mark.real, pytest.mark.soak]
 
+TRL_VENV = Path(__file__).parents[2] / ".venv-trl"
 TOOL = Tool("calc", "Compute.", {"text": Parameter("A term."), "digits": Parameter("How many.", "integer")})
 ARGUMENTS = {"digits": 2, "text": "1 < 2, é"}
 QUESTION, RESULT, AGAIN = Message("user", "Is it?"), Message("tool", "yes"), Message("user", "Sure?")
@@ -47,7 +46,9 @@ FAMILIES = {
 def load(name, folder):
     from transformers import AutoTokenizer
 
-    template = (Path(TRL.origin).parent / "chat_templates" / f"{name}.jinja").read_text()
+    assert TRL_VENV.exists(), "run: make .venv-trl/.installed"
+    (file,) = TRL_VENV.glob(f"lib/python*/site-packages/trl/chat_templates/{name}.jinja")
+    template = file.read_text()
     tokenizer = AutoTokenizer.from_pretrained(make_tiny_model(folder))
     tokenizer.add_tokens(sorted(set(re.findall(SPECIAL, template))), special_tokens=True)
     tokenizer.add_special_tokens({"bos_token": "<s>", "eos_token": FAMILIES[name][0]})
