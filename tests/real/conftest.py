@@ -4,6 +4,7 @@ and without what `make install-real` installs it fails."""
 import contextlib
 import math
 import os
+import signal
 from collections import Counter
 from pathlib import Path
 
@@ -44,6 +45,22 @@ def pytest_runtest_protocol(item):
     is_forked = is_real and not item.get_closest_marker("fresh_starts")
     os.environ[sitecustomize.FOLDER_VARIABLE] = os.environ.get(BROKER, "") if is_forked else ""
     return (yield)
+
+
+@pytest.fixture(autouse=True)
+def refuse_to_freeze_a_stand_in(monkeypatch):
+    """A forked program goes on when its stand-in is frozen, so such a test would pass or fail by chance."""
+    if not os.environ.get(sitecustomize.FOLDER_VARIABLE):
+        return
+    kill = os.kill
+
+    def checked_kill(pid, number):
+        assert number != signal.SIGSTOP or pid == os.getpid(), (
+            "mark a test that freezes a process with fresh_starts"
+        )
+        kill(pid, number)
+
+    monkeypatch.setattr(os, "kill", checked_kill)
 
 
 def pytest_collection_modifyitems(items):

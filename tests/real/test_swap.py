@@ -7,12 +7,13 @@ import os
 import signal
 import subprocess
 import sys
+from collections import defaultdict
 
 import psutil
 import pytest
 
 from executor.runtime.store.plan_file import PlanFile
-from executor.runtime.store.run_state import request_stop
+from executor.runtime.store.run_state import RunState, request_stop
 from executor.sharing.swap.trainer import LaunchedTrainer, Ranks
 from executor.trainer.processes import TrainerProcesses
 from libra.core import actions as act
@@ -76,6 +77,19 @@ class Swap(Command):
         until(lambda: set(self.running(module)) - set(known), 600.0, self.text)
         return next(each for each in self.running(module) if each not in known)
 
+    def until_stuck_on_trainer(self):
+        """Return when three heartbeats have shown the same wait for the trainer."""
+        heartbeats = defaultdict(set)
+
+        def is_stuck():
+            state = RunState.read(self.out)
+            for wait in state.waiting_for:
+                if wait.startswith(("train step", "the checkpoint", "the publication")):
+                    heartbeats[wait].add(state.heartbeat_at)
+            return any(len(times) >= 3 for times in heartbeats.values())
+
+        self.until(is_stuck)
+
     def finish(self, num_applied=1):
         """Stop it three steps after that many plans were applied. Nothing was lost or trained twice."""
         self.until(lambda: self.kinds().count("applied") >= num_applied, 1500.0)
@@ -124,11 +138,16 @@ def test_the_planner_moves_a_gpu_to_the_trainer_by_its_own_decision(start):
 
 
 @pytest.mark.soak
+@pytest.mark.fresh_starts
 def test_a_rank_killed_in_mid_swap_and_a_new_trainer_that_fails_to_start_both_leave_the_old_plan(start):
     run = start(*forced(2, [1]), "executor.weight_sync.mode=disk", "executor.checkpoint.interval_steps=1")
-    run.next_process("executor.runtime.world.solving")
+    solver = run.next_process("executor.runtime.world.solving")
     (rank,) = run.running("executor.trainer.worker")
-    rank.suspend()  # so that the change cannot get past it
+    # The change cannot get past a rank that owes an answer, but it simply replaces an idle one.
+    solver.suspend()
+    rank.suspend()
+    run.until_stuck_on_trainer()
+    solver.resume()
     run.until(lambda: "under way" in run.kinds())
     rank.kill()
     run.next_process("executor.trainer.worker")  # of the second attempt
