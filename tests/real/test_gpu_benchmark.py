@@ -176,7 +176,7 @@ def test_speculative_steps_are_timed_beside_plain_ones_and_their_costs(tmp_path,
     assert [(cell["batch"], cell["drafted_per_step"] > 0) for cell in cells] == [
         (1, True),
         (4, True),
-        (8, False),
+        (8, bool(options)),  # A trained draft has one length for every batch.
     ]
     assert all(cell["step_ratio"] > 0 and cell["predicted_step_ratio"] > 1 for cell in cells)
 

@@ -21,18 +21,36 @@ pytestmark = [
 ]
 
 STOPS = [" of the", " in the", ",\n", " is a"]
+REWARD = """
+import time
+from pathlib import Path
+
+GENERATED = Path(__file__).with_name("generated")
+
+def score(response, answer):
+    if not response:  # the check before the run
+        return 0
+    with GENERATED.open("a") as file:
+        file.write(".")
+    if answer == "slow":
+        # Outlast the generation of the step's 10 samples, however busy the machine is.
+        while GENERATED.stat().st_size % 10:
+            time.sleep(0.1)
+        time.sleep(10)
+    return len(response) / 100
+
+# Greedy samples of a group are equal, so GRPO's advantages would be 0, and no weight would change.
+def advantage(rewards):
+    return rewards - 0.5
+
+advantage.skips_equal_rewards = False
+"""
 FILES = {
     "rows.jsonl": "".join(
         json.dumps({"prompt": each, "answer": "" if i % 5 else "slow"}) + "\n"
         for i, each in enumerate(QUESTIONS)
     ),
-    "own.py": (
-        "import time\n"
-        "def score(response, answer):\n    time.sleep(10 * bool(answer))\n    return len(response) / 100\n"
-        # Greedy samples of a group are equal, so GRPO's advantages would be 0, and no weight would change.
-        "def advantage(rewards):\n    return rewards - 0.5\n"
-        "advantage.skips_equal_rewards = False\n"
-    ),
+    "own.py": REWARD,
 }
 SETS = (
     *("model_arch_config=SmolLM2-135M", "total_steps=3", "batch_size=10", "n_samples=2", "train_gpus=1"),
@@ -79,6 +97,7 @@ def train(folder, *sets):
         "kind": "dataset",
         "data_path": f"{folder}/rows.jsonl",
         "reward_function": f"{folder}/own.py:score",
+        "reward_timeout_s": 1000,
     }
     own = (
         f"workload.environment={json.dumps(data)}",
