@@ -8,7 +8,7 @@ import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any, Final
 
 import cloudpickle
@@ -85,6 +85,8 @@ class _Trial(cloudpickle.Pickler):
     def reducer_override(self, obj: Any) -> Any:
         if is_model(obj):
             raise pickle.PicklingError("a model")
+        if isinstance(obj, ModuleType):  # A snapshot decides for each of a module's globals separately.
+            return str, ()
         return super().reducer_override(obj)
 
 
