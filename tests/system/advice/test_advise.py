@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 import sim
+from benchmarks._results.store import read_results
 from libra.config.document import Document
 from libra.core.errors import UserError
 from sim.advice._evidence import pairs_of
@@ -204,9 +205,7 @@ def test_the_manuals_example_gains_what_it_says_and_no_more_than_was_measured():
     given, best = advice.options[0], advice.options[advice.advised]
     saved, most, least = (100 * (1 - each) for each in (best.step_s / given.step_s, *best.ratio_range))
     # The manual takes these values from the study's file.
-    published = json.loads((Path(__file__).parents[3] / "benchmarks/results/advice.json").read_text())[
-        "values"
-    ]
+    published = read_results()["advice"].values
     assert published["example_saving"] == f"{saved:.0f} %"
     assert published["example_range"] == f"{least:.0f} to {most:.0f} %"
     assert published["example_change"] == min(best.shares, key=best.shares.get) == "dynamic batching"
