@@ -162,8 +162,9 @@ types: $(STAMPS)/dev
 unit: $(STAMPS)/dev
 	$(PYTEST) --tier quick -m "not real" tests
 
+# A notebook that trains on real engines gets the time limit of the real tests, which only a hang reaches.
 notebooks: $(STAMPS)/dev  ## the first two notebooks; in soak, all
-	$(PY) -m pytest --nbmake -q $(if $(LIBRA_SOAK),notebooks,$(wildcard notebooks/0[12]_*.ipynb))
+	$(PY) -m pytest --nbmake --timeout 1800 --nbmake-timeout 1800 -q $(if $(LIBRA_SOAK),notebooks,$(wildcard notebooks/0[12]_*.ipynb))
 
 docs: $(STAMPS)/dev  ## the manual as a site in build/site; fails on a broken link
 	NO_MKDOCS_2_WARNING=1 $(PY) -m mkdocs build
