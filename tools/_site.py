@@ -24,6 +24,9 @@ _OUTSIDE: Final = "repository/"
 _HOME: Final = "index.md"
 _LINK: Final = re.compile(r"(?<=\]\()[^)#:\s]+(?=[)#])")
 """The path of a relative link, without its anchor."""
+_CELL: Final = re.compile(r"<td[ >].*?</td>", re.DOTALL)
+_CODE: Final = re.compile(r"(?<=<code>)[^<]+")
+_LONGEST_UNBROKEN: Final = 18
 
 
 def _site_path(path: str) -> str:
@@ -98,3 +101,18 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
         raise PluginError(str(error)) from None
     folder = posixpath.dirname(place) or "."
     return _LINK.sub(lambda link: posixpath.relpath(_site_path(_linked(source, link[0])), folder), markdown)
+
+
+def _with_breaks(code: re.Match[str]) -> str:
+    """Return the code with enough places to wrap, each after a dot, a slash or an underscore."""
+    runs = [""]
+    for piece in re.split(r"(?<=[./_])", code[0]):
+        if runs[-1] and len(runs[-1] + piece) > _LONGEST_UNBROKEN:
+            runs.append("")
+        runs[-1] += piece
+    return "<wbr>".join(runs)
+
+
+def on_page_content(html: str, **_: object) -> str:
+    """Let long keys in tables wrap, since they would push the last columns out of sight."""
+    return _CELL.sub(lambda cell: _CODE.sub(_with_breaks, cell[0]), html)

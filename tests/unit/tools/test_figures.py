@@ -123,6 +123,16 @@ def test_an_unknown_result_fails_the_build_of_the_site():
         on_page_markdown("# Title\nIt is <!--=search.gian-->1<!--=-->", page)
 
 
+def test_only_the_long_keys_of_a_table_may_wrap_on_the_site():
+    pytest.importorskip("mkdocs")
+    from tools._site import on_page_content
+
+    long, short = "<code>executor.trainer.micro_batch_size</code>", "<code>total_steps</code>"
+    wrapped = "<code>executor.trainer.<wbr>micro_batch_size</code>"
+    page = on_page_content(f"<p>{long}</p><td>{short} or {long}</td>")
+    assert page == f"<p>{long}</p><td>{short} or {wrapped}</td>"
+
+
 def test_a_result_file_reads_as_it_was_written(tmp_path):
     without_tables = replace(MINE, name="plain", tables={})
     for result in (MINE, without_tables):
