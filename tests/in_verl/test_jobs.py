@@ -133,7 +133,9 @@ def test_an_asynchronous_job_is_recorded_beside_a_busy_process(model, tmp_path):
     lengths = ended["output_tokens"].sort_values()
     assert lengths[: 5 * BATCH].sum() - 0.5 <= trained <= lengths[-5 * BATCH :].sum() + 0.5
     assert sim.replay(job.folder).difference == ""
-    assert sim.run({"workload": job.folder}).record.config["max_head_offpolicyness"] == 1
+    # verl's defaults are one warm-up batch, and a threshold of 8 versions, which includes the step that trains.
+    simulated = sim.run({"workload": job.folder}).record.config
+    assert (simulated["max_batches_ahead"], simulated["max_head_offpolicyness"]) == (1, 7)
 
 
 def test_a_policy_that_hangs_loses_no_sample_and_a_killed_job_leaves_its_record(model, tmp_path):
