@@ -22,7 +22,7 @@ _DATA: Final = "benchmarks/data/h200"
 _HELD_OUT: Final = ROOT / _DATA / "trace_q4b_tp1_taubench_c96.csv"
 _CONCURRENCY: Final = 96
 _IN_FLIGHT: Final = ((0, 7), (8, 16), (17, 47), (48, 96))
-_SHAPES: Final = {"4B": "qwen3-4b", "0.6B": "qwen3-0.6b"}
+_SHAPES: Final = {"4B": "qwen3-4b", "4B with a long tail": "qwen3-4b_tail", "0.6B": "qwen3-0.6b"}
 _STAGES: Final = {
     "Step": ["step_s"],
     "Rollout": ["rollout_s"],

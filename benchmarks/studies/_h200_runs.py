@@ -14,9 +14,11 @@ from benchmarks.gpu.whole_run._speculation import (
     fitted_verification_s,
     lookup_drafts,
     ratio_error,
+    trained_drafts,
 )
 from libra.config.schema import EngineConfig
 from libra.cost.hardware import find_gpu
+from libra.cost.serving._speculation import SpeculationConfig
 from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
 
 _DATA: Final = "benchmarks/data/h200/whole_run"
@@ -37,6 +39,8 @@ def h200_runs(folder: Path, jobs: int) -> Result:
     policy_values, policy_table = _policy()
     chunk_values, chunk_table = _chunks()
     ngram_values, ngram_table = _ngram()
+    eagle3_values, eagle3_table = _eagle3()
+    values = trl_values | policy_values | chunk_values | ngram_values | eagle3_values
     scripts = ["benchmarks/studies/_h200_runs.py", "benchmarks/gpu/whole_run/_speculation.py"]
     return Result(
         "h200_runs",
@@ -46,12 +50,13 @@ def h200_runs(folder: Path, jobs: int) -> Result:
             "Megatron-Core 0.19.2, TRL 1.20.0 and Liger 0.8.7."
         ),
         inputs=hashes([_DATA, *scripts, "libra/cost/serving"]),
-        values=trl_values | policy_values | chunk_values | ngram_values | _train_step() | _learning(),
+        values=values | _train_step() | _learning(),
         tables={
             "trl": trl_table,
             "policy": policy_table,
             "chunks": chunk_table,
             "ngram": ngram_table,
+            "eagle3": eagle3_table,
             "layouts": _layouts(),
             "syncs": _syncs(),
             "selftest": _selftest(),
@@ -171,34 +176,47 @@ def _syncs() -> Table:
 
 
 def _ngram() -> tuple[dict[str, str], Table]:
-    default = _drafting_rows(RolloutCostConfig())
+    drafts = lookup_drafts("ngram")
+    default = _drafting_rows(drafts, RolloutCostConfig())
     verification_s = round(fitted_verification_s(default), 4)
-    refitted = _drafting_rows(RolloutCostConfig(verification_s=verification_s))
+    refitted = _drafting_rows(drafts, RolloutCostConfig(verification_s=verification_s))
     table = [["Batch", "Context", "Plain step, ms", "With `ngram`, ms", "Error of their ratio", "Refitted"]]
     for row, again in zip(default, refitted, strict=True):
-        size = f"{row['batch']:.0f}", f"{round(row['context_tokens'], -2):,.0f}"
-        steps = f"{1000 * row['plain_step_s']:.1f}", f"{1000 * row['step_s']:.1f}"
-        table.append([*size, *steps, signed(ratio_error(row)), signed(ratio_error(again))])
-    values = {
-        "ngram_cost": span(row["step_ratio"] for row in default),
-        "ngram_error": percent(max(map(ratio_error, default), key=abs)),
-        "verification_s": f"{verification_s:g}",
+        table.append([*_drafting_columns(row), signed(ratio_error(again))])
+    return _drafting_values("ngram", default) | {"verification_s": f"{verification_s:g}"}, table
+
+
+def _eagle3() -> tuple[dict[str, str], Table]:
+    rows = _drafting_rows(trained_drafts(draft_model=""), RolloutCostConfig())
+    header = ["Batch", "Context", "Plain step, ms", "With `eagle3`, ms", "Error of their ratio"]
+    return _drafting_values("eagle3", rows), [header, *map(_drafting_columns, rows)]
+
+
+def _drafting_values(method: str, rows: list[dict[str, float]]) -> dict[str, str]:
+    return {
+        f"{method}_cost": span(row["step_ratio"] for row in rows),
+        f"{method}_error": percent(max(map(ratio_error, rows), key=abs)),
     }
-    return values, table
 
 
-def _drafting_rows(config: RolloutCostConfig) -> list[dict[str, float]]:
+def _drafting_columns(row: dict[str, float]) -> list[str]:
+    size = f"{row['batch']:.0f}", f"{round(row['context_tokens'], -2):,.0f}"
+    steps = f"{1000 * row['plain_step_s']:.1f}", f"{1000 * row['step_s']:.1f}"
+    return [*size, *steps, signed(ratio_error(row))]
+
+
+def _drafting_rows(drafts: SpeculationConfig, config: RolloutCostConfig) -> list[dict[str, float]]:
     """Return each batch that both engines ran, beside its cost."""
-    plain, drafting = (_cells(name) for name in ("plain", "speculating"))
+    plain, drafting = (_cells(f"{drafts.method}/{name}.json") for name in ("plain", "speculating"))
     model = shape_of("qwen3-4b")
     costs, served = rollout_costs("H200", model, [1]), (find_gpu("H200"), model)
-    engine = EngineConfig(max_num_seqs=128, block_size=16, speculation=lookup_drafts("ngram"))
+    engine = EngineConfig(max_num_seqs=128, block_size=16, speculation=drafts)
     return [
         compared_cell(cell[0], plain[cell], drafting[cell], engine, costs, served, config)
         for cell in drafting
     ]
 
 
-def _cells(name: str) -> dict[tuple[int, bool], dict[str, float]]:
-    cells = _read(f"ngram/{name}.json")["cells"]
+def _cells(file: str) -> dict[tuple[int, bool], dict[str, float]]:
+    cells = _read(file)["cells"]
     return {(cell["batch"], cell["context_tokens"] >= _LONG_CONTEXT_TOKENS): cell for cell in cells}

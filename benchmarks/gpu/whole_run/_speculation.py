@@ -93,14 +93,7 @@ def run_speculation(args: argparse.Namespace, small: bool, out: Path, progress: 
         costs = rollout_costs(hardware, model, [args.tp])
         if args.eagle3:
             draft = write_random_draft(Path(weights) / "draft", model)
-            lengths = ((1, grid.batches[-1], _TRAINED_TOKENS),)  # vLLM before 0.32 takes only one
-            speculation = SpeculationConfig(
-                True,
-                "eagle3",
-                _TRAINED_TOKENS,
-                num_speculative_tokens_per_batch_size=lengths,
-                draft_model=str(draft),
-            )
+            speculation = trained_drafts(str(draft), grid)
         engine = replace(plain, speculation=speculation)
         without, with_drafts = (
             asyncio.run(_measure(installed, each, args.tp, weights, grid, folder / name))
@@ -134,6 +127,18 @@ def lookup_drafts(method: Literal["ngram", "ngram_gpu"], grid: _Grid = _FULL) ->
         method=method,
         num_speculative_tokens=_DRAFT_TOKENS,
         num_speculative_tokens_per_batch_size=((1, grid.batches[-2], _DRAFT_TOKENS),),
+    )
+
+
+def trained_drafts(draft_model: str, grid: _Grid = _FULL) -> SpeculationConfig:
+    """Return the settings with which an EAGLE-3 draft drafts for every batch."""
+    lengths = ((1, grid.batches[-1], _TRAINED_TOKENS),)  # vLLM before 0.32 takes only one
+    return SpeculationConfig(
+        enabled=True,
+        method="eagle3",
+        num_speculative_tokens=_TRAINED_TOKENS,
+        num_speculative_tokens_per_batch_size=lengths,
+        draft_model=draft_model,
     )
 
 

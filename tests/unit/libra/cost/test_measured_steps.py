@@ -34,7 +34,7 @@ def test_the_memory_estimate_covers_the_measured_peak_of_mixed_lengths():
     assert memory.total_gib == pytest.approx(row["device_gib"], rel=0.02)
 
 
-@pytest.mark.parametrize("name", ["qwen3-0.6b", "qwen3-4b", "qwen3-4b_shared"])
+@pytest.mark.parametrize("name", ["qwen3-0.6b", "qwen3-4b", "qwen3-4b_shared", "qwen3-4b_tail"])
 def test_whole_steps_that_are_in_no_fit_are_predicted_within_15_percent(name):
     measured, predicted = measured_and_predicted(name)
     assert predicted["step_s"] == pytest.approx(measured["step_s"], rel=0.15)
