@@ -44,6 +44,7 @@ from libra.config.policies._start_ahead import ahead_limits
 from libra.config.resolve import Resolved
 from libra.core._layouts import layout_name
 from libra.core.errors import UserError
+from libra.cost.hardware import GIB
 from libra.record.manifest import package_versions
 from libra.system.slurm import commands, script
 
@@ -165,7 +166,8 @@ def _layout(plan: RunPlan) -> list[str]:
         share = f"; engines take {plan.engine_memory_share:.0%} of each GPU" if plan.layout.on_gpus else ""
         shared = len(plan.replicas) - len(plan.layout.dedicated)
         which = f"{shared} of {len(plan.replicas)}" if plan.layout.dedicated else "the"
-        lines.append(f"colocated    {which} replicas sleep during train steps{share}")
+        does = "pause" if plan.layout.pauses else "sleep"
+        lines.append(f"colocated    {which} replicas {does} during train steps{share}{_paused_cache(plan)}")
     if experiment.stream_training:
         lines.append("streaming    gradients are accumulated as groups complete")
     if limits := ahead_limits(experiment):
@@ -193,6 +195,13 @@ def _layout(plan: RunPlan) -> list[str]:
     return lines
 
 
+def _paused_cache(plan: RunPlan) -> str:
+    cache_bytes = plan.memory_plan.cache_bytes
+    if cache_bytes is None or not plan.layout.on_gpus:
+        return ""
+    return f", with {cache_bytes / GIB:.1f} GiB of KV cache, and start beside the trainer"
+
+
 def _trainer(plan: RunPlan) -> list[str]:
     trainer, layout = plan.trainer, running_layout(plan.trainer, colocated=plan.layout.colocated)
     further = "".join(
@@ -208,11 +217,13 @@ def _trainer(plan: RunPlan) -> list[str]:
         (layout.use_distributed_optimizer, "distributed"),
         (layout.use_precision_aware_optimizer, f"precision-aware{saving}"),
         (layout.optimizer_offload_fraction, f"{layout.optimizer_offload_fraction:.0%} in host memory"),
+        (plan.layout.on_gpus and not layout.optimizer_offload_fraction, "on the GPU"),
     )
     return [
         f"trainer      TP {layout.tp} x PP {layout.pp}{further} x DP {layout.dp}, {trainer.dtype}, micro-batches of "
         f"{trainer.budget_tokens:,} tokens, recompute {layout.recompute}{layers}"
-        + (", sequence parallel" if layout.sequence_parallel else ""),
+        + (", sequence parallel" if layout.sequence_parallel else "")
+        + (", shared prompts" if trainer.share_prompts else ""),
         "optimizer    " + ", ".join(text for is_on, text in switches if is_on),
     ]
 

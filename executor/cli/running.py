@@ -21,7 +21,13 @@ from executor.runtime.store.run_folder import SOURCES, STATE_FILE, RunFolder
 from executor.runtime.store.run_state import Exit, RunState
 from executor.runtime.supervisor import GOES_ON, Ending, Supervisor
 from executor.startup._checks.algorithm import try_plugins
-from executor.startup._checks.preflight import check_disk, check_inputs, check_nodes, look_at_environment
+from executor.startup._checks.preflight import (
+    check_disk,
+    check_inputs,
+    check_nodes,
+    for_found_gpus,
+    look_at_environment,
+)
 from executor.startup._hub_copy import with_shared_model
 from executor.startup.launching import allocation_for, open_launcher
 from executor.startup.plan import RunPlan, make_plan
@@ -140,6 +146,7 @@ async def _supervised(
     async with open_launcher(plan, allocation, str(root.resolve()), supervisor.report) as launcher:
         with _progress.stage("preflight", "checking disk and nodes"):
             verdicts = [check_disk(plan, root), *await check_nodes(plan, launcher, root)]
+            plan = await for_found_gpus(plan, launcher)
         for line in (
             *(each for each in verdicts if allocation and each.word == "ok"),
             *notes_of(plan, verdicts),

@@ -28,12 +28,16 @@ _CAUSE_LINES = 400
 
 @dataclass(frozen=True, slots=True)
 class ReplicaPlan:
-    """What a replica is made of. gpus: indices on its node, empty on CPU."""
+    """What a replica is made of. gpus: indices on its node, empty on CPU.
+
+    paused_cache_bytes: the KV cache on each GPU of a colocated replica that pauses instead of sleeping.
+    """
 
     replica_id: ReplicaId
     tp: int
     node_id: NodeId = _FIRST_NODE
     gpus: tuple[int, ...] = ()
+    paused_cache_bytes: int | None = None
 
 
 class RunningEngine(Protocol):
@@ -193,9 +197,9 @@ class VllmLauncher:
             lendable=self._lendable,
             dp=self._ranks.get(plan.tp, 1),
         )
-        return engine_command(
-            self._installed, replace(self._config, host=host), self._engine_of(plan.tp), spec
-        )
+        cache_bytes = self._config.kv_cache_memory_bytes or plan.paused_cache_bytes
+        config = replace(self._config, host=host, kv_cache_memory_bytes=cache_bytes)
+        return engine_command(self._installed, config, self._engine_of(plan.tp), spec)
 
     async def launch(self, plan: ReplicaPlan, model_path: str) -> LaunchedEngine:
         """See `EngineLauncher`."""

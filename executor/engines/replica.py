@@ -231,7 +231,10 @@ class RealReplica:
         """
         try:
             engine = self._engine = await self._launcher.launch(self.plan, model_path)
-            client = self._client = EngineClient(engine.base_url, self._session, self._now)
+            pauses = self.plan.paused_cache_bytes is not None
+            client = self._client = EngineClient(
+                engine.base_url, self._session, self._now, keeps_memory=pauses
+            )
             self._died = asyncio.create_task(engine.wait())
             await self._until_healthy(client, self._died)
             model = await client.prepare()

@@ -39,6 +39,10 @@ PIPELINES: Final = "pipelines"
 """The folder, in a fleet's own, that holds a run folder for each pipeline."""
 _PORTS: Final = "executor.engines.ports"
 _FOLDER_NAME: Final = re.compile(r"\w[\w.-]{0,99}")
+_OFFLOADS_ANYWAY: Final = (
+    "trainer.optimizer.optimizer_cpu_offload: false, but in a pool a trainer keeps its optimizer state in host "
+    "memory; leave it out"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -250,6 +254,10 @@ def _placed(alone: RunPlan, spec: PipelineSpec, cluster: ClusterConfig) -> Pipel
     values = {field.name: getattr(alone, field.name) for field in fields(alone)}
     values["layout"] = RunLayout(per_node, train_gpus, tuple(replicas), on_gpus, colocated=True)
     gpu = alone.resolved.experiment.trainer_pool.gpu
-    values["memory"] = estimate_memory(alone.trainer, alone.shape, on_gpu=on_gpus, colocated=True, gpu=gpu)
+    offloaded = replace(alone.trainer.optimizer, optimizer_cpu_offload=True, optimizer_offload_fraction=1.0)
+    trainer = values["trainer"] = replace(alone.trainer, optimizer=offloaded)
+    if alone.resolved.experiment.trainer.optimizer.optimizer_cpu_offload is False:
+        values["memory_plan"] = replace(alone.memory_plan, warning=_OFFLOADS_ANYWAY)
+    values["memory"] = estimate_memory(trainer, alone.shape, on_gpu=on_gpus, colocated=True, gpu=gpu)
     node_gpus = tuple(tuple(gpu % per_node for gpu in gpus) for gpus in by_node)
     return PipelinePlan(**values, spec=spec, node_gpus=node_gpus)

@@ -203,9 +203,11 @@ class RealWorld:
         # The engines' events carry the run's clock, which is set to zero once they are there.
         layout = self._plan.layout
         # vLLM sizes its cache by the whole GPU's free memory, so a colocated trainer has to be idle by then.
+        # An engine that only pauses is given its size, and starts beside the trainer.
         # The FSDP backend may refuse a model that Libra does not list, and should do so before any engine starts.
         is_behind = self._weights.published_version() < start_version
-        if is_behind or (layout.colocated and layout.on_gpus) or self._plan.shape.priced.caveat:
+        takes_turns = layout.colocated and layout.on_gpus and not layout.pauses
+        if is_behind or takes_turns or self._plan.shape.priced.caveat:
             probe = await self._trainer_ready()
             self._size_engines()
             if is_behind:
@@ -234,7 +236,8 @@ class RealWorld:
     def _size_engines(self) -> None:
         """Lower the colocated engines' share if the warmed-up trainer keeps more than planned. Raises UserError."""
         plan, measured, launcher = self._plan, self._trainer.gpu_gib, self._engine_launcher
-        if not (measured and plan.layout.colocated and isinstance(launcher, VllmLauncher)):
+        sleeps = plan.layout.colocated and not plan.layout.pauses
+        if not (measured and sleeps and isinstance(launcher, VllmLauncher)):
             return
         free_gib, total_gib = measured
         utilization = plan.resolved.experiment.heterogeneous_rollout.gpu_memory_utilization
@@ -252,10 +255,10 @@ class RealWorld:
         """Wait for the trainer. With FSDP or FP8 it then scores a probe, which the engines must score alike."""
         plan = self._plan
         await self._trainer.wait_ready(plan.config.engines.startup_timeout_s)
-        if not (plan.trainer.fsdp or fp8_keys(plan.resolved.experiment)):
-            return None
         for line in filter(None, (described_backend(plan.trainer, plan.shape), *self._trainer.notes)):
             self.status.show(line)
+        if not (plan.trainer.fsdp or fp8_keys(plan.resolved.experiment)):
+            return None
         longest = plan.resolved.experiment.heterogeneous_rollout.max_model_len - 1
         length = probe_tokens(plan.model_path, longest, plan.shape.priced, on_gpus=plan.layout.on_gpus)
         return await self._weights.probe_model(plan.shape.vocab_size, length, bool(plan.trainer.lora))

@@ -72,6 +72,7 @@ async def launched_trainer(
             writable=(folder.root, folder.weights, folder.root / CHECKPOINTS),
             gpus=ranks.gpus,
             cpu_threads=cpu_threads(plan),
+            keeps_memory=plan.layout.pauses,
         )
 
     nodes = {launcher.node(node_id): count for node_id, count in plan.layout.ranks.items()}

@@ -10,7 +10,6 @@ from executor.trainer._models.shape import ModelShape, shape_from
 from executor.trainer._resuming import check_resumable
 from executor.trainer.spec import TrainerConfig
 from libra.config._executor.engines import EnginesConfig
-from libra.config.job._origins import CHOSEN
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at
 from libra.core._parts import Key
@@ -28,8 +27,6 @@ def with_backend_for(resolved: Resolved, folder: Path) -> Resolved:
         return resolved
     shape_from(config.fields, folder, fsdp=True)
     document = resolved.document.copy()
-    if origin_at(document, "trainer.share_prompts") == CHOSEN:  # for a priced model of another family
-        document.replace("trainer.share_prompts", False, CHOSEN)
     document.replace("trainer.fsdp", True, origin_at(document, "executor.model_path"))
     try:
         return resolve_for_executor(document)

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from typing import Final
 
 from executor.config import ExecutorConfig
 from executor.config import resolve_for_executor as resolve_for_executor  # released under this module
@@ -29,7 +30,7 @@ from executor.startup._start_adapter import check_adapter
 from executor.startup.model_source import TOKENIZER_FILES, ModelSource, commit_of_run, find_source
 from executor.startup.planning import CPU, forced_plan, real_solver, with_initial_split
 from executor.startup.tasks import find_tasks
-from executor.startup.trainer import resolve_trainer
+from executor.startup.trainer import plan_trainer
 from executor.system.access import new_secret
 from executor.tasks.environments.base import Environment
 from executor.trainer._models.shape import ModelShape
@@ -51,6 +52,7 @@ from libra.core.errors import UserError
 from libra.core.events import RunStarted
 from libra.core.ids import NodeId, ReplicaId, Supply, WeightVersion
 from libra.core.ports import Solve
+from libra.cost._memory_plan import MemoryPlan
 from libra.cost.colocation import share_beside_trainer
 from libra.cost.hardware import find_gpu
 from libra.cost.training.layout import TrainLayout
@@ -60,6 +62,9 @@ from libra.planner.transition import plan_transition
 from libra.system._usercode.loading import located
 from libra.system.slurm.config import SlurmConfig
 from libra.workloads.environment import EnvironmentWorkload
+
+OTHER_GPU: Final = 0.95
+"""A GPU with less than this share of the catalogue's memory is of another kind."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +84,19 @@ class RunLayout:
     def ranks(self) -> dict[NodeId, int]:
         """Number of trainer ranks on each node that has some, in the order of ranks."""
         return {NodeId(node): count for node, count in enumerate(self.train_gpus) if count}
+
+    @property
+    def pauses(self) -> bool:
+        """Whether the replicas on the trainer's GPUs keep their memory during a train step."""
+        return any(replica.paused_cache_bytes is not None for replica in self.replicas)
+
+    def with_paused_cache(self, cache_bytes: int | None) -> "RunLayout":
+        """The same, where the replicas on the trainer's GPUs pause with this cache. With None they sleep."""
+        replicas = tuple(
+            each if each.replica_id in self.dedicated else replace(each, paused_cache_bytes=cache_bytes)
+            for each in self.replicas
+        )
+        return replace(self, replicas=replicas)
 
     @property
     def used_nodes(self) -> list[NodeId]:
@@ -129,7 +147,8 @@ class RunPlan:
 
     environment: the one that the run plays; `environment_kind` names it as the experiment does. trainer: with
     train_dp_size filled in. installed: None for engines started by others. solve: finds plans; None
-    where nobody does. repo_id: of a hub model, whose snapshot `model_path` is.
+    where nobody does. repo_id: of a hub model, whose snapshot `model_path` is. memory_plan: what `trainer` and
+    `layout` follow at the start. gpu_gib: of the GPUs that were found, if they are smaller than `hardware_config`'s.
     """
 
     resolved: Resolved
@@ -147,6 +166,8 @@ class RunPlan:
     repo_id: str = ""
     splits: Splits = dataclasses.field(default_factory=Splits)
     secret: str = dataclasses.field(default_factory=new_secret, repr=False, compare=False)
+    memory_plan: MemoryPlan = dataclasses.field(default_factory=lambda: MemoryPlan(TrainLayout()))
+    gpu_gib: float = 0.0
 
     def engine_key(self) -> str:
         """What requests to the engines carry. Raises UserError where that of static engines is missing."""
@@ -215,14 +236,31 @@ class RunPlan:
 
     def trainer_under(self, layout: tuple[int, ...] = (), num_gpus: int = 0) -> TrainerConfig:
         """The trainer under a plan's layout or on so many GPUs; by default as configured. Raises UserError."""
-        return resolve_trainer(
-            _own_trainer(self.resolved), self.resolved.experiment, self.shape, layout, num_gpus
-        )
+        own, experiment = _own_trainer(self.resolved), self.resolved.experiment
+        return plan_trainer(own, experiment, self.shape, layout, num_gpus, self.gpu_gib)[0]
+
+    def on_gpus_of(self, gpu_gib: float) -> "RunPlan":
+        """The same sizes, with the memory planned anew for GPUs smaller than the job says. Raises UserError."""
+        experiment = self.resolved.experiment
+        is_smaller = 0 < gpu_gib < OTHER_GPU * experiment.trainer_pool.gpu.memory_gib
+        if not (is_smaller and self.layout.on_gpus and experiment.trainer.plan_memory):
+            return self
+        *sizes, micro_batch_tokens = train_layout(self.trainer).numbers
+        if (
+            not experiment.global_resource_planner.changes_runs
+        ):  # A planner already counts on this micro-batch.
+            micro_batch_tokens = experiment.trainer.micro_batch_tokens
+        own, numbers = _own_trainer(self.resolved), (*sizes, micro_batch_tokens)
+        trainer, memory_plan = plan_trainer(own, experiment, self.shape, numbers, gpu_gib=gpu_gib)
+        smaller = replace(self, memory_plan=memory_plan, gpu_gib=gpu_gib)
+        return smaller.with_split(trainer, [replica.tp for replica in self.replicas])
 
     def with_split(self, trainer: TrainerConfig, tp_list: Sequence[int]) -> "RunPlan":
         """The same run with this trainer and these replicas; `resolved` stays as it is. Raises UserError."""
         check_engine_tp(tp_list, as_served(self.shape.priced, self.resolved.experiment))
-        layout = _layout(self.resolved.experiment, self.config, trainer, self.installed, list(tp_list))
+        layout = _layout(
+            self.resolved.experiment, self.config, trainer, self.installed, list(tp_list), self.memory_plan
+        )
         gpu = self.resolved.experiment.trainer_pool.gpu
         memory = estimate_memory(
             trainer, self.shape, on_gpu=layout.on_gpus, colocated=layout.colocated, gpu=gpu
@@ -288,8 +326,11 @@ class RunPlan:
         share = experiment.heterogeneous_rollout.gpu_memory_utilization
         if not experiment.colocate:
             return share
-        resident_gib = self.memory.weights_gib + self.memory.workspace_gib
-        return share_beside_trainer(share, find_gpu(experiment.hardware_config).memory_gib, resident_gib)
+        gpu_gib = self.gpu_gib or find_gpu(experiment.hardware_config).memory_gib
+        if self.layout.pauses:
+            return round(self.memory_plan.engine_gib / gpu_gib, 4)
+        resident_gib = self.memory.weights_gib + self.memory.optimizer_gib + self.memory.workspace_gib
+        return share_beside_trainer(share, gpu_gib, resident_gib)
 
     def check_caches(self, share: float | None = None) -> list[str]:
         """Return warnings about vLLM's limits on the cache, at this or the planned memory share. Raises UserError."""
@@ -334,7 +375,7 @@ def _plan_of(resolved: Resolved, resumes: Path | None, on_paper: bool) -> RunPla
     model_path = source.folder
     check_adapter(experiment.trainer.lora, source, shape)
     rollout = experiment.heterogeneous_rollout
-    trainer = resolve_trainer(_own_trainer(resolved), experiment, shape)
+    trainer, memory_plan = plan_trainer(_own_trainer(resolved), experiment, shape)
     evidence = resolved.evidence_paths()
     if evidence is not None:
         evidence.warm()
@@ -353,7 +394,7 @@ def _plan_of(resolved: Resolved, resumes: Path | None, on_paper: bool) -> RunPla
     check_backend(trainer, shape, config.engines, installed, model_path, resumes)
     make_tasks = partial(tasks_on_paper, resolved) if on_paper else find_tasks(resolved)
     solve = real_solver(resolved, train_layout(trainer).numbers, shape, installed)
-    layout = _layout(experiment, config, trainer, installed, rollout.tp_list())
+    layout = _layout(experiment, config, trainer, installed, rollout.tp_list(), memory_plan)
     workload, made, kind, splits = make_tasks()
     check_speculation(experiment, config, installed, (*config.sampling.stop, *made.turn_rules.stop))
     plan = RunPlan(
@@ -373,6 +414,7 @@ def _plan_of(resolved: Resolved, resumes: Path | None, on_paper: bool) -> RunPla
         solve=solve,
         repo_id=source.repo_id,
         splits=splits,
+        memory_plan=memory_plan,
     )
     plan = plan if resumes is None else plan.as_in_force(resumes)
     for each in filter(None, (plan, plan.as_forced())):
@@ -440,13 +482,14 @@ def _layout(
     trainer: TrainerConfig,
     installed: Installed | None,
     tp_list: list[int],
+    memory_plan: MemoryPlan,
 ) -> RunLayout:
     """Without Slurm one machine has all of the cluster, or is said to."""
     spans_nodes = abilities_of(config.launcher).spans_nodes
     cluster = experiment.cluster if spans_nodes else ClusterConfig(1, experiment.cluster.num_gpus)
     on_gpus = installed.device is Device.CUDA if installed else experiment.hardware_config != CPU
     try:
-        return lay_out(
+        layout = lay_out(
             cluster,
             train_layout(trainer),
             tp_list,
@@ -455,6 +498,10 @@ def _layout(
         )
     except UserError as error:
         raise UserError((error, "; add a node, or use smaller TP sizes"), key="cluster") from None
+    if memory_plan.cache_bytes is None:
+        return layout
+    # The plan counts a cache in bfloat16.
+    return layout.with_paused_cache(memory_plan.cache_bytes * (2 if config.engines.dtype == "float32" else 1))
 
 
 def _own_trainer(resolved: Resolved) -> TrainerConfig:

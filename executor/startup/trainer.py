@@ -6,12 +6,28 @@ from math import prod
 from executor.config import with_shared_settings
 from executor.trainer._models.shape import ModelShape
 from executor.trainer.spec import TrainerConfig, check_trainer
+from libra.config._runnable.fp8 import as_served
 from libra.config.schema import ExperimentConfig
 from libra.core.events import LAYOUT
-from libra.cost.training.layout_search import nearest_layout
+from libra.cost._memory_plan import MemoryPlan
 from libra.cost.training.memory import fit_recompute
 
 _KEYS = {"etp": "expert_tensor_parallel_size", "micro_batch_tokens": "micro_batch_tokens"}
+
+
+def _memory_plan(
+    experiment: ExperimentConfig, shape: ModelShape, planned: tuple[int, ...], num_gpus: int, gpu_gib: float
+) -> MemoryPlan:
+    shared = experiment.trainer
+    if planned:
+        num_gpus, sizes = prod(planned[:4]), dict(zip(LAYOUT, planned, strict=True))
+        shared = replace(shared, **{_KEYS.get(name, f"train_{name}_size"): sizes[name] for name in sizes})
+    model = as_served(shape.priced, experiment).with_lora(shared.lora)
+    pool = experiment.trainer_pool
+    gpu = replace(pool.gpu, memory_gib=gpu_gib or pool.gpu.memory_gib)
+    pool = replace(pool, gpu=gpu, num_gpus=num_gpus or pool.num_gpus)
+    plan = experiment.memory_plan(shared, model, pool)
+    return replace(plan, layout=fit_recompute(pool.gpu, model, plan.layout))
 
 
 def resolve_trainer(
@@ -21,17 +37,24 @@ def resolve_trainer(
     planned: tuple[int, ...] = (),
     num_gpus: int = 0,
 ) -> TrainerConfig:
-    """Choose open sizes and `recompute: auto` as the simulator does, for the model that runs. Raises UserError.
+    """Choose open sizes and the memory plan as the simulator does, for the model that runs. Raises UserError.
 
     planned, num_gpus: a plan's layout (`libra.core.events.LAYOUT`), or only its size, in place of the experiment's.
     """
-    shared = experiment.running_trainer
-    if planned:
-        num_gpus, sizes = prod(planned[:4]), dict(zip(LAYOUT, planned, strict=True))
-        shared = replace(shared, **{_KEYS.get(name, f"train_{name}_size"): sizes[name] for name in sizes})
-    pool = replace(experiment.trainer_pool, num_gpus=num_gpus or experiment.train_gpus)
-    model = shape.priced.with_lora(shared.lora)
-    layout = fit_recompute(pool.gpu, model, nearest_layout(shared, model, pool, "trainer"))
+    return plan_trainer(own, experiment, shape, planned, num_gpus)[0]
+
+
+def plan_trainer(
+    own: TrainerConfig,
+    experiment: ExperimentConfig,
+    shape: ModelShape,
+    planned: tuple[int, ...] = (),
+    num_gpus: int = 0,
+    gpu_gib: float = 0.0,
+) -> tuple[TrainerConfig, MemoryPlan]:
+    """As `resolve_trainer`, with the memory plan. gpu_gib: a GPU's memory, in place of `hardware_config`'s."""
+    memory = _memory_plan(experiment, shape, planned, num_gpus, gpu_gib)
+    layout, longest = memory.layout, experiment.heterogeneous_rollout.max_model_len
     trainer = replace(
         with_shared_settings(own, experiment),
         train_tp_size=layout.tp,
@@ -46,13 +69,19 @@ def resolve_trainer(
         seed=experiment.seed,
     )
     steps = trainer.decay_steps(trainer.optimizer.lr_decay_steps, experiment.total_steps)
-    trainer = replace(trainer, optimizer=replace(trainer.optimizer, lr_decay_steps=steps))
+    optimizer = replace(
+        trainer.optimizer,
+        lr_decay_steps=steps,
+        optimizer_cpu_offload=layout.optimizer_offload_fraction > 0,
+        optimizer_offload_fraction=layout.optimizer_offload_fraction,
+    )
+    trainer = replace(trainer, optimizer=optimizer)
     check_trainer(
         trainer,
-        pool.num_gpus,
+        layout.num_gpus,
         shape,
         num_trajectories=experiment.batch_size,
         group_size=experiment.n_samples,
-        max_length_tokens=pool.longest_sequence_tokens,
+        max_length_tokens=longest,
     )
-    return replace(trainer, max_seq_length_tokens=pool.longest_sequence_tokens)
+    return replace(trainer, max_seq_length_tokens=longest), memory

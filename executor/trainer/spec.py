@@ -32,7 +32,8 @@ class TrainerSpec:
     timeout_s: how long a rank waits for the others in one collective operation.
     colocated: engines use its GPUs between steps. writable: folders below which it may write; empty for anywhere.
     joiner: the ranks are a copy of the model that trains for another trainer (`executor.sharing.hybrid`).
-    on_gpus: a rank refuses to start without a working GPU.
+    on_gpus: a rank refuses to start without a working GPU. keeps_memory: colocated engines only pause, so it frees
+    nothing for them.
     """
 
     config: TrainerConfig
@@ -47,6 +48,7 @@ class TrainerSpec:
     writable: tuple[str, ...] = ()
     joiner: bool = False
     on_gpus: bool = False
+    keeps_memory: bool = False
 
     def check_writable(self, folder: str) -> None:
         """Raises UserError unless `folder`, which is about to be replaced, lies below one of `writable`."""
@@ -151,7 +153,7 @@ class MemoryEstimate:
 
 def running_layout(config: TrainerConfig, *, on_gpu: bool = True, colocated: bool = False) -> TrainLayout:
     """The trainer in the cost model's terms. It is the same on GPUs and CPUs, so `on_gpu` makes no difference."""
-    optimizer = config.optimizer
+    optimizer = config.optimizer.as_run(colocated=colocated)
     offloaded = optimizer.optimizer_offload_fraction if optimizer.optimizer_cpu_offload else 0.0
     return TrainLayout(
         tp=config.train_tp_size,
@@ -167,7 +169,7 @@ def running_layout(config: TrainerConfig, *, on_gpu: bool = True, colocated: boo
         attention=config.attention,
         use_distributed_optimizer=optimizer.use_distributed_optimizer,
         use_precision_aware_optimizer=optimizer.use_precision_aware_optimizer,
-        optimizer_offload_fraction=1.0 if colocated else offloaded,
+        optimizer_offload_fraction=offloaded,
         reference_model=config.grpo.kl_coef > 0,
         logits_chunk_tokens=config.logits_chunk_tokens,
         dtype=config.dtype,
@@ -219,7 +221,7 @@ def decide(config: OptimizerConfig, *, has_transformer_engine: bool = False) -> 
     return Switches(
         config.use_distributed_optimizer,
         config.use_precision_aware_optimizer,
-        config.optimizer_cpu_offload,
+        bool(config.optimizer_cpu_offload),
         (),
     )
 

@@ -9,6 +9,7 @@ from libra.config.job._engines.kv_cache import with_real_kv_cache
 from libra.config.job._episode_limits import with_episode_limits
 from libra.config.job._executor_block import executor_settings
 from libra.config.job._max_count import expand_max_counts, has_max_count
+from libra.config.job._memory import with_memory_defaults
 from libra.config.job._profiles import with_profile
 from libra.config.job.trainer_spec import unified
 from libra.config.policies.sections import with_implied_settings
@@ -36,5 +37,6 @@ def with_defaults(document: Document, *, runs: bool) -> Document:
         return document
     document = with_real_backend(document, runs=runs)
     document = with_real_kv_cache(document, runs=runs)
+    document = with_memory_defaults(document)
     document = with_episode_limits(document, runs=runs)
     return with_real_api_server(document, runs=runs)

@@ -38,6 +38,15 @@ def opened_workload(resolved: Resolved) -> WorkloadSource:
     return workload_of(experiment, resolved.workload_folder, preset_for_episodes(experiment))
 
 
+def has_single_turns(resolved: Resolved) -> bool:
+    """Return whether each of the workload's first trajectories has one turn; false if only a run can tell."""
+    try:
+        chunk = opened_workload(resolved).next_chunk()
+    except UserError:
+        return False
+    return chunk is not None and chunk.num_turns == chunk.num_trajectories
+
+
 def start_latencies(source: WorkloadSource) -> Floats:
     """Return the seconds that the environment of each entry of `sizes_of` takes to start."""
     found: list[float] = []

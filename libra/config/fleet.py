@@ -20,6 +20,8 @@ from typing import Any, Final, TypeAlias, cast
 from libra.config._completion.job import job_of
 from libra.config._sizes import check_sizes
 from libra.config.document import Document, KeyPath, Tree, apply_sets, load_document
+from libra.config.job._memory import PLANS_MEMORY
+from libra.config.job._origins import fill
 from libra.config.resolve import Resolved, flatten, to_plain
 from libra.config.schema import ExperimentConfig, HeterogeneousRolloutConfig
 from libra.config.unchecked import origin_at, value_at
@@ -374,6 +376,8 @@ class _Fitting:
         name = self.experiment.tree.get("name", "experiment")
         self._set_default("name", f"{name}-{self.place[-1]}", "the pipeline's name")
         self._set_default("seed", seed, "the fleet's seed and the pipeline's name")
+        # Other pipelines keep memory on the same GPUs, which a job's own memory plan would take for free.
+        fill(self.experiment, {PLANS_MEMORY: False})
 
     def _set(self, dotted: str, value: Any, field: str) -> None:
         """What follows from the mapping in `field`."""

@@ -18,6 +18,16 @@ from libra.core._bookkeeping.ranks import dedicated_replicas, dp_ranks_by_replic
 from libra.core._layouts import AttentionDp, layout_name
 from libra.core.errors import UserError
 from libra.core.ids import ReplicaId
+from libra.cost._memory_plan import (
+    EngineMemory,
+    EngineMode,
+    MemoryPlan,
+    SharedEngines,
+    Sizing,
+    degrees_of,
+    plan_memory,
+    with_offloaded_optimizer,
+)
 from libra.cost.colocation import ColocationCost, share_beside_trainer
 from libra.cost.config import CostConfig
 from libra.cost.hardware import Gpu, Model, find_gpu, find_model
@@ -338,6 +348,9 @@ class ExperimentConfig:
     max_batches_ahead: float | None = None
     """Work that may start beyond the batch of the next step, in batches, rounded down to whole groups; null means
     `max_head_offpolicyness`."""
+    colocated_engines: EngineMode = "auto"
+    """What engines on the trainer's GPUs do during its step: `sleep` frees their memory, and `pause` keeps it, which
+    is quicker. `auto` leaves that to `trainer.plan_memory`, and sleeps without it."""
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "name", " ".join(self.name.strip("\n").splitlines()))  # as of `name: >`
@@ -421,6 +434,13 @@ class ExperimentConfig:
                 "or lent during a run; turn off enabled and elastic_hybrid_planning_enabled, or use a smaller tp"
             )
         rollout = sum(instance.num_gpus * instance.count for instance in instances)
+        if self.colocated_engines == "pause" and not (
+            self.colocate and self.trainer.implementation == "libra"
+        ):
+            raise ValueError(
+                "colocated_engines: pause needs colocate: true and the executor's trainer "
+                "(trainer.implementation: libra); set these, or leave it out"
+            )
         if self.colocate:
             self._check_colocation(rollout)
         elif rollout + self.train_gpus > self.cluster.num_gpus:
@@ -456,12 +476,6 @@ class ExperimentConfig:
             raise ValueError(
                 "heterogeneous_rollout.engine.keep_prefix_cache_on_load: true, but colocated replicas discard their "
                 "cache at every step; set it to false"
-            )
-        optimizer = self.trainer.optimizer
-        if optimizer.optimizer_cpu_offload and optimizer != self.running_trainer.optimizer:
-            raise ValueError(
-                f"trainer.optimizer.optimizer_offload_fraction: {optimizer.optimizer_offload_fraction:g}, but a "
-                "colocated trainer keeps all its optimizer state in host memory; leave it out"
             )
         if self.global_resource_planner.changes_runs:
             raise ValueError(
@@ -577,13 +591,16 @@ class ExperimentConfig:
         """
         rollout = self.heterogeneous_rollout
         utilization = rollout.gpu_memory_utilization
-        if not dedicated and (colocation := self.colocation_cost()) is not None:
+        config = self.cost.rollout if config is None else config
+        colocation = None if dedicated else self.colocation_cost()
+        if colocation is not None and colocation.pauses:
+            config = replace(config, kv_cache_bytes=self.memory_plan().cache_bytes)
+        elif colocation is not None:
             gpu_gib = find_gpu(self.hardware_config).memory_gib
             utilization = share_beside_trainer(utilization, gpu_gib, colocation.resident_gib)
             if not utilization:
                 kept = f"{colocation.resident_gib:.1f} GiB on each GPU of {gpu_gib:g}"
                 raise UserError(f"the idle trainer of {self.model.name} alone needs {kept}; use more GPUs")
-        config = self.cost.rollout if config is None else config
         degrees = [*rollout.tp_list(), *further]
         model = self.model
         costs = rollout_costs(self.hardware_config, model, degrees, utilization, config)
@@ -603,9 +620,15 @@ class ExperimentConfig:
         """Cost of taking turns on the GPUs; None without `colocate`. Raises UserError."""
         if not self.colocate:
             return None
+        memory, min_tp, dedicated = self.memory_plan(), self._shared_sizes[0], bool(self.dedicated_replicas)
+        return ColocationCost(self.transition_cost(), memory.layout, min_tp, dedicated, memory.pauses)
+
+    @property
+    def _shared_sizes(self) -> tuple[int, ...]:
+        """The sizes of the replicas on a colocated trainer's GPUs, rising."""
         dedicated = self.dedicated_replicas
-        min_tp = min(tp for i, tp in enumerate(self.heterogeneous_rollout.tp_list()) if i not in dedicated)
-        return ColocationCost(self.transition_cost(), self.train_layout(), min_tp, bool(dedicated))
+        sizes = self.heterogeneous_rollout.tp_list()
+        return tuple(sorted({size for i, size in enumerate(sizes) if i not in dedicated}))
 
     @property
     def dedicated_replicas(self) -> tuple[ReplicaId, ...]:
@@ -624,9 +647,38 @@ class ExperimentConfig:
         The memory of a real job is checked later: by the simulator, or by the executor against the model and the GPUs
         that it finds.
         """
-        choose = nearest_layout if self.trainer.implementation == "libra" else choose_layout
-        place = "train_gpus" if self.trainer == TrainerLayoutConfig() else "trainer"
-        return choose(self.running_trainer, self.model, self.trainer_pool, place)
+        return self.memory_plan().layout
+
+    def memory_plan(
+        self,
+        trainer: TrainerLayoutConfig | None = None,
+        model: Model | None = None,
+        pool: TrainerPool | None = None,
+    ) -> MemoryPlan:
+        """How the job uses the memory of the trainer's GPUs. The arguments replace its own. Raises UserError."""
+        trainer, model, pool = trainer or self.trainer, model or self.model, pool or self.trainer_pool
+        choose = nearest_layout if trainer.implementation == "libra" else choose_layout
+        place = "train_gpus" if trainer == TrainerLayoutConfig() else "trainer"
+        layout = choose(with_offloaded_optimizer(trainer) if self.colocate else trainer, model, pool, place)
+        if trainer.implementation != "libra":
+            return MemoryPlan(layout)
+        engines = None
+        if self.colocate:
+            per_gpu = self.max_concurrent_rollouts / sum(self.heterogeneous_rollout.tp_list())
+            engines = SharedEngines(self.engine_memory, self._shared_sizes, per_gpu)
+        return plan_memory(trainer, degrees_of(layout), Sizing(model, pool, self.batch_size, engines))
+
+    @property
+    def engine_memory(self) -> EngineMemory:
+        """What the job says about the memory of colocated engines."""
+        rollout = self.heterogeneous_rollout
+        return EngineMemory(
+            mode=self.colocated_engines,
+            utilization=rollout.gpu_memory_utilization,
+            block_tokens=self.block_tokens,
+            cache_bytes=self.cost.rollout.kv_cache_bytes,
+            cache_blocks=rollout.engine.num_gpu_blocks_override,
+        )
 
     def require_trainer_fits(self) -> None:
         """The simulator's check of a real job's memory, which `train_layout` leaves out. Raises UserError."""
@@ -641,12 +693,10 @@ class ExperimentConfig:
 
     @property
     def running_trainer(self) -> TrainerLayoutConfig:
-        """`trainer` as it runs: a colocated trainer of Libra keeps all its optimizer state in host memory."""
-        trainer = self.trainer
-        if not (self.colocate and trainer.implementation == "libra"):
-            return trainer
-        optimizer = replace(trainer.optimizer, optimizer_cpu_offload=True, optimizer_offload_fraction=1.0)
-        return replace(trainer, optimizer=optimizer)
+        """`trainer` as it runs, with a colocated optimizer where the memory plan puts it. Raises UserError."""
+        if self.colocate and self.train_layout().optimizer_offload_fraction:
+            return with_offloaded_optimizer(self.trainer)
+        return self.trainer
 
     @property
     def batches_ahead(self) -> float:

@@ -1,8 +1,9 @@
 """Memory and time that it costs a trainer and its engines to take turns on the same GPUs.
 
-Between steps the trainer keeps its weights on the GPU, frees its gradients and holds its optimizer state in host
-memory. Engines sleep at vLLM's level 2, which discards their weights and KV cache. When they wake, the trainer
-hands them the weights bucket by bucket in GPU memory, unless the sync mode is `disk`.
+Between steps the trainer keeps its weights on the GPU and frees its gradients. The generic trainer also moves its
+optimizer state to host memory, and Libra's leaves it where the layout has it. Engines sleep at vLLM's level 2, which
+discards their weights and KV cache. When they wake, the trainer hands them the weights bucket by bucket in GPU
+memory, unless the sync mode is `disk`. Where both fit a GPU, engines may only pause, and nobody frees anything.
 """
 
 from dataclasses import dataclass
@@ -23,12 +24,14 @@ class ColocationCost:
     """Costs of one cycle. min_tp: the smallest TP size among the shared replicas, whose GPUs hold the largest shard.
 
     dedicated: there are also replicas on other GPUs, which load weights as in a split cluster.
+    pauses: the shared replicas pause instead of sleeping.
     """
 
     transitions: TransitionCost
     layout: TrainLayout
     min_tp: int
     dedicated: bool = False
+    pauses: bool = False
 
     @cached_property
     def _memory(self) -> TrainMemory:
@@ -37,7 +40,14 @@ class ColocationCost:
     @property
     def resident_gib(self) -> float:
         """What the idle trainer keeps on each GPU."""
-        return self._memory.weights_gib + self._memory.workspace_gib
+        memory = self._memory
+        if self.pauses:
+            return memory.total_gib
+        return memory.weights_gib + memory.workspace_gib + memory.optimizer_gib * self._keeps_optimizer
+
+    @property
+    def _keeps_optimizer(self) -> bool:
+        return self.layout.implementation == "libra"
 
     @property
     def uses_ipc(self) -> bool:
@@ -49,8 +59,10 @@ class ColocationCost:
 
         State that the layout offloads is left out, because the train step's own time includes its copies.
         """
+        if self.pauses:
+            return 0.0
         sync = self.transitions.sync
-        moved_gib = self._memory.optimizer_gib + self._memory.reference_gib
+        moved_gib = self._memory.optimizer_gib * (not self._keeps_optimizer) + self._memory.reference_gib
         rates = (sync.config.h2d_gib_per_s, sync.config.d2h_gib_per_s)
         return sum(moved_gib / sync.host_copy_gib_per_s(rate) for rate in rates)
 
@@ -59,8 +71,13 @@ class ColocationCost:
         sync = self.transitions.sync
         return sync.publish_s(self.layout.num_gpus) if self.dedicated or not self.uses_ipc else 0.0
 
+    def sleep_s(self, tp: int) -> float:
+        """An idle replica gives way to the trainer."""
+        return self.transitions.config.pause_s if self.pauses else self.transitions.sleep_s(tp, 2)
+
     def wake_s(self, tp: int) -> float:
         """A replica maps its memory again and loads the weights. All that wake together share one handover."""
         sync = self.transitions.sync
         load_s = sync.handover_s(self.layout) if self.uses_ipc else sync.load_s(tp)
-        return self.transitions.wake_s(tp, 2) + load_s
+        ready_s = self.transitions.config.resume_s if self.pauses else self.transitions.wake_s(tp, 2)
+        return ready_s + load_s

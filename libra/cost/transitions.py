@@ -53,6 +53,10 @@ class TransitionCostConfig:
     """Pause in training when a replica leaves."""
     checkpoint_fixed_s: float = stamp(2.8, "measured: Megatron-Core 0.19.2, 1.8 MB saved on two CPU cores")
     """Fixed time per checkpoint save or load."""
+    pause_s: float = stamp(0.026, f"{H200}: Qwen3-4B, TP 1")
+    """Time for a colocated engine to pause and forget its prefix cache, where it need not sleep."""
+    resume_s: float = stamp(0.16, f"{H200}: 0.243 s with Qwen3-4B's handover, which is priced at 0.086 s")
+    """Fixed time for such an engine to serve again, beside the handover of the weights."""
 
     def __post_init__(self) -> None:
         for name in self.__dataclass_fields__:

@@ -166,7 +166,8 @@ class Degree:
         self.problem = problem
         self.sizes = sizes
         self.context_tokens = sizes.mean_context_tokens()
-        self.context_s = cost.decode_per_context_token_s * cost.dispersed_kv_factor
+        is_fresh = problem.dispersed_kv == "multi_turn" and sizes.num_turns.max() == 1
+        self.context_s = cost.decode_per_context_token_s * (1.0 if is_fresh else cost.dispersed_kv_factor)
         # Of what is done side by side, a replica's part if half of the GPUs served. It decides how many experts of a
         # mixture a step reads, and whether the host keeps up; of a dense model on a good host nothing depends on it.
         self.part = 2.0 * cost.tp / problem.num_gpus

@@ -35,7 +35,8 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
         waits_s=np.array(asked.recent_waits_s, dtype=np.float64),
     )
     # Only what the numbers leave out comes from these degrees.
-    layout = layout_of(problem, Degrees(1, 1, 1, 1, 1), 0).with_numbers(asked.train_layout)
+    single = layout_of(problem, Degrees(1, 1, 1, 1, 1), problem.longest_sequence_tokens)
+    layout = single.with_numbers(asked.train_layout)
     current = Plan(layout, tuple(sorted(asked.rollout_tp, reverse=True)), problem.model.attention_dp)
     kept_share = asked.kept_share or problem.kept_share
     if (asked.train_scale, asked.rollout_scale, kept_share) != (1.0, 1.0, problem.kept_share):

@@ -5,13 +5,14 @@ changes while it is solved: the same problem and the same history give the same 
 cluster.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from math import ceil
 from typing import Literal, TypeAlias
 
 from libra.core._asynchrony import batches_ahead
 from libra.core.errors import UserError
+from libra.cost._memory_plan import EngineMemory
 from libra.cost.hardware import Gpu, Model
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.sync import SyncCost
@@ -114,7 +115,8 @@ class Problem:
     for `max_head_offpolicyness`. waits_for_old: the trainer waits for groups that would pass that limit.
     filters_groups: dynamic sampling is on. kept_share: of the groups that it keeps. recomputes_after_load:
     trajectories in flight lose their KV cache in a weight load. max_num_batched_tokens: of an engine's step.
-    counts_all_work: see `PlannerConfig`.
+    counts_all_work: see `PlannerConfig`. engine_memory: for plans that colocate.
+    dispersed_kv: see `RolloutCostConfig`.
     """
 
     gpu: Gpu
@@ -146,6 +148,8 @@ class Problem:
     recomputes_after_load: bool = True
     max_num_batched_tokens: int = 2048
     counts_all_work: bool = True
+    engine_memory: EngineMemory = field(default_factory=EngineMemory)
+    dispersed_kv: str = "always"
 
     def __post_init__(self) -> None:
         least = (self.num_nodes, self.gpus_per_node, self.batch_size, self.max_concurrent_rollouts)
@@ -177,7 +181,7 @@ class Problem:
 
     @property
     def micro_batch_tokens(self) -> tuple[int, ...]:
-        """Of the trainer, to choose from; 0 for the longest trajectory."""
+        """Of the trainer, to choose from; 0 leaves it to the memory plan."""
         only = self.abilities.layout[-1:]
         return self.constraints.micro_batch_tokens or only or (self.trainer.micro_batch_tokens,)
 

@@ -6,11 +6,14 @@ it for the part of each step that streaming does not hide. The smaller KV caches
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import replace
 from typing import Final
 
 from libra.core._bookkeeping.ranks import dp_ranks_by_replica, sleeping_together
+from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
+from libra.cost._memory_plan import MemoryPlan, SharedEngines, degrees_of, with_offloaded_optimizer
 from libra.cost.colocation import ColocationCost
 from libra.cost.hardware import GIB
 from libra.cost.training.layout import TrainLayout
@@ -24,7 +27,7 @@ from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.replica_sets import ReplicaSets
 from libra.planner.step_model import CYCLE, ROLLOUT, Prediction, StepModel, shared_fraction
-from libra.planner.train_options import train_layouts
+from libra.planner.train_options import memory_plan_of, train_layouts
 
 _SHARES: Final = (1.0, 0.875, 0.75, 0.5)
 """Of all GPUs: the sizes of the trainer that are tried."""
@@ -70,8 +73,9 @@ class SharedModel:
         problem, tp = self._problem, plan.rollout_tp[-1]
         cost = TrainCost(problem.gpu, problem.model, plan.train, problem.train_cost, problem.gpus_per_node)
         transitions = TransitionCost(problem.sync)
-        turns = ColocationCost(transitions, plan.train, tp, plan.train_gpus < plan.rollout_gpus)
-        handover_s = transitions.sleep_s(tp, 2) + turns.offload_s() + turns.publish_s() + turns.wake_s(tp)
+        pauses = _memory_plan(problem, plan, plan.train.micro_batch_tokens).pauses
+        turns = ColocationCost(transitions, plan.train, tp, plan.train_gpus < plan.rollout_gpus, pauses)
+        handover_s = turns.sleep_s(tp) + turns.offload_s() + turns.publish_s() + turns.wake_s(tp)
         whole_s = cost.step_s(problem.batch_size * self._mean_tokens, self._mean_tokens)
         whole_s *= problem.train_scale * shared_fraction(problem, plan.train, self._sizes)
         return whole_s + handover_s, part_s(cost, [self._longest_tokens], 1, last=True) + handover_s
@@ -96,7 +100,8 @@ class SharedModel:
                     or plan.train_gpus < plan.rollout_gpus
                     or _num_blocks(plan) > 1
                 ):
-                    yield plan
+                    with suppress(UserError):  # The engines are told to pause, and have no room for that.
+                        yield _as_planned(problem, plan)
 
 
 def best_shared(problem: Problem, sizes: TrajectorySizes) -> tuple[Plan, Prediction] | None:
@@ -111,18 +116,30 @@ def best_shared(problem: Problem, sizes: TrajectorySizes) -> tuple[Plan, Predict
     return best, predicted[best]
 
 
-def _shared_layouts(problem: Problem) -> dict[TrainLayout, float]:
-    """Return the layouts that fit as they would run, with the GiB that each keeps on a GPU between steps.
+def _memory_plan(problem: Problem, plan: Plan, micro_batch_tokens: int) -> MemoryPlan:
+    """Return the memory plan of a colocated trainer with this plan's sizes. Raises UserError."""
+    per_gpu = problem.max_concurrent_rollouts / plan.rollout_gpus
+    engines = SharedEngines(problem.engine_memory, tuple(sorted(set(plan.rollout_tp))), per_gpu)
+    return memory_plan_of(problem, degrees_of(plan.train), micro_batch_tokens, engines)
 
-    The executor's trainer has its optimizer state on the host. If it can, it leaves room for NCCL's buffers and a
-    sleeping engine.
+
+def _as_planned(problem: Problem, plan: Plan) -> Plan:
+    """Return the plan with its trainer as it would run beside its engines. Raises UserError."""
+    is_open = problem.micro_batch_tokens == (0,)
+    tokens = 0 if is_open else plan.train.micro_batch_tokens
+    return replace(plan, train=_memory_plan(problem, plan, tokens).layout)
+
+
+def _shared_layouts(problem: Problem) -> dict[TrainLayout, float]:
+    """Return the layouts that fit at their leanest, with the GiB that each then keeps on a GPU between steps.
+
+    The executor's trainer then has its optimizer state on the host. If it can, it leaves room for NCCL's buffers and
+    a sleeping engine.
     """
     tried = [problem]
     if problem.trainer.implementation == "libra":
-        optimizer = replace(
-            problem.trainer.optimizer, optimizer_cpu_offload=True, optimizer_offload_fraction=1.0
-        )
-        offloaded = replace(problem, trainer=replace(problem.trainer, optimizer=optimizer))
+        leanest = replace(with_offloaded_optimizer(problem.trainer), plan_memory=False)
+        offloaded = replace(problem, trainer=leanest)
         smaller = replace(problem.gpu, memory_gib=AUTO_MEMORY_SHARE * problem.gpu.memory_gib)
         tried = [replace(offloaded, gpu=smaller), offloaded]
     layouts = next(filter(None, (list(train_layouts(each, each.num_gpus)) for each in tried)), ())

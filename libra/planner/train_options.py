@@ -9,8 +9,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
 from libra.core.errors import UserError
+from libra.cost._memory_plan import MemoryPlan, SharedEngines, Sizing, plan_memory
 from libra.cost.training.layout import TrainLayout, check_layout, is_searched
-from libra.cost.training.layout_search import Degrees, layout_with
+from libra.cost.training.layout_search import Degrees, TrainerPool, layout_with
 from libra.cost.training.memory import feasibility
 from libra.planner.problem import CONTEXT_DEGREES, Problem
 from libra.planner.step_model import StepModel
@@ -78,10 +79,22 @@ def train_layouts(problem: Problem, most_gpus: int) -> Iterator[TrainLayout]:
 
 
 def layout_of(problem: Problem, degrees: Degrees, micro_batch_tokens: int) -> TrainLayout:
-    """The problem's trainer in these degrees. Raises UserError where EP does not divide them."""
+    """The problem's trainer in these degrees, on GPUs of its own. Raises UserError where they cannot be built."""
+    return memory_plan_of(problem, degrees, micro_batch_tokens).layout
+
+
+def memory_plan_of(
+    problem: Problem, degrees: Degrees, micro_batch_tokens: int, engines: SharedEngines | None = None
+) -> MemoryPlan:
+    """The memory plan of the problem's trainer in these degrees. Raises UserError as `plan_memory` does."""
     able = problem.abilities.transformer_engine and problem.trainer.sequence_parallel
     config = replace(problem.trainer, micro_batch_tokens=micro_batch_tokens, sequence_parallel=able)
-    return layout_with(config, degrees, problem.longest_sequence_tokens)
+    longest = problem.longest_sequence_tokens
+    if config.implementation != "libra":  # It has no plan, and a search builds thousands of layouts.
+        return MemoryPlan(layout_with(config, degrees, longest))
+    num_gpus = degrees.tp * degrees.pp * degrees.cp * degrees.dp
+    pool = TrainerPool(problem.gpu, num_gpus, problem.gpus_per_node, longest)
+    return plan_memory(config, degrees, Sizing(problem.model, pool, problem.batch_size, engines))
 
 
 def _fits(problem: Problem, layout: TrainLayout) -> bool:

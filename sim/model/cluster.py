@@ -7,8 +7,10 @@ there at the start.
 import dataclasses
 import math
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from libra.config._workload import workload_of
+from libra.config._workload_facts import has_single_turns
 from libra.config.planning import solver_of
 from libra.config.resolve import Resolved
 from libra.config.schema import ExperimentConfig
@@ -16,6 +18,7 @@ from libra.core.errors import UserError
 from libra.core.ids import NodeId, ReplicaId
 from libra.cost.hardware import find_gpu, find_model
 from libra.cost.migration import MigrationCost
+from libra.cost.serving.sources import RolloutCostConfig
 from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.training._shared_prompts import Group, sharing_factors
 from libra.cost.training.layout import check_layout
@@ -44,7 +47,8 @@ def build_world(
     experiment = resolved.experiment
     config: SimConfig = resolved.private["sim"]
     _check_stragglers(resolved, config)
-    replicas = _Replicas(experiment, config.faults.straggler.slowdown, config.max_num_seqs_by_tp)
+    priced = _priced_for_workload(resolved)
+    replicas = _Replicas(experiment, priced, config.faults.straggler.slowdown, config.max_num_seqs_by_tp)
     degrees = experiment.heterogeneous_rollout.tp_list()
     nodes = first_fit(degrees, experiment.cluster.gpus_per_node)
     plans = [replicas.plan(ReplicaId(i), tp, nodes[i]) for i, tp in enumerate(degrees)]
@@ -68,6 +72,14 @@ def build_world(
         train_shared_s=trainer.shared_s,
         skips_equal_rewards=experiment.cost.train.skip_equal_rewards,
     )
+
+
+def _priced_for_workload(resolved: Resolved) -> RolloutCostConfig:
+    """Return `cost.rollout`, with `dispersed_kv: multi_turn` decided by the workload's first trajectories."""
+    config = resolved.experiment.cost.rollout
+    if config.dispersed_kv == "multi_turn" and has_single_turns(resolved):
+        return dataclasses.replace(config, dispersed_kv="never")
+    return config
 
 
 def _broadcasts(experiment: ExperimentConfig) -> bool:
@@ -102,8 +114,15 @@ def _cluster(
 class _Replicas:
     """Makes replicas; scheduler settings and step times once a TP degree. slowdown: of a straggler."""
 
-    def __init__(self, experiment: ExperimentConfig, slowdown: float, most_seqs: Mapping[int, int]) -> None:
+    def __init__(
+        self,
+        experiment: ExperimentConfig,
+        priced: RolloutCostConfig,
+        slowdown: float,
+        most_seqs: Mapping[int, int],
+    ) -> None:
         self._experiment = experiment
+        self._rollout_costs = partial(experiment.rollout_costs, priced)
         self._most_seqs = most_seqs
         if any(count > experiment.heterogeneous_rollout.engine.max_num_seqs for count in most_seqs.values()):
             raise UserError(
@@ -111,7 +130,7 @@ class _Replicas:
                 key="sim.max_num_seqs_by_tp",
             )
         self._slowdown = slowdown
-        self._costs = experiment.rollout_costs()
+        self._costs = self._rollout_costs()
         self._dedicated = frozenset(experiment.dedicated_replicas)
         self._made: dict[tuple[int, bool], tuple[EngineSpec, CostTable, CostTable]] = {}
         self._sync = experiment.sync_cost()
@@ -123,7 +142,7 @@ class _Replicas:
         """One of any TP degree. Raises UserError where there is none, or no cost of it."""
         dedicated = replica_id in self._dedicated
         if (tp, dedicated) not in self._made:
-            cost = self._experiment.rollout_costs(dedicated=True)[tp] if dedicated else self._cost(tp)
+            cost = self._rollout_costs(dedicated=True)[tp] if dedicated else self._cost(tp)
             self._made[tp, dedicated] = self._parts(cost)
         return ReplicaPlan(
             replica_id,
@@ -132,7 +151,9 @@ class _Replicas:
             *self._made[tp, dedicated],
             load_t=to_ticks(self._sync.load_s(tp, self._layout)),
             start_t=to_ticks(self._transition.start_s(tp, warm=True)),
-            sleep_t=to_ticks(self._transition.sleep_s(tp, 2)),
+            sleep_t=to_ticks(
+                self._colocation.sleep_s(tp) if self._colocation else self._transition.sleep_s(tp, 2)
+            ),
             wake_t=to_ticks(self._colocation.wake_s(tp)) if self._colocation else 0,
         )
 
@@ -147,7 +168,7 @@ class _Replicas:
             raise UserError(
                 f"tp {tp} does not divide a node of {self._experiment.cluster.gpus_per_node} GPUs"
             )
-        costs = self._experiment.rollout_costs(further=(*self._costs, tp))  # those that came later, too
+        costs = self._rollout_costs(further=(*self._costs, tp))  # those that came later, too
         changed = [degree for degree, cost in self._costs.items() if costs[degree] != cost]
         if changed and not self._experiment.cost.rollout.allow_mixed:
             source = self._costs[changed[0]].source

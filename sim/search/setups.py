@@ -5,19 +5,22 @@ from dataclasses import dataclass, fields
 from typing import Any, Final
 
 from libra.config._completion.planned_file import with_own_engines
+from libra.config._reading.origin import DEFAULT
 from libra.config.document import Document, apply_overrides
+from libra.config.job._origins import is_chosen
 from libra.config.job.trainer_spec import SYNC_MODE, is_real_job, ready_for_plan
 from libra.config.planning import plan_settings
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved
 from libra.config.schema import DEFAULT_KINDS
-from libra.config.unchecked import value_at
+from libra.config.unchecked import origin_at, value_at
 from libra.core._layouts import AttentionDp, counted_layouts, instances_of
 from libra.planner.plan import Plan
 
 PLANNER: Final = "global_resource_planner"
 _ADMISSION: Final = section_key("admission")
 _REAL_SYNC_MODE: Final = "executor.weight_sync.mode"
+_MICRO_BATCH: Final = "trainer.micro_batch_tokens"
 _ROUTER: Final = section_key("routing")
 _TRAINING: Final = section_key("training")
 FP8_KEYS: Final = tuple(f"heterogeneous_rollout.engine.{key}" for key in ("quantization", "kv_cache_dtype"))
@@ -114,8 +117,8 @@ class Setup:
 
 def kept_settings(resolved: Resolved, asked: Collection[str]) -> frozenset[str]:
     """What the search leaves alone: what was asked for, an admission policy that selects trajectories itself,
-    drafts whose acceptance or costs are not known, and shared prompts where the trainer cannot have them. In a verl
-    job, it is also all that verl cannot do.
+    drafts whose acceptance or costs are not known, and shared prompts where they are the default or impossible. In
+    a verl job, it is also all that verl cannot do.
     """
     if resolved.private["sim"].host == "verl":
         asked = (
@@ -129,7 +132,9 @@ def kept_settings(resolved: Resolved, asked: Collection[str]) -> frozenset[str]:
             "start_ahead",
         )
     trainer, replays = resolved.experiment.trainer, resolved.executor.trainer.routing_replay
-    if not trainer.share_prompts and (trainer.implementation != "libra" or trainer.fsdp or replays):
+    cannot_share = trainer.implementation != "libra" or trainer.fsdp or replays
+    shares_by_default = trainer.share_prompts and origin_at(resolved.document, SHARED_PROMPTS.key) == DEFAULT
+    if shares_by_default or (cannot_share and not trainer.share_prompts):
         asked = (*asked, SHARED_PROMPTS.name)
     speculation = resolved.experiment.heterogeneous_rollout.engine.speculation
     if not (speculation.is_trained or speculation.acceptance.accepted_tokens) or untried_drafts(resolved):
@@ -204,6 +209,8 @@ def settings_of(setup: Setup, given: Resolved, kept: Collection[str], *, static:
         "colocate": setup.colocated or LENDING in setup.mechanisms,
         "max_concurrent_rollouts": setup.concurrency,
     }
+    if settings["colocate"] and _plans_micro_batch(given):  # It depends on the room that the engines leave.
+        settings[_MICRO_BATCH] = 0
     if "admission" in kept:
         settings |= same_trajectories(given)
     else:
@@ -221,6 +228,14 @@ def settings_of(setup: Setup, given: Resolved, kept: Collection[str], *, static:
     if FP8 in setup.mechanisms:
         settings |= dict.fromkeys(FP8_KEYS, "fp8")
     return settings | _planner(given, is_off=static or settings["colocate"])
+
+
+def _plans_micro_batch(given: Resolved) -> bool:
+    """Whether the experiment leaves the size of a micro-batch to the memory plan."""
+    experiment = given.experiment
+    is_open = not experiment.trainer.micro_batch_tokens or is_chosen(given.document, _MICRO_BATCH)
+    is_listed = bool(experiment.global_resource_planner.micro_batch_tokens)
+    return experiment.trainer.plan_memory and is_open and not is_listed
 
 
 def same_trajectories(given: Resolved) -> dict[str, Any]:

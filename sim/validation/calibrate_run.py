@@ -117,7 +117,9 @@ def calibrate_run(directory: Path) -> RunCalibration:
         steps.published_s,
         lambda resolved: [build_world(resolved).publish_s] * len(steps.published_s),
     )
-    for what, key, measured, model in (*_engine_transitions(made.run), *_trainer_transitions(made.run)):
+    colocation = made.resolved({}).experiment.colocation_cost()
+    of_engines = _engine_transitions(made.run, pauses=colocation is not None and colocation.pauses)
+    for what, key, measured, model in (*of_engines, *_trainer_transitions(made.run)):
         made.fit(what, key, measured, model)
     made.settings[FACTORS_KEY], rows = fit_engines(made.run, made.resolved)
     made.rows += [Fitted(row[0], FACTORS_KEY, *row[1:]) for row in rows]
@@ -128,7 +130,7 @@ def calibrate_run(directory: Path) -> RunCalibration:
     return made
 
 
-def _engine_transitions(run: Run) -> Iterator[tuple[str, str, list[float], Model]]:
+def _engine_transitions(run: Run, *, pauses: bool) -> Iterator[tuple[str, str, list[float], Model]]:
     events: Any = run.events
     actions: Any = run.actions
     ready = events[events["type"] == "ReplicaReady"].drop_duplicates("replica_id")
@@ -138,15 +140,15 @@ def _engine_transitions(run: Run) -> Iterator[tuple[str, str, list[float], Model
         colocation = experiment.colocation_cost()
         return colocation.wake_s(tp) if colocation else 0.0
 
+    def sleep_s(experiment: ExperimentConfig, tp: int) -> float:
+        colocation = experiment.colocation_cost()
+        return colocation.sleep_s(tp) if colocation else experiment.transition_cost().sleep_s(tp, 2)
+
+    sleep_key, wake_key = ("pause_s", "resume_s") if pauses else ("sleep_per_gpu_s", "wake_fixed_s")
     kinds: list[tuple[str, str, str, Callable[[ExperimentConfig, int], float]]] = [
         ("weight load", "sync.load_fixed_s", "LoadWeights", lambda e, tp: e.sync_cost().load_s(tp)),
-        (
-            "engine sleep",
-            "transition.sleep_per_gpu_s",
-            "SleepReplica",
-            lambda e, tp: e.transition_cost().sleep_s(tp, 2),
-        ),
-        ("engine wake", "transition.wake_fixed_s", "WakeReplica", wake_s),
+        ("engine sleep", f"transition.{sleep_key}", "SleepReplica", sleep_s),
+        ("engine wake", f"transition.{wake_key}", "WakeReplica", wake_s),
         (
             "engine start",
             "transition.start_warm_s",

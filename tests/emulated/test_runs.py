@@ -34,12 +34,18 @@ pytestmark = [
 ]
 
 ENGINE, PLANNER, ENDLESS = "heterogeneous_rollout.engine", "global_resource_planner", "total_steps=100000"
+GIVES_WAY = ("colocated_engines=sleep", "trainer.optimizer.optimizer_cpu_offload=true")
+"""With a model so small, the memory plan would let the engines pause and keep the optimizer on the GPU."""
 TWO_SHARED = ("cluster.gpus_per_node=2", "train_gpus=2", "heterogeneous_rollout.instances=[{tp: 2}]")
 
 
-def test_colocated_with_tp_2_in_trainer_and_engine(tmp_path, model):
-    out = finished(model, tmp_path / "run", *TWO_SHARED, "trainer.train_tp_size=2")
-    assert "Graph capturing finished" in (out / "logs/replica_0.log").read_text()
+@pytest.mark.parametrize("sleeps", [False, True])
+def test_colocated_with_tp_2_in_trainer_and_engine(tmp_path, model, sleeps):
+    sets = (*TWO_SHARED, "trainer.train_tp_size=2", *GIVES_WAY * sleeps)
+    out = finished(model, tmp_path / "run", *sets)
+    log = (out / "logs/replica_0.log").read_text()
+    assert "Graph capturing finished" in log
+    assert ("Sleep mode freed" in log) == sleeps
     assert_trained_as_on_the_cpu(out, model)
 
 
@@ -111,9 +117,10 @@ def test_two_pipelines_share_a_gpu(tmp_path, model):
         assert_trained_as_on_the_cpu(out / "pipelines" / name, model)
 
 
-def test_a_colocated_engine_follows_an_adapter(tmp_path, model):
+@pytest.mark.parametrize("sleeps", [False, True])
+def test_a_colocated_engine_follows_an_adapter(tmp_path, model, sleeps):
     """The run itself compares the log-probs of its merged model in transformers with the trainer's."""
-    sets = ("trainer.lora={rank: 8, alpha: 32}", "executor.trainer.optimizer.lr=1e-2")
+    sets = ("trainer.lora={rank: 8, alpha: 32}", "executor.trainer.optimizer.lr=1e-2", *GIVES_WAY * sleeps)
     out = finished(model, tmp_path / "run", *sets)
     assert_engines_follow(out)
     said = re.search(r"keeps (\d+)% .* within ([\d.]+) of", out.with_suffix(".log").read_text())

@@ -28,7 +28,9 @@ def check_run(command):
 def test_two_steps_of_make_train_leave_a_model_that_transformers_loads(tmp_path):
     from transformers import AutoModelForCausalLM
 
-    sets = ("total_steps=2", "batch_size=16", "executor.evaluation.max_tasks=8")
+    # On a GPU, this job's engine only pauses and its optimizer stays. The test below has both give way.
+    as_on_a_gpu = ("colocated_engines=pause", "trainer.optimizer.optimizer_cpu_offload=false")
+    sets = ("total_steps=2", "batch_size=16", "executor.evaluation.max_tasks=8", *as_on_a_gpu)
     command = Command("train/compare_cpu.yaml", MODEL, tmp_path / "run", *sets)
     check_run(command)
     evaluations = map(json.loads, (command.out / "eval.jsonl").read_text().splitlines())

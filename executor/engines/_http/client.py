@@ -367,9 +367,18 @@ class EngineClient:
     """Speaks to the engine at `base_url`. The session is the caller's, to share and to close.
 
     fallback: after `prepare`, why Libra's token route failed on an engine that has it; else empty.
+    keeps_memory: where it would sleep, it only pauses.
     """
 
-    def __init__(self, base_url: str, session: aiohttp.ClientSession, now: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        base_url: str,
+        session: aiohttp.ClientSession,
+        now: Callable[[], float],
+        *,
+        keeps_memory: bool = False,
+    ) -> None:
+        self._keeps_memory = keeps_memory
         self.base_url = base_url.rstrip("/")
         self._http = EngineHttp(base_url, session)
         self._now = now
@@ -501,13 +510,25 @@ class EngineClient:
         await self._http.read("POST", "/resume", timeout_s=_CALL_TIMEOUT_S)
 
     async def sleep(self) -> None:
-        """Discard weights and KV cache, and free their GPU memory. On a CPU it only stops and forgets its cache."""
+        """Discard weights and KV cache, and free their GPU memory. On a CPU it only stops and forgets its cache.
+
+        So does an engine that `keeps_memory`.
+        """
+        if self._keeps_memory:
+            await self._need("pause")
+            await self._http.read(
+                "POST", "/pause", timeout_s=None, params={"mode": "abort", "clear_cache": "true"}
+            )
+            return
         await self._need("sleep")
         await self._http.read("POST", "/sleep", timeout_s=None, params={"level": "2"})
 
     async def wake(self, part: Literal["weights", "kv_cache"]) -> None:
         """Allocate one part again, with arbitrary content. It resumes serving as soon as it has both."""
-        await self._http.read("POST", "/wake_up", timeout_s=None, params={"tags": part})
+        if not self._keeps_memory:
+            await self._http.read("POST", "/wake_up", timeout_s=None, params={"tags": part})
+        elif part == "kv_cache":
+            await self.resume()
 
     async def load_snapshot(self, snapshot: str) -> str:
         """Load the weights that a colocated trainer shares. Returns why a worker could not map them, or ""."""

@@ -5,12 +5,13 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final, Literal, NamedTuple
 
-from executor.startup.plan import RunPlan
+from executor.startup.plan import OTHER_GPU, RunPlan
 from executor.trainer.spec import running_layout
 from libra.config._runnable.fp8 import as_served
 from libra.config.job._engines.kv_cache import CPU_KV_BYTES
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
+from libra.cost._memory_plan import with_offloaded_optimizer
 from libra.cost.hardware import GIB, Model, find_gpu, kv_capacity_tokens
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.layout_search import working_layout
@@ -27,8 +28,6 @@ GPU_PROCESS_GIB: Final = 3.0
 _EXPORT_FILE_GIB: Final = 4e9 / GIB
 _ESTIMATE_ERROR: Final = 0.3
 """Share of estimated activations and workspace by which a rank may exceed its GPU with only a warning."""
-_OTHER_GPU: Final = 0.95
-"""A GPU with less than this share of the catalogue's memory is of another kind."""
 _SINFO_TIMEOUT_S: Final = 10.0
 
 
@@ -48,6 +47,7 @@ def trainer_fit(plan: RunPlan, gpu_gib: float = 0.0) -> Verdict:
 
     That the engines fit, by the cost model, was checked with the configuration.
     """
+    plan = plan.on_gpus_of(gpu_gib)
     memory, named = plan.memory, plan.resolved.experiment.trainer_pool.gpu
     found = f"a trainer rank needs about {memory.total_gib:.2f} GiB"
     if not plan.layout.on_gpus:
@@ -55,13 +55,16 @@ def trainer_fit(plan: RunPlan, gpu_gib: float = 0.0) -> Verdict:
     gpu_gib = gpu_gib or named.memory_gib
     found += f" of a GPU's {gpu_gib:.1f}"
     room_gib = gpu_gib
-    if plan.layout.colocated:
+    if plan.layout.pauses:
+        room_gib -= plan.memory_plan.engine_gib
+        found += f", of which a paused engine keeps {plan.memory_plan.engine_gib:.1f}"
+    elif plan.layout.colocated:
         room_gib -= plan.config.engines.sleeping_gib
         found += f", of which a sleeping engine keeps {plan.config.engines.sleeping_gib:g}"
     doubt_gib = _ESTIMATE_ERROR * (memory.activations_gib + memory.workspace_gib)
     if memory.total_gib - doubt_gib <= gpu_gib:
         return Verdict("memory fit", "ok" if memory.total_gib <= room_gib else "warning", found)
-    if gpu_gib < _OTHER_GPU * named.memory_gib:
+    if gpu_gib < OTHER_GPU * named.memory_gib:
         fix = f"hardware_config is {named.name} with {named.memory_gib:g} GiB, so name the GPU in use there"
     else:
         fix = _advice(plan, gpu_gib) or "no layout fits; add nodes, or shorten the context (MAX_MODEL_LEN)"
@@ -73,10 +76,11 @@ def smaller_gpu_fit(plan: RunPlan, name: str, gpu_gib: float) -> list[Verdict]:
     experiment = plan.resolved.experiment
     named = find_gpu(experiment.hardware_config)
     # The trainer may have GPUs of another kind, which `trainer_fit` checks.
-    if gpu_gib >= _OTHER_GPU * min(named.memory_gib, experiment.trainer_pool.gpu.memory_gib):
+    if gpu_gib >= OTHER_GPU * min(named.memory_gib, experiment.trainer_pool.gpu.memory_gib):
         return []
     found = f"the job is sized for {named.name} with {named.memory_gib:g} GiB, but finds {name} with {gpu_gib:.1f}"
     fix = "name the GPU in use there, and size the job for it"
+    plan = plan.on_gpus_of(gpu_gib)
     if plan.memory.total_gib > gpu_gib:
         problem = f"{found}, and a trainer rank needs about {plan.memory.total_gib:.1f}"
         raise UserError(problem, key="hardware_config", fix=fix)
@@ -138,7 +142,7 @@ def host_parts_gib(plan: RunPlan, node_id: NodeId) -> dict[str, float]:
         rank_gib = plan.memory.total_gib + RANK_GIB
         engines_gib = sum(weights_gib + tp * (kv_gib + ENGINE_GIB) for tp in engines)
     parts = {f"{ranks} trainer ranks": ranks * rank_gib, "engines": engines_gib, **state}
-    if plan.trainer.lora and plan.layout.colocated and plan.layout.on_gpus:
+    if plan.trainer.lora and plan.layout.colocated and plan.layout.on_gpus and not plan.layout.pauses:
         parts["sleeping engines' weights"] = len(engines) * plan.shape.priced.weight_bytes / GIB
     if lent := lendable_gpus(plan, node_id):
         parts["ranks on lent GPUs"] = lent * (rank_gib + plan.memory.reference_gib)
@@ -217,7 +221,8 @@ def _advice(
         return accepts(layout) and (layout.optimizer_offload_fraction == 1 or not experiment.colocate)
 
     most_gpus = 0 if experiment.colocate else free_gpus
-    return working_layout(experiment.running_trainer, _model(plan), pool, works, most_gpus)
+    trainer = with_offloaded_optimizer(experiment.trainer) if experiment.colocate else experiment.trainer
+    return working_layout(trainer, _model(plan), pool, works, most_gpus)
 
 
 def _listed(parts: dict[str, float]) -> str:

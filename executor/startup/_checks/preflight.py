@@ -157,6 +157,7 @@ def check_settings(plan: RunPlan) -> list[Verdict]:
         *_check_concurrency(plan),
         *(Verdict("layout", "warning", line) for line in layout_warnings(plan.resolved)),
         *caches,
+        *([Verdict("optimizer", "warning", plan.memory_plan.warning)] if plan.memory_plan.warning else []),
         *check_engine_settings(plan),
         *(
             Verdict(
@@ -384,6 +385,15 @@ async def _check_ports(plan: RunPlan, node: Node, num_trainer_ports: int, num_en
 def _gpus_needed(plan: RunPlan) -> int:
     """Return how many GPUs of each node the run may use. External engines have their own."""
     return plan.layout.gpus_per_node if plan.installed else plan.resolved.experiment.train_gpus
+
+
+async def for_found_gpus(plan: RunPlan, launcher: Launcher) -> RunPlan:
+    """Return the plan for the smallest of the GPUs that `check_nodes` has accepted. Raises UserError."""
+    if not plan.layout.on_gpus:
+        return plan
+    found = await asyncio.gather(*(node.look(()) for node in launcher.nodes))
+    gpus = [gpu for facts in found for gpu in (facts["gpus"] or [])[: _gpus_needed(plan)]]
+    return plan.on_gpus_of(min((gpu["total_gib"] for gpu in gpus), default=0.0))
 
 
 def check_gpus(plan: RunPlan, facts: Facts) -> list[Verdict]:

@@ -47,8 +47,8 @@ from libra.config.job._algorithm import ESTIMATORS, LOSSES
 from libra.core.errors import UserError
 from libra.cost.hardware import GIB
 
-_WARM_UP_TOKENS = 2048
-"""The compiler tunes a kernel for the first size that it sees, and NCCL picks its buffers by a message's size."""
+_ENGINE_ROOM_GIB = 4.0
+"""Beside an engine that only pauses, torch keeps its cache while this much stays free for the engine's own peaks."""
 _WARM_UP_PIECE_BYTES = 2**25
 
 
@@ -78,7 +78,7 @@ class Trainer:
                 raise UserError(
                     f"{spec.checkpoint}: holds version {found}, not {spec.start_version}; name another checkpoint"
                 )
-        self._offloader = self._backend.offloader() if spec.colocated else None
+        self._offloader = self._backend.offloader() if spec.colocated and not spec.keeps_memory else None
         if self._offloader is not None:
             self._offloader.offload()
         self.vacate()
@@ -95,22 +95,27 @@ class Trainer:
             snapshot.release()
 
     def vacate(self) -> None:
-        """If colocated, wait until every rank has returned its temporary memory to the device."""
-        if self.spec.colocated:
-            if torch.cuda.is_available():
+        """If colocated, wait until every rank has returned the temporary memory that its engine needs."""
+        if not self.spec.colocated:
+            return
+        if torch.cuda.is_available():
+            torch.cuda.synchronize()
+            has_room = self.spec.keeps_memory and torch.cuda.mem_get_info()[0] >= _ENGINE_ROOM_GIB * GIB
+            if not has_room:
                 torch.cuda.empty_cache()
-            dist.barrier(group=self.place.control)
+        dist.barrier(group=self.place.control)
 
     def warm_up(self) -> tuple[float, float] | None:
-        """Make a small step without its update, so that communicators and kernels take their memory now.
+        """Make a step of one full micro-batch without its update, so that all that a real step keeps is there now.
 
         No weight, optimizer state or random state changes. Returns the free and total GiB of the fullest GPU.
         """
         config, on_gpu = self._config, torch.cuda.is_available()
-        length = min(_WARM_UP_TOKENS, config.budget_tokens, config.max_seq_length_tokens)
+        length = config.max_seq_length_tokens
+        count = self.place.dp_size * max(1, config.budget_tokens // length)
         with torch.random.fork_rng([torch.cuda.current_device()] if on_gpu else []):
             self._take_device()
-            self._backend.warm_up(Work.weightless(self.place.dp_size, length, self._shape.vocab_size))
+            self._backend.warm_up(Work.weightless(count, length, self._shape.vocab_size))
         dist.all_reduce(torch.zeros(1, device=self._backend.weights[0].device))  # as for the gradient's norm
         self.discard()
         if self.spec.colocated:
@@ -392,9 +397,7 @@ def _load_plugins(config: GrpoConfig) -> None:
 
 def _backend_of(spec: TrainerSpec, place: Place, shape: ModelShape, folder: str | None) -> Backend:
     """Import and build only the backend that trains."""
-    adam = spec.config.optimizer
-    if spec.colocated:
-        adam = replace(adam, optimizer_cpu_offload=True, optimizer_offload_fraction=1.0)
+    adam = spec.config.optimizer.as_run(colocated=spec.colocated)
     if spec.config.fsdp:
         from executor.trainer._fsdp.backend import FsdpBackend
 

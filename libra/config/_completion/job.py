@@ -20,7 +20,6 @@ from libra.config._completion.real_job import (
     fill_episode_lengths,
     fill_smallest_job,
     is_smallest_job,
-    share_prompts_on_cpu,
 )
 from libra.config._completion.recorded_job import fill_from_record, sample_long_record
 from libra.config._completion.remedies import REMEDIES
@@ -31,6 +30,7 @@ from libra.config.document import Document
 from libra.config.job._aliases import rename_aliases
 from libra.config.job._asynchrony import read_age_limit
 from libra.config.job._max_count import expand_max_counts
+from libra.config.job._memory import kept_memory_choices
 from libra.config.job._origins import PLANNED, RESUMED, fill, two_files_warnings
 from libra.config.job.priced_model import require_trained_model
 from libra.config.policies._earlier_rules import KEPT_RULES, keep_earlier_rules
@@ -121,8 +121,6 @@ def complete(
         notes += fill_from_table(document, is_placed=is_placed)
     if not _is_placed(document, frees_trainer):
         fill_placement(document)
-    if is_smallest:
-        share_prompts_on_cpu(document)
     if not is_placed:
         notes.append(placement_note(document))
     if runs or has_lengths:
@@ -149,6 +147,7 @@ def _keep_choices(
     elif has_table(document):
         keys += [*TABLE_KEYS, IN_FLIGHT]
         keys += [QUEUE] if "max_queue_length" in router_defaults(document) else []
+    fill(document, kept_memory_choices(document, stored), RESUMED)
     before = Document(dict(stored))
     if not is_placed:
         keys += [key for key, value in REMEDIES.items() if value_at(before, key) == value]

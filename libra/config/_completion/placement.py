@@ -81,7 +81,10 @@ def placement_note(document: Document) -> str:
     engines = " and ".join(f"{each.count} x {each}" for each in rollout.instances)
     if rollout.engine.max_num_seqs != EngineConfig().max_num_seqs:
         engines += f" of {rollout.engine.max_num_seqs} sequences"
-    saving = [key.rpartition(".")[2] for key in REMEDIES if origin_at(document, key) in (PLANNED, RESUMED)]
+    chosen = [
+        key for key in REMEDIES if value_at(document, key) and origin_at(document, key) in (PLANNED, RESUMED)
+    ]
+    saving = [key.rpartition(".")[2] for key in chosen]
     remedies = f" with {' and '.join(saving)}" if saving else ""
     return (
         f"note: chose {experiment.cluster.num_gpus} x {gpu.name}; engines {engines}; "

@@ -91,16 +91,6 @@ def _fill_hardware(document: Document) -> None:
             fill(document, {"trainer.dtype": "float32"})
 
 
-def share_prompts_on_cpu(document: Document) -> None:
-    """Compute a group's prompt once where Megatron trains. The gradient is the same, and a CPU loses nothing."""
-    keys = ("trainer.share_prompts", "executor.trainer.routing_replay")
-    is_given = any(value_at(document, key) is not None for key in keys)
-    if value_at(document, "hardware_config") == "CPU" and not is_given:
-        experiment = resolve(document, {}).experiment
-        if not (experiment.trainer.fsdp or experiment.model.layers):
-            fill(document, {"trainer.share_prompts": True})
-
-
 def _fill_lengths(document: Document) -> list[str]:
     new_tokens = executor_settings(document).sampling.max_new_tokens
     fill(document, {CONTEXT: _PROMPT_TOKENS + new_tokens})

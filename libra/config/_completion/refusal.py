@@ -26,6 +26,7 @@ from libra.config.schema import ClusterConfig
 from libra.config.unchecked import origin_at, value_at
 from libra.core._parts import Place, Subject
 from libra.core.errors import UserError
+from libra.cost._memory_plan import with_offloaded_optimizer
 from libra.cost.hardware import find_model
 from libra.cost.training.layout_search import choose_layout
 from libra.cost.training.memory import AUTO_MEMORY_SHARE
@@ -130,6 +131,9 @@ def _fits_with(document: Document, key: str, value: Any) -> bool:
             experiment = tried(changed, fitting(changed, settings)).experiment
             pool = experiment.trainer_pool
             smaller = replace(pool, gpu=replace(pool.gpu, memory_gib=AUTO_MEMORY_SHARE * pool.gpu.memory_gib))
-            choose_layout(experiment.running_trainer, experiment.model, smaller, "trainer")
+            trainer = (
+                with_offloaded_optimizer(experiment.trainer) if experiment.colocate else experiment.trainer
+            )
+            choose_layout(trainer, experiment.model, smaller, "trainer")
             return True
     return False

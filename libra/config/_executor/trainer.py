@@ -43,6 +43,8 @@ class OptimizerConfig(TrainerOptimizerConfig, _RELEASED_OPTIMIZER):
     """Weight decay per step, as a multiple of the learning rate."""
     clip_grad: float = 1.0
     """Largest global gradient norm, 0 for no clipping."""
+    optimizer_cpu_offload: bool | None = None
+    """Alias of `trainer.optimizer.optimizer_cpu_offload`. A colocated trainer that is given null offloads."""
     optimizer_offload_fraction: float = 0.0
     """Alias of `trainer.optimizer.optimizer_offload_fraction`, whose default applies."""
     use_distributed_optimizer: bool = False
@@ -76,6 +78,14 @@ class OptimizerConfig(TrainerOptimizerConfig, _RELEASED_OPTIMIZER):
             raise ValueError(
                 "lr_schedule is constant, so min_lr and lr_decay_steps have no effect; set linear or cosine"
             )
+
+    def as_run(self, *, colocated: bool) -> Self:
+        """Return the settings with the place of the state decided, where they leave that open."""
+        if self.optimizer_cpu_offload is not None:
+            return self
+        return dataclasses.replace(
+            self, optimizer_cpu_offload=colocated, optimizer_offload_fraction=float(colocated)
+        )
 
     def lr_at(self, step: int, from_zero: bool = False) -> float:
         """The learning rate of a step, counted from 1 over all attempts. from_zero: the warm-up begins at 0."""
@@ -162,7 +172,7 @@ class TrainerConfig(TrainerKeys, _RELEASED):
     train_pp_size: int = 1
     """Alias of `trainer.train_pp_size`, whose default applies."""
     micro_batch_size: int = 1
-    """Sets `trainer.micro_batch_tokens` to this many times `max_model_len`."""
+    """If it is given, sets `trainer.micro_batch_tokens` to this many times `max_model_len`."""
     dtype: Literal["float32", "bfloat16"] = "bfloat16"
     """Alias of `trainer.dtype`."""
     max_seq_length_tokens: int = 4096

@@ -149,7 +149,8 @@ def check_cache_room(resolved: Resolved, model: Model) -> None:
     experiment = resolved.experiment
     rollout = experiment.heterogeneous_rollout
     alone = shared = rollout.gpu_memory_utilization
-    if colocation := experiment.colocation_cost():
+    colocation = experiment.colocation_cost()
+    if colocation and not colocation.pauses:  # The memory plan has sized the cache of an engine that pauses.
         memory_gib = find_gpu(experiment.hardware_config).memory_gib
         shared = share_beside_trainer(alone, memory_gib, colocation.resident_gib)
     dedicated = experiment.dedicated_replicas

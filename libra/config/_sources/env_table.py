@@ -167,7 +167,7 @@ _TRAINER: Final = (
     Variable("EXPERT_TENSOR_PARALLEL_SIZE", "trainer.expert_tensor_parallel_size", POSITIVE,
         "Tensor parallelism inside an expert."),
     Variable("TRAIN_MICRO_BATCH_SIZE", "executor.trainer.micro_batch_size", POSITIVE,
-        "Token budget of a forward pass, in trajectories of `MAX_MODEL_LEN` tokens."),
+        "Token budget of a forward pass, in trajectories of `MAX_MODEL_LEN` tokens. Unset, the memory plan chooses."),
     Variable("USE_DISTRIBUTED_OPTIMIZER", "trainer.optimizer.use_distributed_optimizer", SWITCH,
         "Shard optimizer state over data-parallel ranks."),
     Variable("MEGATRON_USE_PRECISION_AWARE_OPTIMIZER", "trainer.optimizer.use_precision_aware_optimizer", SWITCH,

@@ -140,9 +140,11 @@ def _follow_micro_batch_size(document: Document, size: int) -> None:
     key = f"{_OWN}.micro_batch_size"
     longest = value_at(document, "heterogeneous_rollout.max_model_len")
     longest = longest or HeterogeneousRolloutConfig.__dataclass_fields__["max_model_len"].default
-    if type(longest) is not int or size < 2:
-        return
     tokens, origin = value_at(document, _TOKENS), origin_at(document, key)
+    # A size of 1 is also the default, which every stored configuration has. Given, it overrules the memory plan.
+    asks_for_one = value_at(document, key) == 1 and not tokens and not document.stored
+    if type(longest) is not int or (size < 2 and not asks_for_one):
+        return
     searched = value_at(document, "global_resource_planner.micro_batch_tokens")
     if tokens and (tokens == size * longest or (isinstance(searched, list) and tokens in searched)):
         return

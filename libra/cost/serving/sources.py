@@ -87,6 +87,9 @@ class RolloutCostConfig:
     """Price sparse attention, recurrences and 4-bit experts as their kernels were timed; old records have false."""
     network_latency: bool = True
     """Add the network's latency to each exchange between experts on different nodes; old records have false."""
+    dispersed_kv: Literal["always", "multi_turn", "never"] = "always"
+    """When reading the KV cache costs the extra that multi-turn traces showed. A real job has `multi_turn`, which
+    spares a workload of single turns; the other frameworks' profiles were fitted with `always`."""
 
     def __post_init__(self) -> None:
         if self.max_graph_tokens is not None and self.max_graph_tokens < 1:
@@ -153,6 +156,8 @@ def rollout_costs(
         _from_one_source(gpu, model, degrees, gpu_memory_utilization, config),
         config.step_time_factors,
     )
+    if config.dispersed_kv == "never":
+        costs = {tp: replace(cost, dispersed_kv_factor=1.0) for tp, cost in costs.items()}
     if config.bounded:
         costs = {tp: within_peak(cost, find_gpu(gpu), find_model(model)) for tp, cost in costs.items()}
     if isinstance(model, Model) and model.lora:

@@ -22,12 +22,13 @@ class TrainerKeys:
     train_ep_size: int = 0
     """Expert-parallel size of a MoE model; 0 picks the smallest that fits."""
     micro_batch_tokens: int = 0
-    """Packed tokens per forward pass; 0 uses `max_model_len`, which a micro-batch always holds."""
+    """Packed tokens per forward pass, which always holds `max_model_len`. 0 leaves it to the memory plan, and is
+    `max_model_len` without one."""
     sequence_parallel: bool = True
     """Also shard norms and residuals over TP ranks; a MoE model with TP above 1 needs it."""
     recompute: Recompute | Literal["auto"] = "full"
     """Activations to recompute in the backward pass: `none`, attention only (`selective`), whole layers (`full`), or
-    as few layers as the memory of `hardware_config` allows (`auto`)."""
+    as few layers as the memory of `hardware_config` allows (`auto`, the default under `plan_memory`)."""
     attention: Attention = "flash"
     """The attention kernel; `unfused` holds all attention scores in memory."""
     logits_chunk_tokens: int = 0
@@ -39,7 +40,7 @@ class TrainerKeys:
     trains with transformers and FSDP2, as it does for LoRA and for models that its Megatron backend lacks."""
     share_prompts: bool = False
     """Compute the prompt that a group's trajectories have in common once for each micro-batch; the gradient is the
-    same."""
+    same. It is on in a real job, unless that has `fsdp` or `routing_replay`."""
     lora: LoraConfig | None = None
     """Train a LoRA adapter; null trains all weights."""
 

@@ -36,8 +36,9 @@ class TrainerOptimizerConfig:
 
     use_distributed_optimizer: bool = True
     """Shard optimizer state over data-parallel ranks."""
-    optimizer_cpu_offload: bool = False
-    """Keep optimizer state in host memory."""
+    optimizer_cpu_offload: bool | None = False
+    """Keep optimizer state in host memory. Null, the default of a real job, leaves that to the memory plan if the
+    trainer is colocated, and is false otherwise."""
     optimizer_offload_fraction: float = 1.0
     """Share of the optimizer state that `optimizer_cpu_offload` keeps in host memory."""
     use_precision_aware_optimizer: bool = False
@@ -79,22 +80,12 @@ class TrainerLayoutConfig(TrainerKeys, _RELEASED):
     """Accumulate and reduce gradients in float32; false keeps them in `dtype`, and is simulated only."""
     reference_offload: bool = False
     """Keep the reference model in host memory between its passes; simulated only."""
+    plan_memory: bool = False
+    """Choose recomputation, the micro-batch, a colocated optimizer's place and `colocated_engines` for the shortest
+    step that fits, where the job leaves them open. It is on in a real job on GPUs; false takes the least memory."""
 
     def __post_init__(self) -> None:
-        if self.implementation == "libra" and self.lora and not self.fsdp:
-            raise ValueError("lora needs the executor's FSDP backend; set fsdp: true")
-        for name, accepted in FSDP_SETTINGS.items() if self.implementation == "libra" and self.fsdp else ():
-            if (value := attrgetter(name)(self)) not in accepted:
-                raise ValueError(
-                    f"{name} is {str(value).lower()}, which the executor's FSDP backend does not implement; "
-                    "leave it out"
-                )
-        for name, usual in _GENERIC_ONLY.items():
-            if self.implementation == "libra" and getattr(self, name) != usual:
-                raise ValueError(
-                    f"{name} is {str(not usual).lower()}, which the executor's trainer does not implement; leave it "
-                    "out, or simulate with implementation: generic"
-                )
+        self._check_implementation()
         if self.fp8 and self.dtype != "bfloat16":
             raise ValueError(f"fp8 needs dtype: bfloat16, not {self.dtype}")
         if self.recompute_layers < 0:
@@ -117,6 +108,26 @@ class TrainerLayoutConfig(TrainerKeys, _RELEASED):
                 "micro_batch_tokens and logits_chunk_tokens must not be negative, got "
                 f"micro_batch_tokens={self.micro_batch_tokens}, logits_chunk_tokens={self.logits_chunk_tokens}"
             )
+
+    def _check_implementation(self) -> None:
+        if self.plan_memory and self.implementation != "libra":
+            raise ValueError(
+                "plan_memory is true, which only the executor's trainer has; set implementation: libra"
+            )
+        if self.implementation == "libra" and self.lora and not self.fsdp:
+            raise ValueError("lora needs the executor's FSDP backend; set fsdp: true")
+        for name, accepted in FSDP_SETTINGS.items() if self.implementation == "libra" and self.fsdp else ():
+            if (value := attrgetter(name)(self)) not in accepted:
+                raise ValueError(
+                    f"{name} is {str(value).lower()}, which the executor's FSDP backend does not implement; "
+                    "leave it out"
+                )
+        for name, usual in _GENERIC_ONLY.items():
+            if self.implementation == "libra" and getattr(self, name) != usual:
+                raise ValueError(
+                    f"{name} is {str(not usual).lower()}, which the executor's trainer does not implement; leave it "
+                    "out, or simulate with implementation: generic"
+                )
 
 
 @dataclass(frozen=True, slots=True)

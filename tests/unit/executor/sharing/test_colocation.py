@@ -8,6 +8,7 @@ import pytest
 
 from executor.engines.command import Installed
 from executor.startup._checks.memory import check_host_memory, host_parts_gib, trainer_fit
+from executor.startup.launching import vllm_launcher
 from executor.startup.plan import lay_out
 from executor.testing.fake_engine import FakeConfig
 from libra.config.schema import ClusterConfig
@@ -80,6 +81,16 @@ def test_engines_sleep_through_every_step_and_wake_without_the_disk(tmp_path):
     assert run.trainer.calls[:5] == ["step 1", "share 1", "step 2", "share 2", "step 3"]
     assert not run.trainer.held
     assert not list(run.root.glob("weights/v*"))
+    assert [step["staleness_mean"] for step in run.steps] == [0, 0, 0]
+
+
+def test_engines_that_only_pause_keep_their_memory_and_get_each_version(tmp_path):
+    run = colocated_run(tmp_path, "colocated_engines=pause")
+    check_finished(run)
+    cycle = ["/pause", "/update_weight_version", "/collective_rpc", "/collective_rpc", "/resume"]
+    for server in run.servers:
+        assert server.calls[-11:] == [*cycle, *cycle, "/pause"]
+    assert run.trainer.asleep == [[False, False]] * 3
     assert [step["staleness_mean"] for step in run.steps] == [0, 0, 0]
 
 
@@ -164,7 +175,7 @@ def test_engines_lost_in_their_sleep_restart_after_the_step(tmp_path):
 
 def test_a_host_that_cannot_hold_the_offloaded_state_is_refused(tmp_path, monkeypatch):
     monkeypatch.setattr("executor.startup.plan.find_vllm", lambda python: Installed("vllm", "0.26.0"))
-    plan = plan_of(tmp_path, *LOCAL, "hardware_config=A800")
+    plan = plan_of(tmp_path, *LOCAL, "hardware_config=A800", "trainer.optimizer.optimizer_cpu_offload=true")
     parts = host_parts_gib(plan, 0)
     assert plan.memory.optimizer_gib == 0
     assert parts["offloaded state"] == 2 * plan.memory.offloaded_gib > 0
@@ -184,10 +195,24 @@ def test_each_worker_gets_the_rank_on_its_gpu():
 
 def test_engines_leave_room_for_the_idle_trainer_and_sync_in_memory_by_default(tmp_path, monkeypatch):
     monkeypatch.setattr("executor.startup.plan.find_vllm", lambda python: Installed("vllm", "0.26.0"))
-    plan = plan_of(tmp_path, *LOCAL, "hardware_config=A800")
+    plan = plan_of(tmp_path, *LOCAL, "hardware_config=A800", "colocated_engines=sleep")
     assert plan.config.weight_sync.mode == "direct"
     assert plan.engine_memory_share == pytest.approx(0.9 * (1 - 3 / 79.25), abs=1e-3)
     assert plan_of(tmp_path, *LOCAL, "executor.weight_sync.mode=disk").config.weight_sync.mode == "disk"
+
+
+def test_an_engine_that_pauses_is_started_with_its_cache_and_its_own_share(tmp_path, monkeypatch):
+    monkeypatch.setattr("executor.startup.plan.find_vllm", lambda python: Installed("vllm", "0.26.0"))
+    dedicated = ("hardware_config=A800", "train_gpus=1", "trainer.train_tp_size=1", "trainer.train_dp_size=1")
+    plan = plan_of(tmp_path, *LOCAL, *dedicated)
+    launcher = vllm_launcher(plan, plan.installed, None, tmp_path)
+    shared, alone = (" ".join(launcher.command(each, "model", "host", 1).argv) for each in plan.replicas)
+    # The tiny model's engine is all workspace, which is 4.05 of the GPU's 79.25 GiB.
+    assert (
+        f"--gpu-memory-utilization 0.0511 --kv-cache-memory-bytes {plan.memory_plan.cache_bytes} " in shared
+    )
+    assert "--gpu-memory-utilization 0.9 " in alone
+    assert "--kv-cache-memory-bytes" not in alone
 
 
 def test_a_trainer_that_fits_only_without_the_sleeping_engine_gets_a_warning(tmp_path, monkeypatch):

@@ -1,0 +1,338 @@
+"""The memory plan of Libra's trainer, which the simulator, the planner and the executor all follow.
+
+It decides what a job leaves open: the micro-batch, the recomputed layers, where a colocated optimizer lives, and
+whether colocated engines sleep or only pause. Of the choices that fit with a margin, it takes the one with the
+shortest predicted step.
+
+The prediction uses neither the job's lengths nor its `cost` section. A real run does not know the former, and a
+calibration must not change what runs. Every trajectory counts as half of the context instead.
+"""
+
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from math import ceil
+from typing import Final, Literal, TypeAlias
+
+from libra.core.errors import UserError
+from libra.cost._architectures import is_cpu
+from libra.cost.colocation import ColocationCost, share_beside_trainer
+from libra.cost.hardware import GIB, Gpu, Model
+from libra.cost.sync import SyncCost, SyncCostConfig
+from libra.cost.training.layout import TrainLayout
+from libra.cost.training.layout_search import Degrees, TrainerLayoutConfig, TrainerPool, layout_with
+from libra.cost.training.memory import AUTO_MEMORY_SHARE, TrainMemory, feasibility, fit_recompute
+from libra.cost.training.step_time import TrainCost, TrainCostConfig
+from libra.cost.transitions import TransitionCost
+
+EngineMode: TypeAlias = Literal["auto", "sleep", "pause"]
+
+_SHARE_WITH_ENGINE: Final = 0.95
+"""Share of a GPU that a trainer and a paused engine fill together. Most of both is weights, optimizer state and a
+cache of fixed size, which are known exactly, so the margin is smaller than that of a trainer alone."""
+_ASSUMED_LENGTH: Final = 0.5
+"""Share of the context that a trajectory is taken to have."""
+_GROWTH: Final = (1.25, 1.5, 1.75, 2.0)
+"""The factors by which a micro-batch may grow in one round."""
+_LEAST_GAIN: Final = 0.005
+"""A larger micro-batch takes more memory, so it has to shorten the step by this share."""
+_COSTS: Final = TrainCostConfig(recompute_logprobs=False, fixed_s=0.0)
+
+
+@dataclass(frozen=True, slots=True)
+class EngineMemory:
+    """What a job says about the memory of its colocated engines.
+
+    cache_bytes: of each GPU's KV cache, if the job fixes it. cache_blocks: the same in blocks.
+    """
+
+    mode: EngineMode = "auto"
+    utilization: float = 0.9
+    block_tokens: int = 16
+    cache_bytes: int | None = None
+    cache_blocks: int | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class SharedEngines:
+    """The engines on the trainer's GPUs. sizes: their numbers of GPUs, each once.
+
+    trajectories_per_gpu: in flight, over all GPUs that serve.
+    """
+
+    memory: EngineMemory
+    sizes: tuple[int, ...]
+    trajectories_per_gpu: float
+
+
+@dataclass(frozen=True, slots=True)
+class Sizing:
+    """The job that a plan is for. engines: None if the trainer has its GPUs to itself."""
+
+    model: Model
+    pool: TrainerPool
+    batch_size: int
+    engines: SharedEngines | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class MemoryPlan:
+    """How a job uses its trainer's GPUs.
+
+    layout: a trainer on its own GPUs keeps `recompute: auto`, since a later plan may give it other sizes.
+    cache_bytes: the KV cache on each GPU of an engine that only pauses; None if engines sleep.
+    engine_gib: all that such an engine keeps there. warning: about a key that could not be followed.
+    """
+
+    layout: TrainLayout
+    cache_bytes: int | None = None
+    engine_gib: float = 0.0
+    warning: str = ""
+
+    @property
+    def pauses(self) -> bool:
+        """Whether colocated engines keep their memory during a train step."""
+        return self.cache_bytes is not None
+
+
+def with_offloaded_optimizer(config: TrainerLayoutConfig) -> TrainerLayoutConfig:
+    """Return a colocated trainer's settings with its optimizer on the host, by which open sizes are chosen."""
+    optimizer = config.optimizer
+    if config.implementation != "libra" or optimizer.optimizer_cpu_offload:
+        return config
+    optimizer = replace(optimizer, optimizer_cpu_offload=True, optimizer_offload_fraction=1.0)
+    return replace(config, optimizer=optimizer)
+
+
+def degrees_of(layout: TrainLayout) -> Degrees:
+    """Return the parallel sizes of a layout."""
+    return Degrees(layout.tp, layout.pp, layout.cp, layout.dp, layout.ep)
+
+
+@lru_cache(maxsize=4096)  # Every resolved variant of a job asks again.
+def plan_memory(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> MemoryPlan:
+    """Decide what `config` leaves open for a trainer of these sizes.
+
+    If nothing fits, the plan is the one that needs the least, and the caller's own check refuses it. Raises UserError
+    for sizes that cannot be built, and for engines that are told to pause but have no room.
+    """
+    if job.engines is not None and config.implementation == "libra":
+        return _colocated(config, degrees, job, job.engines)
+    return MemoryPlan(_with_micro_batch(config, degrees, job, job.pool.gpu))
+
+
+# -- the micro-batch ------------------------------------------------------------------------------------------
+
+
+def _with_micro_batch(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, gpu: Gpu) -> TrainLayout:
+    """Grow an open micro-batch from one longest sequence while that pays. gpu: with the memory that it may use."""
+    longest = job.pool.longest_sequence_tokens
+    best = layout_with(config, degrees, longest)
+    if config.micro_batch_tokens or not config.plan_memory or not _fits(best, job, gpu):
+        return best
+    while True:
+        count = best.micro_batch_tokens // longest
+        counts = sorted({int(count * factor) for factor in _GROWTH} - {count})
+        larger = [replace(best, micro_batch_tokens=each * longest) for each in counts]
+        seconds = {each: _train_s(each, job, gpu) for each in larger if _fits(each, job, gpu)}
+        if not seconds or min(seconds.values()) > (1 - _LEAST_GAIN) * _train_s(best, job, gpu):
+            return best
+        best = min(seconds, key=seconds.__getitem__)
+
+
+def _memory(layout: TrainLayout, job: Sizing) -> TrainMemory:
+    """Return the peak of a rank. Under `recompute: auto`, it is that with all layers recomputed."""
+    longest = job.pool.longest_sequence_tokens
+    return feasibility(job.pool.gpu, job.model, layout, longest_sequence_tokens=longest).memory
+
+
+def _fits(layout: TrainLayout, job: Sizing, gpu: Gpu) -> bool:
+    return _memory(layout, job).total_gib <= AUTO_MEMORY_SHARE * gpu.memory_gib
+
+
+def _train_s(layout: TrainLayout, job: Sizing, gpu: Gpu) -> float:
+    """Return the time of a train step, with what its number of micro-batches adds.
+
+    Each micro-batch reads and writes all float32 gradients. The cost model has that within its efficiency, for
+    micro-batches of one size.
+    """
+    layout = fit_recompute(gpu, job.model, layout)
+    length = _ASSUMED_LENGTH * job.pool.longest_sequence_tokens
+    cost = TrainCost(job.pool.gpu, job.model, layout, _COSTS, job.pool.gpus_per_node)
+    count, _ = cost.micro_batches(job.batch_size * length, length)
+    accumulation_s = count * 2 * _memory(layout, job).gradients_gib * GIB / gpu.memory_bytes_per_s
+    return cost.step_s(job.batch_size * length, length) + accumulation_s
+
+
+# -- a colocated trainer and its engines ----------------------------------------------------------------------
+
+
+def _colocated(
+    config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, engines: SharedEngines
+) -> MemoryPlan:
+    """Choose where the optimizer lives, and whether engines sleep."""
+    asked = config.optimizer.optimizer_cpu_offload
+    offloaded = with_offloaded_optimizer(config)
+    resident = replace(config, optimizer=replace(config.optimizer, optimizer_cpu_offload=False))
+    leanest = _sleeping(offloaded, degrees, job)
+    if asked is None:
+        settings = [offloaded, resident] if config.plan_memory else [offloaded]
+    else:
+        settings = [offloaded if asked else resident]
+
+    plans = _fitting_plans(settings, degrees, job, engines, leanest)
+    warning = ""
+    if not plans and asked is False:
+        warning = _offloads_anyway(resident, degrees, job)
+        plans = _fitting_plans([offloaded], degrees, job, engines, leanest)
+    if not plans and engines.memory.mode == "pause":
+        raise _no_room_to_pause(leanest, job, engines)
+    best = min(plans, key=lambda plan: _step_s(plan, job, engines), default=leanest)
+    return replace(best, warning=warning)
+
+
+def _fitting_plans(
+    settings: list[TrainerLayoutConfig],
+    degrees: Degrees,
+    job: Sizing,
+    engines: SharedEngines,
+    leanest: MemoryPlan,
+) -> list[MemoryPlan]:
+    """Return the plans for these settings of the trainer that the engines' mode allows, and that fit."""
+    mode, gpu = engines.memory.mode, job.pool.gpu
+    plans: list[MemoryPlan] = []
+    if mode != "pause":
+        sleeping = [_sleeping(each, degrees, job) for each in settings]
+        plans += [
+            each for each in sleeping if _fits(each.layout, job, gpu) and _has_cache(each, job, engines)
+        ]
+    if mode == "pause" or (mode == "auto" and settings[0].plan_memory and _has_known_cache(job)):
+        cache_bytes = _paused_cache_bytes(leanest, job, engines)
+        paused = [_pausing(each, degrees, job, engines, cache_bytes) for each in settings]
+        plans += [each for each in paused if each is not None]
+    return plans
+
+
+def _sleeping(config: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> MemoryPlan:
+    """Return the plan in which the trainer has the whole GPU during its step."""
+    gpu = job.pool.gpu
+    return MemoryPlan(fit_recompute(gpu, job.model, _with_micro_batch(config, degrees, job, gpu)))
+
+
+def _pausing(
+    config: TrainerLayoutConfig, degrees: Degrees, job: Sizing, engines: SharedEngines, cache_bytes: int
+) -> MemoryPlan | None:
+    """Return the plan in which the trainer has what its engine leaves, or None if that is too little."""
+    gpu, engine_gib = job.pool.gpu, _engine_gib(job, engines, cache_bytes)
+    room_gib = min(AUTO_MEMORY_SHARE * gpu.memory_gib, _SHARE_WITH_ENGINE * gpu.memory_gib - engine_gib)
+    if room_gib <= 0 or cache_bytes < _sequence_bytes(job, engines):
+        return None
+    # The trainer is fitted as to a smaller GPU, whose usual margin leaves just that room.
+    smaller = replace(gpu, memory_gib=room_gib / AUTO_MEMORY_SHARE)
+    layout = _with_micro_batch(config, degrees, job, smaller)
+    if not _fits(layout, job, smaller):
+        return None
+    return MemoryPlan(fit_recompute(smaller, job.model, layout), cache_bytes, engine_gib)
+
+
+def _has_known_cache(job: Sizing) -> bool:
+    """Whether the engines' memory is known before they start: plain attention on every layer, on a GPU."""
+    model = job.model
+    return not (model.layers or model.caveat or model.attention_dp or is_cpu(job.pool.gpu))
+
+
+def _engine_gib(job: Sizing, engines: SharedEngines, cache_bytes: float) -> float:
+    """Return what the fullest engine keeps on a GPU beside a cache of this size, the cache included."""
+    weight_bytes = max(job.model.served_bytes(size) for size in engines.sizes)
+    return (weight_bytes + cache_bytes) / GIB + job.pool.gpu.engine_workspace_gib
+
+
+def _sequence_bytes(job: Sizing, engines: SharedEngines) -> int:
+    """Return the least cache with which vLLM starts: one longest sequence, and the block that it never uses."""
+    return _cache_bytes_for(job, engines, trajectories_per_gpu=0.0)
+
+
+def _cache_bytes_for(job: Sizing, engines: SharedEngines, trajectories_per_gpu: float) -> int:
+    """Return a GPU's cache that holds so many trajectories at the full context, and at least one."""
+    model, block = job.model, engines.memory.block_tokens
+    needs: list[int] = []
+    for size in engines.sizes:
+        count = max(model.dp_of(size), ceil(trajectories_per_gpu * size))
+        tokens = block * ceil((job.pool.longest_sequence_tokens + model.state_tokens(size)) / block)
+        needs.append((count * tokens + block) * model.kv_bytes_per_token(size))
+    return max(needs)
+
+
+def _given_cache_bytes(job: Sizing, engines: SharedEngines) -> int | None:
+    memory = engines.memory
+    if memory.cache_blocks is None:
+        return memory.cache_bytes
+    tokens = memory.cache_blocks * memory.block_tokens
+    return max(job.model.dp_of(size) * tokens * job.model.kv_bytes_per_token(size) for size in engines.sizes)
+
+
+def _free_cache_bytes(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> int:
+    """Return the cache that a sleeping engine's share of the GPU holds, beside this plan's idle trainer."""
+    gpu_gib = job.pool.gpu.memory_gib
+    share = share_beside_trainer(engines.memory.utilization, gpu_gib, _turns(plan, job, engines).resident_gib)
+    return int((share * gpu_gib - _engine_gib(job, engines, 0)) * GIB)
+
+
+def _has_cache(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> bool:
+    needed = _given_cache_bytes(job, engines) or _sequence_bytes(job, engines)
+    return _free_cache_bytes(plan, job, engines) >= needed
+
+
+def _paused_cache_bytes(leanest: MemoryPlan, job: Sizing, engines: SharedEngines) -> int:
+    """Return the cache of an engine that pauses: all that it could use if it slept, so that no rollout is slower."""
+    usable = _cache_bytes_for(job, engines, engines.trajectories_per_gpu)
+    return _given_cache_bytes(job, engines) or min(usable, _free_cache_bytes(leanest, job, engines))
+
+
+def _turns(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> ColocationCost:
+    sync = SyncCost(job.pool.gpu, job.model, SyncCostConfig(mode="direct"), job.pool.gpus_per_node)
+    return ColocationCost(TransitionCost(sync), plan.layout, min(engines.sizes), pauses=plan.pauses)
+
+
+def _step_s(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> float:
+    """Return the parts of a colocated step that depend on the plan."""
+    turns, size = _turns(plan, job, engines), min(engines.sizes)
+    handover_s = turns.sleep_s(size) + turns.offload_s() + turns.wake_s(size)
+    return _train_s(plan.layout, job, job.pool.gpu) + handover_s + _decode_s(plan, job, engines)
+
+
+def _decode_s(plan: MemoryPlan, job: Sizing, engines: SharedEngines) -> float:
+    """Return the time in which a rollout reads the weights, which is the part that a small cache prolongs.
+
+    Trajectories that do not fit the cache together run in waves, and each wave reads the weights for every token:
+    waves x tokens of a trajectory x bytes of the weights / bandwidth.
+    """
+    cache_bytes = (
+        plan.cache_bytes or _given_cache_bytes(job, engines) or _free_cache_bytes(plan, job, engines)
+    )
+    wanted_bytes = _ASSUMED_LENGTH * _cache_bytes_for(job, engines, engines.trajectories_per_gpu)
+    waves = max(1.0, wanted_bytes / cache_bytes)
+    tokens = _ASSUMED_LENGTH * job.pool.longest_sequence_tokens
+    return waves * tokens * job.model.served_bytes(min(engines.sizes)) / job.pool.gpu.memory_bytes_per_s
+
+
+def _offloads_anyway(resident: TrainerLayoutConfig, degrees: Degrees, job: Sizing) -> str:
+    gpu = job.pool.gpu
+    memory = _memory(layout_with(resident, degrees, job.pool.longest_sequence_tokens), job)
+    return (
+        f"trainer.optimizer.optimizer_cpu_offload: false, but with its {memory.optimizer_gib:.1f} GiB of optimizer "
+        f"state a colocated rank needs {memory.total_gib:.1f} GiB of each {gpu.name}'s {gpu.memory_gib:g}, which "
+        "leaves too little for a margin or for its engine; the state is offloaded, so leave the key out, or use "
+        "more GPUs"
+    )
+
+
+def _no_room_to_pause(leanest: MemoryPlan, job: Sizing, engines: SharedEngines) -> UserError:
+    gpu = job.pool.gpu
+    cache_bytes = max(_paused_cache_bytes(leanest, job, engines), _sequence_bytes(job, engines))
+    return UserError(
+        f"pause, but an engine keeps {_engine_gib(job, engines, cache_bytes):.1f} GiB, of which "
+        f"{cache_bytes / GIB:.1f} are KV cache, and a trainer rank needs "
+        f"{_memory(leanest.layout, job).total_gib:.1f} beside it, of each {gpu.name}'s {gpu.memory_gib:g}",
+        key="colocated_engines",
+        fix="set it to auto, or give a smaller executor.engines.kv_cache_memory_bytes",
+    )
