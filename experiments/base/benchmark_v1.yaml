@@ -11,4 +11,4 @@ sweep: {seeds: [7200, 7201, 7202]}
 heterogeneous_rollout:
   max_model_len: 40960
   scheduling: {max_queue_length: 4096}  # so that concurrency is the only limit
-trainer: {micro_batch_tokens: 40960, plan_memory: false, share_prompts: false}
+trainer: {micro_batch_tokens: 40960}

@@ -1,4 +1,4 @@
-"""The memory plan: what it chooses, that users' keys win, and that every program and every resume has the same one."""
+"""The memory plan: what it chooses, that users' keys win, and that every program and resume has the same one."""
 
 import copy
 import json
