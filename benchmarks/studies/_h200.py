@@ -88,8 +88,18 @@ def measured_and_predicted(name: str) -> tuple[dict[str, float], dict[str, float
         folder = Path(temporary)
         model = write_model(folder / "model", shape, "bfloat16")
         document = load_document(write_experiment(folder, job, shape.name, "H200", str(model)))
-        apply_sets(document, run["sets"])
+        apply_sets(document, [*_settings_of_stored_runs(job), *run["sets"]])
         return run["measured"], _predict(document, folder, job)
+
+
+def _settings_of_stored_runs(job: Job) -> list[str]:
+    """The stored runs had these settings, which their files do not list."""
+    micro_batch = 1 if job.mean_output_tokens else job.samples
+    return [
+        "trainer.recompute=none",
+        f"trainer.micro_batch_tokens={micro_batch * job.sequence_tokens}",
+        "trainer.share_prompts=false",
+    ]
 
 
 def _error(times: tuple[dict[str, float], dict[str, float]], keys: list[str]) -> float:
