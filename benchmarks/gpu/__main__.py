@@ -113,6 +113,7 @@ def parser() -> argparse.ArgumentParser:
         help="seconds until a phase prints its stacks and keeps its results",
     )
     add("--long-tail", action="store_true", help="answers of 1,500 tokens on average and at most 8,192")
+    add("--agent", action="store_true", help="recorded trajectories of five turns, with their tool times")
     add(
         "--eagle3", action="store_true", help="the phase speculation times a trained draft instead of n-grams"
     )
@@ -155,6 +156,7 @@ def measure(args: argparse.Namespace) -> None:
         raise UserError(f"--set {sets[0]}: none of these phases has an experiment; leave it out")
     for option, is_given, users in (
         ("--long-tail", args.long_tail, ("e2e", "trl", "bare")),
+        ("--agent", args.agent, ("e2e", "trl")),
         ("--eagle3", args.eagle3, ("speculation",)),
         ("--checks", args.checks, ("multi",)),
         ("--trl-sleep", args.trl_sleep, ("trl",)),
@@ -162,6 +164,8 @@ def measure(args: argparse.Namespace) -> None:
     ):
         if is_given and not set(users) & set(phases):
             raise UserError(f"{option}: only for --phases {', '.join(users)}; leave it out")
+    if args.agent and (args.long_tail or "bare" in phases):
+        raise UserError("--agent: not with --long-tail or the phase bare, which have one turn; leave one out")
     if not args.phase_limit > 0:
         raise UserError(f"--phase-limit {args.phase_limit:g}: too small; give a positive number of seconds")
     check_emulation(args, phases)
@@ -186,6 +190,7 @@ def _run_phases(
 ) -> None:
     progress, is_small = Progress(), plan is PLANS["small"]
     job = plan.long_tail_job if args.long_tail else plan.job
+    job = plan.agent_job if args.agent else job
     runs: dict[str, Callable[[Path, Progress], None]] = {
         "train": partial(run_train, args, plan),
         "verify": partial(run_verify, args, plan),

@@ -9,8 +9,8 @@
 # If Liger is missing or fails they run without it, and say so in their last lines and in trl.json.
 set -u
 unset PYTHONDONTWRITEBYTECODE  # On a host whose packages lack bytecode, every process would compile them again.
-JOBS=(e2e4 trl4 layouts wave join train policy spec tuned4 selftest chunks draft e2etail fp8tail trltail lora shared
-  moe trltiny e2elora trllora e2e06 trl06 e2e4d fleet readme bare4 fp8train fp8resume)
+JOBS=(e2e4 trl4 e2eagent trlagent onesplit triton layouts wave join train policy spec selftest chunks draft e2etail
+  fp8tail trltail lora moe trltiny e2elora trllora e2e06 trl06 fleet readme bare4 fp8train fp8resume)
 LIMIT_FACTOR=${LIMIT_FACTOR:-1}
 PY=${PY:-python}
 [[ $PY != */* || $PY == /* ]] || PY=$PWD/$PY
@@ -19,7 +19,6 @@ MODEL=${MODEL:-$HUB_ID}
 ROLLOUT=heterogeneous_rollout
 FP8=(--set "$ROLLOUT.engine.kv_cache_dtype=fp8" --set "$ROLLOUT.engine.quantization=fp8")
 LORA=(--set 'trainer.lora={rank: 16, alpha: 32}')
-SHARED=(--set trainer.share_prompts=true)
 LITTLE_MEMORY=(--set "$ROLLOUT.gpu_memory_utilization=0.05")
 SMALL=("${LITTLE_MEMORY[@]}" --set executor.engines.kv_cache_memory_bytes=536870912
   --set "$ROLLOUT.engine.enforce_eager=true")
@@ -72,7 +71,6 @@ job_lora() {
   train lora "${SMALL[@]}" --set trainer.lora.rank=4 --set trainer.lora.alpha=32 \
     --set executor.trainer.optimizer.lr=2.0e-4
 }
-job_shared() { train shared "${SMALL[@]}" "${SHARED[@]}" --set seed=1; }
 job_moe() {
   limited 60 model-moe "$PY" -m executor.testing.tiny_model "$OUT/model-moe" --num-experts 8 --initializer-range 0.1
   limited 240 moe "$PY" -m executor run experiments/executor_cipher_cpu.yaml --out "$OUT/moe" "${SMALL[@]}" \
@@ -89,21 +87,23 @@ job_chunks() { phase 400 chunks chunks --model-shape qwen3-4b; }  # The goal is 
 job_selftest() { TAIL=30 limited 600 selftest "$PY" -m executor selftest --out "$OUT/selftest"; }
 
 # Each trl job is compared with the e2e job before it. The goal is 1.5 times TRL's throughput.
-job_e2e4() { phase 270 4b e2e --model-shape qwen3-4b "${SHARED[@]}"; }
+job_e2e4() { phase 270 4b e2e --model-shape qwen3-4b; }
 job_trl4() { TAIL=12 phase 360 4b trl --model-shape qwen3-4b --trl-micro-batch-size 4 8; }
-job_tuned4() {  # e2e4 with three groups in a micro-batch, and a sixth less optimizer state to move
-  phase 270 4b_tuned e2e --model-shape qwen3-4b "${SHARED[@]}" --set trainer.micro_batch_tokens=19456 \
-    --set executor.trainer.micro_batch_size=19 --set trainer.optimizer.use_precision_aware_optimizer=true
-}
+job_e2eagent() { phase 330 agent e2e --agent --model-shape qwen3-4b; }  # The goal is the predicted step within 15 %.
+job_trlagent() { TAIL=12 phase 420 agent trl --agent --model-shape qwen3-4b --trl-micro-batch-size 1 2; }
 job_e2etail() { phase 330 tail e2e --long-tail --model-shape qwen3-4b; }
 job_trltail() { TAIL=12 phase 420 tail trl --long-tail --model-shape qwen3-4b --trl-sleep --trl-micro-batch-size 1 4; }
 job_e2elora() { phase 240 lora4 e2e --model-shape qwen3-4b "${LORA[@]}"; }
 job_trllora() { TAIL=12 phase 260 lora4 trl --model-shape qwen3-4b "${LORA[@]}" --trl-micro-batch-size 8 4; }
-job_e2e06() { phase 200 06b e2e --model-shape qwen3-0.6b "${SHARED[@]}"; }
+job_e2e06() { phase 200 06b e2e --model-shape qwen3-0.6b; }
 job_trl06() { TAIL=12 phase 200 06b trl --model-shape qwen3-0.6b --trl-micro-batch-size 32 16; }
-job_e2e4d() { phase 270 4b_default e2e --model-shape qwen3-4b; }
 job_fleet() { phase 330 fleet fleet --model-shape qwen3-0.6b; }
 job_bare4() { phase 160 4b bare --model-shape qwen3-4b; }  # The goal is a rollout at 0.95 of bare vLLM.
+
+# e2e4 with other kernels for the attention of decode steps. Compare their rollout_s with that of e2e4.
+attention() { phase 270 "$1" e2e --model-shape qwen3-4b --set "executor.engines.extra_args=['$2']"; }
+job_onesplit() { attention onesplit --attention-config.flash_attn_max_num_splits_for_cuda_graph=1; }
+job_triton() { attention triton --attention-backend=TRITON_ATTN; }
 
 job_readme() {  # its last example
   mkdir -p "$OUT/readme"

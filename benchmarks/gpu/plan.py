@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
+from benchmarks.gpu.whole_run._agent_job import AgentJob
 from benchmarks.gpu.whole_run.job import Job
 from libra.core.errors import UserError
 
@@ -50,6 +51,7 @@ class Plan:
     long_tail_job: Job = field(
         default=Job(output_tokens=8192, mean_output_tokens=1500, steps=3, warmup_steps=1)
     )
+    agent_job: Job = field(default_factory=AgentJob)
 
     def repeats(self, length: int) -> int:
         """How often a prefill of `length` tokens is measured."""
@@ -105,6 +107,7 @@ SMALL: Final = Plan(
     train_micro_batches=(1, 2),
     job=Job(prompts=2, samples=4, prompt_tokens=32, output_tokens=16),
     long_tail_job=Job(2, 4, 32, 64, mean_output_tokens=20, steps=3, warmup_steps=1),
+    agent_job=AgentJob(prompts=4, samples=2, prompt_tokens=1024, output_tokens=512, turns=3),
 )
 PLANS: Final = {"full": FULL, "small": SMALL}
 

@@ -30,6 +30,11 @@ class Trajectory:
     trajectory_id: str
     turns: tuple[Turn, ...]
 
+    @property
+    def num_tokens(self) -> int:
+        """Length after the last turn."""
+        return self.turns[-1].prompt_tokens + self.turns[-1].output_tokens
+
     def new_tokens(self, turn: int) -> int:
         """Prompt tokens of `turn` that no earlier turn brought."""
         if turn == 0:

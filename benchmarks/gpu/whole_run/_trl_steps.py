@@ -2,15 +2,16 @@
 
 # pyright: reportMissingImports=false
 
-import copy
 import gc
 import os
 import time
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from benchmarks.gpu.progress import Progress
+from benchmarks.gpu.whole_run._trl_script import Script
 from benchmarks.gpu.whole_run.job import Job, reward_of
 from libra.cost._lora import LoraConfig
 
@@ -23,13 +24,12 @@ class Steps:
         os.environ.setdefault("VLLM_HOST_IP", "127.0.0.1")
         self._job, self._clock = job, Progress()
         self._generated_at, self._updated_at = list[float](), list[float]()
-        self._outputs: Any = None
-        self._reuses = False
+        self._script = Script(job)
         self.start: dict[str, float] = {}
         self._trainer = self._build(folder, lora, sleeps, liger)
         self.start["start_s"] = self._clock.elapsed_s
         engine = self._trainer.vllm_generation.llm
-        self._generate, engine.generate = engine.generate, self._forced
+        engine.generate = partial(self._script.generate, engine.generate)
 
     def _build(self, folder: Path, lora: LoraConfig | None, sleeps: bool, liger: bool) -> Any:
         import torch
@@ -51,6 +51,7 @@ class Steps:
             per_device_train_batch_size=1,
             gradient_accumulation_steps=job.batch_size,
             num_generations=job.samples,
+            shuffle_dataset=False,
             max_completion_length=job.output_tokens,
             generation_kwargs={"detokenize": False, "ignore_eos": True, "stop_token_ids": []},
             bf16=on_gpu,
@@ -67,26 +68,23 @@ class Steps:
             report_to="none",
             disable_tqdm=True,
         )
+        prompts: list[Any] = job.texts()
+        agent: dict[str, Any] = {}
+        if self._script.has_tools:
+            prompts = [[{"role": "user", "content": text}] for text in prompts]
+            agent = {"tools": [self._script.shell], "processing_class": self._script.tokenizer(folder)}
         return GRPOTrainer(
             str(folder),
             reward_funcs=self._reward,
             args=config,
-            train_dataset=Dataset.from_dict({"prompt": job.texts()}),
+            train_dataset=Dataset.from_dict({"prompt": prompts}),
             callbacks=[Clock()],
             peft_config=lora and _for_peft(lora),
+            **agent,
         )
 
-    def _forced(self, prompts: Sequence[Any], sampling_params: Any, **more: Any) -> Any:
-        if not self._reuses:
-            each = [copy.copy(sampling_params) for _ in prompts]
-            for params, length in zip(each, self._job.lengths(), strict=True):
-                params.max_tokens = length
-            self._outputs = self._generate(prompts, sampling_params=each, **more)
-        return self._outputs
-
     def _reward(self, completion_ids: list[list[int]], **_: Any) -> list[float]:
-        if [len(ids) for ids in completion_ids] != self._job.lengths():
-            raise RuntimeError("TRL's answers do not have the job's lengths")
+        self._script.end_step(completion_ids)
         self._generated_at.append(time.perf_counter())
         return [reward_of(ids) for ids in completion_ids]
 
@@ -102,7 +100,9 @@ class Steps:
 
         job, trainer = self._job, self._trainer
         first, steps = (1, 2) if trial else (job.warmup_steps, job.steps)
-        args, self._reuses, self._generated_at, self._updated_at = trainer.args, trial, [], []
+        args, self._generated_at, self._updated_at = trainer.args, [], []
+        self._script.reuses = trial
+        self._script.begin_step()
         args.per_device_train_batch_size, args.gradient_checkpointing, args.max_steps = size, recompute, steps
         args.gradient_accumulation_steps = args.steps_per_generation = job.batch_size // size
         trainer._train_batch_size = size
@@ -122,8 +122,22 @@ class Steps:
         if trial:
             return {"train_s": train_s}
         step_s = (self._updated_at[-1] - self._updated_at[first - 1]) / (steps - first)
-        tokens = job.batch_size * job.prompt_tokens + sum(job.lengths())
-        return {"step_s": step_s, "train_s": train_s, "trained_tokens_per_s": tokens / step_s}
+        tokens = sum(each.num_tokens for each in job.trajectories())
+        return {
+            "step_s": step_s,
+            "train_s": train_s,
+            "trained_tokens_per_s": tokens / step_s,
+            "padded_over_real_tokens": self._padded_tokens() / tokens,
+            "prefix_hit_rate": self._script.prefix_hit_rate(),
+        }
+
+    def _padded_tokens(self) -> int:
+        """Return the size of the last step's micro-batches. Raises RuntimeError if the loss covers other tokens."""
+        batches = self._trainer._buffered_inputs
+        in_loss = sum(int((each["completion_mask"] * each.get("tool_mask", 1)).sum()) for each in batches)
+        if in_loss != sum(self._job.lengths()):
+            raise RuntimeError(f"TRL has trained on {in_loss} generated tokens, which are not the job's")
+        return sum(each["prompt_ids"].numel() + each["completion_ids"].numel() for each in batches)
 
     def candidates(self, sizes: Sequence[int]) -> Iterator[dict[str, Any]]:
         """Yield a row for each micro-batch size, which recomputes only if it must.

@@ -53,8 +53,6 @@ def _workload(folder: Path, job: Job, block_size: int) -> list[str]:
         f"heterogeneous_rollout.max_model_len={longest}",
         f"heterogeneous_rollout.engine.num_gpu_blocks_override={blocks}",
         f"executor.trainer.max_seq_length_tokens={longest}",
-        "executor.trainer.micro_batch_size=1",
-        f"trainer.micro_batch_tokens={longest}",
     ]
 
 

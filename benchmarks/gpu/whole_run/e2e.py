@@ -11,6 +11,7 @@ import json
 import tempfile
 from collections.abc import Callable
 from contextlib import closing
+from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
@@ -54,6 +55,14 @@ _STAGES = {
     "publish_s": "PublishWeights",
     "wake_s": "WakeReplica",
 }
+_SPEED_KEYS = (
+    "recompute",
+    "recompute_layers",
+    "micro_batch_tokens",
+    "share_prompts",
+    "optimizer.optimizer_cpu_offload",
+)
+_CLOCK_ERROR_S = 0.002
 
 
 def run_e2e(args: argparse.Namespace, job: Job, out: Path, progress: Progress) -> None:
@@ -67,9 +76,10 @@ def run_e2e(args: argparse.Namespace, job: Job, out: Path, progress: Progress) -
         else:
             device = emulation.label
             plan, predicted = _plan_emulated(args, job, folder, Path(weights), emulation)
-        result = prediction(args, device, job, predicted)
+        result = prediction(args, device, job, predicted) | {"settings": _settings(plan)}
         write_json(out / "e2e.json", result)
         progress.row("e2e", f"predicted: {figures_line(predicted)}")
+        progress.row("e2e", f"settings: {json.dumps(result['settings'])}")
         attempt, host_figures = _run_with_cpu_times(plan, folder / "run", job, progress, result)
     measured = step_times(Run.open(attempt), job)
     if emulation is None:
@@ -81,13 +91,41 @@ def run_e2e(args: argparse.Namespace, job: Job, out: Path, progress: Progress) -
     measured |= host_figures
     errors = {name: 100 * (value / measured[name] - 1) for name, value in predicted.items() if measured[name]}
     difference = replay(attempt).difference
-    write_json(
-        out / "e2e.json", result | {"measured": measured, "error_percent": errors, "replays": not difference}
-    )
+    result |= {"measured": measured, "error_percent": errors, "replays": not difference}
+    if job.is_played:  # Otherwise the model may end an answer early, and only the trained tokens count.
+        result["other_work"] = other_work(Run.open(attempt), job)
+    write_json(out / "e2e.json", result)
     progress.row("e2e", f"{device if emulation else 'measured'}: {figures_line(measured)}")
     progress.row("e2e", f"error of the prediction in %: {figures_line(errors)}")
     if difference:
         raise UserError(f"{attempt} does not replay: {difference}")
+    if result.get("other_work"):
+        raise UserError(f"{attempt} did not do the job's work: {result['other_work']}")
+
+
+def _settings(plan: RunPlan) -> dict[str, Any]:
+    """Return what the run uses of the keys that the experiment leaves to Libra."""
+    trainer = plan.resolved.experiment.trainer
+    return {f"trainer.{key}": attrgetter(key)(trainer) for key in _SPEED_KEYS}
+
+
+def other_work(run: Run, job: Job) -> str | None:
+    """Return how a step's turns, tool times or trained tokens differ from the job's, if they do."""
+    wanted = job.trajectories() * job.steps
+    turns: Any = run.turns.sort_values("turn")
+    for i, trajectory in enumerate(wanted):
+        found = turns[turns["trajectory_id"] == i]
+        lengths = [[turn.prompt_tokens, turn.output_tokens] for turn in trajectory.turns]
+        if found[["prompt_tokens", "output_tokens"]].to_numpy().tolist() != lengths:
+            return f"trajectory {i} has other lengths"
+        waits_s = found["submitted_s"].to_numpy()[1:] - found["finished_s"].to_numpy()[:-1]
+        if any(waits_s < [turn.tool_latency_s - _CLOCK_ERROR_S for turn in trajectory.turns[:-1]]):
+            return f"trajectory {i} did not wait for its tools"
+    updates = run.events[run.events["type"] == "TrainStepFinished"]
+    trained = updates["num_tokens"].iloc[: job.steps].sum()
+    if trained != sum(each.num_tokens for each in wanted):
+        return f"it trained on {trained:,.0f} tokens"
+    return None
 
 
 def _plan_on_device(
@@ -193,7 +231,8 @@ def prediction(
 def same_e2e(out: Path, same_job: dict[str, Any]) -> dict[str, float]:
     """What the phase `e2e` has measured into `out`; nothing unless it ran this job."""
     ours = json.loads((out / "e2e.json").read_text()) if (out / "e2e.json").exists() else {}
-    return ours.get("measured", {}) if same_job.items() <= ours.items() else {}
+    is_same = same_job.items() <= ours.items() and not ours.get("other_work")
+    return ours.get("measured", {}) if is_same else {}
 
 
 def new_folder(path: Path) -> Path:
@@ -210,13 +249,18 @@ def write_json(path: Path, content: dict[str, Any]) -> None:
 
 
 def write_experiment(folder: Path, job: Job, model: str, hardware: str, weights: str) -> Path:
-    """One file for the simulator and the executor."""
-    lengths = enumerate(job.lengths() * (job.steps + 1))
-    rows = (f"{i},{i // job.samples},0,{job.prompt_tokens},{length}\n" for i, length in lengths)
-    (folder / "turns.csv").write_text(
-        "trajectory_id,task_id,turn,prompt_tokens,output_tokens\n" + "".join(rows)
+    """One file for the simulator and the executor. It sets no key that only serves the trainer's speed."""
+    rows = (
+        f"{i},{i // job.samples},{number},{turn.prompt_tokens},{turn.output_tokens},{turn.tool_latency_s}\n"
+        for i, trajectory in enumerate(job.trajectories() * (job.steps + 1))
+        for number, turn in enumerate(trajectory.turns)
     )
-    micro_batch = 1 if job.mean_output_tokens else job.samples
+    (folder / "turns.csv").write_text(
+        "trajectory_id,task_id,turn,prompt_tokens,output_tokens,tool_latency_s\n" + "".join(rows)
+    )
+    turns = {"kind": "turns", "path": "turns.csv"}
+    environment = {"kind": "benchmarks.gpu.whole_run.job:JobEnvironment", **dataclasses.asdict(job)}
+    sampled = {"kind": "environment", "environment": environment, "simulated": turns}
     dtype = "float32" if hardware == "CPU" else "bfloat16"
     tree = {
         "name": "e2e",
@@ -225,18 +269,13 @@ def write_experiment(folder: Path, job: Job, model: str, hardware: str, weights:
         "cluster": {"num_nodes": 1, "gpus_per_node": 1},
         "colocate": True,
         "train_gpus": 1,
-        "trainer": {"recompute": "none", "micro_batch_tokens": micro_batch * job.sequence_tokens},
         "cost": {"train": {"recompute_logprobs": False, "fixed_s": 0.0}},  # as in the phase train
         "total_steps": job.steps + 1,
         "batch_size": job.batch_size,
         "n_samples": job.samples,
         "max_concurrent_rollouts": job.batch_size,
         "max_head_offpolicyness": 0,
-        "workload": {
-            "kind": "environment",
-            "environment": {"kind": "benchmarks.gpu.whole_run.job:JobEnvironment", **dataclasses.asdict(job)},
-            "simulated": {"kind": "turns", "path": "turns.csv"},
-        },
+        "workload": turns if job.is_played else sampled,
         "heterogeneous_rollout": {
             "instances": [{"tp": 1}],
             "max_model_len": job.sequence_tokens,
@@ -245,15 +284,11 @@ def write_experiment(folder: Path, job: Job, model: str, hardware: str, weights:
         },
         "executor": {
             "model_path": weights,
-            "playback": bool(job.mean_output_tokens),
+            "playback": job.is_played,
             "sampling": {"max_new_tokens": job.output_tokens},
             "engines": {"dtype": dtype},
             "checkpoint": {"interval_steps": 0},
-            "trainer": {
-                "dtype": dtype,
-                "micro_batch_size": micro_batch,
-                "max_seq_length_tokens": job.sequence_tokens,
-            },
+            "trainer": {"dtype": dtype, "max_seq_length_tokens": job.sequence_tokens},
         },
     }
     path = folder / "experiment.yaml"
@@ -311,8 +346,8 @@ def step_times(run: Run, job: Job) -> dict[str, float]:
     updates = events[events["type"] == "TrainStepFinished"].iloc[job.warmup_steps - 1 : job.steps]
     first, last = updates["closes"].iloc[[0, -1]]
     step_s = float(updates["t_s"].diff().mean())
-    stages = {
-        name: float(action_durations(run, action).loc[first + 1 : last].mean())
+    stages = {  # A stage that never happens, as where an engine does not sleep, takes no time.
+        name: float(action_durations(run, action).loc[first + 1 : last].sum()) / (len(updates) - 1)
         for name, action in _STAGES.items()
     }
     return {
@@ -336,12 +371,15 @@ def _trainer_figures(root: Path, job: Job) -> dict[str, float]:
 
 def _mfu(plan: RunPlan, job: Job, train_s: float) -> float:
     """Return the MFU of the whole train stage, with its offload. A shared prompt counts once."""
-    experiment, lengths = plan.resolved.experiment, np.array(job.lengths())
-    prompts = job.prompts if experiment.trainer.share_prompts else job.batch_size
+    experiment, trajectories = plan.resolved.experiment, job.trajectories()
+    lengths = np.array([each.num_tokens for each in trajectories])
+    num_tokens = lengths.sum()
+    if experiment.trainer.share_prompts:
+        num_tokens -= sum(each.new_tokens(0) for i, each in enumerate(trajectories) if i % job.samples)
     gpu, model = find_gpu(experiment.hardware_config), plan.shape.priced.with_lora(plan.trainer.lora)
-    context = np.average(lengths + job.prompt_tokens, weights=lengths + job.prompt_tokens)
+    context = np.average(lengths, weights=lengths)
     flops = TrainCost(gpu, model, train_layout(plan.trainer)).flops_per_token(float(context))
-    return float(flops * (prompts * job.prompt_tokens + lengths.sum()) / train_s / gpu.peak_bf16_flops)
+    return float(flops * num_tokens / train_s / gpu.peak_bf16_flops)
 
 
 def figures_line(figures: dict[str, float]) -> str:

@@ -5,6 +5,7 @@
 import json
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import cycle
 from pathlib import Path
 from statistics import NormalDist
 from typing import Final
@@ -12,6 +13,7 @@ from typing import Final
 import numpy as np
 
 from benchmarks.gpu.shapes import model_config
+from benchmarks.gpu.trace import Trajectory, Turn
 from executor.tasks.environments.base import End, Observation, Task, TurnRules
 from executor.tasks.tools.result import ToolResult
 from executor.testing.tiny_model import make_tiny_model
@@ -46,6 +48,16 @@ class Job:
         """Length of the longest trajectory."""
         return self.prompt_tokens + self.output_tokens
 
+    @property
+    def is_played(self) -> bool:
+        """Whether Libra has to force the lengths."""
+        return bool(self.mean_output_tokens)
+
+    def trajectories(self) -> list[Trajectory]:
+        """Return the trajectories of a step, group by group."""
+        turns = (Turn(self.prompt_tokens, length, 0.0) for length in self.lengths())
+        return [Trajectory(str(i), (turn,)) for i, turn in enumerate(turns)]
+
     def lengths(self) -> list[int]:
         """The lengths of a step's answers, group by group. Long-tailed ones are evenly spaced quantiles, shuffled."""
         if not self.mean_output_tokens:
@@ -60,7 +72,8 @@ class Job:
         """The prompts of all steps: random letters, which the model's byte-level tokenizer takes one by one."""
         size = ((self.steps + 1) * self.prompts, self.prompt_tokens)
         letters = np.random.default_rng(0).integers(ord("a"), ord("z") + 1, size, dtype=np.uint8)
-        return [row.tobytes().decode() for row in letters]
+        lengths = [each.new_tokens(0) for each in self.trajectories()[:: self.samples]]
+        return [row[:length].tobytes().decode() for row, length in zip(letters, cycle(lengths))]
 
 
 def reward_of(token_ids: Sequence[int]) -> float:

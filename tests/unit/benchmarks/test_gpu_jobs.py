@@ -54,7 +54,8 @@ def test_every_job_is_accepted_and_a_failed_one_does_not_stop_the_next(tmp_path,
             benchmark.measure(args := benchmark.parser().parse_args(call[2:]))
             if args.phases != "e2e":
                 continue
-            path, sets = write_experiment(tmp_path, FULL.job, "Qwen3-4B", "H200", str(model)), args.sets
+            job = FULL.agent_job if args.agent else FULL.job
+            path, sets = write_experiment(tmp_path, job, "Qwen3-4B", "H200", str(model)), args.sets
         elif call[:3] == ["-m", "executor", "run"]:
             path, sets = ROOT / call[3], call[7::2]
         else:
@@ -67,7 +68,7 @@ def test_every_job_is_accepted_and_a_failed_one_does_not_stop_the_next(tmp_path,
 def test_an_unknown_job_is_refused_before_any_runs(tmp_path):
     done, calls = run_jobs(tmp_path, "e2e4", "e2e5")
     assert (done.returncode, calls, (tmp_path / "out").exists()) == (2, [], False)
-    assert done.stderr.startswith("error: no job e2e5; choose among e2e4 trl4 layouts")
+    assert done.stderr.startswith("error: no job e2e5; choose among e2e4 trl4 e2eagent")
 
 
 def test_a_slower_host_gets_longer_limits(tmp_path):

@@ -130,7 +130,7 @@ def test_steps_that_leave_a_weight_not_finite_are_not_timed():
     """transformers logs a loss of 0 for them, and goes on."""
     torch = pytest.importorskip("torch")
     steps = object.__new__(_trl_steps.Steps)
-    steps._job, steps._trainer = SMALL.job, mock.Mock()
+    steps._job, steps._trainer, steps._script = SMALL.job, mock.Mock(), mock.Mock()
     steps._trainer.model.parameters = lambda: [torch.ones(2), torch.tensor([1.0, torch.nan])]
     with pytest.raises(RuntimeError, match="no longer finite"):
         steps.run(4, False, trial=False)

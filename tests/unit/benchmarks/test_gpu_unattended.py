@@ -113,7 +113,8 @@ def test_trl_recomputes_only_without_memory_and_runs_whole_steps_only_where_it_m
 
 
 @pytest.mark.parametrize(
-    "option", ["--long-tail", "--checks=sync", "--trl-sleep", "--trl-without-liger", "--phase-limit=0"]
+    "option",
+    ["--long-tail", "--agent", "--checks=sync", "--trl-sleep", "--trl-without-liger", "--phase-limit=0"],
 )
 def test_an_option_that_cannot_act_is_refused(tmp_path, option):
     with pytest.raises(UserError, match=option.partition("=")[0]):
