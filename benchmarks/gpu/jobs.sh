@@ -9,8 +9,8 @@
 # If Liger is missing or fails they run without it, and say so in their last lines and in trl.json.
 set -u
 unset PYTHONDONTWRITEBYTECODE  # On a host whose packages lack bytecode, every process would compile them again.
-JOBS=(e2e4 trl4 e2eagent trlagent onesplit triton layouts wave join train policy spec selftest chunks draft e2etail
-  fp8tail trltail lora moe trltiny e2elora trllora e2e06 trl06 fleet readme bare4 fp8train fp8resume)
+JOBS=(kernels gradients cp moerank e2e4 trl4 e2eagent trlagent onesplit triton layouts wave join train policy spec
+  selftest chunks draft e2etail fp8tail trltail lora moe trltiny e2elora trllora e2e06 trl06 fleet readme bare4 fp8train fp8resume)
 LIMIT_FACTOR=${LIMIT_FACTOR:-1}
 PY=${PY:-python}
 [[ $PY != */* || $PY == /* ]] || PY=$PWD/$PY
@@ -44,6 +44,12 @@ train() {  # NAME OPTIONS...: `make train`, whose goal is a held-out reward of 0
 }
 
 shared_gpu() { TAIL=2 phase 230 "$1" multi "${LITTLE_MEMORY[@]}" "${@:2}"; }
+
+of_trainer() { TAIL=20 limited 200 "$1" "$PY" -m "benchmarks.gpu.trainer.$2" --out "$OUT/$1.json" "${@:3}"; }
+job_kernels() { of_trainer kernels kernels; }  # These four need no vLLM.
+job_gradients() { of_trainer gradients gradients; }
+job_cp() { of_trainer cp cp_attention; }
+job_moerank() { of_trainer moerank one_rank moe; }
 
 job_layouts() {  # It needs no vLLM.
   for check in dp2 pp2 fsdp2; do TAIL=2 phase 240 $check multi --model-shape qwen3-0.6b --checks $check & done
@@ -101,7 +107,10 @@ job_fleet() { phase 330 fleet fleet --model-shape qwen3-0.6b; }
 job_bare4() { phase 160 4b bare --model-shape qwen3-4b; }  # The goal is a rollout at 0.95 of bare vLLM.
 
 # e2e4 with other kernels for the attention of decode steps. Compare their rollout_s with that of e2e4.
-attention() { phase 270 "$1" e2e --model-shape qwen3-4b --set "executor.engines.extra_args=['$2']"; }
+# With further arguments, the memory plan would let the engine sleep.
+attention() {
+  phase 270 "$1" e2e --model-shape qwen3-4b --set colocated_engines=pause --set "executor.engines.extra_args=['$2']"
+}
 job_onesplit() { attention onesplit --attention-config.flash_attn_max_num_splits_for_cuda_graph=1; }
 job_triton() { attention triton --attention-backend=TRITON_ATTN; }
 

@@ -96,6 +96,7 @@ def _settings_of_stored_runs(job: Job) -> list[str]:
     """The stored runs had these settings, which their files do not list."""
     micro_batch = 1 if job.mean_output_tokens else job.samples
     return [
+        "trainer.plan_memory=false",
         "trainer.recompute=none",
         f"trainer.micro_batch_tokens={micro_batch * job.sequence_tokens}",
         "trainer.share_prompts=false",

@@ -9,6 +9,7 @@ import argparse
 import dataclasses
 import json
 import tempfile
+from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -54,13 +55,18 @@ def _figures(runs: dict[str, Path], job: Job) -> dict[str, Any]:
     return found | {"ratio": round(after / before, 3)}
 
 
-def prediction() -> dict[str, Any]:
-    """Simulate the full job with Qwen3-4B on an H200."""
+def prediction(sets: Sequence[str] = ()) -> dict[str, Any]:
+    """Simulate the full job with Qwen3-4B on an H200. sets: further settings."""
     shape = shape_of("qwen3-4b")
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         arms = _arms(
-            _JOB, [], folder, shape.name, "H200", str(write_model(folder / "model", shape, "bfloat16"))
+            _JOB,
+            list(sets),
+            folder,
+            shape.name,
+            "H200",
+            str(write_model(folder / "model", shape, "bfloat16")),
         )
         predicted = _figures(simulated(arms, folder), _JOB)
     return {"model_shape": "qwen3-4b", "gpu": "H200", "job": dataclasses.asdict(_JOB), "predicted": predicted}

@@ -105,8 +105,8 @@ def run_e2e(args: argparse.Namespace, job: Job, out: Path, progress: Progress) -
 
 def _settings(plan: RunPlan) -> dict[str, Any]:
     """Return what the run uses of the keys that the experiment leaves to Libra."""
-    trainer = plan.resolved.experiment.trainer
-    return {f"trainer.{key}": attrgetter(key)(trainer) for key in _SPEED_KEYS}
+    of_trainer = {f"trainer.{key}": attrgetter(key)(plan.trainer) for key in _SPEED_KEYS}
+    return of_trainer | {"colocated_engines": "pause" if plan.layout.pauses else "sleep"}
 
 
 def other_work(run: Run, job: Job) -> str | None:

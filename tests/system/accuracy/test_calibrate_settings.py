@@ -113,6 +113,7 @@ CASES = {
         "trainer.attention": "unfused",
         "trainer.recompute": "selective",
     },
+    "engines that pause": COLOCATED | {"colocated_engines": "pause", "trainer.plan_memory": False},
     "a study": COLOCATED
     | {
         "cost.profile": "generic",

@@ -98,8 +98,9 @@ def test_a_job_for_larger_gpus_is_warned_of_and_refused_if_it_cannot_fit():
 
     assert "hardware_config" not in on("H200", 140.4)
     assert on("Other", plan.memory.total_gib + 1)["hardware_config"] == "warning"
+    assert on("Other", plan.memory.total_gib - 0.5)["hardware_config"] == "warning"  # It recomputes more.
     with pytest.raises(UserError, match=r"hardware_config: the job is sized for H200 .* finds Other"):
-        on("Other", plan.memory.total_gib - 0.5)
+        on("Other", plan.on_gpus_of(1.0).memory.total_gib - 0.5)
 
 
 @dataclass

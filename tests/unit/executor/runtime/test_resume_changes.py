@@ -275,6 +275,7 @@ NEUTRAL = {
         **values("global_resource_planner", correct_by_measured_steps=False),
         **values("cost.rollout", kv_cache_bytes=2**28, api_server_per_token_s=0.001, verification_s=0.001),
         **values("cost.train", skip_equal_rewards=False),
+        **{"cost.rollout.dispersed_kv": "never", "colocated_engines": "sleep"},
         **values("start_ahead", enabled=True, max_environments=32, evaluation_environments=4),
         **{"heterogeneous_rollout.gpu_memory_utilization": 0.5, f"{ENGINE}.max_num_seqs": 2},
         **{
@@ -292,7 +293,7 @@ NEUTRAL = {
     "pipeline": values(
         "trainer", train_pp_size=2, recompute="none", micro_batch_tokens=256, share_prompts=True
     ),
-    "context": values("trainer", train_cp_size=2),
+    "context": values("trainer", train_cp_size=2, plan_memory=True),
     "dataset": values(ENV, reward_concurrency=1),
     "agent": values(ENV, all_nodes=True),
     "sandbox": values(f"{ENV}.sandbox", max_concurrent=1),

@@ -216,9 +216,19 @@ def test_colocated_engines_take_their_share_of_what_the_trainer_really_leaves(
             self.gpu_gib = (free_gib, 80.0)
 
     with pytest.raises(UserError, match="far enough"):
-        run_fake(tmp_path, *ON_GPUS, "colocate=true", trainer=Measuring())
+        run_fake(tmp_path, *ON_GPUS, "colocate=true", "colocated_engines=sleep", trainer=Measuring())
     argv = started[0].argv
     assert float(argv[argv.index("--gpu-memory-utilization") + 1]) == pytest.approx(wanted, abs=1e-3)
+
+
+def test_engines_that_only_pause_start_beside_the_trainer(tmp_path, vllm, started):
+    class NeverReady(FakeTrainer):
+        async def wait_ready(self, timeout_s):
+            await asyncio.Event().wait()
+
+    with pytest.raises(UserError, match="far enough"):
+        run_fake(tmp_path, *ON_GPUS, "colocate=true", trainer=NeverReady())
+    assert "--kv-cache-memory-bytes" in started[0].argv
 
 
 @pytest.mark.parametrize(

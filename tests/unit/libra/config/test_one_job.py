@@ -184,11 +184,11 @@ def test_what_is_only_simulated_is_refused_by_the_executor(what_if):
         for_executor(MOE, *OPEN, what_if)
 
 
-def test_a_colocated_trainer_offloads_everything():
+def test_a_colocated_trainer_offloads_what_it_is_told_to():
     file = "experiments/train/compare_gpu.yaml"
-    assert for_simulator(file).experiment.train_layout().optimizer_offload_fraction == 1
-    with pytest.raises(UserError, match=r"0\.5, but a colocated trainer keeps all"):
-        for_executor(file, MEGATRON_OPTIMIZER_OFFLOAD_FRACTION="0.5")
+    assert for_simulator(file).experiment.train_layout().optimizer_offload_fraction == 0
+    half = for_executor(file, MEGATRON_OPTIMIZER_OFFLOAD_FRACTION="0.5")
+    assert half.experiment.train_layout().optimizer_offload_fraction == 0.5
 
 
 def test_a_rehearsal_with_a_moe_spreads_its_experts(tmp_path):
@@ -214,9 +214,8 @@ def test_a_study_keeps_the_generic_trainer_whatever_a_shell_exports_for_real_job
 
 
 def test_a_configuration_from_before_the_merge_replays_as_stored_and_resumes_as_it_ran():
-    now = for_executor(
-        MOE, "trainer=null", "executor.trainer={train_pp_size: 8, grpo: {kl_coef: 0.1}}"
-    ).tree()
+    as_then = "trainer={plan_memory: false, share_prompts: false, optimizer: {optimizer_cpu_offload: false}}"
+    now = for_executor(MOE, as_then, "executor.trainer={train_pp_size: 8, grpo: {kl_coef: 0.1}}").tree()
     stored = copy.deepcopy(now)
     stored["trainer"] = to_plain(TrainerLayoutConfig())
     del stored["trainer"]["implementation"]

@@ -86,11 +86,13 @@ def test_the_search_starts_with_them_and_a_static_setup_has_none(tmp_path, stati
     ("more", "tries"),
     [
         ({}, True),
+        ({"trainer.share_prompts": False}, True),
         ({"cost.profile": "generic"}, False),
         ({"executor.trainer.routing_replay": True}, False),
-        ({"workload.preset": "dapo_math"}, False),
+        ({"workload.preset": "dapo_math"}, True),
+        ({"workload.preset": "dapo_math", "trainer.share_prompts": False}, False),
     ],
 )
-def test_the_search_tries_them_in_a_real_job_with_long_prompts(tmp_path, more, tries):
+def test_the_search_keeps_their_default_and_otherwise_tries_them_with_long_prompts(tmp_path, more, tries):
     space = Space(load_document(write_experiment(tmp_path, TAU | {"cost.profile": "libra"} | more)))
     assert space.resolved(space.first(1)[0]).experiment.trainer.share_prompts is tries
