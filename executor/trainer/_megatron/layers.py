@@ -147,6 +147,16 @@ class Mixture(MoELayer):
         experts: Any = GroupedExperts
         super().__init__(config, MoESubmodules(experts=experts), **arguments)
 
+    def forward(self, *arguments: Any, **more: Any) -> Any:
+        """As Megatron's, which before 0.21 leaves the router's weights on the dispatcher.
+
+        Through their autograd graph, these would keep the layer's input and its gradient until the next step.
+        """
+        output = super().forward(*arguments, **more)
+        dispatcher: Any = self.token_dispatcher
+        dispatcher.probs = dispatcher.routing_map = dispatcher.reversed_local_input_permutation_mapping = None
+        return output
+
     def route(self, hidden: Tensor, *arguments: Any, **more: Any) -> Any:
         """Return each token's weights and choices, [tokens, experts]. Replay fixes the choices, not the weights."""
         replayed, self.replayed = self.replayed, None
