@@ -12,7 +12,7 @@ from executor.trainer.spec import OptimizerConfig
 
 _DITHER_CHUNK: Final = 2**22
 _NORM_CHUNK: Final = 2**21
-"""Gradient elements that are held in float64 at a time."""
+"""Gradient elements that a CPU holds in float64 at a time. A GPU's kernel widens them as it reads them."""
 _GOLDEN: Final = 2654435761
 """2^32 over the golden ratio, whose multiples spread evenly."""
 
@@ -39,9 +39,9 @@ def squared_norm(gradients: Sequence[Tensor], device: torch.device) -> Tensor:
     A sum in float32 would depend on how the ranks cut the gradients, and so would every clipped update.
     """
     parts = [part for gradient in gradients for part in gradient.reshape(-1).split(_NORM_CHUNK)]
-    norms = [torch.linalg.vector_norm(part, dtype=torch.float64) for part in parts]
     squares = torch.zeros(1, dtype=torch.float64, device=device)
-    if norms:
+    if parts := [part for part in parts if len(part)]:
+        norms = torch._foreach_norm(parts, 2, dtype=torch.float64)  # pyright: ignore[reportPrivateImportUsage]
         squares += torch.stack(norms).square().sum()
     dist.all_reduce(squares)
     return squares
