@@ -252,10 +252,10 @@ class RealWorld:
         """Wait for the trainer. With FSDP or FP8 it then scores a probe, which the engines must score alike."""
         plan = self._plan
         await self._trainer.wait_ready(plan.config.engines.startup_timeout_s)
-        if not (plan.trainer.fsdp or fp8_keys(plan.resolved.experiment)):
-            return None
         for line in filter(None, (described_backend(plan.trainer, plan.shape), *self._trainer.notes)):
             self.status.show(line)
+        if not (plan.trainer.fsdp or fp8_keys(plan.resolved.experiment)):
+            return None
         longest = plan.resolved.experiment.heterogeneous_rollout.max_model_len - 1
         length = probe_tokens(plan.model_path, longest, plan.shape.priced, on_gpus=plan.layout.on_gpus)
         return await self._weights.probe_model(plan.shape.vocab_size, length, bool(plan.trainer.lora))
