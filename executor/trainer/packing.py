@@ -15,6 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from executor.trainer._models.shape import ModelShape
+from executor.trainer._runs import Run
 from executor.trainer.batch import MicroBatch, Sample
 from executor.trainer.spec import TrainerConfig
 from libra.cost.training._shared_prompts import attention_tokens_of, bundles_of
@@ -157,9 +158,9 @@ class Packer:
         positions = np.concatenate([np.arange(size) for size in sizes])
         query_lengths = key_lengths = sizes
         sequences = np.repeat(np.arange(len(sizes)), sizes)
-        key_index = None
+        key_index = order = None
         if self.cp_size > 1 or earlier.any():
-            own, query_lengths, key_lengths, key_index = _zigzag(sizes, prompts, self.cp_size, cp_rank)
+            own, query_lengths, key_lengths, key_index, order = _zigzag(sizes, prompts, self.cp_size, cp_rank)
             starts, lengths, positions, earlier = starts[own], lengths[own], positions[own], earlier[own]
             experts, sequences = None if experts is None else experts[own], sequences[own]
         places = np.where(positions < lengths, starts + positions, 0)
@@ -181,6 +182,8 @@ class Packer:
             routed_experts=experts,
             sequences=sequences[rows],
             num_sequences=len(sizes),
+            runs=_whole_runs(sizes, prompts),
+            order=order if self.cp_size > 1 else None,
         )
 
 
@@ -208,6 +211,8 @@ class Packed:
     rows: the inputs whose next token is scored. The other arrays describe those next tokens; places: their indices
     among all samples end to end. routed_experts: [inputs, layers, top-k] to replay, -1 where unknown; None for none.
     sequences: to which of `num_sequences` each scored token belongs, numbered alike on all CP ranks.
+    runs: those of the whole micro-batch, before CP cuts them. order: [2, its tokens]; where each of these lies among
+    the inputs of all CP ranks end to end, and the inverse of that. It is None without CP.
     """
 
     tokens: NDArray[np.int64]
@@ -224,6 +229,8 @@ class Packed:
     routed_experts: NDArray[np.int16] | None = None
     sequences: NDArray[np.int64] | None = None
     num_sequences: int = 0
+    runs: tuple[Run, ...] = ()
+    order: NDArray[np.int64] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -321,10 +328,20 @@ def _in_rows(order: Sequence[int], sizes: Sequence[int], capacity: int) -> list[
     return bins
 
 
+def _whole_runs(sizes: Sequence[int], prompts: Sequence[int | None]) -> tuple[Run, ...]:
+    starts = np.cumsum([0, *sizes[:-1]]).tolist()
+    return tuple(
+        Run(start, start + size)
+        if prompt is None
+        else Run(start, start + size, starts[prompt], sizes[prompt])
+        for start, size, prompt in zip(starts, sizes, prompts, strict=True)
+    )
+
+
 def _zigzag(
     sizes: Sequence[int], prompts: Sequence[int | None], cp_size: int, cp_rank: int
-) -> tuple[NDArray[np.int64], list[int], list[int], NDArray[np.int64]]:
-    """This rank's token indices, and the `query_lengths`, `key_lengths` and `key_index` of its chunks.
+) -> tuple[NDArray[np.int64], list[int], list[int], NDArray[np.int64], NDArray[np.int64]]:
+    """This rank's token indices, the `query_lengths`, `key_lengths` and `key_index` of its chunks, and `order`.
 
     prompts: for each run, the one whose keys come before its own. Without CP a run is one chunk.
     """
@@ -346,4 +363,5 @@ def _zigzag(
     gathered_at = np.argsort(np.concatenate(held))
     own = chunks(cp_rank)
     seen = [keys(run, end) for run, _, end in own]
-    return held[cp_rank], [end - a for _, a, end in own], list(map(len, seen)), np.concatenate(seen)
+    order = np.stack([gathered_at, np.concatenate(held)])
+    return held[cp_rank], [end - a for _, a, end in own], list(map(len, seen)), np.concatenate(seen), order

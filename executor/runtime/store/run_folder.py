@@ -73,6 +73,7 @@ _OPERATIONAL: Final = (
     ("trainer",),
     *(tuple(alias.split(".")) for alias in ALIASES),
     *(("executor", "trainer", key) for key in ("micro_batch_size", "max_seq_length_tokens", "seed")),
+    ("executor", "trainer", "custom_kernels"),
     ("cost", "sync", "mode"),
     ("cost", "rollout", "kv_cache_bytes"),
     ("cost", "rollout", "api_server_per_token_s"),

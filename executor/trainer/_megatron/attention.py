@@ -2,6 +2,7 @@
 
 In bfloat16 on a GPU, one variable-length FlashAttention call takes a whole micro-batch, except that from Hopper on
 long sequences go one by one to cuDNN, which is faster there. Elsewhere each sequence is a call of its own.
+This is the plain path, which `executor.trainer._megatron.kernels.attention` replaces where it can.
 """
 
 from dataclasses import dataclass, field
@@ -17,8 +18,10 @@ from megatron.core.tensor_parallel import gather_from_sequence_parallel_region
 from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from executor.trainer._runs import Run
+
 _FUSED: Final = [SDPBackend.FLASH_ATTENTION, SDPBackend.EFFICIENT_ATTENTION]
-_CUDNN_FROM_TOKENS: Final = 2048
+CUDNN_FROM_TOKENS: Final = 2048
 
 
 @dataclass
@@ -26,6 +29,7 @@ class Sequences(PackedSeqParams):
     """What Megatron hands down to each layer; `executor.trainer.packing.Packed` explains the fields.
 
     routed_experts: only of the tokens that this rank routes, which under sequence parallelism are a part.
+    schedule: the custom attention kernel keeps it here for the later layers.
     """
 
     positions: Tensor = field(default_factory=lambda: torch.empty(0))
@@ -34,6 +38,9 @@ class Sequences(PackedSeqParams):
     key_index: Tensor | None = None
     _rotation: tuple[Tensor, Tensor] | None = None
     routed_experts: Tensor | None = None
+    runs: tuple[Run, ...] = ()
+    order: Tensor | None = None
+    schedule: Any = None
 
     def rotation(self, frequencies: Tensor) -> tuple[Tensor, Tensor]:
         """Cosines and sines [n, d / 2] of each token's angles; all layers share them."""
@@ -47,7 +54,7 @@ class Sequences(PackedSeqParams):
         """How many of the first sequences go to cuDNN, which here takes only as many keys as queries."""
         if self.key_index is not None or torch.cuda.get_device_capability()[0] < 9:
             return 0
-        return len(list(takewhile(lambda length: length >= _CUDNN_FROM_TOKENS, self.query_lengths)))
+        return len(list(takewhile(lambda length: length >= CUDNN_FROM_TOKENS, self.query_lengths)))
 
     @cached_property
     def bounds(self) -> tuple[Tensor, Tensor, int, int]:
@@ -107,9 +114,8 @@ class FlashAttention(torch.nn.Module):
         return context.permute(2, 0, 1, 3).flatten(2)
 
     def _by_cudnn(self, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-        """cuDNN builds a plan for each new length, so lengths are rounded up to one of 16 per power of two."""
         length = len(query)
-        extra = -length % (1 << (length.bit_length() - 5))
+        extra = cudnn_padding(length)
         padded = [functional.pad(x, (0, 0, 0, 0, 0, extra)) if extra else x for x in (query, key, value)]
         with sdpa_kernel([SDPBackend.CUDNN_ATTENTION, *_FUSED], set_priority=True):
             context = self._attend(*(x.unsqueeze(1) for x in padded), mask=None).squeeze(1)
@@ -119,6 +125,11 @@ class FlashAttention(torch.nn.Module):
         # The operator behind `torch.nn.attention.varlen`, whose own signature changes with every release.
         kernel: Any = torch.ops.aten._flash_attention_forward
         return kernel(query, key, value, *sequences.bounds, 0.0, True, False, scale=self._scale)[0].flatten(1)
+
+
+def cudnn_padding(length: int) -> int:
+    """cuDNN builds a plan for each new length, so lengths are rounded up to one of 16 per power of two."""
+    return -length % (1 << (length.bit_length() - 5))
 
 
 def _has_variable_length_kernel(query: Tensor) -> bool:

@@ -13,6 +13,8 @@ from executor.trainer._common.backend import Backend, Place
 from executor.trainer._common.blocks import write_gathered
 from executor.trainer._megatron import checkpoint, grpo
 from executor.trainer._megatron.export import WeightStream
+from executor.trainer._megatron.kernels.trials import choose_kernels
+from executor.trainer._megatron.layers import use_kernels
 from executor.trainer._megatron.model import build_model, for_training, unwrapped
 from executor.trainer._megatron.optimizer import ShardedAdam
 from executor.trainer._megatron.shards import shards_of
@@ -45,11 +47,14 @@ class MegatronBackend(Backend):
     ) -> None:
         self.place, self.packer = place, packer_of(config, shape)
         self._shape, self._settings = shape, config.grpo
+        self.kernels, self.notes = choose_kernels(shape, config, place.control)
         self.reference: Any = None
         if config.grpo.kl_coef > 0:
             self.reference = build_model(shape, config, place, reference_folder)
             self.reference.requires_grad_(False).eval()
+            use_kernels(self.reference, self.kernels)
         self.model = for_training(build_model(shape, config, place, folder))
+        use_kernels(self.model, self.kernels)
         self.weights: list[Any] = [shard.weight for shard in shards_of(unwrapped(self.model))]
 
     @cached_property

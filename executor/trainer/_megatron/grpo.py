@@ -165,13 +165,7 @@ def _run(
         if routes is not None and gpt.config.sequence_parallel:
             shards = routes.chunk(gpt.config.tensor_model_parallel_size)
             own_routes = shards[parallel_state.get_tensor_model_parallel_rank()]
-        sequences = Sequences(
-            positions=on_device(batch.positions),
-            query_lengths=batch.query_lengths,
-            key_lengths=batch.key_lengths,
-            key_index=None if batch.key_index is None else on_device(batch.key_index),
-            routed_experts=own_routes,
-        )
+        sequences = sequences_of(batch, own_routes)
         output = part(
             on_device(batch.tokens)[None], sequences.positions[None], None, packed_seq_params=sequences
         )
@@ -186,6 +180,19 @@ def _run(
         micro_batch_size=1,
         forward_only=forward_only,
         collect_non_loss_data=forward_only,
+    )
+
+
+def sequences_of(batch: Packed, routed_experts: Tensor | None = None) -> Sequences:
+    """Return what the layers need to know of a micro-batch, on the device."""
+    return Sequences(
+        positions=on_device(batch.positions),
+        query_lengths=batch.query_lengths,
+        key_lengths=batch.key_lengths,
+        key_index=None if batch.key_index is None else on_device(batch.key_index),
+        routed_experts=routed_experts,
+        runs=batch.runs,
+        order=None if batch.order is None else on_device(batch.order),
     )
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 import torch.nn.functional as functional
+from megatron.core import parallel_state
 from megatron.core.fusions.fused_bias_dropout import get_bias_dropout_add
 from megatron.core.tensor_parallel import ColumnParallelLinear, RowParallelLinear
 from megatron.core.transformer.moe.moe_layer import MoELayer, MoESubmodules
@@ -21,6 +22,8 @@ from torch.utils.checkpoint import checkpoint
 
 from executor.trainer._common import kernels
 from executor.trainer._megatron.attention import FlashAttention, Sequences
+from executor.trainer._megatron.kernels import PLAIN, Kernels
+from executor.trainer._megatron.kernels.head_exchange import attend_by_heads
 from executor.trainer._models.shape import ModelShape
 from executor.trainer.spec import TrainerConfig
 
@@ -35,10 +38,18 @@ def block_spec(shape: ModelShape, config: TrainerConfig) -> Any:
         "mlp": Mixture if shape.num_experts else DenseMlp,
         "mlp_bda": get_bias_dropout_add,
     }
-    kind = _ReplayingLayer if config.routing_replay else TransformerLayer
-    layer: Any = ModuleSpec(kind, submodules=TransformerLayerSubmodules(**parts))
+    layer: Any = ModuleSpec(_Layer, submodules=TransformerLayerSubmodules(**parts))
     count = shape.num_layers // config.train_pp_size
     return TransformerBlockSubmodules([layer] * count, parts["input_layernorm"])
+
+
+def use_kernels(model: Module, chosen: Kernels) -> None:
+    """Make the model's layers call these kernels from now on."""
+    for module in model.modules():
+        if isinstance(module, _Layer | SelfAttention | DenseMlp):
+            module.chosen = chosen
+        elif isinstance(module, ColumnParallelLinear | RowParallelLinear):
+            module.gradient_accumulation_fusion = chosen.weight_gradients is not None
 
 
 class RmsNorm(Module):
@@ -57,6 +68,8 @@ class RmsNorm(Module):
 class SelfAttention(Module):
     """Grouped-query attention with rotary positions."""
 
+    chosen: Kernels = PLAIN
+
     def __init__(self, config: Any, shape: ModelShape, trainer: TrainerConfig, **_: Any) -> None:
         super().__init__()
         size = shape.head_dim
@@ -71,6 +84,7 @@ class SelfAttention(Module):
         self.q_layernorm, self.k_layernorm = (
             RmsNorm(config, size, self._eps) if shape.qk_norm else None for _ in "qk"
         )
+        self._scale = config.softmax_scale
         self.core_attention = FlashAttention(config.softmax_scale, fused=trainer.attention == "flash")
         frequencies = 1.0 / shape.rope_theta ** (torch.arange(0, size, 2, dtype=torch.float32) / size)
         if shape.rope_scaling:
@@ -88,7 +102,7 @@ class SelfAttention(Module):
             query_lengths=(length,) * count,
             key_lengths=(length,) * count,
         )
-        query, key, value = kernels.split_heads(
+        query, key, value = self.chosen.split_heads(
             qkv.transpose(0, 1).reshape(-1, *self._heads),
             *sequences.rotation(self._frequencies),
             query_norm=self.q_layernorm.weight if self.q_layernorm else None,
@@ -96,14 +110,29 @@ class SelfAttention(Module):
             eps=self._eps,
         )
         attend: Any = self.core_attention.packed
+        if self.chosen.attention and sequences.runs:
+            attend = partial(custom_attention, self.chosen.attention, scale=self._scale)
         if self._recompute and torch.is_grad_enabled():
             attend = partial(checkpoint, attend, use_reentrant=False, preserve_rng_state=False)
         context = attend(query, key, value, sequences)
         return self.linear_proj(context.unflatten(0, (count, length)).transpose(0, 1))
 
 
+def custom_attention(
+    kernel: Any, query: Tensor, key: Tensor, value: Tensor, sequences: Sequences, scale: float | None = None
+) -> Tensor:
+    """As `FlashAttention.packed`, by a kernel that needs whole runs."""
+    attend = partial(kernel, sequences=sequences, scale=scale)
+    if sequences.order is None:
+        return attend(query, key, value).flatten(1)
+    ranks = parallel_state.get_context_parallel_group()
+    return attend_by_heads(attend, query, key, value, sequences.order, ranks).flatten(1)
+
+
 class DenseMlp(Module):
     """SwiGLU."""
+
+    chosen: Kernels = PLAIN
 
     def __init__(self, config: Any, **_: Any) -> None:
         super().__init__()
@@ -113,7 +142,7 @@ class DenseMlp(Module):
     def forward(self, hidden: Tensor, **_: Any) -> Any:
         """The output and no bias, as Megatron expects."""
         gate_up = self.linear_fc1(hidden)[0]
-        return self.linear_fc2(kernels.swiglu(gate_up.flatten(0, 1)).unflatten(0, gate_up.shape[:2]))
+        return self.linear_fc2(self.chosen.swiglu(gate_up.flatten(0, 1)).unflatten(0, gate_up.shape[:2]))
 
 
 class GroupedExperts(Module):
@@ -173,15 +202,27 @@ class Mixture(MoELayer):
         return torch.zeros_like(logits).scatter(1, chosen, weights), is_chosen
 
 
-class _ReplayingLayer(TransformerLayer):
-    """Gives its `Mixture` the routes on every call, so recomputation and pipelines use the right micro-batch's."""
+class _Layer(TransformerLayer):
+    """Megatron's layer, with routing replay and with the kernel that joins a residual sum to its norm.
 
-    def forward(self, *arguments: Any, **inputs: Any) -> Any:
+    It gives its `Mixture` the routes on every call, so recomputation and pipelines use the right micro-batch's.
+    """
+
+    chosen: Kernels = PLAIN
+
+    def forward(self, hidden_states: Tensor, *arguments: Any, **inputs: Any) -> Any:
         sequences: Sequences | None = inputs.get("packed_seq_params")
         if sequences is not None and sequences.routed_experts is not None:
             mixture: Any = self.mlp
             mixture.replayed = sequences.routed_experts[:, self.layer_number - 1]
-        return super().forward(*arguments, **inputs)
+        if (add_norm := self.chosen.add_norm) is None:
+            return super().forward(hidden_states, *arguments, **inputs)
+        first: Any = self.input_layernorm
+        second: Any = self.pre_mlp_layernorm
+        stream, normed = add_norm(hidden_states, None, first.weight, first.eps)
+        attended = self.self_attention(normed, packed_seq_params=sequences)[0]
+        stream, normed = add_norm(stream, attended, second.weight, second.eps)
+        return stream + self.mlp(normed)[0], None  # There is no cross-attention, and so no context.
 
 
 def _parameter(values: Tensor, sequence_parallel: bool = False, *, expert: bool = False) -> Parameter:

@@ -184,6 +184,9 @@ class TrainerConfig(TrainerKeys, _RELEASED):
     it again."""
     trust_remote_code: bool = False
     """Let the FSDP backend and the engines run the Python files in the model's folder."""
+    custom_kernels: bool = True
+    """Let the Megatron backend use Libra's own GPU kernels in bfloat16, each after a trial at the trainer's start;
+    false runs only PyTorch's."""
 
     @property
     def budget_tokens(self) -> int:

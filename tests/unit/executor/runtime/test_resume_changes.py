@@ -287,7 +287,7 @@ NEUTRAL = {
         **values("trainer", attention="unfused", logits_chunk_tokens=16),
         **values("trainer.optimizer", use_distributed_optimizer=False, optimizer_cpu_offload=True),
         **values("trainer.optimizer", optimizer_offload_fraction=0.5),
-        **values("executor.trainer", micro_batch_size=2, max_seq_length_tokens=128),
+        **values("executor.trainer", micro_batch_size=2, max_seq_length_tokens=128, custom_kernels=False),
     },
     "pipeline": values(
         "trainer", train_pp_size=2, recompute="none", micro_batch_tokens=256, share_prompts=True

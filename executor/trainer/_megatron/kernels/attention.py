@@ -1,0 +1,77 @@
+"""Causal attention of a micro-batch's runs, which reads a shared prompt's keys where they lie.
+
+It keeps only its inputs, its output and a log-sum for each row.
+"""
+
+from typing import Any, Final
+
+import torch
+from torch import Tensor
+
+from executor.trainer._megatron.attention import CUDNN_FROM_TOKENS, Sequences
+from executor.trainer._megatron.kernels import long_runs
+from executor.trainer._megatron.kernels.key_tiles import key_tiles_kernel
+from executor.trainer._megatron.kernels.query_tiles import query_tiles_kernel
+from executor.trainer._megatron.kernels.schedule import KEY_TILE, OUTPUT_TILE, QUERY_TILE, Schedule, Tile
+
+_HOPPER_LONG_TOKENS: Final = 6144
+"""An H200 reaches 380 TFLOP/s in Triton on ragged runs of up to 4,556 keys. With cuDNN it reaches 434 at 4,096 keys
+and 523 at 8,192, before the cost of padding."""
+
+
+def attention(query: Tensor, key: Tensor, value: Tensor, sequences: Sequences, scale: float | None) -> Any:
+    """Return [n, heads, d] of a query [n, heads, d] and key and value [n, KV heads, d] that hold whole runs."""
+    if sequences.schedule is None:
+        is_hopper = torch.cuda.get_device_capability()[0] == 9
+        long_tokens = _HOPPER_LONG_TOKENS if is_hopper else CUDNN_FROM_TOKENS
+        sequences.schedule = Schedule(sequences.runs, query.shape, key.shape[1], long_tokens)
+    inputs = (each.contiguous() for each in (query, key, value))
+    return _Attention.apply(*inputs, sequences.schedule, scale or query.shape[2] ** -0.5)
+
+
+class _Attention(torch.autograd.Function):
+    @staticmethod
+    def forward(
+        ctx: Any, query: Tensor, key: Tensor, value: Tensor, schedule: Schedule, scale: float
+    ) -> Tensor:
+        output = torch.empty_like(query)
+        log_sums = query.new_empty(query.shape[:2].numel(), dtype=torch.float32)
+        if schedule.short:
+            tensors = (query, key, value, output, None, None, log_sums, None)
+            _launch(query_tiles_kernel, OUTPUT_TILE, tensors, schedule.query_work, scale, backward=False)
+        ctx.states = [long_runs.forward(run, query, key, value, output, scale) for run in schedule.long]
+        ctx.schedule, ctx.scale = schedule, scale
+        ctx.save_for_backward(query, key, value, output, log_sums)
+        return output
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        query, key, value, output, log_sums = ctx.saved_tensors
+        schedule, scale, d_output = ctx.schedule, ctx.scale, gradients[0].contiguous()
+        d_query = torch.empty_like(query)
+        d_both = key.new_zeros(2, schedule.key_rows, *key.shape[1:])
+        d_key, d_value = d_both
+        if schedule.short:
+            deltas = torch.empty_like(log_sums)
+            tensors = (query, key, value, output, d_output, d_query, log_sums, deltas)
+            _launch(query_tiles_kernel, QUERY_TILE, tensors, schedule.query_work, scale, backward=True)
+            tensors = (query, key, value, d_output, d_key, d_value, log_sums, deltas)
+            _launch(key_tiles_kernel, KEY_TILE, tensors, schedule.key_work, scale)
+        for (first, length), (spare, number) in schedule.parts.items():
+            parts = d_both[:, spare : spare + number * length].unflatten(1, (number, length))
+            d_both[:, first : first + length].add_(parts.sum(1))
+        for run, state in zip(schedule.long, ctx.states, strict=True):
+            tensors = (query, key, value, output, d_output)
+            long_runs.backward(run, state, tensors, (d_query, d_key, d_value), scale)
+        return d_query, d_key[: len(key)], d_value[: len(key)], None, None
+
+
+def _launch(
+    kernel: Any, tile: Tile, tensors: tuple[Any, ...], work: Tensor, scale: float, **more: bool
+) -> None:
+    """tensors: the kernel's first arguments, of which the first two are the queries and the keys."""
+    (count, heads, size), kv_heads = tensors[0].shape, tensors[1].shape[1]
+    sizes = (kv_heads, heads // kv_heads, size, tile.rows, tile.keys)
+    kernel[(len(work) * kv_heads,)](
+        *tensors, work, count, scale, *sizes, num_warps=tile.warps, num_stages=tile.stages, **more
+    )

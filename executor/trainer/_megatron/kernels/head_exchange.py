@@ -1,0 +1,74 @@
+"""Attention under context parallelism by an exchange of tokens for heads, as in DeepSpeed-Ulysses (arXiv 2309.14509).
+
+Each CP rank gets all tokens of its share of the heads, so the kernels see whole runs, as they do without CP.
+"""
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import torch.nn.functional as functional
+from torch import Tensor
+
+from executor.trainer._megatron.kernels.wide import wide
+
+
+def heads_of_a_rank(kv_heads: int, group: int, cp_size: int) -> tuple[int, int]:
+    """Return a CP rank's number of KV heads, and of query heads for each.
+
+    Where the ranks do not divide the KV heads, each of these is copied. Its query heads are divided among the copies,
+    with heads of zeros where that leaves a remainder.
+    """
+    copies = cp_size // math.gcd(cp_size, kv_heads)
+    return kv_heads * copies // cp_size, math.ceil(group / copies)
+
+
+def attend_by_heads(
+    attend: Callable[..., Tensor], query: Tensor, key: Tensor, value: Tensor, order: Tensor, ranks: Any
+) -> Tensor:
+    """Return this rank's tokens of `attend(query, key, value)` over all tokens. All are [n, heads, d].
+
+    order: see `Packed.order`. ranks: the CP group.
+    """
+    kv_heads, group = key.shape[1], query.shape[1] // key.shape[1]
+    own_kv_heads, own_group = heads_of_a_rank(kv_heads, group, ranks.size())
+    copies = own_kv_heads * ranks.size() // kv_heads
+    if copies > 1:
+        key, value = key.repeat_interleave(copies, 1), value.repeat_interleave(copies, 1)
+    if extra := own_group * copies - group:
+        query = functional.pad(query.unflatten(1, (kv_heads, group)), (0, 0, 0, extra)).flatten(1, 2)
+    inputs = [_Exchange.apply(each, _to_heads, _to_tokens, order, ranks) for each in (query, key, value)]
+    output: Any = _Exchange.apply(attend(*inputs), _to_tokens, _to_heads, order, ranks)
+    return output.unflatten(1, (kv_heads, -1))[:, :, :group].flatten(1, 2) if extra else output
+
+
+class _Exchange(torch.autograd.Function):
+    """An exchange only moves values, so its gradient is the opposite exchange."""
+
+    @staticmethod
+    def forward(ctx: Any, tensor: Tensor, there: Any, back: Any, order: Tensor, ranks: Any) -> Tensor:
+        ctx.back, ctx.order, ctx.ranks = back, order, ranks
+        return there(wide(tensor.contiguous()), order, ranks).view(tensor.dtype)
+
+    @staticmethod
+    def backward(ctx: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
+        found = ctx.back(wide(gradients[0].contiguous()), ctx.order, ctx.ranks)
+        return found.view(gradients[0].dtype), None, None, None, None
+
+
+def _to_heads(own_tokens: Tensor, order: Tensor, ranks: Any) -> Tensor:
+    by_rank = own_tokens.unflatten(1, (ranks.size(), -1)).transpose(0, 1)
+    return _all_to_all(by_rank.contiguous(), ranks).flatten(0, 1).index_select(0, order[0])
+
+
+def _to_tokens(own_heads: Tensor, order: Tensor, ranks: Any) -> Tensor:
+    by_rank = own_heads.index_select(0, order[1]).unflatten(0, (ranks.size(), -1))
+    return _all_to_all(by_rank, ranks).transpose(0, 1).contiguous().flatten(1, 2)
+
+
+def _all_to_all(sent: Tensor, ranks: Any) -> Tensor:
+    received = torch.empty_like(sent)
+    dist.all_to_all_single(received, sent, group=ranks)
+    return received
