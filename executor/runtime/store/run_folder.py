@@ -74,6 +74,7 @@ _OPERATIONAL: Final = (
     *(tuple(alias.split(".")) for alias in ALIASES),
     *(("executor", "trainer", key) for key in ("micro_batch_size", "max_seq_length_tokens", "seed")),
     ("colocated_engines",),
+    ("executor", "trainer", "custom_kernels"),
     ("cost", "sync", "mode"),
     ("cost", "rollout", "dispersed_kv"),
     ("cost", "rollout", "kv_cache_bytes"),
