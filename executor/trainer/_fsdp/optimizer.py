@@ -31,7 +31,7 @@ class ShardAdam:
         self._device = local(next(iter(parameters.values()))).device
         self._parameters = {name: each for name, each in parameters.items() if local(each).numel()}
         sizes = {name: local(each).numel() for name, each in self._parameters.items()}
-        room = sum(sizes.values()) * config.optimizer_offload_fraction * config.optimizer_cpu_offload
+        room = sum(sizes.values()) * config.optimizer_offload_fraction * bool(config.optimizer_cpu_offload)
         self.is_offloaded = room > 0
         self.moments: dict[str, list[Tensor]] = {}
         for name, size in sizes.items():

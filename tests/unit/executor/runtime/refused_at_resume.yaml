@@ -15,8 +15,8 @@ cost.train: adam_efficiency collectives.copy_floor_s collectives.copy_latency_s 
   compute.fused_kernels compute.gemm_efficiency compute.launch_s compute.moe_factor compute.moe_launch_s
   compute.scales_by_gpu compute.trainer_efficiency cp_overlap dp_overlap fixed_s host_adam_bytes_per_s
   pinned_copy_efficiency time_factor
-cost.transition: checkpoint_fixed_s join_boot_s join_quorum_s leave_s sleep_per_gpu_s sleep_weights_s_per_gib
-  start_cold_s start_tp_extra_s start_warm_s wake_fixed_s
+cost.transition: checkpoint_fixed_s join_boot_s join_quorum_s leave_s pause_s resume_s sleep_per_gpu_s
+  sleep_weights_s_per_gib start_cold_s start_tp_extra_s start_warm_s wake_fixed_s
 executor: chat_template_kwargs launcher model_path playback
 executor.engines: dtype extra_args kv_cache_memory_bytes stream_interval_tokens tool_call_parser
 executor.overlong: buffer_fraction mask penalty
