@@ -13,12 +13,14 @@ from typing import Any, Final, TextIO
 from executor.runtime.world.trainer import StepLog
 from executor.system import _progress
 from libra.core import events as ev
+from libra.core._endings import Ending
 from libra.core.actions import DropTrajectory, SubmitTurn
 from libra.core.ids import DropReason, Place
 from libra.core.state import GONE
 from libra.core.step import Step
 from libra.core.views import ClusterView
-from libra.record.derived._learning import CUT_OFF_REMEDY, describe_step, duration, is_cut_off
+from libra.record.derived._endings import CUT_OFF_REMEDY, limits_warning
+from libra.record.derived._learning import describe_step, duration, is_cut_off
 
 _PERIOD_S: Final = 1.0
 _PACED_STEPS: Final = 20
@@ -44,7 +46,7 @@ class Status:
     ) -> None:
         self._has_reference, self._has_fixed_lengths = has_reference, has_fixed_lengths
         self._step_ends_s: deque[float] = deque(maxlen=_PACED_STEPS + 1)
-        self._num_cut_off = 0
+        self._num_cut_off = self._num_at_limits = 0
         self.on_trouble: Callable[[str], None] = lambda text: None
         self.on_line: Callable[[str], None] = lambda text: None
         self.first_turn_s: float | None = None
@@ -91,6 +93,12 @@ class Status:
             if self._num_cut_off in (1, 10, 100, 1000):
                 count = f" ({self._num_cut_off:,} such steps so far)" * (self._num_cut_off > 1)
                 self.show(f"warning: every answer of step {log.version} was cut off{count}; {CUT_OFF_REMEDY}")
+            if log.endings.keys() <= {Ending.TOKENS}:  # That says it all.
+                return
+        if warning := limits_warning(log.endings):
+            self._num_at_limits += 1
+            if self._num_at_limits in (1, 10, 100, 1000):
+                self.show(f"warning: step {log.version}: {warning}")
 
     def _step_s(self) -> float:
         """Return the recent time between steps. The first step also fills the pipeline, so it counts only alone."""

@@ -5,6 +5,7 @@ engines, never text that was tokenised again; and that for every generated token
 version that generated it are kept beside it. Trainer, engines and environment all read and write trajectories here.
 """
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from statistics import fmean
@@ -89,6 +90,8 @@ class Episode:
     limit: why it got `executor.limit_reward`, if it did: `context`, `tokens`, `calls`, `turns` or `tool_call`.
     awaited: what its group's reward needs of it, until that is known. group_reward_s: how long that reward took.
     logged, logged_columns: the metrics of its group and its own columns, which reward functions have logged.
+    ending: why it ended, as `libra.core._endings.Ending` names it. cut_off_by: the limit that cut off its last turn,
+    `tokens` or `context`; empty if that turn is whole, or is short on purpose.
     """
 
     trajectory_id: TrajectoryId
@@ -125,6 +128,8 @@ class Episode:
     group_reward_s: float = 0.0
     logged: Mapping[str, float] = field(default_factory=dict)
     logged_columns: Mapping[str, Any] = field(default_factory=dict)
+    ending: str = ""
+    cut_off_by: str = ""
 
     @property
     def sequences(self) -> "Sequence[TokenSequence | Episode]":
@@ -201,6 +206,7 @@ class EpisodeStore:
         self._stop_token_ids = stop_token_ids
         self._episodes: dict[TrajectoryId, Episode] = {}
         self._groups: dict[GroupId, set[TrajectoryId]] = {}
+        self._endings: Counter[str] = Counter()
 
     def __contains__(self, trajectory_id: TrajectoryId) -> bool:
         return trajectory_id in self._episodes
@@ -217,11 +223,18 @@ class EpisodeStore:
         """It was trained on or given up. Returns it, None if it was gone."""
         episode = self._episodes.pop(trajectory_id, None)
         if episode is not None:
+            if episode.ending:
+                self._endings[episode.ending] += 1
             members = self._groups[episode.group_id]
             members.discard(trajectory_id)
             if not members:
                 del self._groups[episode.group_id]
         return episode
+
+    def take_endings(self) -> dict[str, int]:
+        """Count the endings of the episodes that were trained on or given up since the last call."""
+        endings, self._endings = self._endings, Counter()
+        return dict(endings)
 
     def group(self, group_id: GroupId) -> list[Episode]:
         """Live members of a group, in order of their ids."""

@@ -246,6 +246,7 @@ class TrajectoryFinished:
     error: why the environment could not give a reward. The recovery policy then drops the trajectory.
     forked_tokens: tokens to train on besides the last turn's context, in the sequences that an agent left behind.
     awaits_reward: its group is scored as a whole, so its reward comes with `TrajectoryScored`.
+    ending: why a real episode ended, such as `answer` or `context`; empty where that is unknown.
     """
 
     trajectory_id: TrajectoryId
@@ -254,6 +255,7 @@ class TrajectoryFinished:
     error: str = ""
     forked_tokens: int = 0
     awaits_reward: bool = False
+    ending: str = ""
 
 
 @value

@@ -164,11 +164,12 @@ TRAJECTORIES: Final = (
     *_columns("exogenous", str, "source_id", nullable=True),
     *_columns("exogenous", int, "forked_tokens offered_tokens", nullable=True),
     *_columns("endogenous", int, "num_aborted_turns", nullable=True),
+    *_columns("exogenous", str, "ending", nullable=True),
 )
 """One row per trajectory that arrived, in the order in which it left the run.
 
 source_id: the workload's own id, such as a trace's `trajectory_id`; null in a real run.
-forked_tokens: see `TrajectoryFinished`.
+forked_tokens, ending: see `TrajectoryFinished`. An unknown ending is null.
 num_aborted_turns: attempts that ended early on purpose, as chunks do. If null, num_failed_turns includes them.
 offered_tokens: the output tokens of its whole episode, finished or not; known only in a simulation with a trainer.
 train_step: version that the step made. Staleness: trainer version when the step began (train_step - 1) minus

@@ -355,7 +355,8 @@ def shown(item) -> str:
         value = getattr(item, field.name)
         hidden = field.name in HIDDEN and not (field.name in SHOWN_IF_ANY and value)
         hidden = hidden or (
-            field.name in ("prompt_tokens", "forked_tokens", "awaits_reward") and value == field.default
+            field.name in ("prompt_tokens", "forked_tokens", "awaits_reward", "ending")
+            and value == field.default
         )
         if not hidden and value != () and not (field.name == "closes" and value < 0):
             name = field.name.removesuffix("_id")

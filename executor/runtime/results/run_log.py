@@ -3,7 +3,7 @@
 import json
 import logging
 import math
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import fmean, stdev
@@ -18,7 +18,9 @@ from executor.runtime.world._shown import count_trained, prompts_by_group
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks.episodes import Episode, mean_parts, truncated_fraction
 from libra.config.resolve import hash_tree
+from libra.core._endings import Ending
 from libra.record.derived._agent_calls import describe_agent_calls
+from libra.record.derived._endings import unusual_endings
 from libra.record.derived._evaluations import OTHER_CURVES, curve_of, last_curve
 from libra.record.derived._left_out import left_out_of
 from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
@@ -95,6 +97,7 @@ class RunLog:
             "output_tokens_mean": fmean(episode.num_generated for episode in finished),
             "turns_mean": fmean(len(episode.finish_reasons) for episode in finished),
             "truncated_fraction": truncated_fraction(finished),
+            "endings": dict(Counter(episode.ending for episode in episodes if episode.ending)),
             "num_tasks": len(means),
             "num_too_long": len(
                 {each.group_id for each in episodes if not (each.finished or each.error)} - set(by_task)
@@ -122,10 +125,11 @@ class RunLog:
         skipped += f" ({row['num_failed']:,} episodes failed)" if row["num_failed"] else ""
         skipped += f" ({row['num_at_limit']:,} episodes got limit_reward)" if row["num_at_limit"] else ""
         skipped += f" ({row['num_overlapping']:,} were trained on)" if row["num_overlapping"] else ""
+        ended = f" | {shares}" if (shares := unusual_endings(row["endings"])) else ""
         return (
             f"evaluation of step {version}: reward {row['reward_mean']:.3f} +/- {row['reward_stderr']:.3f} on "
             f"{len(means):,} tasks{skipped} | {row['output_tokens_mean']:.1f} tokens | "
-            f"{row['truncated_fraction']:.0%} truncated | {duration_s:.1f} s"
+            f"{row['truncated_fraction']:.0%} truncated{ended} | {duration_s:.1f} s"
         )
 
     def _overlap(self, held_out: HeldOut, shown: Mapping[int, set[str]], version: int) -> int:
@@ -189,6 +193,8 @@ class RunLog:
     def _plot(self, section: str, row: Mapping[str, Any]) -> None:
         parts = {f"reward/{name}": value for name, value in row.get("reward_parts", {}).items()}
         parts |= {f"logged/{name}": value for name, value in (row.get("logged") or {}).items()}
+        if endings := row.get("endings"):
+            parts |= {f"ended/{each}": endings.get(each, 0) / sum(endings.values()) for each in Ending}
         metrics = {
             f"{section}/{name}": float(value)
             for name, value in {**row, **parts}.items()

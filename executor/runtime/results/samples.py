@@ -60,6 +60,7 @@ class SampleWriter:
             "task": getattr(episode.task, "prompt_id", None),
             "sample": episode.sample_index,
             "reward": float(episode.reward),
+            "ending": episode.ending,
             **({"reward_parts": dict(episode.reward_parts)} if episode.reward_parts else {}),
             **({"logged": dict(episode.logged_columns)} if episode.logged_columns else {}),
             "answer": self._shortened(str(getattr(episode.task, "answer", ""))),

@@ -8,6 +8,7 @@ from libra.core import events as ev
 from libra.core.actions import DropTrajectory
 from libra.core.ids import DropReason
 from libra.core.step import Step
+from libra.record.derived._endings import limits_warning
 
 _FAILURES: Final = (DropReason.ENVIRONMENT_FAILED, DropReason.START_FAILED)
 
@@ -21,6 +22,7 @@ class RolloutTally:
         self._warn, self._limit_reward = warn, limit_reward
         self._limits: Counter[str] = Counter()
         self._logged_limits: Counter[str] = Counter()
+        self._endings: Counter[str] = Counter()
         self._has_warned_of_reward = False
         self._lowest_reward = limit_reward
         self.drops: Counter[str] = Counter()
@@ -31,6 +33,8 @@ class RolloutTally:
     def on_step(self, step: Step) -> None:
         """Take in what the controller has just handled."""
         event = step.event
+        if isinstance(event, ev.TrajectoryFinished):
+            self._endings[event.ending] += 1
         awaits = isinstance(event, ev.TrajectoryFinished) and event.awaits_reward
         if isinstance(event, ev.TrajectoryFinished | ev.TrajectoryScored) and not (event.error or awaits):
             self._reward_sum += event.reward
@@ -84,10 +88,12 @@ class RolloutTally:
         return fields
 
     def summary(self) -> list[str]:
-        """Return closing lines if anything was dropped or got `executor.limit_reward`."""
-        return [
+        """Return closing lines on drops, on `executor.limit_reward`, and on limits that ended many episodes."""
+        lines = [
             f"trajectories {what} in this attempt: "
             + ", ".join(f"{count:,} {reason}" for reason, count in counts.most_common())
             for what, counts in (("dropped", self.drops), ("that got executor.limit_reward", self._limits))
             if counts
         ]
+        at_limits = limits_warning(self._endings)
+        return [*lines, f"in this attempt, {at_limits}"] if at_limits else lines

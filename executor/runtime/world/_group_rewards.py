@@ -12,9 +12,11 @@ from typing import Any, NamedTuple
 from executor.runtime.store.checkpoints import Progress
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks._rewards.groups import Completion, GroupEnd, Reward, Schedule
+from executor.tasks.environments._endings import ending_in
 from executor.tasks.environments.base import End
 from executor.tasks.episodes import Episode, EpisodeStore
 from libra.core import events as ev
+from libra.core._endings import Ending
 from libra.core.ids import GroupId
 from libra.core.ports import Emit
 
@@ -57,8 +59,10 @@ async def score_groups(groups: Sequence[Sequence[Episode]], state: Mapping[str, 
             if isinstance(reward, Reward):
                 episode.reward, episode.reward_parts = float(reward), reward.parts
                 episode.logged, episode.logged_columns = reward.metrics, reward.columns
+                episode.ending = str(ending_in(reward) or episode.ending)
             else:
                 episode.finished, episode.error = False, str(reward)
+                episode.ending = Ending.NO_VERDICT.value
 
 
 class GroupRewards:

@@ -22,6 +22,7 @@ from executor.system.clock import WallClock
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks._rewards.groups import GroupEnd, Schedule
 from executor.tasks.environments._deadline import call_in_time
+from executor.tasks.environments._endings import cutting_limit, ending_at, ending_in, ending_of
 from executor.tasks.environments._lifetime import (
     DeferredReset,
     OpenEpisodes,
@@ -29,7 +30,7 @@ from executor.tasks.environments._lifetime import (
     fault_of,
     reset_in_time,
 )
-from executor.tasks.environments._limits import limit_behind
+from executor.tasks.environments._limits import is_side_call, limit_behind
 from executor.tasks.environments._oversized import is_oversized
 from executor.tasks.environments.base import (
     End,
@@ -45,6 +46,7 @@ from executor.tasks.environments.playback import Playback, PlayedEpisode
 from executor.tasks.episodes import Episode, EpisodeStore, TurnPrompt, TurnTokens
 from executor.tasks.tools.result import ToolResult
 from libra.core import events as ev
+from libra.core._endings import Ending
 from libra.core.actions import DropTrajectory, PrepareEnvironment, StartTrajectory
 from libra.core.ids import (
     REQUEUE_ID_STEP,
@@ -110,6 +112,9 @@ class RealEnvironment:
         rules = environment.turn_rules
         longest_tokens = store.max_model_len - MIN_ROOM_TOKENS
         self._longest_prompt_tokens = min(longest_tokens, rules.max_prompt_tokens or longest_tokens)
+        self._has_short_turns = (
+            is_side_call(rules.max_tokens, [0]) and rules.max_tokens <= store.max_new_tokens
+        )
         allowed = rules.allowed_characters
         self._allowed = tokens.allowed_token_ids(allowed) if allowed else None
         self._outcomes: dict[TrajectoryId, Any] = {}
@@ -277,6 +282,7 @@ class RealEnvironment:
 
     def _end_turn(self, episode: Episode, result: GenerateResult) -> TurnOutcome:
         text = self._keep_turn(episode, result)
+        episode.cut_off_by = self._cut_off_by(episode)
         outcome: StepOutcome
         try:
             if result.call is None:
@@ -290,6 +296,15 @@ class RealEnvironment:
         if isinstance(outcome, End):
             return TurnOutcome(NextStep.END)
         return TurnOutcome(NextStep.TOOL, outcome.name)
+
+    def _cut_off_by(self, episode: Episode) -> str:
+        """Return the limit that cut off the last turn, if any. An environment's small one is by design."""
+        if episode.finish_reasons[-1] != "length":
+            return ""
+        start, end = episode.turn_spans[-1]
+        if self._has_short_turns and end - start >= self._store.max_new_tokens:
+            return ""
+        return cutting_limit(end, self._store.max_model_len)
 
     def _fail_on_answer(self, episode: Episode, error: BaseException) -> End:
         """Note what `step` or the reward has raised, and the limit behind it, if any."""
@@ -392,6 +407,7 @@ class RealEnvironment:
         if trajectory_id not in self._store:
             return
         episode = self._store[trajectory_id]
+        ending = episode.ending or ending_of(episode, outcome)
         if not episode.error:
             try:
                 if isinstance(outcome, GroupEnd):
@@ -399,17 +415,22 @@ class RealEnvironment:
                 else:
                     reward = await outcome.final_reward(self._score_timeout_s)
                     episode.reward, episode.reward_parts = float(reward), getattr(reward, "parts", {})
+                    ending = ending_in(reward) or ending
             except BaseException as error:
                 self._fail_on_answer(episode, error)
+                ending = Ending.NO_VERDICT
         if episode.limit:
+            ending = ending_at(episode.limit, episode.cut_off_by)
             self.on_limit(episode.limit, episode.error)
             episode.reward, episode.error = self._limit_reward, ""
+        episode.ending = str(ending)
         self._open_episodes.close(episode)
         if trajectory_id in self._store:
             episode.finished = not episode.error
             forked = sum(len(each.tokens) for each in episode.sequences) - len(episode.tokens)
             ended = trajectory_id, episode.turn + 1, episode.reward, episode.error, forked
-            self._emit(ev.TrajectoryFinished(*ended, awaits_reward=episode.awaited is not None))
+            awaits_reward = episode.awaited is not None
+            self._emit(ev.TrajectoryFinished(*ended, awaits_reward=awaits_reward, ending=episode.ending))
             if self.groups is not None:
                 self.groups.look_at(episode.group_id)
 

@@ -8,6 +8,7 @@ steps, and the prompts that led to it are known exactly (`executor.runtime.store
 import asyncio
 import dataclasses
 import logging
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass, field
@@ -30,6 +31,7 @@ from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTraine
 from libra.core.errors import UserError
 from libra.core.ids import ActionId, FailureKind, GroupId, WeightVersion
 from libra.core.ports import Emit
+from libra.record.derived._endings import describe_endings, limits_warning
 
 
 class StepFigures(Protocol):
@@ -79,6 +81,7 @@ class StepLog:
     began another (`forked`) or were answered again (`retried`). reward_parts: the mean of each reward function.
     logged: the mean of each metric that they logged. group_reward_s: the mean duration of a group's reward.
     prompt_digests: of its different first prompts. num_mixed_groups: groups whose samples did not share one.
+    endings: why its episodes ended, with those that ended and were dropped since the step before.
     """
 
     version: int
@@ -101,6 +104,7 @@ class StepLog:
     group_reward_s: float = 0.0
     prompt_digests: list[str] = field(default_factory=list)
     num_mixed_groups: int = 0
+    endings: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -225,7 +229,7 @@ class RealTrainer:
             started_s = self._clock.now_s() - batching_s  # The wait for a weight sync is no part of the step.
             self._asked_version = version
             result = await self._trainer.step(batch, version)
-        self._count_empty(result, len(group_ids), truncated_fraction(episodes), min(masked, default=1) == 1)
+        self._count_empty(result, len(group_ids), episodes, min(masked, default=1) == 1)
         self._version = version
         self._progress.version = version
         self._progress.finish(int(group_id) for group_id in group_ids)
@@ -233,6 +237,7 @@ class RealTrainer:
             self._store.remove(episode.trajectory_id)
         finished_s = self._clock.now_s()
         log = _log_of(version, episodes, group_ids, started_s, finished_s, result)
+        log.endings = self._store.take_endings()
         log.masked_fraction = sum(masked) / max(1, len(episodes))
         log.length_penalty_mean = sum(penalties) / max(1, len(episodes))
         self._hooks.logged(log)
@@ -257,10 +262,23 @@ class RealTrainer:
             )
         )
 
-    def _count_empty(self, result: StepFigures, num_groups: int, truncated: float, all_masked: bool) -> None:
+    def _count_empty(
+        self, result: StepFigures, num_groups: int, episodes: list[Episode], all_masked: bool
+    ) -> None:
         all_equal = result.num_zero_variance_groups >= num_groups
         self._num_empty = self._num_empty + 1 if all_equal or all_masked else 0
-        if self._num_empty >= self._max_empty_batches and not all_equal:
+        if self._num_empty < self._max_empty_batches:
+            return
+        endings = Counter(episode.ending for episode in episodes)
+        if not all_equal and endings.keys() & self._overlong.mask_endings:
+            raise UserError(
+                (
+                    f"{self._num_empty} train steps in a row had nothing to learn from: ",
+                    Key("executor.overlong.mask_endings"),
+                    f" left out every trajectory ({describe_endings(endings)}). Raise those limits, or mask less",
+                )
+            )
+        if not all_equal:
             raise UserError(
                 (
                     f"{self._num_empty} train steps in a row had nothing to learn from: ",
@@ -270,17 +288,19 @@ class RealTrainer:
                     ", or switch it off",
                 )
             )
-        if self._num_empty >= self._max_empty_batches:
+        advice = "Use a task of another difficulty, a larger n_samples or a higher temperature"
+        cut_off = ""
+        if at_limits := limits_warning(endings):
+            advice = f"In the last step, {at_limits}"
+        elif (truncated := truncated_fraction(episodes)) > 0.5:
             cut_off = (
                 f". {truncated:.0%} of the turns were cut off: raise executor.sampling.max_new_tokens, or switch "
                 "thinking off in executor.chat_template_kwargs"
             )
-            raise UserError(
-                f"{self._num_empty} train steps in a row had nothing to learn from: within each group all "
-                "rewards were equal. Use a task of another difficulty, a larger n_samples or a higher "
-                "temperature (executor.trainer.grpo.max_empty_batches sets this limit)"
-                + (cut_off if truncated > 0.5 else "")
-            )
+        raise UserError(
+            f"{self._num_empty} train steps in a row had nothing to learn from: within each group all "
+            f"rewards were equal. {advice} (executor.trainer.grpo.max_empty_batches sets this limit){cut_off}"
+        )
 
     def publish(self, action_id: ActionId, action: PublishWeights) -> None:
         """See `TrainerPort`."""

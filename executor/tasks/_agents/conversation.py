@@ -19,6 +19,7 @@ from executor.tasks._agents.protocols.system_messages import with_system_joined
 from executor.tasks._agents.session import Call, Session
 from executor.tasks._prompts.chat import NO_CHAT, ChatTokens
 from executor.tasks._prompts.tool_calls import INVALID
+from executor.tasks.environments._endings import cutting_limit, ending_at
 from executor.tasks.environments._faults import INFRASTRUCTURE, REFUSED
 from executor.tasks.environments._limits import blamed_limit, has_malformed_call, is_quoted, is_side_call
 from executor.tasks.environments.base import Observation, ParsedCall
@@ -218,21 +219,33 @@ class Conversation:
         kind = getattr(error, "fault_kind", INFRASTRUCTURE)
         # With parallel calls, another one may have been accepted after the refusal that the agent died of.
         refused_for = session.last_limit if kind == REFUSED else session.open_limit
+        episode.cut_off_by = self._cut_off_by(episode)
         if error is not None:
             episode.limit = self._limit_behind(episode, kind, refused_for, getattr(error, "unparsed", ""))
+            episode.ending = session.ending
+        elif refused_for:
+            episode.ending = ending_at(refused_for, "")
         if refused_for == "context":
             episode.out_of_context = True
             (
                 self._overflowed.sequence if self._overflowed else episode.turn_sequences[-1]
             ).out_of_context = True
 
+    def _cut_off_by(self, episode: Episode) -> str:
+        """Return the limit that cut off the last answer that the agent received, unless it asked for a short one."""
+        last = self.session.last_delivered
+        if last is None or is_side_call(last.request.max_tokens, episode.turn_limits):
+            return ""
+        for turn, _, _ in last.prepared.turns:
+            if episode.finish_reasons[turn] == "length":
+                return cutting_limit(episode.turn_spans[turn][1], self._max_model_len)
+        return ""
+
     def _limit_behind(self, episode: Episode, kind: str, refused_for: str, unparsed: str) -> str:
-        is_cut_off = is_unparsable = False
+        is_cut_off, is_unparsable = bool(episode.cut_off_by), False
         if (last := self.session.last_delivered) is not None:
             request = last.request
-            is_meant_short = is_side_call(request.max_tokens, episode.turn_limits)
-            for turn, text, reply in last.prepared.turns:
-                is_cut_off |= episode.finish_reasons[turn] == "length" and not is_meant_short
+            for _, text, reply in last.prepared.turns:
                 is_unparsable |= is_quoted(unparsed, text) or has_malformed_call(text)
                 is_unparsable |= not all(fits_its_tool(n, given, request.tools) for n, given in reply.calls)
         return blamed_limit(kind, refused_for=refused_for, is_cut_off=is_cut_off, is_unparsable=is_unparsable)

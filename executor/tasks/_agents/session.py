@@ -21,6 +21,7 @@ from executor.tasks._agents.protocols.protocol import ApiError, ChatRequest
 from executor.tasks._agents.runner import AgentRunner
 from executor.tasks.environments._faults import INFRASTRUCTURE, UNKNOWN
 from executor.tasks.environments.base import Observation
+from libra.core._endings import Ending
 
 _KEEP_ALIVE_S: Final = 10.0
 _RETRY_HEADER: Final = "X-Stainless-Retry-Count"
@@ -70,6 +71,7 @@ class Session:
     count: returns the length of a request's prompt, for the routes that count tokens without a turn.
     undelivered: the calls whose answer no client has received. last_refusal: unless a call was accepted after it.
     last_limit: the limit behind the last call that was refused for one. open_limit: the same, of `last_refusal`.
+    ending: `time` or `no_verdict`, where that is why it gave no reward.
     """
 
     def __init__(
@@ -88,7 +90,7 @@ class Session:
         self._withdrawn: Counter[int] = Counter()
         self._unconfirmed: dict[asyncio.BaseTransport, Call] = {}
         self.last_delivered: Call | None = None
-        self.last_limit = self.open_limit = ""
+        self.last_limit = self.open_limit = self.ending = ""
         self._changed = asyncio.Event()
         self._num_calls = 0
         self._left_s = config.timeout_s
@@ -118,6 +120,7 @@ class Session:
                     self._changed.clear()
                     await self._changed.wait()
         except TimeoutError:
+            self.ending = Ending.TIME
             why = f"it took more than timeout_s, {self._config.timeout_s:g} s"
             # It may have spent the time on repeating a call that is refused.
             raise self._runner.failure(why, UNKNOWN if self.open_limit else INFRASTRUCTURE) from None
@@ -133,6 +136,7 @@ class Session:
     def reward(self) -> float:
         """Return the reward of an agent that has ended. Raises EnvironmentFailed."""
         if (reward := self.returned()) is None:
+            self.ending = Ending.NO_VERDICT
             raise self._runner.failure("it neither returned nor posted a reward", UNKNOWN)
         return reward
 

@@ -24,6 +24,7 @@ from executor.tasks.tools.calculator import CalculatorError, evaluate
 from executor.tasks.tools.python_tool import calculate
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
+from libra.core._endings import Ending
 from libra.core.ids import ToolStatus
 from libra.core.streams import stream
 
@@ -150,7 +151,8 @@ class ArithmeticEpisode:
         turn_text = without_thoughts(turn_text)
         tagged = _ANSWER.search(turn_text)
         if tagged or self._num_turns >= self._config.max_turns:
-            return End(self._reward(tagged[1] if tagged else turn_text))
+            reason = Ending.TURNS if not tagged and TAGGED.search(turn_text) else ""
+            return End(self._reward(tagged[1] if tagged else turn_text), reason=reason)
         slow = self._rng.random() < self._config.slow_call_share
         sleep_s = self._config.slow_call_s if slow else 0.0
         return ToolCall(TOOL_NAME, partial(self._calculate, read_expression(turn_text), sleep_s))

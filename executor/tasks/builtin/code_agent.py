@@ -47,6 +47,7 @@ from executor.tasks.programs.tasks import ProgramTask, read_task
 from executor.tasks.tools.python_tool import run_python
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
+from libra.core._endings import Ending
 from libra.core.ids import ToolStatus
 
 TOOLS: Final = (
@@ -211,12 +212,14 @@ class ProgramEpisode:
                 self._code = call.arguments["code"] or self._code
             if i != submits[-1]:
                 calls[i] = BadCall("submit", "only the last submit of a turn counts")
-        return End(score=self._score) if is_last or not calls else in_order(calls, self._run)
+        if calls and not is_last:
+            return in_order(calls, self._run)
+        return End(score=self._score, reason=Ending.TURNS if calls and not submits else "")
 
     def observe(self, result: ToolResult) -> Observation | End:
         """See `EnvironmentEpisode`."""
         if self._examples_are_right:
-            return End(score=self._score)
+            return End(score=self._score, reason=Ending.ANSWER)
         if self._config.chat:
             return tool_messages(result)
         return Observation(text=f"\n{result.payload.rstrip()}\n")

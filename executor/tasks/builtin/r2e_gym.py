@@ -50,6 +50,7 @@ from executor.tasks.tools import edit_file
 from executor.tasks.tools.result import EnvironmentFailed, ToolResult
 from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
 from executor.tasks.tools.workspace import Workspaces
+from libra.core._endings import Ending
 from libra.core.errors import UserError
 
 _PLAIN: Final = (
@@ -279,9 +280,12 @@ class RepairEpisode:
         if self._fault:
             raise EnvironmentFailed(self._fault)
         config = self._config
-        enough = self._submits or 0 < config.stop_reward <= self._reward
-        if enough or self._num_turns >= config.max_turns or self._used_s >= config.tool_time_limit_s:
-            return End(score=self._score)
+        if self._submits or 0 < config.stop_reward <= self._reward:
+            return End(score=self._score, reason=Ending.ANSWER)
+        if self._used_s >= config.tool_time_limit_s:
+            return End(score=self._score, reason=Ending.TIME)
+        if self._num_turns >= config.max_turns:
+            return End(score=self._score, reason=Ending.TURNS)
         if config.chat:
             return tool_messages(result)
         return Observation(text=f"\n{result.payload.rstrip()}\n")

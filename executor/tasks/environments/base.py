@@ -40,6 +40,7 @@ import numpy as np
 from executor.tasks.environments._deadline import OverdueError, await_in_time
 from executor.tasks.tools.result import EnvironmentFailed as EnvironmentFailed
 from executor.tasks.tools.result import ToolResult
+from libra.core._endings import AT_A_LIMIT, Ending
 from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
@@ -48,6 +49,7 @@ _MACHINE_FAULTS: Final = frozenset(
     (errno.EAGAIN, errno.EDQUOT, errno.EIO, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOSPC,
      errno.ECONNREFUSED, errno.ECONNRESET, errno.EHOSTUNREACH, errno.ENETUNREACH)
 )  # fmt: skip
+_REASONS: Final = (Ending.ANSWER, *AT_A_LIMIT)
 _MAX_ERROR_CHARACTERS: Final = 500
 _MAX_REWARD: Final = 1e15
 """The squares of larger rewards come close to overflowing float32."""
@@ -178,10 +180,19 @@ class ToolCall:
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """The episode is over. reward: any finite number; where finding it takes time, `score` finds it."""
+    """The episode is over. reward: any finite number; where finding it takes time, `score` finds it.
+
+    reason: `answer`, or the environment's own limit that ended it: `turns`, `tokens`, `context` or `time`. Without
+    one, it ended with its answer, unless its last turn was cut off or its context is full.
+    """
 
     reward: float = math.nan
     score: Callable[[], Awaitable[float]] | None = None
+    reason: str = field(default="", kw_only=True, compare=False)
+
+    def __post_init__(self) -> None:
+        if self.reason and self.reason not in _REASONS:
+            raise ValueError(f"an End's reason must be one of {', '.join(_REASONS)}, got {self.reason!r:.60}")
 
     async def final_reward(self, time_limit_s: float = math.inf) -> float:
         """The reward. Raises ValueError if it is not finite, and EnvironmentFailed if `score` takes too long."""

@@ -19,6 +19,7 @@ from executor.tasks.environments.base import (
     TurnRules,
 )
 from executor.tasks.tools.result import ToolResult
+from libra.core._endings import Ending
 from libra.system.tables.names import value_at
 
 
@@ -139,9 +140,11 @@ class Dialogue:
     def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
         """See `TakesParsedCalls`."""
         self._num_turns += 1
-        if self.turns_left > 0 and (call := self._call_in(turn_text, parsed)):
+        call = self._call_in(turn_text, parsed)
+        if call and self.turns_left > 0:
             return call
-        return End(score=lambda: self._score(self._config.turn_start + turn_text))
+        reason = Ending.TURNS if call and not self._config.loose_calls else ""
+        return End(score=lambda: self._score(self._config.turn_start + turn_text), reason=reason)
 
     def observe(self, result: ToolResult) -> Observation | End:
         """See `EnvironmentEpisode`."""

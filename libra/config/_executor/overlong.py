@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from itertools import repeat
 from typing import Final, NamedTuple, Protocol
 
+from libra.core._endings import Ending
+
 _SIDE_CALL_TOKENS: Final = 64
 
 
@@ -23,6 +25,7 @@ class Tokens(Protocol):
 class Episode(Tokens, Protocol):
     """What is read of an `executor.tasks.episodes.Episode`."""
 
+    ending: str
     finish_reasons: list[str]
     turn_spans: list[tuple[int, int]]
     turn_limits: list[int]
@@ -45,8 +48,15 @@ class OverlongConfig:
     """Subtracted from the reward of a trajectory with a turn that reaches its token limit; 0 switches it off."""
     buffer_fraction: float = 0.2
     """The penalty grows linearly from 0 over this last part of a turn's token limit."""
+    mask_endings: tuple[str, ...] = ()
+    """Do not train on episodes that ended for one of these reasons, such as `[turns, context]`; their rewards
+    still count for their groups' means."""
 
     def __post_init__(self) -> None:
+        trained = [each.value for each in Ending if each is not Ending.FAILED]
+        for ending in self.mask_endings:
+            if ending not in trained:
+                raise ValueError(f"mask_endings has {ending!r}; choose among {', '.join(trained)}")
         if not 0 <= self.penalty < math.inf:
             raise ValueError(f"penalty is subtracted, so it must be finite and 0 or more, got {self.penalty}")
         if not 0 < self.buffer_fraction <= 1:
@@ -58,6 +68,8 @@ class OverlongConfig:
 
     def masked_sequences(self, episode: Episode) -> list[bool]:
         """Return for each of its sequences whether it is left out of the loss."""
+        if self.mask_endings and episode.ending in self.mask_endings:
+            return [True] * len(episode.sequences)
         last = {id(turn.sequence): turn.finish_reason for turn in _judged_turns(episode)} if self.mask else {}
         return [
             self.mask and (each.out_of_context or last.get(id(each)) == "length")

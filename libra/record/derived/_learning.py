@@ -4,18 +4,17 @@ from collections.abc import Mapping, Sequence
 from math import isfinite
 from typing import Any, Final, Literal, NamedTuple, cast
 
+from libra.core._endings import Ending
+from libra.record.derived._endings import unusual_endings
+
 Row = Mapping[str, Any]
 _MAX_NAME_CHARACTERS: Final = 40
-CUT_OFF_REMEDY: Final = (
-    "raise executor.sampling.max_new_tokens or the environment's own limit, ask for shorter answers, or switch "
-    "thinking off in executor.chat_template_kwargs"
-)
 
 
 class Metric(NamedTuple):
     """source: where a row has `key`. name: in a line or a table. title: of its plot. spec: formats a value."""
 
-    source: Literal["row", "figures", "reward_parts", "logged"]
+    source: Literal["row", "figures", "reward_parts", "logged", "endings"]
     key: str
     name: str
     title: str
@@ -26,6 +25,9 @@ class Metric(NamedTuple):
         figures = _section(row, "figures")
         if self is LEARNING_RATE:
             value = row.get("lr", figures.get("lr"))
+        elif self.source == "endings":
+            counts = _section(row, "endings")
+            value = counts.get(self.key, 0) / sum(counts.values()) if counts else None
         elif self.source == "figures" and figures.get("num_tokens") == 0:
             return None  # The trainer writes zeros for a batch without a signal.
         else:
@@ -57,7 +59,12 @@ _OF_STALENESS: Final = (
     Metric("figures", "effective_sample_size", "ESS", "Effective sample size", ".3f"),
     Metric("figures", "capped_fraction", "capped", "Capped importance weights", ".1%"),
 )
-_ONLY_UNLESS_ZERO: Final = (CLIPPED, *_OF_STALENESS)
+_ENDINGS: Final = tuple(
+    Metric("endings", each.value, f"ended: {each}", f"Episodes that ended: {each}", ".0%")
+    for each in Ending
+    if each is not Ending.ANSWER
+)
+_ONLY_UNLESS_ZERO: Final = (CLIPPED, *_ENDINGS, *_OF_STALENESS)
 """Under the default loss no token is ever clipped, and an on-policy run has no age and seldom a capped weight."""
 
 
@@ -66,7 +73,7 @@ def metrics_of(rows: Sequence[Row], *, has_reference: bool = False) -> list[Metr
     parts, logged = (_named(rows, source) for source in ("reward_parts", "logged"))
     return [
         metric
-        for metric in (REWARD, *parts, *_AFTER_REWARD, *_OF_STALENESS, LEARNING_RATE, *logged)
+        for metric in (REWARD, *parts, *_AFTER_REWARD, *_ENDINGS, *_OF_STALENESS, LEARNING_RATE, *logged)
         if any(metric.of(row) is not None for row in rows)
         and (metric is not KL or has_reference or any(map(KL.of, rows)))
         and (metric not in _ONLY_UNLESS_ZERO or any(map(metric.of, rows)))
@@ -94,7 +101,8 @@ def describe_step(row: Row, *after: str, has_reference: bool = False) -> str:
     parts = ", ".join(text for metric, text in texts.items() if metric.source == "reward_parts")
     fields = [f"reward {REWARD.text(row)}" + (f" ({parts})" if parts else "")]
     fields += ["no update"] * (_section(row, "figures").get("num_tokens") == 0)
-    fields += [*(texts[metric] for metric in _AFTER_REWARD if metric in texts), *after]
+    fields += [texts[metric] for metric in _AFTER_REWARD if metric in texts]
+    fields += [unusual_endings(_section(row, "endings")), *after]
     fields += [text for metric, text in texts.items() if metric is LEARNING_RATE or metric.source == "logged"]
     return " | ".join(filter(None, fields))
 

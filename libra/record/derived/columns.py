@@ -162,6 +162,7 @@ def trajectory_columns(lives: Sequence[Life]) -> Columns:
         columns[name] = np.array([life.staleness[position] for life in lives], dtype=np.float64)
     columns["place"] = _texts([life.place.value for life in lives])
     columns["drop_reason"] = _texts([life.drop_reason for life in lives])
+    columns["ending"] = _texts([life.ending for life in lives])
     return columns
 
 

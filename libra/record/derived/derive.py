@@ -13,6 +13,7 @@ from typing import Any, cast
 
 from libra.core import actions as ac
 from libra.core import events as ev
+from libra.core._endings import Ending
 from libra.core.ids import DropReason, FailureKind, Place, Supply
 from libra.core.step import Step
 from libra.record.derived.cluster import ACTIONS, EVENTS, ClusterRows
@@ -264,12 +265,15 @@ class Deriver:
         life.finished_s = self.now_s
         life.reward = event.reward
         life.forked_tokens = event.forked_tokens
+        life.ending = event.ending or None
         life.place = _FINISHED
         if not (self.training or event.awaits_reward):
             self._leave(life)
 
     def _scored(self, event: ev.TrajectoryScored) -> None:
         life = self._lives[event.trajectory_id]
+        if event.error and life.ending:
+            life.ending = Ending.NO_VERDICT.value
         life.reward = event.reward
         if not self.training:
             self._leave(life)

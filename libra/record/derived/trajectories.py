@@ -57,6 +57,7 @@ class Life:
         "attempt",
         "context_tokens",
         "drop_reason",
+        "ending",
         "finished_s",
         "forked_tokens",
         "is_agent",
@@ -107,6 +108,7 @@ class Life:
         self.version_token_sum = 0
         self.place = Place.BACKLOG
         self.drop_reason: str | None = None
+        self.ending: str | None = None
         self.train_step = NO_VERSION
         self.staleness = (nan, nan, nan)
         self.on_replica = NO_VERSION

@@ -5,10 +5,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from libra.core._endings import Ending
 from libra.record.derived._agent_calls import describe_agent_calls
+from libra.record.derived._endings import CUT_OFF_REMEDY, describe_endings, endings_of, limits_warning
 from libra.record.derived._evaluations import OTHER_CURVES, last_curve
 from libra.record.derived._learning import (
-    CUT_OFF_REMEDY,
     REWARD,
     Row,
     duration,
@@ -59,11 +60,16 @@ class Learning:
         return {name: text for name, text in found.items() if text}
 
     def notes(self) -> list[str]:
-        """Return sentences on what the rewards leave out, on an agent's calls, and on what changed at a resume."""
+        """Return sentences on why episodes ended, what the rewards leave out, an agent's calls, and resumes."""
+        ended = [
+            f"Episodes of {name} ended: {shares}"
+            for name, rows in (("training", self.steps), ("the last evaluation", self.evaluations[-1:]))
+            if (shares := describe_endings(endings_of(rows)))
+        ]
         sentences = (describe_left_out(self.steps, self.evaluations), describe_agent_calls(self.steps))
         notes = self.run.manifest.get("notes", [])
         changes = [f"At a resume, {note}" for note in notes if " changed " in note and " after step " in note]
-        return [each for each in (*sentences, *changes) if each]
+        return [each for each in (*ended, *sentences, *changes) if each]
 
     def warnings(self) -> list[str]:
         """Return what kept the run from learning."""
@@ -71,6 +77,9 @@ class Learning:
         of_all = f"of {len(self.steps):,} steps"
         if (count := sum(map(is_cut_off, self.steps))) and not has_fixed_lengths(self.run.config):
             found.append(f"every answer was cut off in {count:,} {of_all}; {CUT_OFF_REMEDY}")
+        endings = endings_of(self.steps)
+        if (at_limits := limits_warning(endings)) and not (found and endings.keys() == {Ending.TOKENS}):
+            found.append(at_limits)
         count = sum((row.get("figures") or {}).get("num_tokens") == 0 for row in self.steps)
         if 2 * count > len(self.steps):
             found.append(

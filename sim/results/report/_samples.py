@@ -33,6 +33,7 @@ def _episode(line: bytes) -> str:
             f"{escape(turn['input'])}<b>{escape(turn['output'])}</b>" for turn in row["turns"][:_MOST_TURNS]
         )
         more = f"\n[{len(row['turns']) - _MOST_TURNS} more turns]" if len(row["turns"]) > _MOST_TURNS else ""
-        caption = escape(f"Task {row['task']}: reward {row['reward']:g}{scores}{answer}")
+        ended = f"; ended: {row.get('ending') or 'unknown'}"
+        caption = escape(f"Task {row['task']}: reward {row['reward']:g}{scores}{answer}{ended}")
         return f'<p class="note">{caption}</p><pre style="white-space: pre-wrap">{turns}{more}</pre>'
     return '<p class="note">This sample is damaged.</p>'

@@ -19,7 +19,7 @@ cost.transition: checkpoint_fixed_s join_boot_s join_quorum_s leave_s sleep_per_
   start_cold_s start_tp_extra_s start_warm_s wake_fixed_s
 executor: chat_template_kwargs launcher model_path playback
 executor.engines: dtype extra_args kv_cache_memory_bytes stream_interval_tokens tool_call_parser
-executor.overlong: buffer_fraction mask penalty
+executor.overlong: buffer_fraction mask mask_endings penalty
 executor.sampling: max_new_tokens seeded stop temperature top_k top_p
 executor.trainer: dtype routing_replay trust_remote_code
 executor.trainer.grpo: advantage clip clip_high convention fixed_length_tokens importance_cap kl_coef

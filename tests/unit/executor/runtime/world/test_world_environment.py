@@ -102,7 +102,7 @@ def test_turns_alternate_with_tools_and_the_episode_ends_with_its_reward(make):
     assert place.events[1].prompt_tokens == len(place.episode.tokens) == 9 + 3 + 9 + 1 + 9
     assert place.say(68, turn=2).next_step is NextStep.END
     place.run()
-    assert place.events[2:] == [ev.TrajectoryFinished(4, 3, place.episode.reward)]
+    assert place.events[2:] == [ev.TrajectoryFinished(4, 3, place.episode.reward, ending="answer")]
     assert place.episode.finished
     assert place.episode.tokens[9:12] == [65, 66, STOP]
     assert not place.errors
@@ -194,7 +194,7 @@ def test_an_episode_scores_its_own_full_context(make):
     for each, reward in ((place, -3.0), (ending, ending.episode.state.reward)):
         each.say(65, 66, 67)
         each.run()
-        assert each.events == [ev.TrajectoryFinished(4, 1, reward)]
+        assert each.events == [ev.TrajectoryFinished(4, 1, reward, ending="context")]
         assert each.episode.out_of_context
 
 
@@ -238,7 +238,7 @@ def test_a_tools_result_may_end_the_episode(make):
     place = make(Judged(TalkConfig()))
     assert place.say(65).next_step is NextStep.TOOL
     place.run()
-    assert place.events == [ev.TrajectoryFinished(4, 1, 1.0)]
+    assert place.events == [ev.TrajectoryFinished(4, 1, 1.0, ending="answer")]
     assert not place.errors
 
 

@@ -1,0 +1,20 @@
+"""The reasons for which an episode of a real run ends."""
+
+from enum import StrEnum
+from typing import Final
+
+
+class Ending(StrEnum):
+    """Why an episode ended. docs/reference/rewards.md describes each reason."""
+
+    ANSWER = "answer"
+    TURNS = "turns"
+    TOKENS = "tokens"
+    CONTEXT = "context"
+    TIME = "time"
+    TOOL_CALL = "tool_call"
+    NO_VERDICT = "no_verdict"
+    FAILED = "failed"
+
+
+AT_A_LIMIT: Final = (Ending.TURNS, Ending.TOKENS, Ending.CONTEXT, Ending.TIME)

@@ -1,0 +1,56 @@
+"""Words why a real run's episodes ended, from the `endings` of `steps.jsonl` and `eval.jsonl`."""
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from libra.core._endings import AT_A_LIMIT, Ending
+
+CUT_OFF_REMEDY: Final = (
+    "raise executor.sampling.max_new_tokens or the environment's own limit, ask for shorter answers, or switch "
+    "thinking off in executor.chat_template_kwargs"
+)
+_REMEDIES: Final[dict[str, str]] = {
+    Ending.TURNS: "raise the environment's max_turns, or an agent's max_calls",
+    Ending.TOKENS: CUT_OFF_REMEDY,
+    Ending.CONTEXT: "raise heterogeneous_rollout.max_model_len or the environment's own limit, or shorten the "
+    "tools' results",
+    Ending.TIME: "raise the environment's tool_time_limit_s, or an agent's timeout_s",
+}
+_MANY: Final = 0.25
+_UNKNOWN: Final = "unknown"
+
+
+def endings_of(rows: Iterable[Mapping[str, Any]]) -> Counter[str]:
+    """Count the episodes of these rows by their endings. The steps of earlier releases recorded none."""
+    counts: Counter[str] = Counter()
+    for row in rows:
+        counts.update(row.get("endings") or {_UNKNOWN: row.get("num_trajectories", 0)})
+    return +counts
+
+
+def describe_endings(counts: Mapping[str, int]) -> str:
+    """Return the shares, such as `75% answer, 25% context`."""
+    total = sum(counts.values())
+    shares = ((count / total, ending) for ending, count in Counter(counts).most_common())
+    return ", ".join(
+        f"{share:.0%} {ending}" if share > 0.005 else f"<1% {ending}" for share, ending in shares
+    )
+
+
+def unusual_endings(counts: Mapping[str, int]) -> str:
+    """Return the shares for a line of progress, or "" if every episode ended with its answer."""
+    return f"ended: {describe_endings(counts)}" if set(counts) - {Ending.ANSWER} else ""
+
+
+def limits_warning(counts: Mapping[str, int]) -> str:
+    """Return what to say if many of these episodes ended at a limit, or ""."""
+    at_limits = Counter({ending: counts[ending] for ending in AT_A_LIMIT if counts.get(ending)})
+    total = sum(counts.values())
+    if not at_limits or at_limits.total() < _MANY * total:
+        return ""
+    limit, count = at_limits.most_common(1)[0]
+    return (
+        f"{at_limits.total():,} of {total:,} episodes ended at a limit, {count:,} of them at that on {limit}; "
+        f"{_REMEDIES[limit]}"
+    )
