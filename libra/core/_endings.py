@@ -14,6 +14,8 @@ class Ending(StrEnum):
     TIME = "time"
     TOOL_CALL = "tool_call"
     NO_VERDICT = "no_verdict"
+    BROKE_GRADER = "broke_grader"
+    GRADER_TIMEOUT = "grader_timeout"
     FAILED = "failed"
 
 

@@ -31,6 +31,7 @@ from executor.tasks._prompts.tool_calls import (
 )
 from executor.tasks.datasets.loading import load
 from executor.tasks.datasets.rows import Row
+from executor.tasks.environments._endings import graded
 from executor.tasks.environments.base import (
     End,
     Observation,
@@ -266,7 +267,7 @@ class ProgramEpisode:
         if not self._code:
             return 0.0
         task, config = self._task, self._config
-        verdict, _ = await judge(
+        verdict, run = await judge(
             self._sandbox,
             self._code,
             task.function,
@@ -275,4 +276,7 @@ class ProgramEpisode:
             time_limit_s=config.cases_time_limit_s,
             packages=config.python_packages,
         )
-        return verdict.share if config.partial_credit else float(all(verdict.right))
+        reward = verdict.share if config.partial_credit else float(all(verdict.right))
+        if verdict.late or run.status is ToolStatus.TIMEOUT:
+            return graded(reward, Ending.GRADER_TIMEOUT)
+        return reward if run.status is ToolStatus.SUCCESS else graded(reward, Ending.BROKE_GRADER)

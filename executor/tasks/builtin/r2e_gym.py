@@ -5,10 +5,12 @@ An episode has a copy of the repository to itself (`executor.tasks.repos`). Its 
 hidden tests end as the data set says, 0 otherwise.
 
 Guarantees: whatever an agent runs is contained by the sandbox or the container, and what comes of it is a result. An
-episode whose repository cannot be had, or whose tests cannot be run, is dropped and disturbs no other.
+episode whose repository cannot be had, or whose tests do not start on the untouched repository either, is dropped and
+disturbs no other.
 """
 
 import asyncio
+import contextlib
 import json
 import shlex
 import weakref
@@ -31,6 +33,7 @@ from executor.tasks._prompts.tool_calls import (
     tool_messages,
     unfinished_thought,
 )
+from executor.tasks.environments._endings import graded
 from executor.tasks.environments._lifetime import IS_TRIAL
 from executor.tasks.environments.base import (
     End,
@@ -41,6 +44,7 @@ from executor.tasks.environments.base import (
     Task,
     TurnRules,
 )
+from executor.tasks.repos._starting import have_started, last_words, wait_for_the_repair
 from executor.tasks.repos.containers import ContainerCommands, ContainerPlace, ContainerRuntime
 from executor.tasks.repos.outcomes import credit, read_outcomes
 from executor.tasks.repos.places import LocalPlace, Place
@@ -52,6 +56,7 @@ from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
 from executor.tasks.tools.workspace import Workspaces
 from libra.core._endings import Ending
 from libra.core.errors import UserError
+from libra.core.ids import ToolStatus
 
 _PLAIN: Final = (
     "Call a tool in each turn: <shell>command</shell>, <test></test>, <submit></submit>, or "
@@ -233,6 +238,10 @@ class R2EGym:
         return place
 
 
+class _NoVerdictError(EnvironmentFailed):
+    """The hidden tests of a task cannot run."""
+
+
 class RepairEpisode:
     """One repair under way. Its place is made at the first call, unless it was started ahead."""
 
@@ -309,7 +318,8 @@ class RepairEpisode:
             result = await self._carry_out(place, call)
             self._used_s += clock() - begun_s - result.waited_s
             if call.name == "test" and self._config.stop_reward > 0:
-                self._reward = await self._judge(place)
+                with contextlib.suppress(_NoVerdictError):  # The final grading reports it.
+                    self._reward = await self._judge(place)
         except asyncio.CancelledError:
             if self._place is None:
                 self._fault = "the repository was not ready within executor.tool_timeout_s; raise that"
@@ -349,7 +359,32 @@ class RepairEpisode:
             await asyncio.shield(asyncio.to_thread(place.close))
 
     async def _judge(self, place: Place) -> float:
-        repair = self._repair
-        result = await place.test(repair.tests, repair.hidden_test_command, self._config.tests_time_limit_s)
+        """Return the reward. Raises EnvironmentFailed if the hidden tests cannot run, whatever the agent did."""
+        result, expected = await self._test(place), self._repair.expected
         self._used_s += result.latency_s - result.waited_s
-        return credit(read_outcomes(result.payload), repair.expected, partial=self._config.partial_credit)
+        reward = credit(read_outcomes(result.payload), expected, partial=self._config.partial_credit)
+        if result.status is ToolStatus.TIMEOUT:
+            return graded(reward, Ending.GRADER_TIMEOUT)
+        if have_started(result.payload, expected):
+            return reward
+        # This is tried anew each time, because the machine may have broken since the last episode.
+        untouched = await self._test_untouched()
+        if untouched.status is ToolStatus.TIMEOUT or have_started(untouched.payload, expected):
+            return graded(reward, Ending.BROKE_GRADER)
+        if wait_for_the_repair(untouched.payload):
+            return reward
+        raise _NoVerdictError(
+            "the hidden tests report none of the expected tests, even on the untouched repository, so check "
+            f"hidden_test_command and what it needs; they said: {last_words(untouched.payload)}"
+        )
+
+    async def _test(self, place: Place) -> ToolResult:
+        repair = self._repair
+        return await place.test(repair.tests, repair.hidden_test_command, self._config.tests_time_limit_s)
+
+    async def _test_untouched(self) -> ToolResult:
+        place = await self._open()
+        try:
+            return await self._test(place)
+        finally:
+            await asyncio.shield(asyncio.to_thread(place.close))

@@ -33,6 +33,21 @@ def ending_at(limit: str, cut_off_by: str) -> str:
     return _OF_LIMIT.get(limit, limit)
 
 
+class _Graded(float):
+    """The reward of an episode that kept its grader from finishing."""
+
+    ending: Ending
+
+
+def graded(reward: float, ending: Ending) -> float:
+    """Return the reward with a note of what became of its grader, which `ending_in` reads."""
+    noted = _Graded(reward)
+    noted.ending = ending
+    return noted
+
+
 def ending_in(reward: float) -> str:
     """Return the ending that a reward reports of its grader, or "" if that gave its verdict."""
+    if isinstance(reward, _Graded):
+        return reward.ending
     return Ending.NO_VERDICT if getattr(reward, "is_fallback", False) else ""

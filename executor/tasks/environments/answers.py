@@ -10,7 +10,9 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 
 from executor.tasks._prompts.tool_calls import without_thoughts
+from executor.tasks.environments._endings import graded
 from executor.tasks.tools.math_grader import MathGrader
+from libra.core._endings import Ending
 
 _LABEL = re.compile(
     r"(?P<hashes>#{4,})|(?<![^\W_])answer[*_]*(?:\s*(?P<verb>is\b[*_]*\s*[:\uff1a]?)|\s*[:=\uff1a])"
@@ -109,10 +111,12 @@ def math_score(grader: MathGrader, meant: str, also: Iterable[str] = ()) -> Call
         said = math_answer(text)
         if said and letters & set("ABCDEFGHIJ") and (choice := choice_of(said)):
             return float(choice[0] in letters)
+        is_late = False
         for each in accepted:
-            if await grader.is_equal(said, each):
+            if verdict := await grader.verdict(said, each):
                 return 1.0
-        return 0.0
+            is_late |= verdict is None
+        return graded(0.0, Ending.GRADER_TIMEOUT) if is_late else 0.0
 
     return score
 

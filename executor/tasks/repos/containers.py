@@ -308,6 +308,10 @@ class ContainerPlace:
             before, started, payload = result.payload.partition(f"{STARTED}\n")
             if not started and result.status is not ToolStatus.SUCCESS:
                 said = _last_line(await runtime.tell([*shell, "true"], b"", _PROBE_S)) or _last_line(result)
+                if (
+                    self._tests and "/bin/sh" in said
+                ):  # It ran when the tests were taken out, so the agent broke it.
+                    return ToolResult(ToolStatus.FAILURE, said, clock() - called_s, waited_s=waited_s)
                 raise EnvironmentFailed(f"the container of {self._image} runs no command: {said}")
         return replace(
             result, payload=payload if started else before, latency_s=clock() - called_s, waited_s=waited_s

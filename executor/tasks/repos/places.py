@@ -106,6 +106,7 @@ class LocalPlace:
         time_limit_s: float | None,
         output_limit_bytes: int | None,
     ) -> ToolResult:
+        self._workspace.path.chmod(0o700)  # An agent could lock the hidden tests out of its folder.
         return await self._sandbox.run(
             ("/bin/sh", "-c", script, "sh", command),
             stdin=stdin,

@@ -36,14 +36,19 @@ class LinePrograms:
     async def ask(self, line: str) -> str | None:
         """The answer to `line`, which holds no line break; None where there was none in time.
 
-        Raises UserError where the program does not even start.
+        Raises UserError where the program does not even start, or is killed from outside twice.
         """
         async with self._places:
             with contextlib.suppress(TimeoutError):
                 process = self._idle.pop() if self._idle else await self._start()
                 answer = await self._ask(process, line)
                 if answer is None and process.returncode in _KILLED:
-                    answer = await self._ask(await self._start(), line)
+                    process = await self._start()
+                    answer = await self._ask(process, line)
+                    if answer is None and process.returncode in _KILLED:
+                        raise UserError(
+                            f"{' '.join(self._argv)}: was killed twice; check the machine's memory"
+                        )
                 return answer
         return None
 

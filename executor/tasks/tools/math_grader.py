@@ -53,9 +53,14 @@ class MathGrader:
 
     async def is_equal(self, said: str | None, meant: str) -> bool:
         """Whether an answer is right; None, an empty one and a very long one are not."""
+        return bool(await self.verdict(said, meant))
+
+    async def verdict(self, said: str | None, meant: str) -> bool | None:
+        """As `is_equal`, but None if the grader did not finish this answer. Raises UserError if it cannot run."""
         if said is None or not said.strip() or len(said) > MAX_ANSWER_CHARACTERS:
             return False
-        return await self._programs.ask(json.dumps({"said": said, "meant": meant})) == "1"
+        answer = await self._programs.ask(json.dumps({"said": said, "meant": meant}))
+        return None if answer is None else answer == "1"
 
     async def check(self) -> None:
         """Grade something. Raises UserError where that does not work."""

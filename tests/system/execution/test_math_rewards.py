@@ -6,6 +6,7 @@ import numpy as np
 
 from executor.tasks.builtin.dapo_math import DapoMath, DapoMathConfig
 from executor.tasks.builtin.gsm8k import Gsm8k, Gsm8kConfig
+from executor.tasks.environments._endings import ending_in
 from executor.tasks.environments.base import End, Task
 from executor.tasks.tools.math_grader import GraderConfig, MathGrader
 
@@ -116,7 +117,10 @@ def test_a_grader_that_was_killed_changes_no_reward():
 def test_an_answer_that_would_never_be_computed_is_wrong_and_the_others_are_graded():
     turns = [(Task(0, "?", "34"), f"Answer: {said}") for said in (*TRAPS, "34", "68/2", "35")]
     environment = DapoMath(DapoMathConfig(grader=GraderConfig(time_limit_s=1)))
-    assert asyncio.run(rewards(environment, turns)) == [0, 0, 0, 1, 1, 0]
+    earned = asyncio.run(rewards(environment, turns))
+    assert earned == [0, 0, 0, 1, 1, 0]
+    assert "grader_timeout" in map(ending_in, earned[:3])
+    assert not any(map(ending_in, earned[3:]))
 
 
 SOLVED = [lambda a: f"#### {a}", lambda a: f"So there are {a}.\nAnswer: {a}", lambda a: rf"Thus \boxed{{{a}}}.",

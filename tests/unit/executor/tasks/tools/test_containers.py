@@ -11,6 +11,7 @@ import pytest
 
 from executor.startup._checks.trial import Trial
 from executor.tasks.builtin.r2e_gym import R2EGym, R2EGymConfig
+from executor.tasks.environments._endings import ending_in
 from executor.tasks.environments.base import call_tool
 from executor.tasks.repos.containers import ContainerCommands
 from executor.tasks.tools.result import EnvironmentFailed
@@ -252,3 +253,17 @@ def test_a_runtime_that_is_absent_or_down_is_refused_in_one_line(docker, monkeyp
     absent = make(docker, backend="apptainer")
     with pytest.raises(UserError, match=r"apptainer is not installed .*; install it, or set backend: local"):
         asyncio.run(absent.preflight())
+
+
+def test_an_agent_that_removes_the_shell_keeps_its_zero(docker):
+    async def body():
+        environment = make(docker)
+        episode = environment.reset(environment.tasks[0], None)
+        await episode.step(call("shell", command="true"), ()).call()
+        (container,) = (docker / "containers").iterdir()
+        refusal = f'case "$5" in {container.name}) echo "stat /bin/sh: no such file" >&2; exit 127 ;; esac\n'
+        (docker / "docker").write_text(DOCKER.replace('case "$1" in', refusal + 'case "$1" in', 1))
+        return await episode.step("done", ()).final_reward()
+
+    reward = asyncio.run(body())
+    assert (reward, ending_in(reward)) == (0, "broke_grader")

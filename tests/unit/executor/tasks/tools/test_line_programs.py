@@ -78,3 +78,8 @@ def test_who_stops_waiting_leaves_no_program():
 def test_a_program_that_does_not_start_is_an_error(program):
     with pytest.raises(UserError, match="does not start"):
         asking(lambda programs: programs.ask("a"), program)
+
+
+def test_a_program_that_is_always_killed_gives_no_answer_at_all():
+    with pytest.raises(UserError, match="was killed twice"):
+        asking(lambda programs: programs.ask("a"), "echo ready; read line; kill -9 $$", limit_s=30)
