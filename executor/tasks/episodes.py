@@ -166,6 +166,18 @@ class Episode:
         if turn.routed_experts is not None:
             self.routed_experts.append(turn.routed_experts)
 
+    def shorten_turn(self, count: int) -> None:
+        """Keep only the first `count` tokens of the turn under way, as if the engine had stopped there."""
+        end = self.turn_start + count
+        for values in (self.tokens, self.generated, self.logprobs, self.versions):
+            del values[end:]
+        surplus = sum(map(len, self.routed_experts)) - (end - 1)  # The last token has not been routed.
+        while surplus > 0:
+            block = self.routed_experts.pop()
+            if len(block) > surplus:
+                self.routed_experts.append(block[:-surplus])
+            surplus -= len(block)
+
     @property
     def turn_tokens(self) -> list[int]:
         """Tokens of the turn under way, all attempts."""

@@ -19,6 +19,7 @@ from executor.engines.turns import TurnOutcome
 from executor.runtime.store.checkpoints import Progress
 from executor.runtime.world._group_rewards import GroupRewards, await_group
 from executor.system.clock import WallClock
+from executor.tasks._prompts.actions import ActionReader, tokens_up_to
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks._rewards.groups import GroupEnd, Schedule
 from executor.tasks.environments._deadline import call_in_time
@@ -30,7 +31,7 @@ from executor.tasks.environments._lifetime import (
     fault_of,
     reset_in_time,
 )
-from executor.tasks.environments._limits import is_side_call, limit_behind
+from executor.tasks.environments._limits import has_malformed_call, is_side_call, limit_behind
 from executor.tasks.environments._oversized import is_oversized
 from executor.tasks.environments.base import (
     End,
@@ -268,8 +269,11 @@ class RealEnvironment:
         """See `TurnStore`. Thoughts are left out: a parser would take a call in them for one that is meant."""
         if trajectory_id not in self._store or not (episode := self._store[trajectory_id]).parsed_tools:
             return None
-        turn = self._tokens.without_stop([*episode.turn_tokens, *result.token_ids])
-        if self._in_prompted_thought(episode, turn):
+        whole = [*episode.turn_tokens, *result.token_ids]
+        count, reason, _ = self._up_to_action(episode, whole, result.finish_reason)
+        turn = self._tokens.without_stop(whole[:count])
+        # Some parsers complete half a call.
+        if self._cut_off_by(episode, count, reason) or self._in_prompted_thought(episode, turn):
             return None
         said = self._tokens.after_thoughts(turn)
         return ParseRequest(said, episode.parsed_tools) if said else None
@@ -282,7 +286,8 @@ class RealEnvironment:
 
     def _end_turn(self, episode: Episode, result: GenerateResult) -> TurnOutcome:
         text = self._keep_turn(episode, result)
-        episode.cut_off_by = self._cut_off_by(episode)
+        if isinstance(episode.state, ActionReader):
+            episode.state.is_cut_off = bool(episode.cut_off_by)
         outcome: StepOutcome
         try:
             if result.call is None:
@@ -297,14 +302,14 @@ class RealEnvironment:
             return TurnOutcome(NextStep.END)
         return TurnOutcome(NextStep.TOOL, outcome.name)
 
-    def _cut_off_by(self, episode: Episode) -> str:
-        """Return the limit that cut off the last turn, if any. An environment's small one is by design."""
-        if episode.finish_reasons[-1] != "length":
+    def _cut_off_by(self, episode: Episode, num_tokens: int, finish_reason: str) -> str:
+        """Return the limit that cut off the turn under way, if any. An environment's small one is by design."""
+        if finish_reason != "length":
             return ""
-        start, end = episode.turn_spans[-1]
-        if self._has_short_turns and end - start >= self._store.max_new_tokens:
+        needs_tags = isinstance(episode.state, ActionReader) and episode.state.needs_tags
+        if self._has_short_turns and num_tokens >= self._store.max_new_tokens and not needs_tags:
             return ""
-        return cutting_limit(end, self._store.max_model_len)
+        return cutting_limit(episode.turn_start + num_tokens, self._store.max_model_len)
 
     def _fail_on_answer(self, episode: Episode, error: BaseException) -> End:
         """Note what `step` or the reward has raised, and the limit behind it, if any."""
@@ -315,13 +320,35 @@ class RealEnvironment:
         return End()
 
     def _keep_turn(self, episode: Episode, result: GenerateResult) -> str:
-        """Append the tokens that complete a turn, and return the whole turn's text."""
+        """Append the tokens that complete a turn, up to the end of its action, and return the turn's text."""
         episode.extend_generated(_tokens_of(result))
-        episode.finish_reasons.append("stop" if episode.forced_tokens else result.finish_reason)
+        turn, reason = episode.turn_tokens, "stop" if episode.forced_tokens else result.finish_reason
+        count, reason, text = self._up_to_action(episode, turn, reason)
+        if count < len(turn):
+            episode.shorten_turn(count)
+        episode.finish_reasons.append(reason)
         episode.turn_spans.append((episode.turn_start, len(episode.tokens)))
-        said = episode.turn_tokens
-        text = self._tokens.turn_text(self._tokens.without_stop(said))
-        return f"<think>{text}" if self._in_prompted_thought(episode, said) else text
+        episode.cut_off_by = self._cut_off_by(episode, count, reason)
+        return text
+
+    def _up_to_action(self, episode: Episode, turn: list[int], finish_reason: str) -> tuple[int, str, str]:
+        """Return the length, finish reason and text that a turn has if it ends where its action ends.
+
+        Stop strings cannot do this alone: they would end a turn inside a thought, or between two calls.
+        """
+        tokens = self._tokens
+        said = tokens.without_stop(turn)
+        text = tokens.turn_text(said)
+        if self._in_prompted_thought(episode, turn):
+            return len(turn), finish_reason, f"<think>{text}"
+        end = episode.state.action_end(text) if isinstance(episode.state, ActionReader) else 0
+        if end and not text[end:].strip():
+            # The rewritten call of a family without closing tags looks closed even if it was cut off.
+            end = end if finish_reason == "length" and not has_malformed_call(text) else 0
+        if not end:
+            return len(turn), finish_reason, text
+        count = tokens_up_to(text[:end], said, tokens.turn_text)
+        return count, "stop", tokens.turn_text(said[:count])
 
     def _in_prompted_thought(self, episode: Episode, turn: Sequence[int]) -> bool:
         """Whether the prompt ends by opening a thought, as some chat templates do, and the turn never closes it."""

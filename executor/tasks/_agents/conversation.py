@@ -17,6 +17,7 @@ from executor.tasks._agents.protocols.protocol import ApiError, ChatMessage, Cha
 from executor.tasks._agents.protocols.replies import first_stop, fits_its_tool, reply_of
 from executor.tasks._agents.protocols.system_messages import with_system_joined
 from executor.tasks._agents.session import Call, Session
+from executor.tasks._prompts.actions import ActionReader, action_end
 from executor.tasks._prompts.chat import NO_CHAT, ChatTokens
 from executor.tasks._prompts.tool_calls import INVALID
 from executor.tasks.environments._endings import cutting_limit, ending_at
@@ -60,7 +61,7 @@ class NextTurn(NamedTuple):
     shared_tokens: int
 
 
-class Conversation:
+class Conversation(ActionReader):
     """The state of an agent's episode."""
 
     session: Session
@@ -168,11 +169,19 @@ class Conversation:
             return len(before) - len(prompt.added)
         return min(_common_prefix(before, episode.tokens), len(episode.tokens) - 1)
 
+    def action_end(self, turn_text: str) -> int:
+        """See `ActionReader`. Only an agent that offers tools leaves it to Libra to read its calls."""
+        request = self.call.request
+        if not request.callable_tools:
+            return 0
+        end = action_end(turn_text, (), has_one_call=request.body.get("parallel_tool_calls") is False)
+        return end if end and reply_of(turn_text[:end], request, None).calls else 0
+
     def end_turn(self, episode: Episode, text: str, parsed: ParsedCall | None, cached_tokens: int) -> str:
         """Add the turn to the call's response, and return the name of the tool that it calls, if any."""
         request, (start, end) = self.call.request, episode.turn_spans[-1]
         prompt: _Prompt = self.call.prepared
-        reply = whole = reply_of(text, request, parsed)
+        reply = whole = reply_of(text, request, parsed, is_cut_off=bool(episode.cut_off_by))
         if request.continues:
             begun = request.messages[-1]
             whole = reply._replace(content=begun.content + reply.content, reasoning=begun.reasoning)

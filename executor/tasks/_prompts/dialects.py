@@ -52,6 +52,15 @@ def _replaced(pattern: str, by: str | Callable[[re.Match[str]], str], text: str)
     return re.sub(pattern, by, text, flags=re.DOTALL)
 
 
+def _calls_between(opening: str, closing: str, rewrite: Callable[[str], str], text: str) -> str:
+    """Rewrite what stands between two marks, given as patterns. A call that is not closed stays so."""
+
+    def calls(match: re.Match[str]) -> str:
+        return rewrite(match[1]) if match[2] else rewrite(match[1]).removesuffix("</tool_call>")
+
+    return _replaced(rf"{opening}(.*?)({closing}|\Z)", calls, text)
+
+
 def _harmony(text: str) -> str:
     """gpt-oss writes a turn as several messages, whose headers name a channel and perhaps a recipient."""
     if "<|channel|>" not in text and "<|message|>" not in text:
@@ -70,8 +79,8 @@ def _harmony(text: str) -> str:
 def _gemma(text: str) -> str:
     """Gemma 4 writes arguments like JSON, but with bare keys and a token for the quotes of a string."""
 
-    def call(match: re.Match[str]) -> str:
-        name, brace, rest = match[1].removeprefix("call:").partition("{")
+    def call(written: str) -> str:
+        name, brace, rest = written.removeprefix("call:").partition("{")
         pieces = [
             json.dumps(piece, ensure_ascii=False)
             if number % 2
@@ -81,7 +90,7 @@ def _gemma(text: str) -> str:
         return _call(name, "".join(pieces))
 
     text = _replaced(r"<\|channel>(?:thought\n?)?", "<think>", text).replace("<channel|>", "</think>")
-    return _replaced(r"<\|tool_call>(.*?)(?:<tool_call\|>|\Z)", call, text)
+    return _calls_between(r"<\|tool_call>", r"<tool_call\|>", call, text)
 
 
 def _glm(text: str) -> str:
@@ -106,14 +115,14 @@ _BAR: Final = "\N{FULLWIDTH VERTICAL LINE}"
 def _deepseek(text: str) -> str:
     """V3 writes `function`, the separator, the name and a code block. V3.1 writes name, separator and arguments."""
 
-    def call(match: re.Match[str]) -> str:
-        name, _, arguments = match[1].partition(f"<{_BAR}tool▁sep{_BAR}>")
+    def call(written: str) -> str:
+        name, _, arguments = written.partition(f"<{_BAR}tool▁sep{_BAR}>")
         if name == "function" and "\n```json" in arguments:
             name, _, arguments = arguments.rstrip().removesuffix("```").partition("\n```json")
         return _call(name, arguments)
 
     text = _replaced(f"<{_BAR}tool▁calls▁(?:begin|end){_BAR}>", "", text)
-    return _replaced(rf"<{_BAR}tool▁call▁begin{_BAR}>(.*?)(?:<{_BAR}tool▁call▁end{_BAR}>|\Z)", call, text)
+    return _calls_between(f"<{_BAR}tool▁call▁begin{_BAR}>", f"<{_BAR}tool▁call▁end{_BAR}>", call, text)
 
 
 def _mistral(text: str) -> str:
@@ -127,9 +136,7 @@ def _mistral(text: str) -> str:
 
 
 def _phi(text: str) -> str:
-    text = _replaced(
-        r"<\|tool_call\|>(.*?)(?:<\|/tool_call\|>|\Z)", lambda each: _listed_calls(each[1]), text
-    )
+    text = _calls_between(r"<\|tool_call\|>", r"<\|/tool_call\|>", _listed_calls, text)
     return _replaced(r"\bfunctools(\[\s*\{.*)", lambda each: _listed_calls(each[1]), text)
 
 
@@ -149,13 +156,13 @@ def _python_call(statement: Any) -> str:
 def _olmo(text: str) -> str:
     """OLMo 3 writes one Python call a line. They are parsed, and never run."""
 
-    def calls(match: re.Match[str]) -> str:
+    def calls(written: str) -> str:
         try:
-            return "".join(map(_python_call, ast.parse(match[1].strip()).body))
+            return "".join(map(_python_call, ast.parse(written.strip()).body))
         except (SyntaxError, ValueError, TypeError, AttributeError, RecursionError, MemoryError):
-            return f"<tool_call>{match[1]}</tool_call>"
+            return f"<tool_call>{written}</tool_call>"
 
-    return _replaced(r"<function_calls>(.*?)(?:</function_calls>|\Z)", calls, text)
+    return _calls_between("<function_calls>", "</function_calls>", calls, text)
 
 
 _DIALECTS: Final = (

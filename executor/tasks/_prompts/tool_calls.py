@@ -10,7 +10,7 @@ model how to write a call. One that the engine's parser has found is only checke
 - `<name>value</name>` for a tool's first parameter: plain text, for models without a template (Search-R1).
 
 Guarantees that a turn's calls run in order; that what a model only thinks (`<think>`) is no call; that tags
-inside an argument's value are part of the value; and
+inside an argument's value are part of the value; that half a call is not carried out; and
 that a call which cannot be carried out, whatever is wrong with it, is a `BadCall` that says why: a failed
 call, never an error.
 """
@@ -34,7 +34,7 @@ INVALID: Final = "invalid"
 """Stands for the tool's name where a call names none that there is."""
 MAX_CALLS: Final = 8
 """Calls that one turn may make."""
-_THOUGHT = re.compile(r"<think>.*?(?:</think>|\Z)", re.DOTALL)
+THOUGHT = re.compile(r"<think>.*?(?:</think>|\Z)", re.DOTALL)
 TAGGED = re.compile(r"<tool_call>(.*?)(?:</tool_call>|\Z)", re.DOTALL)
 FUNCTION = re.compile(r"<function=([^>\n]*)>(.*?)(?:</function>|\Z)", re.DOTALL)
 PARAMETER = re.compile(r"<parameter=([^>\n]*)>(.*?)</parameter>", re.DOTALL)
@@ -93,6 +93,7 @@ class BadCall:
 
 
 ReadCall: TypeAlias = Call | BadCall
+HALF_CALL: Final = BadCall(INVALID, "the turn ended before the call did; write it again, more briefly")
 
 
 def read_call(turn_text: str, tools: Sequence[Tool], parsed: ParsedCall | None = None) -> ReadCall | None:
@@ -100,35 +101,57 @@ def read_call(turn_text: str, tools: Sequence[Tool], parsed: ParsedCall | None =
     return next(iter(read_calls(turn_text, tools, parsed)), None)
 
 
-def read_calls(turn_text: str, tools: Sequence[Tool], parsed: ParsedCall | None = None) -> list[ReadCall]:
-    """The calls of a turn, in order. After `MAX_CALLS`, one `BadCall` stands for all the others."""
-    calls = list(islice(_calls_in(turn_text, {tool.name: tool for tool in tools}, parsed), MAX_CALLS + 1))
+def read_calls(
+    turn_text: str, tools: Sequence[Tool], parsed: ParsedCall | None = None, *, is_cut_off: bool = False
+) -> list[ReadCall]:
+    """The calls of a turn, in order. After `MAX_CALLS`, one `BadCall` stands for all the others.
+
+    is_cut_off: a limit ended the turn. A model that ends it itself may leave out the last `</tool_call>`.
+    """
+    known = {tool.name: tool for tool in tools}
+    calls = list(islice(_calls_in(turn_text, known, parsed, is_cut_off), MAX_CALLS + 1))
     if len(calls) > MAX_CALLS:
         calls[-1] = BadCall(INVALID, f"only the first {MAX_CALLS} calls of a turn are run")
     return calls
 
 
-def _calls_in(turn_text: str, known: Mapping[str, Tool], parsed: ParsedCall | None) -> Iterator[ReadCall]:
+def call_patterns(tool_names: Iterable[str]) -> tuple[re.Pattern[str], ...]:
+    """Return a pattern for each format. A call that is not closed matches up to the end of the text."""
+    names = "|".join(map(re.escape, tool_names)) or "(?!)"
+    return TAGGED, FUNCTION, re.compile(rf"<({names})>(.*?)(?:</\1>|\Z)", re.DOTALL)
+
+
+def is_closed(match: re.Match[str]) -> bool:
+    """Whether a closing tag follows the last group of a call's pattern."""
+    return match.end(match.re.groups) < match.end()
+
+
+def _calls_in(
+    turn_text: str, known: Mapping[str, Tool], parsed: ParsedCall | None, is_cut_off: bool
+) -> Iterator[ReadCall]:
     """The first call sets the format, so that tags in its arguments or in the prose after it are no calls."""
     if parsed is not None:
         for each in (parsed, *parsed.following):
             yield _read_object({"name": each.name, "arguments": each.arguments or {}}, known)
         return
     said, hidden = _said(turn_text, known)
-    plain = re.compile(rf"<({'|'.join(map(re.escape, known)) or '(?!)'})>(.*?)(</\1>|\Z)", re.DOTALL)
-    firsts = [match for pattern in (TAGGED, FUNCTION, plain) if (match := pattern.search(hidden))]
+    firsts = [match for pattern in call_patterns(known) if (match := pattern.search(hidden))]
     if not firsts:
         if bare := _read_bare(said, known):
             yield bare
         return
     pattern = min(firsts, key=lambda match: match.start()).re
     for number, match in enumerate(pattern.finditer(hidden)):
-        if pattern is TAGGED:
+        if is_cut_off and not is_closed(match):
+            yield HALF_CALL
+        elif pattern is TAGGED:
             yield _read_tagged(match, said, known)
         elif pattern is FUNCTION:
             yield _read_function(match, said, known)
-        elif match[3] or not number:
+        elif is_closed(match):
             yield _read_plain(known[match[1]], said[slice(*match.span(2))])
+        elif not number:
+            yield HALF_CALL
 
 
 def tool_call(
@@ -136,9 +159,11 @@ def tool_call(
     tools: Sequence[Tool],
     run: Callable[[Call], Awaitable[ToolResult]],
     parsed: ParsedCall | None = None,
+    *,
+    is_cut_off: bool = False,
 ) -> ToolCall | None:
     """What `EnvironmentEpisode.step` returns for a turn that calls tools: `run` carries out good calls only."""
-    calls = read_calls(turn_text, tools, parsed)
+    calls = read_calls(turn_text, tools, parsed, is_cut_off=is_cut_off)
     return in_order(calls, run) if calls else None
 
 
@@ -183,7 +208,7 @@ def without_thoughts(turn_text: str) -> str:
 def _said(turn_text: str, tool_names: Iterable[str]) -> tuple[str, str]:
     """Return the text without thoughts, and the same with the tags in argument values hidden."""
     hidden = masked(turn_text, tool_names)
-    edges = [0, *(edge for match in _THOUGHT.finditer(hidden) for edge in match.span()), len(hidden)]
+    edges = [0, *(edge for match in THOUGHT.finditer(hidden) for edge in match.span()), len(hidden)]
     spans = list(zip(edges[::2], edges[1::2], strict=True))
     said, hidden = ("".join(text[start:end] for start, end in spans) for text in (turn_text, hidden))
     before, end, _ = hidden.partition("</think>")
@@ -212,7 +237,8 @@ def closing_tags(tools: Sequence[Tool]) -> tuple[str, ...]:
 def _read_tagged(match: re.Match[str], said: str, known: Mapping[str, Tool]) -> ReadCall:
     """match: in the masked text, whose positions are those of `said`."""
     if function := FUNCTION.search(match.string, *match.span(1)):
-        return _read_function(function, said, known)
+        runs_on = not is_closed(match) and match.string[function.end() :].strip()
+        return HALF_CALL if runs_on else _read_function(function, said, known)
     try:
         call = json.loads(said[slice(*match.span(1))])
     except (ValueError, RecursionError):
@@ -231,6 +257,8 @@ def _read_object(call: Any, known: Mapping[str, Tool]) -> ReadCall:
 
 
 def _read_function(match: re.Match[str], said: str, known: Mapping[str, Tool]) -> ReadCall:
+    if not is_closed(match):
+        return HALF_CALL
     # A value stands on lines of its own; the line breaks around it are not part of it.
     arguments = {
         each[1]: said[slice(*each.span(2))].removeprefix("\n").removesuffix("\n")

@@ -4,13 +4,12 @@ In every turn but the last the model writes an expression; the calculator evalua
 its result, or what is wrong with the expression, is what the next turn sees. The last turn is the answer; one in
 `<answer>...</answer>` may come earlier.
 
-Guarantees: whatever the model writes is played. A call is written as Qwen and others do (`<tool_call>` around JSON
+Guarantees: every whole turn is played. A call is written as Qwen and others do (`<tool_call>` around JSON
 with `name` and `arguments.expression`), or as the bare expression; all else goes to the calculator as it stands,
 which refuses it. So a random model makes real calls too, and `turn_rules` can make some of them succeed.
 """
 
 import json
-import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -18,7 +17,8 @@ from typing import Any, Final
 
 import numpy as np
 
-from executor.tasks._prompts.tool_calls import TAGGED, without_thoughts
+from executor.tasks._prompts.actions import ANSWER, ActionReader, action_end
+from executor.tasks._prompts.tool_calls import HALF_CALL, TAGGED, failed_call, without_thoughts
 from executor.tasks.environments.base import End, Message, Observation, StepOutcome, Task, ToolCall, TurnRules
 from executor.tasks.tools.calculator import CalculatorError, evaluate
 from executor.tasks.tools.python_tool import calculate
@@ -29,7 +29,6 @@ from libra.core.ids import ToolStatus
 from libra.core.streams import stream
 
 TOOL_NAME: Final = "calculator"
-_ANSWER = re.compile(r"<answer>(.*?)(?:</answer>|\Z)", re.DOTALL)
 _MAX_SHOWN_CHARACTERS = 400
 _SYSTEM = "Compute what you are asked with the calculator. Then say the result in <answer></answer>, as digits only."
 _TOOLS: Final = (
@@ -124,7 +123,7 @@ class Arithmetic:
         return ArithmeticEpisode(self.config, self.sandbox, task, rng)
 
 
-class ArithmeticEpisode:
+class ArithmeticEpisode(ActionReader):
     """One sum under way."""
 
     def __init__(
@@ -136,6 +135,7 @@ class ArithmeticEpisode:
         self._rng = rng
         self._num_turns = 0
         self._num_successes = 0
+        self.needs_tags = config.chat and not config.allowed_characters
 
     @property
     def first_prompt(self) -> Observation:
@@ -145,14 +145,21 @@ class ArithmeticEpisode:
         messages = (Message("system", _SYSTEM), Message("user", f"What is {self._task.text}?"))
         return Observation(messages=messages, tools=_TOOLS)
 
+    def action_end(self, turn_text: str) -> int:
+        """See `ActionReader`."""
+        return action_end(turn_text, (), has_answer=True)
+
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
         """See `EnvironmentEpisode`."""
         self._num_turns += 1
         turn_text = without_thoughts(turn_text)
-        tagged = _ANSWER.search(turn_text)
+        tagged = ANSWER.search(turn_text)
         if tagged or self._num_turns >= self._config.max_turns:
             reason = Ending.TURNS if not tagged and TAGGED.search(turn_text) else ""
-            return End(self._reward(tagged[1] if tagged else turn_text), reason=reason)
+            bare = "" if self.is_cut_off else turn_text
+            return End(self._reward(tagged[1] if tagged else bare), reason=reason)
+        if self.is_cut_off and "</tool_call>" not in turn_text:
+            return failed_call(TOOL_NAME, HALF_CALL.reason)
         slow = self._rng.random() < self._config.slow_call_share
         sleep_s = self._config.slow_call_s if slow else 0.0
         return ToolCall(TOOL_NAME, partial(self._calculate, read_expression(turn_text), sleep_s))

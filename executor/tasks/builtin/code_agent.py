@@ -16,7 +16,9 @@ from typing import Final
 
 import numpy as np
 
+from executor.tasks._prompts.actions import ActionReader, action_end
 from executor.tasks._prompts.tool_calls import (
+    HALF_CALL,
     BadCall,
     Call,
     Parameter,
@@ -24,6 +26,7 @@ from executor.tasks._prompts.tool_calls import (
     Tool,
     closing_tags,
     in_order,
+    is_closed,
     read_calls,
     tool_messages,
     unfinished_thought,
@@ -163,7 +166,7 @@ class CodeAgent:
         return ProgramEpisode(self.config, self._sandbox, self._programs[task.prompt_id], task)
 
 
-class ProgramEpisode:
+class ProgramEpisode(ActionReader):
     """One program on its way. row: has the chat and the tools of the data, if it gives any."""
 
     def __init__(
@@ -176,6 +179,7 @@ class ProgramEpisode:
         self._num_turns = 0
         self._code = ""
         self._examples_are_right = False
+        self.needs_tags = not config.complete_starter
 
     @property
     def first_prompt(self) -> Observation:
@@ -194,6 +198,10 @@ class ProgramEpisode:
         messages = opening_messages(question, self._row.messages, "" if self._row.messages else _SYSTEM)
         return Observation(messages=messages, tools=described_tools(self._row.tools, TOOLS))
 
+    def action_end(self, turn_text: str) -> int:
+        """See `ActionReader`."""
+        return action_end(turn_text, [tool.name for tool in TOOLS])
+
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
         """See `EnvironmentEpisode`."""
         return self.step_parsed(turn_text, None)
@@ -202,9 +210,9 @@ class ProgramEpisode:
         """See `TakesParsedCalls`."""
         self._num_turns += 1
         is_last = self._num_turns >= self._config.max_turns
-        calls: list[ReadCall] = read_calls(turn_text, TOOLS, parsed)
+        calls: list[ReadCall] = read_calls(turn_text, TOOLS, parsed, is_cut_off=self.is_cut_off)
         if not calls and (said := self._said_code(turn_text)):
-            calls = [Call("submit", {"code": said})]
+            calls = [HALF_CALL if self._has_half_a_program(turn_text) else Call("submit", {"code": said})]
         elif not calls and (cut_off := unfinished_thought(turn_text)):
             calls = [cut_off]
         submits = [i for i, call in enumerate(calls) if isinstance(call, Call) and call.name == "submit"]
@@ -224,6 +232,13 @@ class ProgramEpisode:
         if self._config.chat:
             return tool_messages(result)
         return Observation(text=f"\n{result.payload.rstrip()}\n")
+
+    def _has_half_a_program(self, turn_text: str) -> bool:
+        """Whether a limit cut the turn off before the end of a code block. What follows a closed one is prose."""
+        if not self.is_cut_off:
+            return False
+        blocks = list(_BLOCK.finditer(without_thoughts(turn_text)))
+        return not (blocks and is_closed(blocks[-1]))
 
     def _said_code(self, turn_text: str) -> str:
         said = without_thoughts(turn_text)

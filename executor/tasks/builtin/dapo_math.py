@@ -18,7 +18,7 @@ from executor.tasks._prompts.tool_calls import Call, Parameter, Tool
 from executor.tasks.datasets import samples
 from executor.tasks.datasets.rows import LeftOut, Row
 from executor.tasks.environments._references import accepted_answers
-from executor.tasks.environments.answers import math_score
+from executor.tasks.environments.answers import has_whole_math_answer, math_score
 from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
 from executor.tasks.environments.dialogue import Dialogue, DialogueConfig, Toolbox
 from executor.tasks.environments.task_data import GROUND_TRUTH, ColumnsConfig, load_tasks
@@ -26,6 +26,7 @@ from executor.tasks.tools.math_grader import GraderConfig, MathGrader
 from executor.tasks.tools.python_tool import run_python
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
+from libra.core._endings import Ending
 from libra.core.ids import ToolStatus
 
 PYTHON: Final = Tool("python", "Run a program.", {"code": Parameter("the program")})
@@ -94,13 +95,19 @@ class DapoMath:
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
         """See `Environment`."""
         score = math_score(self._grader, task.answer, task.meta.get("accepted", ()))
-        # The data set's prompts say themselves how to answer.
-        if self.config.tool == "checker":
-            return CheckedDialogue(
-                self.config.dialogue, task.text, "", Toolbox(), score, task.messages, task.tools
-            )
+        kind = CheckedDialogue if self.config.tool == "checker" else Dialogue
         toolbox = Toolbox((PYTHON,), self._run) if self.config.tool == "python" else Toolbox()
-        return Dialogue(self.config.dialogue, task.text, "", toolbox, score, task.messages, task.tools)
+        # The data set's prompts say themselves how to answer.
+        return kind(
+            self.config.dialogue,
+            task.text,
+            "",
+            toolbox,
+            score,
+            task.messages,
+            task.tools,
+            is_whole=has_whole_math_answer,
+        )
 
     async def preflight(self) -> list[str]:
         """See `Prepared`: counts of the data, and that answers can be graded."""
@@ -138,7 +145,9 @@ class CheckedDialogue(Dialogue):
 
     def observe(self, result: ToolResult) -> Observation | End:
         """See `EnvironmentEpisode`."""
-        return End(1.0) if result.status is ToolStatus.SUCCESS else super().observe(result)
+        return (
+            End(1.0, reason=Ending.ANSWER) if result.status is ToolStatus.SUCCESS else super().observe(result)
+        )
 
 
 def _checked(score: Callable[[], Awaitable[float]]) -> Callable[[], Awaitable[ToolResult]]:

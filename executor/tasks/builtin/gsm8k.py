@@ -13,7 +13,7 @@ import numpy as np
 from executor.tasks.datasets import samples
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.environments._references import accepted_answers
-from executor.tasks.environments.answers import math_score
+from executor.tasks.environments.answers import has_whole_math_answer, math_score
 from executor.tasks.environments.base import Task, TurnRules
 from executor.tasks.environments.dialogue import Dialogue, DialogueConfig, Toolbox
 from executor.tasks.environments.task_data import GROUND_TRUTH, ColumnsConfig, load_tasks
@@ -70,7 +70,14 @@ class Gsm8k:
         """See `Environment`."""
         score = math_score(self._grader, task.answer, task.meta.get("accepted", ()))
         return Dialogue(
-            self.config.dialogue, task.text, INSTRUCTIONS, Toolbox(), score, task.messages, task.tools
+            self.config.dialogue,
+            task.text,
+            INSTRUCTIONS,
+            Toolbox(),
+            score,
+            task.messages,
+            task.tools,
+            is_whole=has_whole_math_answer,
         )
 
     async def preflight(self) -> list[str]:

@@ -23,7 +23,9 @@ from typing import Final, Literal
 
 import numpy as np
 
+from executor.tasks._prompts.actions import ActionReader, action_end
 from executor.tasks._prompts.tool_calls import (
+    HALF_CALL,
     Call,
     Parameter,
     Tool,
@@ -242,7 +244,7 @@ class _NoVerdictError(EnvironmentFailed):
     """The hidden tests of a task cannot run."""
 
 
-class RepairEpisode:
+class RepairEpisode(ActionReader):
     """One repair under way. Its place is made at the first call, unless it was started ahead."""
 
     def __init__(self, config: R2EGymConfig, repair: RepairTask, make_place: Callable[[], Place]) -> None:
@@ -255,6 +257,7 @@ class RepairEpisode:
         self._reward = 0.0
         self._submits = self._has_called = False
         self._fault = ""
+        self.needs_tags = not config.bare_command
 
     @property
     def first_prompt(self) -> Observation:
@@ -267,6 +270,10 @@ class RepairEpisode:
             text=f"{issue}\n" if self._config.bare_command else f"{_SYSTEM} {_PLAIN}\n\n{issue}\n\n"
         )
 
+    def action_end(self, turn_text: str) -> int:
+        """See `ActionReader`."""
+        return action_end(turn_text, [tool.name for tool in TOOLS])
+
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
         """See `EnvironmentEpisode`."""
         return self.step_parsed(turn_text, None)
@@ -274,12 +281,12 @@ class RepairEpisode:
     def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
         """See `TakesParsedCalls`."""
         self._num_turns += 1
-        calls = read_calls(turn_text, TOOLS, parsed)
+        calls = read_calls(turn_text, TOOLS, parsed, is_cut_off=self.is_cut_off)
         if not calls and (cut_off := unfinished_thought(turn_text)):
             calls = [cut_off]
         elif not calls and self._config.bare_command and turn_text.strip():
             command = self._config.bare_command.replace("{text}", shlex.quote(turn_text))
-            calls = [Call("shell", {"command": command})]
+            calls = [HALF_CALL if self.is_cut_off else Call("shell", {"command": command})]
         before_submit = list(takewhile(lambda call: call.name != "submit", calls))
         self._submits = len(before_submit) < len(calls)
         return in_order(before_submit, self._call) if before_submit else End(score=self._score)

@@ -96,8 +96,9 @@ class SearchR1:
 
     @property
     def turn_rules(self) -> TurnRules:
-        """See `DialogueConfig`."""
-        return self.config.dialogue.rules_with((SEARCH,))
+        """See `DialogueConfig`. In plain text an answer ends the turn too."""
+        rules = self.config.dialogue.rules_with((SEARCH,))
+        return rules if self.config.dialogue.chat else replace(rules, stop=(*rules.stop, "</answer>"))
 
     def reset(self, task: Task, rng: np.random.Generator) -> Dialogue:
         """See `Environment`."""
@@ -106,7 +107,14 @@ class SearchR1:
             return _REWARDS[self.config.reward](tagged_answer(text) or "", task.meta["golden"])
 
         return Dialogue(
-            self.config.dialogue, task.text, INSTRUCTIONS, self._toolbox, score, task.messages, task.tools
+            self.config.dialogue,
+            task.text,
+            INSTRUCTIONS,
+            self._toolbox,
+            score,
+            task.messages,
+            task.tools,
+            has_answer_tags=True,
         )
 
     async def preflight(self) -> list[str]:

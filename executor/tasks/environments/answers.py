@@ -9,6 +9,7 @@ import string
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 
+from executor.tasks._prompts.actions import ANSWER
 from executor.tasks._prompts.tool_calls import without_thoughts
 from executor.tasks.environments._endings import graded
 from executor.tasks.tools.math_grader import MathGrader
@@ -41,7 +42,6 @@ _CHOICE = re.compile(
 _OTHER_CHOICE = re.compile(
     r"(?<![\w)])\(\s*[A-J]\s*\)|(?:\A|[\s,;])[A-J][.:)]\s|\b(?:or|and)\s+[A-J]\b|\A[\s,;/&A-J]*[A-J]\W*\Z|\A\s*[*^_=/]"
 )
-_TAGGED = re.compile(r"<answer>(.*?)(?:</answer>|\Z)", re.DOTALL)
 _ARTICLES = re.compile(r"\b(?:a|an|the)\b")
 _PUNCTUATION = str.maketrans("", "", string.punctuation)
 
@@ -68,6 +68,11 @@ def math_answer(text: str) -> str | None:
             return answer
         words = words or answer
     return (words or None) if boxed is None else _without_label(boxed)
+
+
+def has_whole_math_answer(text: str) -> bool:
+    """Whether more text could not have continued the answer, as `2` continues `Answer: 4`."""
+    return math_answer(text) == math_answer(f"{text}0")
 
 
 def _after_label(rest: str) -> str:
@@ -122,8 +127,8 @@ def math_score(grader: MathGrader, meant: str, also: Iterable[str] = ()) -> Call
 
 
 def tagged_answer(text: str) -> str | None:
-    """What stands in the last `<answer>` tags; None without them. Thoughts do not count."""
-    found = _TAGGED.findall(without_thoughts(text))
+    """What stands in the last `<answer>` tags; None without both of them. Thoughts do not count."""
+    found = ANSWER.findall(without_thoughts(text))
     return found[-1].strip() if found else None
 
 

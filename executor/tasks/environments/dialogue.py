@@ -1,13 +1,14 @@
 """A question, calls of tools, an answer: what the environments with questions from a data set have in common.
 
 Guarantees that a turn which calls a tool is answered by its result, as long as there are turns left; and that any
-other turn, and the last one, is the answer and is scored as it stands.
+other turn, and the last one, is the answer and is scored as it stands, unless a limit has cut it in two.
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from executor.tasks._prompts.actions import ANSWER, ActionReader, action_end
 from executor.tasks._prompts.tool_calls import Call, Tool, closing_tags, tool_call, tool_messages
 from executor.tasks.environments.base import (
     End,
@@ -92,11 +93,12 @@ class Toolbox:
     result_tag: str = "result"
 
 
-class Dialogue:
+class Dialogue(ActionReader):
     """One question under way. score: the reward for the answer's whole turn.
 
     chat: the row's own messages. They replace question and instructions, since such data says how to answer.
-    row_tools: the row's own tool descriptions.
+    row_tools: the row's own tool descriptions. has_answer_tags: the answer stands in `<answer>` tags.
+    is_whole: whether a turn that was cut off holds all of its answer.
     """
 
     def __init__(
@@ -108,7 +110,12 @@ class Dialogue:
         score: Callable[[str], Awaitable[float]],
         chat: Sequence[Message] = (),
         row_tools: Sequence[Mapping[str, Any]] = (),
+        *,
+        has_answer_tags: bool = False,
+        is_whole: Callable[[str], bool] = lambda text: True,
     ) -> None:
+        self._has_answer_tags, self._is_whole = has_answer_tags, is_whole
+        self.needs_tags = bool(toolbox.tools) and not (config.loose_calls or config.turn_start)
         self._config = config
         built_in = instructions if config.instructions and not chat else ""
         self._messages = opening_messages(question, chat, config.system_prompt or built_in)
@@ -133,6 +140,13 @@ class Dialogue:
         parts = [part for part in (*before, *usage, question) if part]
         return Observation(text="\n".join([*parts, config.turn_start]), formatted=True)
 
+    def action_end(self, turn_text: str) -> int:
+        """See `ActionReader`."""
+        if not self._toolbox.tools:
+            return 0
+        start, names = self._config.turn_start, [tool.name for tool in self._toolbox.tools]
+        return max(0, action_end(start + turn_text, names, has_answer=self._has_answer_tags) - len(start))
+
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
         """See `EnvironmentEpisode`."""
         return self.step_parsed(turn_text, None)
@@ -144,7 +158,7 @@ class Dialogue:
         if call and self.turns_left > 0:
             return call
         reason = Ending.TURNS if call and not self._config.loose_calls else ""
-        return End(score=lambda: self._score(self._config.turn_start + turn_text), reason=reason)
+        return End(score=lambda: self._score(self._answer_in(turn_text)), reason=reason)
 
     def observe(self, result: ToolResult) -> Observation | End:
         """See `EnvironmentEpisode`."""
@@ -157,6 +171,15 @@ class Dialogue:
         """Score an episode that had no room to answer as an empty answer."""
         return End(score=lambda: self._score(self._config.turn_start))
 
+    def _answer_in(self, turn_text: str) -> str:
+        """Return the text to score. A model need not close an answer that `turn_start` has opened for it."""
+        start = self._config.turn_start
+        text = start + turn_text
+        if self.is_cut_off:
+            return text if self._is_whole(text) else start
+        is_open = self._has_answer_tags and "<answer>" in start and not ANSWER.search(text)
+        return f"{text}</answer>" if is_open else text
+
     def _call_in(self, turn_text: str, parsed: ParsedCall | None) -> ToolCall | None:
         tools, run = self._toolbox.tools, self._toolbox.run
         if not tools or run is None:
@@ -166,4 +189,4 @@ class Dialogue:
             return ToolCall(
                 first.name, lambda: run(Call(first.name, {next(iter(first.parameters)): turn_text}))
             )
-        return tool_call(turn_text, tools, run, parsed)
+        return tool_call(turn_text, tools, run, parsed, is_cut_off=self.is_cut_off)

@@ -10,14 +10,19 @@ from typing import Any
 
 from executor.tasks._agents.protocols.protocol import ChatMessage, ChatRequest, decoded
 from executor.tasks._prompts.tags import masked
-from executor.tasks._prompts.tool_calls import FUNCTION, PARAMETER, TAGGED
+from executor.tasks._prompts.tool_calls import FUNCTION, PARAMETER, TAGGED, is_closed
 from executor.tasks.environments.base import ParsedCall
 
 _Tools = Sequence[Mapping[str, Any]]
 
 
-def reply_of(text: str, request: ChatRequest, parsed: ParsedCall | None) -> ChatMessage:
-    """Return the answer to a request. As in OpenAI's API, it ends before the request's first stop string."""
+def reply_of(
+    text: str, request: ChatRequest, parsed: ParsedCall | None, *, is_cut_off: bool = False
+) -> ChatMessage:
+    """Return the answer to a request. As in OpenAI's API, it ends before the request's first stop string.
+
+    is_cut_off: a limit ended the turn, so a call that is not closed is none.
+    """
     if stop := first_stop(text, request):
         text, parsed = text.partition(stop)[0], None
     if not (tools := request.callable_tools):
@@ -26,6 +31,8 @@ def reply_of(text: str, request: ChatRequest, parsed: ParsedCall | None) -> Chat
     before, closing, _ = hidden.rpartition("</think>")
     start = len(before + closing)
     end = len(hidden) if (opening := hidden.find("<think>", start)) < 0 else opening
+    if is_cut_off:
+        end = next((each.start() for each in TAGGED.finditer(hidden, start, end) if not is_closed(each)), end)
     found = list(_calls_in(text[start:end], hidden[start:end], tools))
     calls = [(name, arguments) for _, name, arguments in found]
     if parsed is not None:

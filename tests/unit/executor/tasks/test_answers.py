@@ -45,7 +45,7 @@ def test_an_answer_is_found_where_it_is_marked(text, answer):
     [
         ("<answer> Beijing </answer>", "Beijing"),
         ("<answer>Rome</answer> no, <answer>Paris</answer>", "Paris"),
-        ("<answer>Paris", "Paris"),
+        ("<answer>Paris", None),
         ("<think><answer>Rome</answer></think> Paris", None),
         ("Paris", None),
     ],

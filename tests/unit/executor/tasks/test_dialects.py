@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from executor.tasks._prompts.actions import action_end, tokens_up_to
 from executor.tasks._prompts.dialects import _DIALECTS, dialect_of
 from executor.tasks._prompts.tool_calls import BadCall, Call, Parameter, Tool, read_calls, without_thoughts
 
@@ -90,3 +91,25 @@ PIECES = sorted({turn[start : start + 24] for _, turn in CALLS.values() for star
 def test_no_text_raises(pieces):
     for dialect in _DIALECTS:
         assert len(read_calls(dialect.rewrite("".join(pieces)), TOOLS)) <= len(pieces)
+
+
+@pytest.mark.parametrize(("marker", "turn"), CALLS.values(), ids=CALLS)
+def test_no_beginning_of_a_call_is_carried_out(marker, turn):
+    rewrite = dialect_of(marker).rewrite
+    whole = turn.removesuffix(deepseek("<|tool_calls_end|>"))
+    for end in range(len(whole)):
+        assert not any(
+            type(each) is Call for each in read_calls(rewrite(whole[:end]), TOOLS, is_cut_off=True)
+        ), end
+
+
+@pytest.mark.parametrize("name", ["gemma", "glm", "deepseek-v3.1", "phi", "olmo"])
+def test_a_turn_is_cut_after_the_familys_own_closing_mark(name):
+    marker, turn = CALLS[name]
+    written = [*map(ord, f"{turn} It is 4.")]
+
+    def text_of(tokens):
+        return dialect_of(marker).rewrite("".join(map(chr, tokens)))
+
+    text = text_of(written)
+    assert tokens_up_to(text[: action_end(text, ["calc"])], written, text_of) == len(turn)

@@ -106,7 +106,7 @@ def test_expressions_go_to_the_calculator_and_the_last_turn_answers(calls):
     assert seen[2].text.startswith("\n=error: no expression")
     assert reward == pytest.approx(0.7 + 0.3 * 0.5)
     assert play(SUMS, ["37*12", "well, <answer>444</answer>"], task)[0] == pytest.approx(1.0)
-    assert play(SUMS, ["<answer>444"], task)[0] == pytest.approx(0.7)
+    assert play(SUMS, ["<answer>444</answer>"], task)[0] == pytest.approx(0.7)
 
 
 @given(st.lists(st.one_of(st.text(), st.text(alphabet="0123456789+-*<>answer/")), min_size=3, max_size=3))

@@ -8,6 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from executor.tasks._prompts.tool_calls import (
+    HALF_CALL,
     MAX_CALLS,
     BadCall,
     Call,
@@ -55,7 +56,8 @@ GOOD = {"name": "search", "arguments": {"query": "who?"}}
         (tagged({"name": "search", "arguments": json.dumps({"query": "who?"})}), FOUND),
         (json.dumps(GOOD), FOUND),
         ("<search> who? </search>", FOUND),
-        ("<search>who?", FOUND),
+        ("<search>who?", HALF_CALL),
+        ("<function=search><parameter=query>who?</parameter>", HALF_CALL),
         ("<function=search>\n<parameter=query>\nwho?\n</parameter>\n</function>", FOUND),
         ("<tool_call><function=search><parameter=query>who?</parameter></function></tool_call>", FOUND),
         ("<think>perhaps <search>this</search></think><search>who?</search>", FOUND),
