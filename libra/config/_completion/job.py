@@ -6,10 +6,12 @@ changes the job. No step changes a value that the user gave.
 """
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
 from libra.config._completion.candidates import SEQUENCES
+from libra.config._completion.context import longer_contexts
 from libra.config._completion.model import fill_name, fill_priced_model
 from libra.config._completion.placement import fill_placement, placement_note
 from libra.config._completion.real_job import (
@@ -115,6 +117,7 @@ def complete(
     assumed: list[str] = []
     if is_smallest:
         require_trained_model(document)
+        _fill_longer_context(document)
         assumed += fill_smallest_job(document)
         fill(document, {"colocate": True}, PLANNED)
     elif has_table(document) and (value_at(document, "train_gpus") or not is_placed):
@@ -128,6 +131,21 @@ def complete(
     if runs or has_lengths:
         return [*notes, *warnings]
     return [*notes, *assumed, *fill_episode_lengths(document), *warnings]
+
+
+def _fill_longer_context(document: Document) -> None:
+    """Give a task of several turns the longest context that it can use and with which the job still fits."""
+    if value_at(document, CONTEXT) is not None:
+        return
+    for context in longer_contexts(document):
+        trial = document.copy()
+        fill(trial, {CONTEXT: context})
+        with suppress(UserError):
+            fill_smallest_job(trial)
+            fill(trial, {"colocate": True}, PLANNED)
+            fill_placement(trial)
+            fill(document, {CONTEXT: context})
+            return
 
 
 def _is_placed(document: Document, frees_trainer: bool) -> bool:

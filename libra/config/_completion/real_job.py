@@ -4,6 +4,7 @@ from math import ceil
 from typing import Final, cast
 
 from libra.config._completion import this_machine
+from libra.config._completion.context import one_turn_context
 from libra.config._launchers import abilities_of
 from libra.config._reading.short_keys import short_key_errors
 from libra.config._workload_facts import preset_for_episodes
@@ -22,7 +23,6 @@ CONTEXT: Final = "heterogeneous_rollout.max_model_len"
 STALENESS: Final = "max_head_offpolicyness"
 IN_FLIGHT: Final = "max_concurrent_rollouts"
 QUEUE: Final = "heterogeneous_rollout.scheduling.max_queue_length"
-_PROMPT_TOKENS: Final = 2048
 _ASSUMED: Final = "dapo_math"
 _ON_CPU: Final = {"heterogeneous_rollout.engine.block_size": 32, "executor.engines.dtype": "float32"}
 
@@ -103,7 +103,7 @@ def share_prompts_on_cpu(document: Document) -> None:
 
 def _fill_lengths(document: Document) -> list[str]:
     new_tokens = executor_settings(document).sampling.max_new_tokens
-    fill(document, {CONTEXT: _PROMPT_TOKENS + new_tokens})
+    fill(document, {CONTEXT: one_turn_context(document)})
     context = given_size(document, CONTEXT)
     is_too_short = context <= load_preset(_ASSUMED).first_prompt_tokens.maximum
     if value_at(document, "workload.simulated") is not None or is_too_short:

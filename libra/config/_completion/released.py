@@ -10,6 +10,7 @@ from typing import Any
 
 from libra.config._completion import model, real_job, table
 from libra.config._completion.candidates import candidates, cluster_of, replica_sizes
+from libra.config._completion.context import one_turn_context
 from libra.config._completion.job import complete as complete_now
 from libra.config._completion.recorded_job import fill_from_record
 from libra.config._completion.refusal import first_fitting
@@ -36,7 +37,11 @@ def price_trained_model(document: Document) -> None:
 def complete_job(document: Document, stored: Mapping[str, Any] | None = None) -> list[str]:
     """Fill in the document if it is a real job without replicas, and return notes. Raises UserError."""
     name_after_file(document)
-    return complete_now(document, stored=stored) if real_job.is_smallest_job(document) else []
+    if not real_job.is_smallest_job(document):
+        return []
+    if stored is None:
+        fill(document, {real_job.CONTEXT: one_turn_context(document)})
+    return complete_now(document, stored=stored)
 
 
 def complete_from_table(document: Document) -> list[str]:

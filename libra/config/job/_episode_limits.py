@@ -58,7 +58,7 @@ def with_episode_limits(document: Document, *, runs: bool) -> Document:
     if not has_episodes or document.tree.get("executor") is None or (document.stored and not runs):
         return document
     # Played lengths are forced on the engines, whatever the limits are.
-    limits = None if executor_settings(document).playback else asdict(_real_limits(document))
+    limits = None if executor_settings(document).playback else asdict(real_limits(document))
     given = value_at(document, _LIMITS)
     if given == limits:
         return document
@@ -73,7 +73,7 @@ def with_episode_limits(document: Document, *, runs: bool) -> Document:
     return document
 
 
-def _real_limits(document: Document) -> EpisodeLimits:
+def real_limits(document: Document) -> EpisodeLimits:
     """The limits of a user's own environment are in its code, so only the executor's are known."""
     kind = "cipher" if value_at(document, "workload.environment") is None else _own(document, "kind")
     environment = BUILT_IN.get(str(kind), _Environment())

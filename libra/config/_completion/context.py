@@ -1,0 +1,53 @@
+"""Lists the contexts that Libra may choose for a real job that names no replicas."""
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, cast
+
+from libra.config.document import Document
+from libra.config.job._episode_limits import real_limits
+from libra.config.job._executor_block import executor_settings
+from libra.config.job._origins import given_size
+from libra.config.job._turn_sizes import PROMPT_TOKENS, turn_sizes
+from libra.config.unchecked import value_at
+from libra.core.errors import UserError
+from libra.cost.model_config import ModelConfig
+
+_USUAL_MODEL_TOKENS: Final = 32_768
+"""Assumed for a model whose `config.json` is not at hand, as for a name of the catalogue."""
+
+
+def one_turn_context(document: Document) -> int:
+    """Return the context for a prompt and one turn."""
+    return PROMPT_TOKENS + executor_settings(document).sampling.max_new_tokens
+
+
+def longer_contexts(document: Document) -> list[int]:
+    """Return the context that the task's turns need within the job's limits, and then its halves.
+
+    All are longer than that of one turn.
+    """
+    if (sizes := turn_sizes(document)) is None:
+        return []
+    bounds = [sizes.roomy_tokens, _model_tokens(document)]
+    if accepted := given_size(document, "executor.trainer.max_seq_length_tokens"):
+        bounds.append(accepted)
+    if prompt_tokens := real_limits(document).max_prompt_tokens:
+        bounds.append(prompt_tokens + sizes.turn_tokens)
+    found, context, shortest = list[int](), min(bounds), one_turn_context(document)
+    while context > shortest:
+        found.append(context)
+        context //= 2
+    return found
+
+
+def _model_tokens(document: Document) -> int:
+    """Return the longest context that the trained model allows."""
+    folder = document.folder_of(("executor", "model_path")) / str(value_at(document, "executor.model_path"))
+    with suppress(UserError):
+        return ModelConfig.read(folder, quantized=True).longest_context() or _USUAL_MODEL_TOKENS
+    priced = value_at(document, "model_arch_config")
+    with suppress(UserError):
+        if isinstance(priced, dict):  # The keys of a hub model.
+            return ModelConfig(cast(dict[str, Any], priced), Path()).longest_context() or _USUAL_MODEL_TOKENS
+    return _USUAL_MODEL_TOKENS

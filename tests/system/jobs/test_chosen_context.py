@@ -1,0 +1,83 @@
+"""Libra chooses a context that fits the task's turns, and warns of one that cannot hold them."""
+
+import operator
+
+import pytest
+
+from executor.config import ExecutorConfig
+from executor.startup._checks.preflight import check_settings
+from executor.tasks.environments import registry
+from libra.config._completion.job import job_of
+from libra.config._completion.released import complete_job
+from libra.config.document import mapping_document
+from libra.config.job._turn_sizes import RESULT_LIMITS
+from libra.config.unchecked import value_at
+from sim.runner.inputs._checked import findings_of
+from tests.support.fake_run import plan_with, write_model
+
+CONTEXT = "heterogeneous_rollout.max_model_len"
+REPAIR = {"kind": "r2e_gym", "max_turns": 30}
+EXECUTOR = {"executor": ExecutorConfig}
+
+
+def job(folder, environment, longest=40960, **settings):
+    model = write_model(folder / "model", max_position_embeddings=longest)
+    given = {
+        "executor": {"model_path": str(model)},
+        "workload": {"kind": "environment", "environment": environment},
+    }
+    cluster = {"hardware_config": "H100", "cluster": {"num_nodes": 1, "gpus_per_node": 1}}
+    return mapping_document(given | cluster | settings)
+
+
+def chosen(document, blocks=EXECUTOR, **options):
+    return job_of(document, blocks, **options).resolved.experiment.heterogeneous_rollout.max_model_len
+
+
+@pytest.mark.parametrize(
+    ("environment", "context"),
+    [
+        ({"kind": "dapo_math"}, 2048 + 1024),
+        ({"kind": "search_r1"}, 2048 + 5 * 1024 + 4 * 1000),
+        ({"kind": "r2e_gym"}, 2048 + 4 * 1024 + 3 * 5462),
+        (
+            {"kind": "code_agent", "max_turn_tokens": 500, "sandbox": {"output_limit_bytes": 300}},
+            2048 + 2500 + 400,
+        ),
+        (REPAIR, 40960),
+        (REPAIR | {"max_prompt_tokens": 8000}, 8000 + 1024),
+        ({"kind": "agent", "command": "true"}, 2048 + 2 * 1024 + 32768),
+        ({"kind": "tests.support.talk:Talk", "max_turns": 3}, 2048 + 3 * 1024 + 2 * 512),
+    ],
+)
+def test_both_programs_choose_a_context_for_the_turns(tmp_path, environment, context):
+    assert chosen(job(tmp_path, environment)) == chosen(job(tmp_path, environment), {}) == context
+
+
+def test_the_context_shrinks_until_the_job_fits(tmp_path):
+    # A token takes 2 layers x 2 heads x 4 values x 2 bytes, for keys and for values.
+    small_cache = {"executor.engines.kv_cache_memory_bytes": 64 * 12_000}
+    assert chosen(job(tmp_path, REPAIR, **small_cache)) == 40960 // 4
+
+
+def test_a_resumed_run_and_a_sweep_of_an_early_release_keep_their_context(tmp_path):
+    stored = job_of(job(tmp_path, REPAIR, **{CONTEXT: 3072}), EXECUTOR).resolved.tree()
+    assert chosen(job(tmp_path, REPAIR), stored=stored) == 3072
+    complete_job(document := job(tmp_path, REPAIR))
+    assert value_at(document, CONTEXT) == 3072
+
+
+@pytest.mark.parametrize(("turns", "is_short"), [(30, True), (3, False)])
+def test_both_programs_warn_of_a_context_that_cannot_hold_the_turns(tmp_path, turns, is_short):
+    task = {"kind": "search_r1", "dialogue": {"max_turns": turns}}
+    plan = plan_with(tmp_path, task, f"{CONTEXT}=4096", "executor.trainer.max_seq_length_tokens=4096")
+    for lines in (map(str, check_settings(plan)), findings_of(plan.resolved, None).warnings):
+        assert any("max_model_len is 4,096, but 30 turns" in line for line in lines) == is_short
+
+
+@pytest.mark.parametrize("kind", RESULT_LIMITS)
+def test_the_simulator_knows_the_limits_of_results(kind):
+    config = registry.find_environment({"kind": kind}).config
+    assert [(key, operator.attrgetter(key)(config)) for key, _ in RESULT_LIMITS[kind]] == [
+        *RESULT_LIMITS[kind]
+    ]
