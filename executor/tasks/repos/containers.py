@@ -27,8 +27,9 @@ from pathlib import Path
 from typing import Final
 
 from executor.tasks.repos.files import Files
-from executor.tasks.repos.places import STARTED, TESTS_OUTPUT_BYTES
+from executor.tasks.repos.places import STARTED, TESTS_OUTPUT_BYTES, UNBUFFERED
 from executor.tasks.tools._reaper import Reaper, removal, run_detached
+from executor.tasks.tools._threads import ONE_THREAD
 from executor.tasks.tools.process import OutputLimits, run_program
 from executor.tasks.tools.queueing import Slots, queued
 from executor.tasks.tools.result import EnvironmentFailed, ToolResult
@@ -48,7 +49,10 @@ _PROBE_S: Final = 15.0
 _KILL_REST: Final = (
     'own=$(readlink /proc/self/ns/pid) && [ -n "$own" ] && [ "$own" != "$1" ] && kill -9 -1 2>/dev/null'
 )
-_RUN: Final = f"""echo '{STARTED}'; /bin/sh -c "$2" 2>&1; code=$?; {_KILL_REST}; exit $code"""
+_THREADS: Final = " ".join(f"{name}={value}" for name, value in ONE_THREAD.items())
+_RUN: Final = (
+    f"""export {_THREADS}; echo '{STARTED}'; /bin/sh -c "$2" 2>&1; code=$?; {_KILL_REST}; exit $code"""
+)
 _PREPARE: Final = f"""
 tar -cz -C / r2e_tests -C {WORKDIR} run_tests.sh 2>/dev/null | base64 -w 0; echo
 cd {WORKDIR} && rm -rf /r2e_tests r2e_tests run_tests.sh || exit
@@ -278,7 +282,9 @@ class ContainerPlace:
     async def run(self, command: str, *, stdin: bytes = b"", time_limit_s: float | None = None) -> ToolResult:
         """See `Place`."""
         config = self._runtime.config
-        return await self._run(command, stdin, time_limit_s or config.time_limit_s, config.output_limit_bytes)
+        return await self._run(
+            UNBUFFERED + command, stdin, time_limit_s or config.time_limit_s, config.output_limit_bytes
+        )
 
     async def test(self, tests: Files | None, command: str, time_limit_s: float) -> ToolResult:
         """See `Place`: in the repository itself, as what is installed in the image points there."""

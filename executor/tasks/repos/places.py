@@ -19,7 +19,10 @@ from executor.tasks.tools.workspace import Workspace, remove_tree
 
 TESTS_OUTPUT_BYTES: Final = 1 << 22
 """Of hidden tests: nobody is shown it, and the summary stands at its end."""
-_RUN: Final = 'cd repo && exec /bin/sh -c "$1"'
+UNBUFFERED: Final = "export PYTHONUNBUFFERED=1; "
+"""Precedes an agent's command, so that a program which is killed has sent what it printed. Hidden tests stay
+buffered, because their prints would otherwise break up unittest's lines."""
+_RUN: Final = UNBUFFERED + 'cd repo && exec /bin/sh -c "$1"'
 STARTED: Final = "[libra:started]"
 """Printed before a command, which tells a command that failed from one that was never run."""
 _TEST: Final = (

@@ -13,6 +13,7 @@ import signal
 from collections.abc import Sequence
 from typing import Final
 
+from executor.tasks.tools._threads import ONE_THREAD
 from executor.tasks.tools.process import wait_killed
 from executor.tasks.tools.queueing import Slots
 from libra.core.errors import UserError
@@ -85,6 +86,7 @@ class LinePrograms:
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.DEVNULL,
+            env=os.environ | ONE_THREAD,
             start_new_session=True,
         )
         assert process.stdout is not None

@@ -35,7 +35,8 @@ async def run_python(
     """
     options = ("-I", "-B") if packages else _BARE
     source = code.encode("utf-8", "replace")
-    argv = (sys.executable, *options, "-c", _LOADER, str(len(source)))
+    # Unbuffered, so that what it has printed is not lost if it is killed.
+    argv = (sys.executable, *options, "-u", "-c", _LOADER, str(len(source)))
     return await sandbox.run(
         argv, stdin=source + stdin.encode("utf-8", "replace"), time_limit_s=time_limit_s, folder=True
     )

@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from executor.tasks.tools._threads import ONE_THREAD
 from executor.tasks.tools.isolation import FoundOnce
 from executor.tasks.tools.process import OutputLimits, run_program
 from executor.tasks.tools.queueing import Slots
@@ -123,7 +124,7 @@ class Sandbox:
             )
             line = [*self._head(limit_s), *apart, *argv]
             home = {"HOME": cwd, "TMPDIR": cwd if folder else "/tmp"}
-            env = {"PATH": os.defpath, "LANG": "C.UTF-8", **home, **(variables or {})}
+            env = {"PATH": os.defpath, "LANG": "C.UTF-8", **ONE_THREAD, **home, **(variables or {})}
             result = await run_program(line, stdin, cwd, limit_s, limits, env)
         latency_s = clock() - called_s
         return replace(result, latency_s=latency_s, waited_s=latency_s - result.latency_s)
