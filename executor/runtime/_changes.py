@@ -17,7 +17,13 @@ from typing import Any, Final, NamedTuple
 from executor.runtime._digests import code_of, environment_code, environment_files, model_files, task_details
 from executor.runtime._files_read import changed_files
 from executor.runtime.store.checkpoints import version_reached
-from executor.runtime.store.run_folder import CHECKPOINTS, RUN_FILE, RunFolder, with_new_defaults
+from executor.runtime.store.run_folder import (
+    CHECKPOINTS,
+    EVALUATES_REPEATS,
+    RUN_FILE,
+    RunFolder,
+    with_new_defaults,
+)
 from executor.runtime.world.source import fingerprint
 from executor.startup._start_adapter import start_folder
 from executor.startup.plan import RunPlan
@@ -112,9 +118,12 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
     return lines
 
 
-def with_tasks_of(plan: RunPlan, is_version_1: bool) -> RunPlan:
+def with_tasks_of(plan: RunPlan, root: Path) -> RunPlan:
     """Return the plan with the held-out tasks that a run's folder has had from its start."""
-    return replace(plan, splits=plan.splits.in_version_1()) if is_version_1 else plan
+    known = _read(root)
+    if known.get(VERSION_KEY, 1) == 1:
+        return replace(plan, splits=plan.splits.in_version_1())
+    return plan if known.get(EVALUATES_REPEATS) else replace(plan, splits=plan.splits.without_repeats())
 
 
 def check_resume(plan: RunPlan, root: Path) -> None:
@@ -135,7 +144,7 @@ def changed_since_finished(plan: RunPlan, root: Path) -> str:
     if other := _other_job(plan, known):
         return other
     entry = _entry(plan)
-    plan = with_tasks_of(plan, known.get(VERSION_KEY, 1) == 1)
+    plan = with_tasks_of(plan, root)
     before = _inputs_before(known, entry, None)
     with _start_model(plan) as model:
         now = _inputs(plan, entry, model)

@@ -191,7 +191,7 @@ def _resume(
     plan: RunPlan, folder: RunFolder, checkpoints: Checkpoints, say: Callable[[str], None]
 ) -> RunPlan:
     """Find where to go on, and return the plan with the tasks that this folder evaluates. Raises UserError."""
-    plan = with_tasks_of(plan, folder.is_version_1)
+    plan = with_tasks_of(plan, folder.root)
     folder.resume(checkpoints)
     for line in check_changes(plan, folder):
         say(line)

@@ -48,10 +48,16 @@ class Splits:
     held_out: HeldOut | None = None
     notes: tuple[str, ...] = ()
     _in_version_1: "Splits | None" = field(default=None, compare=False, repr=False)
+    _without_repeats: "Splits | None" = field(default=None, compare=False, repr=False)
+
+    def without_repeats(self) -> "Splits":
+        """Return the splits of a run that began when each question was evaluated only once."""
+        return self._without_repeats or self
 
     def in_version_1(self) -> "Splits":
         """Return the splits of a run folder of version 1, whose `max_tasks` takes the first tasks."""
-        return self._in_version_1 or self
+        splits = self.without_repeats()
+        return splits._in_version_1 or splits
 
 
 def load_splits(
@@ -69,6 +75,23 @@ def load_splits(
         whole, trained = _load(_with_overrides(settings, document, config), document, training, config)
     except UserError as error:
         raise UserError(error, key="executor.evaluation") from error
+    once = _limited(whole, trained, notes, config)
+    every_row = getattr(whole.environment, "tasks_with_repeats", None)
+    if every_row is None or len(rows := every_row()) == len(whole.environment.tasks):
+        return once
+    notes = [
+        *notes,
+        f"{len(rows):,} evaluation rows repeat {len(whole.tasks):,} questions, and each row is a task",
+    ]
+    if config.temperature == 0:
+        notes.append(
+            "warning: repeated rows get the same answer, because executor.evaluation.temperature is 0"
+        )
+    return replace(_limited(replace(whole, tasks=rows), trained, notes, config), _without_repeats=once)
+
+
+def _limited(whole: HeldOut, trained: set[str], notes: list[str], config: EvaluationConfig) -> Splits:
+    """Evaluate on at most `max_tasks` of the tasks."""
     total, count = len(whole.tasks), config.max_tasks
     if not 0 < count < total:
         return _splits(whole, whole.tasks, trained, notes, "")

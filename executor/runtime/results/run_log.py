@@ -93,7 +93,7 @@ class RunLog:
             "version": version,
             "curve": self._curve,
             "reward_mean": fmean(means),
-            "reward_stderr": stdev(means) / len(means) ** 0.5 if len(means) > 1 else 0.0,
+            "reward_stderr": _standard_error(finished),
             "output_tokens_mean": fmean(episode.num_generated for episode in finished),
             "turns_mean": fmean(len(episode.finish_reasons) for episode in finished),
             "truncated_fraction": truncated_fraction(finished),
@@ -207,6 +207,15 @@ class RunLog:
         path = self._root / EVAL_FILE
         partial = path.with_suffix(".partial")
         atomic.write_file(path, "".join(json.dumps(row) + "\n" for row in self._evaluations), partial=partial)
+
+
+def _standard_error(episodes: Sequence[Episode]) -> float:
+    """Return that of the mean reward over questions. Repeated rows share their task, and are no further questions."""
+    rewards: defaultdict[int, list[float]] = defaultdict(list)
+    for episode in episodes:
+        rewards[id(episode.task)].append(episode.reward)
+    means = [fmean(each) for each in rewards.values()]
+    return stdev(means) / len(means) ** 0.5 if len(means) > 1 else 0.0
 
 
 def _changed_weights(metrics: Mapping[str, Any]) -> bool:

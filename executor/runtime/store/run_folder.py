@@ -207,6 +207,8 @@ RUN_VERSION = 2
 
 In version 1, each trajectory has a random stream, evaluation shares those, and `max_tasks` takes the first tasks.
 """
+EVALUATES_REPEATS = "evaluates_repeats"
+"""A key of `run.json`. A run that began without it goes on evaluating each repeated question once."""
 SOURCES = WORLD_PACKAGES["executor"]
 PLANS_FILE = "plans.json"
 STOP_FILE = "stop"
@@ -269,6 +271,7 @@ class RunFolder:
                 root / RUN_FILE,
                 {
                     VERSION_KEY: 1 if folder.is_version_1 else RUN_VERSION,
+                    EVALUATES_REPEATS: known is None or fresh or known.get(EVALUATES_REPEATS, False),
                     "done": False,
                     "config_sha256": config_sha256(config),
                     "policies": dict(policies),

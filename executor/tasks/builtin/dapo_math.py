@@ -87,6 +87,10 @@ class DapoMath:
         """The problems, each once."""
         return self._data.tasks
 
+    def tasks_with_repeats(self) -> Sequence[Task]:
+        """Return a task for each row of the data, as an evaluation plays them."""
+        return self._data.every_row()
+
     @property
     def turn_rules(self) -> TurnRules:
         """See `DialogueConfig`."""
@@ -127,7 +131,7 @@ class DapoMath:
         if 0 < self.config.max_prompt_characters < len(task.text):
             raise LeftOut("too long")
         chat = task.messages if len(task.messages) > 1 else ()  # A lone message is the same task as its text.
-        answer, *others = accepted_answers(row, columns.answer_column(row, _ANSWERS))
+        answer, *others = accepted_answers(row, columns.required_answer_column(row, _ANSWERS))
         return replace(task, answer=answer, messages=chat, meta={"accepted": tuple(others)} if others else {})
 
 

@@ -126,7 +126,8 @@ class Dataset:
             raise BadRow(
                 "its chat ends with the assistant's message; remove that, or give the prompt as text"
             )
-        column = columns.answer_column(row, (GROUND_TRUTH,) if row.has(GROUND_TRUTH) else _ANSWERS)
+        find = columns.required_answer_column if self._reward.needs_answer else columns.answer_column
+        column = find(row, (GROUND_TRUTH,) if row.has(GROUND_TRUTH) else _ANSWERS)
         answer = row.value(column) if columns.answer or self._reward.needs_answer or row.has(column) else None
         if answer is None and self._reward.needs_answer:
             raise BadRow(f"{column} is null")

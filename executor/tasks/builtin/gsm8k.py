@@ -61,6 +61,10 @@ class Gsm8k:
         """The problems, each once."""
         return self._data.tasks
 
+    def tasks_with_repeats(self) -> Sequence[Task]:
+        """Return a task for each row of the data, as an evaluation plays them."""
+        return self._data.every_row()
+
     @property
     def turn_rules(self) -> TurnRules:
         """See `DialogueConfig`."""
@@ -92,7 +96,7 @@ class Gsm8k:
 
 def _task_of(config: Gsm8kConfig, row: Row) -> Task:
     columns = config.columns
-    column = columns.answer_column(row, ("answer", GROUND_TRUTH))
+    column = columns.required_answer_column(row, ("answer", GROUND_TRUTH))
     _, mark, answer = row.texts(column)[0].rpartition("####")
     may_be_bare = columns.answer or column == GROUND_TRUTH
     if not (mark or may_be_bare) or not answer.strip():

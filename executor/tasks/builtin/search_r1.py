@@ -1,6 +1,6 @@
 """Search-R1: questions that are answered by searching, in several turns; the answer stands in `<answer>` tags.
 
-Data: the public columns `question` and `golden_answers`, or `reward_model.ground_truth.target` in their place.
+Data: the public columns `question` and `golden_answers`, or `reward_model.ground_truth.target` or `answer`.
 Searched is a SearXNG server or a corpus with SQLite's full-text index; both give the same results to a model.
 """
 
@@ -29,6 +29,7 @@ INSTRUCTIONS: Final = (
     "answer, write it in <answer> and </answer>, in as few words as possible, such as <answer>Beijing</answer>."
 )
 SEARCH: Final = Tool("search", "Search for pages.", {"query": Parameter("what to look for")})
+_ANSWERS: Final = ("golden_answers", f"{GROUND_TRUTH}.target", GROUND_TRUTH, "answer")
 _REWARDS: Final[dict[str, Callable[[str, Iterable[str]], float]]] = {
     "exact_match": exact_match,
     "f1": f1_score,
@@ -94,6 +95,10 @@ class SearchR1:
         """The questions, each once."""
         return self._data.tasks
 
+    def tasks_with_repeats(self) -> Sequence[Task]:
+        """Return a task for each row of the data, as an evaluation plays them."""
+        return self._data.every_row()
+
     @property
     def turn_rules(self) -> TurnRules:
         """See `DialogueConfig`. In plain text an answer ends the turn too."""
@@ -145,6 +150,6 @@ def _backend(config: SearchR1Config) -> SearchBackend:
 
 def _task_of(config: SearchR1Config, row: Row) -> Task:
     columns = config.columns
-    golden = row.texts(columns.answer_column(row, ("golden_answers", f"{GROUND_TRUTH}.target", GROUND_TRUTH)))
+    golden = row.texts(columns.required_answer_column(row, _ANSWERS))
     task = columns.read_prompt(row, ("question", "prompt", "messages"), chat=config.dialogue.chat)
     return replace(task, text=task.text.strip(), answer=golden[0], meta={"golden": golden})

@@ -28,13 +28,14 @@ _NUMBER: Final = re.compile(r"[-+(]?[\d.,' ]+[%)]?")
 @dataclass(frozen=True, slots=True)
 class Loaded(Generic[T]):
     """items: what rows became, in their order. left_out: how many became none, by reason. first_bad: the first row
-    that could not be used, and why."""
+    that could not be used, and why. with_repeats: the items with those that share a key; empty if none do."""
 
     name: str
     items: tuple[T, ...]
     num_rows: int
     left_out: Mapping[str, int]
     first_bad: str = ""
+    with_repeats: tuple[T, ...] = ()
 
     @property
     def summary(self) -> str:
@@ -73,6 +74,7 @@ def collect(
     differ from it. Raises UserError where a row cannot be used, unless `skip_bad_rows`, and where no item is left.
     """
     items: list[T] = []
+    every: list[T] = []
     left_out: Counter[str] = Counter()
     seen: dict[Hashable, T] = {}
     num_rows = 0
@@ -93,8 +95,10 @@ def collect(
             continue
         if key is not None:
             first = seen.setdefault(key(item), item)
+            is_equal = first is item or first == item
+            every.append(first if is_equal else item)
             if first is not item:
-                left_out["repeated" if first == item else "contradictory"] += 1
+                left_out["repeated" if is_equal else "contradictory"] += 1
                 continue
         items.append(item)
     if first_bad and not (skip_bad_rows and items):
@@ -106,7 +110,8 @@ def collect(
         raise UserError(
             f"has no task ({reasons or 'no row'}); use a data set with at least one usable row", place=name
         )
-    return Loaded(name, tuple(items), num_rows, dict(left_out), str(first_bad or ""))
+    with_repeats = tuple(every) if len(every) > len(items) else ()
+    return Loaded(name, tuple(items), num_rows, dict(left_out), str(first_bad or ""), with_repeats)
 
 
 def _leave_out_if_no_data(row: Row) -> None:

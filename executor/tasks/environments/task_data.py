@@ -1,6 +1,6 @@
 """Builds an environment's tasks from dataset rows, finding the prompt and answer columns by given or common names.
 
-User data and synthetic rows take the same path, and duplicate questions are removed.
+User data and synthetic rows take the same path, and duplicate questions are removed, except for evaluation.
 """
 
 import dataclasses
@@ -45,18 +45,21 @@ class ColumnsConfig:
         """Return the name of the row's answer column."""
         return self.answer or _first_present(row, usual)
 
+    def required_answer_column(self, row: Row, usual: Sequence[str]) -> str:
+        """As `answer_column`, but raise BadRow with the key to set if the row has none of the usual ones."""
+        column = self.answer_column(row, usual)
+        if not self.answer:
+            _require(row, column, "answer")
+        return column
+
     def read_prompt(self, row: Row, usual: Sequence[str], *, chat: bool = True) -> Task:
         """Return a task without an answer. Its text is what the user says. Raises BadRow.
 
         chat: the chat template is applied. Without it, tools and tool calls cannot reach the model.
         """
         column = self.prompt or _first_present(row, usual)
-        if not self.prompt and not row.has(column):
-            try:
-                row.value(column)
-            except BadRow as error:
-                fix = (Key("workload.environment.columns.prompt"), " names another")
-                raise BadRow(UserError(str(error), fix=fix)) from None
+        if not self.prompt:
+            _require(row, column, "prompt")
         system: tuple[Message, ...] = ()
         if self.system and row.value(self.system) not in (None, ""):
             system = (Message("system", row.text(self.system)),)
@@ -77,6 +80,14 @@ class ColumnsConfig:
             raise BadRow(f"{what}, which need the chat template, and chat is false")
         _refuse_what_is_lost(row, text)
         return Task(0, text, messages=messages, tools=tools, solution=solution, place=row.place)
+
+
+def _require(row: Row, column: str, key: str) -> None:
+    try:
+        row.value(column)
+    except BadRow as error:
+        fix = (Key(f"workload.environment.columns.{key}"), " names another")
+        raise BadRow(UserError(str(error), fix=fix)) from None
 
 
 def _first_present(row: Row, names: Sequence[str]) -> str:
@@ -170,10 +181,21 @@ def _refuse_what_is_lost(row: Row, text: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class TaskData:
-    """tasks: numbered from 0. summary: what was read, for `check`."""
+    """tasks: numbered from 0. summary: what was read, for `check`. with_repeats: not numbered; see `Loaded`."""
 
     tasks: tuple[Task, ...]
     summary: str
+    with_repeats: tuple[Task, ...] = ()
+
+    def every_row(self) -> list[Task]:
+        """Return a task for each usable row. Equal rows share one, and those of one question share its number."""
+        by_prompt = {_prompt(task): task for task in self.tasks}
+        found: list[Task] = []
+        for row in self.with_repeats:
+            first = by_prompt[_prompt(row)]
+            task = dataclasses.replace(row, prompt_id=first.prompt_id)
+            found.append(first if task == first else task)
+        return found or list(self.tasks)
 
 
 def load_tasks(
@@ -190,7 +212,7 @@ def load_tasks(
         rows = ((f"row {i}", Row(row)) for i, row in enumerate(made_up, 1))
         data = collect("made-up tasks", rows, task_of, key=_prompt, skip_bad_rows=skip_bad_rows)
     tasks = tuple(dataclasses.replace(task, prompt_id=i) for i, task in enumerate(data.items))
-    return TaskData(tasks, data.summary)
+    return TaskData(tasks, data.summary, data.with_repeats if path else ())
 
 
 def _prompt(task: Task) -> Hashable:

@@ -56,11 +56,14 @@ def expand_table(document: Document) -> None:
 def expand_short_keys(document: Document) -> None:
     """Replace the short keys in place. They override a base file. Raises UserError.
 
-    Without data or a reward, `model` is left for validation to explain: it may mean the model to price.
+    Without real tasks, `model` is left for validation to explain: it may mean the model to price.
     """
     expand_table(document)
     tree = document.tree
-    if not ("data" in tree or "reward" in tree or _section(document, _TASKS).get("kind") == "dataset"):
+    has_tasks = _section(document, "workload").get("kind") == "environment" or "kind" in _section(
+        document, _TASKS
+    )
+    if not ("data" in tree or "reward" in tree or has_tasks):
         return
     for short, (key, example) in _KEYS.items():
         if short not in tree:

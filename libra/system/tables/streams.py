@@ -5,6 +5,7 @@ import gzip
 import io
 import json
 import re
+import tarfile
 import zlib
 from collections.abc import Generator
 from contextlib import contextmanager
@@ -21,6 +22,9 @@ SUFFIXES: Final = (".jsonl", ".parquet", ".ndjson", ".json", ".csv", ".tsv")
 """Which files of a folder are data files. Each may be followed by `.gz`."""
 
 _SAMPLE_BYTES: Final = 1 << 18
+_TAR_MAGIC: Final = (b"ustar\x0000", b"ustar  \x00")
+_TAR_MAGIC_OFFSET: Final = 257
+_MOST_NAMES: Final = 10
 _JSON_START: Final = re.compile(r'\s*(\{\s*["}]|\[\s*[\[{\]])')
 _UNSUPPORTED: Final = {
     b"PK\x03\x04": "a zip archive, such as an Excel workbook or a PyTorch .pt file",
@@ -50,19 +54,20 @@ class Unreadable:
 
 @dataclass(frozen=True)
 class Stream:
-    """A data file. `sample` is the start of its text."""
+    """A data file. `sample` is the start of its text. member: the file in it, if it is a tar archive."""
 
     path: Path
     container: Container
     gzipped: bool
     encoding: str
     sample: str
+    member: tarfile.TarInfo | None = None
 
     @contextmanager
     def text(self) -> Generator[TextIO]:
         """Open it as text with its own line ends. Bytes that are not UTF-8 are kept for `not_utf8`."""
         with (
-            binary(self.path, self.gzipped) as file,
+            _content(self.path, self.gzipped, self.member) as file,
             io.TextIOWrapper(file, self.encoding, errors="surrogateescape", newline="") as text,
         ):
             yield text
@@ -87,6 +92,42 @@ def binary(path: Path, gzipped: bool) -> Generator[IO[bytes]]:
         raise UserError(f"{path}: cannot be read ({error.strerror}); check its permissions") from None
 
 
+@contextmanager
+def _archive(path: Path, gzipped: bool) -> Generator[tarfile.TarFile]:
+    try:
+        with binary(path, gzipped) as file, tarfile.open(fileobj=file, mode="r:") as archive:
+            yield archive
+    except tarfile.TarError as error:
+        raise UserError(f"{path}: the tar archive is damaged ({error}); copy or download it again") from None
+
+
+@contextmanager
+def _content(path: Path, gzipped: bool, member: tarfile.TarInfo | None) -> Generator[IO[bytes]]:
+    """Open a file, or the member of an archive in place, so that nothing is unpacked."""
+    if member is None:
+        with binary(path, gzipped) as file:
+            yield file
+    else:
+        with _archive(path, gzipped) as archive:
+            yield cast(IO[bytes], archive.extractfile(member))
+
+
+def _only_member(path: Path, gzipped: bool) -> tarfile.TarInfo:
+    """Return an archive's one file, besides the `._` files that macOS adds. Raises UserError."""
+    with _archive(path, gzipped) as archive:
+        files = [each for each in archive if each.isfile() and not Path(each.name).name.startswith("._")]
+    if not files:
+        raise UserError(f"{path}: is a tar archive without a file; copy or download it again")
+    if len(files) > 1:
+        names = ", ".join(repr(each.name) for each in files[:_MOST_NAMES]) + ", ..." * (
+            len(files) > _MOST_NAMES
+        )
+        raise UserError(
+            f"{path}: is a tar archive of {len(files):,} files ({names}); unpack it, and name one"
+        )
+    return files[0]
+
+
 def open_stream(path: Path) -> Stream:
     """Look at the start of a file. The suffix decides only where the content does not. Raises UserError."""
     if path.is_dir():
@@ -97,6 +138,10 @@ def open_stream(path: Path) -> Stream:
         gzipped = file.read(2) == b"\x1f\x8b"
     with binary(path, gzipped) as file:
         head = file.read(_SAMPLE_BYTES)
+    member = _only_member(path, gzipped) if head.startswith(_TAR_MAGIC, _TAR_MAGIC_OFFSET) else None
+    if member is not None:
+        with _content(path, gzipped, member) as file:
+            head = file.read(_SAMPLE_BYTES)
     for magic, what in _UNSUPPORTED.items():
         if head.startswith(magic):
             raise UserError(f"{path}: is {what}; save it as {CONTAINERS}, plain or gzipped")
@@ -104,7 +149,11 @@ def open_stream(path: Path) -> Stream:
         raise UserError(f"{path}: is a Git LFS pointer, not the data; run `git lfs pull` in its repository")
     encoding = "utf-16" if head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
     sample = head.decode(encoding, errors="replace")
-    return Stream(path, _container(head, sample, data_suffix(path)), gzipped, encoding, sample)
+    if member is not None and not _JSON_START.match(sample):
+        raise UserError(
+            f"{path}: is a tar archive of {member.name!r}, which is not JSON; unpack it, and name that"
+        )
+    return Stream(path, _container(head, sample, data_suffix(path)), gzipped, encoding, sample, member)
 
 
 def _container(head: bytes, sample: str, suffix: str) -> Container:
