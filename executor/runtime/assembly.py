@@ -465,7 +465,9 @@ class RealWorld:
         # With truncated or greedy sampling, the engines' log-probs are not those of the draws.
         sampling = self._plan.config.sampling
         is_known = sampling.temperature > 0 and not (sampling.is_truncated or self._plan.config.playback)
-        return CopiedSamples(is_watching=is_known)
+        # At temperature 1 they cover the whole vocabulary, also where only some characters are allowed.
+        is_restricted = sampling.temperature == 1 and self._plan.environment.turn_rules.allowed_characters
+        return CopiedSamples(is_watching=is_known and not is_restricted)
 
     def _evaluator_of(self, held_out: HeldOut, tokens: ChatTokens) -> Evaluator:
         experiment, config = self._plan.resolved.experiment, self._plan.config

@@ -5,6 +5,7 @@ import pytest
 
 from executor.runtime.results._copied_samples import CopiedSamples
 from executor.tasks.episodes import Episode
+from tests.support.scripted import in_turns, search_task, train
 
 
 def step(generator, chances, length, *, num_streams):
@@ -34,3 +35,13 @@ def test_two_ranks_with_one_seed_get_one_warning_in_the_first_step():
     )
     assert first[0].startswith("warning: 64 samples began as copies")
     assert second == []
+
+
+@pytest.mark.parametrize(
+    ("allowed", "temperature", "warns"), [("", 1, True), ("07", 1, False), ("07", 0.7, True)]
+)
+def test_only_the_probabilities_that_were_sampled_from_count(tmp_path, capsys, allowed, temperature, warns):
+    task = search_task(tmp_path, dialogue={"allowed_characters": allowed})
+    sets = ("batch_size=8", "n_samples=8", f"executor.sampling.temperature={temperature}")
+    assert train(tmp_path, task, in_turns("7" * 20), *sets).steps
+    assert ("began as copies" in capsys.readouterr().err) == warns
