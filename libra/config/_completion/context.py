@@ -15,6 +15,8 @@ from libra.cost.model_config import ModelConfig
 
 _USUAL_MODEL_TOKENS: Final = 32_768
 """Assumed for a model whose `config.json` is not at hand, as for a name of the catalogue."""
+_SHORTER_MODELS: Final = {"SmolLM2": 8192, "Qwen2.5-Math": 4096, "Llama-3-": 8192, "Moonlight": 8192}
+"""The catalogue's models whose `max_position_embeddings` is less, by a part of their names on the hub."""
 
 
 def one_turn_context(document: Document) -> int:
@@ -43,11 +45,12 @@ def longer_contexts(document: Document) -> list[int]:
 
 def _model_tokens(document: Document) -> int:
     """Return the longest context that the trained model allows."""
-    folder = document.folder_of(("executor", "model_path")) / str(value_at(document, "executor.model_path"))
+    name, priced = str(value_at(document, "executor.model_path")), value_at(document, "model_arch_config")
+    assumed = next((tokens for part, tokens in _SHORTER_MODELS.items() if part in name), _USUAL_MODEL_TOKENS)
     with suppress(UserError):
-        return ModelConfig.read(folder, quantized=True).longest_context() or _USUAL_MODEL_TOKENS
-    priced = value_at(document, "model_arch_config")
+        if isinstance(priced, dict):  # The keys of a hub model outside the catalogue.
+            assumed = ModelConfig(cast(dict[str, Any], priced), Path()).longest_context() or assumed
     with suppress(UserError):
-        if isinstance(priced, dict):  # The keys of a hub model.
-            return ModelConfig(cast(dict[str, Any], priced), Path()).longest_context() or _USUAL_MODEL_TOKENS
-    return _USUAL_MODEL_TOKENS
+        folder = document.folder_of(("executor", "model_path")) / name
+        return ModelConfig.read(folder, quantized=True).longest_context() or assumed
+    return assumed

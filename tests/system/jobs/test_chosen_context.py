@@ -54,6 +54,13 @@ def test_both_programs_choose_a_context_for_the_turns(tmp_path, environment, con
     assert chosen(job(tmp_path, environment)) == chosen(job(tmp_path, environment), {}) == context
 
 
+@pytest.mark.parametrize(
+    ("name", "context"), [("HuggingFaceTB/SmolLM2-135M-Instruct", 8192), ("Qwen/Qwen3-0.6B", 32768)]
+)
+def test_a_model_of_the_catalogue_gets_a_context_that_it_allows(tmp_path, name, context):
+    assert chosen(job(tmp_path, REPAIR, executor={"model_path": name}), {}) == context
+
+
 def test_the_context_shrinks_until_the_job_fits(tmp_path):
     # A token takes 2 layers x 2 heads x 4 values x 2 bytes, for keys and for values.
     small_cache = {"executor.engines.kv_cache_memory_bytes": 64 * 12_000}
