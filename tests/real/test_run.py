@@ -269,3 +269,31 @@ def test_tool_calls_reach_the_record_and_no_trajectory_mixes_versions(tmp_path, 
     assert per_trajectory.max() == 1
     assert turns.version_first.nunique() > 2
     assert turns.turn.max() == 2
+
+
+@pytest.mark.soak  # tests/property/test_episode_actions.py checks the reasons on scripted turns
+@pytest.mark.parametrize(("task", "context"), [("search_r1", 224), ("code_agent", 96)])
+def test_a_task_with_tools_trains_resumes_and_says_why_its_episodes_ended(tmp_path, model, task, context):
+    """The context has no room for some episodes' third turn. Before that, only a right program ends one."""
+    sets = [
+        f"heterogeneous_rollout.max_model_len={context}",
+        "max_head_offpolicyness=0",
+        "executor.logging.samples=32",
+    ]
+    for steps in (1, 2):
+        command = Command(f"real/{task}.yaml", model, tmp_path / "run", *sets, f"total_steps={steps}")
+        assert command.end() == 0, command.text()
+    assert "going on after step 1" in command.log.read_text()
+    rows = steps_of(command.out)
+    assert any(row["figures"]["updated"] for row in rows)
+    for row, attempt in zip(rows, attempts_of(command.out), strict=True):
+        assert_replays(attempt)
+        lines = (command.out / f"samples/train-{row['version']:06d}.jsonl").read_text().splitlines()
+        samples = [json.loads(line) for line in lines]
+        for sample in samples:
+            has_answered = len(sample["turns"]) == 3 or sample["reward"] == 1
+            assert sample["ending"] == ("answer" if has_answered else "context"), sample
+        recorded = Counter(event.ending for event in events_of(attempt, ev.TrajectoryFinished))
+        assert Counter(sample["ending"] for sample in samples) == row["endings"] == recorded
+        print(f"\nstep {row['version']} of {task}: {row['endings']}")
+    assert {ending for row in rows for ending in row["endings"]} == {"answer", "context"}
