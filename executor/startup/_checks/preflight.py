@@ -57,7 +57,6 @@ from executor.trainer._models.fast_kernels import SLOW_PATH
 from executor.trainer.processes import NUM_PORTS, rank_environment
 from libra.config._findings.concurrency import concurrency_warnings, staleness_window
 from libra.config._findings.idle import layout_warnings
-from libra.config._findings.short_context import short_context_warnings
 from libra.config._runnable.caches import check_shared_memory
 from libra.config.job.priced_model import price_mismatch
 from libra.core._parts import ANOTHER_OUT, OUT, Key
@@ -157,7 +156,6 @@ def check_settings(plan: RunPlan) -> list[Verdict]:
         *check_loss(plan),
         *_check_concurrency(plan),
         *(Verdict("layout", "warning", line) for line in layout_warnings(plan.resolved)),
-        *(Verdict("context", "warning", line) for line in short_context_warnings(plan.resolved)),
         *caches,
         *check_engine_settings(plan),
         *(

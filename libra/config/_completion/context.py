@@ -1,4 +1,4 @@
-"""Lists the contexts that Libra may choose for a real job that names no replicas."""
+"""Lists the contexts that Libra may choose for a real job, and warns of one that cannot hold its turns."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -41,6 +41,26 @@ def longer_contexts(document: Document) -> list[int]:
         found.append(context)
         context //= 2
     return found
+
+
+def short_context_warnings(document: Document) -> list[str]:
+    """Return a warning if even short turns would fill the context before a built-in task's last turn."""
+    is_real = (
+        value_at(document, "workload.kind") == "environment" and value_at(document, "executor") is not None
+    )
+    if not is_real or value_at(document, "executor.playback"):
+        return []
+    try:
+        sizes, context = turn_sizes(document), real_limits(document).max_context_tokens or 0
+    except UserError:  # Validation reports it.
+        return []
+    if sizes is None or not sizes.is_known or context >= sizes.least_tokens:
+        return []
+    return [
+        f"warning: heterogeneous_rollout.max_model_len is {context:,}, but {sizes.turns} turns with results of up to "
+        f"about {sizes.result_tokens:,} tokens need {sizes.least_tokens:,} or more, so episodes will end at a full "
+        "context; raise it, or lower the task's max_turns or the size of its results"
+    ]
 
 
 def _model_tokens(document: Document) -> int:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from libra.config._completion.candidates import SEQUENCES
-from libra.config._completion.context import longer_contexts
+from libra.config._completion.context import longer_contexts, short_context_warnings
 from libra.config._completion.model import fill_name, fill_priced_model
 from libra.config._completion.placement import fill_placement, placement_note
 from libra.config._completion.real_job import (
@@ -128,6 +128,7 @@ def complete(
         share_prompts_on_cpu(document)
     if not is_placed:
         notes.append(placement_note(document))
+    warnings += short_context_warnings(document)
     if runs or has_lengths:
         return [*notes, *warnings]
     return [*notes, *assumed, *fill_episode_lengths(document), *warnings]

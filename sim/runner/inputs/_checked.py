@@ -6,7 +6,6 @@ from typing import Any
 from libra.config._completion.recorded_sizes import contradictions
 from libra.config._findings.fast_rollouts import unused_draft
 from libra.config._findings.idle import layout_warnings
-from libra.config._findings.short_context import short_context_warnings
 from libra.config._findings.statement import job_lines, marks_of
 from libra.config._findings.unpriced import unpriced_warnings
 from libra.config._runnable.marks import faults, refusal_warnings, simulated_only
@@ -40,7 +39,6 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
     warnings += [] if source is None else workload_warnings(source)
     warnings += hosted_warnings(resolved)
     warnings += context_warnings(experiment.model_arch_config, rollout.max_model_len)
-    warnings += short_context_warnings(resolved)
     warnings += model_warnings(experiment)
     warnings += unused_draft(rollout.engine.speculation)
     warnings += refusal_warnings(broken)

@@ -5,15 +5,13 @@ import operator
 import pytest
 
 from executor.config import ExecutorConfig
-from executor.startup._checks.preflight import check_settings
 from executor.tasks.environments import registry
 from libra.config._completion.job import job_of
 from libra.config._completion.released import complete_job
 from libra.config.document import mapping_document
 from libra.config.job._turn_sizes import RESULT_LIMITS
 from libra.config.unchecked import value_at
-from sim.runner.inputs._checked import findings_of
-from tests.support.fake_run import plan_with, write_model
+from tests.support.fake_run import write_model
 
 CONTEXT = "heterogeneous_rollout.max_model_len"
 REPAIR = {"kind": "r2e_gym", "max_turns": 30}
@@ -77,9 +75,9 @@ def test_a_resumed_run_and_a_sweep_of_an_early_release_keep_their_context(tmp_pa
 @pytest.mark.parametrize(("turns", "is_short"), [(30, True), (3, False)])
 def test_both_programs_warn_of_a_context_that_cannot_hold_the_turns(tmp_path, turns, is_short):
     task = {"kind": "search_r1", "dialogue": {"max_turns": turns}}
-    plan = plan_with(tmp_path, task, f"{CONTEXT}=4096", "executor.trainer.max_seq_length_tokens=4096")
-    for lines in (map(str, check_settings(plan)), findings_of(plan.resolved, None).warnings):
-        assert any("max_model_len is 4,096, but 30 turns" in line for line in lines) == is_short
+    for blocks in (EXECUTOR, {}):
+        notes = job_of(job(tmp_path, task, **{CONTEXT: 4096}), blocks).notes
+        assert any(f"warning: {CONTEXT} is 4,096, but {turns} turns" in line for line in notes) == is_short
 
 
 @pytest.mark.parametrize("kind", RESULT_LIMITS)
