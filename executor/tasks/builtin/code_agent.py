@@ -16,7 +16,9 @@ from typing import Final
 
 import numpy as np
 
+from executor.tasks._prompts.actions import ActionReader, action_end
 from executor.tasks._prompts.tool_calls import (
+    HALF_CALL,
     BadCall,
     Call,
     Parameter,
@@ -24,6 +26,7 @@ from executor.tasks._prompts.tool_calls import (
     Tool,
     closing_tags,
     in_order,
+    is_closed,
     read_calls,
     tool_messages,
     unfinished_thought,
@@ -31,6 +34,7 @@ from executor.tasks._prompts.tool_calls import (
 )
 from executor.tasks.datasets.loading import load
 from executor.tasks.datasets.rows import Row
+from executor.tasks.environments._endings import graded
 from executor.tasks.environments.base import (
     End,
     Observation,
@@ -47,6 +51,7 @@ from executor.tasks.programs.tasks import ProgramTask, read_task
 from executor.tasks.tools.python_tool import run_python
 from executor.tasks.tools.result import ToolResult
 from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
+from libra.core._endings import Ending
 from libra.core.ids import ToolStatus
 
 TOOLS: Final = (
@@ -161,7 +166,7 @@ class CodeAgent:
         return ProgramEpisode(self.config, self._sandbox, self._programs[task.prompt_id], task)
 
 
-class ProgramEpisode:
+class ProgramEpisode(ActionReader):
     """One program on its way. row: has the chat and the tools of the data, if it gives any."""
 
     def __init__(
@@ -174,6 +179,7 @@ class ProgramEpisode:
         self._num_turns = 0
         self._code = ""
         self._examples_are_right = False
+        self.needs_tags = not config.complete_starter
 
     @property
     def first_prompt(self) -> Observation:
@@ -192,6 +198,10 @@ class ProgramEpisode:
         messages = opening_messages(question, self._row.messages, "" if self._row.messages else _SYSTEM)
         return Observation(messages=messages, tools=described_tools(self._row.tools, TOOLS))
 
+    def action_end(self, turn_text: str) -> int:
+        """See `ActionReader`."""
+        return action_end(turn_text, [tool.name for tool in TOOLS])
+
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
         """See `EnvironmentEpisode`."""
         return self.step_parsed(turn_text, None)
@@ -200,9 +210,9 @@ class ProgramEpisode:
         """See `TakesParsedCalls`."""
         self._num_turns += 1
         is_last = self._num_turns >= self._config.max_turns
-        calls: list[ReadCall] = read_calls(turn_text, TOOLS, parsed)
+        calls: list[ReadCall] = read_calls(turn_text, TOOLS, parsed, is_cut_off=self.is_cut_off)
         if not calls and (said := self._said_code(turn_text)):
-            calls = [Call("submit", {"code": said})]
+            calls = [HALF_CALL if self._has_half_a_program(turn_text) else Call("submit", {"code": said})]
         elif not calls and (cut_off := unfinished_thought(turn_text)):
             calls = [cut_off]
         submits = [i for i, call in enumerate(calls) if isinstance(call, Call) and call.name == "submit"]
@@ -211,15 +221,24 @@ class ProgramEpisode:
                 self._code = call.arguments["code"] or self._code
             if i != submits[-1]:
                 calls[i] = BadCall("submit", "only the last submit of a turn counts")
-        return End(score=self._score) if is_last or not calls else in_order(calls, self._run)
+        if calls and not is_last:
+            return in_order(calls, self._run)
+        return End(score=self._score, reason=Ending.TURNS if calls and not submits else "")
 
     def observe(self, result: ToolResult) -> Observation | End:
         """See `EnvironmentEpisode`."""
         if self._examples_are_right:
-            return End(score=self._score)
+            return End(score=self._score, reason=Ending.ANSWER)
         if self._config.chat:
             return tool_messages(result)
         return Observation(text=f"\n{result.payload.rstrip()}\n")
+
+    def _has_half_a_program(self, turn_text: str) -> bool:
+        """Whether a limit cut the turn off before the end of a code block. What follows a closed one is prose."""
+        if not self.is_cut_off:
+            return False
+        blocks = list(_BLOCK.finditer(without_thoughts(turn_text)))
+        return not (blocks and is_closed(blocks[-1]))
 
     def _said_code(self, turn_text: str) -> str:
         said = without_thoughts(turn_text)
@@ -263,7 +282,7 @@ class ProgramEpisode:
         if not self._code:
             return 0.0
         task, config = self._task, self._config
-        verdict, _ = await judge(
+        verdict, run = await judge(
             self._sandbox,
             self._code,
             task.function,
@@ -272,4 +291,7 @@ class ProgramEpisode:
             time_limit_s=config.cases_time_limit_s,
             packages=config.python_packages,
         )
-        return verdict.share if config.partial_credit else float(all(verdict.right))
+        reward = verdict.share if config.partial_credit else float(all(verdict.right))
+        if verdict.late or run.status is ToolStatus.TIMEOUT:
+            return graded(reward, Ending.GRADER_TIMEOUT)
+        return reward if run.status is ToolStatus.SUCCESS else graded(reward, Ending.BROKE_GRADER)

@@ -13,7 +13,7 @@ import numpy as np
 from executor.tasks.datasets import samples
 from executor.tasks.datasets.rows import BadRow, Row
 from executor.tasks.environments._references import accepted_answers
-from executor.tasks.environments.answers import math_score
+from executor.tasks.environments.answers import has_whole_math_answer, math_score
 from executor.tasks.environments.base import Task, TurnRules
 from executor.tasks.environments.dialogue import Dialogue, DialogueConfig, Toolbox
 from executor.tasks.environments.task_data import GROUND_TRUTH, ColumnsConfig, load_tasks
@@ -61,6 +61,10 @@ class Gsm8k:
         """The problems, each once."""
         return self._data.tasks
 
+    def tasks_with_repeats(self) -> Sequence[Task]:
+        """Return a task for each row of the data, as an evaluation plays them."""
+        return self._data.every_row()
+
     @property
     def turn_rules(self) -> TurnRules:
         """See `DialogueConfig`."""
@@ -70,7 +74,14 @@ class Gsm8k:
         """See `Environment`."""
         score = math_score(self._grader, task.answer, task.meta.get("accepted", ()))
         return Dialogue(
-            self.config.dialogue, task.text, INSTRUCTIONS, Toolbox(), score, task.messages, task.tools
+            self.config.dialogue,
+            task.text,
+            INSTRUCTIONS,
+            Toolbox(),
+            score,
+            task.messages,
+            task.tools,
+            is_whole=has_whole_math_answer,
         )
 
     async def preflight(self) -> list[str]:
@@ -85,7 +96,7 @@ class Gsm8k:
 
 def _task_of(config: Gsm8kConfig, row: Row) -> Task:
     columns = config.columns
-    column = columns.answer_column(row, ("answer", GROUND_TRUTH))
+    column = columns.required_answer_column(row, ("answer", GROUND_TRUTH))
     _, mark, answer = row.texts(column)[0].rpartition("####")
     may_be_bare = columns.answer or column == GROUND_TRUTH
     if not (mark or may_be_bare) or not answer.strip():

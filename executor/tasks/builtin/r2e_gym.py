@@ -5,10 +5,12 @@ An episode has a copy of the repository to itself (`executor.tasks.repos`). Its 
 hidden tests end as the data set says, 0 otherwise.
 
 Guarantees: whatever an agent runs is contained by the sandbox or the container, and what comes of it is a result. An
-episode whose repository cannot be had, or whose tests cannot be run, is dropped and disturbs no other.
+episode whose repository cannot be had, or whose tests do not start on the untouched repository either, is dropped and
+disturbs no other.
 """
 
 import asyncio
+import contextlib
 import json
 import shlex
 import weakref
@@ -21,7 +23,9 @@ from typing import Final, Literal
 
 import numpy as np
 
+from executor.tasks._prompts.actions import ActionReader, action_end
 from executor.tasks._prompts.tool_calls import (
+    HALF_CALL,
     Call,
     Parameter,
     Tool,
@@ -31,6 +35,7 @@ from executor.tasks._prompts.tool_calls import (
     tool_messages,
     unfinished_thought,
 )
+from executor.tasks.environments._endings import graded
 from executor.tasks.environments._lifetime import IS_TRIAL
 from executor.tasks.environments.base import (
     End,
@@ -41,6 +46,7 @@ from executor.tasks.environments.base import (
     Task,
     TurnRules,
 )
+from executor.tasks.repos._starting import have_started, last_words, wait_for_the_repair
 from executor.tasks.repos.containers import ContainerCommands, ContainerPlace, ContainerRuntime
 from executor.tasks.repos.outcomes import credit, read_outcomes
 from executor.tasks.repos.places import LocalPlace, Place
@@ -50,7 +56,9 @@ from executor.tasks.tools import edit_file
 from executor.tasks.tools.result import EnvironmentFailed, ToolResult
 from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
 from executor.tasks.tools.workspace import Workspaces
+from libra.core._endings import Ending
 from libra.core.errors import UserError
+from libra.core.ids import ToolStatus
 
 _PLAIN: Final = (
     "Call a tool in each turn: <shell>command</shell>, <test></test>, <submit></submit>, or "
@@ -232,7 +240,11 @@ class R2EGym:
         return place
 
 
-class RepairEpisode:
+class _NoVerdictError(EnvironmentFailed):
+    """The hidden tests of a task cannot run."""
+
+
+class RepairEpisode(ActionReader):
     """One repair under way. Its place is made at the first call, unless it was started ahead."""
 
     def __init__(self, config: R2EGymConfig, repair: RepairTask, make_place: Callable[[], Place]) -> None:
@@ -245,6 +257,7 @@ class RepairEpisode:
         self._reward = 0.0
         self._submits = self._has_called = False
         self._fault = ""
+        self.needs_tags = not config.bare_command
 
     @property
     def first_prompt(self) -> Observation:
@@ -257,6 +270,10 @@ class RepairEpisode:
             text=f"{issue}\n" if self._config.bare_command else f"{_SYSTEM} {_PLAIN}\n\n{issue}\n\n"
         )
 
+    def action_end(self, turn_text: str) -> int:
+        """See `ActionReader`."""
+        return action_end(turn_text, [tool.name for tool in TOOLS])
+
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
         """See `EnvironmentEpisode`."""
         return self.step_parsed(turn_text, None)
@@ -264,12 +281,12 @@ class RepairEpisode:
     def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
         """See `TakesParsedCalls`."""
         self._num_turns += 1
-        calls = read_calls(turn_text, TOOLS, parsed)
+        calls = read_calls(turn_text, TOOLS, parsed, is_cut_off=self.is_cut_off)
         if not calls and (cut_off := unfinished_thought(turn_text)):
             calls = [cut_off]
         elif not calls and self._config.bare_command and turn_text.strip():
             command = self._config.bare_command.replace("{text}", shlex.quote(turn_text))
-            calls = [Call("shell", {"command": command})]
+            calls = [HALF_CALL if self.is_cut_off else Call("shell", {"command": command})]
         before_submit = list(takewhile(lambda call: call.name != "submit", calls))
         self._submits = len(before_submit) < len(calls)
         return in_order(before_submit, self._call) if before_submit else End(score=self._score)
@@ -279,9 +296,12 @@ class RepairEpisode:
         if self._fault:
             raise EnvironmentFailed(self._fault)
         config = self._config
-        enough = self._submits or 0 < config.stop_reward <= self._reward
-        if enough or self._num_turns >= config.max_turns or self._used_s >= config.tool_time_limit_s:
-            return End(score=self._score)
+        if self._submits or 0 < config.stop_reward <= self._reward:
+            return End(score=self._score, reason=Ending.ANSWER)
+        if self._used_s >= config.tool_time_limit_s:
+            return End(score=self._score, reason=Ending.TIME)
+        if self._num_turns >= config.max_turns:
+            return End(score=self._score, reason=Ending.TURNS)
         if config.chat:
             return tool_messages(result)
         return Observation(text=f"\n{result.payload.rstrip()}\n")
@@ -305,7 +325,8 @@ class RepairEpisode:
             result = await self._carry_out(place, call)
             self._used_s += clock() - begun_s - result.waited_s
             if call.name == "test" and self._config.stop_reward > 0:
-                self._reward = await self._judge(place)
+                with contextlib.suppress(_NoVerdictError):  # The final grading reports it.
+                    self._reward = await self._judge(place)
         except asyncio.CancelledError:
             if self._place is None:
                 self._fault = "the repository was not ready within executor.tool_timeout_s; raise that"
@@ -345,7 +366,32 @@ class RepairEpisode:
             await asyncio.shield(asyncio.to_thread(place.close))
 
     async def _judge(self, place: Place) -> float:
-        repair = self._repair
-        result = await place.test(repair.tests, repair.hidden_test_command, self._config.tests_time_limit_s)
+        """Return the reward. Raises EnvironmentFailed if the hidden tests cannot run, whatever the agent did."""
+        result, expected = await self._test(place), self._repair.expected
         self._used_s += result.latency_s - result.waited_s
-        return credit(read_outcomes(result.payload), repair.expected, partial=self._config.partial_credit)
+        reward = credit(read_outcomes(result.payload), expected, partial=self._config.partial_credit)
+        if result.status is ToolStatus.TIMEOUT:
+            return graded(reward, Ending.GRADER_TIMEOUT)
+        if have_started(result.payload, expected):
+            return reward
+        # This is tried anew each time, because the machine may have broken since the last episode.
+        untouched = await self._test_untouched()
+        if untouched.status is ToolStatus.TIMEOUT or have_started(untouched.payload, expected):
+            return graded(reward, Ending.BROKE_GRADER)
+        if wait_for_the_repair(untouched.payload):
+            return reward
+        raise _NoVerdictError(
+            "the hidden tests report none of the expected tests, even on the untouched repository, so check "
+            f"hidden_test_command and what it needs; they said: {last_words(untouched.payload)}"
+        )
+
+    async def _test(self, place: Place) -> ToolResult:
+        repair = self._repair
+        return await place.test(repair.tests, repair.hidden_test_command, self._config.tests_time_limit_s)
+
+    async def _test_untouched(self) -> ToolResult:
+        place = await self._open()
+        try:
+            return await self._test(place)
+        finally:
+            await asyncio.shield(asyncio.to_thread(place.close))

@@ -13,6 +13,7 @@ import signal
 from collections.abc import Sequence
 from typing import Final
 
+from executor.tasks.tools._threads import ONE_THREAD
 from executor.tasks.tools.process import wait_killed
 from executor.tasks.tools.queueing import Slots
 from libra.core.errors import UserError
@@ -36,14 +37,19 @@ class LinePrograms:
     async def ask(self, line: str) -> str | None:
         """The answer to `line`, which holds no line break; None where there was none in time.
 
-        Raises UserError where the program does not even start.
+        Raises UserError where the program does not even start, or is killed from outside twice.
         """
         async with self._places:
             with contextlib.suppress(TimeoutError):
                 process = self._idle.pop() if self._idle else await self._start()
                 answer = await self._ask(process, line)
                 if answer is None and process.returncode in _KILLED:
-                    answer = await self._ask(await self._start(), line)
+                    process = await self._start()
+                    answer = await self._ask(process, line)
+                    if answer is None and process.returncode in _KILLED:
+                        raise UserError(
+                            f"{' '.join(self._argv)}: was killed twice; check the machine's memory"
+                        )
                 return answer
         return None
 
@@ -80,6 +86,7 @@ class LinePrograms:
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.DEVNULL,
+            env=os.environ | ONE_THREAD,
             start_new_session=True,
         )
         assert process.stdout is not None
