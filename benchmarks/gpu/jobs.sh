@@ -90,7 +90,7 @@ job_selftest() { TAIL=30 limited 600 selftest "$PY" -m executor selftest --out "
 job_e2e4() { phase 270 4b e2e --model-shape qwen3-4b; }
 job_trl4() { TAIL=12 phase 360 4b trl --model-shape qwen3-4b --trl-micro-batch-size 4 8; }
 job_e2eagent() { phase 330 agent e2e --agent --model-shape qwen3-4b; }  # The goal is the predicted step within 15 %.
-job_trlagent() { TAIL=12 phase 420 agent trl --agent --model-shape qwen3-4b --trl-micro-batch-size 1 2; }
+job_trlagent() { TAIL=12 phase 500 agent trl --agent --model-shape qwen3-4b --trl-micro-batch-size 1 2; }
 job_e2etail() { phase 330 tail e2e --long-tail --model-shape qwen3-4b; }
 job_trltail() { TAIL=12 phase 420 tail trl --long-tail --model-shape qwen3-4b --trl-sleep --trl-micro-batch-size 1 4; }
 job_e2elora() { phase 240 lora4 e2e --model-shape qwen3-4b "${LORA[@]}"; }

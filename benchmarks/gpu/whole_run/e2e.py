@@ -121,7 +121,7 @@ def other_work(run: Run, job: Job) -> str | None:
         waits_s = found["submitted_s"].to_numpy()[1:] - found["finished_s"].to_numpy()[:-1]
         if any(waits_s < [turn.tool_latency_s - _CLOCK_ERROR_S for turn in trajectory.turns[:-1]]):
             return f"trajectory {i} did not wait for its tools"
-    updates = run.events[run.events["type"] == "TrainStepFinished"]
+    updates: Any = run.events[run.events["type"] == "TrainStepFinished"]
     trained = updates["num_tokens"].iloc[: job.steps].sum()
     if trained != sum(each.num_tokens for each in wanted):
         return f"it trained on {trained:,.0f} tokens"
