@@ -58,7 +58,7 @@ def tools(monkeypatch):
         assert self._code in ("", "right")
         return float(self._code == "right")
 
-    async def verdict(self, said, meant):
+    async def is_equal(self, said, meant):
         return said == meant
 
     monkeypatch.setattr(search_r1.SearchR1, "_run", run)
@@ -67,7 +67,7 @@ def tools(monkeypatch):
     monkeypatch.setattr(r2e_gym.RepairEpisode, "_call", run)
     monkeypatch.setattr(code_agent.ProgramEpisode, "_run", run)
     monkeypatch.setattr(code_agent.ProgramEpisode, "_score", score_program)
-    monkeypatch.setattr(MathGrader, "verdict", verdict)
+    monkeypatch.setattr(MathGrader, "is_equal", is_equal)
     return noted
 
 

@@ -118,7 +118,7 @@ def math_score(grader: MathGrader, meant: str, also: Iterable[str] = ()) -> Call
             return float(choice[0] in letters)
         is_late = False
         for each in accepted:
-            if verdict := await grader.verdict(said, each):
+            if verdict := await grader.is_equal(said, each):
                 return 1.0
             is_late |= verdict is None
         return graded(0.0, Ending.GRADER_TIMEOUT) if is_late else 0.0

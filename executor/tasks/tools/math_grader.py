@@ -51,12 +51,11 @@ class MathGrader:
         limit_s = config.time_limit_s * _WALL_PER_CPU
         self._programs = LinePrograms(argv, time_limit_s=limit_s, max_programs=config.max_programs)
 
-    async def is_equal(self, said: str | None, meant: str) -> bool:
-        """Whether an answer is right; None, an empty one and a very long one are not."""
-        return bool(await self.verdict(said, meant))
+    async def is_equal(self, said: str | None, meant: str) -> bool | None:
+        """Whether an answer is right; None, an empty one and a very long one are not.
 
-    async def verdict(self, said: str | None, meant: str) -> bool | None:
-        """As `is_equal`, but None if the grader did not finish this answer. Raises UserError if it cannot run."""
+        Returns None, which is false too, if the grader did not finish this answer. Raises UserError if it cannot run.
+        """
         if said is None or not said.strip() or len(said) > MAX_ANSWER_CHARACTERS:
             return False
         answer = await self._programs.ask(json.dumps({"said": said, "meant": meant}))
