@@ -272,7 +272,7 @@ def test_tool_calls_reach_the_record_and_no_trajectory_mixes_versions(tmp_path, 
 
 
 @pytest.mark.soak  # tests/property/test_episode_actions.py checks the reasons on scripted turns
-@pytest.mark.parametrize(("task", "context"), [("search_r1", 224), ("code_agent", 96)])
+@pytest.mark.parametrize(("task", "context"), [("search_r1", 288), ("code_agent", 96)])
 def test_a_task_with_tools_trains_resumes_and_says_why_its_episodes_ended(tmp_path, model, task, context):
     """The context has no room for some episodes' third turn. Before that, only a right program ends one."""
     sets = [

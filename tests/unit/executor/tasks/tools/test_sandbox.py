@@ -15,6 +15,7 @@ import pytest
 from executor.tasks.builtin.arithmetic import Arithmetic, ArithmeticConfig
 from executor.tasks.environments.base import End, Task
 from executor.tasks.tools import isolation
+from executor.tasks.tools._threads import ONE_THREAD
 from executor.tasks.tools.process import OutputLimits, run_program
 from executor.tasks.tools.python_tool import calculate, run_python
 from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
@@ -139,10 +140,8 @@ def test_it_sees_nothing_of_the_driver(monkeypatch):
         isolation = asyncio.run(box().isolation())
         assert "net" not in asyncio.run(box(network=True).isolation())
         assert python(code, box(network=True)).payload.splitlines()[1] == "True"
-    assert shown in (
-        "['HOME', 'LANG', 'PATH', 'PWD', 'TMPDIR'] True []",
-        "['HOME', 'LANG', 'PATH', 'TMPDIR'] True []",
-    )
+    names = {"HOME", "LANG", "PATH", "TMPDIR", *ONE_THREAD}
+    assert shown in (f"{sorted({*names, 'PWD'})} True []", f"{sorted(names)} True []")
     assert (reached == "False") == ("net" in isolation)
 
 
