@@ -274,7 +274,7 @@ def test_tool_calls_reach_the_record_and_no_trajectory_mixes_versions(tmp_path, 
 @pytest.mark.soak  # tests/property/test_episode_actions.py checks the reasons on scripted turns
 @pytest.mark.parametrize(("task", "context"), [("search_r1", 288), ("code_agent", 96)])
 def test_a_task_with_tools_trains_resumes_and_says_why_its_episodes_ended(tmp_path, model, task, context):
-    """The context has no room for some episodes' third turn. Before that, only a right program ends one."""
+    """The context has no room for some episodes' third turn. A right program or an empty turn ends code_agent."""
     sets = [
         f"heterogeneous_rollout.max_model_len={context}",
         "max_head_offpolicyness=0",
@@ -291,7 +291,8 @@ def test_a_task_with_tools_trains_resumes_and_says_why_its_episodes_ended(tmp_pa
         lines = (command.out / f"samples/train-{row['version']:06d}.jsonl").read_text().splitlines()
         samples = [json.loads(line) for line in lines]
         for sample in samples:
-            has_answered = len(sample["turns"]) == 3 or sample["reward"] == 1
+            says_nothing = task == "code_agent" and sample["turns"][-1]["finish_reason"] == "stop"
+            has_answered = len(sample["turns"]) == 3 or sample["reward"] == 1 or says_nothing
             assert sample["ending"] == ("answer" if has_answered else "context"), sample
         recorded = Counter(event.ending for event in events_of(attempt, ev.TrajectoryFinished))
         assert Counter(sample["ending"] for sample in samples) == row["endings"] == recorded
