@@ -9,7 +9,6 @@ from itertools import pairwise
 import torch
 from torch.nn.functional import linear, silu
 
-from tests.support.hostgpu import triton_kernels
 from tests.support.hostgpu.dispatch import override
 from tests.support.hostgpu.launches import launch
 from tests.support.hostgpu.torch_operators import attend, rms_norm
@@ -186,7 +185,6 @@ def install():
     from vllm.v1.worker.gpu.sample import sampler
 
     _override_operators()
-    triton_kernels.install()
     sampler.gumbel_sample = _gumbel_sample
     for module in (topk_topp_sampler, topk_topp_triton):  # Releases differ in where they look for it.
         module.apply_top_k_top_p_triton = topk_topp_sampler.apply_top_k_top_p_pytorch

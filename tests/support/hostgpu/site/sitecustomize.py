@@ -5,6 +5,7 @@ import sys
 
 _AFTER = {
     "torch": "torch_operators",
+    "triton": "triton_kernels",
     "vllm.config.vllm": "vllm_defaults",
     "vllm.v1.worker.gpu_worker": "vllm_operators",
 }
