@@ -9,8 +9,8 @@
 # If Liger is missing or fails they run without it, and say so in their last lines and in trl.json.
 set -u
 unset PYTHONDONTWRITEBYTECODE  # On a host whose packages lack bytecode, every process would compile them again.
-JOBS=(kernels gradients cp moerank e2e4 trl4 e2eagent trlagent onesplit triton layouts wave join train policy spec
-  selftest chunks draft e2etail fp8tail trltail lora moe trltiny e2elora trllora e2e06 trl06 fleet readme bare4 fp8train fp8resume)
+JOBS=(kernels ablation gradients cp moerank e2e4 trl4 e2eagent trlagent onesplit triton layouts wave join train policy
+  spec selftest chunks draft e2etail fp8tail trltail lora moe trltiny e2elora trllora e2e06 trl06 fleet readme bare4 fp8train fp8resume)
 LIMIT_FACTOR=${LIMIT_FACTOR:-1}
 PY=${PY:-python}
 [[ $PY != */* || $PY == /* ]] || PY=$PWD/$PY
@@ -46,7 +46,8 @@ train() {  # NAME OPTIONS...: `make train`, whose goal is a held-out reward of 0
 shared_gpu() { TAIL=2 phase 230 "$1" multi "${LITTLE_MEMORY[@]}" "${@:2}"; }
 
 of_trainer() { TAIL=20 limited 200 "$1" "$PY" -m "benchmarks.gpu.trainer.$2" --out "$OUT/$1.json" "${@:3}"; }
-job_kernels() { of_trainer kernels kernels; }  # These four need no vLLM.
+job_kernels() { of_trainer kernels kernels; }  # These five need no vLLM.
+job_ablation() { of_trainer ablation ablation; }
 job_gradients() { of_trainer gradients gradients; }
 job_cp() { of_trainer cp cp_attention; }
 job_moerank() { of_trainer moerank one_rank moe; }
