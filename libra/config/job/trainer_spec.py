@@ -141,8 +141,9 @@ def _follow_micro_batch_size(document: Document, size: int) -> None:
     longest = value_at(document, "heterogeneous_rollout.max_model_len")
     longest = longest or HeterogeneousRolloutConfig.__dataclass_fields__["max_model_len"].default
     tokens, origin = value_at(document, _TOKENS), origin_at(document, key)
-    # A size of 1 is also the default, which every stored configuration has. Given, it overrules the memory plan.
-    asks_for_one = value_at(document, key) == 1 and not tokens and not document.stored
+    # A size of 1 is also the default, which a resolved configuration has beside its tokens. Alone, it overrules the
+    # memory plan.
+    asks_for_one = value_at(document, key) == 1 and tokens is None and not document.stored
     if type(longest) is not int or (size < 2 and not asks_for_one):
         return
     searched = value_at(document, "global_resource_planner.micro_batch_tokens")

@@ -68,7 +68,7 @@ def test_every_job_is_accepted_and_a_failed_one_does_not_stop_the_next(tmp_path,
 def test_an_unknown_job_is_refused_before_any_runs(tmp_path):
     done, calls = run_jobs(tmp_path, "e2e4", "e2e5")
     assert (done.returncode, calls, (tmp_path / "out").exists()) == (2, [], False)
-    assert done.stderr.startswith("error: no job e2e5; choose among e2e4 trl4 e2eagent")
+    assert done.stderr.startswith("error: no job e2e5; choose among kernels ablation gradients")
 
 
 def test_a_slower_host_gets_longer_limits(tmp_path):
