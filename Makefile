@@ -76,7 +76,7 @@ install-engines:
 lock: | $(VENV)/bin/python  ## write the lock files anew, after a change to pyproject.toml or real-cpu.txt
 	tools/install_locked.sh $(PY) --write
 
-install-system:  ## Slurm, munge, searx, bubblewrap and Chromium for the tests, by apt-get; without root it only says what is skipped
+install-system:  ## Slurm, munge, searx, bubblewrap and Chromium for the tests by apt-get, which needs root, and Apptainer
 	tools/install_system_packages.sh
 
 compiled: $(STAMPS)/compiled  ## the hot modules, by mypyc: faster, with identical results; needs a C compiler

@@ -1,4 +1,5 @@
-# Export MODEL_PATH, R2E_DATA_PATH and R2E_BACKEND. Without a data set the job repairs generated toy repositories.
+# Export MODEL_PATH, R2E_DATA_PATH, R2E_BACKEND and, for Apptainer, R2E_IMAGES_PATH (docs/how-to/containers.md).
+# Without a data set the job repairs generated toy repositories.
 base_config: base/cluster_24gpu.yaml
 name: r2e_gym_cmlfq_qwen3_30b_a3b
 description: Repository repair (R2E-Gym) with C-MLFQ on 24 GPUs.
@@ -10,6 +11,6 @@ workload:
   environment:
     kind: r2e_gym
     max_turns: 30
-    sandbox: {max_concurrent: 64} # commands at once on the batch node: about one for each free CPU core
+    all_nodes: true # Each node runs commands on three quarters of its cores.
 executor:
   sampling: {max_new_tokens: 2048}

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Install the Debian packages that tests need: Slurm, munge, iproute2, searx, bubblewrap, and for the report Chromium
-# and a Chinese font. `make test` runs this before pytest.
+# and a Chinese font. Apptainer comes from conda-forge, by micromamba. `make test` runs this before pytest.
 #
 # Without root or apt-get it installs nothing and says which tests will be skipped. With REQUIRE_SYSTEM_PACKAGES=1, as
 # in CI, a package that cannot be had is an error.
@@ -18,6 +18,21 @@ apt_get() {
   printf '%s\nsystem packages: "apt-get %s" failed; its output is above\n' "$output" "$*" >&2
   exit 1
 }
+
+# Under root the tests run it as `nobody`, who may not reach this checkout. tests/support/apptainer.py looks in both.
+install_apptainer() {
+  local prefix=$PWD/build/apptainer
+  [ "$(id -u)" != 0 ] || prefix=/opt/libra-tests/apptainer
+  if [ -x "$prefix/bin/apptainer" ] || hash apptainer 2>/dev/null; then return; fi
+  if ! hash micromamba 2>/dev/null; then
+    echo "system packages: without micromamba or apptainer, the tests on real containers will be skipped" >&2
+    return
+  fi
+  echo "system packages: installing apptainer into $prefix" >&2
+  micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge apptainer ||
+    skip "apptainer could not be installed, so the tests on real containers will be skipped"
+}
+install_apptainer
 
 missing=()
 hash slurmctld slurmd sbatch 2>/dev/null || missing+=(slurm-wlm)

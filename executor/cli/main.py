@@ -81,6 +81,8 @@ def _dispatch(args: argparse.Namespace) -> int:
                 raise UserError(
                     f"--plan-only: {args.experiment} is a fleet; check its pipelines' experiments"
                 )
+            if module == "_images":
+                raise UserError(f"{args.experiment} is a fleet; name one of its pipelines' experiments")
             if getattr(args, "submit", False):
                 raise UserError(f"--submit: {args.experiment} is a fleet; check it under salloc")
             verb = getattr(import_module("executor.cli.fleet"), function)
@@ -135,6 +137,7 @@ def _parser() -> argparse.ArgumentParser:
     preview.add_argument("--rows", type=int, default=3, metavar="N", help="tasks to show (default: 3)")
     for verb in (run, submit, check, preview):
         _add_experiment(verb, has_folder=verb is not preview)
+    _add_images(verbs)
     for verb in (run, submit):
         verb.add_argument(
             "--fresh",
@@ -157,6 +160,23 @@ def _parser() -> argparse.ArgumentParser:
     _add_selftest(verbs)
     _add_verbs_on_folders(verbs)
     return parser
+
+
+def _add_images(verbs: Any) -> None:
+    images = verbs.add_parser("images", help="fill an r2e_gym job's folder of images, and try each true fix")
+    images.set_defaults(verb=("_images", "images"), launcher=None)
+    _add_experiment(images, has_folder=False)
+    images.add_argument(
+        "--archives",
+        type=Path,
+        metavar="DIR",
+        help="build from these files of `docker save`, not from a registry",
+    )
+    images.add_argument(
+        "--unpacked", action="store_true", help="write folders, for sites that cannot mount SIF files"
+    )
+    images.add_argument("--jobs", type=int, default=2, metavar="N", help="images at once (default: 2)")
+    images.add_argument("--again", action="store_true", help="try again the true fixes that did not earn 1")
 
 
 def _add_selftest(verbs: Any) -> None:

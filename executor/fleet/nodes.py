@@ -32,6 +32,10 @@ class PipelineNode:
         self._started[:] = [*(each for each in self._started if each.returncode is None), process]
         return process
 
+    async def run_helper(self, program: Program) -> int:
+        """See `Node`."""
+        return await self._node.run_helper(program)
+
     async def take_port(self) -> int:
         """See `Node`."""
         return await self._node.take_port()

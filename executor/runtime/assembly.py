@@ -65,7 +65,7 @@ from executor.system.launchers.base import Launcher
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks._rewards.groups import Schedule
 from executor.tasks._rewards.weighted_rewards import rewards_of
-from executor.tasks.environments._hosting import HostsPrograms
+from executor.tasks.environments._hosting import UsesNodes
 from executor.tasks.environments._lifetime import OpenEpisodes
 from executor.tasks.environments._serving import serving_notes
 from executor.tasks.episodes import Episode, EpisodeStore
@@ -420,7 +420,7 @@ class RealWorld:
     def _environment_port(self, tokens: ChatTokens) -> RealEnvironment:
         held_out = self._plan.splits.held_out
         for each in (self._plan.environment, held_out and held_out.environment):
-            if isinstance(each, HostsPrograms):
+            if isinstance(each, UsesNodes):
                 each.use_logs(self._folder.logs)
         port = port_type(self._plan.environment)(
             self._plan.environment,

@@ -35,7 +35,7 @@ from executor.startup.plan import RunPlan
 from executor.system import _progress
 from executor.system.launchers.base import Launcher, Node
 from executor.tasks._prompts.chat import ChatTokens
-from executor.tasks.environments._hosting import HostsPrograms
+from executor.tasks.environments._hosting import UsesNodes
 from executor.trainer.client import TrainerClient, TrainerLost
 from executor.trainer.processes import TrainerProcesses
 from libra.config._runnable.fp8 import MAX_FP8_PROBE_ERROR, fp8_keys
@@ -180,11 +180,11 @@ async def _run(world: RealWorld, host: Host, folder: RunFolder) -> Outcome:
 
 
 def _enter_environments(stack: AsyncExitStack, plan: RunPlan, launcher: Launcher) -> None:
-    """Give agents the job's nodes, and close the environments with the stack."""
+    """Give the environments the job's nodes, and close the environments with the stack."""
     held_out = plan.splits.held_out
     for environment in (plan.environment, *([held_out.environment] if held_out else [])):
         stack.push_async_callback(close_environment, environment)
-        if isinstance(environment, HostsPrograms):
+        if isinstance(environment, UsesNodes):
             environment.use_launcher(launcher)
 
 

@@ -17,6 +17,7 @@ class Ending(StrEnum):
     BROKE_GRADER = "broke_grader"
     GRADER_TIMEOUT = "grader_timeout"
     FAILED = "failed"
+    NODE_LOST = "node_lost"
 
 
 AT_A_LIMIT: Final = (Ending.TURNS, Ending.TOKENS, Ending.CONTEXT, Ending.TIME)

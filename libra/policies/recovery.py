@@ -3,6 +3,7 @@
 - A failed turn returns to the router. Its trajectory is dropped if the turn is too long or fails `max_turn_failures`
   times in a row, or if the environment does not start.
 - An episode that ends with an error in the place of a reward is dropped. Too many stop the run (`max_failure_rate`).
+- If an episode's sandbox was lost with its node, its group is sampled again, which counts as no failure.
 - A lost replica that is still wanted restarts in place, at most `max_restarts` times. If it cannot, `StopReplica`
   retires it and frees its GPUs.
 - If no train step begins for `timeout_s`, turns in flight are aborted and routed again with their tokens. After
@@ -17,10 +18,12 @@ import numpy as np
 
 from libra.core import events as ev
 from libra.core._bookkeeping.ranks import node_shares
+from libra.core._endings import Ending
 from libra.core.actions import (
     AbortTurn,
     Action,
     DropTrajectory,
+    RequeueGroup,
     SetTimer,
     StartReplica,
     StartTrajectory,
@@ -153,6 +156,8 @@ class Recovery:
             if answer:
                 return answer
         match event:
+            case ev.TrajectoryFinished(ending=Ending.NODE_LOST):
+                return (RequeueGroup(view.trajectories[event.trajectory_id].group_id, event.error),)
             case ev.TrajectoryFinished():
                 return () if event.awaits_reward else self._failures.on_finished(event)
             case ev.TrajectoryScored():

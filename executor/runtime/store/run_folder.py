@@ -60,7 +60,9 @@ _OPERATIONAL: Final = (
     *(("workload", "environment", "searxng", key) for key in ("max_requests_per_s", "outage_limit_s")),
     *(("workload", "environment", f"reward_{key}") for key in ("on_error", "timeout_s", "concurrency")),
     *(("workload", "environment", key) for key in ("timeout_s", "max_body_bytes", "interpreter_path")),
-    *(("workload", "environment", key) for key in ("anthropic_variables", "all_nodes")),
+    *(("workload", "environment", key) for key in ("anthropic_variables", "all_nodes", "slots_per_node")),
+    ("workload", "environment", "images_path"),
+    *(("workload", "environment", "container", key) for key in ("variables", "folders")),
     *(("executor", key) for key in ("evaluation", "logging", "limit_reward")),
     # What is changed to get a failed run going again: patience, and memory traded for time.
     *(("executor", "weight_sync", key) for key in ("deadline_s", "keep_versions")),
@@ -132,7 +134,11 @@ def identity(config: Mapping[str, Any]) -> dict[str, Any]:
     if _at(config, ("trainer", "fsdp")) and not _at(config, ("global_resource_planner", "enabled")):
         kept.pop("train_gpus", None)  # With a planner, the stored plan in force decides that.
     environment = _at(kept, ("workload", "environment"))
-    for block in ("sandbox", "searxng"):  # stored as written, so an empty block must equal an absent one
+    for block in (
+        "sandbox",
+        "searxng",
+        "container",
+    ):  # stored as written, so an empty block must equal an absent one
         if _at(environment, (block,)) == {}:
             del environment[block]
     return kept

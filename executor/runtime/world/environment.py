@@ -23,7 +23,7 @@ from executor.tasks._prompts.actions import ActionReader, tokens_up_to
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks._rewards.groups import GroupEnd, Schedule
 from executor.tasks.environments._deadline import call_in_time
-from executor.tasks.environments._endings import cutting_limit, ending_at, ending_in, ending_of
+from executor.tasks.environments._endings import cutting_limit, ending_after, ending_at, ending_in, ending_of
 from executor.tasks.environments._lifetime import (
     DeferredReset,
     OpenEpisodes,
@@ -395,6 +395,7 @@ class RealEnvironment:
             payload = self._observed(episode, result)
         except BaseException as error:
             episode.error, payload, status, latency_s = fault_of(error), End(), ToolStatus.FAILURE, 0.0
+            episode.ending = ending_after(error)
         if isinstance(payload, End):
             await self._end(trajectory_id, payload)
             return
@@ -445,7 +446,7 @@ class RealEnvironment:
                     ending = ending_in(reward) or ending
             except BaseException as error:
                 self._fail_on_answer(episode, error)
-                ending = Ending.NO_VERDICT
+                ending = ending_after(error) or Ending.NO_VERDICT
         if episode.limit:
             ending = ending_at(episode.limit, episode.cut_off_by)
             self.on_limit(episode.limit, episode.error)

@@ -2,8 +2,8 @@
 
 On this machine the driver calls an `Agent` itself. On a Slurm node one runs as a step,
 `python -m executor.system.launchers.agent ADDRESS PORTS BATCH_NODE`, which answers a line of JSON, `[method,
-argument...]`, with a line of JSON. It holds the locks of the node's ports, and its answers are the node's
-heartbeat.
+argument...]`, with a line of JSON. It holds the locks of the node's ports, it starts the node's helpers, and its
+answers are the node's heartbeat.
 """
 
 import contextlib
@@ -12,9 +12,11 @@ import os
 import shutil
 import signal
 import socket
+import subprocess
 import sys
 import threading
-from collections.abc import Sequence
+import time
+from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from executor.system.launchers._network import address_towards, interface_of
@@ -26,6 +28,8 @@ from libra.config._completion.this_machine import visible_gpus as visible_gpus  
 from libra.core.errors import UserError
 
 _CONNECT_S: Final = 10.0
+_HELPERS_END_S: Final = 30.0
+_POLL_S: Final = 0.1
 
 
 class Agent:
@@ -35,6 +39,7 @@ class Agent:
         self._address = address
         self._pool = PortPool(ports, address)
         self._listeners: list[socket.socket] = []
+        self._helpers: list[subprocess.Popen[bytes]] = []
 
     def ping(self) -> None:
         """That it answers is all."""
@@ -53,6 +58,24 @@ class Agent:
     def any_port(self) -> int:
         """See `Node`."""
         return reserve_port(self._address)
+
+    def start_helper(self, argv: Sequence[str], env: Mapping[str, str], log_path: str) -> int:
+        """See `Node.run_helper`. Returns the helper's number. Raises OSError."""
+        with open(log_path, "ab") as log:
+            helper = subprocess.Popen(
+                argv,
+                env={**os.environ, **env},
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+        self._helpers.append(helper)
+        return len(self._helpers) - 1
+
+    def helper_status(self, number: int) -> int | None:
+        """Return a helper's exit status, or None while it runs."""
+        return self._helpers[number].poll()
 
     def network_env(self, with_nccl: bool = True, peers: Sequence[str] = ()) -> dict[str, str]:
         """Return the variables that choose the interface of gloo and NCCL. Those that the user has set are kept.
@@ -93,7 +116,13 @@ class Agent:
         return None
 
     def close(self) -> None:
-        """Give all ports back."""
+        """Give all ports back, and wait for the helpers."""
+        deadline_s = time.monotonic() + _HELPERS_END_S
+        for helper in self._helpers:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                helper.wait(deadline_s - time.monotonic())
+            helper.kill()
+            helper.wait()
         for listener in self._listeners:
             listener.close()
         self._pool.close()
@@ -101,7 +130,9 @@ class Agent:
 
 def main(address: str, ports: str, batch_node: str) -> None:
     """Answer until told to close. batch_node: to be watched, also when the driver is gone; empty under salloc."""
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # a job that is cancelled has lost no node
+    terminations: list[int] = []
+    # A job that is cancelled has lost no node, so the agent goes on answering.
+    signal.signal(signal.SIGTERM, lambda number, _: terminations.append(number))
     agent = Agent(address, ports)
     watchdog = Watchdog(os.environ["SLURM_JOB_ID"], batch_node, os.environ["SLURMD_NODENAME"])
     watching = threading.Thread(target=watchdog.run if batch_node else None, daemon=True)
@@ -117,7 +148,9 @@ def main(address: str, ports: str, batch_node: str) -> None:
             return
         with contextlib.suppress(BrokenPipeError):
             os.write(1, json.dumps(answer).encode() + b"\n")
-    watching.join()
+    while watching.is_alive() and not terminations:
+        time.sleep(_POLL_S)
+    agent.close()  # Slurm ends the helpers with this step.
 
 
 if __name__ == "__main__":

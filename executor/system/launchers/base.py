@@ -73,6 +73,14 @@ class Node(Protocol):
         """Start it, without waiting for it to be ready for anything."""
         ...
 
+    async def run_helper(self, program: Program) -> int:
+        """Have the node's agent start a program outside the site's container, and return its status.
+
+        The program outlives a cancellation of this. It must end by itself when the driver does, and gets a few
+        seconds for that, in which it can clean up.
+        """
+        ...
+
     async def take_port(self) -> int:
         """One of `executor.engines.ports`; see L4."""
         ...

@@ -1,4 +1,5 @@
 """Runs one program so that nothing of it outlives who started it: `python guard.py PARENT_PID GRACE_S -- ARGV...`.
+A further number after `GRACE_S` gives the program that many seconds to end by itself once its starter has died.
 
 Guarantees, on Linux: when the program ends, whatever it left running is ended; when the starter dies, even by
 SIGKILL, the program gets SIGTERM and, `GRACE_S` seconds later, it and all its descendants get SIGKILL. Descendants
@@ -50,7 +51,13 @@ def descendants(root: int) -> list[int]:
     return found
 
 
-def run(program: list[str] | tuple[str, ...], parent: int, grace_s: float, output: int | None = None) -> int:
+def run(
+    program: list[str] | tuple[str, ...],
+    parent: int,
+    grace_s: float,
+    output: int | None = None,
+    wait_s: float = 0.0,
+) -> int:
     """Run the program and wait; its exit status as a shell would tell it. output: in place of stdout and stderr."""
     signal.pthread_sigmask(signal.SIG_BLOCK, WATCHED)
     _LIBC.prctl(_PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
@@ -65,7 +72,7 @@ def run(program: list[str] | tuple[str, ...], parent: int, grace_s: float, outpu
         except OSError as error:
             sys.stderr.write(f"{program[0]}: cannot be run ({error.strerror})\n")
             return 127
-        status = _watch(child.pid, parent, grace_s)
+        status = _watch(child.pid, parent, grace_s, wait_s)
         _sweep()
     return status
 
@@ -92,20 +99,20 @@ def _as_child() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, set())
 
 
-def _watch(child: int, parent: int, grace_s: float) -> int:
+def _watch(child: int, parent: int, grace_s: float, wait_s: float) -> int:
     """Wait for the program's end, passing signals on; its exit status."""
-    deadline: float | None = None
+    terminate_at = kill_at = float("inf")
     while True:
-        wait_s = 3600.0 if deadline is None else max(0.0, deadline - time.monotonic())
-        info = signal.sigtimedwait(WATCHED, wait_s)
-        number = info.si_signo if info else 0
+        left_s = min(terminate_at, kill_at) - time.monotonic()
+        info = signal.sigtimedwait(WATCHED, min(max(0.0, left_s), 3600.0))
+        number, now = info.si_signo if info else 0, time.monotonic()
         # A thread of the starter may have ended, which signals us too: then the parent is still the same.
-        orphaned = os.getppid() != parent
-        if number in (signal.SIGTERM, signal.SIGINT) or (number == PARENT_DIED and orphaned):
+        if os.getppid() != parent and kill_at == float("inf"):
+            terminate_at, kill_at = now + wait_s, now + wait_s + grace_s
+        if number in (signal.SIGTERM, signal.SIGINT) or now >= terminate_at:
             os.kill(child, signal.SIGTERM)
-        if orphaned and deadline is None:
-            deadline = time.monotonic() + grace_s
-        if number == KILL_NOW or (deadline is not None and time.monotonic() >= deadline):
+            terminate_at = float("inf")
+        if number == KILL_NOW or now >= kill_at:
             _signal_all(signal.SIGKILL)
         status = _reap(child)
         if status is not None:
@@ -151,4 +158,6 @@ def _sweep() -> None:
 
 
 if __name__ == "__main__":
-    sys.exit(run(sys.argv[4:], int(sys.argv[1]), float(sys.argv[2])))
+    _end = sys.argv.index("--")
+    _wait_s = float(sys.argv[3]) if _end > 3 else 0.0
+    sys.exit(run(sys.argv[_end + 1 :], int(sys.argv[1]), float(sys.argv[2]), wait_s=_wait_s))

@@ -24,12 +24,13 @@ from libra.core.ids import NodeId
 
 _TAIL_BYTES = 65_536
 _KILL_WAIT_S = 10.0
+_HELPER_POLL_S = 0.2
 
 
-def guarded(argv: Sequence[str], orphan_grace_s: float) -> list[str]:
+def guarded(argv: Sequence[str], orphan_grace_s: float, orphan_wait_s: float = 0.0) -> list[str]:
     """The command that runs `argv` under a guard of this process; see `ManagedProcess.start`."""
-    head = [sys.executable, "-I", "-S", guard.__file__, str(os.getpid()), str(orphan_grace_s), "--"]
-    return [*head, *argv]
+    head = [sys.executable, "-I", "-S", guard.__file__, str(os.getpid()), str(orphan_grace_s)]
+    return [*head, *([str(orphan_wait_s)] if orphan_wait_s else []), "--", *argv]
 
 
 def last_lines(path: Path) -> list[str]:
@@ -59,11 +60,12 @@ class ManagedProcess:
         orphan_grace_s: float = 5.0,
         inherited: Mapping[str, str] = os.environ,
         talks: bool = False,
+        orphan_wait_s: float = 0.0,
     ) -> "ManagedProcess":
         """Start `argv`, with `env` added to `inherited`, its output appended to `log_path`.
 
         orphan_grace_s: seconds from SIGTERM to SIGKILL if this process dies first. talks: its stdin and stdout are
-        for `write_line` and `read_line`, and only stderr is logged.
+        for `write_line` and `read_line`, and only stderr is logged. orphan_wait_s: seconds before that SIGTERM.
         Raises UserError where the program does not exist. Call it from the thread that runs the event loop.
         """
         environment = {**inherited, **env}
@@ -73,7 +75,7 @@ class ManagedProcess:
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("ab") as log:
             process = await asyncio.create_subprocess_exec(
-                *guarded(argv, orphan_grace_s),
+                *guarded(argv, orphan_grace_s, orphan_wait_s),
                 stdin=asyncio.subprocess.PIPE if talks else asyncio.subprocess.DEVNULL,
                 stdout=asyncio.subprocess.PIPE if talks else log,
                 stderr=log,
@@ -180,6 +182,13 @@ class LocalLauncher:
         """See `Node`."""
         env = {**self._agent.network_env(), **program.env, **device_env(program.gpus, os.environ)}
         return await ManagedProcess.start(program.name, program.argv, env, program.log_path)
+
+    async def run_helper(self, program: Program) -> int:
+        """See `Node`."""
+        number = self._agent.start_helper(program.argv, program.env, str(program.log_path))
+        while (status := self._agent.helper_status(number)) is None:
+            await asyncio.sleep(_HELPER_POLL_S)
+        return status
 
     async def take_port(self) -> int:
         """See `Node`."""

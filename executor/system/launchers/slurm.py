@@ -39,6 +39,9 @@ _FIRST_ANSWER_S: Final = 180.0
 """A site's prolog and a cold file system come before it."""
 _END_S: Final = 5.0
 _CANCEL_AGAIN_S: Final = 15.0
+_AGENT_END_S: Final = 30.0
+"""For an agent's helpers to clean up after the driver was killed. srun would turn a SIGTERM into SIGKILL."""
+_HELPER_POLL_S: Final = 0.5
 
 
 @dataclass(frozen=True)
@@ -76,7 +79,9 @@ class SlurmNode:
         argv = [sys.executable, "-P", "-m", "executor.system.launchers.agent"]
         argv += [self.address, self._settings.ports, batch_node]
         log_path = self._settings.logs / f"agent_{self.name}.log"
-        self._agent = await self._srun(f"agent {self.name}", StepCommand([], argv, {}), log_path)
+        self._agent = await self._srun(
+            f"agent {self.name}", StepCommand([], argv, {}), log_path, _AGENT_END_S
+        )
         is_given = self.name in self._settings.site.addresses
         with_nccl, routed_to = is_given or bool(peers), () if is_given else peers
         self._env |= await self._ask("network_env", with_nccl, routed_to, silence_s=_FIRST_ANSWER_S)
@@ -89,6 +94,13 @@ class SlurmNode:
         step = SlurmStep(self._job_id, await self._srun(program.name, command, program.log_path))
         self._steps = [*(each for each in self._steps if each.returncode is None), step]
         return step
+
+    async def run_helper(self, program: Program) -> int:
+        """See `Node`."""
+        number = await self._ask("start_helper", program.argv, program.env, str(program.log_path.absolute()))
+        while (status := await self._ask("helper_status", number)) is None:
+            await asyncio.sleep(_HELPER_POLL_S)
+        return status
 
     async def take_port(self) -> int:
         """See `Node`."""
@@ -124,10 +136,14 @@ class SlurmNode:
                 await asyncio.wait_for(self._agent.wait(), _END_S)
             await self._agent.stop(_END_S)
 
-    async def _srun(self, name: str, command: StepCommand, log_path: Path) -> ManagedProcess:
+    async def _srun(
+        self, name: str, command: StepCommand, log_path: Path, orphan_wait_s: float = 0.0
+    ) -> ManagedProcess:
         srun = srun_command(self._job_id, self._share, self._settings.prefix + name.replace(" ", "-"))
         argv, inherited = [*srun, *command.options, *command.argv], self._inherited | self._env
-        return await ManagedProcess.start(name, argv, command.env, log_path, inherited=inherited, talks=True)
+        return await ManagedProcess.start(
+            name, argv, command.env, log_path, inherited=inherited, talks=True, orphan_wait_s=orphan_wait_s
+        )
 
     async def _beat(self) -> None:
         while await self.is_alive():

@@ -14,6 +14,7 @@ from typing import IO, Any, Final
 from urllib.parse import urlsplit
 
 from executor.system.access import SECRET_VARIABLE
+from executor.system.launchers._calling_back import address_seen_from
 from executor.system.launchers.base import Launcher, Node, NodeLost
 from executor.system.launchers.local import ManagedProcess
 from executor.tasks._agents import nodes, worker
@@ -174,7 +175,7 @@ class AgentRunner:
             inherited = {name: value for name, value in os.environ.items() if name not in hidden}
             process = await ManagedProcess.start("agents", argv, {}, log, inherited=inherited, talks=True)
         else:
-            address = await asyncio.to_thread(nodes.address_seen_from, node)
+            address = await asyncio.to_thread(address_seen_from, node)
             base_url, log = await endpoint.base_url_at(address), self._log_of(node.name)
             process = await nodes.start_on(self.launcher, node, address, argv, log)
         server = _ForkServer(process, log)

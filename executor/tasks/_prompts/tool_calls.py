@@ -308,7 +308,7 @@ def _checked(name: str, arguments: Any, known: Mapping[str, Tool]) -> ReadCall:
 def _converted(value: Any, kind: str) -> Any:
     """The value as a parameter of this type; tags give text only. Raises ValueError."""
     if isinstance(value, str) and kind != "string":
-        value = json.loads(value)
+        value = json.loads(value.lower() if kind == "boolean" else value)  # Models write Python's True too.
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     fits = {
         "string": isinstance(value, str),

@@ -1,7 +1,7 @@
 """Repair of a repository, after R2E-Gym: the agent reads, edits and tests, and hidden tests decide.
 
-An episode has a copy of the repository to itself (`executor.tasks.repos`). Its turns call `shell`, `edit`, `test` and
-`submit`; a turn that calls nothing submits, too, and so does the last one after its call. The reward is 1 where the
+An episode has a copy of the repository to itself (`executor.tasks.repos`). Its turns call the tools of one of
+two sets (`_repair_tools`) until one submits, as the last turn does after its call. The reward is 1 where the
 hidden tests end as the data set says, 0 otherwise.
 
 Guarantees: whatever an agent runs is contained by the sandbox or the container, and what comes of it is a result. An
@@ -11,11 +11,10 @@ disturbs no other.
 
 import asyncio
 import contextlib
-import json
+import os
 import shlex
-import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
@@ -23,18 +22,18 @@ from typing import Final, Literal
 
 import numpy as np
 
+from executor.system.launchers.base import Launcher
 from executor.tasks._prompts.actions import ActionReader, action_end
 from executor.tasks._prompts.tool_calls import (
     HALF_CALL,
     Call,
-    Parameter,
-    Tool,
-    closing_tags,
     in_order,
     read_calls,
     tool_messages,
     unfinished_thought,
 )
+from executor.tasks.builtin._repair_tools import TOOL_SETS
+from executor.tasks.builtin._repair_tools import TOOLS as TOOLS  # released under this module
 from executor.tasks.environments._endings import graded
 from executor.tasks.environments._lifetime import IS_TRIAL
 from executor.tasks.environments.base import (
@@ -46,49 +45,26 @@ from executor.tasks.environments.base import (
     Task,
     TurnRules,
 )
+from executor.tasks.repos._images.loading import load_with_images
+from executor.tasks.repos._nodes.pool import Pool
+from executor.tasks.repos._runtime.checking import check_containers
+from executor.tasks.repos._site import Site
 from executor.tasks.repos._starting import have_started, last_words, wait_for_the_repair
-from executor.tasks.repos.containers import ContainerCommands, ContainerPlace, ContainerRuntime
+from executor.tasks.repos.containers import ContainerCommands
 from executor.tasks.repos.outcomes import credit, read_outcomes
-from executor.tasks.repos.places import LocalPlace, Place
+from executor.tasks.repos.places import Place
 from executor.tasks.repos.tasks import RepairTask, load_tasks
 from executor.tasks.repos.tiny import TinyKind, tiny_tasks
-from executor.tasks.tools import edit_file
 from executor.tasks.tools.result import EnvironmentFailed, ToolResult
-from executor.tasks.tools.sandbox import Sandbox, SandboxConfig
-from executor.tasks.tools.workspace import Workspaces
+from executor.tasks.tools.sandbox import SandboxConfig
 from libra.core._endings import Ending
-from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
 
-_PLAIN: Final = (
-    "Call a tool in each turn: <shell>command</shell>, <test></test>, <submit></submit>, or "
-    '<tool_call>{"name": "edit", "arguments": {"path": "...", "old": "...", "new": "..."}}</tool_call>.'
-)
-"""Said to a model without a chat template."""
-TOOLS: Final = (
-    Tool("shell", "Run a command in the repository's folder.", {"command": Parameter("for /bin/sh")}),
-    Tool(
-        "edit",
-        "Replace a passage of a file.",
-        {
-            "path": Parameter("of the file, from the repository's folder"),
-            "old": Parameter("the passage, which must stand there once; empty to make a new file"),
-            "new": Parameter("what to put in its place"),
-        },
-    ),
-    Tool("test", "Run the repository's tests.", {"which": Parameter("empty for all", required=False)}),
-    Tool(
-        "submit",
-        "Say that the repository is repaired.",
-        {"summary": Parameter("of the repair", required=False)},
-    ),
-)
 _SYSTEM: Final = (
     "You repair a software repository. Find out what is wrong with the tools, change the files, and test the change. "
     "Then submit. Hidden tests will judge the result."
 )
-_NUM_IMAGES_TRIED: Final = 3
-_EDIT: Final = f"exec python3 -I -S -c {shlex.quote(Path(edit_file.__file__).read_text(encoding='utf-8'))}"
+_ISSUE: Final = "{issue}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,9 +106,27 @@ class R2EGymConfig:
     """Apply the model's chat template; false sends plain text."""
     sandbox: SandboxConfig = field(
         default_factory=lambda: SandboxConfig(
-            time_limit_s=90.0, memory_limit_bytes=1 << 32, max_processes=256
+            time_limit_s=90.0, memory_limit_bytes=1 << 32, max_processes=256, max_concurrent=0
         )
     )
+    images_path: str = ""
+    """For `apptainer`: a folder with a SIF file or an unpacked image for each image that the data set names, so that
+    no episode needs a registry. `python -m executor images` fills it."""
+    skip_unsolvable: bool = False
+    """Leave out the rows whose true fix did not earn 1 when `images_path` was filled."""
+    all_nodes: bool = False
+    """Spread the episodes' commands over all nodes of the job."""
+    slots_per_node: int = 0
+    """With `all_nodes`, the commands that each node runs at once; 0 means three quarters of the job's cores there."""
+    tools: Literal["libra", "r2e_gym"] = "libra"
+    """`libra` offers `shell`, `edit`, `test` and `submit`. `r2e_gym` offers `file_editor`, `search`, `execute_bash`
+    and `finish`, for models that were trained with those."""
+    system_prompt: str = ""
+    """Replaces Libra's short instruction."""
+    user_prompt: str = _ISSUE
+    """The first message, in which `{issue}` stands for the task."""
+    describe_tools: bool = True
+    """Add the tools' definitions to the prompt; switch it off if `system_prompt` describes them."""
 
     def __post_init__(self) -> None:
         for name in ("num_tasks", "max_turns"):
@@ -150,6 +144,29 @@ class R2EGymConfig:
             raise ValueError(f"stop_reward must lie in [0, 1], got {self.stop_reward}")
         if self.backend != "local" and not self.data_path:
             raise ValueError(f"data_path is missing: {self.backend} runs the images that a data set names")
+        self._check_places()
+        self._check_tools()
+
+    def _check_places(self) -> None:
+        if self.images_path and self.backend != "apptainer":
+            raise ValueError(f"images_path has no effect on backend {self.backend}; set backend: apptainer")
+        if self.skip_unsolvable and not self.images_path:
+            raise ValueError("skip_unsolvable needs images_path, which records the true fixes' rewards")
+        if self.backend == "local" and (self.container.variables or self.container.folders):
+            raise ValueError("container.variables and .folders need backend: apptainer or docker")
+        if self.slots_per_node < 0:
+            raise ValueError(
+                f"slots_per_node must not be negative (0 follows the cores), got {self.slots_per_node}"
+            )
+        if self.slots_per_node and not self.all_nodes:
+            raise ValueError("slots_per_node needs all_nodes: true; on one host, set sandbox.max_concurrent")
+
+    def _check_tools(self) -> None:
+        if _ISSUE not in self.user_prompt:
+            raise ValueError(f"user_prompt lacks {_ISSUE}, so the agent would not see its task; add it")
+        for name, tool in (("stop_reward", "test"), ("bare_command", "shell")):
+            if getattr(self, name) and self.tools != "libra":
+                raise ValueError(f"{name} needs the tool {tool}, which {self.tools} lacks; set tools: libra")
 
 
 class R2EGym:
@@ -157,20 +174,10 @@ class R2EGym:
 
     def __init__(self, config: R2EGymConfig) -> None:
         self.config = config
-        self._sandbox = Sandbox(config.sandbox)
-        self._workspaces = Workspaces()
-        self._places: weakref.WeakSet[Place] = weakref.WeakSet()
-        self._runtime: ContainerRuntime | None = None
-        if config.backend != "local":
-            self._runtime = ContainerRuntime(config.backend, config.container, config.sandbox)
-        if config.data_path:
-            loaded = load_tasks(
-                config.data_path, in_container=self._runtime is not None, skip_bad_rows=config.skip_bad_rows
-            )
-            self._repairs, self._about = loaded.items, loaded.summary
-        else:
-            self._repairs = tiny_tasks(config.made, config.num_tasks, config.task_seed)
-            self._about = f"{config.num_tasks} repositories made here ({config.made})"
+        self._site = Site(config.backend, config.container, config.sandbox)
+        self._runtime = self._site.runtime
+        self._pool: Pool | None = None
+        self._repairs, self._about = _load_repairs(config)
         self._tasks = tuple(Task(i, repair.issue) for i, repair in enumerate(self._repairs))
 
     @property
@@ -181,63 +188,82 @@ class R2EGym:
     @property
     def turn_rules(self) -> TurnRules:
         """See `R2EGymConfig`."""
-        config = self.config
-        stop = () if config.chat else (*closing_tags(TOOLS), "</tool_call>")
+        config, tools = self.config, TOOL_SETS[self.config.tools]
+        stop = () if config.chat else tools.plain_stops
         return TurnRules(config.max_turn_tokens, config.allowed_characters, config.max_prompt_tokens, stop)
 
     async def preflight(self) -> Sequence[str]:
-        """See `Prepared`: counts of the data, and what contains the commands."""
-        apart = await (self._runtime.preflight() if self._runtime else self._sandbox.isolation())
+        """See `Prepared`: counts of the data, what contains the commands, and what those can reach of the host."""
+        config = self.config
+        lines = [self._about[0], f"commands run in {await self._site.isolation()}", *self._about[1:]]
+        if config.all_nodes:
+            slots = (
+                f"{config.slots_per_node} slots" if config.slots_per_node else "3 slots for 4 of its cores"
+            )
+            total = config.sandbox.max_concurrent
+            lines.append(
+                f"each node of the job has {slots}" + (f", and all together {total}" if total else "")
+            )
         if self._runtime:
-            await self._try_images(self._runtime)
-        return self._about, f"commands run in {apart}"
+            images = list(dict.fromkeys(repair.image for repair in self._repairs))
+            lines += await check_containers(self._runtime, images, needs_all=bool(config.images_path))
+        return lines
 
-    async def _try_images(self, runtime: ContainerRuntime) -> None:
-        """Raise UserError unless one of the first images starts and has hidden tests."""
-        problems: list[str] = []
-        for image in list(dict.fromkeys(repair.image for repair in self._repairs))[:_NUM_IMAGES_TRIED]:
-            place = ContainerPlace(runtime, image)
-            try:
-                problems.append(await place.open())
-            except EnvironmentFailed as error:
-                problems.append(str(error))
-            finally:
-                place.close()
-            if not problems[-1]:
-                return
-        raise UserError(
-            f"{problems[0]}; check docker_image in the data, and that {runtime.backend} can start it on this "
-            "machine",
-            key="workload.environment.backend",
-        )
+    def use_launcher(self, launcher: Launcher) -> None:
+        """See `UsesNodes`."""
+        config = self.config
+        if config.all_nodes:
+            settings = {
+                "backend": config.backend,
+                "container": asdict(config.container),
+                "sandbox": asdict(config.sandbox),
+                "variables": self._runtime.variables.for_runtime(os.environ) if self._runtime else {},
+            }
+            self._pool = Pool(launcher, settings, config.slots_per_node, config.sandbox.max_concurrent)
+
+    def use_logs(self, folder: Path) -> None:
+        """See `UsesNodes`."""
+        if self._pool is not None:
+            self._pool.logs = folder
 
     async def close(self) -> None:
         """See `Closing`: nothing of any episode is left."""
-        if self._runtime is not None:
-            await self._runtime.close()
-        for place in list(self._places):
-            await asyncio.to_thread(place.close)
-        await asyncio.to_thread(self._workspaces.close)
-        if self._runtime is not None:
-            self._runtime.reaper.close()
+        pool, self._pool = self._pool, None
+        if pool is not None:
+            await pool.close()
+        await self._site.close()
 
     def reset(self, task: Task, rng: np.random.Generator) -> "RepairEpisode":
         """See `Environment`."""
         repair = self._repairs[task.prompt_id]
+        if self._pool is not None:
+            group = self._pool.group(
+                (task.prompt_id, rng.random())
+            )  # A group's episodes get the same stream.
+            return RepairEpisode(self.config, repair, partial(self._pool.place, repair, group))
         if self._runtime is not None and not IS_TRIAL.get():
             self._runtime.fetch_ahead(repair.image)
-        return RepairEpisode(self.config, repair, partial(self._place, repair))
+        make_place = partial(self._site.place, repair.image, repair.repository, repair.tests)
+        return RepairEpisode(self.config, repair, make_place)
 
-    def _place(self, repair: RepairTask) -> Place:
-        if self._runtime is not None:
-            place: Place = ContainerPlace(self._runtime, repair.image)
-        else:
-            assert repair.repository is not None
-            tests = repair.tests.folder if repair.tests else None
-            hidden = (tests,) if tests else ()
-            place = LocalPlace(self._sandbox, self._workspaces.new(), repair.repository, hidden)
-        self._places.add(place)
-        return place
+
+def _load_repairs(config: R2EGymConfig) -> tuple[tuple[RepairTask, ...], list[str]]:
+    """Return the tasks, and what `check` says of them. Raises UserError."""
+    if not config.data_path:
+        made = tiny_tasks(config.made, config.num_tasks, config.task_seed)
+        return made, [f"{config.num_tasks} repositories made here ({config.made})"]
+    notes: list[str] = []
+    if config.backend == "apptainer":
+        loaded, notes = load_with_images(
+            config.data_path,
+            config.images_path,
+            skip_bad_rows=config.skip_bad_rows,
+            skip_unsolvable=config.skip_unsolvable,
+        )
+    else:
+        in_container = config.backend != "local"
+        loaded = load_tasks(config.data_path, in_container=in_container, skip_bad_rows=config.skip_bad_rows)
+    return loaded.items, [loaded.summary, *notes]
 
 
 class _NoVerdictError(EnvironmentFailed):
@@ -249,6 +275,7 @@ class RepairEpisode(ActionReader):
 
     def __init__(self, config: R2EGymConfig, repair: RepairTask, make_place: Callable[[], Place]) -> None:
         self._config = config
+        self._tools = TOOL_SETS[config.tools]
         self._repair = repair
         self._make_place = make_place
         self._place: Place | None = None
@@ -262,17 +289,22 @@ class RepairEpisode(ActionReader):
     @property
     def first_prompt(self) -> Observation:
         """See `EnvironmentEpisode`."""
-        issue = self._repair.issue
-        if self._config.chat:
-            tools = tuple(tool.schema for tool in TOOLS)
-            return Observation(messages=(Message("system", _SYSTEM), Message("user", issue)), tools=tools)
-        return Observation(
-            text=f"{issue}\n" if self._config.bare_command else f"{_SYSTEM} {_PLAIN}\n\n{issue}\n\n"
-        )
+        config = self._config
+        issue = config.user_prompt.replace(_ISSUE, self._repair.issue)
+        system = config.system_prompt or _SYSTEM
+        if config.chat:
+            tools = tuple(tool.schema for tool in self._tools.offered) if config.describe_tools else ()
+            return Observation(messages=(Message("system", system), Message("user", issue)), tools=tools)
+        if config.bare_command:
+            return Observation(
+                text=f"{config.system_prompt}\n\n{issue}\n" if config.system_prompt else f"{issue}\n"
+            )
+        usage = f" {self._tools.plain_usage}" if config.describe_tools else ""
+        return Observation(text=f"{system}{usage}\n\n{issue}\n\n")
 
     def action_end(self, turn_text: str) -> int:
         """See `ActionReader`."""
-        return action_end(turn_text, [tool.name for tool in TOOLS])
+        return action_end(turn_text, [tool.name for tool in self._tools.offered])
 
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
         """See `EnvironmentEpisode`."""
@@ -281,13 +313,15 @@ class RepairEpisode(ActionReader):
     def step_parsed(self, turn_text: str, parsed: ParsedCall | None) -> StepOutcome:
         """See `TakesParsedCalls`."""
         self._num_turns += 1
-        calls = read_calls(turn_text, TOOLS, parsed, is_cut_off=self.is_cut_off)
+        calls = read_calls(turn_text, self._tools.accepted, parsed, is_cut_off=self.is_cut_off)
         if not calls and (cut_off := unfinished_thought(turn_text)):
             calls = [cut_off]
         elif not calls and self._config.bare_command and turn_text.strip():
             command = self._config.bare_command.replace("{text}", shlex.quote(turn_text))
             calls = [HALF_CALL if self.is_cut_off else Call("shell", {"command": command})]
-        before_submit = list(takewhile(lambda call: call.name != "submit", calls))
+        elif not calls and self._tools.reminder:
+            calls = [self._tools.reminder]
+        before_submit = list(takewhile(lambda call: call.name != self._tools.submit, calls))
         self._submits = len(before_submit) < len(calls)
         return in_order(before_submit, self._call) if before_submit else End(score=self._score)
 
@@ -305,6 +339,10 @@ class RepairEpisode(ActionReader):
         if config.chat:
             return tool_messages(result)
         return Observation(text=f"\n{result.payload.rstrip()}\n")
+
+    def on_context_full(self) -> End:
+        """Grade the repository as it is."""
+        return End(score=self._score)
 
     async def start_sandbox(self) -> None:
         """Make the container or folder ahead of the first call."""
@@ -344,16 +382,12 @@ class RepairEpisode(ActionReader):
         return place
 
     async def _carry_out(self, place: Place, call: Call) -> ToolResult:
-        given = call.arguments
         left_s = max(1.0, self._config.tool_time_limit_s - self._used_s)
         limit_s = min(self._config.sandbox.time_limit_s, left_s)
-        if call.name == "edit":
-            stdin = json.dumps([given["path"], given["old"], given["new"]]).encode()
-            return await place.run(_EDIT, stdin=stdin, time_limit_s=limit_s)
-        if call.name == "test":
-            command = f"{self._repair.test_command} {given.get('which', '')}"
-            return await place.run(command, time_limit_s=limit_s)
-        return await place.run(given["command"], time_limit_s=limit_s)
+        command = self._tools.command(call, self._repair)
+        return self._tools.shown(
+            call, await place.run(command.line, stdin=command.stdin, time_limit_s=limit_s)
+        )
 
     async def _score(self) -> float:
         if self._place is None or not self._has_called:  # nothing was changed

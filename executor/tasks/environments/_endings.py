@@ -2,9 +2,11 @@
 
 from typing import Final
 
+from executor.system.launchers.base import NodeLost
 from executor.tasks.environments.base import End
 from executor.tasks.episodes import Episode
 from libra.core._endings import Ending
+from libra.core.errors import UserError
 
 _OF_LIMIT: Final = {"calls": Ending.TURNS}
 """The other values of `Episode.limit` are endings themselves."""
@@ -19,6 +21,14 @@ def ending_of(episode: Episode, end: End) -> str:
     if episode.cut_off_by and end.reason in ("", Ending.TURNS):  # With more room, it might have answered.
         return episode.cut_off_by
     return end.reason or Ending.ANSWER
+
+
+def ending_after(error: BaseException) -> str:
+    """Return `node_lost` if a lost node is behind the error of a tool or a grader, and otherwise ""."""
+    cause: BaseException | None = error
+    while isinstance(cause, UserError) and not isinstance(cause, NodeLost):
+        cause = cause.__cause__
+    return Ending.NODE_LOST if isinstance(cause, NodeLost) else ""
 
 
 def cutting_limit(turn_end: int, max_model_len: int) -> Ending:

@@ -1,9 +1,10 @@
 """The repository of one episode in a container of its own, by the command line of docker, apptainer or another one.
 
-Guarantees that a container has no network and ends with its episode; that what a command leaves running is killed
-after it; and that a runtime which is absent or does not answer is refused before the run, in one line. Images are
-those of R2E-Gym: the repository in /testbed, its hidden tests in /r2e_tests and /testbed/run_tests.sh, which are
-taken out before the agent's first command and only come back to be run.
+Guarantees that a container gets no folder, variable or network of the host that the job does not name, and ends with
+its episode; that what a command leaves running is killed after it; and that a runtime which is absent or does not
+answer is refused before the run, in one line. Images are those of R2E-Gym: the repository in /testbed, its hidden
+tests in /r2e_tests and /testbed/run_tests.sh, which are taken out before the agent's first command and only come back
+to be run.
 """
 
 import asyncio
@@ -15,110 +16,45 @@ import re
 import shlex
 import shutil
 import tarfile
-import tempfile
 import threading
 import uuid
 import weakref
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from functools import partial
 from io import BytesIO
-from pathlib import Path
 from typing import Final
 
+from executor.tasks.repos._images.names import is_path, source_of
+from executor.tasks.repos._runtime import scripts
+from executor.tasks.repos._runtime.commands import BUILT_IN as BUILT_IN  # released under this module
+from executor.tasks.repos._runtime.commands import CGROUP_LIMITS, flags_of, folders_of
+from executor.tasks.repos._runtime.commands import ContainerCommands as ContainerCommands  # released here
+from executor.tasks.repos._runtime.removal import Removals, then_remove_logs
+from executor.tasks.repos._runtime.replies import reason_of
+from executor.tasks.repos._runtime.scripts import WORKDIR as WORKDIR  # released under this module
+from executor.tasks.repos._runtime.variables import Variables
 from executor.tasks.repos.files import Files
 from executor.tasks.repos.places import STARTED, TESTS_OUTPUT_BYTES, UNBUFFERED
-from executor.tasks.tools._reaper import Reaper, removal, run_detached
-from executor.tasks.tools._threads import ONE_THREAD
+from executor.tasks.tools._reaper import Reaper, removal
+from executor.tasks.tools._slots import slots_of
 from executor.tasks.tools.process import OutputLimits, run_program
 from executor.tasks.tools.queueing import Slots, queued
 from executor.tasks.tools.result import EnvironmentFailed, ToolResult
 from executor.tasks.tools.sandbox import SandboxConfig
+from executor.tasks.tools.workspace import Workspace, Workspaces
 from libra.core.errors import UserError
 from libra.core.ids import ToolStatus
 
-WORKDIR: Final = "/testbed"
 _LIFETIME_S: Final = 86_400
 """After which a container ends by itself, where the driver and its reaper were both killed."""
 _START_S: Final = 600.0
 _FETCH_S: Final = 1800.0
 _MAX_FETCHES: Final = 4
 _PROBE_S: Final = 15.0
-# What was left in the background must not see the next command, nor hidden tests. `kill -1` spares the shell itself;
-# it would reach far beyond a container that shares our process ids, so there it is left out. $1: our namespace.
-_KILL_REST: Final = (
-    'own=$(readlink /proc/self/ns/pid) && [ -n "$own" ] && [ "$own" != "$1" ] && kill -9 -1 2>/dev/null'
-)
-_THREADS: Final = " ".join(f"{name}={value}" for name, value in ONE_THREAD.items())
-_RUN: Final = (
-    f"""export {_THREADS}; echo '{STARTED}'; /bin/sh -c "$2" 2>&1; code=$?; {_KILL_REST}; exit $code"""
-)
-_PREPARE: Final = f"""
-tar -cz -C / r2e_tests -C {WORKDIR} run_tests.sh 2>/dev/null | base64 -w 0; echo
-cd {WORKDIR} && rm -rf /r2e_tests r2e_tests run_tests.sh || exit
-[ -e .git ] || exit 0
-tracked=$(mktemp) || exit
-git ls-files -z >"$tracked" 2>/dev/null
-tag=$(git describe --tags --abbrev=0 2>/dev/null)
-rm -rf .git || exit
-{{
-    git init && git update-index --add --remove -z --stdin <"$tracked"
-    git -c user.name=libra -c user.email=libra@localhost commit --allow-empty -m "Initial commit" && git tag "$tag"
-}} >/dev/null 2>&1
-rm -f "$tracked"
-"""
-"""Prints the hidden tests and removes them. The image's git history holds the later fix, so one commit replaces it;
-pruning would repack all of it for every episode. The nearest tag stays, as packages take their version from it."""
-_CGROUP_LIMITS: Final = ("--memory={memory_bytes}", "--pids-limit={max_processes}")
 _CGROUP_ERROR: Final = re.compile("cgroup|dbus|unknown flag", re.IGNORECASE)
-_COLOUR: Final = re.compile(r"\x1b\[[0-9;]*m")
 _LOG: Final = logging.getLogger(__name__)
-
-
-@dataclass(frozen=True, slots=True)
-class ContainerCommands:
-    """Overrides of the container runtime's commands. They may use `{name}`, `{image}`, `{workdir}`, `{memory_bytes}`,
-    `{max_processes}`, `{lifetime_s}` and `{scratch}`, a folder with empty `overlay` and `work` folders."""
-
-    start: tuple[str, ...] = ()
-    """Command that starts the container and returns once it runs."""
-    call: tuple[str, ...] = ()
-    """Prefix that runs a command in the container."""
-    end: tuple[str, ...] = ()
-    """Command that removes the container."""
-    probe: tuple[str, ...] = ()
-    """Command that fails if the runtime is unusable."""
-    fetch: tuple[str, ...] = ()
-    """Command that downloads `{image}` ahead of its first container; an own `start` has none by default."""
-
-
-BUILT_IN: Final = {
-    "docker": ContainerCommands(
-        start=(
-            *("docker", "run", "--detach", "--rm", "--name", "{name}", "--network", "none"),
-            *("--memory", "{memory_bytes}", "--pids-limit", "{max_processes}"),
-            *("--security-opt", "no-new-privileges", "--entrypoint", "sleep", "{image}", "{lifetime_s}"),
-        ),
-        call=("docker", "exec", "--interactive", "--workdir", "{workdir}", "{name}"),
-        end=("docker", "rm", "--force", "{name}"),
-        probe=("docker", "version", "--format", "{{.Server.Version}}"),
-        fetch=("/bin/sh", "-c", 'docker image inspect "$0" >/dev/null 2>&1 || docker pull "$0"', "{image}"),
-    ),
-    "apptainer": ContainerCommands(
-        start=(
-            *("apptainer", "instance", "start", "--containall", "--no-home", *_CGROUP_LIMITS),
-            *("--overlay", "{scratch}/overlay", "--workdir", "{scratch}/work"),
-            *("--net", "--network", "none", "{image}", "{name}"),
-        ),
-        call=("apptainer", "exec", "--cleanenv", "--pwd", "{workdir}", "instance://{name}"),
-        end=("apptainer", "instance", "stop", "{name}"),
-        probe=("apptainer", "version"),
-        fetch=(  # Running an image puts it into Apptainer's cache, where `pull` would write a second copy.
-            *("apptainer", "exec", "--containall", "--no-home", "--net", "--network", "none"),
-            *("{image}", "true"),
-        ),
-    ),
-}
 
 
 class ContainerRuntime:
@@ -135,12 +71,19 @@ class ContainerRuntime:
             own.probe or known.probe,
             own.fetch or (() if own.start else known.fetch),
         )
-        self.reaper = Reaper()
-        self.places = Slots(sandbox.max_concurrent)
+        self.has_own_start = bool(own.start)
+        self.variables = Variables.of(own)
+        self.folders = folders_of(own)
+        self._flags = flags_of(backend, own, sandbox.network)
+        self.reaper = Reaper(partial(self.variables.for_runtime, os.environ))
+        self.removals = Removals(self.reaper)
+        self._workspaces = Workspaces()
+        self._scratch: Workspace | None = None
+        self.places = Slots(slots_of(sandbox.max_concurrent))
         # Apptainer's commands may be outside any cgroup, beside the trainer.
         limit_kib = sandbox.memory_limit_bytes // 1024
         self.limits = f"ulimit -d {limit_kib} 2>/dev/null; " if backend == "apptainer" else ""
-        self._starts = Slots(sandbox.max_concurrent)
+        self._starts = Slots(slots_of(sandbox.max_concurrent))
         self._downloads = asyncio.Semaphore(_MAX_FETCHES)
         self._fetches: dict[str, asyncio.Task[None]] = {}
         self._first_start: defaultdict[str, Slots] = defaultdict(Slots)
@@ -156,26 +99,46 @@ class ContainerRuntime:
             )
         answer = await self.tell(self.commands.probe, b"", _PROBE_S)
         if answer.status is not ToolStatus.SUCCESS:
-            line = answer.payload.strip().split("\n")[-1]
             raise UserError(
-                f"{self.backend} does not work here ({line}); start it, or set backend: local",
+                f"{self.backend} does not work here ({reason_of(answer)}); start it, or set backend: local",
                 key="workload.environment.backend",
             )
+        for folder in self.folders:
+            if not os.path.isdir(folder.host):
+                raise UserError(
+                    f"{folder.host} is not a folder on this machine; create it, or leave it out",
+                    key="workload.environment.container.folders",
+                )
         return f"{self.backend} {answer.payload.strip()}"
 
     def filled(self, template: Sequence[str], name: str, image: str, scratch: str = "") -> list[str]:
         """A command line for one container."""
-        if self.backend == "apptainer" and "://" not in image and not Path(image).exists():
-            image = f"docker://{image}"
+        if self.backend == "apptainer":
+            image = source_of(image)
         config = self.config
         values = {
             "name": name, "image": image, "workdir": WORKDIR, "lifetime_s": _LIFETIME_S, "scratch": scratch,
             "memory_bytes": config.memory_limit_bytes, "max_processes": config.max_processes,
         }  # fmt: skip
-        return [_fill(part, values) for part in template]
+        line: list[str] = []
+        for part in template:
+            line += self._flags.get(part, [_fill(part, values)])
+        return line
+
+    def new_scratch(self, name: str) -> str:
+        """Make the folder for a container's changes, if its start needs one. A later run removes one that is left."""
+        if not any("{scratch}" in part for part in self.commands.start):
+            return ""
+        self._scratch = self._scratch or self._workspaces.new()
+        scratch = self._scratch.path / name
+        for folder in ("overlay", "work"):
+            (scratch / folder).mkdir(parents=True)
+        return str(scratch)
 
     def fetch_ahead(self, image: str) -> None:
         """Begin to download an image, once. Outside an event loop nothing happens."""
+        if self.commands.fetch == BUILT_IN["apptainer"].fetch and is_path(image):
+            return
         if self.commands.fetch and image not in self._fetched and image not in self._fetches:
             with contextlib.suppress(RuntimeError):
                 self._fetches[image] = asyncio.get_running_loop().create_task(self._fetch(image))
@@ -189,18 +152,25 @@ class ContainerRuntime:
                     self._fetched.add(image)
 
     async def close(self) -> None:
-        """End the downloads."""
+        """End the downloads, and wait until the containers that were closed are gone."""
         fetches, self._fetches = self._fetches.values(), {}
         for fetch in fetches:
             fetch.cancel()
         await asyncio.gather(*fetches, return_exceptions=True)
+        await asyncio.to_thread(self.removals.wait)
+        self._scratch = None
+        await asyncio.to_thread(self._workspaces.close)
 
-    async def start(self, name: str, image: str, scratch: str) -> ToolResult:
-        """Start a container. If its image was not fetched ahead, the first start does that while the others wait."""
+    async def fetch(self, image: str) -> None:
+        """Wait for the download of an image. The first start reports one that failed."""
         self.fetch_ahead(image)
         if (fetch := self._fetches.get(image)) and not fetch.done():
             with queued():
                 await asyncio.wait({fetch})
+
+    async def start(self, name: str, image: str, scratch: str) -> ToolResult:
+        """Start a container. If its image was not fetched ahead, the first start does that while the others wait."""
+        await self.fetch(image)
         if image not in self._fetched:
             async with self._first_start[image]:
                 if image not in self._fetched:
@@ -219,7 +189,7 @@ class ContainerRuntime:
                 return result
             lacks_cgroups = template == BUILT_IN["apptainer"].start and _CGROUP_ERROR.search(result.payload)
             if lacks_cgroups:
-                template = tuple(part for part in template if part not in _CGROUP_LIMITS)
+                template = tuple(part for part in template if part not in CGROUP_LIMITS)
             result = await self.tell(self.filled(template, name, image, scratch), b"", _START_S)
         if lacks_cgroups and result.status is ToolStatus.SUCCESS and self.commands.start != template:
             self.commands = replace(self.commands, start=template)
@@ -238,43 +208,45 @@ class ContainerRuntime:
         *,
         with_stderr: bool = True,
     ) -> ToolResult:
-        """Run the runtime's own program, which is trusted and needs the driver's environment."""
+        """Run the runtime's own program."""
         limits = OutputLimits(shown_bytes, max(shown_bytes, self.config.flood_limit_bytes))
-        return await run_program(argv, stdin, "/", limit_s, limits, os.environ, with_stderr=with_stderr)
+        environment = self.variables.for_runtime(os.environ)
+        return await run_program(argv, stdin, "/", limit_s, limits, environment, with_stderr=with_stderr)
 
 
 class ContainerPlace:
-    """See `executor.tasks.repos.places.Place`."""
+    """See `executor.tasks.repos.places.Place`. has_started: its container has, whatever `open` found in it."""
 
     def __init__(self, runtime: ContainerRuntime, image: str) -> None:
         self._runtime = runtime
-        self._name = f"libra-{uuid.uuid4().hex[:16]}"
+        self.name = f"libra-{uuid.uuid4().hex[:16]}"
         self._image = image
         self._tests = b""
-        self._scratch = ""
-        if any("{scratch}" in part for part in runtime.commands.start):
-            self._scratch = tempfile.mkdtemp(prefix=f"{self._name}-")
-            for folder in ("overlay", "work"):
-                Path(self._scratch, folder).mkdir()
-        end = removal(self._line(runtime.commands.end), self._scratch)
-        runtime.reaper.add(self._name, end)
+        self.has_started = False
+        self._scratch = runtime.new_scratch(self.name)
+        end = self._line(runtime.commands.end)
+        if runtime.backend == "apptainer":
+            end = then_remove_logs(end, self.name)
+        end = removal(end, self._scratch)
+        runtime.reaper.add(self.name, end)
         self._is_starting = threading.Event()
-        self._end = weakref.finalize(self, _end, end, runtime.reaper, self._name, self._is_starting)
+        self._end = weakref.finalize(self, runtime.removals.begin, self.name, end, self._is_starting)
 
     def _line(self, template: Sequence[str]) -> list[str]:
-        return self._runtime.filled(template, self._name, self._image, self._scratch)
+        return self._runtime.filled(template, self.name, self._image, self._scratch)
 
     async def open(self) -> str:
         """See `Place`."""
         self._is_starting.set()
-        started = await self._runtime.start(self._name, self._image, self._scratch)
+        started = await self._runtime.start(self.name, self._image, self._scratch)
         if started.status is not ToolStatus.TIMEOUT:
             self._is_starting.clear()
         if started.status is not ToolStatus.SUCCESS:
-            return f"no container of {self._image}: {_last_line(started)}"
-        taken = await self._run(_PREPARE, b"", _START_S, self._runtime.config.flood_limit_bytes)
+            return f"no container of {self._image}: {reason_of(started)}"
+        self.has_started = True
+        taken = await self.execute(scripts.PREPARE, b"", _START_S, self._runtime.config.flood_limit_bytes)
         if taken.status is not ToolStatus.SUCCESS:
-            return f"{self._image}: its hidden tests and git history cannot be removed: {_last_line(taken)}"
+            return f"{self._image}: its hidden tests and git history cannot be removed: {reason_of(taken)}"
         with contextlib.suppress(ValueError):
             self._tests = base64.b64decode(taken.payload.partition("\n")[0], validate=True)
         return "" if _top_names(self._tests) else f"{self._image}: has no hidden tests that can be taken out"
@@ -282,7 +254,7 @@ class ContainerPlace:
     async def run(self, command: str, *, stdin: bytes = b"", time_limit_s: float | None = None) -> ToolResult:
         """See `Place`."""
         config = self._runtime.config
-        return await self._run(
+        return await self.execute(
             UNBUFFERED + command, stdin, time_limit_s or config.time_limit_s, config.output_limit_bytes
         )
 
@@ -290,30 +262,33 @@ class ContainerPlace:
         """See `Place`: in the repository itself, as what is installed in the image points there."""
         archive = self._tests if tests is None else await asyncio.to_thread(tests.archive)
         try:
-            return await self._run(f"tar -xz && {{ {command}\n}}", archive, time_limit_s, TESTS_OUTPUT_BYTES)
+            return await self.execute(
+                f"tar -xz && {{ {command}\n}}", archive, time_limit_s, TESTS_OUTPUT_BYTES
+            )
         finally:
             names = " ".join(map(shlex.quote, _top_names(archive)))
-            await self._run(f"rm -rf -- {names}", b"", time_limit_s, 4096)
+            await self.execute(f"rm -rf -- {names}", b"", time_limit_s, 4096)
 
-    async def _run(self, command: str, stdin: bytes, limit_s: float, shown_bytes: int) -> ToolResult:
-        """The payload omits the runtime's own notices. Raises EnvironmentFailed if the command never ran."""
+    async def execute(self, command: str, stdin: bytes, limit_s: float, shown_bytes: int) -> ToolResult:
+        """Run a command. The payload omits the runtime's own notices. Raises EnvironmentFailed if it never ran."""
         runtime, clock = self._runtime, asyncio.get_running_loop().time
         shell = [*self._line(runtime.commands.call), "/bin/sh", "-c"]
+        stdin = scripts.exports_line(runtime.variables.for_agent(os.environ)) + stdin
         called_s = clock()
         async with runtime.places:
             waited_s = clock() - called_s
             own = os.readlink("/proc/self/ns/pid")
-            line = [*shell, runtime.limits + _RUN, "sh", own, command]
+            line = [*shell, runtime.limits + scripts.RUN, "sh", own, command]
             result = await runtime.tell(
                 line, stdin, limit_s, shown_bytes + 2 * len(STARTED), with_stderr=False
             )
             if (
                 result.exit_code is None or result.exit_code > 128
             ):  # The client is dead, but not what it started.
-                await runtime.tell([*shell, _KILL_REST, "sh", own], b"", _PROBE_S)
+                await runtime.tell([*shell, scripts.KILL_REST, "sh", own], b"", _PROBE_S)
             before, started, payload = result.payload.partition(f"{STARTED}\n")
             if not started and result.status is not ToolStatus.SUCCESS:
-                said = _last_line(await runtime.tell([*shell, "true"], b"", _PROBE_S)) or _last_line(result)
+                said = reason_of(await runtime.tell([*shell, "true"], b"", _PROBE_S)) or reason_of(result)
                 if (
                     self._tests and "/bin/sh" in said
                 ):  # It ran when the tests were taken out, so the agent broke it.
@@ -328,11 +303,6 @@ class ContainerPlace:
         self._end()
 
 
-def _last_line(result: ToolResult) -> str:
-    lines = _COLOUR.sub("", result.payload).strip().split("\n")
-    return lines[-1][-300:]
-
-
 def _fill(part: str, values: dict[str, object]) -> str:
     for key, value in values.items():
         part = part.replace(f"{{{key}}}", str(value))
@@ -343,11 +313,3 @@ def _top_names(archive: bytes) -> list[str]:
     with contextlib.suppress(tarfile.TarError, EOFError), tarfile.open(fileobj=BytesIO(archive)) as files:
         return sorted({name.removeprefix("./").partition("/")[0] for name in files.getnames()})
     return []
-
-
-def _end(argv: list[str], reaper: Reaper, name: str, is_starting: threading.Event) -> None:
-    """Remove a container in the background. If its start was cut short, the reaper removes it again later."""
-    with contextlib.suppress(OSError):
-        run_detached(argv)
-        if not is_starting.is_set():
-            reaper.discard(name)

@@ -10,8 +10,15 @@ from typing import Final
 
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 _PYTEST = re.compile(r"^(PASSED|FAILED|ERROR) [^:\s]+::(.+)$", re.MULTILINE)
+_SUMMARY_LINE = re.compile(r"^([A-Z]+) [^:\s]+::(.+)$", re.MULTILINE)
 _UNITTEST = re.compile(r"^(\w+) \(([\w.]+)\) \.\.\. .*?(ok|FAIL|ERROR)$", re.MULTILINE)
 _WORDS: Final = {"ok": "PASSED", "FAIL": "FAILED", "ERROR": "ERROR"}
+
+
+class _PytestOutcomes(dict[str, str]):
+    """Each test's outcome by the first word of its line. as_published: as R2E-Gym's own parser reads those lines."""
+
+    as_published: Mapping[str, str]
 
 
 def read_outcomes(output: str) -> dict[str, str]:
@@ -19,7 +26,9 @@ def read_outcomes(output: str) -> dict[str, str]:
     text = _COLOUR.sub("", output).replace("\r", "")
     _, summary, listed = text.rpartition("short test summary info")
     if summary:
-        return {_name(match[2]): match[1] for match in _PYTEST.finditer(listed)}
+        outcomes = _PytestOutcomes({_name(match[2]): match[1] for match in _PYTEST.finditer(listed)})
+        outcomes.as_published = _as_published(listed)
+        return outcomes
     return {
         # Python before 3.11 names the class only, later ones the test, too.
         f"{match[2].removesuffix(f'.{match[1]}').rpartition('.')[2]}.{match[1]}": _WORDS[match[3]]
@@ -43,9 +52,26 @@ def read_expected(text: str) -> dict[str, str]:
 
 def credit(outcomes: Mapping[str, str], expected: Mapping[str, str], *, partial: bool) -> float:
     """1 where every test ended as expected and there is no other, else 0; partial: the share that did."""
+    readings = [outcomes, outcomes.as_published] if isinstance(outcomes, _PytestOutcomes) else [outcomes]
     if not partial:
-        return float(dict(outcomes) == dict(expected))
-    return sum(outcomes.get(name) == word for name, word in expected.items()) / len(expected)
+        return float(any(dict(reading) == dict(expected) for reading in readings))
+    matches = (sum(reading.get(name) == word for name, word in expected.items()) for reading in readings)
+    return max(matches) / len(expected)
+
+
+def _as_published(summary: str) -> dict[str, str]:
+    """R2E-Gym's expected outcomes have the first of PASSED, FAILED and ERROR that stands anywhere in a line.
+
+    Here PASSED counts only as the first word, or a failing test could pass by printing it.
+    """
+    outcomes: dict[str, str] = {}
+    for match in _SUMMARY_LINE.finditer(summary):
+        words = (
+            ["PASSED"] if match[1] == "PASSED" else [word for word in ("FAILED", "ERROR") if word in match[0]]
+        )
+        if words:
+            outcomes[_name(match[2])] = words[0]
+    return outcomes
 
 
 def _name(text: str) -> str:

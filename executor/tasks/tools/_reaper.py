@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import IO, Final
 
@@ -27,25 +27,32 @@ def removal(argv: Sequence[str], folder: str) -> list[str]:
     return ["/bin/sh", "-c", _THEN_REMOVE, folder, *argv]
 
 
-def run_detached(argv: Sequence[str], stdin: int = subprocess.DEVNULL) -> "subprocess.Popen[bytes]":
+def run_detached(
+    argv: Sequence[str], stdin: int = subprocess.DEVNULL, env: Mapping[str, str] | None = None
+) -> "subprocess.Popen[bytes]":
     """Start a command that outlives this process and its group. Return the shell that started it, which has ended."""
     shell = subprocess.Popen(
-        ("/bin/sh", "-c", _DETACH, "sh", *argv), stdin=stdin, bufsize=0, start_new_session=True
+        ("/bin/sh", "-c", _DETACH, "sh", *argv), stdin=stdin, bufsize=0, env=env, start_new_session=True
     )
     shell.wait()
     return shell
 
 
 class Reaper:
-    """The owner's side. The process starts with the first `add`, and again after `close`."""
+    """The owner's side. The process starts with the first `add`, and again after `close`.
 
-    def __init__(self) -> None:
+    environment: returns that of the commands, or None for this process's own.
+    """
+
+    def __init__(self, environment: Callable[[], Mapping[str, str] | None] = lambda: None) -> None:
+        self.environment = environment
         self._pipe: IO[bytes] | None = None
 
     def add(self, key: str, argv: Sequence[str]) -> None:
         """Have a command run when this process ends or calls `close`, unless it is discarded before."""
         if self._pipe is None:
-            self._pipe = run_detached((sys.executable, "-I", "-S", __file__), subprocess.PIPE).stdin
+            program = (sys.executable, "-I", "-S", __file__)
+            self._pipe = run_detached(program, subprocess.PIPE, self.environment()).stdin
             assert self._pipe is not None
             weakref.finalize(self, self._pipe.close).atexit = False  # Other finalizers still discard at exit.
         self._send(key, argv)

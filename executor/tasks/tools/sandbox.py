@@ -18,6 +18,7 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from executor.tasks.tools._slots import slots_of
 from executor.tasks.tools._threads import ONE_THREAD
 from executor.tasks.tools.isolation import FoundOnce
 from executor.tasks.tools.process import OutputLimits, run_program
@@ -53,7 +54,8 @@ class SandboxConfig:
     max_processes: int = 64
     """A program with a working folder is killed if it starts more processes than this."""
     max_concurrent: int = 8
-    """Maximum programs running at once; the wait for a slot counts against no time limit."""
+    """Maximum programs running at once in the whole job; the wait for a slot counts against no time limit. 0 means 8,
+    or with `all_nodes` as many as the nodes have slots."""
     network: bool = False
     """Allow network access."""
 
@@ -76,9 +78,12 @@ class SandboxConfig:
                 "flood_limit_bytes must be at least output_limit_bytes, got "
                 f"flood_limit_bytes={self.flood_limit_bytes}, output_limit_bytes={self.output_limit_bytes}"
             )
-        for name in ("max_processes", "max_concurrent"):
-            if getattr(self, name) < 1:
-                raise ValueError(f"{name} must be at least 1, got {getattr(self, name)}")
+        if self.max_processes < 1:
+            raise ValueError(f"max_processes must be at least 1, got {self.max_processes}")
+        if self.max_concurrent < 0:
+            raise ValueError(
+                f"max_concurrent must not be negative (0 for the default), got {self.max_concurrent}"
+            )
 
 
 class Sandbox:
@@ -86,7 +91,7 @@ class Sandbox:
 
     def __init__(self, config: SandboxConfig) -> None:
         self.config = config
-        self._places = Slots(config.max_concurrent)
+        self._places = Slots(slots_of(config.max_concurrent))
         self._isolation = FoundOnce(network=config.network)
 
     async def isolation(self) -> str:

@@ -53,7 +53,7 @@ class OverlongConfig:
     still count for their groups' means."""
 
     def __post_init__(self) -> None:
-        trained = [each.value for each in Ending if each is not Ending.FAILED]
+        trained = [each.value for each in Ending if each not in (Ending.FAILED, Ending.NODE_LOST)]
         for ending in self.mask_endings:
             if ending not in trained:
                 raise ValueError(f"mask_endings has {ending!r}; choose among {', '.join(trained)}")

@@ -274,6 +274,8 @@ _WORKLOADS: Final = (
     Variable("R2E_DATA_PATH", f"{TASKS}.data_path", PATH, "The data set.", workload="r2e_gym"),
     Variable("R2E_BACKEND", f"{TASKS}.backend", one_of("local", "apptainer", "docker"),
         "Where commands run; the public data set needs containers.", workload="r2e_gym"),
+    Variable("R2E_IMAGES_PATH", f"{TASKS}.images_path", PATH, "The folder of images, for Apptainer.",
+        workload="r2e_gym"),
     Variable("R2E_MAX_TURNS", f"{TASKS}.max_turns", POSITIVE, "Turns per episode.", workload="r2e_gym"),
     Variable("R2E_MAX_PROMPT_TOKENS", f"{TASKS}.max_prompt_tokens", WHOLE,
         "An episode whose next prompt is longer is judged at once; 0 for no limit.", workload="r2e_gym"),

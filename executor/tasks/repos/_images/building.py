@@ -1,0 +1,89 @@
+"""Builds one entry of a folder of images with Apptainer, from a registry or from an archive of `docker save`."""
+
+import asyncio
+import contextlib
+import json
+import os
+import tarfile
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from executor.tasks.repos._images.names import SIF
+from executor.tasks.repos._runtime.replies import reason_of
+from executor.tasks.repos.containers import ContainerRuntime
+from executor.tasks.tools.workspace import remove_tree
+from libra.core.errors import UserError
+from libra.core.ids import ToolStatus
+
+PARTIAL: Final = ".partial"
+"""The folder, inside that of the images, in which entries are built."""
+_BUILD_S: Final = 7200.0
+_ARCHIVES: Final = (".tar", ".tar.gz", ".tgz")
+
+
+async def build(runtime: ContainerRuntime, source: str, entry: Path) -> str:
+    """Make the entry appear whole or not at all. Return the runtime's reason for a failure, or ""."""
+    (entry.parent / PARTIAL).mkdir(exist_ok=True)
+    work = Path(tempfile.mkdtemp(dir=entry.parent / PARTIAL))
+    draft, is_sif = work / "image", entry.name.endswith(SIF)
+    # The cache would hold each image a second time, in the home folder. A login node's /tmp is often small.
+    options = ["--disable-cache", *(() if is_sif else ("--sandbox", "--fix-perms"))]
+    options += [] if os.environ.get("APPTAINER_TMPDIR") else ["--tmpdir", str(work)]
+    try:
+        built = await runtime.tell(["apptainer", "build", *options, str(draft), source], b"", _BUILD_S)
+        if built.status is not ToolStatus.SUCCESS:
+            return reason_of(built)
+        await asyncio.to_thread(_flush, draft)
+        draft.rename(entry)
+        return ""
+    finally:
+        await asyncio.shield(asyncio.to_thread(remove_tree, work))
+
+
+def _flush(image: Path) -> None:
+    """Write the image to the disk, so that a crash of the machine leaves no entry with empty files."""
+    for path in _files(image):
+        with contextlib.suppress(OSError), path.open("rb") as file:
+            os.fsync(file.fileno())
+
+
+def size_bytes(image: Path) -> int:
+    """Return the size of a SIF file, or that of an unpacked image's files."""
+    return sum(path.stat().st_size for path in _files(image))
+
+
+def _files(image: Path) -> list[Path]:
+    if not image.is_dir():
+        return [image]
+    paths = (Path(folder, name) for folder, _, names in os.walk(image) for name in names)
+    return [path for path in paths if not path.is_symlink() and path.is_file()]
+
+
+def archives_in(folder: Path) -> tuple[dict[str, Path], list[str]]:
+    """Return the archives by `plain_name` of their tags, and a warning for each unreadable one. Raises UserError."""
+    files = sorted(path for path in folder.glob("*") if path.name.endswith(_ARCHIVES))
+    if not files:
+        raise UserError(f"--archives: {folder} holds no .tar file; name a folder of files from `docker save`")
+    found: dict[str, Path] = {}
+    warnings: list[str] = []
+    for path in files:
+        try:
+            with tarfile.open(path) as archive:
+                manifest = archive.extractfile("manifest.json")
+                tags = [
+                    tag
+                    for image in json.loads(manifest.read() if manifest else "")
+                    for tag in image["RepoTags"]
+                ]
+        except (OSError, EOFError, tarfile.TarError, ValueError, LookupError, TypeError) as error:
+            warnings.append(f"warning: {path} is not a whole archive of a tagged image ({error})")
+            continue
+        found |= dict.fromkeys(map(plain_name, tags), path.absolute())
+    return found, warnings
+
+
+def plain_name(image: str) -> str:
+    """Return an image's name without the parts that Docker and podman add or leave out."""
+    name = image.removeprefix("docker://").removeprefix("docker.io/").removeprefix("library/")
+    return name.removesuffix(":latest")

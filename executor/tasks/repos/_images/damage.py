@@ -1,0 +1,23 @@
+"""Tells without starting it whether an image on a disk is missing or looks damaged."""
+
+import os
+import struct
+from pathlib import Path
+from typing import Final
+
+_SIF_HEADER: Final = struct.Struct("<32x10s70xqq")
+"""The magic word, and the offset and size of the data (github.com/apptainer/sif, pkg/sif/sif.go)."""
+_SIF_MAGIC: Final = b"SIF_MAGIC\0"
+
+
+def looks_damaged(image: Path) -> bool:
+    """Whether it is neither a whole SIF file nor a folder with a shell and a repository. The runtime decides."""
+    if image.is_dir():
+        has_shell = any(os.path.lexists(image / shell) for shell in ("bin/sh", "usr/bin/sh"))
+        return not (has_shell and os.path.lexists(image / "testbed"))
+    try:
+        with image.open("rb") as file:
+            magic, offset, size = _SIF_HEADER.unpack(file.read(_SIF_HEADER.size))
+            return magic != _SIF_MAGIC or os.fstat(file.fileno()).st_size < offset + size
+    except (OSError, struct.error):
+        return True

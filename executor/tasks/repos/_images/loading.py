@@ -1,0 +1,56 @@
+"""Loads a data set's tasks for Apptainer, each with the path of its image where it has one."""
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+from executor.tasks.datasets.loading import Loaded, load
+from executor.tasks.datasets.rows import BadRow, LeftOut, Row
+from executor.tasks.repos._images.folder import FIXES_FILE, ImageFolder
+from executor.tasks.repos._images.names import beside, is_path
+from executor.tasks.repos.tasks import RepairTask, read_task
+
+FILL_COMMAND: Final = "python -m executor images JOB"
+
+
+def data_folder(data_path: str | Path) -> Path:
+    """Return the folder that the paths in a data set are relative to."""
+    path = Path(data_path)
+    return path if path.is_dir() else path.parent
+
+
+def located(image: str, data_path: str | Path, images: ImageFolder | None) -> str | None:
+    """Return what Apptainer starts for a row's image, or None if `images` lacks it. A path needs no entry."""
+    if images is not None and (entry := images.find(image)):
+        return str(entry)
+    own = beside(image, data_folder(data_path))
+    return own if images is None or is_path(own) else None
+
+
+def load_with_images(
+    data_path: str, images_path: str, *, skip_bad_rows: bool, skip_unsolvable: bool
+) -> tuple[Loaded[RepairTask], list[str]]:
+    """Return the tasks, and notes on their true fixes. images_path: may be empty. Raises UserError."""
+    images = ImageFolder(images_path) if images_path else None
+    problems: list[str | None] = []
+
+    def task_of(row: Row) -> RepairTask:
+        task = read_task(row, data_folder(data_path), in_container=True)
+        if (image := located(task.image, data_path, images)) is None:
+            raise BadRow(f"its image {task.image} is not in {images_path}, which `{FILL_COMMAND}` fills")
+        problem = images.problem_of(task) if images else ""
+        if problem and skip_unsolvable:
+            raise LeftOut("unsolvable")
+        problems.append(problem)
+        return replace(task, image=image)
+
+    loaded = load(data_path, task_of, skip_bad_rows=skip_bad_rows)
+    notes: list[str] = []
+    if unsolvable := sum(map(bool, problems)):
+        notes.append(
+            f"warning: the true fixes of {unsolvable:,} tasks do not earn 1 ({Path(images_path, FIXES_FILE)}); "
+            "skip_unsolvable: true leaves them out"
+        )
+    if untried := problems.count(None):
+        notes.append(f"the true fixes of {untried:,} tasks were not tried; `{FILL_COMMAND}` does that")
+    return loaded, notes

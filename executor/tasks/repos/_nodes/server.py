@@ -1,0 +1,115 @@
+"""The program that holds episodes' places on one node. It listens on no port, but connects to the driver.
+
+It removes all its places and ends when that connection ends, or when Slurm ends the job.
+"""
+
+import asyncio
+import base64
+import logging
+import os
+import signal
+from collections.abc import Mapping
+from dataclasses import asdict
+from typing import Any, Final
+
+from executor.tasks.repos._nodes import wire
+from executor.tasks.repos._site import Site
+from executor.tasks.repos.containers import ContainerCommands
+from executor.tasks.repos.places import Place
+from executor.tasks.tools._slots import slots_by_cores
+from executor.tasks.tools.sandbox import SandboxConfig
+from libra.core.errors import UserError
+
+_UNLIMITED: Final = 1 << 20
+"""The driver holds the slots, because a wait for one must not count against its time limits."""
+
+
+class _Server:
+    """Answers requests, each of which names one of the coroutines `_on_...` and its arguments."""
+
+    def __init__(self, writer: asyncio.StreamWriter) -> None:
+        self._writer = writer
+        self._site: Site | None = None
+        self._places: dict[int, Place] = {}
+        self._answering: dict[int, asyncio.Task[None]] = {}
+        self._last_use: dict[int, asyncio.Task[None]] = {}
+
+    async def serve(self, reader: asyncio.StreamReader) -> None:
+        try:
+            while (request := await wire.receive(reader)) is not None:
+                self._take(request)
+        finally:
+            for task in self._answering.values():
+                task.cancel()
+            await asyncio.gather(*self._answering.values(), return_exceptions=True)
+            if self._site is not None:
+                await self._site.close()
+
+    def _take(self, request: dict[str, Any]) -> None:
+        number, method = request.pop("id"), request.pop("method")
+        if method == "cancel":
+            if number in self._answering:
+                self._answering[number].cancel()
+            return
+        task = self._answering[number] = asyncio.create_task(self._answer(number, method, request))
+        task.add_done_callback(lambda _: self._answering.pop(number))
+        if "place" in request and method != "close":
+            self._last_use[request["place"]] = task
+
+    async def _answer(self, number: int, method: str, arguments: Mapping[str, Any]) -> None:
+        try:
+            answer = {"result": await getattr(self, f"_on_{method}")(**arguments)}
+        except (UserError, OSError) as error:
+            answer = {"error": str(error)}
+        except Exception as error:  # The driver would wait for its answer.
+            logging.getLogger(__name__).exception("%s failed", method)
+            answer = {"error": f"{type(error).__name__}: {error}"}
+        wire.send(self._writer, {"id": number, **answer})
+
+    async def _on_start(
+        self, backend: str, container: dict[str, Any], sandbox: dict[str, Any], variables: dict[str, str]
+    ) -> int:
+        """Return this node's slots. A variable that the node sets itself, such as TMPDIR, keeps that value."""
+        for name, value in variables.items():
+            os.environ.setdefault(name, value)
+        commands = ContainerCommands(**{key: tuple(words) for key, words in container.items()})
+        limits: dict[str, Any] = sandbox | {"max_concurrent": _UNLIMITED}
+        self._site = Site(backend, commands, SandboxConfig(**limits))
+        await self._site.isolation()
+        return slots_by_cores()
+
+    async def _on_fetch(self, image: str) -> None:
+        assert self._site is not None
+        if self._site.runtime is not None:
+            await self._site.runtime.fetch(image)
+
+    async def _on_open(self, place: int, image: str, repository: Any, tests: Any) -> str:
+        assert self._site is not None
+        self._places[place] = self._site.place(image, wire.files_from(repository), wire.files_from(tests))
+        return await self._places[place].open()
+
+    async def _on_run(self, place: int, command: str, stdin: str, time_limit_s: float | None) -> Any:
+        given = base64.b64decode(stdin)
+        return asdict(await self._places[place].run(command, stdin=given, time_limit_s=time_limit_s))
+
+    async def _on_test(self, place: int, tests: Any, command: str, time_limit_s: float) -> Any:
+        return asdict(await self._places[place].test(wire.files_from(tests), command, time_limit_s))
+
+    async def _on_close(self, place: int) -> None:
+        if (task := self._last_use.pop(place, None)) is not None:
+            await asyncio.wait([task])  # It is over, or has just been cancelled.
+        if (found := self._places.pop(place, None)) is not None:
+            await asyncio.to_thread(found.close)
+
+
+async def _main() -> None:
+    address, port, secret = os.environ.pop(wire.DRIVER_VARIABLE).split()
+    reader, writer = await asyncio.open_connection(address, int(port))
+    writer.write(secret.encode())
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, writer.transport.abort)
+    await _Server(writer).serve(reader)
+    writer.close()
+
+
+if __name__ == "__main__":
+    asyncio.run(_main())

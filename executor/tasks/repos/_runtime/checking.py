@@ -1,0 +1,88 @@
+"""Tries a job's images before its run, and says what an agent could reach of the host."""
+
+import asyncio
+import os
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Final
+
+from executor.tasks.repos._images.damage import looks_damaged
+from executor.tasks.repos._images.names import is_path
+from executor.tasks.repos._runtime.exposure import Exposure, exposure_of
+from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
+from executor.tasks.tools.result import EnvironmentFailed
+from libra.core.errors import UserError
+
+_NUM_FIRST_TRIED: Final = 3
+_NUM_DAMAGED_TRIED: Final = 8
+
+
+async def check_containers(runtime: ContainerRuntime, images: Sequence[str], *, needs_all: bool) -> list[str]:
+    """Return notes and warnings. Raises UserError if none of the first images starts, or the host is open to agents.
+
+    needs_all: any image that does not start is refused.
+    """
+    problems: list[str] = []
+    damaged = await asyncio.to_thread(_damaged, runtime, images)
+    for image in damaged[:_NUM_DAMAGED_TRIED]:
+        problems += (await _try(runtime, image))[0]
+    if problems and len(damaged) > _NUM_DAMAGED_TRIED:
+        problems.append(f"{len(damaged) - _NUM_DAMAGED_TRIED:,} more images look damaged or are missing")
+    exposure = None
+    for image in sorted(images, key=set(damaged).__contains__)[:_NUM_FIRST_TRIED]:
+        found, exposure = await _try(runtime, image)
+        problems += [problem for problem in found if problem not in problems]
+        if exposure is not None:
+            break
+    if exposure is None or (problems and needs_all):
+        fix = f"check docker_image in the data, and that {runtime.backend} can start it on this machine"
+        if needs_all:
+            fix = "if the image is damaged, delete it and fill the folder again"
+        others = f" (and {len(problems) - 1} more like it)" if needs_all and problems[1:] else ""
+        key = "images_path" if needs_all else "backend"
+        raise UserError(f"{problems[0]}{others}; {fix}", key=f"workload.environment.{key}")
+    if exposure.writable and runtime.backend == "apptainer" and not runtime.has_own_start:
+        raise UserError(
+            f"this site's Apptainer lets agents change the host's folders {', '.join(exposure.writable)}; call an "
+            "Apptainer that does not bind them, or accept that by naming each here",
+            key="workload.environment.container.folders",
+        )
+    dropped = [f"warning: {problem}; its episodes will be dropped" for problem in problems]
+    return [*dropped, runtime.variables.withheld(os.environ), *_warnings(exposure, runtime)]
+
+
+def _damaged(runtime: ContainerRuntime, images: Sequence[str]) -> list[str]:
+    if runtime.backend != "apptainer" or runtime.has_own_start:
+        return []
+    return [image for image in images if is_path(image) and looks_damaged(Path(image))]
+
+
+async def _try(runtime: ContainerRuntime, image: str) -> tuple[list[str], Exposure | None]:
+    """Return the image's problem, or else what its container has of the host."""
+    place = ContainerPlace(runtime, image)
+    try:
+        if problem := await place.open():
+            return [problem], None
+        return [], await exposure_of(place, runtime)
+    except EnvironmentFailed as error:
+        return [str(error)], None
+    finally:
+        place.close()
+
+
+def _warnings(exposure: Exposure, runtime: ContainerRuntime) -> Iterator[str]:
+    cause = (
+        "container.start or the site's configuration" if runtime.has_own_start else "the site's configuration"
+    )
+    reached = {
+        "change the host's folders": exposure.writable,
+        "read the host's folders": exposure.readable,
+        "read the host's variables": exposure.variables,
+    }
+    for what, names in reached.items():
+        if names:
+            yield f"warning: agents can {what} {', '.join(names)}, because of {cause}"
+    if exposure.has_network and not runtime.config.network:
+        yield f"warning: agents have the host's network although sandbox.network is false, because of {cause}"
+    if runtime.config.network and not exposure.has_network and "{network}" not in runtime.commands.start:
+        yield "warning: sandbox.network has no effect on container.start, unless that has the word {network}"

@@ -1,0 +1,91 @@
+"""Finds out from inside a container what it has of the host. A site's own configuration may add to Libra's flags."""
+
+import os
+import re
+import shlex
+from collections.abc import Collection, Iterator
+from pathlib import PurePosixPath
+from typing import Final, NamedTuple
+
+from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
+from executor.tasks.tools._threads import ONE_THREAD
+
+_KERNELS: Final = ("/proc", "/sys", "/dev")
+_OWN_VOLUME: Final = re.compile(r"/volumes/[0-9a-f]{64}/_data$")
+"""Docker makes such a folder for each container of an image with a VOLUME."""
+_OCTAL: Final = re.compile(r"\\([0-7]{3})")
+_IN_EVERY_IMAGE: Final = frozenset(
+    ("PATH", "HOME", "USER", "LANG", "TERM", "SHELL", "SHLVL", "PWD", "OLDPWD", "_", *ONE_THREAD)
+)
+_SHORTEST_VALUE: Final = 8
+"""An image and a host may well agree on a shorter value, such as 1 or C.UTF-8."""
+_LIMIT_S: Final = 120.0
+_OUTPUT_BYTES: Final = 1 << 20
+
+
+class Mount(NamedTuple):
+    """A line of /proc/self/mountinfo. source: its folder in the file system that it comes from."""
+
+    inside: str
+    source: str
+    kind: str
+    is_writable: bool
+
+
+class Exposure(NamedTuple):
+    """What an agent could reach although its job does not name it. has_network: that of the host, named or not."""
+
+    writable: list[str]
+    readable: list[str]
+    variables: list[str]
+    has_network: bool
+
+
+async def exposure_of(place: ContainerPlace, runtime: ContainerRuntime) -> Exposure:
+    """Look around in an open container. Raises EnvironmentFailed."""
+
+    async def ask(command: str) -> list[str]:
+        return (await place.execute(command, b"", _LIMIT_S, _OUTPUT_BYTES)).payload.splitlines()
+
+    named = [folder.inside for folder in runtime.folders]
+    mounts = list(_foreign_mounts(await ask("cat /proc/self/mountinfo"), place.name, named))
+    answers = await ask("\n".join(map(_folder_test, mounts)))
+    folders = [mount for mount, answer in zip(mounts, answers, strict=False) if answer == "yes"]
+    inside = set(await ask("env"))
+    allowed = _IN_EVERY_IMAGE | runtime.variables.for_agent(os.environ).keys()
+    variables = [
+        name
+        for name, value in os.environ.items()
+        if f"{name}={value}" in inside and name not in allowed and len(value) >= _SHORTEST_VALUE
+    ]
+    return Exposure(
+        writable=[mount.inside for mount in folders if mount.is_writable],
+        readable=[mount.inside for mount in folders if not mount.is_writable],
+        variables=sorted(variables),
+        has_network=await ask("readlink /proc/self/ns/net") == [os.readlink("/proc/self/ns/net")],
+    )
+
+
+def _foreign_mounts(lines: list[str], container: str, named: Collection[str]) -> Iterator[Mount]:
+    """Yield the mounts that are not the container's own, the kernel's or the job's."""
+    for line in lines:
+        before, separator, after = line.partition(" - ")
+        if not separator:
+            continue
+        source, inside, options = map(_unescaped, before.split()[3:6])
+        is_expected = any(PurePosixPath(inside).is_relative_to(folder) for folder in (*_KERNELS, *named))
+        if not (inside == "/" or is_expected or container in source or _OWN_VOLUME.search(source)):
+            yield Mount(inside, source, after.split()[0], "rw" in options.split(","))
+
+
+def _folder_test(mount: Mount) -> str:
+    """Return a command that prints `yes` or `no`. Runtimes mount single files and an empty tmpfs for themselves."""
+    path = shlex.quote(mount.inside)
+    test = f"[ -d {path} ] && [ -x {path} ]"
+    if mount.kind == "tmpfs":
+        test += f' && [ -n "$(ls -A {path} 2>/dev/null)" ]'
+    return f"if {test}; then echo yes; else echo no; fi"
+
+
+def _unescaped(field: str) -> str:
+    return _OCTAL.sub(lambda match: chr(int(match[1], 8)), field)

@@ -1,0 +1,69 @@
+"""Removes containers in the background, with the files that their runtime leaves."""
+
+import contextlib
+import os
+import pwd
+import select
+import threading
+import weakref
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from executor.tasks.tools._reaper import Reaper, run_detached
+
+_WAIT_S: Final = 60.0
+# The folder between the host's and the file is named after the user. $0: the host's folder. $1: the container.
+_THEN_REMOVE_LOGS: Final = 'name=$1; shift; "$@"; rm -f -- "$0"/*/"$name".out "$0"/*/"$name".err'
+
+
+def then_remove_logs(argv: Sequence[str], name: str) -> list[str]:
+    """Return a command that runs `argv`, and then removes the two logs that Apptainer keeps of an instance."""
+    logs = _apptainer_folder() / "instances" / "logs" / os.uname().nodename
+    return ["/bin/sh", "-c", _THEN_REMOVE_LOGS, str(logs), name, *argv]
+
+
+def _apptainer_folder() -> Path:
+    """Apptainer takes the home folder from the user database, and not from HOME."""
+    if given := os.environ.get("APPTAINER_CONFIGDIR") or os.environ.get("SINGULARITY_CONFIGDIR"):
+        return Path(given)
+    with contextlib.suppress(KeyError):
+        return Path(pwd.getpwuid(os.getuid()).pw_dir, ".apptainer")
+    return Path.home() / ".apptainer"
+
+
+class Removals:
+    """Removals that outlive this process. Slurm ends all of a job's processes with it, so one can wait for them.
+
+    Each holds the writing end of a pipe as its input, and the pipe ends with the last of them.
+    """
+
+    def __init__(self, reaper: Reaper) -> None:
+        self._reaper = reaper
+        self._pipe: list[int] = []
+        self._lock = threading.RLock()  # A finalizer may call `begin` in any thread, and inside `begin`.
+        weakref.finalize(self, _close_all, self._pipe).atexit = False
+
+    def begin(self, name: str, argv: Sequence[str], is_starting: threading.Event) -> None:
+        """Remove a container. If its start was cut short, the reaper removes it again later."""
+        with self._lock, contextlib.suppress(OSError):
+            self._pipe[:] = self._pipe or os.pipe()
+            run_detached(argv, self._pipe[1], self._reaper.environment())
+            if not is_starting.is_set():
+                self._reaper.discard(name)
+
+    def wait(self) -> None:
+        """Return when all that have begun are over, or after a minute."""
+        with self._lock:
+            pipe, self._pipe[:] = list(self._pipe), []
+        if pipe:
+            os.close(pipe[1])
+            ended = select.poll()
+            ended.register(pipe[0])
+            ended.poll(1000 * _WAIT_S)
+            os.close(pipe[0])
+
+
+def _close_all(files: list[int]) -> None:
+    for file in files:
+        os.close(file)

@@ -1,0 +1,19 @@
+"""Finds a runtime's reason for a failure among its other notices."""
+
+import re
+from typing import Final
+
+from executor.tasks.tools.result import ToolResult
+
+_COLOUR: Final = re.compile(r"\x1b\[[0-9;]*m")
+_OUR_REMARK: Final = re.compile(r"\[exit code \d+\]")
+_ERROR: Final = re.compile(r"(?:FATAL|ERROR) *:|docker: |Error[: ]")
+_SHOWN_CHARACTERS: Final = 400
+
+
+def reason_of(result: ToolResult) -> str:
+    """Return the first line that is marked as an error, which causes the later ones, or else the last line."""
+    lines = [" ".join(line.split()) for line in _COLOUR.sub("", result.payload).splitlines() if line.strip()]
+    said = [line for line in lines if not _OUR_REMARK.fullmatch(line)] or lines or [""]
+    errors = [line for line in said if _ERROR.match(line)]
+    return (errors[0] if errors else said[-1])[-_SHOWN_CHARACTERS:]
