@@ -79,6 +79,7 @@ nav:
       - how-to/advice.md
       - how-to/verl.md
       - how-to/agents.md
+      - how-to/containers.md
       - how-to/environments.md
       - how-to/trl.md
       - how-to/fleets.md

@@ -22,6 +22,7 @@ from libra.cost.serving._speculation import SpeculationConfig
 from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
 
 _DATA: Final = "benchmarks/data/h200/whole_run"
+_DEFAULTS: Final = "benchmarks/data/h200/at_2731f7b1"
 _LAYOUTS: Final = {"dp2": "Megatron, DP 2", "pp2": "Megatron, PP 2", "fsdp2": "FSDP2, two ranks"}
 _SYNCS: Final = {
     "sync": "One rank sends to two engines",
@@ -49,8 +50,8 @@ def h200_runs(folder: Path, jobs: int) -> Result:
             "They are single runs on one H200 with 16 CPU cores, with torch 2.11.0, vLLM 0.26.0, "
             "Megatron-Core 0.19.2, TRL 1.20.0 and Liger 0.8.7."
         ),
-        inputs=hashes([_DATA, *scripts, "libra/cost/serving"]),
-        values=values | _train_step() | _learning(),
+        inputs=hashes([_DATA, _DEFAULTS, *scripts, "libra/cost/serving"]),
+        values=values | _moe_rank() | _learning(),
         tables={
             "trl": trl_table,
             "policy": policy_table,
@@ -64,45 +65,38 @@ def h200_runs(folder: Path, jobs: int) -> Result:
     )
 
 
-def _read(name: str) -> Any:
-    return json.loads((ROOT / _DATA / name).read_bytes())
+def _read(name: str, folder: str = _DATA) -> Any:
+    return json.loads((ROOT / folder / name).read_bytes())
 
 
 def _beside_trl() -> tuple[dict[str, str], Table]:
-    run, theirs = _read("e2e_qwen3-4b_shared.json"), _read("trl_qwen3-4b.json")
+    run, trl = (_read(f"{name}.json", _DEFAULTS) for name in ("e2e", "trl"))
     ours = run["measured"]
+    # TRL's fastest micro-batch size may have had only a trial, which times the training stage alone.
+    train_s = min(each["train_s"] for each in trl["candidates"])
+    step_s = trl["step_s"] - trl["train_s"] + train_s
+    throughput = trl["trained_tokens_per_s"] * trl["step_s"] / step_s
+    theirs = trl | {"train_s": train_s, "step_s": step_s, "trained_tokens_per_s": throughput}
     table = [["Trainer", "Trained tokens/s", "Step, s", "Training, s", "Until the first update, s"]]
     for name, times in (("Libra", ours), ("TRL", theirs)):
-        throughput, first = f"{times['trained_tokens_per_s']:,.0f}", f"{times['first_step_s']:.0f}"
-        table.append([name, throughput, f"{times['step_s']:.2f}", f"{times['train_s']:.2f}", first])
-    unshared = _read("e2e_qwen3-4b.json")["measured"]
+        tokens, first = f"{times['trained_tokens_per_s']:,.0f}", f"{times['first_step_s']:.0f}"
+        table.append([name, tokens, f"{times['step_s']:.2f}", f"{times['train_s']:.2f}", first])
     gain_s, training_gain_s = (theirs[key] - ours[key] for key in ("step_s", "train_s"))
     values = {
-        "unshared_over_trl": f"{unshared['trained_tokens_per_s'] / theirs['trained_tokens_per_s']:.2f}",
-        "gain_outside_training": percent(1 - training_gain_s / gain_s),
+        "gain_in_training": percent(training_gain_s / gain_s),
         "memory_error": percent(run["predicted"]["peak_memory_gib"] / ours["peak_memory_gib"] - 1),
-        "over_trl": f"{ours['trained_tokens_per_s'] / theirs['trained_tokens_per_s']:.2f}",
+        "over_trl": f"{ours['trained_tokens_per_s'] / throughput:.2f}",
         "mfu": percent(ours["train_mfu"]),
-        "step_error": percent(run["predicted"]["step_s"] / ours["step_s"] - 1),
+        "step_error": percent(abs(run["predicted"]["step_s"] / ours["step_s"] - 1)),
     }
     return values, table
 
 
-def _train_step() -> dict[str, str]:
-    parts = _read("train_parts_qwen3-4b_shared.json")
-    profile = (ROOT / _DATA / "train_kernels_qwen3-4b_shared.txt").read_text(encoding="utf-8")
-    kernels = [line.split(maxsplit=2) for line in profile.splitlines()[1:]]
-
-    def kernels_s(word: str) -> str:
-        return f"{sum(float(ms) for ms, _, name in kernels if word in name) / 1000:.1f} s"
-
+def _moe_rank() -> dict[str, str]:
+    rows = _read("rank_moe.json", _DEFAULTS)["rows"]
     return {
-        "passes": f"{parts['passes_s']:.1f} s",
-        "larger_passes": f"{parts['passes_s_at_19200_tokens']:.1f} s",
-        "products": kernels_s("nvjet"),
-        "attention": kernels_s("pytorch_flash"),
-        "optimizer": f"{parts['optimizer_s']:.1f} s",
-        "optimizer_state": f"{parts['optimizer_state_bytes'] / 1e9:.0f} GB",
+        "moe_kept": f"{max(row['kept_gib'] for row in rows):.1f} GiB",
+        "moe_error": span(row["predicted_s"] / row["measured_s"] for row in rows),
     }
 
 

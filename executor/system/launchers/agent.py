@@ -61,6 +61,7 @@ class Agent:
 
     def start_helper(self, argv: Sequence[str], env: Mapping[str, str], log_path: str) -> int:
         """See `Node.run_helper`. Returns the helper's number. Raises OSError."""
+        os.makedirs(os.path.dirname(log_path), exist_ok=True)
         with open(log_path, "ab") as log:
             helper = subprocess.Popen(
                 argv,

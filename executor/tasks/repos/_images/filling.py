@@ -89,7 +89,7 @@ class Filling:
             await self.runtime.close()
             self.runtime.reaper.close()
             remove_tree(self.folder.path / PARTIAL)
-            lock.release()
+            lock.let_go()
 
     def summary(self) -> Iterator[str]:
         """Yield each row that cannot earn 1 and each image that failed, and then the counts."""

@@ -59,8 +59,8 @@ async def exposure_of(place: ContainerPlace, runtime: ContainerRuntime) -> Expos
         if f"{name}={value}" in inside and name not in allowed and len(value) >= _SHORTEST_VALUE
     ]
     return Exposure(
-        writable=[mount.inside for mount in folders if mount.is_writable],
-        readable=[mount.inside for mount in folders if not mount.is_writable],
+        writable=sorted(mount.inside for mount in folders if mount.is_writable),
+        readable=sorted(mount.inside for mount in folders if not mount.is_writable),
         variables=sorted(variables),
         has_network=await ask("readlink /proc/self/ns/net") == [os.readlink("/proc/self/ns/net")],
     )

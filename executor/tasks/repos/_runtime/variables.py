@@ -24,7 +24,7 @@ _NEEDED: Final = (
     *(f"{program}_{name}" for program in ("APPTAINER", "SINGULARITY") for name in _OF_APPTAINER),
     *_PROXIES,
 )
-_RUNTIME_PREFIXES: Final = ("APPTAINER", "SINGULARITY", "DOCKER_", "CONTAINER_", "CONTAINERS_", "PODMAN_")
+_RUNTIME_PREFIXES: Final = ("APPTAINER", "SINGULARITY", "DOCKER_", "CONTAINER_HOST", "CONTAINERS_", "PODMAN_")
 _MENTIONED: Final = re.compile(r"\$\{?([A-Za-z_]\w*)")
 _SHELL_NAME: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
 

@@ -4,7 +4,6 @@ import asyncio
 import json
 import os
 import subprocess
-import time
 from pathlib import Path
 
 import pytest
@@ -31,7 +30,7 @@ pull)
     while [ -e "$base/hold" ]; do sleep 0.02; done
     cp -a "$base/registry/$2" "$base/images/$2" ;;
 run)
-    while [ "$1" != sleep ]; do [ "$1" = --name ] && name=$2; shift; done
+    while [ "$1" != /bin/sh ]; do [ "$1" = --name ] && name=$2; shift; done
     [ -d "$base/images/$2" ] || { echo "no such image: $2"; exit 125; }
     cp -a "$base/images/$2" "$base/containers/$name" ;;
 exec)
@@ -210,7 +209,7 @@ case "$1 $2" in
     echo "begin $*" >> "$base/starts"; sleep 0.1; echo end >> "$base/starts"
     case "$*" in *--memory*) echo "FATAL: while applying cgroups config" >&2; exit 255 ;; esac
     for name; do :; done
-    exec docker run --name "$name" sleep shop ;;
+    exec docker run --name "$name" /bin/sh shop ;;
 "instance stop") exec docker rm --force "$3" ;;
 "exec --cleanenv")
     name=${5#instance://}; shift 5
@@ -228,7 +227,10 @@ def test_apptainer_fetches_once_and_limits_memory_without_cgroups(docker, monkey
 
     async def both():
         turns = [call("shell", command="ulimit -d"), "done"]
-        return await asyncio.gather(*(play(environment, environment.tasks[0], turns) for _ in range(2)))
+        try:
+            return await asyncio.gather(*(play(environment, environment.tasks[0], turns) for _ in range(2)))
+        finally:
+            await environment.close()
 
     assert [results[0].payload for _, results in asyncio.run(both())] == ["1048576\n"] * 2
     starts = (docker / "starts").read_text().splitlines()
@@ -236,10 +238,6 @@ def test_apptainer_fetches_once_and_limits_memory_without_cgroups(docker, monkey
     assert ["--memory=1073741824 --pids-limit=64" in line for line in starts[::2]] == [True, False, False]
     assert f"--overlay {docker}/libra-" in starts[0]
     assert caplog.text.count("apptainer cannot use cgroups here") == 1
-    for _ in range(200):
-        if not list(docker.glob("libra-*")):
-            break
-        time.sleep(0.05)
     assert not list(docker.glob("libra-*"))
 
 

@@ -1,0 +1,68 @@
+"""Episodes in real Apptainer on the separate hosts of a job."""
+
+import signal
+
+import pytest
+
+from libra.core import events as ev
+from tests.real.slurm.hosts import why_unavailable
+from tests.support.apptainer import REPAIR
+from tests.support.container_job import hosts_with_apptainer, with_task
+from tests.support.slurm import NODES, until
+from tests.support.stand_in_run import StandInRun
+
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.soak,
+    pytest.mark.timeout(1200),
+    pytest.mark.filterwarnings("default"),
+    pytest.mark.skipif(bool(why_unavailable()), reason="the test cluster needs root and Slurm"),
+]
+STEPS = 4
+
+
+def containers(hosts, node):
+    return [path for path in hosts.local_path(node, "/tmp/scratch").glob("libra-episodes-*/*/libra-*")]
+
+
+def test_a_job_outlives_a_node_and_its_killed_driver_leaves_nothing(model):
+    with hosts_with_apptainer() as hosts:
+        run = StandInRun(hosts, hosts.shared, model.rename(hosts.shared / "model"))
+        with_task(run.experiment, bare_command=f"sleep 1; {REPAIR}", slots_per_node=2)
+        run.allow()
+        sets = (
+            "slurm.nodes=4",
+            f"total_steps={STEPS}",
+            "workload.max_prompts=32",
+            "n_samples=2",
+            "batch_size=8",
+        )
+        sets += ("max_concurrent_rollouts=8", "policies.recovery.max_failure_rate=0")
+        run.queue(*sets, "executor.checkpoint.interval_steps=1")
+        run.until(lambda: all(containers(hosts, node) for node in NODES))
+        assert run.node_of("replica-0") == "node2"  # The loss of a trainer's node would restart the run.
+        hosts.fail_node("node2")
+        live = [node for node in NODES if node != "node2"]
+
+        run.until(lambda: len(run.steps()) >= 2 and sum(bool(containers(hosts, node)) for node in live) > 1)
+        run.signal_driver(signal.SIGKILL)
+        until(
+            lambda: not hosts.processes(*live),
+            180,
+            lambda: str([p.cmdline() for p in hosts.processes(*live)]),
+        )
+        for node in live:
+            assert list(hosts.local_path(node, "/tmp/scratch").glob("libra-episodes-*")) == []
+            assert [path for path in hosts.shared.glob(f"home/.apptainer/instances/*/{node}/*/*")] == []
+
+        hosts.boot("node2")
+        hosts.until_idle()
+        run.queue()
+        run.assert_ends("COMPLETED", 0)
+        prompts = [prompt for row in run.steps() for prompt in row["prompts"]]
+        assert len(prompts) == len(set(prompts)) == STEPS * 4
+        assert {row["mean_reward"] for row in run.steps()} == {1.0}
+        assert sum(row["endings"].get("node_lost", 0) for row in run.steps()) > 0
+        assert not [
+            each for each in run.events(ev.TrajectoryFinished) if each.error and each.ending != "node_lost"
+        ]

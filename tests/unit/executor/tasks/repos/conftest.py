@@ -1,0 +1,1 @@
+from tests.support.apptainer import site  # noqa: F401 - a fixture
