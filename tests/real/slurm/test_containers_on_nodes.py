@@ -58,6 +58,9 @@ def test_a_job_outlives_a_node_and_its_killed_driver_leaves_nothing(model):
         hosts.boot("node2")
         hosts.until_idle()
         run.queue()
+        until(lambda: run.job.has_ended, 900, run.log)
+        # A reaper goes on for 62 s to remove a container that was still starting at the end.
+        until(lambda: not run.processes(), 120, lambda: str(run.processes()))
         run.assert_ends("COMPLETED", 0)
         prompts = [prompt for row in run.steps() for prompt in row["prompts"]]
         assert len(prompts) == len(set(prompts)) == STEPS * 4
