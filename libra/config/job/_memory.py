@@ -20,7 +20,11 @@ _OFFLOAD: Final = "trainer.optimizer.optimizer_cpu_offload"
 _FRACTION: Final = "trainer.optimizer.optimizer_offload_fraction"
 _ENGINES: Final = "colocated_engines"
 _DISPERSED: Final = "cost.rollout.dispersed_kv"
-_DEFAULTED: Final = (PLANS_MEMORY, _RECOMPUTE, _SHARES, _OFFLOAD, _ENGINES, _DISPERSED)
+_LAUNCH: Final = "cost.train.compute.launch_s"
+_DEFAULTED: Final = (PLANS_MEMORY, _RECOMPUTE, _SHARES, _OFFLOAD, _ENGINES, _DISPERSED, _LAUNCH)
+_MEGATRON_LAUNCH_S: Final = 2.75e-3
+"""The least time of a layer in a micro-batch. It is fitted to passes of Qwen3-4B in micro-batches of 1,024 tokens,
+which took 17.8 s on an H200 (benchmarks/data/h200/at_88f2e5fa/ladder.txt)."""
 
 
 def with_memory_defaults(document: Document) -> Document:
@@ -43,6 +47,8 @@ def with_memory_defaults(document: Document) -> Document:
         set_default(document, _ENGINES, "sleep", DEFAULT)
     set_default(document, _SHARES, _may_share_prompts(document, executor), DEFAULT)
     set_default(document, _DISPERSED, "multi_turn", DEFAULT)
+    if value_at(document, "hardware_config") != "CPU" and not value_at(document, "trainer.fsdp"):
+        set_default(document, _LAUNCH, _MEGATRON_LAUNCH_S, DEFAULT)
     return document
 
 

@@ -291,7 +291,8 @@ def test_every_prediction_warns_outside_the_fitted_sizes(fitted, tmp_path, capsy
     assert "sequences per engine 64 (fitted: 16)" in text
     if verb in ("fluid", "turns"):
         assert text.count("extrapolated") == 1
-        (note,) = json.loads((tmp_path / "out" / "manifest.json").read_text())["notes"]
+        notes = json.loads((tmp_path / "out" / "manifest.json").read_text())["notes"]
+        (note,) = (each for each in notes if "share_prompts" not in each)
         assert f"warning: {note}" in text
     if verb == "run":
         wider = {"instances": [{"tp": 2}]}

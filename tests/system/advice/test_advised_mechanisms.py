@@ -80,7 +80,7 @@ def test_drafts_whose_costs_nobody_has_measured_are_not_tried_and_that_is_said(t
 
 def test_measured_acceptance_speeds_up_only_the_executors_row(tmp_path, monkeypatch):
     shrink_search(monkeypatch, 4_000)
-    job = {"mean_response_tokens": 700, "gpus": 8, "max_staleness": 0}
+    job = {"mean_response_tokens": 500, "gpus": 8, "max_staleness": 0}
     plain = sim.advise(SCRIPT, **job)
     drafting = sim.advise(
         SCRIPT, **job, acceptance=acceptance_file(tmp_path, GROUP, "eagle3"), out=tmp_path / "out"

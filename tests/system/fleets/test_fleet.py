@@ -201,7 +201,9 @@ def test_pipelines_that_yield_during_tool_calls_share_one_gpu_with_a_gain(tmp_pa
     gains = []
     for yield_after_s in ("null", "0.5"):
         (folder := tmp_path / yield_after_s).mkdir()
-        job, sets = ToolJob(prompts=2, tool_s=30.0), [f"fleet.yield_after_s={yield_after_s}"]
+        job = ToolJob(prompts=2, tool_s=30.0)
+        # Alone, the engines would only pause, while those of a fleet have to sleep.
+        sets = [f"fleet.yield_after_s={yield_after_s}", "trainer.plan_memory=false"]
         alone, together = write_files(folder, job, "Qwen3-0.6B", "H200", "model", sets)
         gains.append(predict(alone, together, job)["gain"])
     assert gains[0] < 1 < 1.5 < gains[1] < 2

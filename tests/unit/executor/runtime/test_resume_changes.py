@@ -291,7 +291,7 @@ NEUTRAL = {
         **values("executor.trainer", micro_batch_size=2, max_seq_length_tokens=128, custom_kernels=False),
     },
     "pipeline": values(
-        "trainer", train_pp_size=2, recompute="none", micro_batch_tokens=256, share_prompts=True
+        "trainer", train_pp_size=2, recompute="none", micro_batch_tokens=256, share_prompts=False
     ),
     "context": values("trainer", train_cp_size=2, plan_memory=True),
     "dataset": values(ENV, reward_concurrency=1),
