@@ -74,7 +74,7 @@ from libra.config._runnable.fp8 import fp8_keys
 from libra.config.policies._start_ahead import ahead_limits
 from libra.core import events as ev
 from libra.core._progress import ProgressWatch
-from libra.core.actions import AbortTurn, LoadWeights, PublishWeights, SolvePlan, WakeReplica
+from libra.core.actions import AbortTurn, LoadWeights, PublishWeights, SleepReplica, SolvePlan, WakeReplica
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import NO_ACTION, EndReason, FailureKind, Place, WeightVersion
 from libra.core.invariants import InvariantViolation
@@ -333,7 +333,9 @@ class RealWorld:
             if error is not None and not writer.is_whole:
                 raise error
             figures = writer.close(
-                host.info(reason, (*self._trainer.notes, *self._evidence.notes)), host.shape()
+                host.info(reason, (*self._trainer.notes, *self._evidence.notes)),
+                host.shape(),
+                self._evaluator.figures() if self._evaluator else None,
             )
         notes: list[str] = []
         try:
@@ -520,6 +522,7 @@ class RealWorld:
     async def _after_step(self, version: int, progress: Progress) -> None:
         """Wait for the evaluation, or the trainer would prune weights that the held engines have yet to load."""
         if self._evaluator:
+            self._evaluator.note_wanted()
             with _progress.stage("evaluation", "holding up the next train step"):
                 await self._evaluator.wait()
         self._checkpoints.heard.clear()
@@ -700,6 +703,8 @@ class RealWorld:
         event = step.event
         self._tally.on_step(step)
         self._retries.on_step(step)
+        if self._evaluator and any(type(action) is SleepReplica for action in step.actions):
+            self._evaluator.note_wanted()
         if isinstance(event, ev.ActionFailed) and event.kind not in _WITH_ITS_REPLICA:
             closed = self.controller.view.closed
             if isinstance(closed, LoadWeights | PublishWeights | WakeReplica):

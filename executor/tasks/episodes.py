@@ -89,6 +89,7 @@ class Episode:
     turn_limits: the `max_turn_tokens` of each of an agent's turns.
     limit: why it got `executor.limit_reward`, if it did: `context`, `tokens`, `calls`, `turns` or `tool_call`.
     awaited: what its group's reward needs of it, until that is known. group_reward_s: how long that reward took.
+    waited_s: what its start, and later that reward, has waited for a slot besides.
     logged, logged_columns: the metrics of its group and its own columns, which reward functions have logged.
     ending: why it ended, as `libra.core._endings.Ending` names it. cut_off_by: the limit that cut off its last turn,
     `tokens` or `context`; empty if that turn is whole, or is short on purpose.
@@ -130,6 +131,7 @@ class Episode:
     logged_columns: Mapping[str, Any] = field(default_factory=dict)
     ending: str = ""
     cut_off_by: str = ""
+    waited_s: float = 0.0
 
     @property
     def sequences(self) -> "Sequence[TokenSequence | Episode]":

@@ -7,6 +7,8 @@ from libra.config.job._backend import with_real_backend
 from libra.config.job._engines.api_server import with_real_api_server
 from libra.config.job._engines.kv_cache import with_real_kv_cache
 from libra.config.job._episode_limits import with_episode_limits
+from libra.config.job._episode_slots import with_episode_slots
+from libra.config.job._evaluation_load import with_evaluation_load
 from libra.config.job._executor_block import executor_settings
 from libra.config.job._max_count import expand_max_counts, has_max_count
 from libra.config.job._memory import with_memory_defaults
@@ -39,4 +41,6 @@ def with_defaults(document: Document, *, runs: bool) -> Document:
     document = with_real_kv_cache(document, runs=runs)
     document = with_memory_defaults(document)
     document = with_episode_limits(document, runs=runs)
+    document = with_episode_slots(document, runs=runs)
+    document = with_evaluation_load(document, runs=runs)
     return with_real_api_server(document, runs=runs)

@@ -142,6 +142,8 @@ def request_of(
 ) -> str:
     """The arguments of an `Evaluator`, and the experiment that it plays (`Resolved.tree()`), as text."""
     history = {field.name: getattr(sizes, field.name).tolist() for field in fields(TrajectorySizes)}
+    if not experiment["workload"].get("slots"):  # Only slots tell the parts of a wait apart.
+        del history["start_s"], history["reward_s"]
     content = {
         "schema_version": SCHEMA_VERSION,
         "experiment": experiment,

@@ -6,6 +6,7 @@ from itertools import combinations
 from typing import Any, Final
 
 from libra.config._engine_layouts import wide_sizes
+from libra.config._workload import episode_slots
 from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
 from libra.core.errors import UserError
 from libra.cost.hardware import Gpu, Model, find_gpu, kv_capacity_tokens, shares_kv_heads
@@ -82,6 +83,7 @@ def planning_problem(
         counts_all_work=experiment.global_resource_planner.counts_all_work,
         engine_memory=experiment.engine_memory,
         dispersed_kv=experiment.cost.rollout.dispersed_kv,
+        slots=episode_slots(experiment),
     )
 
 

@@ -263,6 +263,7 @@ class SolvePlan:
     wanted_train_gpus, wanted_rollout_tp: the split that the plan must have; 0 and empty leave it to the search.
     train_scale, rollout_scale: factors on the predicted times, from the run's measured steps.
     kept_share: the share of groups that dynamic sampling has kept lately; 0 takes it from the workload.
+    start_share, reward_share: the parts of the waits that are starts and rewards, in a job with slots.
     """
 
     recent_prompt_tokens: tuple[int, ...]
@@ -278,6 +279,8 @@ class SolvePlan:
     train_scale: float = 1.0
     rollout_scale: float = 1.0
     kept_share: float = 0.0
+    start_share: float = 0.0
+    reward_share: float = 0.0
 
 
 @value

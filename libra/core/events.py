@@ -100,6 +100,7 @@ class TrajectoryArrived:
 
     It is 0 where that is known only at `TrajectoryStarted`: for an outside agent, and for an asynchronous `reset`
     under `start_ahead`. columns: `GroupView.columns` as JSON; empty where no policy asks for any.
+    data_source: the data set or environment that its prompt is from; empty where the workload does not say.
     """
 
     trajectory_id: TrajectoryId
@@ -109,6 +110,7 @@ class TrajectoryArrived:
     group_size: int
     prompt_tokens: int
     columns: str = ""
+    data_source: str = ""
 
 
 @value
@@ -127,10 +129,14 @@ class SourceExhausted:
 
 @value
 class EnvironmentPrepared:
-    """The environment that `PrepareEnvironment` asked for is up. Its trajectory may have been started or dropped."""
+    """The environment that `PrepareEnvironment` asked for is up. Its trajectory may have been started or dropped.
+
+    waited_s: how long its start waited for a slot.
+    """
 
     closes: ActionId
     trajectory_id: TrajectoryId
+    waited_s: float = 0.0
 
 
 @value
@@ -139,11 +145,13 @@ class TrajectoryStarted:
 
     It may come after the trajectory was dropped, and then says only that the start has ended.
     prompt_tokens: the length of the first prompt, if it was unknown at the arrival; otherwise 0.
+    waited_s: how long its start waited for a slot, unless it was prepared.
     """
 
     closes: ActionId
     trajectory_id: TrajectoryId
     prompt_tokens: int = 0
+    waited_s: float = 0.0
 
 
 @value
@@ -228,6 +236,7 @@ class ToolReturned:
     """The environment has answered the turn; `prompt_tokens` is the length of the next turn's prompt.
 
     For an outside agent, `payload_tokens` counts all of that prompt after the prefix it shares with the last turn.
+    waited_s: the part of `latency_s` in which the call waited for a slot.
     """
 
     trajectory_id: TrajectoryId
@@ -237,6 +246,7 @@ class ToolReturned:
     payload_tokens: int
     latency_s: float
     prompt_tokens: int
+    waited_s: float = 0.0
 
 
 @value
@@ -247,6 +257,7 @@ class TrajectoryFinished:
     forked_tokens: tokens to train on besides the last turn's context, in the sequences that an agent left behind.
     awaits_reward: its group is scored as a whole, so its reward comes with `TrajectoryScored`.
     ending: why a real episode ended, such as `answer` or `context`; empty where that is unknown.
+    waited_s: how long it has waited for slots since its last turn.
     """
 
     trajectory_id: TrajectoryId
@@ -256,18 +267,20 @@ class TrajectoryFinished:
     forked_tokens: int = 0
     awaits_reward: bool = False
     ending: str = ""
+    waited_s: float = 0.0
 
 
 @value
 class TrajectoryScored:
     """The reward that a finished trajectory awaited is known. Its group is complete only when none awaits one.
 
-    error: as in `TrajectoryFinished`.
+    error: as in `TrajectoryFinished`. waited_s: how long its group's reward waited for a slot.
     """
 
     trajectory_id: TrajectoryId
     reward: float
     error: str = ""
+    waited_s: float = 0.0
 
 
 @value

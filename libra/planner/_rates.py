@@ -224,6 +224,10 @@ class Degree:
         others_s = self._work_s() * company.num_trajectories * self.part
         return self._life_s(company) + company.overlap * others_s
 
+    def queued_generation_s(self, company: Company) -> Floats:
+        """How long each trajectory generates while most others wait for slots, and so leave the replicas room."""
+        return self._life_s(company) - self.sizes.waits_s
+
     def _work_s(self) -> float:
         """A mean trajectory's tokens, its first prompt, and what tools return."""
         sizes = self.sizes

@@ -33,7 +33,7 @@ def answer(problem: Problem, asked: SolvePlan, evaluation: Evaluation | None = N
         output_tokens=np.array(asked.recent_output_tokens, dtype=np.int64),
         num_turns=np.array(asked.recent_num_turns, dtype=np.int64),
         waits_s=np.array(asked.recent_waits_s, dtype=np.float64),
-    )
+    ).with_shares(asked.start_share, asked.reward_share)
     # Only what the numbers leave out comes from these degrees.
     single = layout_of(problem, Degrees(1, 1, 1, 1, 1), problem.longest_sequence_tokens)
     layout = single.with_numbers(asked.train_layout)

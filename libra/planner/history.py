@@ -4,7 +4,7 @@ Guarantees that nothing without a length gets in: a planner that reads a zero as
 workload that does not exist. Columns only; the few statistics that the model of a step needs follow from them.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 import numpy as np
@@ -28,7 +28,8 @@ class TrajectorySizes:
 
     prompt_tokens: of the first prompt. context_tokens: at the end: prompts, payloads of tools and outputs.
     output_tokens: generated. num_turns: requests to an engine. waits_s: seconds in which it was under way and nothing
-    was generated for it: start of the environment and all tools.
+    was generated for it: start of the environment and all tools, without waits for their slots. start_s, reward_s:
+    the parts of that before the first turn and after the last; by default 0.
     Raises UserError for lengths that no finished trajectory has, naming the first of them.
     """
 
@@ -37,9 +38,14 @@ class TrajectorySizes:
     output_tokens: Ints
     num_turns: Ints
     waits_s: Floats
+    start_s: Floats = field(default_factory=lambda: np.zeros(0))
+    reward_s: Floats = field(default_factory=lambda: np.zeros(0))
 
     def __post_init__(self) -> None:
-        columns = (self.context_tokens, self.output_tokens, self.num_turns, self.waits_s)
+        for name in ("start_s", "reward_s"):
+            if not len(getattr(self, name)):
+                object.__setattr__(self, name, np.zeros(len(self)))
+        columns = [getattr(self, name) for name in self.__dataclass_fields__]
         if {column.shape for column in columns} != {(len(self.prompt_tokens),)}:
             raise UserError(
                 "history of trajectories: its columns differ in length; give one entry a trajectory"
@@ -55,7 +61,9 @@ class TrajectorySizes:
             "context_tokens",
             "hold less than prompt and output",
         )
-        self._refuse(~((self.waits_s >= 0.0) & np.isfinite(self.waits_s)), "waits_s", "must be 0 or more")
+        for name in ("waits_s", "start_s", "reward_s"):
+            seconds = getattr(self, name)
+            self._refuse(~((seconds >= 0.0) & np.isfinite(seconds)), name, "must be 0 or more")
 
     def _refuse(self, wrong: Any, name: str, what: str) -> None:
         if wrong.any():
@@ -71,6 +79,15 @@ class TrajectorySizes:
     def newest(self, count: int) -> "TrajectorySizes":
         """The last `count` of them, or all."""
         return TrajectorySizes(*(getattr(self, name)[-count:] for name in self.__dataclass_fields__))
+
+    def with_shares(self, start_share: float, reward_share: float) -> "TrajectorySizes":
+        """The same, with these parts of every trajectory's waits as its start and its reward."""
+        return replace(self, start_s=start_share * self.waits_s, reward_s=reward_share * self.waits_s)
+
+    @property
+    def in_tools_s(self) -> Floats:
+        """The seconds of each in the tool calls between its turns."""
+        return np.maximum(self.waits_s - self.start_s - self.reward_s, 0.0)
 
     @property
     def fresh_tokens(self) -> Floats:
@@ -89,7 +106,7 @@ class TrajectorySizes:
 
 def sizes_of(source: WorkloadSource, most: int = MAX_HISTORY) -> TrajectorySizes:
     """The first trajectories of a workload, at most so many. They are the same under every plan and policy."""
-    columns: list[tuple[Ints, Ints, Ints, Ints, Floats]] = []
+    columns: list[tuple[Ints, Ints, Ints, Ints, Floats, Floats, Floats]] = []
     count = 0
     while count < most and (chunk := source.next_chunk()) is not None:
         first, last = chunk.first_turn[:-1], chunk.first_turn[1:] - 1
@@ -102,6 +119,8 @@ def sizes_of(source: WorkloadSource, most: int = MAX_HISTORY) -> TrajectorySizes
                 outputs,
                 np.diff(chunk.first_turn),
                 chunk.start_latency_s + np.add.reduceat(chunk.tool_latency_s, first),
+                chunk.start_latency_s,
+                chunk.tool_latency_s[last],
             )
         )
         count += chunk.num_trajectories

@@ -19,6 +19,7 @@ from libra.cost.sync import SyncCost
 from libra.cost.training.layout_search import CONTEXT_DEGREES as CONTEXT_DEGREES  # released under this module
 from libra.cost.training.layout_search import TrainerLayoutConfig
 from libra.cost.training.step_time import TrainCostConfig
+from libra.workloads._real_job import EpisodeSlots
 
 Routing: TypeAlias = Literal["by_length", "by_size", "evenly"]
 """How the router shares trajectories between replicas: long ones go where they end soonest; each replica has as many
@@ -116,7 +117,7 @@ class Problem:
     filters_groups: dynamic sampling is on. kept_share: of the groups that it keeps. recomputes_after_load:
     trajectories in flight lose their KV cache in a weight load. max_num_batched_tokens: of an engine's step.
     counts_all_work: see `PlannerConfig`. engine_memory: for plans that colocate.
-    dispersed_kv: see `RolloutCostConfig`.
+    dispersed_kv: see `RolloutCostConfig`. slots: of tools and rewards; None where all run at once.
     """
 
     gpu: Gpu
@@ -150,6 +151,7 @@ class Problem:
     counts_all_work: bool = True
     engine_memory: EngineMemory = field(default_factory=EngineMemory)
     dispersed_kv: str = "always"
+    slots: EpisodeSlots | None = None
 
     def __post_init__(self) -> None:
         least = (self.num_nodes, self.gpus_per_node, self.batch_size, self.max_concurrent_rollouts)

@@ -71,6 +71,8 @@ def reason_lost(winner: Prediction, loser: Prediction) -> str:
     ours, theirs = getattr(winner, seconds), getattr(loser, seconds)
     if loser.step_s <= winner.step_s * (1 + 1e-9):
         return "as fast, with less to spare"
+    if loser.waits_for_slots:
+        return f"training takes {loser.train_s:.1f} s instead of {winner.train_s:.1f}"
     return f"{_DOES[limit]} {theirs:.1f} s instead of {ours:.1f}"
 
 
@@ -166,6 +168,10 @@ class _Search:
         train_s = self.train_s[option]
         step_s = self.model.step_s(rows, train_s)
         rest_s = self.model.rollout_side_s(rows, train_s)
+        if (is_limited := self.model.slots_limit(step_s, train_s)).any():
+            # Where slots make plans equally fast, neither side should get GPUs that the other could use better.
+            unlimited_s = self.model.step_s(self.model.rollout_of_gpus(counts.astype(np.float64)), train_s)
+            rest_s = np.where(is_limited, unlimited_s, rest_s)
         degrees = self.sets.degrees(counts)
         order = np.lexsort((rest_s, step_s))
         _, first = np.unique(np.stack([option, degrees])[:, order], axis=1, return_index=True)

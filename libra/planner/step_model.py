@@ -17,6 +17,8 @@ Rollout and training overlap, so a step takes the longest of three times:
   when the batch is complete counts here (`libra.planner.streaming`). Above K = 0, and with dynamic sampling,
   `libra.planner._pace` refines this term by how much the lives of groups and batches differ.
 
+Slots for tools and rewards put a floor under the rollout and under the cycle (`libra.planner._slots`).
+
 A cycle must finish K + 1 batches, and any replica may hold a longest trajectory. A length-aware router gives each
 replica what it can finish in the cycle. Other routers give fixed shares, and the slowest replica counts.
 """
@@ -36,6 +38,7 @@ from libra.planner._rates import ReplicaRates as ReplicaRates
 from libra.planner._rates import TrajectoryLoads as TrajectoryLoads
 from libra.planner._rates import replica_rates as replica_rates
 from libra.planner._rates import trajectory_loads as trajectory_loads
+from libra.planner._slots import batch_s, trajectory_s
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
@@ -73,6 +76,7 @@ class SideBySide:
 
 
 _BISECTIONS: Final = 50
+_EXACT: Final = 1e-9
 _NOTABLE_WAIT: Final = 1.05
 """A rare late batch lengthens the mean step a little, even where training or rollout sets the pace."""
 
@@ -86,6 +90,7 @@ class Prediction:
 
     train_s: with the publication. rollout_s: a batch at the rate of all replicas. cycle_s: until the longest of the
     trajectories that the staleness bound lets be under way has ended. staleness_s: a step, by that.
+    waits_for_slots: the slots of tools and rewards set the step, so more replicas would not shorten it.
     """
 
     step_s: float
@@ -93,6 +98,7 @@ class Prediction:
     rollout_s: float
     cycle_s: float
     staleness_s: float
+    waits_for_slots: bool = False
 
     @property
     def limit(self) -> Limit:
@@ -169,6 +175,17 @@ class StepModel:
         if problem.stream_training:
             self.arrivals = degrees[-1].arrivals(flow.company)
         self._pace = flow.pace
+        self._floors_s = np.zeros((3, 1))  # by row of `rollout`
+        if problem.slots is not None:
+            generation_s = degrees[len(degrees) // 2].queued_generation_s(flow.company)
+            self._floors_s[CYCLE] = scale * batch_s(problem, sizes, generation_s)
+            self._floors_s[UNDER_WAY] = scale * self.num_started * trajectory_s(problem, sizes)
+
+    def slots_limit(self, step_s: Floats | float, train_s: Floats | float) -> Any:
+        """Return whether the slots alone make a step as long as this, beside such a trainer."""
+        if not self._floors_s.any():
+            return np.zeros(np.shape(step_s), dtype=np.bool_)
+        return self.rollout_side_s(self._floors_s, train_s) >= step_s * (1 - _EXACT)
 
     @property
     def steps_in_a_cycle(self) -> float:
@@ -184,7 +201,11 @@ class StepModel:
     def rollout(self, counts: Floats) -> Floats:
         """Seconds by row, [3, n]: the CYCLE; a batch as far as trajectories UNDER_WAY allow, and as FULL engines
         do."""
-        rows = self.least_rollout(counts)
+        return np.maximum(self.rollout_of_gpus(counts), self._floors_s)
+
+    def rollout_of_gpus(self, counts: Floats) -> Floats:
+        """The same if no tool call or reward waited for a slot."""
+        rows = self._linear_rollout(counts)
         if not self.problem.counts_all_work:
             return rows
         rows += self._evictions_s(counts)
@@ -195,6 +216,9 @@ class StepModel:
 
     def least_rollout(self, counts: Floats) -> Floats:
         """The same if no KV cache overflowed. Only these rows are linear, as the bounds of a search need them."""
+        return np.maximum(self._linear_rollout(counts), self._floors_s)
+
+    def _linear_rollout(self, counts: Floats) -> Floats:
         full_s = self.full.seconds(counts, self.num_started)
         num = self.problem.max_concurrent_rollouts
         under_way_s = self.num_started * self._unqueued_life_s(counts, num) / num
@@ -267,13 +291,14 @@ class StepModel:
     def prediction(self, train_s: float, counts: Floats) -> Prediction:
         """Of one plan, from its training time and its replicas, [d]."""
         rows = self.rollout(counts[None])
-        cycle_s = float(rows[CYCLE, 0])
+        cycle_s, step_s = float(rows[CYCLE, 0]), float(self.step_s(rows, train_s)[0])
         return Prediction(
-            step_s=float(self.step_s(rows, train_s)[0]),
+            step_s=step_s,
             train_s=train_s,
             rollout_s=float(rows[ROLLOUT, 0].max()),
             cycle_s=cycle_s,
             staleness_s=float(self._staleness_s(cycle_s, train_s)),
+            waits_for_slots=step_s > train_s and bool(self.slots_limit(step_s, train_s).all()),
         )
 
     def _cycle_s(self, counts: Floats) -> Floats:

@@ -136,6 +136,7 @@ TURNS: Final = (
     *_columns("exogenous", str, "tool_name tool_status", nullable=True),
     *_columns("exogenous", float, "tool_latency_s"),
     *_columns("exogenous", int, "payload_tokens", nullable=True),
+    *_columns("endogenous", float, "slot_wait_s"),
 )
 """One row per turn and attempt, in the order in which its tool answered (failed attempts: in which it ended).
 
@@ -146,7 +147,8 @@ router lets it wait (and before a pushed first turn, admission and start). prefi
 output of the previous turn) where this prompt is longer than those by exactly the tool's payload, and for
 every later turn of an outside agent, whose prompt may share less; else null.
 status: `finished`, `aborted` (as at a chunk's end) or the failure. The last turn's tool_latency_s is the time to the
-end of the episode and it has no tool_status."""
+end of the episode and it has no tool_status. slot_wait_s: what the call waited for a slot besides tool_latency_s.
+Where an old record lacks it, tool_latency_s includes that wait."""
 
 TRAJECTORIES: Final = (
     *_columns("exogenous", int, "trajectory_id group_id prompt_id sample_index group_size prompt_tokens"),
@@ -164,12 +166,16 @@ TRAJECTORIES: Final = (
     *_columns("exogenous", str, "source_id", nullable=True),
     *_columns("exogenous", int, "forked_tokens offered_tokens", nullable=True),
     *_columns("endogenous", int, "num_aborted_turns", nullable=True),
-    *_columns("exogenous", str, "ending", nullable=True),
+    *_columns("exogenous", str, "ending data_source", nullable=True),
+    *_columns("endogenous", float, "life_s starting_s in_tools_s in_reward_s slot_wait_s reward_wait_s"),
 )
 """One row per trajectory that arrived, in the order in which it left the run.
 
 source_id: the workload's own id, such as a trace's `trajectory_id`; null in a real run.
 forked_tokens, ending: see `TrajectoryFinished`. An unknown ending is null.
+data_source: see `TrajectoryArrived`. start_latency_s: without its wait for a slot.
+life_s: from `StartTrajectory` until its reward was known; nan if it never was. The next five are parts of that:
+its environment's start, its tool calls, its reward, the waits for slots of the first two, and that of the reward.
 num_aborted_turns: attempts that ended early on purpose, as chunks do. If null, num_failed_turns includes them.
 offered_tokens: the output tokens of its whole episode, finished or not; known only in a simulation with a trainer.
 train_step: version that the step made. Staleness: trainer version when the step began (train_step - 1) minus

@@ -128,7 +128,8 @@ def _reasons(turns: Frame, actions: Frame) -> Any:
 
 def _tools(turns: Frame) -> list[Entries]:
     calls = turns[turns["tool_latency_s"] > 0]
-    spans = calls[["finished_s"]].assign(returned_s=calls["finished_s"] + calls["tool_latency_s"])
+    begun_s = calls["finished_s"] + calls["slot_wait_s"].fillna(0.0)
+    spans = begun_s.to_frame("finished_s").assign(returned_s=begun_s + calls["tool_latency_s"])
     names = calls["tool_name"].astype(object).fillna("").replace("", "end of the episode")
     args = calls[["trajectory_id", "turn", "tool_status"]]
     return overlapping(spans, args, cat="tool", name=names, pid=_TOOLS_PID, tid=1)

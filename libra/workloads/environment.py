@@ -12,6 +12,7 @@ from pydantic import Field
 
 from libra.core._parts import Key
 from libra.core.errors import UserError, changed
+from libra.workloads._real_job import EpisodeSlots, EvaluationLoad
 from libra.workloads._shaping.episodes import EpisodeLimits
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.synthetic import PresetWorkload
@@ -49,6 +50,11 @@ class EnvironmentWorkload:
     """Give each epoch its own order of the tasks; false keeps that of the data."""
     limits: EpisodeLimits | None = None
     """Where simulated trajectories end. In a job with an `executor` block, Libra sets it to the real limits."""
+    slots: EpisodeSlots | None = None
+    """[What tool calls and rewards wait for](waits.md). Libra sets it from a built-in task's keys. For your own
+    environment or agent, state its limits here."""
+    evaluation: EvaluationLoad | None = None
+    """The evaluations that are simulated. Libra sets it from `executor.evaluation`, if that has `max_tasks`."""
 
     def __post_init__(self) -> None:
         if self.max_prompts < 0:

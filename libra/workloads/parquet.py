@@ -45,8 +45,8 @@ TURN_COLUMNS = (
     "tool_status",
     "payload_tokens",
 )
-_FORKED = "forked_tokens"
-"""A further column of the trajectories, in workloads that have it."""
+_OPTIONAL = ("forked_tokens", "data_source")
+"""Further columns of the trajectories, in workloads that have them."""
 _FLOATS = {"arrival_s", "start_latency_s", "reward", "tool_latency_s"}
 _METADATA_KEY = b"libra.workload"
 
@@ -92,7 +92,8 @@ def write_chunks(chunks: Iterable[Chunk], directory: Path, *, supply: Supply = S
         for chunk in chunks:
             if tool_names is None:
                 tool_names = chunk.tool_names
-                writers = _open(drafts, tool_names, supply, has_forks=chunk.forked_tokens is not None)
+                further = tuple(name for name in _OPTIONAL if getattr(chunk, name) is not None)
+                writers = _open(drafts, tool_names, supply, further)
             elif chunk.tool_names != tool_names:
                 raise ValueError("all chunks of a workload must have the same tool_names")
             for writer, rows in zip(writers, (chunk.num_trajectories, chunk.num_turns), strict=True):
@@ -136,8 +137,8 @@ class RunSource:
         if self._next == self._turns.num_row_groups:
             return None
         fields: dict[str, Any] = {}
-        forked = (_FORKED,) * (_FORKED in self._trajectories.schema_arrow.names)
-        for file, names in ((self._trajectories, TRAJECTORY_COLUMNS + forked), (self._turns, TURN_COLUMNS)):
+        further = tuple(name for name in _OPTIONAL if name in self._trajectories.schema_arrow.names)
+        for file, names in ((self._trajectories, TRAJECTORY_COLUMNS + further), (self._turns, TURN_COLUMNS)):
             table = file.read_row_group(self._next, columns=list(names))
             for name in names:
                 fields[name] = _values(name, table.column(name))
@@ -164,16 +165,16 @@ class RunSource:
 
 def _schema(columns: tuple[str, ...], tool_names: tuple[str, ...], supply: Supply) -> Any:
     link = pa.struct([("chain", pa.int64()), ("tokens", pa.int64())])
-    types = {"source_id": pa.string(), "prefix": pa.list_(link)}
+    types = {"source_id": pa.string(), "data_source": pa.string(), "prefix": pa.list_(link)}
     fields = [(name, types.get(name, pa.float64() if name in _FLOATS else pa.int64())) for name in columns]
     facts = json.dumps({"supply": supply.value, "tool_names": list(tool_names)}, sort_keys=True)
     return pa.schema(fields, metadata={_METADATA_KEY: facts.encode()})
 
 
 def _open(
-    paths: list[Path], tool_names: tuple[str, ...], supply: Supply, has_forks: bool = False
+    paths: list[Path], tool_names: tuple[str, ...], supply: Supply, further: tuple[str, ...] = ()
 ) -> list[Any]:
-    tables = (TRAJECTORY_COLUMNS + (_FORKED,) * has_forks, TURN_COLUMNS)
+    tables = (TRAJECTORY_COLUMNS + further, TURN_COLUMNS)
     schemas = [_schema(columns, tool_names, supply) for columns in tables]
     return [
         pq.ParquetWriter(path, schema, compression="zstd")
@@ -194,7 +195,7 @@ def _table(chunk: Chunk, schema: Any) -> Any:
 
 
 def _values(name: str, column: Any) -> Any:
-    if name == "source_id":
+    if name in ("source_id", "data_source"):
         return tuple(column.to_pylist())
     if name == "prefix":
         return tuple(_prefix(links) for links in column.to_pylist())

@@ -131,6 +131,8 @@ class RecordedSource:
                 "forked_tokens"
             ].fillna(0)
             self._has_forks = bool(trajectories["forked_tokens"].any())
+        trajectories["data_source"] = self._data_sources()
+        self._has_sources = bool((trajectories["data_source"] != "").any())
         ended = trajectories["place"].isin(_ENDED)
         self.notes = self._left_out(trajectories, ended)
         if any(directory.glob(f"{ATTEMPTS}/.*.partial")):
@@ -226,6 +228,7 @@ class RecordedSource:
             payload_tokens=turns["payload_tokens"].fillna(0).to_numpy(np.int64),
             tool_names=self._tool_names,
             forked_tokens=rows["forked_tokens"].to_numpy(np.int64) if self._has_forks else None,
+            data_source=tuple(rows["data_source"]) if self._has_sources else None,
         )
 
     def _left_out(self, trajectories: Any, ended: Any) -> list[str]:
@@ -256,6 +259,11 @@ class RecordedSource:
         except (pa.ArrowInvalid, KeyError, OSError) as error:
             reason = str(error).splitlines()[0]
             raise UserError(f"{path}: cannot be read as a run's table ({reason}); run it again") from None
+
+    def _data_sources(self) -> Any:
+        if "data_source" not in pq.read_schema(self._directory / "trajectories.parquet").names:
+            return ""
+        return self._read("trajectories", ["data_source"])["data_source"].astype(object).fillna("")
 
     def _source_ids(self, trajectory_ids: Any) -> list[str]:
         """The recorded source ids. Older records and real runs have none, and get their trajectory ids."""

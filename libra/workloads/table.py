@@ -43,6 +43,7 @@ class Chunk:
         episode (reward computation, submission), its latency passes before the trajectory finishes.
     tool_latency_s, tool_status (index into TOOL_STATUS_CODES), payload_tokens: of that call.
     forked_tokens: for each trajectory, what is trained on besides its last context. None stands for zeros.
+    data_source: for each trajectory, the data set or environment of its prompt. None where the workload has none.
     """
 
     trajectory_id: Ints
@@ -65,6 +66,7 @@ class Chunk:
     payload_tokens: Ints
     tool_names: tuple[str, ...]
     forked_tokens: Ints | None = None
+    data_source: tuple[str, ...] | None = None
 
     @property
     def num_trajectories(self) -> int:

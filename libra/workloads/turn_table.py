@@ -9,6 +9,7 @@ once for each repetition. Missing values are filled by these rules and counted i
   of a token estimate, so all of the prompt is shared; else if it is no shorter than the previous prompt, that prompt
   is (the output was dropped, for example its reasoning); else the trajectory's first prompt is (compaction).
 - of rewards that differ between the turns of a trajectory, the last that is not 0 counts.
+- a prompt is known by its id and, if the table has one, its data source.
 - the samples of a group share the shortest of their first prompts.
 """
 
@@ -35,6 +36,7 @@ from libra.workloads._shaping.groups import (
 )
 from libra.workloads._shaping.limits import check_limits
 from libra.workloads._shaping.repairs import Rollouts, usual_size
+from libra.workloads._shaping.sources import group_size_warnings, numbered, prompts_by_source
 from libra.workloads._shaping.steps import share_notes
 from libra.workloads._shaping.tidying import contents_of, filled_step_sizes, odd_steps, without_surplus
 from libra.workloads.arrivals import rebased
@@ -42,6 +44,7 @@ from libra.workloads.formats.detect import read_trace
 from libra.workloads.formats.tokens import CHARS_PER_TOKEN, tokenizer_source
 from libra.workloads.formats.trace import (
     REWARD_COLUMNS,
+    SOURCE_COLUMNS,
     TASK_COLUMNS,
     TOOL_COLUMNS,
     ReadOptions,
@@ -256,13 +259,17 @@ class TrajectoryFacts:
     arrival_s: Floats | None
     notes: tuple[str, ...]
     has_prompts: bool = True
+    data_source: tuple[str, ...] | None = None
 
 
-def read_facts(table: Table, turns: TurnColumns, beside: Path | None) -> TrajectoryFacts:
+def read_facts(
+    table: Table, turns: TurnColumns, beside: Path | None, *, by_source: bool = True
+) -> TrajectoryFacts:
     """Facts of the trajectories of `table`, from it and from the trajectories table (`None`: look beside)."""
     own = _OwnColumns(table, turns)
     other = facts_beside(table.path) if beside is None else beside
-    second = None if other is None else read_table(other, ("trajectory_id", *TASK_COLUMNS, *REWARD_COLUMNS))
+    wanted = ("trajectory_id", *TASK_COLUMNS, *REWARD_COLUMNS, *SOURCE_COLUMNS * by_source)
+    second = None if other is None else read_table(other, wanted)
     if second is not None:
         second.require("trajectory_id")
     notes: list[str] = []
@@ -274,13 +281,17 @@ def read_facts(table: Table, turns: TurnColumns, beside: Path | None) -> Traject
         index: dict[str, int] = {}
         codes = [index.setdefault(task or f"\0{row}", len(index)) for row, task in enumerate(tasks)]
         prompt_id = np.array(codes, dtype=np.int64)
+    sources = own.text(SOURCE_COLUMNS) or _looked_up(second, turns.names, SOURCE_COLUMNS * by_source)
+    if sources is not None:
+        sources = tuple(name.strip() for name in sources)
+        prompt_id = prompts_by_source(prompt_id, sources, notes)
     reward = own.rewards(notes)
     if reward is None:
         reward = _looked_up_rewards(second, turns.names)
     missing = int(np.isnan(reward).sum())
     if missing:
         notes.append(f"{missing} trajectories without reward")
-    return TrajectoryFacts(prompt_id, reward, own.arrival(), tuple(notes), has_prompts=tasks is not None)
+    return TrajectoryFacts(prompt_id, reward, own.arrival(), tuple(notes), tasks is not None, sources)
 
 
 class _OwnColumns:
@@ -419,6 +430,9 @@ class TurnTableWorkload:
     tidy: bool = True
     """Whether to [repair what trainers leave in a dump](formats.md#untidy-dumps). With false, as in old records,
     every row is a rollout, the largest step is the batch, and a token is estimated as four characters."""
+    details: bool = True
+    """Read [sources, the times of starts and scoring, and an episode's summed usage](waits.md#what-a-dump-gives).
+    Old records have false."""
 
     def __post_init__(self) -> None:
         """Raise `UserError` for a value out of its domain."""
@@ -461,7 +475,14 @@ class TurnTableSource:
         trained_groups: int | None = None,
     ) -> None:
         tokenizer = tokenizer_source(config.tokenizer, base_dir)
-        options = ReadOptions(config.columns, config.limit, tokenizer, config.time_unit, tidy=config.tidy)
+        options = ReadOptions(
+            config.columns,
+            config.limit,
+            tokenizer,
+            config.time_unit,
+            tidy=config.tidy,
+            details=config.details,
+        )
         trace = trace or read_trace(base_dir / config.path, "turns", options)
         self._read(trace, config, base_dir)
         if config.tidy and (repaired := self._repaired(trace)) is not None:
@@ -475,8 +496,11 @@ class TurnTableSource:
         if "forked_tokens" in table.columns:
             forked = np.nan_to_num(_optional(table, "forked_tokens", self._turns.rows))
             self._forked = np.add.reduceat(forked, self._turns.first_turn[:-1]).astype(np.int64)
-        start_s = np.nan_to_num(_optional(table, "start_latency_s", self._turns.rows))
-        self._start_s: Floats = np.maximum.reduceat(start_s, self._turns.first_turn[:-1])
+        start_s = _optional(table, "start_latency_s", self._turns.rows)
+        start_s = np.fmax.reduceat(start_s, self._turns.first_turn[:-1])
+        if "start_latency_s" in table.columns:
+            _note(self.notes, int(np.isnan(start_s).sum()), "trajectories without start_latency_s: 0 s")
+        self._start_s: Floats = np.nan_to_num(start_s)
         self._openings = trace.openings
         if self._openings and (config.repeat or 1) > 1:
             self._openings = None
@@ -498,6 +522,11 @@ class TurnTableSource:
         if self.supply is Supply.PULL and config.repeat is None:
             copies = _copies_note(self._group_ids(self._groups_by_step)[: config.limit], n_samples)
             (self.warnings if trained_groups else self.notes).extend(copies)
+            if self._facts.data_source is not None:
+                groups, sources = self._group_ids(by_step=True), self._facts.data_source
+                self.warnings += group_size_warnings(
+                    groups[: config.limit], sources[: config.limit], n_samples
+                )
         self._arrangement = config, seed, n_samples
         if trained_groups and self._has_batches and config.limit is None and len(sizes := self._step_sizes()):
             self.warnings += odd_steps(sizes)
@@ -512,7 +541,7 @@ class TurnTableSource:
             table, tool_timeout_s=config.tool_timeout_s, shared_tokens=trace.shared_tokens
         )
         facts_path = None if config.trajectories_path is None else base_dir / config.trajectories_path
-        self._facts: TrajectoryFacts = read_facts(table, self._turns, facts_path)
+        self._facts: TrajectoryFacts = read_facts(table, self._turns, facts_path, by_source=config.details)
 
     def _repaired(self, trace: Trace) -> Trace | None:
         """Return the trace without the rollouts that its job did not generate for training, if it has any."""
@@ -546,7 +575,12 @@ class TurnTableSource:
     def _form_groups(self, n_samples: int) -> None:
         """Copies of one row would give every replica the same lengths, and hide what a router is there to mend."""
         steps = np.zeros_like(self._facts.prompt_id) if self._steps is None else self._steps
-        self._facts = replace(self._facts, prompt_id=consecutive_groups(steps, n_samples))
+        if self._facts.data_source is None:
+            groups = consecutive_groups(steps, n_samples)
+        else:  # A group has one source, and keeps its place among those of the others.
+            runs = numbered(list(zip(steps.tolist(), self._facts.data_source, strict=True)))
+            groups = numbered(consecutive_groups(runs, n_samples).tolist())
+        self._facts = replace(self._facts, prompt_id=groups)
         self.warnings.append(
             f"the trace has no prompt ids, so every {n_samples} consecutive rollouts form a group; "
             "add the column prompt_id"
@@ -696,4 +730,5 @@ class TurnTableSource:
             payload_tokens=turns.payload_tokens[pick],
             tool_names=turns.tool_names,
             forked_tokens=None if self._forked is None else self._forked[rows],
+            data_source=facts.data_source and tuple(facts.data_source[row] for row in rows.tolist()),
         )

@@ -161,7 +161,7 @@ class PooledPipeline:
 
     def _build_ports(self, episodes: dict[int, Episode]) -> None:
         clock, config, world, emit = self._clock, self._config, self._plan.world, self._events.emit
-        environment = SimEnvironment(clock, episodes, config.tool_timeout_s, emit)
+        environment = SimEnvironment(clock, episodes, config.tool_timeout_s, emit, world.slot_queues(clock))
         self._ranks = TurnRanks(clock, self.spec.costs, self._times.load_s, emit)
         self._engines = self._ranks.engines = SimEngines(
             clock,

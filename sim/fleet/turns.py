@@ -308,7 +308,9 @@ class TurnTenant:
         self.view: ClusterView = controller.view
         self._events = EventLoop(clock, controller, self._heard)
         emit = self._events.emit
-        environment = SimEnvironment(clock, self._episodes, config.tool_timeout_s, emit)
+        environment = SimEnvironment(
+            clock, self._episodes, config.tool_timeout_s, emit, world.slot_queues(clock)
+        )
         self._ranks = TurnRanks(clock, pipeline.spec.costs, pipeline.times.load_s, emit)
         self._engines = self._ranks.engines = SimEngines(
             clock,

@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from libra.config._workload import workload_of
+from libra.config._workload import episode_slots, workload_of
 from libra.config._workload_facts import has_single_turns
 from libra.config.planning import solver_of
 from libra.config.resolve import Resolved
@@ -28,11 +28,14 @@ from libra.cost.training.streaming import part_s
 from libra.cost.transitions import JoinTime
 from libra.planner.evaluation import Evaluator
 from libra.planner.placement import first_fit, train_gpus_at_start
+from libra.workloads._shaping.episodes import EpisodeLimits
+from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.table import WorkloadSource
 from sim.model.clock import to_ticks
 from sim.model.config import SimConfig
 from sim.model.driver import World
 from sim.model.engine.base import CostTable, EngineSpec, QueueOrder
+from sim.model.world._evaluation import EvaluationPlan
 from sim.model.world.migrations import KvPrice
 from sim.model.world.plan import Cluster, ReplicaPlan, TrainerPlan
 
@@ -42,7 +45,8 @@ def build_world(
 ) -> World:
     """Everything that the driver needs to know of the simulated cluster. Raises UserError.
 
-    workload: in place of the experiment's. evaluate: simulates plans for a run that plans (`solver_of`).
+    workload: in place of the experiment's, and then without its evaluations. evaluate: simulates plans for a run
+    that plans (`solver_of`).
     """
     experiment = resolved.experiment
     config: SimConfig = resolved.private["sim"]
@@ -71,7 +75,23 @@ def build_world(
         broadcasts=_broadcasts(experiment),
         train_shared_s=trainer.shared_s,
         skips_equal_rewards=experiment.cost.train.skip_equal_rewards,
+        slots=episode_slots(experiment),
+        evaluation=_evaluation(resolved) if workload is None else None,
     )
+
+
+def _evaluation(resolved: Resolved) -> EvaluationPlan | None:
+    experiment = resolved.experiment
+    config, rollout = experiment.workload, experiment.heterogeneous_rollout
+    if not (isinstance(config, EnvironmentWorkload) and config.evaluation and experiment.training):
+        return None
+    load = config.evaluation
+    if load.max_turn_tokens is not None:
+        limits = dataclasses.replace(config.limits or EpisodeLimits(), max_turn_tokens=load.max_turn_tokens)
+        config = dataclasses.replace(config, limits=limits)
+    share = max(1, experiment.max_concurrent_rollouts // len(rollout.tp_list()))
+    source = workload_of(experiment, resolved.workload_folder, config)
+    return EvaluationPlan.of(load, source, min(share, rollout.engine.max_num_seqs))
 
 
 def _priced_for_workload(resolved: Resolved) -> RolloutCostConfig:

@@ -7,21 +7,25 @@ import gc
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 
 from libra.controller import Controller
 from libra.core import events as ev
 from libra.core.ids import EndReason, ReplicaId, WeightVersion
-from libra.core.ports import Ports, Solve
+from libra.core.ports import Emit, Ports, Solve
 from libra.core.step import Step
 from libra.core.views import ClusterView
 from libra.cost.training._shared_prompts import Group
+from libra.workloads._real_job import EpisodeSlots
 from libra.workloads.table import Chunk, WorkloadSource
 from sim.model.bounds import Done, WorkColumns
 from sim.model.clock import Clock, to_seconds, to_ticks
 from sim.model.config import SimConfig
 from sim.model.event_loop import EventLoop, SimClockPort
+from sim.model.world._evaluation import EvaluationPlan, SimEvaluator
 from sim.model.world._group_reward import GroupReward
 from sim.model.world._prompts import GroupPrompts
+from sim.model.world._slots import SlotQueues
 from sim.model.world.engines import SimEngines
 from sim.model.world.environment import SimEnvironment
 from sim.model.world.episodes import ChunkLists, Episode
@@ -56,7 +60,7 @@ class World:
     where nobody does. colocated: the trainer uses the GPUs of all replicas but `dedicated_replicas`. train_part_s,
     train_shared_s: see `TrainerPlan`. train_layout: of the trainer, where there is no `cluster`. broadcasts: weight
     loads need the trainer, so they take turns with its steps. skips_equal_rewards: `train_shared_s` does not get the
-    groups whose rewards are all equal.
+    groups whose rewards are all equal. slots: of tools and rewards; None where all run at once.
     """
 
     replicas: list[ReplicaPlan]
@@ -74,11 +78,47 @@ class World:
     broadcasts: bool = False
     train_shared_s: Callable[[Sequence[Group], int, bool, bool], float] | None = None
     skips_equal_rewards: bool = False
+    slots: EpisodeSlots | None = None
+    evaluation: EvaluationPlan | None = None
+
+    def slot_queues(self, clock: Clock) -> SlotQueues | None:
+        """Return the empty queues of one environment."""
+        num_nodes = 1 if self.cluster is None else self.cluster.num_nodes
+        return None if self.slots is None else SlotQueues(clock, self.slots, num_nodes)
 
     def group_prompts(self, view: ClusterView) -> GroupPrompts | None:
         if self.train_shared_s is None:
             return None
         return GroupPrompts(view, skips_equal_rewards=self.skips_equal_rewards)
+
+
+def _evaluator(clock: Clock, world: World, config: SimConfig) -> SimEvaluator | None:
+    def environment(episodes: dict[int, Episode], emit: Emit) -> SimEnvironment:
+        return SimEnvironment(clock, episodes, config.tool_timeout_s, emit, world.slot_queues(clock))
+
+    return None if world.evaluation is None else SimEvaluator(clock, world.evaluation, environment)
+
+
+def _evaluation_alone_s(world: World, config: SimConfig) -> float:
+    """Return how long an evaluation takes on engines that have nothing else to do."""
+    clock = Clock()
+    evaluator = _evaluator(clock, world, config)
+    assert evaluator is not None
+    version = WeightVersion(0)
+    evaluator.engines = SimEngines(
+        clock,
+        config.engine,
+        world.replicas,
+        {},
+        lambda event: None,
+        lambda episode, turn: None,
+        lambda: version,
+    )
+    evaluator.engines.boot()
+    for replica_id in evaluator.engines.replicas:
+        evaluator.join(replica_id, version)
+    clock.run()
+    return to_seconds(evaluator.running_t)
 
 
 class SimDriver:
@@ -104,13 +144,15 @@ class SimDriver:
         self._end_reason: EndReason | None = None
         self.first_version = WeightVersion(0)
         self.clock = clock = Clock()
-        judge = GroupReward(clock, controller.view, config.group_reward_s, record)
+        self._world = world
+        queues = world.slot_queues(clock)
+        judge = GroupReward(clock, controller.view, config.group_reward_s, record, queues)
         is_judged = config.group_reward_s > 0
         self._events = EventLoop(clock, controller, judge.on_step if is_judged else record, self._check_end)
         self.emit = judge.send = emit = self._events.emit
         episodes = {} if episodes is None else episodes
         self._environment = SimEnvironment(
-            clock, episodes, config.tool_timeout_s, judge.emit if is_judged else emit
+            clock, episodes, config.tool_timeout_s, judge.emit if is_judged else emit, queues
         )
         self._cluster = world.cluster
         self._colocated, self._dedicated = world.colocated, world.dedicated_replicas
@@ -118,18 +160,21 @@ class SimDriver:
         trainer = TrainerPlan(world.train_step_s, world.publish_s, world.train_part_s, world.train_shared_s)
         self._prompts = world.group_prompts(controller.view)
         self._trainer = SimTrainer(clock, trainer, emit, world.cluster, self._prompts)
+        self._evaluator = evaluator = _evaluator(clock, world, config)
         self.engines = SimEngines(
             clock,
             config.engine,
             world.replicas,
             episodes,
-            emit,
+            emit if evaluator is None else partial(evaluator.observe, emit),
             self._environment.after_turn,
             lambda: self._trainer.published_version,
             world.kv_price,
             world.cluster,
             broadcast=self._trainer.broadcast if world.broadcasts else None,
         )
+        if evaluator is not None:
+            evaluator.engines, self._trainer.hold_end = self.engines, evaluator.when_over
         self.engines.serves_aborts = config.host != "verl"
         block_size = world.replicas[0].spec.block_size
         tool_faults = ToolFaults(config.faults.slow_tool, world.seed)
@@ -184,6 +229,18 @@ class SimDriver:
         """Start with the weights of this train step, as a resumed real run does. Call it before `run`."""
         self.first_version = version
         self._trainer.resume_at(version)
+        if self._evaluator is not None:
+            self._evaluator.last_version = version
+
+    def evaluation_figures(self) -> dict[str, float]:
+        """Return the metrics of the run's evaluations, if it has any; call after its end.
+
+        As in a real run's record, those before the first step and after the last are outside the run's clock.
+        """
+        if self._evaluator is None:
+            return {}
+        outside_s = 2 * _evaluation_alone_s(self._world, self._config)
+        return self._evaluator.figures() | {"evaluation_outside_s": outside_s}
 
     def done(self) -> Done:
         """What the run got done; call after its end."""

@@ -11,7 +11,8 @@ from math import nan
 from typing import Any, Final, Literal, TypeAlias, cast
 
 from libra.config._findings.margins import TOO_CLOSE
-from libra.record._summary.data_text import Metrics, longer_than, mean_of, percent
+from libra.record._summary.data_text import Metrics, longer_than, mean_of, percent, trained_shares
+from libra.record._summary.sources import by_source
 from sim.results._explaining.conditions import played_workload
 from sim.results._explaining.unused import same_outcome
 from sim.results.stats import DECIDED, PairedDifference, Verdict
@@ -20,6 +21,8 @@ LENGTH_TOLERANCE: Final = 0.03
 """Arms whose trained lengths differ by less train on the same data: the last step cuts each run off elsewhere."""
 DISCARD_TOLERANCE: Final = 0.02
 """The same for the share of prompts that they discard."""
+SHARE_TOLERANCE: Final = 0.03
+"""The same for a data source's share of the trained samples."""
 MARGIN_PERCENT: Final = 1.0
 """Less than this is no difference worth a policy, and about what a calibrated cost model is good for."""
 NEGLIGIBLE_PERCENT: Final = 0.05
@@ -33,12 +36,16 @@ class DataDifference:
     """An arm against its baseline, as means over seeds. It is true if they train on different data.
 
     length: the relative difference of the trained samples' mean length. discarded, baseline_discarded: the shares
-    of prompts that were given up for good.
+    of prompts that were given up for good. source: the data source whose trained share differs most, with that
+    share in each.
     """
 
     length: float
     discarded: float
     baseline_discarded: float
+    source: str = ""
+    share: float = 0.0
+    baseline_share: float = 0.0
 
     @classmethod
     def of(cls, pairs: Sequence[tuple[Metrics, Metrics]]) -> "DataDifference":
@@ -48,14 +55,19 @@ class DataDifference:
             return cls(nan, nan, nan)
         bases, arms = zip(*known, strict=True)
         base_tokens, arm_tokens = (mean_of(runs, "trained_length_mean") for runs in (bases, arms))
-        return cls(arm_tokens / base_tokens - 1, discarded_share(arms), discarded_share(bases))
+        lengths = arm_tokens / base_tokens - 1
+        return cls(lengths, discarded_share(arms), discarded_share(bases), *_most_shifted(arms, bases))
+
+    @property
+    def _shares_differ(self) -> bool:
+        return abs(self.share - self.baseline_share) > SHARE_TOLERANCE
 
     @property
     def _discards_differ(self) -> bool:
         return abs(self.discarded - self.baseline_discarded) > DISCARD_TOLERANCE
 
     def __bool__(self) -> bool:
-        return abs(self.length) > LENGTH_TOLERANCE or self._discards_differ
+        return abs(self.length) > LENGTH_TOLERANCE or self._discards_differ or self._shares_differ
 
     def qualified(self, verdict: Verdict) -> Verdict:
         """Return the verdict, which is not plainly better or worse if the data differ."""
@@ -66,6 +78,8 @@ class DataDifference:
         text = f"length {100 * self.length:+z.0f} %"
         if self._discards_differ:
             text += f", {percent(self.discarded)} of prompts discarded"
+        if self._shares_differ:
+            text += f", {percent(self.share)} {self.source}"
         return text if self else ""
 
     def __str__(self) -> str:
@@ -73,7 +87,20 @@ class DataDifference:
         if self._discards_differ:
             text += f", and it discards {percent(self.discarded)} of the prompts against "
             text += percent(self.baseline_discarded)
+        if self._shares_differ:
+            text += f", and {percent(self.share)} of them are from {self.source} against "
+            text += percent(self.baseline_share)
         return text
+
+
+def _most_shifted(arms: Sequence[Metrics], bases: Sequence[Metrics]) -> tuple[str, float, float]:
+    """Return the source whose trained share differs most, with its two shares."""
+    ours, theirs = trained_shares(arms), trained_shares(bases)
+    if not (ours and theirs):  # A run with one source does not name it.
+        return "", 0.0, 0.0
+    shares = [(name, ours.get(name, 0.0), theirs.get(name, 0.0)) for name in sorted({*ours, *theirs})]
+    # Two sources shift by as much, and the one that loses is the news.
+    return max(shares, key=lambda each: (round(abs(each[1] - each[2]), 9), each[2] - each[1]))
 
 
 def seeds_are_copies(pairs: Sequence[tuple[Metrics, Metrics]]) -> bool:
@@ -142,10 +169,16 @@ def discarded_share(runs: Sequence[Metrics]) -> float:
 
 
 def distortion(metrics: Metrics) -> float:
-    """Return a run's length bias or its discarded prompts, whichever is the larger multiple of its tolerance."""
+    """Return the largest of a run's length bias, discards and shift of a source, as multiples of their tolerances."""
     if not metrics.get("num_trained", nan) > 0:
         return nan
-    return max(abs(metrics["length_bias"]) / LENGTH_TOLERANCE, discarded_share([metrics]) / DISCARD_TOLERANCE)
+    started = by_source(metrics, "started_share")
+    shifts = (abs(share - started[name]) for name, share in by_source(metrics, "trained_share").items())
+    return max(
+        abs(metrics["length_bias"]) / LENGTH_TOLERANCE,
+        discarded_share([metrics]) / DISCARD_TOLERANCE,
+        max(shifts, default=0.0) / SHARE_TOLERANCE,
+    )
 
 
 def distorts_more(given: Metrics, found: Metrics) -> bool:

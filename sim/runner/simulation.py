@@ -191,7 +191,7 @@ def _close(
         replace(ended, warnings=(*ended.warnings, *differences, *_idle(resolved, driver))),
         host,
         _usage(driver.engines),
-        {**bounds, **gains},
+        {**bounds, **gains, **driver.evaluation_figures()},
     )
 
 

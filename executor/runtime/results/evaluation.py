@@ -29,6 +29,7 @@ class _Evaluation:
     def __init__(self, version: int, num_episodes: int) -> None:
         self.version = version
         self.started_at = time.monotonic()
+        self.wanted_at: float | None = None
         self.waiting: asyncio.Queue[int] = asyncio.Queue()
         for index in range(num_episodes):
             self.waiting.put_nowait(index)
@@ -65,12 +66,23 @@ class Evaluator:
         self._concurrency = concurrency
         self._current: _Evaluation | None = None
         self._follows_loads = False
+        self._running_s = self._holding_s = 0.0
+
+    def note_wanted(self) -> None:
+        """The run cannot go on until the evaluation in progress, if there is one, is over."""
+        if self._current is not None and self._current.wanted_at is None:
+            self._current.wanted_at = time.monotonic()
+
+    def figures(self) -> dict[str, float]:
+        """Return the metrics of the evaluations that have ended since `start` returned."""
+        return {"evaluation_s": self._running_s, "evaluation_hold_s": self._holding_s}
 
     async def start(self, replicas: Sequence[ReplicaId], version: int) -> None:
         """Evaluate the weights that the attempt starts with if that is due, and follow weight loads from now on."""
         self._follows_loads = True
         if self._is_due(version):
             await self._evaluate(replicas, version)
+        self._running_s = self._holding_s = 0.0  # The run's clock begins now.
 
     def on_loaded(self, replica_id: ReplicaId, version: int) -> None:
         """Call this before the controller learns of the load, so that nothing it orders reaches the engine first."""
@@ -119,7 +131,9 @@ class Evaluator:
     def _leave(self, evaluation: _Evaluation, holder: asyncio.Task[None]) -> None:
         evaluation.holders.discard(holder)
         if not evaluation.holders:
-            self._current = None
+            self._current, now = None, time.monotonic()
+            self._running_s += now - evaluation.started_at
+            self._holding_s += now - (evaluation.wanted_at or now)
             if evaluation.problem:
                 self._warn(f"the evaluation of step {evaluation.version} was abandoned: {evaluation.problem}")
 

@@ -56,9 +56,9 @@ class JournaledRecord:
             self._journal.flush()
             os.fsync(self._journal)
 
-    def close(self, info: RunInfo, host: HostInfo) -> dict[str, float]:
-        """See `RunWriter.close`."""
-        figures = self._writer.close(info, host)
+    def close(self, info: RunInfo, host: HostInfo, known: dict[str, float] | None = None) -> dict[str, float]:
+        """See `RunWriter.close`. known: the metrics that only the driver knows."""
+        figures = self._writer.close(info, host, bounds=known)
         self._journal.close()
         self._path.unlink()
         return figures

@@ -55,7 +55,7 @@ class AheadPort:
         if (episode := self._live(trajectory_id)) and episode.error:
             self._emit(ev.ActionFailed(action_id, FailureKind.ENGINE_ERROR, episode.error))
         else:
-            self._emit(ev.EnvironmentPrepared(action_id, trajectory_id))
+            self._emit(ev.EnvironmentPrepared(action_id, trajectory_id, episode.waited_s if episode else 0.0))
 
     async def _start(
         self, action_id: ActionId, trajectory_id: TrajectoryId, prepared: "asyncio.Task[None] | None"
@@ -65,7 +65,8 @@ class AheadPort:
             self._emit(ev.ActionFailed(action_id, FailureKind.ENGINE_ERROR, episode.error))
         else:
             prompt_tokens = len(episode.tokens) if episode and episode.has_late_prompt else 0
-            self._emit(ev.TrajectoryStarted(action_id, trajectory_id, prompt_tokens))
+            waited_s = episode.waited_s if episode and prepared is None else 0.0
+            self._emit(ev.TrajectoryStarted(action_id, trajectory_id, prompt_tokens, waited_s))
 
     async def _bring_up(self, trajectory_id: TrajectoryId) -> None:
         await self._slots.acquire()

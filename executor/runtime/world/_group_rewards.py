@@ -15,6 +15,7 @@ from executor.tasks._rewards.groups import Completion, GroupEnd, Reward, Schedul
 from executor.tasks.environments._endings import ending_in
 from executor.tasks.environments.base import End
 from executor.tasks.episodes import Episode, EpisodeStore
+from executor.tasks.tools.queueing import SlotWaits
 from libra.core import events as ev
 from libra.core._endings import Ending
 from libra.core.ids import GroupId
@@ -43,19 +44,21 @@ async def score_groups(groups: Sequence[Sequence[Episode]], state: Mapping[str, 
     """Give each episode of these groups its reward or an error. If this is cancelled, it has changed none."""
     clock = asyncio.get_running_loop().time
 
-    async def score(members: Sequence[Episode]) -> list[tuple[Episode, Reward | Exception, float]]:
+    async def score(members: Sequence[Episode]) -> list[tuple[Episode, Reward | Exception, float, float]]:
         end, began_s = members[0].awaited.end, clock()
-        rewards = await end.score_group(end.task, [each.awaited.completion for each in members], state)
+        with SlotWaits() as waits:
+            rewards = await end.score_group(end.task, [each.awaited.completion for each in members], state)
         try:
             for reward in rewards:
                 await End(reward if isinstance(reward, Reward) else 0.0).final_reward()
         except ValueError as error:  # One is out of range.
             rewards = [error] * len(members)
-        return [(each, reward, clock() - began_s) for each, reward in zip(members, rewards, strict=True)]
+        times = clock() - began_s - waits.seconds, waits.seconds
+        return [(each, reward, *times) for each, reward in zip(members, rewards, strict=True)]
 
     for scored in await asyncio.gather(*map(score, groups)):
-        for episode, reward, duration_s in scored:
-            episode.awaited, episode.group_reward_s = None, duration_s
+        for episode, reward, duration_s, waited_s in scored:
+            episode.awaited, episode.group_reward_s, episode.waited_s = None, duration_s, waited_s
             if isinstance(reward, Reward):
                 episode.reward, episode.reward_parts = float(reward), reward.parts
                 episode.logged, episode.logged_columns = reward.metrics, reward.columns
@@ -94,5 +97,5 @@ class GroupRewards:
         self._scoring.discard(group_id)
         for each in members:
             if each.trajectory_id in self._store:
-                self._emit(ev.TrajectoryScored(each.trajectory_id, each.reward, each.error))
+                self._emit(ev.TrajectoryScored(each.trajectory_id, each.reward, each.error, each.waited_s))
         self.look_at(group_id)  # It may have been requeued, and have ended again meanwhile.

@@ -45,6 +45,7 @@ from executor.tasks.environments.base import (
 )
 from executor.tasks.environments.playback import Playback, PlayedEpisode
 from executor.tasks.episodes import Episode, EpisodeStore, TurnPrompt, TurnTokens
+from executor.tasks.tools.queueing import SlotWaits
 from executor.tasks.tools.result import ToolResult
 from libra.core import events as ev
 from libra.core._endings import Ending
@@ -161,6 +162,14 @@ class RealEnvironment:
         """
         self._coming_up.add(episode.trajectory_id)
         episode.has_late_prompt = not episode.tokens
+        with SlotWaits() as waits:
+            await self._come_up(episode)
+        episode.waited_s = waits.seconds
+        self._coming_up.remove(episode.trajectory_id)
+        if episode.error or episode.trajectory_id not in self._store:
+            self.close_episode(episode)
+
+    async def _come_up(self, episode: Episode) -> None:
         try:
             if isinstance(episode.state, DeferredReset):
                 await self._begin_later(episode, episode.state.take())
@@ -173,9 +182,6 @@ class RealEnvironment:
                     await reset_in_time(started, self._tool_timeout_s, "start_sandbox")
         except BaseException as error:
             episode.error = fault_of(error)
-        self._coming_up.remove(episode.trajectory_id)
-        if episode.error or episode.trajectory_id not in self._store:
-            self.close_episode(episode)
 
     def _in_time(self, episode: Episode, name: str, function: Callable[..., Any], *arguments: Any) -> Any:
         what = (
@@ -383,12 +389,15 @@ class RealEnvironment:
 
     async def _call(self, trajectory_id: TrajectoryId, turn: int, call: ToolCall) -> None:
         episode = self._store[trajectory_id]
-        begin_s = self._clock.now_s()
+        begin_s, waited_s = self._clock.now_s(), 0.0
         try:
-            result = checked(
-                await call_tool(call, self._tool_timeout_s), (ToolResult,), f"the tool {call.name}"
-            )
+            with SlotWaits() as waits:
+                answer = await call_tool(call, self._tool_timeout_s)
+            result = checked(answer, (ToolResult,), f"the tool {call.name}")
+            # A user's tool may report its wait in a queue of its own.
+            waited_s = max(waits.seconds, float(result.waited_s) if result.waited_s > 0 else 0.0)
             latency_s = self._clock.now_s() - begin_s
+            waited_s = min(waited_s, latency_s)
             if trajectory_id not in self._store:  # It was dropped, and the tool ignored its cancellation.
                 return
             status = ToolStatus(result.status)
@@ -397,13 +406,13 @@ class RealEnvironment:
             episode.error, payload, status, latency_s = fault_of(error), End(), ToolStatus.FAILURE, 0.0
             episode.ending = ending_after(error)
         if isinstance(payload, End):
-            await self._end(trajectory_id, payload)
+            await self._end(trajectory_id, payload, waited_s)
             return
         episode.extend_prompt(payload)
         episode.turn = turn + 1
         self._emit(
             ev.ToolReturned(
-                trajectory_id, turn, call.name, status, len(payload), latency_s, len(episode.tokens)
+                trajectory_id, turn, call.name, status, len(payload), latency_s, len(episode.tokens), waited_s
             )
         )
 
@@ -431,22 +440,16 @@ class RealEnvironment:
         episode.error = f"a tool's result of {len(payload):,} tokens does not fit into the context"
         return End()
 
-    async def _end(self, trajectory_id: TrajectoryId, outcome: End) -> None:
+    async def _end(self, trajectory_id: TrajectoryId, outcome: End, waited_s: float = 0.0) -> None:
+        """waited_s: what a tool call since the last turn has waited for its slot."""
         if trajectory_id not in self._store:
             return
         episode = self._store[trajectory_id]
         ending = episode.ending or ending_of(episode, outcome)
         if not episode.error:
-            try:
-                if isinstance(outcome, GroupEnd):
-                    await await_group(episode, outcome, self._tokens, self._score_timeout_s)
-                else:
-                    reward = await outcome.final_reward(self._score_timeout_s)
-                    episode.reward, episode.reward_parts = float(reward), getattr(reward, "parts", {})
-                    ending = ending_in(reward) or ending
-            except BaseException as error:
-                self._fail_on_answer(episode, error)
-                ending = ending_after(error) or Ending.NO_VERDICT
+            with SlotWaits() as waits:
+                ending = await self._score(episode, outcome) or ending
+            waited_s += waits.seconds
         if episode.limit:
             ending = ending_at(episode.limit, episode.cut_off_by)
             self.on_limit(episode.limit, episode.error)
@@ -458,9 +461,22 @@ class RealEnvironment:
             forked = sum(len(each.tokens) for each in episode.sequences) - len(episode.tokens)
             ended = trajectory_id, episode.turn + 1, episode.reward, episode.error, forked
             awaits_reward = episode.awaited is not None
-            self._emit(ev.TrajectoryFinished(*ended, awaits_reward=awaits_reward, ending=episode.ending))
+            self._emit(ev.TrajectoryFinished(*ended, awaits_reward, episode.ending, waited_s))
             if self.groups is not None:
                 self.groups.look_at(episode.group_id)
+
+    async def _score(self, episode: Episode, outcome: End) -> Ending | str | None:
+        """Compute the episode's own reward, and return the ending that this shows, if any."""
+        try:
+            if isinstance(outcome, GroupEnd):
+                await await_group(episode, outcome, self._tokens, self._score_timeout_s)
+                return None
+            reward = await outcome.final_reward(self._score_timeout_s)
+            episode.reward, episode.reward_parts = float(reward), getattr(reward, "parts", {})
+        except BaseException as error:
+            self._fail_on_answer(episode, error)
+            return ending_after(error) or Ending.NO_VERDICT
+        return ending_in(reward)
 
 
 def _checked_outcome(value: Any) -> StepOutcome:

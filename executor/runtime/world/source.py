@@ -8,7 +8,7 @@ that is not, and none is trained on twice or left out. A prompt that leaves no r
 import asyncio
 import hashlib
 from collections import Counter
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from executor.runtime.store.checkpoints import Progress
@@ -23,6 +23,7 @@ from libra.core.ids import REQUEUE_ID_STEP, ActionId, GroupId, PromptId, Supply,
 from libra.core.ports import Emit
 from libra.core.streams import stream
 from libra.workloads._shaping.prompt_columns import by_prompt, missing_column
+from libra.workloads.formats.trace import SOURCE_COLUMNS
 
 
 def fingerprint(tasks: Sequence[Task]) -> dict[str, Any]:
@@ -51,6 +52,14 @@ def task_columns(tasks: Sequence[Task], names: Sequence[str]) -> Callable[[int],
 
 def _row_of(task: Task) -> Row:
     return Row(dict(task.meta.get("row", task.meta)))
+
+
+def _data_source(task: Task) -> str:
+    """Return the data set that a task's row of the data, or else its `meta`, says it is from."""
+    values = task.meta.get("row", task.meta)
+    names = (values.get(name) for name in SOURCE_COLUMNS) if isinstance(values, Mapping) else ()
+    found = next((name for name in names if isinstance(name, str)), "")
+    return found.strip().encode(errors="replace").decode()
 
 
 class TaskOrder:
@@ -204,6 +213,7 @@ class TaskSource:
                     self._group_size,
                     len(episode.tokens),
                     self._columns_of(prompt_id) if self._columns_of else "",
+                    _data_source(task),
                 )
             )
         return self._group_size

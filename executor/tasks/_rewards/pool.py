@@ -23,7 +23,7 @@ from typing import Any, Final, Self, TypeAlias
 
 from executor.tasks._rewards import worker as _reward_worker
 from executor.tasks._rewards.worker import HEADER_BYTES, framed
-from executor.tasks.tools.queueing import queued
+from executor.tasks.tools.queueing import waiting_for_slot
 from executor.tasks.tools.result import EnvironmentFailed
 from libra.system._usercode.loading import is_file, module_name
 from libra.system._usercode.submitted import as_submitted
@@ -163,7 +163,7 @@ class RewardPool:
 
     async def call(self, arguments: dict[str, Any], limit_s: float) -> dict[str, Any] | str:
         """Return the scores, or why there is none. Raises TimeoutError and EnvironmentFailed."""
-        with queued():
+        with waiting_for_slot():
             worker = await self._idle_worker() or await self._new_worker()
         self._num_busy += 1
         try:

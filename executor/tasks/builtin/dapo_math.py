@@ -132,7 +132,8 @@ class DapoMath:
             raise LeftOut("too long")
         chat = task.messages if len(task.messages) > 1 else ()  # A lone message is the same task as its text.
         answer, *others = accepted_answers(row, columns.required_answer_column(row, _ANSWERS))
-        return replace(task, answer=answer, messages=chat, meta={"accepted": tuple(others)} if others else {})
+        meta = {**task.meta, "accepted": tuple(others)} if others else task.meta
+        return replace(task, answer=answer, messages=chat, meta=meta)
 
 
 class CheckedDialogue(Dialogue):

@@ -103,5 +103,5 @@ def _task_of(config: Gsm8kConfig, row: Row) -> Task:
         raise BadRow(f"{column} has no #### with a number after it")
     answer, *others = (answer.strip(),) if mark else accepted_answers(row, column)
     task = columns.read_prompt(row, ("question", "prompt", "messages"), chat=config.dialogue.chat)
-    meta = {"accepted": tuple(others)} if others else {}
+    meta = {**task.meta, "accepted": tuple(others)} if others else task.meta
     return replace(task, text=task.text.strip(), answer=answer, meta=meta)

@@ -152,4 +152,4 @@ def _task_of(config: SearchR1Config, row: Row) -> Task:
     columns = config.columns
     golden = row.texts(columns.required_answer_column(row, _ANSWERS))
     task = columns.read_prompt(row, ("question", "prompt", "messages"), chat=config.dialogue.chat)
-    return replace(task, text=task.text.strip(), answer=golden[0], meta={"golden": golden})
+    return replace(task, text=task.text.strip(), answer=golden[0], meta={**task.meta, "golden": golden})

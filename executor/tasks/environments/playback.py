@@ -115,7 +115,10 @@ class Playback:
             if chunk is not None:
                 _check(chunk, n_samples, max_model_len)
                 for first in range(0, chunk.num_trajectories, n_samples):
-                    text, place = f"group {chunk.group_id[first]}", {"chunk": chunk, "first": first}
+                    text = f"group {chunk.group_id[first]}"
+                    place: dict[str, object] = {"chunk": chunk, "first": first}
+                    if chunk.data_source is not None:
+                        place["data_source"] = chunk.data_source[first]
                     self.tasks.append(Task(int(chunk.prompt_id[first]), text, meta=place))
         if not self.tasks:
             raise UserError("the workload has no trajectories; name one that has", key=_KEY)

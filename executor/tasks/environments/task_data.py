@@ -15,6 +15,7 @@ from executor.tasks.environments.base import Message, Task
 from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.system.tables.names import find_name, folded
+from libra.workloads.formats.trace import SOURCE_COLUMNS
 
 GROUND_TRUTH: Final = "reward_model.ground_truth"
 """Where verl keeps the answer."""
@@ -79,7 +80,8 @@ class ColumnsConfig:
             what = f"{self.tools} describes tools" if tools else f"{column} has tool_calls"
             raise BadRow(f"{what}, which need the chat template, and chat is false")
         _refuse_what_is_lost(row, text)
-        return Task(0, text, messages=messages, tools=tools, solution=solution, place=row.place)
+        meta = {name: row.values[name] for name in SOURCE_COLUMNS if name in row.values}
+        return Task(0, text, meta=meta, messages=messages, tools=tools, solution=solution, place=row.place)
 
 
 def _require(row: Row, column: str, key: str) -> None:

@@ -1,16 +1,18 @@
-"""Time limits that count work, and not the wait for a free slot.
+"""Time limits that count work and not the wait for a free slot, and the measure of that wait.
 
 A queue is as long as the run is busy, which says nothing about an episode. The wait is still bounded, because the
 holder of each slot has a time limit of its own.
 """
 
 import asyncio
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Literal, Self
 
 _LIMITS: ContextVar[tuple["WorkLimit", ...]] = ContextVar("work_limits", default=())
+_WAITS: ContextVar["SlotWaits | None"] = ContextVar("slot_waits", default=None)
 
 
 class WorkLimit:
@@ -66,10 +68,49 @@ def queued() -> Iterator[None]:
             limit.count_waits(-1)
 
 
+class SlotWaits:
+    """Adds up the time in which a block, or a task that it starts, is inside `waiting_for_slot`."""
+
+    def __init__(self) -> None:
+        self._ended_s = self._since_s = 0.0
+        self._num_waits = 0
+
+    def __enter__(self) -> Self:
+        self._token = _WAITS.set(self)
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        _WAITS.reset(self._token)
+
+    @property
+    def seconds(self) -> float:
+        """The time so far. Waits that overlap count once."""
+        return self._ended_s + (time.monotonic() - self._since_s if self._num_waits else 0.0)
+
+    def count_waits(self, change: int) -> None:
+        """A wait begins (1) or ends (-1)."""
+        self._ended_s, self._since_s = self.seconds, time.monotonic()
+        self._num_waits += change
+
+
+@contextmanager
+def waiting_for_slot() -> Iterator[None]:
+    """Like `queued`, for a wait that more slots would end. The run's record keeps it apart from the work."""
+    waits = _WAITS.get() or SlotWaits()
+    waits.count_waits(1)
+    try:
+        with queued():
+            yield
+    finally:
+        waits.count_waits(-1)
+
+
 class Slots(asyncio.Semaphore):
-    """A semaphore whose wait is `queued`."""
+    """A semaphore whose wait is `waiting_for_slot`."""
 
     async def acquire(self) -> Literal[True]:
         """Wait for a free slot."""
-        with queued():
+        if not self.locked():
+            return await super().acquire()
+        with waiting_for_slot():
             return await super().acquire()

@@ -33,7 +33,9 @@ def fill_tokenizer(document: Document) -> list[str]:
     config = validate(TurnTableWorkload, value_at(document, key), document, place)
     if not config.tidy:
         return []
-    options = ReadOptions(config.columns, config.limit, None, config.time_unit, tidy=config.tidy)
+    options = ReadOptions(
+        config.columns, config.limit, None, config.time_unit, tidy=config.tidy, details=config.details
+    )
     try:
         trace = read_trace(document.folder_of((*place, "path")) / config.path, "turns", options)
     except UserError:  # Whoever opens the workload says what is wrong with it.

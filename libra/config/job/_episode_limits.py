@@ -59,26 +59,31 @@ def with_episode_limits(document: Document, *, runs: bool) -> Document:
         return document
     # Played lengths are forced on the engines, whatever the limits are.
     limits = None if executor_settings(document).playback else asdict(real_limits(document))
-    given = value_at(document, _LIMITS)
-    if given == limits:
+    return set_derived(document, _LIMITS, limits, "executor.sampling, workload.environment and max_model_len")
+
+
+def set_derived(document: Document, key: str, value: object, source: str) -> Document:
+    """Return the document with a value that follows from `source`. Raises UserError if it gives another."""
+    given = value_at(document, key)
+    if given == value:
         return document
-    if given is not None and not document.stored and origin_at(document, _LIMITS) != _ORIGIN:
-        raise UserError(
-            "follows from executor.sampling, workload.environment and max_model_len in a real job; leave it out",
-            place=origin_at(document, _LIMITS),
-            key=_LIMITS,
-        )
+    if given is not None and not document.stored and origin_at(document, key) != _ORIGIN:
+        problem = f"follows from {source} in a real job; leave it out"
+        raise UserError(problem, place=origin_at(document, key), key=key)
     document = document.copy()
-    document.replace(_LIMITS, limits, _ORIGIN)
+    document.replace(key, value, _ORIGIN)
     return document
 
 
-def real_limits(document: Document) -> EpisodeLimits:
-    """The limits of a user's own environment are in its code, so only the executor's are known."""
+def real_limits(document: Document, max_new_tokens: int = 0) -> EpisodeLimits:
+    """The limits of a user's own environment are in its code, so only the executor's are known.
+
+    max_new_tokens: in place of that of training.
+    """
     kind = "cipher" if value_at(document, "workload.environment") is None else _own(document, "kind")
     environment = BUILT_IN.get(str(kind), _Environment())
     turns, turn_tokens, prompt_tokens = (_value(document, each) for each in environment)
-    sampled_tokens = executor_settings(document).sampling.max_new_tokens
+    sampled_tokens = max_new_tokens or executor_settings(document).sampling.max_new_tokens
     return EpisodeLimits(
         max_turn_tokens=min(sampled_tokens, turn_tokens or sampled_tokens),
         max_turns=turns or None,

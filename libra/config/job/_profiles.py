@@ -70,8 +70,9 @@ def _keep_recorded_workload(document: Document, key: str) -> None:
     stored = cast(Tree, workload)
     if stored.get("kind") in ("turns", "run") and "regroup" not in stored:
         document.replace(f"{key}.regroup", False, DEFAULT)
-    if stored.get("kind") == "turns" and "tidy" not in stored:
-        document.replace(f"{key}.tidy", False, DEFAULT)
+    for name in ("tidy", "details"):
+        if stored.get("kind") == "turns" and name not in stored:
+            document.replace(f"{key}.{name}", False, DEFAULT)
     if stored.get("drift") and "over_groups" not in stored["drift"]:
         document.replace(f"{key}.drift.over_groups", stored["num_prompts"] * stored["num_epochs"], DEFAULT)
 

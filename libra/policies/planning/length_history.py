@@ -139,12 +139,13 @@ class LengthHistory:
         self._batch_size = batch_size
         self._most = most
         self._ahead_steps = ahead_steps
-        self._live: dict[TrajectoryId, list[float]] = {}  # first prompt's tokens, waits so far
+        self._live: dict[TrajectoryId, list[float]] = {}  # first prompt's tokens, waits so far, start, reward
         self._views: dict[TrajectoryId, TrajectoryView] = {}  # of the same, if groups are kept whole
         self._turn_ends_s: dict[TrajectoryId, float] = {}  # of those that await their environment
         self._groups: dict[GroupId, _Group] = {}  # in the order in which they began; not counted yet
         self._recent: deque[tuple[float, _Finished]] = deque(maxlen=_LOOK_BACK * most)  # with positions
         self._trend, self._payload_trend, self._latency_trend = Trend(), Trend(), Trend()
+        self._start_s = self._calls_s = self._reward_s = 0.0  # of all trajectories so far
         self._position = 0.0  # of the next group
         # Of the groups that had begun when the first step ended, those that are not over.
         self._first: set[GroupId] | None = None
@@ -163,6 +164,12 @@ class LengthHistory:
         turns = sum(done.num_turns for _, done in self._recent)
         return sum(done.output_tokens for _, done in self._recent) / turns if turns else 0.0
 
+    @property
+    def wait_shares(self) -> tuple[float, float]:
+        """The parts of all waits so far that were starts, and that were rewards."""
+        total_s = self._start_s + self._calls_s + self._reward_s
+        return (self._start_s / total_s, self._reward_s / total_s) if total_s else (0.0, 0.0)
+
     def steps_to_change_by(self, factor: float) -> float:
         """Return the steps in which the fastest clear trend changes its quantity by this factor; inf without one."""
         trends = (self._trend, self._payload_trend, self._latency_trend)
@@ -175,13 +182,14 @@ class LengthHistory:
             case ev.ToolReturned():
                 live = self._live.get(event.trajectory_id)
                 if live is not None:
-                    live[1] += event.latency_s
+                    live[1] += _own_s(event.latency_s, event.waited_s)
                     self._turn_ends_s.pop(event.trajectory_id, None)
                     self._count_call(event, view)
             case ev.TrajectoryStarted():
                 trajectory = view.trajectories.get(event.trajectory_id)
                 if trajectory is not None:
-                    self._live[event.trajectory_id] = [trajectory.prompt_tokens, trajectory.start_latency_s]
+                    start_s = _own_s(trajectory.start_latency_s, event.waited_s)
+                    self._live[event.trajectory_id] = [trajectory.prompt_tokens, start_s, start_s, 0.0]
                     if self._keeps_groups:
                         self._views[event.trajectory_id] = trajectory
                     if trajectory.group_id not in self._groups:
@@ -203,13 +211,14 @@ class LengthHistory:
         if isinstance(event, ev.TurnFinished):
             self._turn_ends_s[event.trajectory_id] = now
         else:
-            live[1] += now - self._turn_ends_s.pop(event.trajectory_id, now)
+            live[3] = _own_s(now - self._turn_ends_s.pop(event.trajectory_id, now), event.waited_s)
+            live[1] += live[3]
 
     def _count_call(self, event: ev.ToolReturned, view: ClusterView) -> None:
         trajectory = view.trajectories.get(event.trajectory_id)
         if trajectory is not None and (group := self._groups.get(trajectory.group_id)) is not None:
             group.log_payloads += log(max(1, event.payload_tokens))
-            group.log_latencies += log(max(_LEAST_LATENCY_S, event.latency_s))
+            group.log_latencies += log(max(_LEAST_LATENCY_S, event.latency_s - event.waited_s))
             group.num_calls += 1
 
     def _finished(self, event: ev.TrajectoryFinished, view: ClusterView) -> None:
@@ -224,6 +233,9 @@ class LengthHistory:
         if group is None:
             return
         self._recent.append((group.position, _Finished(int(live[0]), *sizes, live[1])))
+        self._start_s += live[2]
+        self._calls_s += max(0.0, live[1] - live[2] - live[3])
+        self._reward_s += live[3]
         group.log_outputs += log(trajectory.output_tokens)
         group.num_finished += 1
 
@@ -287,7 +299,13 @@ class LengthHistory:
 
     def sizes(self, view: ClusterView) -> TrajectorySizes:
         """The same for the model of a step. Raises UserError for lengths that none can have."""
-        return TrajectorySizes(*(np.array(column) for column in self.expected(view)))
+        sizes = TrajectorySizes(*(np.array(column) for column in self.expected(view)))
+        return sizes.with_shares(*self.wait_shares)
+
+
+def _own_s(latency_s: float, waited_s: float) -> float:
+    """Return a latency without its wait for a slot, which the planner works out itself for each plan."""
+    return max(0.0, latency_s - waited_s) if waited_s else latency_s
 
 
 def _whole_groups(known: Iterable[tuple[float, _Finished]], share: float) -> list[tuple[float, _Finished]]:

@@ -227,7 +227,9 @@ def _sizes_in(asked: SolvePlan) -> TrajectorySizes:
     """Return the lengths that a search is given. Raises UserError."""
     tokens = asked.recent_prompt_tokens, asked.recent_context_tokens, asked.recent_output_tokens
     columns = (*tokens, asked.recent_num_turns, asked.recent_waits_s)
-    return TrajectorySizes(*(np.array(column) for column in columns))
+    return TrajectorySizes(*(np.array(column) for column in columns)).with_shares(
+        asked.start_share, asked.reward_share
+    )
 
 
 def _crowded(view: ClusterView) -> list[ReplicaId]:
@@ -343,6 +345,9 @@ class Replan:
         if not isinstance(asked, SolvePlan):
             return asked
         corrections = self._corrections
+        if corrections.known.slots is not None:
+            start_share, reward_share = self._triggers.history.wait_shares
+            asked = replace(asked, start_share=start_share, reward_share=reward_share)
         with suppress(UserError):  # the search meets the same lengths, and reports them
             sizes = _sizes_in(asked)
             corrections.corrected(sizes)

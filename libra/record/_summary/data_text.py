@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from math import isfinite, nan
 
 from libra.core._averages import mean
+from libra.record._summary.sources import by_source
 
 Metrics = Mapping[str, float]
 
@@ -25,8 +26,30 @@ def describe_data(runs: Sequence[Metrics]) -> str:
         f"trained samples have {trained:,.0f} tokens on average, {against}; {untrained:,.0f} of {prompts:,.0f} "
         f"prompts were never trained ({discarded:,.0f} discarded); mean staleness is "
         f"{mean_of(runs, 'staleness_mean'):.2f}, and {percent(mean_of(runs, 'wasted_share'))} of the generated "
-        "tokens are wasted"
+        f"tokens are wasted{_describe_sources(runs)}"
     )
+
+
+def trained_shares(runs: Sequence[Metrics]) -> dict[str, float]:
+    """Return each data source's mean share of the trained samples; empty for a single source."""
+    shares = [own for run in runs if (own := by_source(run, "trained_share"))]
+    names = sorted({name for own in shares for name in own})
+    return {name: mean([own.get(name, 0.0) for own in shares]) for name in names}
+
+
+def _describe_sources(runs: Sequence[Metrics]) -> str:
+    parts: list[str] = []
+    for name, share in trained_shares(runs).items():
+        figures = (
+            ("staleness_mean", "staleness {:.2f}", 1),
+            ("dropped_share", "{:.0f} % dropped", 100),
+            ("trained_length_mean", "{:,.0f} tokens", 1),
+            ("reward_mean", "reward {:.2f}", 1),
+        )
+        values = ((form, scale * mean_of(runs, f"{metric}[{name}]")) for metric, form, scale in figures)
+        known = ", ".join(form.format(value) for form, value in values if isfinite(value))
+        parts.append(f"{name} {percent(share)} ({known})")
+    return f". Trained by source: {'; '.join(parts)}" if parts else ""
 
 
 def mean_of(runs: Sequence[Metrics], name: str) -> float:

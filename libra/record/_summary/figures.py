@@ -80,6 +80,29 @@ METRICS: Final[dict[str, Metric]] = {
     "step_tail_share": Metric(
         "1", "lower", "The same within the trajectories of each step, mean over steps."
     ),
+    "straggler_tool_share": Metric(
+        "1",
+        "lower",
+        "Share of the stragglers' time in tool calls. A straggler is the last trajectory of a step's batch; without "
+        "a train step, all count.",
+    ),
+    "straggler_start_share": Metric("1", "lower", "Share of it in the start of their environments."),
+    "straggler_reward_share": Metric("1", "lower", "Share of it in computing their rewards."),
+    "straggler_slot_wait_share": Metric(
+        "1", "lower", "Share of it in which a start or a tool call waited for a slot."
+    ),
+    "straggler_reward_wait_share": Metric("1", "lower", "Share of it in which a reward waited for a slot."),
+    "slot_wait_mean_s": Metric("s", "lower", "Mean time for which a finished trajectory waited for slots."),
+    "evaluation_s": Metric("s", "lower", "Part of the makespan with an evaluation in progress."),
+    "evaluation_hold_s": Metric(
+        "s", "lower", "Part of that in which the end of a train step, or a replica's sleep, waited for it."
+    ),
+    "evaluation_outside_s": Metric(
+        "s",
+        "lower",
+        "Time of the evaluations before the first step and after the last, which the makespan leaves out; simulated "
+        "runs only.",
+    ),
     "train_busy_share": Metric("1", "higher", "Share of the makespan in which the trainer computed."),
     "train_idle_share": Metric("1", "lower", "1 - train_busy_share."),
     "rollout_busy_share": Metric(
@@ -316,6 +339,9 @@ RANKS: Final = {50: "p50", 95: "p95", 99: "p99", 99.9: "p999", 100: "max"}
 
 BOUNDS: Final = ("schedule_bound_s", "makespan_bound_s", "bound_longest_s", "bound_work_s", "bound_train_s")
 """What a world that knows the whole workload says about the makespan; the others have nothing to say."""
+
+OF_EVALUATIONS: Final = ("evaluation_s", "evaluation_hold_s", "evaluation_outside_s")
+"""Evaluations pass by the controller, so only the driver knows these."""
 
 OF_MIGRATIONS: Final = (
     "num_kv_migrations",

@@ -19,7 +19,17 @@ from libra.record._summary.changes import NEAR_STEPS as NEAR_STEPS  # released u
 from libra.record._summary.changes import NO_CHANGES as NO_CHANGES
 from libra.record._summary.changes import change_figures as change_figures
 from libra.record._summary.changes import plan_changes as plan_changes
-from libra.record._summary.figures import BOUNDS, METRICS, OF_MIGRATIONS, OF_STEPS, RANKS, TP_DEGREES
+from libra.record._summary.figures import (
+    BOUNDS,
+    METRICS,
+    OF_EVALUATIONS,
+    OF_MIGRATIONS,
+    OF_STEPS,
+    RANKS,
+    TP_DEGREES,
+)
+from libra.record._summary.outside import PARTS, OutsideTimes
+from libra.record._summary.sources import SourceFigures
 from libra.record._summary.training_data import TrainingData
 from libra.record.derived._waits import Attempts
 from libra.record.derived.columns import FINISHED_PLACES, SUMMARY_FIELDS
@@ -96,6 +106,7 @@ class SummaryBuilder:
         self._pools: Mapping[str, Any] = {}
         self._changes = NO_CHANGES
         self._data = TrainingData()
+        self._outside, self._sources = OutsideTimes(), SourceFigures()
 
     def add_finished_turns(self, turns: Any, ready_s: Floats) -> None:
         """Some finished turns: anything that gives arrays for `libra.record.derived.columns.SUMMARY_FIELDS`.
@@ -140,6 +151,8 @@ class SummaryBuilder:
     def add_trajectories(self, trajectories: Mapping[str, Any]) -> None:
         """Some rows of `trajectories`."""
         self._data.add(trajectories)
+        self._outside.add(trajectories)
+        self._sources.add(trajectories)
         place = trajectories["place"]
         done = np.isin(place, list(FINISHED_PLACES))
         self._num_trajectories += len(place)
@@ -186,19 +199,20 @@ class SummaryBuilder:
             self._moved_s[part].frombytes(migrations[part][copy].tobytes())
 
     def result(self, end_s: float, bounds: Mapping[str, float] | None = None) -> dict[str, float]:
-        """Name to figure for every metric, in the order of `METRICS`.
+        """Name to figure for every metric, in the order of `METRICS`, and then those of each data source.
 
         end_s: when the run ended, in s. bounds: figures that only the world knows, such as those of `BOUNDS`.
         """
         self._end_s = end_s
         figures = self._train() | self._rollout() | self._turns() | self._waits() | self._moves
         figures |= self._changes | gpu_time(self._pools, self._steps, self._replicas, end_s) | self._load()
-        figures |= dict.fromkeys(BOUNDS, nan) | dict(bounds or {})
+        figures |= dict.fromkeys((*PARTS, "slot_wait_mean_s"), nan) | self._outside.figures()
+        figures |= dict.fromkeys((*BOUNDS, *OF_EVALUATIONS), nan) | dict(bounds or {})
         for gap, bound in (("schedule_bound_gap", "schedule_bound_s"), ("bound_gap", "makespan_bound_s")):
             figures[gap] = _share(end_s - figures[bound], figures[bound])
         for part, values in self._moved_s.items():
             figures[f"migration_{part}"] = float(np.sort(np.asarray(values, dtype=np.float64)).sum())
-        return {name: float(figures[name]) for name in METRICS}
+        return {name: float(figures[name]) for name in METRICS} | self._sources.figures()
 
     def _train(self) -> dict[str, float]:
         makespan = self._end_s

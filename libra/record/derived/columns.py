@@ -116,6 +116,7 @@ def _failed_columns(rows: Sequence[FailedRow]) -> Columns:
     for name in ("started_s", "first_token_s"):
         columns[name] = np.where(numbers[name] < 0, np.nan, numbers[name])
     columns["tool_latency_s"] = np.full(count, np.nan)
+    columns["slot_wait_s"] = np.zeros(count)
     columns["status"] = _texts([turn.kind.value for turn in turns])
     columns["tool_name"] = columns["tool_status"] = np.full(count, None, dtype=object)
     columns["payload_tokens"] = np.full(count, -1, dtype=np.int64)
@@ -145,6 +146,8 @@ _LIFE_FLOATS = (
     "finished_s",
     "reward",
     "version_token_mean",
+    "start_wait_s",
+    *("life_s", "starting_s", "in_tools_s", "in_reward_s", "slot_wait_s", "reward_wait_s"),
 )
 _LIFE = Numbers(
     (*(f"arrived.{name}" for name in _ARRIVED_INTS), *_LIFE_INTS, *_LIFE_FLOATS),
@@ -157,12 +160,13 @@ def trajectory_columns(lives: Sequence[Life]) -> Columns:
     numbers = _LIFE.read(lives)
     columns: Columns = {name.removeprefix("arrived."): numbers[name] for name in _LIFE.names}
     up_s = np.fmin(columns.pop("prepared_s"), columns["started_s"])
-    columns["start_latency_s"] = up_s - columns.pop("requested_s")
+    columns["start_latency_s"] = up_s - columns.pop("requested_s") - columns.pop("start_wait_s")
     for position, name in enumerate(("staleness_min", "staleness_mean", "staleness_max")):
         columns[name] = np.array([life.staleness[position] for life in lives], dtype=np.float64)
     columns["place"] = _texts([life.place.value for life in lives])
     columns["drop_reason"] = _texts([life.drop_reason for life in lives])
     columns["ending"] = _texts([life.ending for life in lives])
+    columns["data_source"] = _texts([life.arrived.data_source or None for life in lives])
     return columns
 
 

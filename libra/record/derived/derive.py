@@ -142,6 +142,7 @@ class Deriver:
         life = self._lives[event.trajectory_id]
         life.generated(event.version_first, event.version_last, event.version_token_sum, output)
         life.num_turns += 1
+        life.turn_ended_s = event.finished_s
         replica.prefilled(event, life.kv_tokens if life.attempt else life.prefix_tokens)
         if event.num_preemptions or event.recomputed_tokens:
             count_preempted(event, replica, life)
@@ -187,21 +188,24 @@ class Deriver:
         life = self._lives.get(event.trajectory_id)
         if life is None:
             return  # dropped meanwhile
-        turn = life.open_turn
+        turn, waited_s = life.open_turn, event.waited_s
+        own_s = event.latency_s - waited_s
+        life.in_tools_s += own_s
+        life.slot_wait_s += waited_s
         if turn is not None:
             if life.is_agent:  # Its next call may be the first sign of which tool it ran.
                 turn = (*turn[:5], event.tool_name, turn[6])
-            self.turns.add(turn, event.status._value_, event.payload_tokens, event.latency_s)
+            self.turns.add(turn, event.status._value_, event.payload_tokens, own_s, waited_s)
             life.open_turn = None
         shared = event.prompt_tokens - event.payload_tokens
         life.prefix_tokens = shared if shared == life.context_tokens or life.is_agent else NO_VERSION
         life.ready_s = self.now_s
         life.place = _READY
 
-    def _close_turn(self, life: Life, latency_s: float) -> None:
+    def _close_turn(self, life: Life, latency_s: float, waited_s: float = 0.0) -> None:
         """The turn's row is complete although no tool answered."""
         if life.open_turn is not None:
-            self.turns.add(life.open_turn, None, -1, latency_s)
+            self.turns.add(life.open_turn, None, -1, latency_s - waited_s, waited_s)
             life.open_turn = None
 
     def take_ready_s(self) -> "array[float]":
@@ -236,6 +240,7 @@ class Deriver:
         life = self._lives[action.trajectory_id]
         if life.requested_s != life.requested_s:  # nan, unless its environment was started ahead
             life.requested_s = self.now_s
+        life.asked_s = self.now_s
         life.place = _STARTING
 
     def _prepare(self, action_id: int, action: ac.PrepareEnvironment) -> None:
@@ -245,11 +250,15 @@ class Deriver:
         life = self._lives.get(event.trajectory_id)
         if life is not None:
             life.prepared_s = self.now_s
+            life.start_wait_s += event.waited_s
 
     def _started(self, event: ev.TrajectoryStarted) -> None:
         life = self._lives.get(event.trajectory_id)
         if life is not None:
             life.started_s = self.now_s
+            life.start_wait_s += event.waited_s
+            life.slot_wait_s += event.waited_s
+            life.starting_s = self.now_s - life.asked_s - event.waited_s
             if event.prompt_tokens:
                 life.arrived, life.is_agent = replace(life.arrived, prompt_tokens=event.prompt_tokens), True
             if not self._push:
@@ -261,7 +270,8 @@ class Deriver:
         if life is None:
             return  # dropped meanwhile
         if life.open_turn is not None:
-            self._close_turn(life, self.now_s - life.open_turn[6])
+            self._close_turn(life, self.now_s - life.open_turn[6], event.waited_s)
+        life.rewarded(self.now_s, self.now_s - life.turn_ended_s, event.waited_s)
         life.finished_s = self.now_s
         life.reward = event.reward
         life.forked_tokens = event.forked_tokens
@@ -275,6 +285,7 @@ class Deriver:
         if event.error and life.ending:
             life.ending = Ending.NO_VERDICT.value
         life.reward = event.reward
+        life.rewarded(self.now_s, self.now_s - life.finished_s, event.waited_s)
         if not self.training:
             self._leave(life)
 

@@ -29,18 +29,23 @@ class DoneTurns:
 
     __slots__ = ("numbers", "tool_names", "tool_statuses")
 
-    FIELDS: Final = ("number", "seq", "attempt", "tp", "prefix_tokens", "payload_tokens", "tool_latency_s")
-    PACK: Final = Struct("<6qd").pack
+    FIELDS: Final = (
+        *("number", "seq", "attempt", "tp", "prefix_tokens", "payload_tokens"),
+        *("tool_latency_s", "slot_wait_s"),
+    )
+    PACK: Final = Struct("<6q2d").pack
 
     def __init__(self) -> None:
         self.numbers: list[bytes] = []
         self.tool_names: list[str] = []
         self.tool_statuses: list[str | None] = []
 
-    def add(self, turn: OpenTurn, status: str | None, payload_tokens: int, latency_s: float) -> None:
-        """Status of the tool's answer, its payload (-1 unknown) and latency in s (nan unknown)."""
+    def add(
+        self, turn: OpenTurn, status: str | None, payload_tokens: int, latency_s: float, waited_s: float = 0.0
+    ) -> None:
+        """Status of the tool's answer, its payload (-1 unknown), own latency (nan unknown) and wait for a slot."""
         number, seq, attempt, tp, prefix, name, _ = turn
-        self.numbers.append(self.PACK(number, seq, attempt, tp, prefix, payload_tokens, latency_s))
+        self.numbers.append(self.PACK(number, seq, attempt, tp, prefix, payload_tokens, latency_s, waited_s))
         self.tool_names.append(name)
         self.tool_statuses.append(status)
 
@@ -54,14 +59,18 @@ class Life:
     __slots__ = (
         "arrival_s",
         "arrived",
+        "asked_s",
         "attempt",
         "context_tokens",
         "drop_reason",
         "ending",
         "finished_s",
         "forked_tokens",
+        "in_reward_s",
+        "in_tools_s",
         "is_agent",
         "kv_tokens",
+        "life_s",
         "num_aborted_turns",
         "num_failed_turns",
         "num_preemptions",
@@ -76,10 +85,15 @@ class Life:
         "recomputed_tokens",
         "requested_s",
         "reward",
+        "reward_wait_s",
         "served_by",
+        "slot_wait_s",
         "staleness",
+        "start_wait_s",
         "started_s",
+        "starting_s",
         "train_step",
+        "turn_ended_s",
         "version_first",
         "version_last",
         "version_max",
@@ -91,6 +105,10 @@ class Life:
         self.arrived = arrived
         self.arrival_s = arrival_s
         self.requested_s = nan
+        self.asked_s = nan  # when its start was asked for, which is after `requested_s` if it was prepared
+        self.start_wait_s = 0.0
+        self.life_s = self.turn_ended_s = nan
+        self.starting_s = self.in_tools_s = self.in_reward_s = self.slot_wait_s = self.reward_wait_s = 0.0
         self.prepared_s = nan
         self.started_s = nan
         self.finished_s = nan
@@ -125,6 +143,13 @@ class Life:
         """A turn is finished, its tool has not answered."""
         known = self.prefix_tokens
         self.open_turn = (number, seq, self.attempt, tp, known, event.tool_name, event.finished_s)
+
+    def rewarded(self, now_s: float, latency_s: float, waited_s: float) -> None:
+        """Its own reward, or its group's, has taken so long, of which it waited `waited_s` for a slot."""
+        if self.num_turns:  # One that failed before its first turn has no reward.
+            self.in_reward_s += latency_s - waited_s
+        self.reward_wait_s += waited_s
+        self.life_s = now_s - self.asked_s
 
     def generated(self, first: int, last: int, token_sum: int, output_tokens: int) -> None:
         """Count a turn's tokens and the weight versions that made them."""

@@ -10,6 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from libra.record._moves import moves
+from libra.record._summary.sources import BY_SOURCE, by_source
 from libra.record.frames import Frame
 from libra.record.reader import Run
 from libra.record.results._arguments import check_window, folder_of, refuse
@@ -108,6 +109,12 @@ class RecordedRun:
     def summary(self) -> pd.Series:
         """The figures of the run by metric name (`libra.record._summary.metrics.METRICS`), in their units."""
         return pd.Series(self.record.summary, name=self.name, dtype="float64")
+
+    @property
+    def sources(self) -> Frame:
+        """One row per data source, with its shares, staleness, drops, length and reward; empty for a single one."""
+        columns = {metric: by_source(self.record.summary, metric) for metric in BY_SOURCE}
+        return pd.DataFrame(columns, dtype="float64").rename_axis("data_source")
 
     def gpu_time(self) -> Frame:
         """One row of GPU seconds, with a column for each thing that they were spent on."""

@@ -214,6 +214,8 @@ def _joined(chunks: list[Chunk]) -> Chunk:
     columns["first_turn"] = np.append(0, np.cumsum(counts))
     columns["source_id"] = tuple(name for chunk in chunks for name in chunk.source_id)
     columns["prefix"] = tuple(prefix for chunk in chunks for prefix in chunk.prefix)
+    if chunks[0].data_source is not None:
+        columns["data_source"] = tuple(name for chunk in chunks for name in chunk.data_source or ())
     return replace(chunks[0], **columns)
 
 
@@ -257,4 +259,5 @@ def _taken(chunk: Chunk, rows: Ints) -> Chunk:
         payload_tokens=chunk.payload_tokens[turns],
         tool_names=chunk.tool_names,
         forked_tokens=None if chunk.forked_tokens is None else chunk.forked_tokens[rows],
+        data_source=chunk.data_source and tuple(chunk.data_source[row] for row in picked),
     )

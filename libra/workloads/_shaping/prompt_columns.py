@@ -25,7 +25,7 @@ from libra.system.tables.table import Cells, Table
 from libra.workloads._shaping.limits import chunks_of
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.formats._rollout_table import ROLLOUT_TABLE
-from libra.workloads.formats.trace import COLUMNS, REWARD_COLUMNS, TASK_COLUMNS
+from libra.workloads.formats.trace import COLUMNS, REWARD_COLUMNS, SOURCE_COLUMNS, TASK_COLUMNS
 from libra.workloads.opening import WorkloadConfig
 from libra.workloads.parquet import RunWorkload
 from libra.workloads.recorded import is_recorded_run, record_folder
@@ -39,7 +39,9 @@ _BOOLEANS: Final = ("true", "false")
 _MISSING: Final = ("nan", "na", "n/a", "#n/a", "<na>", "null", "none")
 """How programs write a missing value into a column of numbers or booleans."""
 _OUTCOMES: Final = tuple(
-    name for name in (*COLUMNS["turns"], *REWARD_COLUMNS) if name not in (*TASK_COLUMNS, "step")
+    name
+    for name in (*COLUMNS["turns"], *REWARD_COLUMNS)
+    if name not in (*TASK_COLUMNS, *SOURCE_COLUMNS, "step")
 )
 
 

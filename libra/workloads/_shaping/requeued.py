@@ -36,6 +36,8 @@ def group_of(chunk: Chunk, group_id: int) -> Chunk:
     columns["first_turn"] = first_turn - first_turn[0]
     if chunk.forked_tokens is not None:
         columns["forked_tokens"] = chunk.forked_tokens[members]
+    if chunk.data_source is not None:
+        columns["data_source"] = chunk.data_source[members]
     return replace(chunk, **columns)
 
 

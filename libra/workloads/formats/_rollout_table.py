@@ -13,7 +13,13 @@ from libra.core.errors import UserError
 from libra.system.tables.names import find_name, folded, listed
 from libra.system.tables.reader import TableFile
 from libra.system.tables.table import Ints, Table
-from libra.workloads.formats.trace import MAPPING_HINT, REWARD_COLUMNS, TASK_COLUMNS, TOKEN_COLUMNS
+from libra.workloads.formats.trace import (
+    MAPPING_HINT,
+    REWARD_COLUMNS,
+    SOURCE_COLUMNS,
+    TASK_COLUMNS,
+    TOKEN_COLUMNS,
+)
 
 ROLLOUT_TABLE: Final = "table of rollouts"
 
@@ -157,10 +163,16 @@ def _pairs(first: Ints, second: Ints) -> Ints:
     return np.unique(first * (second.max() + 1) + second, return_inverse=True)[1]
 
 
+def _prompts(table: Table, task: str) -> Ints:
+    """Number the rows' prompts, each of which is known by its source and its id."""
+    ids, source = table.codes(task)[1], table.first_of(*SOURCE_COLUMNS)
+    return ids if source is None else _pairs(ids, table.codes(source)[1])
+
+
 def _refuse_turns(file: TableFile, table: Table, ids: Ints, mapping: Mapping[str, str]) -> None:
     """An id may number a prompt's samples. If its rows differ in their prompts, they may be turns instead."""
     if task := table.first_of(*TASK_COLUMNS):
-        ids = _pairs(ids, table.codes(task)[1])
+        ids = _pairs(ids, _prompts(table, task))
     if task and is_same_within(ids, table.ints("prompt_tokens")):
         return
     what = f"column {table.labels['trajectory_id']} repeats an id, so the rows may be turns"
@@ -183,6 +195,6 @@ def _ids_by_step(table: Table) -> Ints | None:
     task = table.first_of(*TASK_COLUMNS)
     if task is None or not table.has("step"):
         return None
-    prompts, lengths = table.codes(task)[1], table.ints("prompt_tokens")
+    prompts, lengths = _prompts(table, task), table.ints("prompt_tokens")
     groups = _pairs(prompts, table.codes("step")[1])
     return groups if is_same_within(groups, lengths) and not is_same_within(prompts, lengths) else None

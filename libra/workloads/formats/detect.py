@@ -29,6 +29,7 @@ from libra.workloads.formats.trace import (
     BLOCK_TOKENS,
     COLUMNS,
     MAPPING_HINT,
+    SOURCE_COLUMNS,
     TIME_COLUMNS,
     TOKEN_COLUMNS,
     Kind,
@@ -189,11 +190,15 @@ def _read_requests(file: TableFile, options: ReadOptions) -> Trace:
     return Trace(OWN_FORMAT, "requests", table, (*ignored, *notes), options.block_tokens)
 
 
+def _turn_columns(options: ReadOptions) -> dict[str, str]:
+    return {name: name for name in COLUMNS["turns"] if options.details or name not in SOURCE_COLUMNS}
+
+
 def _read_turns(file: TableFile, options: ReadOptions) -> Trace:
     own = COLUMNS["turns"]
     check_mapping(options.columns, own, "a turn table")
     row_filter = _first_trajectories(options.limit) if options.limit else None
-    table = _read_columns(file, {name: name for name in own}, options.columns, row_filter=row_filter)
+    table = _read_columns(file, _turn_columns(options), options.columns, row_filter=row_filter)
     table.require(*_TURN_KEYS, *TOKEN_COLUMNS, otherwise=("set ", MAPPING_HINT))
     table, notes, warnings = without_spoilt(table)
     return _turn_trace(table, options, notes, warnings)
@@ -203,7 +208,7 @@ def _read_rollouts(file: TableFile, options: ReadOptions) -> Trace:
     own, mapping = COLUMNS["turns"], options.columns
     check_mapping(mapping, own, f"a {_rollout_table.ROLLOUT_TABLE}")
     synonyms = _rollout_table.synonyms_in(file, mapping)
-    table = _read_columns(file, {name: name for name in own} | synonyms, mapping, limit=options.limit)
+    table = _read_columns(file, _turn_columns(options) | synonyms, mapping, limit=options.limit)
     _rollout_table.require_meaning(file, table, mapping)
     if not table.has("trajectory_id"):
         refuse_turn_rows(file, table, mapping)

@@ -245,7 +245,7 @@ def turns_of(messages: Sequence[Message], counter: TokenCounter | None) -> list[
         tool = message.tool or _answered_by(message, replies)
         latency_s = None
         if replies and message.time_s is not None and replies[-1].time_s is not None:
-            latency_s = max(0.0, replies[-1].time_s - message.time_s)
+            latency_s = replies[-1].time_s - message.time_s  # `Collector` reports one that is negative.
         prompt, output = max(1, round(before[at])), max(1, round(sizes[at]))
         payload = round(before[end] - before[at + 1])
         if counter is None and message.usage:

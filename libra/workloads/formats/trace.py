@@ -19,11 +19,19 @@ BLOCK_TOKENS: Final = 512
 
 TIME_COLUMNS: Final = ("t", "arrival_s")
 TASK_COLUMNS: Final = ("prompt_id", "task_id", "task_index", "task", "group_id", "group")
+SOURCE_COLUMNS: Final = ("data_source", "env_name", "source")
 REWARD_COLUMNS: Final = ("reward", "resolved")
 TOOL_COLUMNS: Final = ("tool_name", "tool_class", "tool")
 TOKEN_COLUMNS: Final = ("prompt_tokens", "output_tokens")
 PAYLOAD_COLUMNS: Final = ("payload_tokens", "payload_chars")
-ALTERNATIVES: Final = (TIME_COLUMNS, TASK_COLUMNS, REWARD_COLUMNS, TOOL_COLUMNS, PAYLOAD_COLUMNS)
+ALTERNATIVES: Final = (
+    TIME_COLUMNS,
+    TASK_COLUMNS,
+    REWARD_COLUMNS,
+    TOOL_COLUMNS,
+    PAYLOAD_COLUMNS,
+    SOURCE_COLUMNS,
+)
 """Of each group, the first column that a file has is used."""
 
 COLUMNS: Final[dict[Kind, tuple[str, ...]]] = {
@@ -31,7 +39,7 @@ COLUMNS: Final[dict[Kind, tuple[str, ...]]] = {
     "turns": (
         *("trajectory_id", "turn", *TOKEN_COLUMNS, *TOOL_COLUMNS, "tool_ok", "tool_latency_s", "timeout"),
         *("tool_timeout_s", *PAYLOAD_COLUMNS, *TASK_COLUMNS, *REWARD_COLUMNS, "arrival_s"),
-        *("shared_tokens", "forked_tokens", "start_latency_s", "step"),
+        *("shared_tokens", "forked_tokens", "start_latency_s", "step", *SOURCE_COLUMNS),
     ),
 }
 """Libra's own columns."""
@@ -50,6 +58,7 @@ class ReadOptions:
     time_unit: TimeUnit | None = None
     block_tokens: int = BLOCK_TOKENS
     tidy: bool = True
+    details: bool = True
 
 
 @dataclass(frozen=True)
@@ -96,7 +105,7 @@ def ignored_columns(table: Table, known: Collection[str]) -> list[str]:
     """Return a note that names the columns which were not read, and the near misses among them."""
     if not table.unused:
         return []
-    missing = {folded(name): name for name in known if name not in table.columns and name != "step"}
+    missing = {folded(name): name for name in known if name not in (*table.columns, "step", *SOURCE_COLUMNS)}
     near = [
         f"{missing[match]}: {name}"
         for name in table.unused

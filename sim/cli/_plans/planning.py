@@ -378,7 +378,7 @@ def _print_shared(problem: Problem, sizes: TrajectorySizes, best: Option) -> Non
 
 def _row(name: str, plan: Plan, found: Prediction) -> list[str]:
     seconds = (found.step_s, found.train_s, found.rollout_s, found.staleness_s)
-    return [name, str(plan), found.limit, *(f"{each:,.1f}" for each in seconds)]
+    return [name, str(plan), _limit(found), *(f"{each:,.1f}" for each in seconds)]
 
 
 def _option_content(option: Option, problem: Problem) -> dict[str, Any]:
@@ -412,3 +412,7 @@ def _content(solution: Solution, problem: Problem) -> dict[str, Any]:
 
 def _prediction_content(prediction: Prediction) -> dict[str, Any]:
     return {**to_plain(prediction), "waits_for": prediction.limit}
+
+
+def _limit(prediction: Prediction) -> str:
+    return "slots" if prediction.waits_for_slots else prediction.limit

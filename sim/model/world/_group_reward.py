@@ -12,6 +12,7 @@ from libra.core.ports import Emit
 from libra.core.step import Step
 from libra.core.views import ClusterView
 from sim.model.clock import Clock, to_ticks
+from sim.model.world._slots import SlotQueues
 
 
 class GroupReward:
@@ -21,8 +22,14 @@ class GroupReward:
     """Where events go. The driver sets it, because its event loop needs `on_step` first."""
 
     def __init__(
-        self, clock: Clock, view: ClusterView, duration_s: float, record: Callable[[Step], None]
+        self,
+        clock: Clock,
+        view: ClusterView,
+        duration_s: float,
+        record: Callable[[Step], None],
+        queues: SlotQueues | None = None,
     ) -> None:
+        self._queues = queues
         self._clock = clock
         self._view = view
         self._duration_t = to_ticks(duration_s)
@@ -46,9 +53,13 @@ class GroupReward:
         for group_id in list(self._rewards):
             group = self._view.groups.get(group_id)
             if group is None or group.num_finished + group.num_dropped == group.size:
-                for pair in self._rewards.pop(group_id).items():
-                    self._clock.call_later(self._duration_t, partial(self._score, *pair))
+                score = partial(self._score, self._rewards.pop(group_id))
+                if self._queues is None:
+                    self._clock.call_later(self._duration_t, partial(score, 0.0))
+                else:
+                    self._queues.group_reward(self._duration_t, score)
 
-    def _score(self, trajectory_id: TrajectoryId, reward: float) -> None:
-        if trajectory_id in self._view.trajectories:
-            self.send(ev.TrajectoryScored(trajectory_id, reward))
+    def _score(self, rewards: dict[TrajectoryId, float], waited_s: float) -> None:
+        for trajectory_id, reward in rewards.items():
+            if trajectory_id in self._view.trajectories:
+                self.send(ev.TrajectoryScored(trajectory_id, reward, "", waited_s))

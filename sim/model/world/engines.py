@@ -5,6 +5,7 @@ inside a replica is `sim.model.engine`'s business.
 """
 
 from collections.abc import Callable
+from functools import partial
 from operator import truediv
 
 from libra.core import actions as act
@@ -18,8 +19,8 @@ from sim.model.engine.base import Engine, Request
 from sim.model.world.episodes import Episode, Forks
 from sim.model.world.migrations import NO_TRANSFER, KvPrice, Migrations
 from sim.model.world.plan import Cluster, ReplicaPlan
-from sim.model.world.replica import Replica, Unnoticed, went_down
-from sim.model.world.turn_request import TurnRequest, failed_event, finished_event
+from sim.model.world.replica import Hold, Replica, Unnoticed, went_down
+from sim.model.world.turn_request import AsideRequest, TurnRequest, failed_event, finished_event
 
 
 class SimEngines:
@@ -126,6 +127,8 @@ class SimEngines:
         if engine is None:
             self._cannot(replica, action_id)
             return
+        if self._waits_for_hold(replica, action_id, partial(self.load_weights, action_id, action)):
+            return
         pending = self._pending[action.replica_id]
         pending.add(action_id)
 
@@ -209,6 +212,11 @@ class SimEngines:
         if engine is None:
             self._cannot(replica, action_id)
             return
+        if self._waits_for_hold(replica, action_id, partial(self.put_to_sleep, action_id, action)):
+            for request in list(self._requests.values()):
+                if request.replica_id == action.replica_id:
+                    engine.abort(request)
+            return
         replica.engine = None
         self._put_down(replica, engine)
         asleep = ev.ReplicaStopped(action_id, action.replica_id)
@@ -219,6 +227,45 @@ class SimEngines:
         replica = self.replicas[action.replica_id]
         replica.starting = True
         self._clock.call_later(replica.plan.wake_t, lambda: self.bring_up(replica, action_id))
+
+    # -- evaluations --------------------------------------------------------------------------------------
+
+    def hold(self, replica_id: ReplicaId, on_wanted: Callable[[], None], on_down: Callable[[], None]) -> None:
+        """Let the replica's loads and its sleep wait until `release`. See `Hold` for the two callbacks."""
+        self.replicas[replica_id].hold = Hold(on_wanted, on_down)
+
+    def release(self, replica_id: ReplicaId) -> None:
+        """End the hold, and do what has waited for that."""
+        replica = self.replicas[replica_id]
+        hold, replica.hold = replica.hold, None
+        assert hold is not None
+        for action_id, perform in hold.waiting:
+            self._pending[replica_id].discard(action_id)
+            perform()
+
+    def serve_aside(
+        self, replica_id: ReplicaId, episode: Episode, turn: int, ended: Callable[[FailureKind | None], None]
+    ) -> None:
+        """Generate a turn on a replica that is held, without any event."""
+        replica, row = self.replicas[replica_id], episode.row + turn
+        assert replica.engine is not None
+        if turn:
+            self._forks.enter_turn(episode, turn, replica.plan.spec.block_size)
+        path = episode.path if replica.plan.cost.ranks == 1 else replica.path_on_rank(episode)
+        columns = episode.columns
+        request = AsideRequest(
+            episode.trajectory_id, columns.prompt_tokens[row], columns.output_tokens[row], path
+        )
+        request.ended = ended
+        replica.engine.submit(request)
+
+    def _waits_for_hold(self, replica: Replica, action_id: ActionId, perform: Callable[[], None]) -> bool:
+        if replica.hold is None:
+            return False
+        self._pending[replica.plan.replica_id].add(action_id)  # It fails if the replica goes down.
+        replica.hold.waiting.append((action_id, perform))
+        replica.hold.on_wanted()
+        return True
 
     # -- what no action asks for --------------------------------------------------------------------------
 
@@ -324,11 +371,17 @@ class SimEngines:
         pending.clear()
         self._migrations.cut(unfinished)
         self._end_receiving(replica.plan.replica_id)
+        hold, replica.hold = replica.hold, None
+        if hold is not None:
+            hold.on_down()
         engine.stop(kind)
         return unfinished
 
     def _on_end(self, request: Request, failure: FailureKind | None) -> None:
-        assert isinstance(request, TurnRequest)
+        if not isinstance(request, TurnRequest):
+            assert isinstance(request, AsideRequest)
+            request.ended(failure)
+            return
         del self._requests[request.action_id]
         self.num_ended += 1
         if failure is None:

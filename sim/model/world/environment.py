@@ -1,5 +1,7 @@
 """Episodes' environments: starts, tool calls with a timeout, rewards. The `EnvironmentPort` of the simulator."""
 
+from functools import partial
+
 from simpy.events import Event
 
 from libra.core import events as ev
@@ -7,13 +9,27 @@ from libra.core.actions import DropTrajectory, PrepareEnvironment, StartTrajecto
 from libra.core.ids import ActionId, ToolStatus
 from libra.core.ports import Emit
 from sim.model.clock import ARRIVAL, TICKS_PER_S, Callbacks, Clock, to_ticks
+from sim.model.world._slots import SlotQueues
 from sim.model.world.episodes import Episode
 
 
 class SimEnvironment:
-    """See the module. Latencies and outcomes come from the workload; a call longer than the timeout is one."""
+    """See the module. Latencies and outcomes come from the workload; a call longer than the timeout is one.
 
-    def __init__(self, clock: Clock, episodes: dict[int, Episode], tool_timeout_s: float, emit: Emit) -> None:
+    queues: for the slots of starts, calls and rewards; None where all run at once.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        episodes: dict[int, Episode],
+        tool_timeout_s: float,
+        emit: Emit,
+        queues: SlotQueues | None = None,
+    ) -> None:
+        self._queues = queues
+        # The environments that are prepared in a queue, each with the start that waits for it.
+        self._preparing: dict[int, ev.TrajectoryStarted | None] = {}
         self._clock = clock
         self._episodes = episodes
         self._timeout_s = tool_timeout_s
@@ -25,20 +41,43 @@ class SimEnvironment:
     def prepare(self, action_id: ActionId, action: PrepareEnvironment) -> None:
         """See `EnvironmentPort`."""
         prepared = ev.EnvironmentPrepared(action_id, action.trajectory_id)
-        latency_t = to_ticks(self._episodes[action.trajectory_id].start_latency_s)
+        episode = self._episodes[action.trajectory_id]
+        latency_t = to_ticks(episode.start_latency_s)
+        if self._queues is not None and self._queues.limits_starts and latency_t:
+            self._preparing[action.trajectory_id] = None
+            ended = partial(self._prepared, action_id, episode)
+            self._queues.start(episode.trajectory_id, episode.group_id, latency_t, ended)
+            return
         self._ready_t[action.trajectory_id] = self._clock.now + latency_t
         self._clock.call_later(latency_t, lambda: self._emit(prepared))
+
+    def _prepared(self, action_id: ActionId, episode: Episode, waited_s: float) -> None:
+        started = self._preparing.pop(episode.trajectory_id)
+        if started is None and not episode.dropped:
+            self._ready_t[episode.trajectory_id] = self._clock.now
+        self._emit(ev.EnvironmentPrepared(action_id, episode.trajectory_id, waited_s))
+        if started is not None:
+            self._emit(started)
+
+    def _started(self, action_id: ActionId, episode: Episode, waited_s: float) -> None:
+        self._emit(ev.TrajectoryStarted(action_id, episode.trajectory_id, 0, waited_s))
 
     def start(self, action_id: ActionId, action: StartTrajectory) -> None:
         """See `EnvironmentPort`."""
         started = ev.TrajectoryStarted(action_id, action.trajectory_id)
-        latency_s = self._episodes[action.trajectory_id].start_latency_s
-        if action.trajectory_id in self._ready_t:
+        episode = self._episodes[action.trajectory_id]
+        latency_s = episode.start_latency_s
+        if action.trajectory_id in self._preparing:
+            self._preparing[action.trajectory_id] = started
+        elif action.trajectory_id in self._ready_t:
             left_t = self._ready_t.pop(action.trajectory_id) - self._clock.now
             if left_t > 0:
                 self._clock.call_later(left_t, lambda: self._emit(started))
             else:
                 self._emit(started)
+        elif latency_s > 0 and self._queues is not None and self._queues.limits_starts:
+            ended = partial(self._started, action_id, episode)
+            self._queues.start(episode.trajectory_id, episode.group_id, to_ticks(latency_s), ended)
         elif latency_s > 0:
             self._clock.call_later(to_ticks(latency_s), lambda: self._emit(started))
         else:
@@ -50,18 +89,28 @@ class SimEnvironment:
         episode = self._episodes.pop(action.trajectory_id, None)
         if episode is not None:  # one that has finished has no environment any more
             episode.dropped = True
+            if self._queues is not None:
+                self._queues.leave(episode.trajectory_id, episode.group_id)
 
     def after_turn(self, episode: Episode, turn: int) -> None:
         """The turn is over: call its tool, or end the episode."""
         latency_s = episode.columns.tool_latency_s[episode.row + turn]
         if latency_s > self._timeout_s:
             latency_s = self._timeout_s
+        if self._queues is not None and latency_s > 0 and not episode.dropped:
+            run = self._queues.reward if turn + 1 == episode.num_turns else self._queues.call
+            ended = partial(self._answer, episode, turn)
+            run(episode.trajectory_id, episode.group_id, to_ticks(latency_s), ended)
+            return
         # The hot path of the world: one SimPy event per turn, without a closure.
         self._clock.wake(self._returns, ARRIVAL, round(latency_s * TICKS_PER_S), (episode, turn))
 
     def _returned(self, returns: Event) -> None:
         what: tuple[Episode, int] = returns._value
         episode, turn = what
+        self._answer(episode, turn, 0.0)
+
+    def _answer(self, episode: Episode, turn: int, waited_s: float) -> None:
         if episode.dropped:
             return
         columns, row = episode.columns, episode.row + turn
@@ -69,9 +118,18 @@ class SimEnvironment:
         if turn + 1 == episode.num_turns:
             del self._episodes[episode.trajectory_id]
             self.num_finished += 1
+            if self._queues is not None:
+                self._queues.leave(trajectory_id, episode.group_id)
             self._emit(
                 ev.TrajectoryFinished(
-                    trajectory_id, episode.num_turns, episode.reward, "", episode.forked_tokens
+                    trajectory_id,
+                    episode.num_turns,
+                    episode.reward,
+                    "",
+                    episode.forked_tokens,
+                    False,
+                    "",
+                    waited_s,
                 )
             )
             return
@@ -85,7 +143,8 @@ class SimEnvironment:
                 columns.tool_names[columns.tool[row]],
                 status,
                 columns.payload_tokens[row],
-                latency_s,
+                latency_s + waited_s,
                 columns.prompt_tokens[row + 1],
+                waited_s,
             )
         )

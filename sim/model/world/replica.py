@@ -3,6 +3,8 @@
 Requests hang during that time. Each then ends with its own failure event (I6).
 """
 
+from collections.abc import Callable
+
 from libra.core import events as ev
 from libra.core.actions import StartReplica, SubmitTurn
 from libra.core.errors import UserError
@@ -41,6 +43,20 @@ class Unnoticed:
             emit(went_down(action_id, FailureKind.REPLICA_LOST))
 
 
+class Hold:
+    """An evaluation's claim on a replica's weights. waiting: the actions that it holds up.
+
+    on_wanted: called for each of those. on_down: called if the replica goes down, which ends the hold.
+    """
+
+    __slots__ = ("on_down", "on_wanted", "waiting")
+
+    def __init__(self, on_wanted: Callable[[], None], on_down: Callable[[], None]) -> None:
+        self.on_wanted = on_wanted
+        self.on_down = on_down
+        self.waiting: list[tuple[ActionId, Callable[[], None]]] = []
+
+
 def went_down(action_id: ActionId, kind: FailureKind) -> ev.ActionFailed:
     """What else was pending on a replica ends with it."""
     return ev.ActionFailed(action_id, kind, "the replica went down")
@@ -51,6 +67,7 @@ class Replica:
 
     __slots__ = (
         "engine",
+        "hold",
         "num_ranked",
         "plan",
         "present",
@@ -65,6 +82,7 @@ class Replica:
     def __init__(self, plan: ReplicaPlan) -> None:
         self.plan = plan
         self.engine: Engine | None = None  # None while down
+        self.hold: Hold | None = None
         self.unnoticed: Unnoticed | None = None  # from its death until that is known
         self.num_ranked = 0  # trajectories that were given one of its attention ranks
         self.slow = False

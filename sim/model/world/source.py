@@ -154,6 +154,8 @@ def open_chunk(chunk: Chunk, block_size: int, tool_faults: ToolFaults) -> tuple[
         arrived = ev.TrajectoryArrived(
             episode.trajectory_id, GroupId(gid), PromptId(pid), sample, size, columns.prompt_tokens[row]
         )
+        if chunk.data_source is not None:
+            arrived = replace(arrived, data_source=chunk.data_source[i])
         opened.append((arrival_s, arrived, episode))
     if chunk.forked_tokens is not None:
         for (_, _, episode), count in zip(opened, chunk.forked_tokens.tolist(), strict=True):

@@ -34,6 +34,8 @@ class SimTrainer:
         prompts: GroupPrompts | None = None,
     ) -> None:
         self._prompts = prompts
+        self.hold_end: Callable[[Callable[[], None]], None] | None = None
+        """Gets what ends a step that has been computed, and calls it once no evaluation is in progress."""
         self._kept_groups: set[GroupId] = set()  # whose accumulated gradients are not lost
         self._clock = clock
         self._plan = plan
@@ -112,6 +114,13 @@ class SimTrainer:
             self.steps.append((action.num_trajectories, to_seconds(self._clock.now - start_t)))
             self.streamed_s.append(self._accumulated_s)
             self._accumulated, self._num_lost, self._accumulated_s = [], 0, 0.0
+            if self.hold_end is None:
+                report()
+                return
+            self.hold_end(report)
+            self._send_if_free()
+
+        def report() -> None:
             self._ended(
                 ev.TrainStepFinished(
                     action_id,

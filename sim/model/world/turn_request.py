@@ -1,5 +1,6 @@
 """One turn on an engine, and the events that tell how it ended."""
 
+from collections.abc import Callable
 from operator import truediv
 from typing import Any, Final
 
@@ -23,6 +24,14 @@ class TurnRequest(Request):
     is_limited: bool
     replica_id: ReplicaId
     turn: int
+
+
+class AsideRequest(Request):
+    """A turn of an evaluation, of which the controller hears nothing."""
+
+    __slots__ = ("ended",)
+
+    ended: Callable[[FailureKind | None], None]
 
 
 def finished_event(request: TurnRequest) -> ev.TurnFinished:

@@ -7,7 +7,7 @@ needs it does not apply.
 import json
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import floor, nan
 from typing import Any, Final, TypeAlias
 
@@ -16,6 +16,7 @@ from libra.core._asynchrony import AHEAD, stored_batches_ahead
 from libra.record._summary.figures import TP_DEGREES
 from libra.record.reader import Run
 from sim.results._explaining.conditions import setting
+from sim.results._explaining.outside import own_time_cause, slot_cause
 
 LARGE_SHARE: Final = 0.2
 """An overhead counts from this share on."""
@@ -27,6 +28,7 @@ _TAIL_SHARE: Final = 0.1
 _LONG: Final = 1.25
 """A trajectory is long from this multiple of the median on."""
 
+EVALUATION_INTERVAL: Final = "executor.evaluation.interval_steps"
 REAL_SYNC_MODE: Final = "executor.weight_sync.mode"
 _DISK_SHARE: Final = 0.1
 """A sync through the disk counts from this share of a step on, because one setting removes it."""
@@ -79,7 +81,7 @@ def find_bottleneck(metrics: Mapping[str, float], run: Run) -> Bottleneck | None
     if _ROLLOUT not in run.config:
         return None
     known = defaultdict(lambda: nan, metrics)
-    causes = [*_overheads(known, run), *_stage(known, run)]
+    causes = [*_overheads(known, run), *_stage(known, run), *_evaluation(known, run)]
     return max(causes, key=lambda each: each[0])[1] if causes else None
 
 
@@ -97,12 +99,33 @@ def _stage(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
     busy, waiting = metrics["train_busy_share"], _of_step(metrics, "step_rollout_wait_s")
     # New weights that are still on their way hold up the next rollouts, but that is the sync's doing.
     waited = waiting - max(0.0, _sync_share(metrics) - _of_step(metrics, "step_publish_s"))
+    # An evaluation holds up the replicas' sleep if they have to make room, and otherwise the end of a train step.
+    if setting(run, "colocate"):
+        waited -= _held_share(metrics)
+    else:
+        busy -= _held_share(metrics)
     takes_turns = setting(run, "colocate") or not stored_batches_ahead(run.config)
     if busy >= (min(waited, BUSY_SHARE) if takes_turns else BUSY_SHARE):
         yield assigned * busy, _trainer(busy, run)
     elif waiting == waiting:
         lead = "Rollout takes" if setting(run, "colocate") else "The trainer waits for rollouts"
         yield assigned * waited, _rollout(metrics, run, f"{lead} {_percent(waiting)} of the time")
+
+
+def _held_share(metrics: Mapping[str, float]) -> float:
+    held_s = metrics["evaluation_hold_s"]
+    return held_s / metrics["makespan_s"] if held_s > 0 else 0.0
+
+
+def _evaluation(metrics: Mapping[str, float], run: Run) -> Iterator[_Cause]:
+    if (held := _held_share(metrics)) < LARGE_SHARE:
+        return
+    cause = f"The run waits for evaluations {_percent(held)} of the time"
+    interval = setting(run, "workload.evaluation.interval_steps") or setting(run, EVALUATION_INTERVAL, 0)
+    settings = {EVALUATION_INTERVAL: 2 * interval} if interval else {}
+    # Beside them the engines also have less room for rollouts, so their whole time counts.
+    share = metrics["evaluation_s"] / metrics["makespan_s"]
+    yield share, Bottleneck("evaluation", cause, settings, "a lower executor.evaluation.max_tasks")
 
 
 def _of_step(metrics: Mapping[str, float], name: str) -> float:
@@ -176,6 +199,22 @@ def _trainer(busy: float, run: Run) -> Bottleneck:
 
 def _rollout(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck:
     """Why trajectories do not finish sooner. `lead` begins the sentence."""
+    if slots := slot_cause(metrics, run):
+        return Bottleneck(slots.kind, f"{lead} because {slots.reason}", slots.settings, slots.advice)
+    found, outside = _on_engines(metrics, run, lead), own_time_cause(metrics, run)
+    if outside is None or found.kind not in ("concurrency", "imbalance", "staleness", "tail"):
+        return found
+    if found.kind == "concurrency":
+        return replace(found, cause=f"{found.cause}, and {outside.reason}")
+    # More work in flight hides such a wait, but a setting that removes it comes first.
+    tried = [each for each in (outside.settings, found.settings) if each] or [{}]
+    return Bottleneck(
+        outside.kind, f"{lead} because {outside.reason}", tried[0], outside.advice, tuple(tried[1:])
+    )
+
+
+def _on_engines(metrics: Mapping[str, float], run: Run, lead: str) -> Bottleneck:
+    """The same, as far as engines and admission are the cause."""
     generation = metrics["gpu_generation_share"] or nan
     recompute, prefill = (metrics[f"gpu_{part}_share"] / generation for part in ("recompute", "prefill"))
     # Replicas also idle while a trainer works, which is no fault of the rollouts.

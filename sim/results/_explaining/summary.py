@@ -42,6 +42,8 @@ def conclusion_lines(run: Run, *, hint: bool = True) -> list[str]:
     lines = [f"{work} take {number(seconds)} s{hours} and {number(summary['gpu_time_s'] / 3600)} GPU-hours"]
     if training and summary["num_train_steps"]:
         lines[0] += f", with {setting(run, 'cost.sync.mode')} weight sync".replace("none weight", "no weight")
+    if (outside_s := summary.get("evaluation_outside_s", 0.0)) > 0:
+        lines.append(f"the evaluations before and after them take another {number(outside_s)} s")
     lines.append(f"setup: {setup_line([run])}")
     lines += job_statement([run])
     lines += change_lines(run)

@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from libra.config.document import Document, apply_overrides
+from libra.config.job._episode_slots import SLOTS, slot_keys
+from libra.config.job._evaluation_load import EVALUATION
 from libra.config.job.trainer_spec import SYNC_MODE
 from libra.config.resolve import Resolved, resolve
 from libra.core._asynchrony import stored_batches_ahead
@@ -17,7 +19,7 @@ from libra.core.errors import UserError
 from libra.record.evidence import read_given
 from libra.record.reader import Run
 from sim.model.config import SimConfig
-from sim.results._explaining.bottleneck import REAL_SYNC_MODE
+from sim.results._explaining.bottleneck import EVALUATION_INTERVAL, REAL_SYNC_MODE
 from sim.results._explaining.conditions import setting
 from sim.runner.endings import FINISHED
 from sim.runner.provenance import provenance
@@ -31,6 +33,7 @@ def shortened(run: Run) -> tuple[dict[str, Any], str]:
     """Return the settings that shorten a long run, and the words for what is left of it."""
     if setting(run, "train_gpus"):
         steps = max(_FEWEST_STEPS, 3 * (ceil(stored_batches_ahead(run.config)) + 2))
+        steps = max(steps, 2 * setting(run, f"{EVALUATION}.interval_steps", 0) + 1)
         is_long = run.summary["num_train_steps"] > 2 * steps
         return ({"total_steps": steps}, f" for {steps} steps") if is_long else ({}, "")
     count = max(_FEWEST_TRAJECTORIES, 8 * setting(run, "max_concurrent_rollouts"))
@@ -49,7 +52,10 @@ def variant(run: Run, settings: Mapping[str, Any]) -> Resolved:
     """Return the run's experiment with these settings. Raises UserError."""
     folder = Path(run.host.get("workload_folder") or run.directory)
     document = Document(run.config, directory=folder, stored=True).copy()
-    shared = {SYNC_MODE if key == REAL_SYNC_MODE else key: value for key, value in settings.items()}
+    # Nothing is derived for a stored configuration, so the executor's keys give way to what follows from them.
+    derived = {key: f"{SLOTS}.{name}" for name, key in slot_keys(document).items()}
+    derived |= {REAL_SYNC_MODE: SYNC_MODE, EVALUATION_INTERVAL: f"{EVALUATION}.interval_steps"}
+    shared = {derived.get(key, key): value for key, value in settings.items()}
     apply_overrides(document, shared, "the hint")
     return resolve(document, {"sim": SimConfig})
 

@@ -25,6 +25,7 @@ class DrawnSource:
     least: after so many trajectories it ends with the pass; None for never. starts_s: the part of each entry's waits
     that its environment takes to start; None spreads that over the turns too. groups: the entries that every pass
     plays in this order, [groups, samples]; None draws them. kept_share: the other groups get equal rewards.
+    has_parts: starts and rewards take the times that `sizes` gives them, as their slots need it.
     """
 
     supply = Supply.PULL
@@ -39,7 +40,9 @@ class DrawnSource:
         starts_s: Floats | None = None,
         groups: Ints | None = None,
         kept_share: float = 1.0,
+        has_parts: bool = False,
     ) -> None:
+        self._has_parts = has_parts
         self._kept_share = kept_share
         self._groups = groups
         self._starts_s = np.zeros(len(sizes)) if starts_s is None else starts_s
@@ -59,6 +62,8 @@ class DrawnSource:
         self._num_passes += 1
         self._num_groups += len(groups)
         chunk = _played(self._sizes, self._starts_s, groups, first_group)
+        if self._has_parts:
+            chunk = _with_parts(chunk, self._sizes, groups.ravel())
         if self._kept_share == 1:
             return chunk
         is_kept = (
@@ -120,6 +125,14 @@ def _played(sizes: TrajectorySizes, starts_s: Floats, groups: Ints, first_group:
         payload_tokens=payload,
         tool_names=("",),
     )
+
+
+def _with_parts(chunk: Chunk, sizes: TrajectorySizes, rows: Ints) -> Chunk:
+    """Give each trajectory its start and its reward, and spread the rest of its waits over its calls."""
+    num_calls, in_tools_s = sizes.num_turns[rows] - 1, sizes.in_tools_s[rows]
+    latency_s = np.repeat(in_tools_s / np.maximum(num_calls, 1), num_calls + 1)
+    latency_s[chunk.first_turn[1:] - 1] = sizes.reward_s[rows] + in_tools_s * (num_calls == 0)
+    return replace(chunk, start_latency_s=sizes.start_s[rows], tool_latency_s=latency_s)
 
 
 def _part(total: Ints, index: Ints, num: Ints) -> Ints:

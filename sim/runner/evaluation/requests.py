@@ -65,6 +65,8 @@ class _History:
     output_tokens: tuple[int, ...]
     num_turns: tuple[int, ...]
     waits_s: tuple[float, ...]
+    start_s: tuple[float, ...] = ()
+    reward_s: tuple[float, ...] = ()
 
     def __post_init__(self) -> None:
         for name in ("prompt_tokens", "context_tokens", "output_tokens"):
@@ -132,10 +134,12 @@ def answer_to(text: str, source: str, folder: Path) -> str:
 
 
 def _sizes(history: _History) -> TrajectorySizes:
-    tokens_and_turns = (getattr(history, field.name) for field in fields(history)[:-1])
+    tokens_and_turns = (getattr(history, field.name) for field in fields(history)[:4])
     return TrajectorySizes(
         *(np.array(column, dtype=np.int64) for column in tokens_and_turns),
         waits_s=np.array(history.waits_s, dtype=np.float64),
+        start_s=np.array(history.start_s, dtype=np.float64),
+        reward_s=np.array(history.reward_s, dtype=np.float64),
     )
 
 

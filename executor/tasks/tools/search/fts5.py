@@ -15,7 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from executor.tasks.tools.queueing import queued
+from executor.tasks.tools.queueing import waiting_for_slot
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.search.base import Hit, SearchError, SearchTimeout
 from libra.core.errors import UserError
@@ -94,7 +94,7 @@ class Fts5Search:
             raise SearchError("the query has no word")
         words = [word for word in words if not _FUNCTION_WORDS.fullmatch(word)] or words
         match = " OR ".join(f'"{word}"' for word in words[:_MAX_WORDS])
-        with queued():
+        with waiting_for_slot():
             connection = await self._idle.get()
         asked = asyncio.ensure_future(
             asyncio.to_thread(_ask, connection, match, num_hits, self._time_limit_s)

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import aiohttp
 
-from executor.tasks.tools.queueing import queued
+from executor.tasks.tools.queueing import waiting_for_slot
 from executor.tasks.tools.result import EnvironmentFailed
 from executor.tasks.tools.search.base import Hit, SearchError, SearchTimeout
 from libra.core.errors import UserError, without_place
@@ -166,7 +166,7 @@ class SearxngSearch:
             now_s = asyncio.get_running_loop().time()
             at_s = max(now_s, self._next_s)
             self._next_s = at_s + 1 / self.config.max_requests_per_s
-            with queued():
+            with waiting_for_slot():
                 await asyncio.sleep(at_s - now_s)
 
     async def _ask(self, query: str) -> list[Hit]:

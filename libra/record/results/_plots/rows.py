@@ -20,7 +20,7 @@ _VISIBLE_SHARE: Final = 0.02
 class Row:
     """Values by interval of time. count: of requests or trajectories. idle, loading: shares of the interval."""
 
-    kind: Literal["replica", "router", "environment"]
+    kind: Literal["replica", "router", "slots", "environment"]
     label: str
     count: Floats
     replica_ids: tuple[int, ...] = ()
@@ -47,10 +47,12 @@ def replica_rows(run: Run, edges: Floats) -> list[Row]:
 
 
 def waiting_rows(run: Run, edges: Floats) -> list[Row]:
-    """Return the rows of trajectories that wait for a replica, and of those in their environments."""
+    """Return the rows of trajectories that wait for a replica or a slot, and of those in their environments."""
     turns: Frame = run.turns
     started: Frame = run.trajectories.dropna(subset="started_s")
-    begins = np.concatenate([turns["finished_s"], started["started_s"]])
+    called_s = turns["finished_s"].to_numpy(np.float64)
+    in_slot_s = called_s + np.nan_to_num(turns["slot_wait_s"].to_numpy(np.float64))
+    begins = np.concatenate([in_slot_s, started["started_s"]])
     lasts = np.concatenate([turns["tool_latency_s"], started["start_latency_s"]])
     ends = begins + np.nan_to_num(lasts)
     # An environment that was started ahead takes less than its own latency.
@@ -62,8 +64,28 @@ def waiting_rows(run: Run, edges: Floats) -> list[Row]:
     queued = ordered.assign(ready_s=np.fmax(ordered["ready_s"], before_s)).dropna(subset="ready_s")
     return [
         Row("router", "waiting for a replica", _mean(queued, "ready_s", "submitted_s", edges)),
+        Row(
+            "slots",
+            "waiting for a slot",
+            time_mean(called_s, in_slot_s, edges) + _other_slot_waits(run, edges),
+        ),
         Row("environment", "in tools or starting", time_mean(begins, ends, edges)),
     ]
+
+
+def _other_slot_waits(run: Run, edges: Floats) -> Floats:
+    """Return the waits that belong to no turn: before a start, and before the reward of a whole group."""
+    lives: Frame = run.trajectories.dropna(subset="life_s")
+    turns: Frame = run.turns
+    of_turns = turns.groupby([turns["tool_status"].notna(), "trajectory_id"])["slot_wait_s"].sum()
+    calls_s, last_s = (
+        lives["trajectory_id"].map(of_turns.get(is_call, {})).astype(float).fillna(0.0)
+        for is_call in (True, False)
+    )
+    lives = lives.assign(granted_s=lives["started_s"] - lives["starting_s"])
+    lives["asked_s"] = lives["granted_s"] - (lives["slot_wait_s"] - calls_s).clip(lower=0)
+    lives["scoring_s"] = lives["finished_s"] + (lives["reward_wait_s"] - last_s).clip(lower=0)
+    return _mean(lives, "asked_s", "granted_s", edges) + _mean(lives, "finished_s", "scoring_s", edges)
 
 
 def is_visible(row: Row) -> bool:

@@ -34,7 +34,7 @@ _HEIGHT: Final = 0.86
 """Of a full row. Row n lies between n and n + 1, with the trainer's as row 0."""
 _LINE: Final = 0.2
 """How far the straggler's line is above the floor of its row."""
-_FILLS: Final = {"replica": PALETTE[5], "router": PALETTE[3], "environment": "#B5A36A"}
+_FILLS: Final = {"replica": PALETTE[5], "router": PALETTE[3], "slots": PALETTE[1], "environment": "#B5A36A"}
 _IDLE: Final = "#FBD9A5"
 _TRAINER: Final = {
     "train step": PALETTE[2],

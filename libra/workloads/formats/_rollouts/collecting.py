@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from libra.core.errors import UserError
 from libra.system.tables.names import find_name, listed, top_name, value_at
-from libra.workloads.formats._rollouts import areal
+from libra.workloads.formats._rollouts import areal, prime_rl
 from libra.workloads.formats._rollouts.dumps import DUMPS
 from libra.workloads.formats._rollouts.episodes import Episodes
-from libra.workloads.formats._rollouts.fields import COMPLETION_FIELDS, FieldReader, keys_of, names_of
+from libra.workloads.formats._rollouts.fields import COMPLETION_FIELDS, FIELDS, FieldReader, keys_of, names_of
 from libra.workloads.formats._rollouts.folders import FROM_NAMES
 from libra.workloads.formats._rollouts.record import (
     Rollout,
@@ -21,6 +21,7 @@ from libra.workloads.formats._rollouts.record import (
     turn_table,
 )
 from libra.workloads.formats._rollouts.text import Speakers, Texts
+from libra.workloads.formats._rollouts.times import BadTimes
 from libra.workloads.formats._spoilt import MISSING_WORDS, Faults
 from libra.workloads.formats.messages import USER_REPLY, BadMessage, is_message, text_of
 from libra.workloads.formats.tokens import TokenCounter
@@ -55,6 +56,8 @@ class Collector:
         self._form, self._dump = form, DUMPS.get(form)
         self._texts = Texts(TokenCounter(options.tokenizer, by_kind=options.tidy), self._speakers)
         self._fields = FieldReader(form, replace(options, columns=self._mapping), self._texts)
+        self._has_details = options.details
+        self._bad_times = BadTimes()
         self._keys: dict[str, None] = {}
         self._num_empty, self._num_padding, self._has_named_steps = 0, 0, False
         self._episodes = Episodes(are_in_a_row=form == areal.NAME) if options.tidy else None
@@ -84,6 +87,11 @@ class Collector:
         if record.step and not rollout.step:
             rollout.step, self._has_named_steps = record.step, True
         rollout.reward = self._reward(rollout.reward, record.place)
+        if self._has_details:
+            rollout.source = text_of(self._fields.field(value, "data_source")).strip()
+            if self._form == prime_rl.NAME:
+                prime_rl.add_times(rollout, value)
+        self._bad_times.take_out(rollout, record.place)
         if self._attempts is not None:
             rollout.group = self._attempts.group_of(value, rollout.group)
         if rollout.continues and self.rollouts and self.rollouts[-1].group == rollout.group:
@@ -125,7 +133,7 @@ class Collector:
             groups_by_step=True,
             groups=group_numbers(self.rollouts),
             has_batches=has_batches,
-            warnings=(*self._guesses(), *warnings),
+            warnings=(*self._guesses(), *warnings, *self._bad_times.warnings()),
         )
 
     def _read(self, value: Any, joined: list[Any] | None) -> Rollout:
@@ -201,6 +209,7 @@ class Collector:
         notes += fields.reward_notes()
         notes += [FROM_NAMES] if self._has_named_steps else []
         paths = [*self._dump.KEYS, *self._dump.ALSO_READ] if self._dump else fields.read_keys()
+        paths += FIELDS["data_source"]
         read = {top_name(path, self._keys) for path in (*paths, *self._mapping.values())}
         if ignored := [key for key in self._keys if key not in read]:
             notes.append(f"columns ignored: {listed(ignored)}")

@@ -12,6 +12,7 @@ from libra.workloads.formats import _agent_logs
 from libra.workloads.formats._rollouts import slime
 from libra.workloads.formats._rollouts.record import Rollout, identity_of
 from libra.workloads.formats._rollouts.text import TOOL_KEYS, Texts, stored_messages, tools_text
+from libra.workloads.formats._rollouts.usage import follow_summed_usage
 from libra.workloads.formats.messages import (
     BadMessage,
     Message,
@@ -36,6 +37,7 @@ FIELDS: Final[Mapping[str, Sequence[str]]] = {
     "prompt_id": ("prompt_id", "task_id", "instance_id", "task_index", "group_id"),
     "reward": ("reward", "score", "resolved", "target"),
     "step": ("step", "global_step", "train_step"),
+    "data_source": ("data_source", "env_name", "env.name", "agent_ref.name"),
 }
 """For each key of the column mapping, the names that are tried without it."""
 COMPLETION_FIELDS: Final[Mapping[str, Sequence[str]]] = {
@@ -96,6 +98,8 @@ class FieldReader:
         rollout = Rollout(_with_execution_times(turns, record), is_counted)
         if self._form == COMPLETIONS and (counted := slime.counted_turns(record, turns)) is not None:
             rollout = Rollout(counted, is_counted=True)
+        if self._options.details and not rollout.is_counted:
+            follow_summed_usage(rollout, record, is_exact=self._texts.counter.is_exact)
         rollout.prompt = text_of(self.field(record, "prompt_id"))
         rollout.name = self._name(record, rollout.prompt, is_session=joined is not None)
         if joined is None or "step" in self._options.columns:  # A request's step counts those of its agent.

@@ -1,6 +1,7 @@
 """prime-rl's `rollouts/step_N/train/all/traces.jsonl`, whose lines are episodes of verifiers with their traces."""
 
 from dataclasses import replace
+from math import nan
 from typing import Any, Final
 
 from libra.system.tables.names import items_of, value_at
@@ -14,11 +15,14 @@ KEYS: Final = ("task", "traces")
 ALSO_READ: Final = ("id", "group", "run")
 HAS_BATCHES: Final = False
 
+_BEFORE: Final = ("boot", "setup")
+_AFTER: Final = ("finalize", "scoring")
+"""The spans of a trace's `timing` before and after its agent (verifiers/v1/trace.py at a60a606)."""
+
 
 def read(record: Any, texts: Texts) -> Rollout:
     """Return the episode, with the turns of each agent that is trained. Raises BadMessage."""
-    traces = items_of(value_at(record, "traces"))
-    traces = [each for each in traces if value_at(each, "agent.trainable") is not False]
+    traces = _trained_traces(record)
     turns: list[Turn] = []
     is_counted = True
     for trace in traces:
@@ -34,6 +38,50 @@ def read(record: Any, texts: Texts) -> Rollout:
         group=text_of(value_at(record, "group.id")),
         reward=_reward(traces[-1]) if traces else None,
     )
+
+
+def add_times(rollout: Rollout, record: Any) -> None:
+    """Give the episode the times of its sandboxes' starts and of its scoring. A span that is unknown is NaN."""
+    traces = _trained_traces(record)
+    if not any(value_at(each, "timing") for each in traces):
+        rollout.remarks += ("have no timing, so their starts and their scoring take 0 s",)
+        return
+    rollout.start_s, num_turns = 0.0, 0
+    for trace in traces:
+        before_s = _seconds(trace, _BEFORE)
+        if num_turns:  # A later agent's sandbox starts between two turns of the episode.
+            _add_latency(rollout, num_turns - 1, before_s)
+        else:
+            rollout.start_s += before_s
+        num_turns += sum(bool(value_at(node, "sampled")) for node in items_of(value_at(trace, "nodes")))
+        if num_turns:
+            _add_latency(rollout, num_turns - 1, _seconds(trace, _AFTER))
+
+
+def _add_latency(rollout: Rollout, index: int, seconds: float) -> None:
+    index = min(index, len(rollout.turns) - 1)
+    turn = rollout.turns[index]
+    rollout.turns[index] = turn._replace(tool_latency_s=(turn.tool_latency_s or 0.0) + seconds)
+
+
+def _seconds(trace: Any, spans: tuple[str, ...]) -> float:
+    """Return the length of these spans together. If one is negative or NaN, return that one."""
+    total_s = 0.0
+    for span in spans:
+        start_s, end_s = (value_at(trace, f"timing.{span}.{key}") for key in ("start", "end"))
+        if not (start_s or end_s):  # That stage did not run.
+            continue
+        are_known = all(isinstance(each, int | float) for each in (start_s, end_s)) and start_s and end_s
+        span_s = end_s - start_s if are_known else nan
+        if not span_s >= 0:
+            return span_s
+        total_s += span_s
+    return total_s
+
+
+def _trained_traces(record: Any) -> list[Any]:
+    traces = items_of(value_at(record, "traces"))
+    return [each for each in traces if value_at(each, "agent.trainable") is not False]
 
 
 def _messages(trace: Any) -> list[Message]:
@@ -80,8 +128,8 @@ def _with_waits(turns: list[Turn], trace: Any) -> list[Turn]:
         return turns
     for index in range(len(turns) - 1):
         ended_s, began_s = value_at(calls[index], "time.end"), value_at(calls[index + 1], "time.start")
-        if isinstance(ended_s, int | float) and isinstance(began_s, int | float) and ended_s:
-            turns[index] = turns[index]._replace(tool_latency_s=max(0.0, began_s - ended_s))
+        if isinstance(ended_s, int | float) and isinstance(began_s, int | float) and ended_s and began_s:
+            turns[index] = turns[index]._replace(tool_latency_s=began_s - ended_s)
     return turns
 
 

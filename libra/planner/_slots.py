@@ -1,0 +1,137 @@
+"""The least times that a job's slots for tools and rewards allow, however many GPUs serve.
+
+The busiest queue lets a trajectory through every `seconds in its slots / slots`. A batch that starts together takes
+longer than that rate says, because its last trajectories leave slots empty, so a few batches are played through the
+queues. Each trajectory's generation and tool time are spread evenly over its turns there.
+"""
+
+import heapq
+from collections.abc import Iterator
+from math import ceil
+from typing import Final
+
+import numpy as np
+
+from libra.planner.history import GOLDEN, TrajectorySizes
+from libra.planner.problem import Problem
+from libra.workloads._real_job import EpisodeSlots
+from libra.workloads.table import Floats
+
+_MOST_PLAYED: Final = 1024
+"""Trajectories of all played batches. A larger batch is played in part, on that share of the slots."""
+_LEAST_WAIT: Final = 1.02
+"""Queues that lengthen a batch by less than this factor do not count."""
+
+
+def trajectory_s(problem: Problem, sizes: TrajectorySizes) -> float:
+    """Return the least time between two trajectories; 0 without slots."""
+    slots = problem.slots
+    if slots is None:
+        return 0.0
+    calls_s = sizes.in_tools_s + sizes.reward_s * slots.rewards_are_calls
+    queues = (
+        (calls_s, slots.num_calls(problem.num_nodes)),
+        (sizes.num_turns - 1 + slots.rewards_are_calls, slots.calls_per_s),
+        (sizes.reward_s, slots.rewards),
+        (sizes.start_s, slots.num_starts(problem.num_nodes)),
+    )
+    return max((float(needed.mean()) / limit for needed, limit in queues if limit is not None), default=0.0)
+
+
+def batch_s(problem: Problem, sizes: TrajectorySizes, generation_s: Floats) -> float:
+    """Return the time until all that begin together have their rewards, or 0 if they hardly wait for slots.
+
+    generation_s: of each trajectory.
+    """
+    slots, num = problem.slots, problem.cycle.num_beginning
+    if slots is None or not trajectory_s(problem, sizes):
+        return 0.0
+    share = min(1.0, _MOST_PLAYED / num)
+    in_flight = ceil(share * problem.max_concurrent_rollouts)
+    # Evenly spread ranks give every batch its share of the long trajectories.
+    by_life = np.argsort(generation_s + sizes.waits_s, kind="stable")
+    size = round(share * num)
+    places = (np.arange(_MOST_PLAYED // size * size) + 0.5) * GOLDEN % 1.0
+    batches: list[list[int]] = by_life[(places * len(sizes)).astype(np.int64)].reshape(-1, size).tolist()
+    stages = _Stages(sizes, generation_s)
+    limited_s = free_s = 0.0
+    for batch in batches:
+        limited_s += _played_s([stages.of(row, slots) for row in batch], _queues(problem, share), in_flight)
+        free_s += _played_s([stages.whole(row) for row in batch], {}, in_flight)
+    return limited_s / len(batches) if limited_s > _LEAST_WAIT * free_s else 0.0
+
+
+_Stage = tuple[str, float]
+"""The name of a queue, or "" for none, and the seconds that it takes."""
+
+
+class _Stages:
+    """What trajectories do, one thing after another."""
+
+    def __init__(self, sizes: TrajectorySizes, generation_s: Floats) -> None:
+        self._sizes, self._generation_s, self._in_tools_s = sizes, generation_s, sizes.in_tools_s
+
+    def whole(self, row: int) -> Iterator[_Stage]:
+        yield "", float(self._generation_s[row] + self._sizes.waits_s[row])
+
+    def of(self, row: int, slots: EpisodeSlots) -> Iterator[_Stage]:
+        sizes = self._sizes
+        num_turns = int(sizes.num_turns[row])
+        turn_s = float(self._generation_s[row]) / num_turns
+        call_s = float(self._in_tools_s[row]) / max(1, num_turns - 1)
+        yield "starts", float(sizes.start_s[row])
+        yield "", turn_s
+        for _ in range(num_turns - 1):
+            if slots.calls_per_s is not None:
+                yield "rate", 0.0
+            yield "calls", call_s
+            yield "", turn_s
+        if num_turns == 1:  # Its history may not say what it waited for.
+            yield "calls", call_s
+        yield "calls" if slots.rewards_are_calls else "rewards", float(sizes.reward_s[row])
+
+
+class _Queue:
+    """Slots that serve in the order of arrival. gap_s: each stays taken for at least this long."""
+
+    def __init__(self, num_slots: float, gap_s: float = 0.0) -> None:
+        self._free_s = [0.0] * max(1, round(num_slots))
+        # A part of a batch may have a fraction of a slot, so whole ones are held for longer or shorter.
+        self._stretch, self._gap_s = len(self._free_s) / num_slots, gap_s
+
+    def end_s(self, asked_s: float, duration_s: float) -> float:
+        if not (duration_s or self._gap_s):
+            return asked_s
+        begin_s = max(asked_s, self._free_s[0])
+        heapq.heapreplace(self._free_s, begin_s + self._stretch * max(duration_s, self._gap_s))
+        return begin_s + duration_s
+
+
+def _queues(problem: Problem, share: float) -> dict[str, _Queue]:
+    slots = problem.slots
+    assert slots is not None
+    counts = {
+        "starts": slots.num_starts(problem.num_nodes),
+        "calls": slots.num_calls(problem.num_nodes),
+        "rewards": slots.rewards,
+    }
+    queues = {name: _Queue(share * count) for name, count in counts.items() if count is not None}
+    if slots.calls_per_s is not None:
+        queues["rate"] = _Queue(share, 1 / slots.calls_per_s)
+    return queues
+
+
+def _played_s(trajectories: list[Iterator[_Stage]], queues: dict[str, _Queue], in_flight: int) -> float:
+    """Return when the last of these has ended, if each that ends lets another begin."""
+    due = [(0.0, number) for number in range(min(in_flight, len(trajectories)))]
+    num_begun, now_s = len(due), 0.0
+    while due:
+        now_s, number = heapq.heappop(due)
+        stage = next(trajectories[number], None)
+        if stage is not None:
+            queue, duration_s = queues.get(stage[0]), stage[1]
+            heapq.heappush(due, (queue.end_s(now_s, duration_s) if queue else now_s + duration_s, number))
+        elif num_begun < len(trajectories):
+            heapq.heappush(due, (now_s, num_begun))
+            num_begun += 1
+    return now_s

@@ -1,0 +1,59 @@
+"""Measures what the trajectories that steps waited for did outside the engines."""
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import numpy as np
+import numpy.typing as npt
+
+PARTS: Final = {
+    "straggler_start_share": "starting_s",
+    "straggler_tool_share": "in_tools_s",
+    "straggler_reward_share": "in_reward_s",
+    "straggler_slot_wait_share": "slot_wait_s",
+    "straggler_reward_wait_share": "reward_wait_s",
+}
+"""Each metric, with the column of `trajectories` that it sets against `life_s`."""
+_COLUMNS: Final = ("life_s", *PARTS.values())
+_UNIT_S: Final = 1e-6
+"""Sums count whole multiples of this, so that they do not depend on the order of the rows."""
+
+_Times = npt.NDArray[np.float64]
+
+
+class OutsideTimes:
+    """Takes rows of `trajectories` in any number of parts, and keeps one for each step."""
+
+    def __init__(self) -> None:
+        self._stragglers: dict[int, tuple[tuple[float, int], _Times]] = {}
+        self._all = np.zeros(len(_COLUMNS))
+        self._count = 0
+
+    def add(self, trajectories: Mapping[str, Any]) -> None:
+        """Take in some rows. Old records lack these times."""
+        if "life_s" not in trajectories:
+            return
+        is_known = np.isfinite(trajectories["life_s"])
+        times = np.rint(np.stack([trajectories[name][is_known] for name in _COLUMNS], axis=1) / _UNIT_S)
+        self._all += times.sum(axis=0)
+        self._count += len(times)
+        steps, finished_s, ids = (
+            trajectories[name][is_known] for name in ("train_step", "finished_s", "trajectory_id")
+        )
+        order = np.lexsort((ids, finished_s, steps))
+        is_last = np.diff(steps[order], append=-2) != 0
+        for row in order[is_last & (steps[order] >= 0)].tolist():
+            step, ended = int(steps[row]), (float(finished_s[row]), int(ids[row]))
+            if step not in self._stragglers or ended > self._stragglers[step][0]:
+                self._stragglers[step] = ended, times[row].copy()
+
+    def figures(self) -> dict[str, float]:
+        """Return the metrics, or none if no trajectory has its times."""
+        late = [times for _, times in self._stragglers.values()]
+        life, *parts = (np.sum(late, axis=0) if late else self._all).tolist()
+        if not life:
+            return {}
+        total = dict(zip(_COLUMNS, self._all.tolist(), strict=True))
+        found = {name: part / life for name, part in zip(PARTS, parts, strict=True)}
+        waited_s = (total["slot_wait_s"] + total["reward_wait_s"]) * _UNIT_S
+        return found | {"slot_wait_mean_s": waited_s / self._count}

@@ -1,0 +1,44 @@
+"""Uses the token count that a log gives for a whole episode, as NeMo Gym sums `usage` over the calls."""
+
+from typing import Any, Final
+
+from libra.system.tables.names import value_at
+from libra.workloads.formats._calls import decoded
+from libra.workloads.formats._rollouts.record import Rollout
+
+_LEAST_SHARE: Final = 0.75
+"""A count below this share of an estimate is more than the estimate's error, so it may be the last call's alone."""
+
+
+def follow_summed_usage(rollout: Rollout, record: Any, *, is_exact: bool) -> None:
+    """Scale the turns' outputs to the recorded sum, which includes thoughts that the text lacks.
+
+    is_exact: a tokenizer has counted the text, so a true sum cannot be lower.
+    """
+    recorded, counted = _recorded_tokens(record), sum(turn.output_tokens for turn in rollout.turns)
+    if not recorded or len(rollout.turns) < 2:
+        return
+    if recorded < (counted if is_exact else _LEAST_SHARE * counted):
+        rollout.remarks += (
+            "have more text than their recorded usage, which may be one call's, and keep the text's",
+        )
+        return
+    before = given = 0  # The output tokens so far, in the text and as they are scaled.
+    for index, turn in enumerate(rollout.turns):
+        prompt_tokens = max(1, turn.prompt_tokens + given - before)
+        before += turn.output_tokens
+        output_tokens = max(1, round(recorded * before / counted) - given)
+        given += output_tokens
+        rollout.turns[index] = turn._replace(prompt_tokens=prompt_tokens, output_tokens=output_tokens)
+    rollout.remarks += (
+        "have the output tokens of their recorded usage, divided among their turns by the text",
+    )
+
+
+def _recorded_tokens(record: Any) -> int:
+    for owner in (decoded(value_at(record, "response")), record):
+        usage = decoded(value_at(owner, "usage"))
+        count = value_at(usage, "output_tokens") or value_at(usage, "completion_tokens")
+        if type(count) is int and count > 0:
+            return count
+    return 0

@@ -1,0 +1,237 @@
+"""Evaluations on the simulated engines, by the rules of `executor.runtime.results.evaluation`.
+
+An engine joins when it has loaded the version that is due, and keeps those weights until the evaluation is over. The
+end of the next train step waits too. Episodes go straight to the engines, so the controller hears nothing of them.
+"""
+
+import itertools
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from math import nan
+
+from libra.core import events as ev
+from libra.core.actions import DropTrajectory, StartTrajectory
+from libra.core.ids import NO_ACTION, DropReason, FailureKind, ReplicaId, TrajectoryId
+from libra.workloads._real_job import EvaluationLoad
+from libra.workloads.table import WorkloadSource
+from sim.model.clock import Clock, to_seconds
+from sim.model.world.engines import SimEngines
+from sim.model.world.environment import SimEnvironment
+from sim.model.world.episodes import ChunkLists, Episode, path_of
+
+_FIRST_CHAIN = -(1 << 55)
+"""No chain of a training trajectory has an id from here on, so evaluations share no prefix with them."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Sample:
+    """An episode of the workload. shared_tokens: of the prompt that it shares with its task's other samples."""
+
+    task: int
+    columns: ChunkLists
+    row: int
+    num_turns: int
+    start_latency_s: float
+    shared_tokens: int
+
+
+@dataclass(frozen=True, slots=True)
+class EvaluationPlan:
+    """samples: the episodes of every evaluation. concurrency: episodes at a time on each engine."""
+
+    samples: list[_Sample]
+    interval_steps: int
+    concurrency: int
+
+    @classmethod
+    def of(cls, load: EvaluationLoad, source: WorkloadSource, concurrency: int) -> "EvaluationPlan":
+        """Let the workload's first groups stand for the held-out tasks. They repeat if there are too few."""
+        groups = itertools.islice(itertools.cycle(_groups(source)), load.num_tasks)
+        samples = [
+            _Sample(task, *members[number % len(members)])
+            for task, members in enumerate(groups)
+            for number in range(load.n_samples)
+        ]
+        return cls(samples, load.interval_steps, concurrency)
+
+
+def _groups(source: WorkloadSource) -> Iterator[list[tuple[ChunkLists, int, int, float, int]]]:
+    """Yield the members of each group, each with the fields of a `_Sample` after its task."""
+    while (chunk := source.next_chunk()) is not None:
+        columns, first_turn = ChunkLists(chunk), chunk.first_turn.tolist()
+        for _, members in itertools.groupby(range(chunk.num_trajectories), key=chunk.group_id.item):
+            spans = [(first_turn[i], first_turn[i + 1], float(chunk.start_latency_s[i])) for i in members]
+            shared = min(columns.prompt_tokens[row] for row, _, _ in spans)
+            yield [(columns, row, end - row, start_s, shared) for row, end, start_s in spans]
+
+
+@dataclass(slots=True)
+class _Evaluation:
+    """waiting: the samples that no engine plays. playing: for each engine that takes part, its samples by episode."""
+
+    version: int
+    started_t: int
+    waiting: deque[_Sample]
+    playing: dict[ReplicaId, dict[int, _Sample]] = field(default_factory=dict[ReplicaId, dict[int, _Sample]])
+    task_chains: dict[int, int] = field(default_factory=dict[int, int])
+    wanted_t: int | None = None
+    afterwards: list[Callable[[], None]] = field(default_factory=list[Callable[[], None]])
+
+
+class SimEvaluator:
+    """make_environment: the held-out tasks have one of their own, with its own slots.
+
+    running_t: the ticks with an evaluation in progress. holding_t: those of them in which the run waited for it.
+    """
+
+    engines: SimEngines
+    """The driver sets them, because their events pass through `observe`."""
+
+    def __init__(
+        self,
+        clock: Clock,
+        plan: EvaluationPlan,
+        make_environment: Callable[[dict[int, Episode], Callable[[ev.Event], None]], SimEnvironment],
+    ) -> None:
+        self._clock, self._plan = clock, plan
+        self._episodes: dict[int, Episode] = {}
+        self._environment = make_environment(self._episodes, self._heard)
+        self._replica_of: dict[int, ReplicaId] = {}
+        self._ids = itertools.count(_FIRST_CHAIN)
+        self._current: _Evaluation | None = None
+        self.last_version = 0
+        self.running_t = self.holding_t = 0
+
+    def figures(self) -> dict[str, float]:
+        """Return the metrics of the evaluations that have ended."""
+        return {"evaluation_s": to_seconds(self.running_t), "evaluation_hold_s": to_seconds(self.holding_t)}
+
+    def observe(self, send: Callable[[ev.Event], None], event: ev.Event) -> None:
+        """Pass an event of the engines on. An engine joins first, so that no action reaches it before."""
+        if type(event) is ev.WeightsLoaded:
+            self._on_loaded(event.replica_id, event.version)
+        elif type(event) is ev.ReplicaReady and event.closes != NO_ACTION:
+            self._on_loaded(event.replica_id, event.weight_version)
+        send(event)
+
+    def when_over(self, then: Callable[[], None]) -> None:
+        """Call `then` once no evaluation is in progress."""
+        if self._current is None:
+            then()
+            return
+        self._wanted()
+        self._current.afterwards.append(then)
+
+    def join(self, replica_id: ReplicaId, version: int) -> None:
+        """Let an engine with these weights take part in their evaluation, which begins with the first."""
+        if self._current is None:
+            self._current = _Evaluation(version, self._clock.now, deque(self._plan.samples))
+        self._current.playing[replica_id] = {}
+        self.engines.hold(replica_id, self._wanted, partial(self._on_down, replica_id))
+        self._fill()
+
+    def _on_loaded(self, replica_id: ReplicaId, version: int) -> None:
+        current, interval = self._current, self._plan.interval_steps
+        if current is not None:
+            joins = current.version == version and replica_id not in current.playing
+        else:
+            joins = interval > 0 and version // interval > self.last_version // interval
+        if joins:
+            self.join(replica_id, version)
+
+    def _wanted(self) -> None:
+        if self._current is not None and self._current.wanted_t is None:
+            self._current.wanted_t = self._clock.now
+
+    def _fill(self) -> None:
+        """Give every engine episodes up to its limit, and end the evaluation when none is left."""
+        current = self._current
+        assert current is not None
+        for replica_id, playing in current.playing.items():
+            while current.waiting and len(playing) < self._plan.concurrency:
+                self._begin(current, replica_id, current.waiting.popleft())
+        if not any(current.playing.values()):
+            self._end(current)
+
+    def _begin(self, current: _Evaluation, replica_id: ReplicaId, sample: _Sample) -> None:
+        number = TrajectoryId(next(self._ids))
+        chain = current.task_chains.setdefault(sample.task, next(self._ids))
+        block_size = self.engines.replicas[replica_id].plan.spec.block_size
+        path = path_of(((chain, sample.shared_tokens),), number, block_size)
+        self._episodes[number] = Episode(
+            number,
+            sample.task,
+            sample.columns,
+            sample.row,
+            sample.num_turns,
+            sample.start_latency_s,
+            nan,
+            path,
+        )
+        current.playing[replica_id][number] = sample
+        self._replica_of[number] = replica_id
+        # An episode that ended at once would otherwise end inside `_fill`.
+        self._clock.call_later(0, partial(self._start, number))
+
+    def _start(self, number: TrajectoryId) -> None:
+        if number in self._replica_of:
+            self._environment.start(NO_ACTION, StartTrajectory(number, "evaluation"))
+
+    def _heard(self, event: ev.Event) -> None:
+        """Take an event of the held-out environment."""
+        if isinstance(event, ev.TrajectoryStarted):
+            self._generate(event.trajectory_id, 0)
+        elif isinstance(event, ev.ToolReturned):
+            self._generate(event.trajectory_id, event.turn + 1)
+        elif isinstance(event, ev.TrajectoryFinished):
+            self._played(event.trajectory_id)
+
+    def _generate(self, number: TrajectoryId, turn: int) -> None:
+        if number not in self._replica_of:  # Its engine went down while its sandbox started.
+            return
+        episode = self._episodes[number]
+
+        def ended(failure: FailureKind | None) -> None:
+            if number not in self._replica_of:
+                return
+            if failure is None:
+                self._environment.after_turn(episode, turn)
+            else:  # It is too long for the engine, which leaves it out.
+                self._close(number)
+                self._played(number)
+
+        self.engines.serve_aside(self._replica_of[number], episode, turn, ended)
+
+    def _played(self, number: int) -> None:
+        assert self._current is not None
+        del self._current.playing[self._replica_of.pop(number)][number]
+        self._fill()
+
+    def _close(self, number: int) -> None:
+        self._environment.drop(
+            DropTrajectory(TrajectoryId(number), DropReason.TOO_MANY_FAILURES, "evaluation")
+        )
+
+    def _on_down(self, replica_id: ReplicaId) -> None:
+        """The engine's episodes start again on the others. Without others, the evaluation is abandoned."""
+        current = self._current
+        assert current is not None
+        for number, sample in current.playing.pop(replica_id).items():
+            del self._replica_of[number]
+            self._close(number)
+            current.waiting.append(sample)
+        self._fill()
+
+    def _end(self, current: _Evaluation) -> None:
+        now_t, self._current = self._clock.now, None
+        if not current.waiting:
+            self.last_version = current.version
+        self.running_t += now_t - current.started_t
+        self.holding_t += 0 if current.wanted_t is None else now_t - current.wanted_t
+        for replica_id in current.playing:
+            self.engines.release(replica_id)
+        # This may run while the last engine goes down, whose own events must come first.
+        for then in current.afterwards:
+            self._clock.call_later(0, then)

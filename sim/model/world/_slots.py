@@ -1,0 +1,137 @@
+"""The queues in which sandboxes' starts, tool calls and rewards wait for their slots, in the order of arrival."""
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TypeAlias
+
+from libra.workloads._real_job import EpisodeSlots
+from sim.model.clock import Clock, to_seconds, to_ticks
+
+Ended: TypeAlias = Callable[[float], None]
+"""Called when the work is over, with the seconds that it has waited."""
+
+
+@dataclass(slots=True)
+class _Pool:
+    num_free: int
+    waiting: "deque[_Use]" = field(default_factory=lambda: deque[_Use]())
+
+
+@dataclass(slots=True)
+class _Use:
+    """Work that needs a slot of each of `pools`. It takes them in that order, and has `num_taken` so far."""
+
+    pools: list[_Pool]
+    duration_t: int
+    asked_t: int
+    ended: Ended
+    num_taken: int = 0
+    is_over: bool = False
+
+
+@dataclass(slots=True)
+class _Node:
+    """groups: the trajectories that have a sandbox here, by group."""
+
+    calls: _Pool | None
+    starts: _Pool | None
+    groups: dict[int, set[int]] = field(default_factory=dict[int, set[int]])
+
+
+def _pool(num_slots: int | None) -> _Pool | None:
+    return None if num_slots is None else _Pool(num_slots)
+
+
+class SlotQueues:
+    """The slots of one environment. Work that takes no time needs none, and should not come here."""
+
+    def __init__(self, clock: Clock, slots: EpisodeSlots, num_nodes: int) -> None:
+        self._clock, self._slots = clock, slots
+        self.limits_starts = slots.limits_starts
+        self._calls, self._rewards = _pool(slots.calls), _pool(slots.rewards)
+        starts = (slots.calls_per_node or slots.calls) if slots.limits_starts else None
+        count = 1 if slots.calls_per_node is None else num_nodes
+        self._nodes = [_Node(_pool(slots.calls_per_node), _pool(starts)) for _ in range(count)]
+        self._node_of: dict[int, _Node] = {}  # by group
+        self._uses: dict[int, _Use] = {}  # the last call or reward of each trajectory
+        self._next_call_t = 0
+
+    def start(self, trajectory_id: int, group_id: int, duration_t: int, ended: Ended) -> None:
+        """Start a sandbox. A drop does not interrupt that."""
+        self._advance(self._use([self._place(trajectory_id, group_id).starts], duration_t, ended))
+
+    def call(self, trajectory_id: int, group_id: int, duration_t: int, ended: Ended) -> None:
+        """Run a tool call."""
+        # In this order, a busy node holds none of the whole job's slots while it waits for its own.
+        use = self._use([self._place(trajectory_id, group_id).calls, self._calls], duration_t, ended)
+        self._uses[trajectory_id] = use
+        if self._slots.calls_per_s is None:
+            self._advance(use)
+            return
+        turn_t = max(self._clock.now, self._next_call_t)
+        self._next_call_t = turn_t + to_ticks(1 / self._slots.calls_per_s)
+        self._clock.call_later(turn_t - self._clock.now, lambda: self._advance(use))
+
+    def reward(self, trajectory_id: int, group_id: int, duration_t: int, ended: Ended) -> None:
+        """Compute an episode's reward."""
+        if self._slots.rewards_are_calls:
+            self.call(trajectory_id, group_id, duration_t, ended)
+            return
+        use = self._uses[trajectory_id] = self._use([self._rewards], duration_t, ended)
+        self._advance(use)
+
+    def group_reward(self, duration_t: int, ended: Ended) -> None:
+        """Compute the reward of a whole group, which takes one slot."""
+        self._advance(self._use([self._rewards], duration_t, ended))
+
+    def leave(self, trajectory_id: int, group_id: int) -> None:
+        """The episode is over or dropped. A call under way ends, and its slot is free at once."""
+        use = self._uses.pop(trajectory_id, None)
+        if use is not None and not use.is_over:
+            self._release(use)
+        node = self._node_of.get(group_id)
+        if node is None:
+            return
+        node.groups[group_id].discard(trajectory_id)
+        if not node.groups[group_id]:
+            del node.groups[group_id], self._node_of[group_id]
+
+    def _place(self, trajectory_id: int, group_id: int) -> _Node:
+        """Return the group's node. A new group gets the one with the fewest, and nodes that tie take turns."""
+        node = self._node_of.get(group_id)
+        if node is None:
+            number = min(range(len(self._nodes)), key=lambda each: len(self._nodes[each].groups))
+            node = self._node_of[group_id] = self._nodes.pop(number)
+            self._nodes.append(node)
+        node.groups.setdefault(group_id, set()).add(trajectory_id)
+        return node
+
+    def _use(self, pools: list[_Pool | None], duration_t: int, ended: Ended) -> _Use:
+        return _Use([each for each in pools if each is not None], duration_t, self._clock.now, ended)
+
+    def _advance(self, use: _Use) -> None:
+        """Take the slots that are still missing, as far as they are free, and begin with all of them."""
+        if use.is_over:
+            return
+        for pool in use.pools[use.num_taken :]:
+            if not pool.num_free:
+                pool.waiting.append(use)
+                return
+            pool.num_free -= 1
+            use.num_taken += 1
+        waited_s = to_seconds(self._clock.now - use.asked_t)
+        self._clock.call_later(use.duration_t, lambda: self._finish(use, waited_s))
+
+    def _finish(self, use: _Use, waited_s: float) -> None:
+        if not use.is_over:
+            self._release(use)
+            use.ended(waited_s)
+
+    def _release(self, use: _Use) -> None:
+        use.is_over = True
+        # The last pool goes first, so that those who waited there stay ahead of the node's next call.
+        for pool in reversed(use.pools[: use.num_taken]):
+            pool.num_free += 1
+            while pool.num_free and pool.waiting:
+                self._advance(pool.waiting.popleft())

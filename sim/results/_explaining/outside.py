@@ -1,0 +1,144 @@
+"""Names what a run waits for outside the GPUs: slots, a tool, the sandboxes' starts, or the reward."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from math import ceil, sqrt
+from typing import Any, Final
+
+import numpy as np
+
+from libra.config.document import Document
+from libra.config.job._episode_slots import SLOTS, slot_keys
+from libra.core._asynchrony import stored_batches_ahead
+from libra.record._summary.data_text import percent
+from libra.record.reader import Run
+from sim.results._explaining.conditions import setting
+
+_SLOT_SHARE: Final = 0.25
+"""Waits for slots count from this share of the stragglers' time on, because one setting removes them."""
+_MOST_SHARE: Final = 0.5
+_AHEAD: Final = "start_ahead.enabled"
+
+
+@dataclass(frozen=True, slots=True)
+class Outside:
+    """A cause, with the fields of a `Bottleneck`. reason: continues "because"."""
+
+    kind: str
+    reason: str
+    settings: Mapping[str, Any] = field(default_factory=dict[str, Any])
+    advice: str = ""
+
+
+def slot_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
+    """Return the slots that hold the run up, with as many as would end the wait."""
+    of_calls, of_rewards = metrics["straggler_slot_wait_share"], metrics["straggler_reward_wait_share"]
+    if not of_calls + of_rewards >= _SLOT_SHARE:
+        return None
+    slots: Mapping[str, Any] = setting(run, SLOTS) or {}
+    is_shared = bool(slots.get("rewards_are_calls"))
+    is_judge = not is_shared and of_rewards > of_calls
+    share = of_calls + of_rewards if is_shared else max(of_calls, of_rewards)
+    waiting = f"{_subject(run)} spend {percent(share)} of their time waiting for"
+    keys = slot_keys(Document(run.config))
+    if slots.get("calls_per_s") and not is_judge:
+        rate = max(_unqueued_rate(metrics, run), ceil(2 * slots["calls_per_s"]))
+        reason = f"{waiting} the limit of {slots['calls_per_s']:g} tool calls a second; about {rate:,} would end that"
+        return Outside("slots", reason, {keys["calls_per_s"]: rate})
+    num_nodes = setting(run, "cluster.num_nodes", 1)
+    nodes = {"rewards": 1} if is_judge else {"calls": 1, "calls_per_node": num_nodes}
+    limits = {name: slots[name] * count for name, count in nodes.items() if slots.get(name)}
+    present = min(limits.values(), default=0)
+    needed = _needed(run, calls=not is_judge, rewards=is_judge or is_shared)
+    needed = needed if needed > present else min(2 * present, _most_in_flight(run))
+    count = f"one of the {present:,} slots" if present > 1 else "the one slot" if present else "a slot"
+    reason = f"{waiting} {count} {'of the judge' if is_judge else 'for tool calls'}; about {needed:,} would end that"
+    settings = {
+        keys[name]: ceil(needed / nodes[name])
+        for name, limit in limits.items()
+        if limit < needed and name in keys
+    }
+    return Outside("judge_slots" if is_judge else "slots", reason, settings, "a service with more slots")
+
+
+def own_time_cause(metrics: Mapping[str, float], run: Run) -> Outside | None:
+    """Return the largest part of the stragglers' time outside the engines, if that is most of their time."""
+    shares = {part: metrics[f"straggler_{part}_share"] for part in ("start", "tool", "reward")}
+    if not sum(shares.values()) >= _MOST_SHARE:
+        return None
+    part = max(shares, key=shares.__getitem__)
+    spend = f"{_subject(run)} spend {percent(shares[part])} of their time"
+    if part == "start":
+        settings = {} if setting(run, _AHEAD) else {_AHEAD: True}
+        return Outside("start", f"{spend} waiting for their sandboxes to start", settings, "faster starts")
+    if part == "reward":
+        return Outside(
+            "judge", f"{spend} waiting for the judge or the tests to give a reward", advice="a faster reward"
+        )
+    name = _slowest_tool(run)
+    return Outside(
+        "tools", f"{spend} in tool calls{name and f', mostly {name}'}", advice="shorter tool calls"
+    )
+
+
+def _subject(run: Run) -> str:
+    return "the steps' stragglers" if setting(run, "train_gpus") else "trajectories"
+
+
+def _has_tables(run: Run) -> bool:
+    return run.manifest.get("level") == "full"
+
+
+def _slowest_tool(run: Run) -> str:
+    """Return the tool in which the stragglers spent most, or "" if the record does not name one."""
+    if not _has_tables(run):
+        return ""
+    from libra.record.results._steps import stragglers  # It loads pandas, which a summary does not need.
+
+    calls = run.turns.dropna(subset="tool_status")
+    if setting(run, "train_gpus"):
+        calls = calls[
+            calls["trajectory_id"].isin(stragglers(run.trajectories, run.train_steps)["trajectory_id"])
+        ]
+    seconds = calls.groupby(calls["tool_name"].astype(str))["tool_latency_s"].sum()
+    return str(seconds.idxmax()) if len(seconds) else ""
+
+
+def _most_in_flight(run: Run) -> int:
+    most: int = setting(run, "max_concurrent_rollouts", 1)
+    if not setting(run, "train_gpus"):
+        return most
+    batches = min(stored_batches_ahead(run.config) + 1, setting(run, "total_steps", 1))
+    return min(most, ceil(batches * setting(run, "batch_size", 1)))
+
+
+def _unqueued_rate(metrics: Mapping[str, float], run: Run) -> int:
+    """Return the calls a second if nobody waited. By Little's law, the rate rises as the lives get shorter."""
+    rate: float = setting(run, f"{SLOTS}.calls_per_s")
+    return ceil(rate / max(0.01, 1 - metrics["straggler_slot_wait_share"]))
+
+
+def _needed(run: Run, *, calls: bool, rewards: bool) -> int:
+    """Return the slots in use at the peak, if all trajectories in flight began together and none waited."""
+    most = _most_in_flight(run)
+    # Only a full record has the times of single calls, and none has those of a group's reward.
+    share = _peak_share(run, calls=calls, rewards=rewards) if _has_tables(run) else 0.0
+    if not share:
+        return most
+    # A batch is a sample, so its own peak may be two standard deviations higher.
+    return min(most, ceil(most * share + 2 * sqrt(most * share * (1 - share))))
+
+
+def _peak_share(run: Run, *, calls: bool, rewards: bool) -> float:
+    """Return the largest share of the trajectories that hold a slot at the same age, counted without their waits."""
+    started_s = run.trajectories.dropna(subset="finished_s").set_index("trajectory_id")["started_s"]
+    turns = run.turns[run.turns["trajectory_id"].isin(started_s.index) & (run.turns["status"] == "finished")]
+    turns = turns.sort_values(["trajectory_id", "turn"])
+    earlier_s = turns.groupby("trajectory_id")["slot_wait_s"].cumsum() - turns["slot_wait_s"]
+    age_s = turns["finished_s"] - turns["trajectory_id"].map(started_s) - earlier_s
+    is_call = turns["tool_status"].notna()
+    holds = ((is_call & calls) | (~is_call & rewards)) & (turns["tool_latency_s"] > 0)
+    begins = np.sort(age_s[holds].to_numpy(np.float64))
+    ends = np.sort((age_s + turns["tool_latency_s"])[holds].to_numpy(np.float64))
+    holding = np.arange(1, len(begins) + 1) - np.searchsorted(ends, begins, side="right")
+    return min(1.0, int(holding.max(initial=0)) / max(1, len(started_s)))

@@ -1,0 +1,98 @@
+"""Every key of the executor and the built-in tasks is simulated, harmless to leave out, or warned of."""
+
+import dataclasses
+import typing
+from collections import Counter
+
+import pytest
+
+from executor.tasks.builtin.dataset import DatasetConfig
+from executor.tasks.datasets import corpus
+from executor.tasks.environments.registry import BUILT_IN, _config_class
+from executor.tasks.tools import _slots
+from executor.tasks.tools.math_grader import GraderConfig
+from executor.tasks.tools.sandbox import SandboxConfig
+from executor.tasks.tools.search.searxng import SearxngConfig
+from libra.config._executor.block import ExecutorConfig
+from libra.config._findings import key_effects as effects
+from libra.config._findings.unpriced import unpriced_warnings
+from libra.config.document import Document, apply_overrides
+from libra.config.job import _episode_slots as slots
+from libra.config.resolve import resolve
+from tests.support.slotted import job
+
+SLOW_VALUES = {
+    "executor.engines.extra_args": ["--enforce-eager"],
+    "executor.engines.dtype": "float32",
+    "executor.trainer.custom_kernels": False,
+    "executor.evaluation.environment": {"max_turns": 9},
+    **dict.fromkeys(("executor.trainer.routing_replay", "executor.weight_sync.verify_after_sync"), True),
+    "executor.debug": True,
+}
+
+
+def keys_of(config, section):
+    hints = typing.get_type_hints(config)
+    for each in dataclasses.fields(config):
+        key = f"{section}.{each.name}"
+        yield from keys_of(hints[each.name], key) if dataclasses.is_dataclass(hints[each.name]) else [key]
+
+
+def document(environment, **settings):
+    made = Document(job(environment, {"kind": "preset", "preset": "single_turn"}))
+    apply_overrides(made, settings, "the test")
+    return made
+
+
+def test_every_key_is_in_exactly_one_class():
+    keys = set(keys_of(ExecutorConfig, "executor"))
+    for kind, entry in BUILT_IN.items():
+        keys |= set(keys_of(_config_class(entry, kind), effects.TASK))
+    classes = Counter([*effects.PRICED, *effects.IN_WORKLOAD, *effects.NEUTRAL, *effects.UNPRICED])
+    assert keys - set(classes) == set(), "classify these in libra/config/_findings/key_effects.py"
+    assert set(classes) - keys == set()
+    assert [key for key, count in classes.items() if count > 1] == []
+
+
+@pytest.mark.parametrize("key", effects.UNPRICED)
+def test_a_key_that_is_left_out_is_named(key):
+    assert unpriced_warnings(document({"kind": "code_agent"})) == []
+    (line,) = unpriced_warnings(document({"kind": "code_agent"}, **{key: SLOW_VALUES.get(key, 7)}))
+    assert f"{key}=" in line
+
+
+def test_the_simulators_defaults_are_the_tasks(monkeypatch):
+    own = [SandboxConfig().max_concurrent, GraderConfig().max_programs]
+    own += [
+        DatasetConfig.__dataclass_fields__["reward_concurrency"].default,
+        SearxngConfig().max_requests_per_s,
+    ]
+    assert list(slots.DEFAULTS.values()) == own
+    assert _slots.slots_of(0) == own[0]
+    assert (slots.INDEX_SUFFIX, slots.INDEX_CONNECTIONS) == (corpus.INDEX_SUFFIX, corpus.NUM_CONNECTIONS)
+    monkeypatch.setattr("os.sched_getaffinity", lambda pid: range(100))
+    monkeypatch.delenv("SLURM_CPUS_ON_NODE", raising=False)
+    assert _slots.slots_by_cores() == 100 * slots.SHARE_OF_CORES
+
+
+@pytest.mark.parametrize(
+    ("options", "count", "is_assumed"),
+    [
+        ([], 18, True),
+        (["--cpus-per-task=40"], 30, False),
+        (["-c 8"], 6, False),
+        (["--cpus-per-gpu=16"], 24, False),
+    ],
+)
+def test_a_nodes_slots_follow_the_cores_that_the_job_asks_for(options, count, is_assumed):
+    given = document({"kind": "r2e_gym", "all_nodes": True}, **{"slurm.options": options})
+    found = resolve(given, {})
+    assert found.experiment.workload.slots.calls_per_node == count
+    assert any("assumed to have 12 cores" in line for line in unpriced_warnings(found.document)) == is_assumed
+
+
+def test_a_stored_job_from_before_slots_gets_none():
+    tree = resolve(document({"kind": "code_agent"}), {}).tree()
+    assert resolve(Document(tree, stored=True), {}).experiment.workload.slots.calls == 8
+    del tree["workload"]["slots"]
+    assert resolve(Document(tree, stored=True), {}).experiment.workload.slots is None
