@@ -225,6 +225,7 @@ soak: $(STAMPS)/dev soak-tests soak-newest soak-verl test-emulated test-emulated
 	$(PY) -m benchmarks.advice
 	$(PY) -m benchmarks.direct_sync
 	$(PY) -m benchmarks.containers --gate
+	$(PY) -m benchmarks.slots --gate
 	$(PY) -m benchmarks.shared_prompts --gate
 	rm -rf runs/soak/start_ahead && $(PY) -m benchmarks.start_ahead --out runs/soak/start_ahead
 	for name in quickstart quickstart_methods qwen3_14b_a800_48gpu; do \

@@ -126,6 +126,7 @@ nav:
       - reference/routers.md
       - reference/planner.md
       - reference/costs.md
+      - reference/waits.md
       - reference/models.md
       - reference/rewards.md
       - reference/tasks.md

@@ -11,6 +11,8 @@ workload:
   environment:
     kind: r2e_gym
     max_turns: 30
-    all_nodes: true # Each node runs commands on three quarters of its cores.
+    # Each node runs commands on three quarters of its cores. With fewer than about 96 cores a node, the GPUs wait
+    # for those slots (docs/reference/waits.md).
+    all_nodes: true
 executor:
   sampling: {max_new_tokens: 2048}

@@ -7,6 +7,8 @@ model_arch_config: Qwen3-14B # follows MODEL_PATH
 trainer: {train_tp_size: 4, train_pp_size: 1}
 workload:
   kind: environment
+  # SearXNG gets 20 requests a second, and the GPUs could use more. If its engines allow that, raise
+  # searxng.max_requests_per_s (docs/reference/waits.md).
   environment: {kind: search_r1, dialogue: {max_turns: 5}}
 executor:
   sampling: {max_new_tokens: 2048}

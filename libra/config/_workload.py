@@ -3,7 +3,6 @@
 from pathlib import Path
 
 from libra.config.schema import ExperimentConfig
-from libra.workloads._real_job import EpisodeSlots
 from libra.workloads._shaping.episodes import EpisodeLimits
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.opening import WorkloadConfig, open_workload
@@ -29,9 +28,3 @@ def episode_limits(experiment: ExperimentConfig) -> EpisodeLimits | None:
     """Return the limits of the experiment's real episodes, if it has any."""
     workload = experiment.workload
     return workload.limits if isinstance(workload, EnvironmentWorkload) else None
-
-
-def episode_slots(experiment: ExperimentConfig) -> EpisodeSlots | None:
-    """Return the slots of the experiment's tools and rewards, if it has any."""
-    workload = experiment.workload
-    return workload.slots if isinstance(workload, EnvironmentWorkload) else None

@@ -6,7 +6,6 @@ from itertools import combinations
 from typing import Any, Final
 
 from libra.config._engine_layouts import wide_sizes
-from libra.config._workload import episode_slots
 from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
 from libra.core.errors import UserError
 from libra.cost.hardware import Gpu, Model, find_gpu, kv_capacity_tokens, shares_kv_heads
@@ -15,6 +14,7 @@ from libra.cost.serving.step_time import ReplicaCost
 from libra.cost.sync import SyncCost
 from libra.planner.problem import Problem, Routing, TrainerAbilities
 from libra.policies.routing.cmlfq_config import CmlfqConfig
+from libra.workloads.environment import episode_slots
 
 ROLLOUT_TP: Final = (1, 2, 4, 8)
 """TP degrees of replicas that are looked at where nobody says which."""
@@ -83,7 +83,7 @@ def planning_problem(
         counts_all_work=experiment.global_resource_planner.counts_all_work,
         engine_memory=experiment.engine_memory,
         dispersed_kv=experiment.cost.rollout.dispersed_kv,
-        slots=episode_slots(experiment),
+        slots=episode_slots(experiment.workload),
     )
 
 

@@ -59,3 +59,8 @@ class EnvironmentWorkload:
     def __post_init__(self) -> None:
         if self.max_prompts < 0:
             raise ValueError(f"max_prompts must be at least 1, or 0 for no limit, got {self.max_prompts}")
+
+
+def episode_slots(workload: object) -> EpisodeSlots | None:
+    """Return the slots of a workload's tools and rewards, if it has any."""
+    return workload.slots if isinstance(workload, EnvironmentWorkload) else None

@@ -18,6 +18,7 @@ from libra.core.ids import NodeId
 from libra.fleet.pipeline import PipelineSpec
 from libra.policies.base import SHARED_SETTINGS
 from libra.record.fleet_runs.outcome import FleetRun, Standing
+from libra.workloads.environment import episode_slots
 from sim.model.cluster import build_world
 from sim.model.config import FaultConfig
 from sim.model.driver import World
@@ -64,6 +65,15 @@ def fluid_warnings(fleet: ResolvedFleet) -> list[str]:
     ]
 
 
+def evaluation_warnings(fleet: ResolvedFleet) -> list[str]:
+    """One line for each pipeline whose evaluations a run of its own would simulate."""
+    return [
+        f"pipeline {name}: a simulated fleet leaves out its evaluations"
+        for name, pipeline in fleet.pipelines.items()
+        if getattr(pipeline.resolved.experiment.workload, "evaluation", None) is not None
+    ]
+
+
 def other_model_warnings(fleet: ResolvedFleet) -> list[str]:
     """One line for each pipeline that is priced as another model than it would train."""
     return [
@@ -95,6 +105,8 @@ def _ignored_by_fluid(resolved: Resolved) -> Iterator[str]:
         yield f"sync_interval={experiment.sync_interval}"
     if experiment.batches_ahead and not experiment.partial_rollout:
         yield "partial_rollout=false"
+    if episode_slots(experiment.workload) is not None:
+        yield "the slots of tools and rewards"
     if experiment.trainer.share_prompts:
         yield "trainer.share_prompts=true"
     if experiment.rollout_weight_reload_strategy != "parallel":

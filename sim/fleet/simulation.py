@@ -19,6 +19,7 @@ from libra.record.fleet_runs.timeline import Shares, Timeline
 from sim.fleet._pipeline import PipelinePlan, PooledPipeline
 from sim.fleet._settings import (
     check_turn_level,
+    evaluation_warnings,
     fluid_warnings,
     other_model_warnings,
     pooled_world,
@@ -76,6 +77,7 @@ def simulate_fleet(
     )
     lines = (
         *fluid_warnings(fleet),
+        *evaluation_warnings(fleet),
         *other_model_warnings(fleet),
         *short_run_warnings(fleet, run),
         *_size_warnings(fleet, run),

@@ -9,7 +9,7 @@ import math
 from collections.abc import Mapping, Sequence
 from functools import partial
 
-from libra.config._workload import episode_slots, workload_of
+from libra.config._workload import workload_of
 from libra.config._workload_facts import has_single_turns
 from libra.config.planning import solver_of
 from libra.config.resolve import Resolved
@@ -29,7 +29,7 @@ from libra.cost.transitions import JoinTime
 from libra.planner.evaluation import Evaluator
 from libra.planner.placement import first_fit, train_gpus_at_start
 from libra.workloads._shaping.episodes import EpisodeLimits
-from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.environment import EnvironmentWorkload, episode_slots
 from libra.workloads.table import WorkloadSource
 from sim.model.clock import to_ticks
 from sim.model.config import SimConfig
@@ -75,7 +75,7 @@ def build_world(
         broadcasts=_broadcasts(experiment),
         train_shared_s=trainer.shared_s,
         skips_equal_rewards=experiment.cost.train.skip_equal_rewards,
-        slots=episode_slots(experiment),
+        slots=episode_slots(experiment.workload),
         evaluation=_evaluation(resolved) if workload is None else None,
     )
 

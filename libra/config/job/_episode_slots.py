@@ -95,7 +95,7 @@ def _task(document: Document) -> _Task:
             return _Task({"rewards": _JUDGE}, {})
         case "search_r1" if _own(document, "backend") == "searxng":
             return _Task({"calls_per_s": _RATE}, {})
-        case "search_r1":
+        case "search_r1" if _own(document, "corpus_path"):  # The made-up corpus answers at once.
             has_index = str(_own(document, "corpus_path")).endswith(INDEX_SUFFIX)
             return _Task({}, {"calls": INDEX_CONNECTIONS if has_index else 1})
         case _:

@@ -10,7 +10,6 @@ from functools import cached_property
 from math import inf
 from typing import Any, Final
 
-from libra.config._workload import episode_slots
 from libra.config._workload_facts import kept_share
 from libra.config.document import apply_overrides
 from libra.config.planning import plan_settings
@@ -19,6 +18,7 @@ from libra.core.events import TrainStepFinished
 from libra.core.step import Step
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
+from libra.workloads.environment import episode_slots
 from sim.model.cluster import build_world
 from sim.runner.assembly import make_driver
 from sim.runner.evaluation.drawn import DrawnSource
@@ -80,7 +80,7 @@ class StepSimulator:
             n_samples=experiment.n_samples,
             least=round(_MOST_DRAWN * num_steps * experiment.batch_size / self._kept_share),
             kept_share=self._kept_share,
-            has_parts=episode_slots(experiment) is not None,
+            has_parts=episode_slots(experiment.workload) is not None,
         )
         make_driver(resolved, build_world(resolved, workload=workload), record).run()
 

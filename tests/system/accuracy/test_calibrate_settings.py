@@ -292,7 +292,7 @@ def test_every_prediction_warns_outside_the_fitted_sizes(fitted, tmp_path, capsy
     if verb in ("fluid", "turns"):
         assert text.count("extrapolated") == 1
         notes = json.loads((tmp_path / "out" / "manifest.json").read_text())["notes"]
-        (note,) = (each for each in notes if "share_prompts" not in each)
+        (note,) = (each for each in notes if "fluid rollouts ignore" not in each)
         assert f"warning: {note}" in text
     if verb == "run":
         wider = {"instances": [{"tp": 2}]}
