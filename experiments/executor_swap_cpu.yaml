@@ -8,6 +8,7 @@ total_steps: 100
 workload:
   kind: environment
   environment: {kind: cipher, num_keys: 8, key_repeats: 128}
+trainer: {share_prompts: false} # so that the long prompts make training the slower side
 heterogeneous_rollout:
   instances: [{tp: 1, count: 2}]
 global_resource_planner:
