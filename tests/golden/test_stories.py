@@ -348,6 +348,9 @@ class Story:
             self._shown += 1
 
 
+LATER_FIELDS = ("waited_s", "data_source", "start_share", "reward_share")
+
+
 def shown(item) -> str:
     """An event or action in one line."""
     parts = [type(item).__name__]
@@ -355,7 +358,7 @@ def shown(item) -> str:
         value = getattr(item, field.name)
         hidden = field.name in HIDDEN and not (field.name in SHOWN_IF_ANY and value)
         hidden = hidden or (
-            field.name in ("prompt_tokens", "forked_tokens", "awaits_reward", "ending")
+            field.name in ("prompt_tokens", "forked_tokens", "awaits_reward", "ending", *LATER_FIELDS)
             and value == field.default
         )
         if not hidden and value != () and not (field.name == "closes" and value < 0):

@@ -56,7 +56,6 @@ _OPERATIONAL: Final = (
     ("start_ahead",),
     ("workload", "simulated"),
     *(("workload", key) for key in ("limits", "slots", "evaluation")),
-    ("workload", "environment", "grader", "max_programs"),
     ("workload", "environment", "sandbox", "max_concurrent"),
     *(("workload", "environment", "searxng", key) for key in ("max_requests_per_s", "outage_limit_s")),
     *(("workload", "environment", f"reward_{key}") for key in ("on_error", "timeout_s", "concurrency")),

@@ -56,7 +56,8 @@ def _row_of(task: Task) -> Row:
 
 def _data_source(task: Task) -> str:
     """Return the data set that a task's row of the data, or else its `meta`, says it is from."""
-    values = task.meta.get("row", task.meta)
+    meta: Mapping[str, Any] = getattr(task, "meta", {})  # A program may give `TaskSource` tasks of its own.
+    values: Any = meta.get("row", meta)
     names = (values.get(name) for name in SOURCE_COLUMNS) if isinstance(values, Mapping) else ()
     found = next((name for name in names if isinstance(name, str)), "")
     return found.strip().encode(errors="replace").decode()

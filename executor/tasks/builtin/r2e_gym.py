@@ -110,8 +110,8 @@ class R2EGymConfig:
         )
     )
     images_path: str = ""
-    """For `apptainer`: a folder with a SIF file or an unpacked image for each image that the data set names, so that
-    no episode needs a registry. `python -m executor images` fills it."""
+    """A folder with a SIF file or an unpacked image for each image that the data set names, so that Apptainer
+    needs no registry. `python -m executor images` fills it."""
     skip_unsolvable: bool = False
     """Leave out the rows whose true fix did not earn 1 when `images_path` was filled."""
     all_nodes: bool = False

@@ -1,11 +1,14 @@
+# pyright: standard
 """Names what a run waits for outside the GPUs: slots, a tool, the sandboxes' starts, or the reward."""
 
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from math import ceil, sqrt
 from typing import Any, Final
 
 import numpy as np
+import pyarrow.parquet as pq
 
 from libra.config.document import Document
 from libra.config.job._episode_slots import SLOTS, slot_keys
@@ -93,15 +96,23 @@ def _slowest_tool(run: Run) -> str:
     """Return the tool in which the stragglers spent most, or "" if the record does not name one."""
     if not _has_tables(run):
         return ""
-    from libra.record.results._steps import stragglers  # It loads pandas, which a summary does not need.
+    lives = _rows(run, "trajectories", "train_step", "finished_s", "trajectory_id")
+    last_of_step = {step: number for step, _, number in sorted(row for row in lives if row[0] is not None)}
+    late = set(last_of_step.values())
+    seconds = defaultdict[str, float](float)
+    for number, name, status, latency_s in _rows(
+        run, "turns", "trajectory_id", "tool_name", "tool_status", "tool_latency_s"
+    ):
+        if status is not None and (number in late or not late):
+            seconds[name or ""] += latency_s
+    return max(seconds, key=seconds.__getitem__, default="")
 
-    calls = run.turns.dropna(subset="tool_status")
-    if setting(run, "train_gpus"):
-        calls = calls[
-            calls["trajectory_id"].isin(stragglers(run.trajectories, run.train_steps)["trajectory_id"])
-        ]
-    seconds = calls.groupby(calls["tool_name"].astype(str))["tool_latency_s"].sum()
-    return str(seconds.idxmax()) if len(seconds) else ""
+
+def _rows(run: Run, table: str, *names: str) -> Iterator[tuple[Any, ...]]:
+    """Read some columns without pandas, which a short run would otherwise spend much of its time loading."""
+    file: Any = pq.ParquetFile(run.directory / f"{table}.parquet")
+    for batch in file.iter_batches(columns=list(names)):
+        yield from zip(*(batch.column(name).to_pylist() for name in names), strict=True)
 
 
 def _most_in_flight(run: Run) -> int:

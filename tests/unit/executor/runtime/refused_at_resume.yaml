@@ -12,7 +12,7 @@ cost.sync: d2h_gib_per_s h2d_gib_per_s handover_fixed_s load_fixed_s network_gib
 cost.train: adam_efficiency collectives.copy_floor_s collectives.copy_latency_s collectives.floor_s collectives.hop_s
   collectives.latency_s collectives.network_efficiency collectives.network_hop_s collectives.nvlink_copy_efficiency
   collectives.nvlink_reduce_efficiency collectives.pcie_efficiency compute.attention_efficiency compute.bounded
-  compute.fused_kernels compute.gemm_efficiency compute.launch_s compute.moe_factor compute.moe_launch_s
+  compute.fused_kernels compute.gemm_efficiency compute.moe_factor compute.moe_launch_s
   compute.scales_by_gpu compute.trainer_efficiency cp_overlap dp_overlap fixed_s host_adam_bytes_per_s
   pinned_copy_efficiency time_factor
 cost.transition: checkpoint_fixed_s join_boot_s join_quorum_s leave_s pause_s resume_s sleep_per_gpu_s
@@ -65,7 +65,7 @@ policies.recovery: batch_collection_max_retries batch_collection_timeout_s kind 
 policies.training: dynamic_sampling kind min_group_size on_stale sync_retry_s
 workload: block_tokens columns failure_lengthens group_correlation kind length_scale limit max_context_tokens
   max_new_tokens max_prompts num_epochs num_prompts order path preset rate_scale rebase_times regroup repeat tidy
-  reward_probability shuffle tail_weight time_unit tokenizer tool_timeout_s trajectories_path
+  details reward_probability shuffle tail_weight time_unit tokenizer tool_timeout_s trajectories_path
 workload.drift: from_mean_tokens over_groups payload_factor to_mean_tokens tool_latency_factor
 workload.environment: allowed_characters answer_length answer_share backend bare_command case_time_limit_s
   cases_time_limit_s chat code_seed columns.answer columns.prompt columns.system columns.tools command
@@ -78,4 +78,5 @@ workload.environment: allowed_characters answer_length answer_share backend bare
   reward_function reward_kwargs rewards sandbox.cpu_limit_s sandbox.flood_limit_bytes sandbox.max_processes
   sandbox.memory_limit_bytes sandbox.network sandbox.output_limit_bytes sandbox.time_limit_s search_limit_s
   searxng.engines searxng.num_tries searxng.retry_wait_s searxng.time_limit_s searxng.url skip_bad_rows slow_call_s
+  describe_tools skip_unsolvable tools user_prompt
   slow_call_share split stop_reward system_prompt task_seed tests_time_limit_s tool tool_time_limit_s

@@ -275,6 +275,7 @@ NEUTRAL = {
         **values("global_resource_planner", correct_by_measured_steps=False),
         **values("cost.rollout", kv_cache_bytes=2**28, api_server_per_token_s=0.001, verification_s=0.001),
         **values("cost.train", skip_equal_rewards=False),
+        **values("cost.train.compute", launch_s=0.001),
         **{"cost.rollout.dispersed_kv": "never", "colocated_engines": "sleep"},
         **values("start_ahead", enabled=True, max_environments=32, evaluation_environments=4),
         **{"heterogeneous_rollout.gpu_memory_utilization": 0.5, f"{ENGINE}.max_num_seqs": 2},
@@ -377,14 +378,31 @@ ON_REAL_ENGINES = {
 vLLM, but none varies `prompt_lookup_min`, `prompt_lookup_max` or `draft_model`, which only choose what is drafted."""
 
 
+OF_THE_SITE = under(ENV, "images_path slots_per_node container.variables container.folders")
+"""These say where containers come from and run, which a resume on another cluster has to change."""
+
+
+def test_a_resume_may_change_the_keys_of_the_site(tmp_path):
+    job = Job(tmp_path, "plain")
+    job.begin()
+    config = json.loads((job.root / "run.json").read_text())["config"]
+    for key in OF_THE_SITE:
+        *blocks, name = key.split(".")
+        reduce(lambda tree, block: tree.setdefault(block, {}), blocks, config)[name] = "another value"
+    RunFolder.check(job.root, config, {}, fresh=False)
+    config["workload"]["environment"]["backend"] = "docker"
+    with pytest.raises(UserError, match="backend"):
+        RunFolder.check(job.root, config, {}, fresh=False)
+
+
 def test_every_key_is_classified():
-    elsewhere = [*ON_REAL_TRAINERS, *(key for _, key, _, _ in REFUSED_BY_THE_CHECKPOINT)]
+    elsewhere = [*ON_REAL_TRAINERS, *OF_THE_SITE, *(key for _, key, _, _ in REFUSED_BY_THE_CHECKPOINT)]
     changeable = {key for changes in NEUTRAL.values() for key in changes}
     changeable |= {key for _, key, _ in ANNOUNCED + NEW_CURVE}
     classified = [*REFUSED, *changeable, *REFUSED_WITH_ANOTHER, *elsewhere]
     assert len(classified) == len(set(classified))
     # No part of a job that trains reads the simulated workload, or the limits that Libra derives for it.
-    simulated = ("workload.simulated.", "workload.limits")
+    simulated = ("workload.simulated.", "workload.limits", "workload.slots", "workload.evaluation")
     keys = {"workload.simulated" if key.startswith(simulated) else key for key in schema()}
     assert sorted(keys - set(classified)) == [], "classify these keys"
     assert sorted(set(classified) - keys) == [], "these keys are gone"

@@ -67,6 +67,7 @@ EXAMPLES = {
 def test_each_row_sets_keys_that_exist(row):
     text = EXAMPLES.get(row.name) or EXAMPLES.get(row.kind) or row.kind.wanted.split()[-1]
     beside = {"MODEL_ARCH_CONFIG": "Qwen3-4B", "R2E_DATA_PATH": "x", "SEARXNG_URL": "http://b"}
+    beside |= {"R2E_BACKEND": "apptainer"}
     beside |= {"TRAIN_GPUS": "16", "GRP_INITIAL_ROLLOUT_TP_LIST": "4:2:2"}
     resolved, notes = loaded(file=CONFIGS[row.workload or "dapo_math"], **(beside | {row.name: text}))
     find_environment(resolved.experiment.workload.environment, resolved.document)

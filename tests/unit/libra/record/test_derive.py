@@ -213,7 +213,7 @@ def arrived(trajectory):
 
 def rows(done):
     """(number, tool status, payload tokens, tool latency) of each turn."""
-    unpacked = [struct.unpack("<6qd", packed) for packed in done.numbers]
+    unpacked = [struct.unpack_from("<6qd", packed) for packed in done.numbers]
     return [
         (number, status, payload, latency)
         for (number, _, _, _, _, payload, latency), status in zip(unpacked, done.tool_statuses, strict=True)

@@ -142,6 +142,14 @@ EXPECTED = {
     "sync_s": 4.0,
     "tail_share": 0.0,
     "step_tail_share": 0.0,
+    # These rows lack the times outside the engines; tests/unit/sim/results/test_outside_causes.py has those.
+    **{
+        f"straggler_{part}_share": math.nan
+        for part in ("tool", "start", "reward", "slot_wait", "reward_wait")
+    },
+    **dict.fromkeys(
+        ("slot_wait_mean_s", "evaluation_s", "evaluation_hold_s", "evaluation_outside_s"), math.nan
+    ),
     "train_busy_share": 10 / 50,
     "train_idle_share": 40 / 50,
     "rollout_busy_share": (30 + 4 * 5) / 120,

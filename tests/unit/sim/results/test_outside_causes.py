@@ -73,3 +73,11 @@ def test_the_picture_of_the_steps_has_a_row_for_the_wait(tmp_path):
 
     assert "waiting for a slot" in labels({"kind": "code_agent"})
     assert "waiting for a slot" not in labels(ROOMY)
+
+
+def test_the_stragglers_shares_are_those_of_the_last_in_the_queue(tmp_path):
+    """The last of 32 waits for three rounds of the 8 slots, and so lives 5 + 60 + 20 + 15 s."""
+    result = run(job({"kind": "arithmetic"}, table(tmp_path, calls=[20], start_s=5, reward_s=15), steps=1))
+    shares = [result.summary[f"straggler_{part}_share"] for part in ("start", "slot_wait", "tool", "reward")]
+    assert shares == pytest.approx([0.05, 0.60, 0.20, 0.15], abs=0.005)
+    assert result.summary["slot_wait_mean_s"] == pytest.approx((0 + 20 + 40 + 60) / 4, abs=0.1)
