@@ -120,6 +120,7 @@ def real(job: Job, folder: Path) -> Times:
     fake_run.write_model(folder / "model")
     plan = make_plan(resolve_for_executor(_document(job, folder)))
     engine = FakeConfig(max_model_len=_CONTEXT_TOKENS, vocab_size=128, tokens_per_s=_TOKENS_PER_S)
+    engine = replace(engine, stream_interval_tokens=1, ends_turns=True)
     with contextlib.redirect_stderr(io.StringIO()):
         run = fake_run.run_fake(
             folder, given=plan, trainer=fake_run.FakeTrainer(step_s=_TRAIN_S), fake=engine, limit_s=900
@@ -172,8 +173,8 @@ def _rows(parts: Sequence[str], root: Path) -> Iterator[Row]:
         return Path(tempfile.mkdtemp(dir=root))
 
     for task in (each for each in ("tools", "judge") if each in parts):
-        # Starting 64 processes takes a few cores a second or two, so these calls are longer.
-        for job in (Job(task, 2, 8), Job(task, 8, 32), Job(task, 64, 128, sleep_s=8.0)):
+        # The nominal times leave out the start of a sandbox, and many at once take a few cores a second or two.
+        for job in (Job(task, 2, 8, 1.5), Job(task, 8, 32, 2.0), Job(task, 64, 128, 8.0)):
             place = folder()
             name = f"step, {task} with {job.slots} slots"
             yield Row(name, real(job, place).step_s, simulated(job, place).step_s, 0.10)

@@ -20,7 +20,8 @@ class FakeConfig:
 
     tokens_per_s: of each stream; prefill_tokens_per_s: of its prompt. generate, versions: whether it offers
     `/inference/v1/generate` and weight versions, as newer vLLM does. kv_folder: through which it hands prefixes over
-    as `executor.engines.vllm_plugins.kv_connector` does; their KV takes one byte a token.
+    as `executor.engines.vllm_plugins.kv_connector` does; their KV takes one byte a token. ends_turns: a turn that
+    reaches its limit counts as ended by the model, so that turns are whole and of a known length.
     """
 
     max_model_len: int = 4096
@@ -34,6 +35,7 @@ class FakeConfig:
     generate: bool = True
     versions: bool = True
     kv_folder: str = ""
+    ends_turns: bool = False
 
 
 @dataclass(slots=True)
@@ -225,7 +227,9 @@ class FakeEngine:
             self.num_generated += 1
             if token in sequence.stop or (sequence.stop_strings and sequence.at_stop_string()):
                 return "stop"
-        return "length" if sequence.num_output >= sequence.max_tokens else None
+        if sequence.num_output < sequence.max_tokens:
+            return None
+        return "stop" if self.config.ends_turns else "length"
 
     def _hashes(self, context: Sequence[int]) -> list[int]:
         size, value, hashes = self.config.block_size, 0, []

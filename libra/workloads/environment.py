@@ -51,8 +51,8 @@ class EnvironmentWorkload:
     limits: EpisodeLimits | None = None
     """Where simulated trajectories end. In a job with an `executor` block, Libra sets it to the real limits."""
     slots: EpisodeSlots | None = None
-    """The [slots](waits.md) that tool calls and rewards wait for. Libra sets them from a built-in task's keys. For your own
-    environment or agent, state its limits here."""
+    """The [slots](waits.md) that tool calls and rewards wait for. Libra sets them from a built-in task's keys.
+    For your own environment or agent, state its limits here."""
     evaluation: EvaluationLoad | None = None
     """The evaluations that are simulated. Libra sets it from `executor.evaluation`, if that has `max_tasks`."""
 

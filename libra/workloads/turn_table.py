@@ -730,5 +730,6 @@ class TurnTableSource:
             payload_tokens=turns.payload_tokens[pick],
             tool_names=turns.tool_names,
             forked_tokens=None if self._forked is None else self._forked[rows],
-            data_source=facts.data_source and tuple(facts.data_source[row] for row in rows.tolist()),
+            data_source=facts.data_source
+            and tuple(facts.data_source[row] for group in groups for row in group),
         )

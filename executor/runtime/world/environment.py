@@ -292,8 +292,9 @@ class RealEnvironment:
 
     def _end_turn(self, episode: Episode, result: GenerateResult) -> TurnOutcome:
         text = self._keep_turn(episode, result)
-        if isinstance(episode.state, ActionReader):
-            episode.state.is_cut_off = bool(episode.cut_off_by)
+        reader: object = episode.state
+        if isinstance(reader, ActionReader):
+            reader.is_cut_off = bool(episode.cut_off_by)
         outcome: StepOutcome
         try:
             if result.call is None:

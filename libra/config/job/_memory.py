@@ -92,7 +92,7 @@ def kept_memory_choices(document: Document, stored: Mapping[str, Any]) -> dict[s
     if not value_at(before, _SHARES):
         kept[_SHARES] = False
     # The keys of a group only make sense together, so the experiment replaces all of them or none.
-    groups = [(_RECOMPUTE, _LAYERS)]
+    groups: list[tuple[str, ...]] = [(_RECOMPUTE, _LAYERS)]
     if value_at(before, _OFFLOAD):
         groups.append((_OFFLOAD, _FRACTION))
     elif value_at(before, PLANS_MEMORY) is not None:  # Without that key, a stored false was only the default.

@@ -142,8 +142,10 @@ def _needed(run: Run, *, calls: bool, rewards: bool) -> int:
 
 def _peak_share(run: Run, *, calls: bool, rewards: bool) -> float:
     """Return the largest share of the trajectories that hold a slot at the same age, counted without their waits."""
-    started_s = run.trajectories.dropna(subset="finished_s").set_index("trajectory_id")["started_s"]
-    turns = run.turns[run.turns["trajectory_id"].isin(started_s.index) & (run.turns["status"] == "finished")]
+    lives: Any = run.trajectories
+    turns: Any = run.turns
+    started_s = lives.dropna(subset="finished_s").set_index("trajectory_id")["started_s"]
+    turns = turns[turns["trajectory_id"].isin(started_s.index) & (turns["status"] == "finished")]
     turns = turns.sort_values(["trajectory_id", "turn"])
     earlier_s = turns.groupby("trajectory_id")["slot_wait_s"].cumsum() - turns["slot_wait_s"]
     age_s = turns["finished_s"] - turns["trajectory_id"].map(started_s) - earlier_s
