@@ -118,11 +118,16 @@ def check_changes(plan: RunPlan, folder: RunFolder) -> list[str]:
     return lines
 
 
-def with_tasks_of(plan: RunPlan, root: Path) -> RunPlan:
+def with_tasks_of(plan: RunPlan, is_version_1: bool) -> RunPlan:
+    """Return the plan with the held-out tasks of a run folder of version 1, if it is one."""
+    return replace(plan, splits=plan.splits.in_version_1()) if is_version_1 else plan
+
+
+def with_held_out_of(plan: RunPlan, root: Path) -> RunPlan:
     """Return the plan with the held-out tasks that a run's folder has had from its start."""
     known = _read(root)
     if known.get(VERSION_KEY, 1) == 1:
-        return replace(plan, splits=plan.splits.in_version_1())
+        return with_tasks_of(plan, is_version_1=True)
     return plan if known.get(EVALUATES_REPEATS) else replace(plan, splits=plan.splits.without_repeats())
 
 
@@ -144,7 +149,7 @@ def changed_since_finished(plan: RunPlan, root: Path) -> str:
     if other := _other_job(plan, known):
         return other
     entry = _entry(plan)
-    plan = with_tasks_of(plan, root)
+    plan = with_held_out_of(plan, root)
     before = _inputs_before(known, entry, None)
     with _start_model(plan) as model:
         now = _inputs(plan, entry, model)

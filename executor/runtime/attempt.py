@@ -15,7 +15,7 @@ from pathlib import Path
 from executor.engines._http.client import new_session
 from executor.engines.command import has_own_worker_extension
 from executor.engines.weights import Packing
-from executor.runtime._changes import check_changes, with_tasks_of
+from executor.runtime._changes import check_changes, with_held_out_of
 from executor.runtime._files_read import remember_files
 from executor.runtime._warnings import keeping_warnings
 from executor.runtime.assembly import Host, Outcome, RealWorld
@@ -192,7 +192,7 @@ def _resume(
     plan: RunPlan, folder: RunFolder, checkpoints: Checkpoints, say: Callable[[str], None]
 ) -> RunPlan:
     """Find where to go on, and return the plan with the tasks that this folder evaluates. Raises UserError."""
-    plan = with_tasks_of(plan, folder.root)
+    plan = with_held_out_of(plan, folder.root)
     folder.resume(checkpoints)
     for line in check_changes(plan, folder):
         say(line)

@@ -91,6 +91,15 @@ def _fill_hardware(document: Document) -> None:
             fill(document, {"trainer.dtype": "float32"})
 
 
+def share_prompts_on_cpu(document: Document) -> None:
+    """Share prompts where Megatron trains on a CPU. It is kept for released callers: completion does so anyway."""
+    keys = ("trainer.share_prompts", "trainer.fsdp", "executor.trainer.routing_replay")
+    is_given = any(value_at(document, key) is not None for key in keys)
+    is_open = value_at(document, "hardware_config") == "CPU" and not is_given
+    if is_open and not resolve(document, {}).experiment.model.layers:
+        fill(document, {"trainer.share_prompts": True})
+
+
 def _fill_lengths(document: Document) -> list[str]:
     new_tokens = executor_settings(document).sampling.max_new_tokens
     fill(document, {CONTEXT: one_turn_context(document)})
