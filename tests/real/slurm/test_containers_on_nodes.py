@@ -64,7 +64,7 @@ def test_a_job_outlives_a_node_and_its_killed_driver_leaves_nothing(model):
         run.assert_ends("COMPLETED", 0)
         prompts = [prompt for row in run.steps() for prompt in row["prompts"]]
         assert len(prompts) == len(set(prompts)) == STEPS * 4
-        assert {row["mean_reward"] for row in run.steps()} == {1.0}
+        assert {row["reward_mean"] for row in run.steps()} == {1.0}
         assert sum(row["endings"].get("node_lost", 0) for row in run.steps()) > 0
         assert not [
             each for each in run.events(ev.TrajectoryFinished) if each.error and each.ending != "node_lost"
