@@ -18,7 +18,7 @@ pytestmark = [
     pytest.mark.filterwarnings("default"),
     pytest.mark.skipif(bool(why_unavailable()), reason="the test cluster needs root and Slurm"),
 ]
-STEPS = 4
+STEPS = 6
 
 
 def containers(hosts, node):
@@ -39,12 +39,15 @@ def test_a_job_outlives_a_node_and_its_killed_driver_leaves_nothing(model):
         )
         sets += ("max_concurrent_rollouts=8", "policies.recovery.max_failure_rate=0")
         run.queue(*sets, "executor.checkpoint.interval_steps=1")
-        run.until(lambda: all(containers(hosts, node) for node in NODES))
+        # Before the first step, the containers may be those that try each node's runtime.
+        run.until(lambda: run.steps() and all(containers(hosts, node) for node in NODES))
         assert run.node_of("replica-0") == "node2"  # The loss of a trainer's node would restart the run.
         hosts.fail_node("node2")
         live = [node for node in NODES if node != "node2"]
 
-        run.until(lambda: len(run.steps()) >= 2 and sum(bool(containers(hosts, node)) for node in live) > 1)
+        # The step that met the loss must have its checkpoint, or the resumed run takes it again.
+        kept = len(run.steps()) + 2
+        run.until(lambda: len(run.steps()) >= kept and sum(bool(containers(hosts, n)) for n in live) > 1)
         run.signal_driver(signal.SIGKILL)
         until(
             lambda: not hosts.processes(*live),
