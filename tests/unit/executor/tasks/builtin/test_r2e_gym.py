@@ -107,7 +107,7 @@ def test_an_agent_that_misbehaves_is_contained_named_and_counted():
 
 def test_waiting_for_a_slot_is_not_the_episodes_time():
     environment = make(num_tasks=1, sandbox={"max_concurrent": 1, "time_limit_s": 0.1})
-    slots = environment._sandbox._places
+    slots = environment._site._sandbox._places
 
     async def body():
         episode = environment.reset(environment.tasks[0], None)
@@ -165,7 +165,7 @@ def test_sixty_four_episodes_leave_no_process_and_no_file():
     rewards = asyncio.run(all_of_them())
     assert Counter(rewards) == {1.0: 48, None: 16}
     assert not [pid for pid in processes() if mark.encode() in _command(pid)]
-    left = [path for path in Path(environment._workspaces._root).iterdir()]
+    left = [path for path in Path(environment._site._workspaces._root).iterdir()]
     assert left == []  # before the environment is closed: a long run must not fill the disk
     asyncio.run(environment.close())
 
@@ -211,7 +211,8 @@ def test_a_data_set_of_our_own_is_played(tmp_path, capsys):
     )
     answers = [(i, [task.text[-1], "", "done"][:2]) for i, task in enumerate(environment.tasks)]
     assert [reward for reward, _ in play_all(environment, answers)] == [1.0] * 3
-    place = environment._place(environment._repairs[0])
+    first = environment._repairs[0]
+    place = environment._site.place(first.image, first.repository, first.tests)
     assert place._hidden == (tmp_path / "data" / "0" / "tests",), "an agent could read them there"
     place.close()
     asyncio.run(environment.close())
