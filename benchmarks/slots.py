@@ -3,12 +3,15 @@
     python -m benchmarks.slots [--gate] [--only tools,judge,evaluation,record]
 
 The executor plays built-in tasks, with real sandboxes and reward processes that sleep. Its engines and trainer are
-mocks of a known speed, which the simulator is given. It is also given a table with the tasks' nominal times, so
-nothing is fitted. Only the part `record` simulates from a real run's record, with four times that run's slots.
+mocks of a known speed, which the simulator is given. It is also given a table with the tasks' times: the sleep, and
+for a tool the start of a sandbox, which is timed alone beforehand. Nothing is fitted to the run. Only the part
+`record` simulates from a real run's record, with four times that run's slots.
 """
 
 import argparse
+import asyncio
 import contextlib
+import functools
 import io
 import json
 import sys
@@ -23,6 +26,9 @@ import numpy as np
 
 from executor.config import resolve_for_executor
 from executor.startup.plan import make_plan
+from executor.tasks.builtin.arithmetic import ArithmeticConfig
+from executor.tasks.tools.python_tool import calculate
+from executor.tasks.tools.sandbox import Sandbox
 from executor.testing.fake_engine import FakeConfig
 from libra.config.document import Document, apply_overrides
 from libra.config.resolve import resolve
@@ -135,8 +141,29 @@ def real(job: Job, folder: Path) -> Times:
     return _times(Run.open(attempts_of(run.root)[0]), outside_s)
 
 
+@functools.cache
+def _sandbox_start_s() -> float:
+    """Return the median time of a tool call that does not sleep, while nothing else runs."""
+
+    async def timed() -> float:
+        sandbox, times_s = Sandbox(ArithmeticConfig().sandbox), []
+        for _ in range(9):
+            began_s = time.monotonic()
+            await calculate(sandbox, "1+1")
+            times_s.append(time.monotonic() - began_s)
+        return float(np.median(times_s))
+
+    start_s = asyncio.run(timed())
+    print(f"a sandbox starts in {start_s:.3f} s", flush=True)
+    return start_s
+
+
 def _nominal_table(job: Job, folder: Path) -> dict[str, str]:
-    latencies = (job.sleep_s, job.sleep_s, 0.0) if job.task == "tools" else (job.sleep_s,)
+    if job.task == "tools":
+        call_s = job.sleep_s + _sandbox_start_s()
+        latencies = (call_s, call_s, 0.0)
+    else:
+        latencies = (job.sleep_s,)
     lines = ["trajectory_id,prompt_id,turn,prompt_tokens,output_tokens,tool_name,tool_latency_s"]
     for number in range((job.steps + job.staleness + 1) * job.batch):
         for turn, latency_s in enumerate(latencies):
@@ -173,7 +200,7 @@ def _rows(parts: Sequence[str], root: Path) -> Iterator[Row]:
         return Path(tempfile.mkdtemp(dir=root))
 
     for task in (each for each in ("tools", "judge") if each in parts):
-        # The nominal times leave out the start of a sandbox, and many at once take a few cores a second or two.
+        # Calls that start together compete for cores, which is not simulated. So more slots get longer calls.
         for job in (Job(task, 2, 8, 1.5), Job(task, 8, 32, 2.0), Job(task, 64, 128, 8.0)):
             place = folder()
             name = f"step, {task} with {job.slots} slots"

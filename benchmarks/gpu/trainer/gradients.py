@@ -63,7 +63,8 @@ def main() -> int:
         backend.zero_gradients()
         backend.accumulate(Work(step), Split(1, 0, 1))
         backend.reduce_gradients()
-        buffers: Any = {shard: shard.weight.main_grad for shard in backend.stream.shards}
+        shards: Any = backend.stream.shards  # Megatron adds `main_grad` to each weight.
+        buffers = {shard: shard.weight.main_grad for shard in shards}
         errors[path], worst = gradient_errors(dict(backend.stream.read(buffers)), exact)
         results.add(stage=path, gradient_error=round(errors[path], 5), worst_tensor_error=round(worst, 5))
     ratio = errors["custom"] / errors["plain"]

@@ -1,5 +1,8 @@
 """A residual sum and its RMS norm in one Triton kernel."""
 
+# Triton's `kernel[grid]` is unknown to pyright where Triton is not installed.
+# pyright: reportIndexIssue=false
+
 from typing import Any, Final
 
 import torch

@@ -1,5 +1,10 @@
 """The norm and rotation of query and key heads in Triton."""
 
+# Triton's `kernel[grid]` is unknown to pyright where Triton is not installed.
+# pyright: reportIndexIssue=false
+# Nor can it tell that two branches on one compile-time constant go together.
+# pyright: reportPossiblyUnboundVariable=false, reportOperatorIssue=false
+
 from typing import Any, Final
 
 import torch

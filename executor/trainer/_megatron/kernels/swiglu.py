@@ -1,5 +1,8 @@
 """SwiGLU in Triton."""
 
+# Triton's `kernel[grid]` is unknown to pyright where Triton is not installed.
+# pyright: reportIndexIssue=false
+
 from typing import Any, Final
 
 import torch
