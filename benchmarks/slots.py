@@ -201,7 +201,7 @@ def _rows(parts: Sequence[str], root: Path) -> Iterator[Row]:
 
     for task in (each for each in ("tools", "judge") if each in parts):
         # Calls that start together compete for cores, which is not simulated. So more slots get longer calls.
-        for job in (Job(task, 2, 8, 1.5), Job(task, 8, 32, 2.0), Job(task, 64, 128, 8.0)):
+        for job in (Job(task, 2, 8, 1.5), Job(task, 8, 32, 2.0), Job(task, 64, 128, 20.0, steps=2)):
             place = folder()
             name = f"step, {task} with {job.slots} slots"
             yield Row(name, real(job, place).step_s, simulated(job, place).step_s, 0.10)

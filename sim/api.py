@@ -46,6 +46,7 @@ from libra.record.results.run import RecordedRun
 from libra.record.writer import Level
 from libra.system._usercode.edits import reload_edited
 from libra.system._usercode.snapshot import capture
+from sim._calls.cost_ranges import add_cost_ranges
 from sim._calls.job_check import given_job
 from sim._calls.naming import GivenRun, baseline_arm, baseline_run, named_runs
 from sim._calls.one_run import simulate_into
@@ -227,6 +228,8 @@ def sweep(
             directory, grid, document, resolved, code, warn=_warn, grows=True, **options
         ) as output:
             _, failed = run_sweep(output, grid.cells, where)
+            if wait:
+                add_cost_ranges(output, grid, where)
             result = SweepJob(directory)
     except BaseException:
         _discard(temporary)

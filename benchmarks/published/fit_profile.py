@@ -29,6 +29,7 @@ from libra.config.resolve import resolve
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
 from libra.cost.serving.step_time import ReplicaCost
+from libra.cost.training._lengths import priced_length
 from libra.cost.training.step_time import TrainCost
 
 _BOUNDS: Final = {
@@ -73,6 +74,7 @@ def _step(row: Row, result: dict[str, Any], experiment: ExperimentConfig) -> _St
         rollout.max_model_len - prompt,
     )
     mine, mean = lengths[:: replicas.count], float(lengths.mean()) + prompt
+    attended = priced_length((lengths + prompt).tolist(), costs.train)
     engine_s = _generation_s(experiment.rollout_costs()[replicas.tp], mine, prompt)
     trainer = TrainCost(sync.gpu, sync.model, layout, costs.train, experiment.cluster.gpus_per_node)
 
@@ -85,7 +87,7 @@ def _step(row: Row, result: dict[str, Any], experiment: ExperimentConfig) -> _St
         )
         phases = {
             "generation_s": engine_s + (token_s - costs.rollout.host_per_token_s) * mine.sum(),
-            "training_s": train.step_s(mean * len(lengths), mean),
+            "training_s": train.step_s(mean * len(lengths), attended),
         }
         sync_s = moved.handover_s(layout) if experiment.colocate else moved.load_s(replicas.tp, layout)
         return phases | {

@@ -1,6 +1,7 @@
 """A row of a table of published measurements, and the prediction made for it."""
 
 import math
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -61,6 +62,8 @@ class Row:
     def profile(self) -> str:
         """The cost profile of the row's framework."""
         framework = self.text("framework", "").lower()
+        if version := re.fullmatch(r"nemo.* v?(\d+)\.(\d+)[.\d]*", framework):
+            return "nemo_rl_0.8" if (int(version[1]), int(version[2])) >= (0, 8) else "nemo_rl"
         return next((profile for name, profile in _PROFILES.items() if framework.startswith(name)), "generic")
 
 

@@ -25,6 +25,7 @@ ASSUMPTIONS: Final = (
     "FP8 applies to the engines' weights and the trainer's products. Other rows run in bf16.",
     "Without a profile, engines schedule synchronously, as vLLM did before 0.14. A node has 8 GPUs, or 4 GB200.",
     "Where a trainer's memory settings are not given or do not fit, logits are chunked and then layers recomputed.",
+    "At a staleness of K, K batches are in flight. NeMo RL 0.8 has no such limit, and so has K + 1.",
     "Engines run up to 1,024 sequences and 8,192 tokens a step.",
 )
 _SIGMA: Final = 0.8
@@ -74,7 +75,7 @@ def experiment_of(row: Row, folder: Path) -> dict[str, Any]:
         raise UserError(f"{row.place}: placement is {placement!r}; use colocated or split")
     train_gpus = row.assume("train_gpus", gpus if placement == "colocated" else gpus // 2)
     row.assume("rollout_gpus", gpus if placement == "colocated" else gpus - train_gpus)
-    row.assume("samples_per_prompt", math.gcd(batch, 32 if row.profile == "nemo_rl" else 16))
+    row.assume("samples_per_prompt", math.gcd(batch, 32 if row.profile.startswith("nemo_rl") else 16))
     prompt, group_size = row.assume("mean_prompt", 100), row.count("samples_per_prompt")
     cap = row.count("max_response") if "max_response" in row else row.count("max_total_tokens") - prompt
     if batch % group_size or not 1 <= mean <= cap:
@@ -87,6 +88,8 @@ def experiment_of(row: Row, folder: Path) -> dict[str, Any]:
     # Every batch has the same lengths, so that few steps give a steady time.
     outputs = np.tile(response_lengths(batch, group_size, mean, cap), num_steps + bound + 1)
     in_flight = batch * max(1, bound) if bound == staleness else int(batch * (1 + staleness))
+    if row.profile == "nemo_rl_0.8":
+        in_flight = batch * (bound + 1)
     gpu, model = row.assume("gpu", "H100"), model_of(row)
     per_node = row.assume("gpus_per_node", 4 if gpu == "GB200" else 8)
     return {

@@ -1,17 +1,12 @@
 """Compares the present costs with the stored measurements of one H200."""
 
-import json
-import tempfile
 from functools import cache
 from pathlib import Path
 from typing import Final
 
 from benchmarks._results.store import ROOT, SIMULATOR, Result, Table, hashes
 from benchmarks._results.wording import percent, signed
-from benchmarks.gpu.shapes import shape_of, write_model
-from benchmarks.gpu.whole_run.e2e import _predict, write_experiment
-from benchmarks.gpu.whole_run.job import Job
-from libra.config.document import apply_sets, load_document
+from benchmarks.studies._h200_costs import all_rows, step_times, table_of
 from libra.cost.serving.sources import committed_calibrations
 from sim.validation.traces.client import Played
 from sim.validation.traces.fitting import replay
@@ -19,6 +14,12 @@ from sim.validation.traces.records import Trace, read_turn_trace
 from sim.validation.traces.scores import score
 
 _DATA: Final = "benchmarks/data/h200"
+_CODE: Final = (
+    "benchmarks/studies/_h200.py",
+    "benchmarks/studies/_h200_costs.py",
+    "sim/validation/traces",
+    "sim/fleet",
+)
 _HELD_OUT: Final = ROOT / _DATA / "trace_q4b_tp1_taubench_c96.csv"
 _CONCURRENCY: Final = 96
 _IN_FLIGHT: Final = ((0, 7), (8, 16), (17, 47), (48, 96))
@@ -40,7 +41,7 @@ def h200(folder: Path, jobs: int) -> Result:
         "h200",
         command="python -m benchmarks.studies h200",
         hardware="The times were measured on one H200 with vLLM 0.26.0, and are simulated with the present costs.",
-        inputs=hashes([_DATA, "benchmarks/studies/_h200.py", "sim/validation/traces", *SIMULATOR]),
+        inputs=hashes([_DATA, *_CODE, *SIMULATOR]),
         values={
             "engine_error": f"{100 * abs(scored.error('output_tokens_per_s')):.1f} %",
             "step_error": percent(max(abs(_error(each, ["step_s"])) for each in steps.values())),
@@ -49,6 +50,7 @@ def h200(folder: Path, jobs: int) -> Result:
         tables={
             "ttft": [["Requests in flight", "Error of the mean TTFT"], *by_load],
             "steps": _stages(steps),
+            "all": table_of(all_rows()),
         },
     )
 
@@ -82,25 +84,7 @@ def ttft_error_at(low: int, high: int) -> float:
 
 def measured_and_predicted(name: str) -> tuple[dict[str, float], dict[str, float]]:
     """Return the times of a whole step as they were measured, and as the present costs give them."""
-    run = json.loads((ROOT / _DATA / f"whole_run/e2e_{name}.json").read_bytes())
-    job, shape = Job(**run["job"]), shape_of(run["model_shape"])
-    with tempfile.TemporaryDirectory() as temporary:
-        folder = Path(temporary)
-        model = write_model(folder / "model", shape, "bfloat16")
-        document = load_document(write_experiment(folder, job, shape.name, "H200", str(model)))
-        apply_sets(document, [*_settings_of_stored_runs(job), *run["sets"]])
-        return run["measured"], _predict(document, folder, job)
-
-
-def _settings_of_stored_runs(job: Job) -> list[str]:
-    """The stored runs had these settings, which their files do not list."""
-    micro_batch = 1 if job.mean_output_tokens else job.samples
-    return [
-        "trainer.plan_memory=false",
-        "trainer.recompute=none",
-        f"trainer.micro_batch_tokens={micro_batch * job.sequence_tokens}",
-        "trainer.share_prompts=false",
-    ]
+    return step_times(f"whole_run/e2e_{name}.json")
 
 
 def _error(times: tuple[dict[str, float], dict[str, float]], keys: list[str]) -> float:

@@ -232,7 +232,10 @@ def move_costs(experiment: ExperimentConfig, tp: int, drain_s: float) -> MoveCos
     """Of a rollout engine of `tp` GPUs that drops its weights when it sleeps and gets the newest when it wakes."""
     sync = experiment.sync_cost()
     transitions = TransitionCost(sync, experiment.cost.transition)
-    return MoveCosts(drain_s + transitions.sleep_s(tp, 2), transitions.wake_s(tp, 2) + sync.load_s(tp))
+    # A waking engine is paused already, so it pays only the longer of the two fixed times.
+    overlap_s = min(transitions.config.wake_fixed_s, sync.config.load_fixed_s)
+    wake_s = transitions.wake_s(tp, 2) + sync.load_s(tp) - overlap_s
+    return MoveCosts(drain_s + transitions.sleep_s(tp, 2), wake_s)
 
 
 def registration_error(refused: RegistrationRefused, name: str, document: Document) -> UserError:

@@ -1,12 +1,12 @@
 """How far the costs of a setup can be trusted, from their errors on measurements (docs/evidence.md).
 
 An error is the 80th percentile of the absolute error in per cent, on rows that were left out of the fit where there
-are any. What was never compared with a measurement gets the error of the worst case that was.
+are any. An engine counts as checked only if a model of its size was measured at its TP size, on its GPU.
 """
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 from libra.cost.hardware import Gpu, Model, catalogue_twin
 from libra.cost.serving._data_parallel import crosses_network
@@ -17,22 +17,62 @@ Basis: TypeAlias = Literal["measured", "checked", "unchecked"]
 """Calibrated on a real engine, compared with published measurements, or neither."""
 
 _MEASURED: Final = 3.0
+_BESIDE_A_MEASUREMENT: Final = 15.0
+"""Of a model that was measured at half or twice the TP size. The one such step that was left out of a fit, from TP 4
+to 8, was 10 % off in the median."""
 _UNCHECKED: Final = 30.0
-_DENSE: Final = {
-    "H100": {1: 7.0, 2: 7.0, 4: 7.0, 8: 13.0},
-    "H200": {1: 5.0, 2: 5.0},
-    "A100": {1: 16.0, 2: 16.0, 4: 16.0},
-}
-_MOE: Final = {"H100": {1: 9.0, 2: 9.0, 4: 9.0, 8: 9.0}}
-_DENSE_IN_FP8: Final = {"H100": 14.0, "H200": 15.0, "B200": 20.0}
-_ANY_MOE: Final = {"H100": 16.0, "H200": 16.0, "B200": 22.0}
-"""These two come from `python -m benchmarks.engines`, whose rows were in no fit and reach TP 8. Its dense rows on
-B200 stand for bfloat16 too, and its mixtures on H200 for those on H100."""
-_MOST_CHECKED_TP: Final = 8
-_WITH_RANKS: Final = _ANY_MOE | {"GB200": _ANY_MOE["B200"]}
+_ACROSS_NODES: Final = 75.0
+"""Of an engine that spans nodes. No step of one was measured, and whole RL steps with them were up to 76 % off."""
+_SIMILAR_SIZE: Final = 2.5
+"""A measurement stands for models with up to so many times more or fewer parameters."""
+
+
+class _Measurement(NamedTuple):
+    """A model that was measured at some TP sizes, and the error of its kind on that GPU.
+
+    kind: `dense` and `moe` have plain attention and bfloat16. `any dense` has any precision, and `any moe` any
+    attention too.
+    """
+
+    gpu: str
+    kind: str
+    billions: float
+    tp_sizes: tuple[int, ...]
+    percent: float
+
+
+_MEASUREMENTS: Final = (
+    # `python -m benchmarks.published serving.csv` and the H200's grids. All but A100's were fitted.
+    _Measurement("H100", "dense", 8, (1,), 7.0),
+    _Measurement("H100", "dense", 15, (1,), 7.0),
+    _Measurement("H100", "dense", 33, (1, 2, 4), 7.0),
+    _Measurement("H100", "dense", 33, (8,), 13.0),
+    _Measurement("H100", "dense", 70, (4,), 7.0),
+    _Measurement("H100", "moe", 31, (1, 2), 9.0),
+    _Measurement("H100", "moe", 235, (8,), 9.0),
+    _Measurement("H200", "dense", 4, (1,), 5.0),
+    _Measurement("H200", "dense", 15, (1, 2), 5.0),
+    _Measurement("A100", "dense", 8, (1,), 16.0),
+    _Measurement("A100", "dense", 15, (1,), 16.0),
+    _Measurement("A100", "dense", 34, (2,), 16.0),
+    _Measurement("A100", "dense", 69, (4,), 16.0),
+    # `python -m benchmarks.engines`, whose rows were in no fit.
+    _Measurement("H100", "any dense", 71, (2, 8), 14.0),
+    _Measurement("H200", "any dense", 71, (1, 4, 8), 15.0),
+    _Measurement("B200", "any dense", 71, (1, 2, 4), 20.0),
+    _Measurement("H100", "any moe", 117, (2, 8), 16.0),
+    _Measurement("H200", "any moe", 117, (1, 2, 4), 16.0),
+    _Measurement("H200", "any moe", 396, (8,), 16.0),
+    _Measurement("H200", "any moe", 744, (8,), 16.0),
+    _Measurement("B200", "any moe", 117, (1, 4, 8), 22.0),
+    _Measurement("B200", "any moe", 396, (4, 8), 22.0),
+    _Measurement("B200", "any moe", 671, (4,), 22.0),
+)
+_WITH_RANKS: Final = {"H100": 16.0, "H200": 16.0, "B200": 22.0, "GB200": 22.0}
 """Of data-parallel attention. Its decode steps have a smaller error there, but they are all that was measured."""
-_STEPS: Final = {"H100": 27.0, "GB200": 27.0}
-"""Of whole training steps, by GPU. The rows of both were pooled, and include those that a profile was fitted to."""
+_BILLIONS_WITH_RANKS: Final = 671
+STEP_PERCENT: Final = 27.0
+"""Of whole training steps on H100 and GB200. The rows include those that a profile was fitted to."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +80,7 @@ class CostError:
     """The expected error of one setup's times.
 
     basis, engine_percent: of its engines' steps, at the least certain TP size. unchecked: what was never compared
-    with a measurement, such as `TP 16`. percent: of its time as a whole, which is a training step's if it trains.
+    with a measurement, such as `H800`. percent: of its time as a whole, which is a training step's if it trains.
     """
 
     basis: Basis
@@ -53,39 +93,53 @@ def cost_error(
     gpu: Gpu, model: Model, costs: Iterable[ReplicaCost], *, training: bool, fitted: bool
 ) -> CostError:
     """Return the error of replicas with these costs. fitted: their analytic model is the fitted one."""
+    errors = (_replica_error(gpu, model, cost, fitted=fitted) for cost in costs)
+    engine_percent, basis, unchecked = max(errors)
+    percent = max(engine_percent, STEP_PERCENT) if training else engine_percent
+    return CostError(basis, engine_percent, unchecked, percent)
+
+
+def _replica_error(gpu: Gpu, model: Model, cost: ReplicaCost, *, fitted: bool) -> tuple[float, Basis, str]:
+    """Return the error in per cent, its basis, and what was never checked."""
+    if cost.method == "measured":
+        return _MEASURED, "measured", ""
+    if crosses_network(gpu, cost.tp, GPUS_PER_NODE):
+        return _ACROSS_NODES, "unchecked", "an engine across nodes"
+    if cost.method != "analytic" or not fitted:
+        return _UNCHECKED, "unchecked", "this source of costs"
     twin = catalogue_twin(gpu)
     name = twin.name if twin else ""
-    checked = (_MOE if model.num_experts else _DENSE).get(name, {})
+    billions = model.num_params / 1e9
+    size = f"a model of {billions:.0f}B" if billions > 2 else f"a model of {billions:.2g}B"
+    if cost.attention_ranks > 1:
+        if name in _WITH_RANKS and _is_similar(model, _BILLIONS_WITH_RANKS):
+            return _WITH_RANKS[name], "checked", ""
+        return _UNCHECKED, "unchecked", f"{size} with data-parallel attention on {gpu.name}"
+    on_gpu = [each for each in _MEASUREMENTS if each.gpu == name]
+    if not on_gpu:
+        return _UNCHECKED, "unchecked", gpu.name
+    of_kind = [each for each in on_gpu if each.kind in _kinds_of(model)]
+    if not of_kind:
+        return _UNCHECKED, "unchecked", f"this kind of model on {gpu.name}"
+    similar = [each for each in of_kind if _is_similar(model, each.billions)]
+    if same := [each.percent for each in similar if cost.tp in each.tp_sizes]:
+        return min(same), "checked", ""
+    beside = [each.percent for each in similar if {cost.tp / 2, cost.tp * 2} & set(each.tp_sizes)]
+    percent = max(min(beside), _BESIDE_A_MEASUREMENT) if beside else _UNCHECKED
+    return percent, "unchecked", f"{size} at TP {cost.tp} on {gpu.name}"
+
+
+def _is_similar(model: Model, billions: float) -> bool:
+    return 1 / _SIMILAR_SIZE <= model.num_params / 1e9 / billions <= _SIMILAR_SIZE
+
+
+def _kinds_of(model: Model) -> list[str]:
+    """Return the kinds of `_Measurement` that stand for a model."""
     mixers = [layer.mixer for layer, _ in model.kinds]
     is_plain = all(mixer.kind == "attention" and not mixer.window for mixer in mixers)
     is_bf16 = (model.weight_dtype, model.kv_dtype) == ("bf16", "bf16")
-    if not (is_plain and is_bf16):
-        checked = {}
-    wider = _ANY_MOE.get(name) if model.num_experts else None
-    if is_plain and not model.num_experts and (name == "B200" or not is_bf16):
-        wider = _DENSE_IN_FP8.get(name)
-    if wider and not checked:
-        checked = dict.fromkeys(range(1, _MOST_CHECKED_TP + 1), wider)
-
-    def of_replica(cost: ReplicaCost) -> tuple[float, Basis, str]:
-        if cost.method == "measured":
-            return _MEASURED, "measured", ""
-        if cost.method != "analytic" or not fitted:
-            return _UNCHECKED, "unchecked", "this source of costs"
-        if cost.attention_ranks > 1:
-            if crosses_network(gpu, cost.tp, GPUS_PER_NODE):
-                return _UNCHECKED, "unchecked", "data-parallel attention across nodes"
-            if name in _WITH_RANKS:
-                return _WITH_RANKS[name], "checked", ""
-            return _UNCHECKED, "unchecked", f"data-parallel attention on {gpu.name}"
-        if cost.tp in checked:
-            return checked[cost.tp], "checked", ""
-        if checked:
-            return _UNCHECKED, "unchecked", f"TP {cost.tp} on {gpu.name}"
-        is_known = name in _DENSE or name in _DENSE_IN_FP8
-        return _UNCHECKED, "unchecked", f"this kind of model on {gpu.name}" if is_known else gpu.name
-
-    engine_percent, basis, unchecked = max(map(of_replica, costs))
-    if not training:
-        return CostError(basis, engine_percent, unchecked, engine_percent)
-    return CostError(basis, engine_percent, unchecked, _STEPS.get(name, max(engine_percent, _STEPS["H100"])))
+    family = "moe" if model.num_experts else "dense"
+    kinds = [family] if is_plain and is_bf16 else []
+    if is_plain or model.num_experts:
+        kinds.append(f"any {family}")
+    return kinds

@@ -28,7 +28,7 @@ class CostConfig:
     sync: SyncCostConfig = field(default_factory=SyncCostConfig)
     transition: TransitionCostConfig = field(default_factory=TransitionCostConfig)
     migration: MigrationCostConfig = field(default_factory=MigrationCostConfig)
-    profile: Literal["generic", "libra", "nemo_rl", "slime", "verl"] | None = None
+    profile: Literal["generic", "libra", "nemo_rl", "nemo_rl_0.8", "slime", "verl"] | None = None
     """The RL framework to simulate, whose settings fill what the job leaves out; null is `libra` for a real job
     and otherwise `generic`."""
     fitted_sizes: dict[str, tuple[float, float]] = field(default_factory=dict[str, tuple[float, float]])

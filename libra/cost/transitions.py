@@ -33,7 +33,9 @@ class TransitionCostConfig:
 
     start_cold_s: float = stamp(62.0, f"{H200}: 65.6 s (Qwen3-4B) and 58.4 s (Qwen3-14B), TP 1")
     """Engine start-up time without a compile cache, excluding reading the weights."""
-    start_warm_s: float = stamp(13.6, f"{H200}: Qwen3-4B, TP 1")
+    start_warm_s: float = stamp(
+        31.0, f"{H200}: Qwen3-4B's server, TP 1; vLLM's own initialisation takes 13.6 s of that"
+    )
     """Engine start-up time with a compile cache, excluding reading the weights."""
     start_tp_extra_s: float = stamp(19.4, f"{H200}: Qwen3-14B, 77.8 s at TP 2 against 58.4 s, both cold")
     """Additional start-up time above TP 1."""

@@ -22,6 +22,7 @@ from libra.cost.training.step_time import TrainCost
 from libra.cost.training.streaming import part_s
 from libra.cost.transitions import TransitionCost
 from libra.planner._stages import shallowest
+from libra.planner._train_length import priced_tokens
 from libra.planner.history import TrajectorySizes, expected_longest
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
@@ -41,6 +42,7 @@ class SharedModel:
     def __init__(self, problem: Problem, sizes: TrajectorySizes) -> None:
         self._model, self._problem = StepModel(problem, sizes), problem
         self._sizes, self._mean_tokens = sizes, float(sizes.context_tokens.mean())
+        self._length = priced_tokens(problem, sizes)
         self._longest_tokens = round(expected_longest(sizes.context_tokens.astype(float), problem.batch_size))
 
     def predict(self, plan: Plan) -> Prediction:
@@ -76,7 +78,7 @@ class SharedModel:
         pauses = _memory_plan(problem, plan, plan.train.micro_batch_tokens).pauses
         turns = ColocationCost(transitions, plan.train, tp, plan.train_gpus < plan.rollout_gpus, pauses)
         handover_s = turns.sleep_s(tp) + turns.offload_s() + turns.publish_s() + turns.wake_s(tp)
-        whole_s = cost.step_s(problem.batch_size * self._mean_tokens, self._mean_tokens)
+        whole_s = cost.step_s(problem.batch_size * self._mean_tokens, self._length)
         whole_s *= problem.train_scale * shared_fraction(problem, plan.train, self._sizes)
         return whole_s + handover_s, part_s(cost, [self._longest_tokens], 1, last=True) + handover_s
 

@@ -39,6 +39,7 @@ from libra.planner._rates import TrajectoryLoads as TrajectoryLoads
 from libra.planner._rates import replica_rates as replica_rates
 from libra.planner._rates import trajectory_loads as trajectory_loads
 from libra.planner._slots import batch_s, trajectory_s
+from libra.planner._train_length import priced_tokens
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
@@ -134,9 +135,9 @@ def shared_fraction(problem: Problem, layout: TrainLayout, sizes: TrajectorySize
     cost = TrainCost(problem.gpu, problem.model, layout, problem.train_cost, problem.gpus_per_node)
     group = prompt - 1, [prompt + round(rest) for rest in rests.tolist()]
     fewer, longer = sharing_factors(cost, [group], max(1, layout.dp * count // problem.batch_size))
-    mean = float(sizes.context_tokens.mean())
-    shared_s = modelled_train_s(problem, layout, fewer * problem.batch_size * mean, longer * mean)
-    return shared_s / modelled_train_s(problem, layout, problem.batch_size * mean, mean)
+    mean, length = float(sizes.context_tokens.mean()), priced_tokens(problem, sizes)
+    shared_s = modelled_train_s(problem, layout, fewer * problem.batch_size * mean, longer * length)
+    return shared_s / modelled_train_s(problem, layout, problem.batch_size * mean, length)
 
 
 class StepModel:
@@ -164,6 +165,7 @@ class StepModel:
         self.waits_s = scale * float(sizes.waits_s.mean())
         self.shares = np.ones(len(rates.tp)) if problem.routing == "evenly" else rates.tp.astype(np.float64)
         self._sizes, self._mean_tokens = sizes, float(sizes.context_tokens.mean())
+        self._length = priced_tokens(problem, sizes)
         # Replicas take new weights once a step, and a trajectory is under way for so many steps.
         steps_under_way = problem.max_concurrent_rollouts / self.num_started
         self.cycle = SideBySide(
@@ -196,7 +198,7 @@ class StepModel:
         """A train step and its share of a weight sync."""
         problem, mean_tokens = self.problem, self._mean_tokens
         scale = problem.train_scale * shared_fraction(problem, layout, self._sizes)
-        return scale * modelled_train_s(problem, layout, problem.batch_size * mean_tokens, mean_tokens)
+        return scale * modelled_train_s(problem, layout, problem.batch_size * mean_tokens, self._length)
 
     def rollout(self, counts: Floats) -> Floats:
         """Seconds by row, [3, n]: the CYCLE; a batch as far as trajectories UNDER_WAY allow, and as FULL engines

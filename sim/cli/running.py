@@ -72,8 +72,10 @@ def sweep(args: argparse.Namespace) -> int:
             file=sys.stderr,
         )
         if not args.no_report:
+            from sim._calls.cost_ranges import add_cost_ranges
             from sim.cli.inspect import write_and_print_report
 
+            add_cost_ranges(output, grid, backend)
             write_and_print_report(directory, None, details=getattr(args, "details", False))
         mine = [directory / CELLS / cell.name for cell in cells]
         cut_off = cells_cut_off(mine)

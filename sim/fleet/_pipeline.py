@@ -15,6 +15,7 @@ from libra.core.actions import AccumulateGradients, StartTrainStep
 from libra.core.ids import ActionId, EndReason, Place, ReplicaId, WeightVersion
 from libra.core.ports import Emit, Ports
 from libra.core.step import Step
+from libra.core.views import ClusterView
 from libra.cost.training._shared_prompts import Group
 from libra.fleet import events as ev
 from libra.fleet._pooled import STALLED, GpuRequests, PoolPort, PoolProtocol, StreamingGate, Then
@@ -31,6 +32,7 @@ from sim.model.config import SimConfig
 from sim.model.driver import World
 from sim.model.event_loop import EventLoop, SimClockPort
 from sim.model.world._prompts import GroupPrompts
+from sim.model.world._step_price import StepPrice, whole_step_s
 from sim.model.world.engines import SimEngines
 from sim.model.world.environment import SimEnvironment
 from sim.model.world.episodes import Episode
@@ -66,11 +68,15 @@ class _PooledTrainer(SimTrainer):
         emit: Emit,
         acquire: Callable[[Then], None],
         prompts: GroupPrompts | None = None,
+        view: ClusterView | None = None,
     ) -> None:
         alone = TrainerPlan(world.train_step_s, world.publish_s, world.train_part_s)
 
         def step_s(num_tokens: int, num_trajectories: int) -> float:
             return alone.step_s(num_tokens, num_trajectories) + park_s
+
+        def of_lengths(lengths: Sequence[int]) -> float:
+            return whole_step_s(alone.step_s, lengths) + park_s
 
         def part_s(trajectory_tokens: Sequence[int], num_ranks: int, last: bool) -> float:
             return alone.streamed_part_s(trajectory_tokens, num_ranks, last=last) + park_s * last
@@ -79,7 +85,8 @@ class _PooledTrainer(SimTrainer):
             assert world.train_shared_s is not None
             return world.train_shared_s(groups, num_ranks, streamed, last) + park_s * last
 
-        super().__init__(clock, TrainerPlan(step_s, alone.publish_s, part_s, shared_s), emit, prompts=prompts)
+        plan = TrainerPlan(StepPrice(step_s, of_lengths), alone.publish_s, part_s, shared_s)
+        super().__init__(clock, plan, emit, prompts=prompts, view=view)
         self._acquire = acquire
 
     def accumulate(self, action_id: ActionId, action: AccumulateGradients) -> None:
@@ -193,7 +200,7 @@ class PooledPipeline:
             columns_of,
         )
         self._trainer = _PooledTrainer(
-            clock, world, self._park_s, self._on_trainer_event, self._before_training, prompts
+            clock, world, self._park_s, self._on_trainer_event, self._before_training, prompts, self.view
         )
         self._events.ports = Ports(
             self._source,

@@ -29,6 +29,7 @@ from libra.planner.step_model import TrajectoryLoads, trajectory_loads
 from libra.workloads.table import Floats, Ints
 from sim.fleet.tenant import work_times
 from sim.model.clock import Clock, to_ticks
+from sim.model.world._step_price import whole_step_s
 
 
 class RolloutCurve:
@@ -316,7 +317,7 @@ def fluid_costs(resolved: Resolved, spec: PipelineSpec) -> FluidCosts:
 
     def train_s(step: int) -> float:
         which = range(step * count, (step + 1) * count)
-        return times.step_s(float(tokens.take(which, mode="wrap").sum()), count)
+        return whole_step_s(times.step_s, tokens.take(which, mode="wrap").tolist())
 
     return FluidCosts(
         loads=trajectory_loads(problem, sizes, tp),

@@ -4,15 +4,17 @@ A tenant performs what `libra.fleet.member` asks for, on the pool's clock. `sim.
 implement it.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
 from libra.config.schema import ExperimentConfig
 from libra.cost.hardware import find_gpu, find_model
+from libra.cost.training._lengths import priced_length
 from libra.cost.training.step_time import TrainCost
 from libra.cost.transitions import TransitionCost
 from libra.fleet.member import Ended, Work
+from sim.model.world._step_price import StepPrice
 
 
 class Tenant(Protocol):
@@ -68,10 +70,13 @@ def work_times(experiment: ExperimentConfig, tp: int) -> WorkTimes:
     def step_s(num_tokens: float, num_trajectories: int) -> float:
         return unpark_s + train.step_s(num_tokens, num_tokens / max(1, num_trajectories))
 
+    def of_lengths(lengths: Sequence[int]) -> float:
+        return unpark_s + train.step_s(sum(lengths), priced_length(lengths, train.config))
+
     return WorkTimes(
         build_trainer_s=transitions.config.join_boot_s + transitions.checkpoint_load_s(),
         build_engines_s=transitions.start_s(tp, warm=True) + transitions.sleep_s(tp, 2),
-        step_s=step_s,
+        step_s=StepPrice(step_s, of_lengths),
         publish_s=sync.publish_s(layout.num_gpus) + park_s,
         load_s=sync.load_s(tp),
         save_s=transitions.checkpoint_save_s(),

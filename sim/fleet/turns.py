@@ -46,6 +46,7 @@ from sim.model.clock import Clock, to_seconds, to_ticks
 from sim.model.config import SimConfig
 from sim.model.driver import World
 from sim.model.event_loop import EventLoop, SimClockPort
+from sim.model.world._step_price import whole_step_s
 from sim.model.world.engines import SimEngines
 from sim.model.world.environment import SimEnvironment
 from sim.model.world.episodes import Episode
@@ -276,14 +277,13 @@ _END: Final = NextStep.END
 
 @dataclass(slots=True)
 class _Rollout:
-    """num_left: trajectories that are still in the run. num_finished, num_tokens: what the trainer gets: those that
-    were not given up, and the tokens of their whole contexts.
+    """num_left: trajectories that are still in the run. lengths: the whole context of each that was not given up,
+    which the trainer gets.
     """
 
     size: int
     num_left: int
-    num_finished: int = 0
-    num_tokens: int = 0
+    lengths: list[int] = field(default_factory=list[int])
     ended: Ended | None = None
 
 
@@ -363,7 +363,7 @@ class TurnTenant:
                 self._end_rollout(step)
             case Work.TRAIN:
                 rollout = self._rolled_out.pop(step)
-                after(self._clock, times.step_s(rollout.num_tokens, rollout.num_finished), ended)
+                after(self._clock, whole_step_s(times.step_s, rollout.lengths), ended)
             case Work.PUBLISH:
                 start_s = to_seconds(self._clock.now)
                 if step < 0:  # the weights with which everybody begins
@@ -398,8 +398,7 @@ class TurnTenant:
         if type(event) is ev.TurnFinished:
             if event.next_step is _END:
                 rollout = self._rollouts[self._step_of[event.trajectory_id]]
-                rollout.num_finished += 1
-                rollout.num_tokens += event.prompt_tokens + event.output_tokens
+                rollout.lengths.append(event.prompt_tokens + event.output_tokens)
         elif type(event) is ev.TrajectoryFinished:
             self._gone(event.trajectory_id)
         for action in step.actions:

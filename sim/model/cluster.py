@@ -20,6 +20,7 @@ from libra.cost.hardware import find_gpu, find_model
 from libra.cost.migration import MigrationCost
 from libra.cost.serving.sources import RolloutCostConfig
 from libra.cost.serving.step_time import ReplicaCost
+from libra.cost.training._lengths import priced_length
 from libra.cost.training._shared_prompts import Group, sharing_factors
 from libra.cost.training.layout import check_layout
 from libra.cost.training.memory import feasibility
@@ -36,6 +37,7 @@ from sim.model.config import SimConfig
 from sim.model.driver import World
 from sim.model.engine.base import CostTable, EngineSpec, QueueOrder
 from sim.model.world._evaluation import EvaluationPlan
+from sim.model.world._step_price import StepPrice
 from sim.model.world.migrations import KvPrice
 from sim.model.world.plan import Cluster, ReplicaPlan, TrainerPlan
 
@@ -257,6 +259,9 @@ class _Trainers:
             mean = num_tokens / num_trajectories if num_trajectories else 0.0
             return train.step_s(num_tokens, mean) + offload_s
 
+        def of_lengths(lengths: Sequence[int]) -> float:
+            return train.step_s(sum(lengths), priced_length(lengths, train.config)) + offload_s
+
         def streamed_s(trajectory_tokens: Sequence[int], num_ranks: int, last: bool) -> float:
             return part_s(train, trajectory_tokens, num_ranks or layout.dp, last=last) + offload_s * last
 
@@ -267,12 +272,14 @@ class _Trainers:
             factors = sharing_factors(train, groups, num_ranks) if shares else (1.0, 1.0)
             if streamed:
                 return part_s(train, lengths, num_ranks, last=last, factors=factors) + offload_s * last
-            total = sum(lengths)
-            return train.step_s(factors[0] * total, factors[1] * total / len(lengths)) + offload_s
+            length = priced_length(lengths, train.config)
+            return train.step_s(factors[0] * sum(lengths), factors[1] * length) + offload_s
 
         publish_s = colocation.publish_s() if colocation else self._sync.publish_s(layout.num_gpus)
         by_groups = shares or experiment.cost.train.skip_equal_rewards
-        return TrainerPlan(step_s, publish_s, streamed_s, shared_s if by_groups else None)
+        return TrainerPlan(
+            StepPrice(step_s, of_lengths), publish_s, streamed_s, shared_s if by_groups else None
+        )
 
     def resize(self, before: tuple[int, ...], after: tuple[int, ...], *, moves: bool) -> JoinTime:
         """See `Trainers`. The size of a micro-batch is a setting: nothing starts again for it."""

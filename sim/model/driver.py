@@ -159,7 +159,7 @@ class SimDriver:
         self._train_layout = world.train_layout
         trainer = TrainerPlan(world.train_step_s, world.publish_s, world.train_part_s, world.train_shared_s)
         self._prompts = world.group_prompts(controller.view)
-        self._trainer = SimTrainer(clock, trainer, emit, world.cluster, self._prompts)
+        self._trainer = SimTrainer(clock, trainer, emit, world.cluster, self._prompts, controller.view)
         self._evaluator = evaluator = _evaluator(clock, world, config)
         self.engines = SimEngines(
             clock,

@@ -32,7 +32,7 @@ def answer_html(sweep: SweepResult, basis: str) -> str:
     """Return `answer` for a notebook."""
     head, *rows = _main_rows(sweep) or [["status"], ["no cell has finished"]]
     table = markup(head, rows, caption=_title(sweep), left=len(sweep.axes))
-    return table + paragraphs([*_notes(sweep, basis), " ".join(_conclusion(sweep))])
+    return table + paragraphs([*_notes(sweep, basis), " ".join(filter(None, _conclusion(sweep)))])
 
 
 def details(sweep: SweepResult) -> str:
@@ -83,7 +83,7 @@ def _notes(sweep: SweepResult, basis: str) -> list[str]:
 def _conclusion(sweep: SweepResult) -> list[str]:
     """Return the verdict of the featured comparison, or else of the first, its cause, and what qualifies it."""
     row = explanation.featured(sweep) or next(iter(sweep.differences()), None)
-    return [sentence(row), cause_of(sweep, row), *reservations(sweep, row)] if row else []
+    return [sentence(row), cause_of(sweep, row), row.across_costs, *reservations(sweep, row)] if row else []
 
 
 def cause_of(sweep: SweepResult, row: PairedDifference) -> str:

@@ -1,8 +1,8 @@
 """Decides verdicts and distortion for sweeps, searches and the benchmark.
 
 A comparison begins with the statistical verdict of `sim.results.stats`. Seeds that repeat one run count as one seed.
-Unequal work voids the verdict, a difference within the error of the costs is too close to call, and a gain or loss
-that comes with other training data says so.
+Unequal work voids the verdict, a difference that the uncertain costs could undo is too close to call, and a gain
+or loss that comes with other training data says so.
 """
 
 from collections.abc import Mapping, Sequence
@@ -141,10 +141,7 @@ def final_verdict(
     if unequal_work:
         return "unequal work", unequal_work
     if verdict in DECIDED and abs(change_percent) < margin_percent:
-        return (
-            TOO_CLOSE,
-            f"the costs cannot decide a difference below {margin_percent:g} % between these setups",
-        )
+        return TOO_CLOSE, "its range across the uncertain costs includes 0"
     return data.qualified(verdict) if data else verdict, ""
 
 

@@ -63,8 +63,8 @@ class PairedDifference:
     the metric's unit, with low and high. relative_percent: the same over the baseline's mean, in %; nan for a
     baseline of 0. num_missing: seeds without both values. verdict: by the metric's better direction where the
     interval excludes 0; `higher` and `lower` for metrics without one; `equal` where every pair is. A sweep
-    replaces it by `unequal work` where the arms cannot be ranked, and by `too close to call` where the difference
-    lies within the error of the costs. It says why in `caveat`. It adds `other data` to `better` and `worse` where
+    replaces it by `unequal work` where the arms cannot be ranked, and by `too close to call` where its range
+    across the uncertain costs includes 0. It says why in `caveat`. It adds `other data` to `better` and `worse` where
     the arms train on different data, and says by how much in `data_difference`, whatever the verdict. Where every
     seed gave the same run, it removes the interval, and the verdict is `undecided` or `equal`.
     """
@@ -90,6 +90,11 @@ class PairedDifference:
     data_difference: str = ""
     is_preferred: bool = field(default=False, compare=False)
     """Whether the arm is the one that the user asked about, or else has a policy of the user's."""
+    cost_low_percent: float | None = None
+    """With the next, the range of `relative_percent` across the uncertain costs, if the sweep has one."""
+    cost_high_percent: float | None = None
+    across_costs: str = ""
+    """That range in words, with the cost that decides it, or else that the interval covers only seeds."""
 
     @property
     def points(self) -> tuple[dict[str, str], dict[str, str]]:

@@ -22,7 +22,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from libra.config._findings.margins import is_timed, margin_percent
+from libra.config._findings.margins import is_timed
 from libra.config._sources.cell_files import cell_name, existing_cell_file
 from libra.core.errors import UserError
 from libra.record._summary.data_text import Metrics, describe_data
@@ -33,6 +33,7 @@ from libra.record.results._arguments import folder_of, refuse
 from libra.record.results._gpu_time import run_metrics
 from libra.record.results._plots.steps import plot_steps
 from sim.results import _curves, _sweep_text, plots
+from sim.results._cost_range import ONLY_SEEDS, CostRange
 from sim.results._explaining import explanation
 from sim.results._explaining.bottleneck import Bottleneck
 from sim.results._explaining.cause import cause
@@ -48,6 +49,7 @@ from sim.results._explaining.conditions import (
 )
 from sim.results._explaining.job_differences import Config, own_roles, policy_section
 from sim.results._explaining.unused import NEVER_ACTED, same_outcome, stored_warnings, unused_settings
+from sim.results._moved_effects import range_of_pairs
 from sim.results._naming import Arm, meant_metric, points_of
 from sim.results._report_folder import report_folder
 from sim.results._settings import Setting, setting_columns
@@ -57,10 +59,11 @@ from sim.results.plots._curves import plot_curves
 from sim.results.reading import CellKey, FailedCell, SweepFile, finished_cells, read_failed, read_sweep_file
 from sim.results.regret import MAKESPAN, makespan_frame, policy_axis
 from sim.results.run import RunResult
-from sim.results.stats import PairedDifference, paired_difference
+from sim.results.stats import DECIDED, PairedDifference, paired_difference
 from sim.results.table import ordered_points, sweep_footnotes, sweep_rows
 from sim.results.work import Work, unequal_work, work_warnings
 from sim.runner.endings import FINISHED
+from sim.sweeps._moved_costs import Moved, read_moved
 from sim.sweeps.config import CELLS
 
 
@@ -187,10 +190,16 @@ class SweepResult:
         if self.seeds_are_copies(*row.points):
             row = as_one_seed(row)
         data = self._data_difference(*row.points)
-        margin = self.cost_margin_percent(*row.points, row.metric)
+        across = self._cost_range(*row.points, row.metric)
+        margin = across.margin_percent if across else 0.0
         unequal = self.unequal_work(*row.points, row.metric)
         verdict, caveat = final_verdict(row.verdict, row.relative_percent, margin, data, unequal)
         row = replace(row, verdict=verdict, caveat=caveat, data_difference=str(data) if data else "")
+        if across is not None:
+            ends = {"cost_low_percent": across.low_percent, "cost_high_percent": across.high_percent}
+            row = replace(row, across_costs=str(across), **ends)
+        elif verdict in DECIDED and is_timed(row.metric) and largest_error(self._records(row.points[1])):
+            row = replace(row, across_costs=ONLY_SEEDS)
         return replace(row, is_preferred=self._is_preferred(row))
 
     def _is_preferred(self, row: PairedDifference) -> bool:
@@ -237,12 +246,21 @@ class SweepResult:
         return cause(pairs, self.file.metric)
 
     def cost_margin_percent(self, first: Arm, second: Arm, metric: str) -> float:
-        """The difference in `metric` between two arms that the error of their costs could account for."""
-        metric = self._metric(metric)
-        runs = [*self._records(first)[:1], *self._records(second)[:1]]
-        if len(runs) < 2 or not is_timed(metric) or (error := largest_error(runs)) is None:
-            return 0.0
-        return margin_percent((runs[0].config, runs[1].config), error)
+        """The difference in `metric` between two arms that the uncertain costs could account for.
+
+        It is 0 if the sweep has no range for them (`sweep.cost_range`).
+        """
+        across = self._cost_range(first, second, self._metric(metric))
+        return across.margin_percent if across else 0.0
+
+    def _cost_range(self, first: Arm, second: Arm, metric: str) -> CostRange | None:
+        mine, theirs = (self._arms.get(self._arm_key(point), {}) for point in (first, second))
+        pairs = [(run, theirs[seed]) for seed, run in mine.items() if seed in theirs]
+        return range_of_pairs(pairs, self._moved, metric) if is_timed(metric) else None
+
+    @cached_property
+    def _moved(self) -> dict[str, list[Moved]]:
+        return read_moved(self.directory)
 
     def unequal_work(self, first: Arm, second: Arm, metric: str) -> str:
         """Why two arms cannot be ranked by `metric`; empty if they can."""
@@ -353,7 +371,8 @@ class SweepResult:
 
         A row per arm: the axes, `against`, means over the pairs with the unit in the column's name, the
         difference and its 95 % interval in %, verdict, pairs and seeds left out, and how the interval was made.
-        With a trainer, the last two columns are the differences in the training data.
+        With a trainer, two more columns have the differences in the training data. The last two have the range across
+        the uncertain costs, if the sweep has one.
         """
         chosen = self._metric(metric)
         shown = label(chosen)
@@ -373,6 +392,7 @@ class SweepResult:
                 "left out": row.num_missing,
                 "interval": row.method,
                 **self._data_columns(row),
+                **_cost_columns(row),
             }
             for row in self.differences(chosen)
         ]
@@ -632,6 +652,12 @@ def _mixed_file_warnings(runs: Sequence[Run]) -> list[str]:
         for path, count in counts.items()
         if count > 1
     ]
+
+
+def _cost_columns(row: PairedDifference) -> dict[str, float]:
+    if row.cost_low_percent is None or row.cost_high_percent is None:
+        return {}
+    return {"low across costs [%]": row.cost_low_percent, "high across costs [%]": row.cost_high_percent}
 
 
 def _first_of(names: Sequence[str]) -> str:

@@ -7,13 +7,14 @@ from typing import Any, Final
 
 import numpy as np
 
-from libra.config._findings.margins import error_of, least_certain, margin_percent
+from libra.config._findings.margins import error_of
 from libra.config._findings.statement import PLACEMENT, job_lines
 from libra.config.job._origins import is_chosen
 from libra.config.resolve import resolve
 from libra.config.unchecked import value_at
 from libra.record._summary.data_text import describe_data
 from sim.model.config import SimConfig
+from sim.results._cost_range import CostRange
 from sim.results._explaining.cause import cause
 from sim.results._explaining.conditions import describe_costs
 from sim.results._explaining.job_differences import job_difference
@@ -51,10 +52,11 @@ def report(
     job: Path,
     notes: Sequence[str],
     trainable: str = "",
+    across: CostRange | None = None,
 ) -> dict[str, Any]:
-    """Print the leaders, the winner, and last its verdict with the cause. Return the confirmation for the file.
+    """Print the leaders, the winner, and last its verdict with cause and range. Return these for the file.
 
-    notes: what the search has printed at its start. trainable: see `best_trainable`.
+    notes: what the search has printed at its start. trainable: see `best_trainable`. across: the gain's range.
     """
     ranking, experiment = standings.distinct(), space.given.experiment
     winner, costs = ranking[0], _costs(space, ranking[0])
@@ -75,7 +77,9 @@ def report(
     duration = _duration(best, experiment.total_steps, experiment.cluster.num_gpus)
     is_one_run = seeds_are_copies([(a.metrics, b.metrics) for a, b in zip(given, best, strict=True)])
     copies = copies_warning(space.given.tree()["workload"]) if is_one_run else ""
-    confirmation = confirm(baseline, given, best, num_steps, _margin_percent(space, winner), copies)
+    confirmation = confirm(baseline, given, best, num_steps, across.margin_percent if across else 0.0, copies)
+    if confirmation.get("verdict", "equal") != "equal":
+        confirmation |= _across_costs(across)
     return (
         confirmation | duration | described | {"warnings": warnings, "job": statement, "trainable": trainable}
     )
@@ -127,11 +131,14 @@ def ranking_lines(setups: Sequence[tuple[object, Sequence[float]]], num_tried: i
     return [title, *columns_of_text(rows, left=1, max_cell=120)]
 
 
-def _margin_percent(space: Space, winner: Setup) -> float:
-    """The gain over the experiment as given that the error of the costs could account for."""
-    given, best = space.given, space.resolved(winner)
-    error = least_certain(error_of(each.experiment) for each in (given, best))
-    return margin_percent((given.tree(), best.tree()), error)
+def _across_costs(across: CostRange | None) -> dict[str, Any]:
+    """Print the gain's range across the uncertain costs, and return it for the file."""
+    if across is None:
+        text = "Its interval covers only seeds, because a run with a raised cost failed."
+        print(text)
+        return {"across_costs": text}
+    print(*wrapped([str(across)]), sep="\n")
+    return {"across_costs": str(across), "cost_range": across.content()}
 
 
 def confirm(

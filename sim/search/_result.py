@@ -31,8 +31,8 @@ class SearchResult:
 
     `sim.run`, `sim.sweep` and `executor.run` take the result itself as that experiment.
     ranking: a row for each setup, the winner first, with its settings and the throughput of each round that it ran.
-    confirmation: the winner's throughput on fresh seeds, that of the experiment as given, the `verdict` and its
-    `cause`. Printing the result gives the winner, the verdict and the cause.
+    confirmation: the winner's throughput on fresh seeds, that of the experiment as given, the `verdict`, its
+    `cause`, and its `cost_range`. Printing the result gives the winner and these three.
     """
 
     def __init__(self, directory: Path | str) -> None:
@@ -87,7 +87,7 @@ class SearchResult:
         comparison = found.get("comparison", found.get("verdict", ""))
         winner = [f"winner: {self.winner}", found.get("policies", ""), found.get("tie", "")]
         winner += [*found.get("job", ()), found.get("trainable", "")]
-        return [*caveats, *winner, comparison, found.get("cause", "")]
+        return [*caveats, *winner, comparison, found.get("cause", ""), found.get("across_costs", "")]
 
     def __fspath__(self) -> str:
         """The result stands for the winner's experiment, wherever a call takes one."""

@@ -3,7 +3,7 @@
 import json
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
 from math import ceil
@@ -24,6 +24,7 @@ from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.system import atomic
 from sim.results._progress import progress_bar
 from sim.results._writing import write_whole
+from sim.search._cost_range import Arm, range_of_gain
 from sim.search._notes import search_notes
 from sim.search._report import rates_of, report
 from sim.search._result import BEST_FILE, RESULT_FILE, TRIALS, SearchResult
@@ -135,13 +136,16 @@ def run_search(
         first = trials.recording_all().run(list(shown.values()))
         found = trials.run([Trial(name, keys, num_steps, seed) for name, keys in arms for seed in seeds[1:]])
         trainable, on_training = best_trainable(space, standings, trials, num_steps, seeds)
-    given, best = [first[0], *found[: len(seeds) - 1]], [first[1], *found[len(seeds) - 1 :]]
+        given, best = [first[0], *found[: len(seeds) - 1]], [first[1], *found[len(seeds) - 1 :]]
+        own_trials = ([replace(trial, seed=seed) for seed in seeds] for trial in shown.values())
+        across = range_of_gain(trials, *map(Arm, own_trials, (given, best)))
     if error := next((each.cause or each.error for each in best if each.error), ""):
         raise UserError((f"the winner ({winner}) failed on a fresh seed: ", error))
     _write_setup(directory / BEST_FILE, space, winner)
     if trainable is not None:
         _write_setup(directory / TRAINABLE_FILE, space, trainable)
-    confirmation = report(space, standings, given, best, num_steps, directory / BEST_FILE, notes, on_training)
+    job = directory / BEST_FILE
+    confirmation = report(space, standings, given, best, num_steps, job, notes, on_training, across)
     confirmation["cells"] = {name: trial.name for name, trial in shown.items()}
     _write_result(directory, space, standings, {"seeds": seeds, "num_steps": num_steps, **confirmation})
     result = SearchResult(directory)

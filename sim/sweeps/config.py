@@ -1,7 +1,7 @@
 """The `sweep:` block: which points, how many seeds, what is compared with what."""
 
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 from libra.config._sizes import MAX_CELLS as MAX_CELLS
 from libra.core.errors import UserError
@@ -11,6 +11,7 @@ CELLS = "cells"
 EARLIER = "earlier"
 """In a sweep's directory: numbered folders with the cells that its present grid does not show."""
 SWEEP_FILE = "sweep.json"
+MOVED_COSTS_FILE = "moved_costs.json"
 SWEEP_VERSION = 1
 """The format of `sweep.json` and of the notes in `failed/`."""
 
@@ -29,6 +30,9 @@ class SweepConfig:
     metric: str = ""
     """The report's main metric; the default is `trained_tokens_per_s` if all cells train, else
     `output_tokens_per_s`."""
+    cost_range: Literal["auto", "always", "never"] = "auto"
+    """Give each decided difference its range across the uncertain costs; `auto` does if that takes about ten CPU
+    seconds or less."""
 
     @property
     def num_seeds(self) -> int:

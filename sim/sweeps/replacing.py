@@ -15,7 +15,7 @@ from sim.sweeps._jobs import job_files
 from sim.sweeps._removable import check_removable as check_removable
 from sim.sweeps._removable import is_ours
 from sim.sweeps._workers.slurm_array import ARRAYS, check_no_array
-from sim.sweeps.config import EARLIER
+from sim.sweeps.config import EARLIER, MOVED_COSTS_FILE
 from sim.sweeps.execute import CELLS, FAILED, SWEEP_FILE
 
 _ASIDE: Final = ".replaced"
@@ -62,7 +62,7 @@ def replacing_sweep(directory: Path, inputs: Iterable[str]) -> Iterator[None]:
 
 def _sweep_files(directory: Path) -> list[Path]:
     """The files that Libra wrote for a sweep, with `sweep.json` last."""
-    files = [*report_files(directory), *job_files(directory)]
+    files = [*report_files(directory), *job_files(directory), directory / MOVED_COSTS_FILE]
     for cell in (*(directory / CELLS).glob("*"), *(directory / EARLIER).glob("*/*")):
         if cell.name.startswith(".") and cell.suffix in (".partial", ".lock"):
             files += [cell, *cell.rglob("*")]

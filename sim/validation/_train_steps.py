@@ -10,6 +10,7 @@ from libra.cost.training._shared_prompts import Group
 from libra.record.reader import Run
 from libra.workloads._shaping.equal_rewards import are_equal
 from sim.model.cluster import build_world
+from sim.model.world._step_price import whole_step_s
 from sim.model.world.plan import TrainerPlan
 
 
@@ -28,7 +29,7 @@ class _Part(NamedTuple):
         lengths = [length for _, members in self.groups for length in members]
         if self.is_streamed:
             return plan.streamed_part_s(lengths, self.num_ranks, last=self.is_last)
-        return plan.step_s(sum(lengths), len(lengths))
+        return whole_step_s(plan.step_s, lengths)
 
 
 class RecordedSteps:

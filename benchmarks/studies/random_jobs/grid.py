@@ -1,7 +1,8 @@
 """Finds a job's best static layout by simulation alone. The planner's model of rollout has no part in it.
 
 The grid has equal replicas of each TP size, in every number, beside the fastest trainer on the remaining GPUs. For
-each TP size, a pattern search over that number simulates short runs. The leaders then run for all steps.
+each TP size, a pattern search over that number simulates short runs. The leaders then run for all steps. With
+colocation, each TP size also has replicas on all GPUs, beside the fastest trainer on all or some of them.
 """
 
 import json
@@ -14,10 +15,13 @@ import numpy as np
 from benchmarks.studies.random_jobs.jobs import Job, Settings
 from benchmarks.studies.random_jobs.simulating import Pace, pace_of, resolved_of
 from libra.config.planning import plan_settings, problem_of, workload_sizes
+from libra.core.errors import UserError
 from libra.planner.plan import Plan
 from libra.planner.replica_sets import ReplicaSets
+from libra.planner.sharing import SharedModel
 from libra.planner.step_model import StepModel
 from libra.planner.train_options import train_options
+from sim.model.cluster import build_world
 
 SHORT_STEPS: Final = 24
 _FINALISTS: Final = 3
@@ -48,26 +52,62 @@ def placeholder(job: Job) -> Settings:
     return {"train_gpus": num_gpus - tp, "heterogeneous_rollout.instances": [{"tp": tp}]}
 
 
-def grid_of(job: Job, folder: Path) -> Grid:
+def grid_of(job: Job, folder: Path, *, colocates: bool = False) -> Grid:
     """Return the job's grid, from the folder unless the simulator now gives its best layout another pace."""
     rows = _rows(job)
-    plans = {str(plan): plan for row in rows for plan in row}
+    shared_rows = _colocated_rows(job) if colocates else []
+    plans = {str(plan): plan for row in (*rows, *shared_rows) for plan in row}
     path = folder / f"{job.name}.json"
     if path.exists() and (kept := _read(path, job, plans)):
         return kept
+    short: dict[str, Pace] = {}
+    for of_one_kind in (rows, shared_rows):
+        short |= _climb_rows(job, of_one_kind, plans)
+    ranked = sorted(short, key=lambda name: -short[name].throughput)
+    least = _CLOSE * short[ranked[0]].throughput
+    finalists = [name for name in ranked[:_FINALISTS] if short[name].throughput >= least]
+    whole = {name: pace_of(resolved_of(job, settings_of(job, plans[name]))) for name in finalists}
+    grid = Grid(plans, short, whole)
+    _write(path, job, grid)
+    return grid
+
+
+def settings_of(job: Job, plan: Plan) -> Settings:
+    """Return the settings of a layout, which is colocated if trainer and replicas do not fit side by side."""
+    num_gpus = 8 * job.settings["cluster"]["num_nodes"]
+    return plan_settings(plan) | {"colocate": plan.train_gpus + plan.rollout_gpus > num_gpus}
+
+
+def _climb_rows(job: Job, rows: list[list[Plan]], plans: dict[str, Plan]) -> dict[str, Pace]:
     short: dict[str, Pace] = {}
     for row in rows:
         leader = max(short, key=lambda name: short[name].throughput, default=None)
         found = _climb(job, row, plans[leader].train_gpus if leader else None, short)
         if leader and found < _HOPELESS * short[leader].throughput:
             break
-    ranked = sorted(short, key=lambda name: -short[name].throughput)
-    least = _CLOSE * short[ranked[0]].throughput
-    finalists = [name for name in ranked[:_FINALISTS] if short[name].throughput >= least]
-    whole = {name: pace_of(resolved_of(job, plan_settings(plans[name]))) for name in finalists}
-    grid = Grid(plans, short, whole)
-    _write(path, job, grid)
-    return grid
+    return short
+
+
+def _colocated_rows(job: Job) -> list[list[Plan]]:
+    """Return the colocated layouts that the job accepts, in the order of `_rows`."""
+    resolved = resolved_of(job, placeholder(job))
+    problem, sizes = problem_of(resolved), workload_sizes(resolved)
+    model = StepModel(problem, sizes)
+    by_tp: dict[int, dict[int, Plan]] = {}
+    for plan in sorted(SharedModel(problem, sizes).plans(), key=lambda each: model.train_s(each.train)):
+        row = by_tp.setdefault(plan.rollout_tp[0], {})
+        if plan.train_gpus not in row and _is_accepted(job, plan):
+            row[plan.train_gpus] = plan
+    rows = (by_tp[tp] for tp in sorted(by_tp, reverse=True))
+    return [[row[size] for size in sorted(row)] for row in rows if row]
+
+
+def _is_accepted(job: Job, plan: Plan) -> bool:
+    try:
+        build_world(resolved_of(job, settings_of(job, plan)))
+    except UserError:
+        return False
+    return True
 
 
 def _rows(job: Job) -> list[list[Plan]]:
@@ -111,7 +151,7 @@ def _climb(job: Job, row: list[Plan], near_gpus: int | None, short: dict[str, Pa
 
 def short_pace(job: Job, plan: Plan) -> Pace:
     """Simulate a few steps of the job under this layout."""
-    return pace_of(resolved_of(job, plan_settings(plan), {"total_steps": SHORT_STEPS}))
+    return pace_of(resolved_of(job, settings_of(job, plan), {"total_steps": SHORT_STEPS}))
 
 
 def _write(path: Path, job: Job, grid: Grid) -> None:

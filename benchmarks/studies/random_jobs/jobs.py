@@ -27,9 +27,14 @@ _RULES: Final = (
     (1, "none", "wait"),
     (2, 4, "drop"),
     (4, 4, "drop"),
+    (2, 2, "drop_finished"),
 )
 """The batches ahead, the age limit, and what happens to a group that would pass it."""
 _FILTERING_SHARE: Final = 0.3
+_RARE_SYNC_SHARE: Final = 0.2
+"""Of the jobs that wait for old groups and may be two steps behind, those that sync every other step."""
+_SLOTTED_SHARE: Final = 0.5
+"""Of the jobs with tools, those whose calls wait for slots."""
 
 
 @dataclass(frozen=True)
@@ -68,8 +73,8 @@ class Job:
         return f"{'drifting' if self.drifts else 'steady'}_{self.seed}"
 
 
-def draw_job(seed: int, *, drifts: bool = False) -> Job:
-    """Return the job of this seed."""
+def draw_job(seed: int, *, drifts: bool = False, steps: int = STEPS) -> Job:
+    """Return the job of this seed. It is priced as the executor runs it, so a new plan restarts its trainer."""
     rng = np.random.default_rng([seed, drifts])
     model = _pick(rng, tuple(_SIZES))
     gpu = _pick(rng, _GPUS)
@@ -82,7 +87,7 @@ def draw_job(seed: int, *, drifts: bool = False) -> Job:
     workload: Settings = {
         "kind": "preset",
         "preset": lengths.preset,
-        "num_prompts": 8 * STEPS * batch_size // _GROUP_SIZE,
+        "num_prompts": 8 * steps * batch_size // _GROUP_SIZE,
         "max_context_tokens": lengths.max_context_tokens,
         "reward_probability": _pick(rng, (0.5, 0.65, 0.8)),
     }
@@ -96,7 +101,8 @@ def draw_job(seed: int, *, drifts: bool = False) -> Job:
         "cluster": {"num_nodes": num_gpus // 8, "gpus_per_node": 8},
         "batch_size": batch_size,
         "n_samples": _GROUP_SIZE,
-        "total_steps": STEPS,
+        "total_steps": steps,
+        "cost": {"profile": "libra", "sync": {"mode": "direct"}},
         "max_concurrent_rollouts": in_flight,
         "max_batches_ahead": ahead,
         "max_head_offpolicyness": age,
@@ -114,6 +120,15 @@ def draw_job(seed: int, *, drifts: bool = False) -> Job:
     ]
     if filters:
         parts.append("dynamic sampling")
+    if on_stale == "wait" and ahead >= 2 and rng.random() < _RARE_SYNC_SHARE:
+        settings["sync_interval"] = 2
+        parts.append("a sync every other step")
+    if lengths.has_tools and rng.random() < _SLOTTED_SHARE:
+        slots = in_flight // _pick(rng, (2, 4, 8))
+        environment = {"kind": "code_agent", "max_turns": 200, "sandbox": {"max_concurrent": slots}}
+        settings["workload"] = {"kind": "environment", "environment": environment, "simulated": workload}
+        settings["executor"] = {"model_path": f"Qwen/{model}", "sampling": {"max_new_tokens": 2048}}
+        parts.append(f"{slots} slots")
     return Job(seed, drifts, "; ".join(parts), settings)
 
 

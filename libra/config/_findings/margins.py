@@ -1,4 +1,4 @@
-"""The error of a setup's costs, and the smallest difference between two setups that those costs can decide."""
+"""The error of a setup's costs, and the fixed margins by which advice judges a difference between two setups."""
 
 from collections.abc import Iterable, Mapping
 from dataclasses import asdict

@@ -12,9 +12,12 @@ from libra.cost.hardware import catalogue, catalogue_twin, find_gpu
 PROFILE: Final = "cost.profile"
 _UNFITTED: Final = {"cost.rollout.estimates": "tables", "cost.train.compute.scales_by_gpu": False}
 _COMPUTE: Final = "cost.train.compute"
+_RESUBMISSION_WAIT: Final = "cost.rollout.resubmission_wait_s"
 _ADDED: Final = (
     (_COMPUTE, "fused_kernels"),
     (_COMPUTE, "bounded"),
+    (_COMPUTE, "fitted_to_ranks"),
+    ("cost.train", "weighted_attention"),
     ("cost.rollout", "bounded"),
     ("cost.rollout", "slow_kernels"),
     ("cost.rollout", "network_latency"),
@@ -54,6 +57,8 @@ def with_recorded_costs(config: Tree) -> Tree:
     for section, name in _ADDED:
         if value_at(document, section) is not None and _is_open(config, f"{section}.{name}"):
             document.replace(f"{section}.{name}", False, DEFAULT)
+    if value_at(document, "cost.rollout") is not None and _is_open(config, _RESUBMISSION_WAIT):
+        document.replace(_RESUBMISSION_WAIT, 0.0, DEFAULT)
     hardware = value_at(document, "hardware_config")
     if isinstance(hardware, dict) and _is_open(config, "cost.rollout.bounded"):
         document.tree["hardware_config"] = _matched_exactly(cast(Tree, hardware))

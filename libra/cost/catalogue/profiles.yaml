@@ -19,6 +19,20 @@ nemo_rl:
   cost.train.compute.trainer_efficiency: 0.85
   cost.train.compute.moe_launch_s: 10.4e-3
   cost.train.fixed_s: 5.2
+nemo_rl_0.8:
+  # As `nemo_rl`, but for the asynchronous scheduling of its newer vLLM, and its faster refit.
+  trainer.implementation: generic
+  trainer.reference_model: true
+  trainer.reference_offload: true
+  trainer.logits_chunk_tokens: 1024
+  cost.sync.mode: direct
+  cost.sync.sharded: true
+  cost.sync.stream_gib_per_s: 24.0
+  cost.sync.handover_fixed_s: 3.9
+  cost.rollout.host_per_token_s: 8.4e-6
+  cost.train.compute.trainer_efficiency: 0.85
+  cost.train.compute.moe_launch_s: 10.4e-3
+  cost.train.fixed_s: 5.2
 verl:
   # The sync is fitted to nine of verl's published broadcasts, and the last three settings to its logs.
   trainer.implementation: generic
@@ -28,6 +42,7 @@ verl:
   cost.sync.tensor_s: 4.0e-4
   cost.sync.load_fixed_s: 2.0
   cost.rollout.async_scheduling: false
+  cost.train.weighted_attention: false  # a fit to its logs knows only the mean length of a step
   cost.train.compute.launch_s: 4.3e-3
   cost.train.fixed_s: 0.3
   cost.transition.sleep_weights_s_per_gib: 0.1

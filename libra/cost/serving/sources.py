@@ -90,6 +90,9 @@ class RolloutCostConfig:
     dispersed_kv: Literal["always", "multi_turn", "never"] = "always"
     """When reading the KV cache costs the extra that multi-turn traces showed. A real job has `multi_turn`, which
     spares a workload of single turns; the other frameworks' profiles were fitted with `always`."""
+    resubmission_wait_s: float = 0.058
+    """What a request that continues a turn waits on a GPU, beyond its admission and prefill. The default is fitted to
+    chunks of 64 tokens on an H200; old records have 0."""
 
     def __post_init__(self) -> None:
         if self.max_graph_tokens is not None and self.max_graph_tokens < 1:
@@ -98,6 +101,10 @@ class RolloutCostConfig:
             raise ValueError(f"eager_factor must lie between 0.01 and 100, got {self.eager_factor:g}")
         if not 0 <= self.verification_s <= 1:
             raise ValueError(f"verification_s must lie between 0 and 1 s, got {self.verification_s:g}")
+        if not 0 <= self.resubmission_wait_s <= 10:
+            raise ValueError(
+                f"resubmission_wait_s must lie between 0 and 10 s, got {self.resubmission_wait_s:g}"
+            )
         if not 0 <= self.host_per_token_s <= 1:
             raise ValueError(f"host_per_token_s must lie between 0 and 1 s, got {self.host_per_token_s:g}")
         if self.expert_parallel and (self.estimates == "tables" or self.calibrations):
@@ -169,6 +176,11 @@ def rollout_costs(
             costs[tp] = replace(cost, kv_capacity_tokens=max(1, tokens))
     if server_s := config.api_server_per_token_s:
         costs = {tp: replace(cost, api_server_per_token_s=server_s) for tp, cost in costs.items()}
+    if not is_cpu(
+        find_gpu(gpu)
+    ):  # A CPU engine's `resubmission_s` is fitted to the whole slowdown of chunks.
+        wait_s = config.resubmission_wait_s
+        costs = {tp: replace(cost, resubmission_wait_s=wait_s) for tp, cost in costs.items()}
     costs = {tp: _with_host(cost, config) for tp, cost in costs.items()}
     return {tp: cost.slowed(*config.factors_at(tp)) if tp in factors else cost for tp, cost in costs.items()}
 

@@ -43,7 +43,7 @@ def captured_tokens(max_num_seqs: int) -> int:
 
 def _term_of(coefficient: str) -> int:
     """Return 0 for a coefficient of a step's fixed time, 1 for its sequences, 2 for prefill, 3 for resubmissions."""
-    if coefficient == "resubmission_s":
+    if coefficient.startswith("resubmission"):
         return 3
     if "_per_" not in coefficient:
         return 0
@@ -109,7 +109,8 @@ class ReplicaCost:
     experts_per_seq_s: a decoding sequence's products in the experts, which count once they take longer than reading
         them. least_per_seq_s: all its products at the GPUs' peak, which bounds every step from below.
     resubmission_s: the host's time for a request that continues a turn, as after a chunk, beyond its admission and
-        prefill. The default is an estimate from the H200 traces (docs/reference/costs.md).
+        prefill. The default is an estimate from the H200 traces (docs/reference/costs.md). resubmission_wait_s: what
+        such a request waits before the scheduler sees it, which holds up no step.
     attention_ranks: the data-parallel ranks among the engine's `tp` GPUs. The coefficients then hold for work that is
         spread evenly over them, and `capture_tokens` is their sum. prefill_per_rank_token_s: the part of
         `prefill_per_token_s` that a token's own rank has to do.
@@ -152,6 +153,7 @@ class ReplicaCost:
     resubmission_s: float = 0.2e-3
     attention_ranks: int = 1
     prefill_per_rank_token_s: float = 0.0
+    resubmission_wait_s: float = 0.0
 
     @property
     def rank_capacity_tokens(self) -> int:
@@ -193,7 +195,7 @@ class ReplicaCost:
         """The cost with every engine step, on the GPU and on the host, taking `factor` times as long.
 
         per_seq, per_prefill: other factors for what grows with its sequences, and with its prefilled tokens.
-        per_resubmission: for `resubmission_s`, which otherwise follows the sequences.
+        per_resubmission: for the times of a resubmission, which otherwise follow the sequences.
         """
         factors = [factor, per_seq or factor, per_prefill or factor]
         by_term = [*factors, per_resubmission or factors[1]]

@@ -15,7 +15,9 @@ from libra.cost.training.step_time import TrainCost, forward_time
 _KEYS_SHARE: Final = 8
 """Each further member keeps its own copy of the prompt's keys and values, up to an eighth of its activations."""
 _SLOWER_ATTENTION: Final = 1.7
-"""Assumed for FlashAttention-2 over cuDNN from Hopper on. Bundles cannot use cuDNN, which long sequences do."""
+"""Assumed for FlashAttention-2 over cuDNN from Hopper on. Without the custom kernels, bundles cannot use cuDNN."""
+_SLOWER_CUSTOM_ATTENTION: Final = 434 / 380
+"""The same for the custom kernel, from their TFLOP/s on an H200 at about 4,000 keys."""
 
 Group = tuple[int, Sequence[int]]
 """The tokens of a common prompt, and the whole length of each trajectory that begins with it."""
@@ -71,10 +73,17 @@ def sharing_factors(cost: TrainCost, groups: Sequence[Group], num_ranks: int) ->
     layout, attention_tokens = cost.layout, attention_tokens_of(cost.model)
     has_cudnn = cost.gpu.peak_fp8_flops > 0 and layout.cp == 1 and layout.dtype == "bfloat16"
 
+    def slowdown(bundle: Bundle) -> float:
+        if not has_cudnn:
+            return 1.0
+        if cost.config.compute.fitted_to_ranks:
+            return min(bundle.slowdown, _SLOWER_CUSTOM_ATTENTION)
+        return bundle.slowdown
+
     def busiest(bundles: list[Bundle]) -> tuple[int, float]:
         own = [bundles[i] for i in _busiest([each.work(attention_tokens) for each in bundles], num_ranks)]
         tokens = sum(each.tokens for each in own)
-        return tokens, sum(each.pairs * (each.slowdown if has_cudnn else 1.0) for each in own) / tokens
+        return tokens, sum(each.pairs * slowdown(each) for each in own) / tokens
 
     if not any(lengths for _, lengths in groups):
         return 1.0, 1.0

@@ -70,6 +70,17 @@ _FUSED_ATTENTION: Final = 0.63
 """Speed of its attention on Hopper, forward and backward, relative to `attention_efficiency`."""
 _H100_FLOPS: Final = 989e12
 
+_FUSED_MOE_SPEEDUP: Final = 2.0
+"""Speed of its MoE layers, relative to `trainer_efficiency * moe_factor`. It is fitted to one rank of Qwen3-30B-A3B
+on an H200, which waited for no other rank's experts (benchmarks/data/h200/at_2731f7b1)."""
+_LONG_ATTENTION: Final = 0.76
+"""In place of `_FUSED_ATTENTION`, the speed that its attention approaches on long sequences. This and the next are
+fitted to sequences of 4,096 to 40,960 tokens (benchmarks/data/h200/at_88f2e5fa/cp_attention.jsonl)."""
+_ATTENTION_SETUP_TOKENS: Final = 800.0
+"""Attention's fixed work for each query, as so many tokens more in its sequence."""
+_HEAD_EXCHANGE_TOKENS: Final = 2300.0
+"""The same for the copies around CP's exchange of heads. It is fitted to one timing of CP 4, which is not stored."""
+
 _ADAPTER_PASSES: Final = (6.0, 10.0)
 """Times that peft's forward and backward move an adapted matrix's input, and its output. Counted, not measured."""
 _ADAPTER_LAUNCH_SHARE: Final = 0.1
@@ -106,6 +117,8 @@ class ComputeConfig:
     """Price Libra's Megatron trainer in bfloat16 on a GPU by its own measured kernels, instead of generic ones."""
     bounded: bool = True
     """Keep all products within the GPU's peak FLOP/s. Records that predate this key replay with false."""
+    fitted_to_ranks: bool = True
+    """With `fused_kernels`, price experts and attention as large ranks were timed; old records have false."""
 
     def __post_init__(self) -> None:
         shares = (self.gemm_efficiency, self.attention_efficiency, self.trainer_efficiency, self.moe_factor)
@@ -144,10 +157,13 @@ def forward_time(
     forward = 1 / (1 + BACKWARD)
     peak, bandwidth = rates = _rates(gpu, layout, config)
     speedup, attention_efficiency = 1.0, config.attention_efficiency
-    fused_rates = rates
+    fused_rates, moe_factor = rates, config.moe_factor
     if _is_fused(gpu, layout, config):
         speedup, fused_rates = _FUSED_SPEEDUP, (peak, bandwidth / _FUSED_TRAFFIC)
         attention_efficiency *= _fused_attention(gpu, peak, config)
+        if config.fitted_to_ranks:
+            moe_factor *= _FUSED_MOE_SPEEDUP
+            sequence_tokens = _with_attention_setup(sequence_tokens, layout)
     # The efficiencies multiply the share that a GPU sustains, so together they may exceed its peak.
     headroom = gpu.peak_bf16_flops / _sustained_flops(gpu, config) if config.bounded else math.inf
     attention_efficiency = min(attention_efficiency, headroom)
@@ -155,7 +171,7 @@ def forward_time(
     linear_s = frozen_s = 0.0
     for layer, count in model.kinds:
         is_moe = layer.ffn.num_experts > 0
-        efficiency = min(most, config.trainer_efficiency * (config.moe_factor if is_moe else speedup))
+        efficiency = min(most, config.trainer_efficiency * (moe_factor if is_moe else speedup))
         launch_s = config.launch_s * layer.num_blocks / 2 + config.moe_launch_s * is_moe
         kernels_s = _kernels_s(
             gpu, layer, model.hidden, layout, config, mine, rates if is_moe else fused_rates
@@ -207,7 +223,16 @@ def _fused_attention(gpu: Gpu, sustained_flops: float, config: ComputeConfig) ->
     """Return the factor on fused attention's efficiency. A GPU below an H100 comes closer to its peak, not ahead."""
     if not config.bounded:
         return _FUSED_ATTENTION if has_cudnn_attention(gpu) else 1.0
-    return min(1.0, _FUSED_ATTENTION * max(1.0, _H100_FLOPS / sustained_flops))
+    on_hopper = _LONG_ATTENTION if config.fitted_to_ranks else _FUSED_ATTENTION
+    return min(1.0, on_hopper * max(1.0, _H100_FLOPS / sustained_flops))
+
+
+def _with_attention_setup(sequence_tokens: float, layout: TrainLayout) -> float:
+    """Return the length at which attention alone would take as long as it does with its fixed work."""
+    if not sequence_tokens:  # The caller leaves attention out.
+        return 0.0
+    exchange_tokens = _HEAD_EXCHANGE_TOKENS if layout.cp > 1 else 0.0
+    return sequence_tokens + _ATTENTION_SETUP_TOKENS + exchange_tokens
 
 
 def _adapter_s(lora: LoraConfig, layer: Layer, tokens: float, peak: float, bandwidth: float) -> float:
@@ -301,6 +326,8 @@ class TrainCostConfig:
     """Factor on the whole time of a step."""
     skip_equal_rewards: bool = False
     """Leave groups whose rewards are all equal out of a step's work, as the executor does; true in a real job."""
+    weighted_attention: bool = True
+    """Price attention by the mean length weighted by tokens, which a long tail raises; old records have false."""
 
     def __post_init__(self) -> None:
         if not (0.0 <= self.cp_overlap <= 1.0 and 0.0 <= self.dp_overlap <= 1.0):

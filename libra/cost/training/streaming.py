@@ -24,14 +24,16 @@ def part_s(
     num_ranks: the data-parallel ranks that share them. factors: on their tokens and their mean length, where prompts
     are computed once.
     """
-    tokens, count = _busiest_rank(trajectory_tokens or (1,), num_ranks)
-    time = cost.step(factors[0] * tokens * cost.layout.dp, factors[1] * tokens / count)
+    tokens, count, squares = _busiest_rank(trajectory_tokens or (1,), num_ranks)
+    length = factors[1] * squares / tokens if cost.config.weighted_attention else factors[1] * tokens / count
+    time = cost.step(factors[0] * tokens * cost.layout.dp, length)
     return time.total_s if last else time.total_s - time.dp_comm_s - time.optimizer_s
 
 
-def _busiest_rank(lengths: Sequence[int], num_ranks: int) -> tuple[int, int]:
-    """Its tokens and trajectories, when each trajectory goes to the emptiest rank, longest first."""
-    ranks = [(0, 0)] * num_ranks
+def _busiest_rank(lengths: Sequence[int], num_ranks: int) -> tuple[int, int, int]:
+    """Its tokens, trajectories and sum of squared lengths, when each goes to the emptiest rank, longest first."""
+    ranks = [(0, 0, 0)] * num_ranks
     for length in sorted(lengths, reverse=True):
-        heapreplace(ranks, (ranks[0][0] + length, ranks[0][1] + 1))
+        tokens, count, squares = ranks[0]
+        heapreplace(ranks, (tokens + length, count + 1, squares + length * length))
     return max(ranks)

@@ -21,6 +21,7 @@ from libra.core import events as ev
 from libra.core.ids import ReplicaStatus
 from libra.core.views import ClusterView
 from libra.cost.training.layout import TrainLayout
+from libra.planner._train_length import priced_tokens
 from libra.planner.history import TrajectorySizes
 from libra.planner.plan import Plan
 from libra.planner.problem import Problem
@@ -110,8 +111,10 @@ class StepTimes:
     def corrected(self, sizes: TrajectorySizes, kept_share: float = 1.0) -> Problem:
         """Update the factors for trajectories of these sizes, and return `problem`. Raises UserError."""
         problem = replace(self.problem, kept_share=kept_share)
-        if self._ratios and self._plan is not None:  # the ratios are to steps that share no prompts
+        if self._ratios and self._plan is not None:
+            # The ratios are to steps of equal lengths that share no prompts.
             found = median_low(self._ratios) / shared_fraction(problem, self._plan.train, sizes)
+            found /= _ragged_factor(problem, self._plan.train, sizes)
             problem = replace(problem, train_scale=_settled(problem.train_scale, found))
         if self._plan is not None and self._knows_waits():
             model = StepModel(replace(problem, rollout_scale=1.0), sizes)
@@ -173,3 +176,10 @@ class StepTimes:
 def _settled(known: float, found: float) -> float:
     found = min(max(found, 1 / _MAX_FACTOR), _MAX_FACTOR)
     return known if 1 / _TOLERANCE <= found / known <= _TOLERANCE else float(f"{found:.3g}")
+
+
+def _ragged_factor(problem: Problem, layout: TrainLayout, sizes: TrajectorySizes) -> float:
+    """Return the time of a train step on these lengths, over that on equal ones."""
+    mean = float(sizes.context_tokens.mean())
+    ragged_s = modelled_train_s(problem, layout, problem.batch_size * mean, priced_tokens(problem, sizes))
+    return ragged_s / modelled_train_s(problem, layout, problem.batch_size * mean, mean)

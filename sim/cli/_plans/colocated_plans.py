@@ -29,6 +29,11 @@ class Option:
     further: dict[str, Any]
 
     @property
+    def is_colocated(self) -> bool:
+        """Whether its trainer shares the replicas' GPUs."""
+        return bool(self.further.get("colocate"))
+
+    @property
     def settings(self) -> dict[str, Any]:
         """All its key paths and values."""
         return plan_settings(self.plan) | self.further

@@ -34,11 +34,13 @@ from libra.planner.plan import Plan
 from libra.planner.problem import Problem
 from libra.planner.search import Solution, solve
 from libra.planner.sharing import SharedModel, best_shared
-from libra.planner.step_model import Prediction, StepModel
+from libra.planner.step_model import Prediction, StepModel, predict
 from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.recorded import RecordedSource
 from sim.cli._one_run import show_config
+from sim.cli._plans._candidates import DEFAULT_PLANS, affordable_plans
+from sim.cli._plans._simulated_options import fastest_simulated
 from sim.cli._plans.colocated_plans import Option, best_split, colocated_options, split_settings
 from sim.cli._plans.host_memory import host_memory_note
 from sim.cli._plans.simulated_plans import MAX_PLAN, plan_content, simulate_best
@@ -49,7 +51,6 @@ from sim.results._writing import check_writable, write_whole
 from sim.results.text import columns_of_text
 from sim.runner._fitted_sizes import plan_warnings
 from sim.runner.attempts import last_attempt
-from sim.runner.evaluation.steps import StepSimulator
 from sim.runner.inputs._checked import findings_of
 from sim.runner.inputs._defaults import opened_workload
 
@@ -74,9 +75,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add(
         "--simulate",
         type=int,
-        default=0,
         metavar="K",
-        help=f"simulate the best K plans and the configured one for {NUM_STEPS} train steps each",
+        help=(
+            f"simulate the best K splits, K colocated plans and the configured one for {NUM_STEPS} train steps each "
+            f"(default: {DEFAULT_PLANS}, or fewer for a large job; 0 for none)"
+        ),
     )
     add("--explain", action="store_true", help="show the next best plans, and why each lost")
     add("--json", type=Path, metavar="OUT", help="write plan, prediction and runners-up as JSON")
@@ -96,7 +99,7 @@ def plan(args: argparse.Namespace) -> int:
     current = configured_plan(experiment)
     if current is None:
         raise UserError("train_gpus: 0 trains nothing, so there is nothing to share; leave it out")
-    if args.simulate < 0:
+    if args.simulate is not None and args.simulate < 0:
         raise UserError(f"--simulate {args.simulate}: give the number of plans to simulate, or 0 for none")
     if args.gpus == 0:
         raise UserError("--gpus 0: a plan needs GPUs; leave it out for the experiment's cluster")
@@ -110,6 +113,8 @@ def plan(args: argparse.Namespace) -> int:
     problem = with_best_layouts(resolved, given, sizes)
     if experiment.global_resource_planner.ignored:
         print(f"note: {experiment.global_resource_planner.ignored}", file=sys.stderr)
+    if args.simulate is None:
+        args = _with_default_simulations(args, resolved, problem, sizes)
     decide = _plan_colocated if experiment.colocate else _plan_split
     best, content = decide(args, resolved, problem, sizes, current, given)
     if note := host_memory_note(problem, best.plan, is_colocated=bool(best.further.get("colocate"))):
@@ -132,6 +137,22 @@ def plan(args: argparse.Namespace) -> int:
         write_whole(args.json, json.dumps(content, indent=2, allow_nan=False) + "\n")
         print(f"json: {args.json}", file=sys.stderr)
     return 0
+
+
+def _with_default_simulations(
+    args: argparse.Namespace, resolved: Resolved, problem: Problem, sizes: TrajectorySizes
+) -> argparse.Namespace:
+    count = affordable_plans(problem, sizes, colocates=_may_colocate(resolved))
+    if not count:
+        print("note: this job is too large to simulate its plans unasked; --simulate K does", file=sys.stderr)
+    return argparse.Namespace(**vars(args) | {"simulate": count})
+
+
+def _may_colocate(resolved: Resolved) -> bool:
+    """Whether the job colocates, or leaves its placement to Libra."""
+    document = resolved.document
+    is_open = document.origin(("train_gpus",)) == PLANNED and value_at(document, "colocate") is None
+    return resolved.experiment.colocate or is_open
 
 
 def _load(args: argparse.Namespace) -> Job:
@@ -197,14 +218,18 @@ def _plan_split(
     others = [] if solution.current is None else [Option("configured", current, solution.current, {})]
     _print_table(problem, sizes, [best, *others])
     _print_details(problem, solution, args.explain, solve_cpu_s)
-    _print_shared(problem, sizes, best)
     content = {**_content(solution, problem), "solve_cpu_s": solve_cpu_s}
     if args.simulate:
         chosen, content["simulated"] = simulate_best(
             resolved, problem, sizes, solution, current if fits else None
         )
-        best = replace(best, plan=chosen)
-    return best, content
+        is_current = chosen == current and solution.current is not None
+        best = others[0] if is_current else Option("best split", chosen, predict(problem, chosen, sizes), {})
+        if _may_colocate(resolved):
+            best = fastest_simulated(args.simulate, resolved, problem, sizes, [best], content)
+            print(f"fastest: {best.name}")
+    _print_shared(problem, sizes, best)
+    return best, content | _option_content(best, problem)
 
 
 def _plan_colocated(
@@ -236,22 +261,13 @@ def _plan_colocated(
         content |= _content(solution, problem)
     else:
         print(f"no split fits: {solution}")
-    steps_s = [each.prediction.step_s for each in options]
+    if args.simulate and isinstance(solution, Solution):
+        chosen, content["simulated"] = simulate_best(resolved, problem, sizes, solution, None)
+        options[0] = replace(options[0], plan=chosen, prediction=predict(problem, chosen, sizes))
     if args.simulate:
-        if isinstance(solution, Solution):
-            chosen, content["simulated"] = simulate_best(resolved, problem, sizes, solution, None)
-            options[0] = replace(
-                options[0], plan=chosen, prediction=StepModel(problem, sizes).predict(chosen)
-            )
-        steps_s = [
-            StepSimulator(resolved, _cluster(problem) | each.further)([each.plan], sizes, NUM_STEPS)[0]
-            for each in options
-        ]
-        print(
-            "simulated:",
-            ", ".join(f"{each.name} {s:,.1f} s" for each, s in zip(options, steps_s, strict=True)),
-        )
-    best = options[steps_s.index(min(steps_s))]
+        best = fastest_simulated(args.simulate, resolved, problem, sizes, options, content)
+    else:
+        best = min(options, key=lambda each: each.prediction.step_s)
     print(f"fastest: {best.name}")
     _print_shared(problem, sizes, best)
     content["options"] = [{"name": each.name, **_option_content(each, problem)} for each in options]

@@ -57,7 +57,7 @@ E8. Speculative decoding. A step of B decoding sequences adds `accepted[B]` to t
     context includes the carry. All sequences thus advance at the mean rate. Drafts take none of the token budget.
 E9. A resubmission is a request that continues a turn. In E5 and E6, its prompt takes `resubmission_token` ticks a
     token in place of `admission_token`. It also adds `resubmission` ticks to `host` of the next step with prefill,
-    and without `lag` to the whole of that step.
+    and without `lag` to the whole of that step. It becomes visible `resubmission_wait` ticks later than E5 says.
 E10. Data-parallel attention. The `ranks` of an engine are one scheduler with the sum of their limits and blocks.
     Its sequences count as spread over the ranks as evenly as whole ones can be, and a step waits for the fullest
     rank. The cost table holds that for decoding. In a step with prefill, n prompts occupy ceil(n / ranks) places on

@@ -20,7 +20,8 @@ class CostTable:
 
     `admission`, `admission_seq`, `admission_token` and `lag` say when the scheduler sees an arrival (rule E5 of
     `sim.model.engine.base`); with `lag` the host also launches ahead, and with `blocking` it does nothing else then
-    (rule E6). `resubmission` and `resubmission_token` price a request that continues a turn (rule E9).
+    (rule E6). `resubmission`, `resubmission_token` and `resubmission_wait` price a request that continues a turn
+    (rule E9).
 
     With speculative decoding (rule E8), a step gives each of B sequences `accepted[B]` parts of a token more. A step
     with prefill then holds `drafted[B]` tokens more, and takes `drafting[B]` ticks longer.
@@ -53,6 +54,7 @@ class CostTable:
         "ranks",
         "resubmission",
         "resubmission_token",
+        "resubmission_wait",
         "seq",
         "speculates",
     )
@@ -84,7 +86,9 @@ class CostTable:
         resubmission_token: int | None = None,
         ranks: int = 1,
         rank_token: int = 0,
+        resubmission_wait: int = 0,
     ) -> None:
+        self.resubmission_wait = resubmission_wait
         self.ranks = ranks
         self.rank_token = rank_token
         self.base = base
@@ -125,7 +129,7 @@ class CostTable:
             )
         single = (seq, prefill_token, attention, admission, least, host_seq, admission_seq, admission_token)
         drafts = (*self.accepted, *self.drafted, *self.drafting) if self.speculates else ()
-        again = (resubmission, self.resubmission_token, rank_token)
+        again = (resubmission, self.resubmission_token, resubmission_wait, rank_token)
         if min(*single, *again, *drafts, *self.prefill_base, *self.decode_host, *per_context, *base) < 0:
             raise UserError("engine cost: a coefficient is negative; give integers of 0 or more")
 
@@ -165,6 +169,7 @@ class CostTable:
             drafting=[round(step.extra_s * scale) for step in steps],
             resubmission=round(cost.resubmission_s * scale),
             resubmission_token=round(cost.resubmission_per_token_s * scale),
+            resubmission_wait=round(cost.resubmission_wait_s * scale),
             ranks=cost.attention_ranks,
             rank_token=round(cost.prefill_per_rank_token_s * scale),
         )

@@ -331,12 +331,12 @@ class EngineShell(ABC):
         seq = self._new_sequence(request)
         request.state = seq
         cost = self._cost
-        per_token = cost.admission_token
+        per_token, wait = cost.admission_token, 0
         if request.is_resubmission:
-            per_token = cost.resubmission_token
+            per_token, wait = cost.resubmission_token, cost.resubmission_wait
             self._resubmitted += cost.resubmission
-        if cost.admission or cost.lag or cost.admission_seq or per_token or self._arriving:
-            self._submit_unseen(seq, per_token)
+        if cost.admission or cost.lag or cost.admission_seq or per_token or wait or self._arriving:
+            self._submit_unseen(seq, per_token, wait)
             return
         self._queue.push(seq)
         if self._in_boundary:
@@ -347,10 +347,10 @@ class EngineShell(ABC):
         elif state == IDLE:
             self._kick()
 
-    def _submit_unseen(self, seq: Any, per_token: int) -> None:
+    def _submit_unseen(self, seq: Any, per_token: int, wait: int) -> None:
         """Rule E5: the scheduler sees it later, and no earlier than what was submitted before it."""
         cost = self._cost
-        visible_t = self._clock.now + cost.admission + cost.admission_seq * self.num_running
+        visible_t = self._clock.now + wait + cost.admission + cost.admission_seq * self.num_running
         if per_token:
             prompt_t: int = per_token * seq.request.prompt_tokens
             visible_t += prompt_t

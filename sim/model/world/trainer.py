@@ -14,15 +14,19 @@ from libra.core.actions import AccumulateGradients, PublishWeights, ResizeTraine
 from libra.core.errors import UserError
 from libra.core.ids import ActionId, FailureKind, GroupId, WeightVersion
 from libra.core.ports import Emit
+from libra.core.views import ClusterView
+from libra.policies.streaming import trajectory_tokens
 from sim.model.clock import Clock, to_seconds, to_ticks
 from sim.model.world._prompts import GroupPrompts
+from sim.model.world._step_price import whole_step_s
 from sim.model.world.plan import Cluster, TrainerPlan
 
 
 class SimTrainer:
     """See the module. `plan` comes from the cost model. cluster: None where the trainer keeps its layout.
 
-    prompts: for a plan that prices whole groups (`TrainerPlan.shared_s`).
+    prompts: for a plan that prices whole groups (`TrainerPlan.shared_s`). view: the controller's, which has the
+    length of each trajectory of a step.
     """
 
     def __init__(
@@ -32,8 +36,10 @@ class SimTrainer:
         emit: Emit,
         cluster: Cluster | None = None,
         prompts: GroupPrompts | None = None,
+        view: ClusterView | None = None,
     ) -> None:
         self._prompts = prompts
+        self._view = view
         self.hold_end: Callable[[Callable[[], None]], None] | None = None
         """Gets what ends a step that has been computed, and calls it once no evaluation is in progress."""
         self._kept_groups: set[GroupId] = set()  # whose accumulated gradients are not lost
@@ -140,6 +146,9 @@ class SimTrainer:
         elif self._num_lost < len(self._accumulated):
             rest = [*self._accumulated[: self._num_lost], *action.trajectory_tokens]
             step_s = self._plan.streamed_part_s(rest, last=True)
+        elif self._view is not None:
+            lengths = trajectory_tokens(self._view.groups[each] for each in action.group_ids)
+            step_s = whole_step_s(self._plan.step_s, lengths)
         else:
             step_s = self._plan.step_s(action.num_tokens, action.num_trajectories)
         self._clock.call_later(max(1, to_ticks(step_s)), done)

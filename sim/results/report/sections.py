@@ -51,7 +51,8 @@ def _verdicts(sweep: SweepResult) -> Iterator[str]:
     told = sorted(sweep.differences(), key=lambda row: (row is not first, row.verdict not in DECIDED))
     shown = told[:MAX_SENTENCES]
     moved = [text and f"Moved most: {text}." for text in (movers(sweep, row) for row in shown)]
-    details = [f"{cause_of(sweep, row)} {text}".strip() for row, text in zip(shown, moved, strict=True)]
+    parts = ([cause_of(sweep, row), text, row.across_costs] for row, text in zip(shown, moved, strict=True))
+    details = [" ".join(filter(None, each)) for each in parts]
     if first is not None:
         details[0] = " ".join([details[0], *reservations(sweep, first)]).strip()
     yield page.items([(sentence(row), row.verdict) for row in shown], details)

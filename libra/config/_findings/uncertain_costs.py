@@ -1,0 +1,143 @@
+"""The costs on which a simulated time depends, how far each may be off, and the settings that move it that far."""
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+from operator import attrgetter
+from typing import Any, Final
+
+from libra.config._findings.margins import error_of
+from libra.config.resolve import hash_tree
+from libra.config.schema import ExperimentConfig
+from libra.cost._accuracy import STEP_PERCENT
+from libra.cost.hardware import find_gpu
+
+NUM_SEEDS: Final = 2
+"""On so many seeds, each cost is moved."""
+
+TRAINING: Final = "training"
+_OVERHEAD: Final = "a train step's fixed overhead"
+_SYNC: Final = "the weight sync"
+_CHUNKS: Final = "the wait for a chunk"
+_STARTS: Final = "starting engines and trainers"
+
+_NOTABLE_SHARE: Final = 0.01
+"""A cost that takes a smaller share of a step is not moved."""
+_FITTED: Final = 1.10
+"""The factor on a cost that was fitted to a run. Predictions from such fits were 7 % off in the median."""
+_MEASURE: Final = "run {} for a few steps, and then `libra calibrate --run RUN --out costs.yaml`"
+_SYNC_TIMES: Final = (
+    "sync.load_fixed_s",
+    "sync.publish_fixed_s",
+    "sync.tensor_s",
+    "sync.handover_fixed_s",
+    "transition.wake_fixed_s",
+    "transition.resume_s",
+)
+_SYNC_RATES: Final = (
+    "sync.h2d_gib_per_s",
+    "sync.d2h_gib_per_s",
+    "sync.storage_write_gib_per_s",
+    "sync.storage_read_gib_per_s",
+    "sync.stream_gib_per_s",
+    "sync.nic_gib_per_s",
+)
+_START_TIMES: Final = ("transition.start_warm_s", "transition.start_tp_extra_s", "transition.join_boot_s")
+
+
+@dataclass(frozen=True, slots=True)
+class UncertainCost:
+    """One cost of one job, which may be `factor` times too high or too low.
+
+    identity: is equal in two jobs for which this is one and the same cost, so that its error is the same in both.
+    doubt: what the factor rests on. measure: how to measure the cost. layout: of the trainer, for `TRAINING`.
+    """
+
+    name: str
+    identity: str
+    factor: float
+    doubt: str
+    measure: str
+    layout: str = ""
+
+
+Move = tuple[UncertainCost, dict[str, Any]]
+"""A cost, and the settings that raise it by its factor."""
+
+
+def notable_costs(experiment: ExperimentConfig, metrics: Mapping[str, float]) -> set[str]:
+    """Return the names of the costs, beside the engines' steps, that take a notable share of this run."""
+    cost, notable = experiment.cost, set[str]()
+    wait_s = (
+        cost.rollout.resubmission_wait_s * metrics["num_aborted_turns"] / max(1, metrics["num_trajectories"])
+    )
+    if wait_s > _NOTABLE_SHARE * metrics["trajectory_latency_p50_s"]:
+        notable.add(_CHUNKS)
+    if not experiment.training:
+        return notable
+    notable.add(TRAINING)
+    least_s = _NOTABLE_SHARE * metrics["step_s"]
+    if experiment.stream_training or cost.train.fixed_s > least_s:
+        notable.add(_OVERHEAD)
+    if metrics["sync_s"] > least_s or metrics["gpu_sync_share"] > _NOTABLE_SHARE:
+        notable.add(_SYNC)
+    if metrics["num_plan_changes"] > 0 or metrics["gpu_lent_share"] > 0:
+        notable.add(_STARTS)
+    return notable
+
+
+def moves_of(experiment: ExperimentConfig, notable: Collection[str]) -> list[Move]:
+    """Return the moves of the engines' steps at each TP size, and of the notable costs."""
+    others = [each for each in _other_moves(experiment) if each[0].name in notable]
+    return [*_engine_moves(experiment), *others]
+
+
+def _identity(experiment: ExperimentConfig, *parts: object) -> str:
+    gpu = find_gpu(experiment.hardware_config)
+    return hash_tree([repr(gpu), experiment.model.name, *map(str, parts)])[:12]
+
+
+def _engine_moves(experiment: ExperimentConfig) -> Iterator[Move]:
+    rollout = experiment.cost.rollout
+    for tp, replica in sorted(experiment.rollout_costs().items()):
+        error = error_of(experiment, [replica])
+        factor = 1 + error["engine_percent"] / 100
+        doubt = f"never checked for {error['unchecked']}" if error["unchecked"] else error["basis"]
+        if experiment.cost.fitted_sizes and tp in rollout.step_time_factors:
+            factor, doubt = min(factor, _FITTED), "fitted to a run"
+        model = experiment.model
+        identity = _identity(
+            experiment, tp, replica.attention_ranks, model.weight_dtype, model.kv_dtype, factor
+        )
+        measure = _MEASURE.format(f"the job with replicas of TP {tp}")
+        factors = {size: list(rollout.factors_at(size)) for size in rollout.step_time_factors}
+        factors[tp] = [min(factor * each, 100.0) for each in rollout.factors_at(tp)]
+        cost = UncertainCost(f"the engines' step at TP {tp}", identity, factor, doubt, measure)
+        yield cost, {"cost.rollout.step_time_factors": factors}
+
+
+def _other_moves(experiment: ExperimentConfig) -> Iterator[Move]:
+    def cost(name: str, factor: float, doubt: str, *parts: object, layout: str = "") -> UncertainCost:
+        if experiment.cost.fitted_sizes and name in (TRAINING, _OVERHEAD, _SYNC):
+            factor, doubt = _FITTED, "fitted to a run"
+        identity = _identity(experiment, name, factor, *parts)
+        return UncertainCost(name, identity, factor, doubt, _MEASURE.format("the job"), layout)
+
+    def scaled(keys: Collection[str], factor: float) -> dict[str, Any]:
+        return {f"cost.{key}": factor * attrgetter(key)(experiment.cost) for key in keys}
+
+    chunks = cost(_CHUNKS, 2.0, "fitted to one run on an H200")
+    yield chunks, scaled(["rollout.resubmission_wait_s"], chunks.factor)
+    if not experiment.training:
+        return
+    layout = experiment.train_layout()
+    sizes = f"TP {layout.tp}, PP {layout.pp}, CP {layout.cp}, EP {layout.ep}"
+    doubt = "the error of published steps"
+    training = cost(TRAINING, 1 + STEP_PERCENT / 100, doubt, layout.implementation, layout=sizes)
+    yield training, scaled(["train.time_factor"], training.factor)
+    overhead = cost(_OVERHEAD, 3.0, "assumed")
+    yield overhead, scaled(["train.fixed_s"], overhead.factor)
+    sync = cost(_SYNC, 1.5, "partly assumed", experiment.cost.sync.mode, experiment.colocate)
+    network = {"cost.sync.network_gib_per_s": experiment.sync_cost().network_gib_per_s / sync.factor}
+    yield sync, scaled(_SYNC_TIMES, sync.factor) | scaled(_SYNC_RATES, 1 / sync.factor) | network
+    starts = cost(_STARTS, 2.0, "measured on one machine")
+    yield starts, scaled(_START_TIMES, starts.factor)

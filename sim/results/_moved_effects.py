@@ -1,0 +1,36 @@
+"""Reads the range of a comparison from a sweep's runs with raised costs."""
+
+from collections.abc import Mapping, Sequence
+from math import nan
+from statistics import fmean
+
+from libra.record.reader import Run
+from sim.results._cost_range import CostRange, Effect, effect_of
+from sim.sweeps._moved_costs import Moved, key_of
+
+
+def range_of_pairs(
+    pairs: Sequence[tuple[Run, Run]], moved: Mapping[str, Sequence[Moved]], metric: str
+) -> CostRange | None:
+    """Return the range of a metric, if both arms have such runs. pairs: baseline and arm, seed by seed."""
+    known = [pair for pair in pairs if all(key_of(run) in moved for run in pair)] if moved else []
+    if not known:
+        return None
+    baseline, arm = (_effects(runs, moved, metric) for runs in zip(*known, strict=True))
+    if not (baseline and arm):
+        return None
+    before, after = (fmean(run.summary[metric] for run in runs) for runs in zip(*pairs, strict=True))
+    return CostRange.of(after / before, baseline, arm) if before > 0 and after > 0 else None
+
+
+def _effects(runs: Sequence[Run], moved: Mapping[str, Sequence[Moved]], metric: str) -> list[Effect]:
+    """Return the effect of each cost on one arm, or none at all if one of them is unknown."""
+    by_seed = [{each.cost: each.metrics.get(metric, nan) for each in moved[key_of(run)]} for run in runs]
+    before = [run.summary.get(metric, nan) for run in runs]
+    effects: list[Effect] = []
+    for cost in by_seed[0]:
+        effect = effect_of(cost, before, [values.get(cost, nan) for values in by_seed])
+        if effect is None:
+            return []
+        effects.append(effect)
+    return effects
