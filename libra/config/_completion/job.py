@@ -119,7 +119,7 @@ def complete(
         require_trained_model(document)
         _fill_longer_context(document)
         assumed += fill_smallest_job(document)
-        fill(document, {"colocate": True}, PLANNED)
+        _fill_colocation(document)
     elif has_table(document) and (value_at(document, "train_gpus") or not is_placed):
         notes += fill_from_table(document, is_placed=is_placed)
     if not _is_placed(document, frees_trainer):
@@ -132,6 +132,12 @@ def complete(
     return [*notes, *assumed, *fill_episode_lengths(document), *warnings]
 
 
+def _fill_colocation(document: Document) -> None:
+    """Colocate the smallest job, unless it syncs less often than colocated replicas must."""
+    if value_at(document, "sync_interval") in (None, 1):
+        fill(document, {"colocate": True}, PLANNED)
+
+
 def _fill_longer_context(document: Document) -> None:
     """Give a task of several turns the longest context that it can use and with which the job still fits."""
     if value_at(document, CONTEXT) is not None:
@@ -141,7 +147,7 @@ def _fill_longer_context(document: Document) -> None:
         fill(trial, {CONTEXT: context})
         with suppress(UserError):
             fill_smallest_job(trial)
-            fill(trial, {"colocate": True}, PLANNED)
+            _fill_colocation(trial)
             fill_placement(trial)
             fill(document, {CONTEXT: context})
             return
