@@ -51,9 +51,13 @@ def shipped_outcomes() -> list[Outcome]:
 
 def write(methods: Iterable[str], jobs: int, scenarios: Sequence[Scenario] = ()) -> int:
     """Simulate these references, by default in all scenarios, and store their outcomes."""
-    known = list(suite.read_scenarios("v2").values())
-    chosen, references = scenarios or known, suite.references_for(known)
-    methods = list(methods)
+    known, methods = list(suite.read_scenarios("v2").values()), list(methods)
+    references = suite.references_for(known)
+    is_whole = set(methods) == set(references) and (not scenarios or all(each in scenarios for each in known))
+    if is_whole:  # The scenarios then get the present costs.
+        (suite.RECORDED_SUITE / suite.SHIPPED_COSTS).unlink(missing_ok=True)
+        scenarios = list(suite.read_scenarios("v2").values())
+    chosen = scenarios or known
     with tempfile.TemporaryDirectory() as folder:
         for method in methods:
             sweep = suite.accepted_setups(method, references[method], chosen)
@@ -62,7 +66,7 @@ def write(methods: Iterable[str], jobs: int, scenarios: Sequence[Scenario] = ())
     PLOT.write_bytes(png_bytes(result.plot()))
     print(result)
     summed = summary(result)
-    if set(methods) != set(references) or any(each not in chosen for each in known):
+    if not is_whole:
         # The other outcomes are as old as before, so the study must still count as changed.
         summed = replace(summed, inputs=read_results()[summed.name].inputs)
     publish(summed)

@@ -17,13 +17,8 @@ Table: TypeAlias = list[list[str]]
 
 ROOT: Final = Path(__file__).resolve().parents[2]
 FOLDER: Final = ROOT / "benchmarks" / "results"
-SIMULATOR: Final = (
-    *(f"libra/{each}" for each in ("config", "controller.py", "core", "cost", "methods", "planner")),
-    "libra/policies",
-    "libra/workloads",
-    "sim/model",
-)
-"""The code that decides a simulated time."""
+SIMULATOR: Final = ("libra", "sim")
+"""The code that a simulated figure passes through, from the job's file to the summary and the verdict."""
 _STAMP: Final = "simulator.json"
 _HASHED: Final = (".py", ".yaml", ".json", ".csv")
 

@@ -27,6 +27,10 @@ def idle_mechanisms(runs: Sequence[Run], resolved: Resolved) -> Iterator[str]:
     experiment, training = resolved.experiment, resolved.policies["training"].entry.policy
     if experiment.stream_training and not any(run.train_steps["streamed_s"].any() for run in runs):
         yield f"stream_training {NEVER_ACTED}, because no gradients were computed ahead of a step"
+    if experiment.global_resource_planner.enabled and not any(
+        run.summary["num_plan_changes"] for run in runs
+    ):
+        yield f"replanning {NEVER_ACTED}, because no run changed its first plan"
     if not any(run.replicas["num_loads"].any() for run in runs):
         because = f"{NEVER_ACTED}, because no replica loaded weights while it served"
         if getattr(training, "load_weights", TrainLoop.load_weights) is not TrainLoop.load_weights:

@@ -111,8 +111,9 @@ def benchmark(
             own = [replace(each, setup=each.setup and each.setup + suites.CHANGED) for each in own]
     stored, notes = {}, [_SUPERSEDED] if is_superseded else []
     if suite == "v2" and known == fixed and not fresh:
-        stored, note = shipped.reproduced(simulations, known, chosen)
+        stored, note = shipped.reproduced(simulations, known, chosen, names)
         notes.append(note)
+    notes += _earlier_costs(chosen)
     outcomes: list[Outcome] = []
     for method in names:
         outcomes += stored.get(method) or simulations.outcomes(
@@ -162,6 +163,13 @@ def _scenarios(
     scenarios, label, notes = scenarios_of(experiment, best_static)
     say(notes)
     return scenarios, label
+
+
+def _earlier_costs(chosen: Sequence[Scenario]) -> list[str]:
+    """Return a line if scenarios are priced as their shipped results were, and not as other jobs are."""
+    costs = {key: value for each in chosen for key, value in each.costs.items()}
+    settings = ", ".join(f"{key}={str(value).lower()}" for key, value in costs.items())
+    return [f"All methods have the earlier costs of the shipped results: {settings}."] if costs else []
 
 
 def _left_out(

@@ -4,6 +4,7 @@ import json
 import sys
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import fields, replace
+from math import log
 from pathlib import Path
 from typing import Any, Final
 
@@ -13,12 +14,14 @@ from libra.config.resolve import hash_tree
 from libra.record.reader import Run
 from libra.system import atomic
 from sim._benchmark import suite
-from sim._benchmark.ratios import COMPARED, are_same_runs
+from sim._benchmark.ratios import COMPARED, THROUGHPUT, are_same_runs
 from sim._benchmark.result import AVERAGED, Outcome
 from sim._benchmark.runner import Simulations
-from sim._benchmark.suite import BASELINE, Scenario
+from sim._benchmark.suite import BASELINE, DEFAULTS, Scenario
+from sim.runner.provenance import provenance
 
 _IMPLIED: Final = ("method", "scenario", "runs", "record")
+_CODE: Final = "code_hash"
 
 
 def file() -> Path:
@@ -41,7 +44,10 @@ def write(outcomes: Iterable[Outcome]) -> None:
     """Store these outcomes, one on each line, and keep the others whose settings are still the suite's."""
     scenarios = suite.read_scenarios("v2").values()
     references = suite.references_for(scenarios)
-    stored = _stored() | {_key(each.method, each.scenario, references): _row(each) for each in outcomes}
+    stamp = {_CODE: provenance().code_hash}
+    stored = _stored() | {
+        _key(each.method, each.scenario, references): _row(each) | stamp for each in outcomes
+    }
     keys = [_key(method, each, references) for method in references for each in scenarios]
     lines = [f"{json.dumps(key)}: {json.dumps(stored[key])}" for key in keys if key in stored]
     atomic.write_file(file(), "{\n" + ",\n".join(lines) + "\n}\n")
@@ -64,26 +70,60 @@ def digest() -> str:
 
 
 def reproduced(
-    simulations: Simulations, known: Mapping[str, Scenario], chosen: Sequence[Scenario]
+    simulations: Simulations,
+    known: Mapping[str, Scenario],
+    chosen: Sequence[Scenario],
+    methods: Sequence[str] = (),
 ) -> tuple[dict[str, list[Outcome]], str]:
-    """Return the shipped outcomes if one run of the baseline in each chosen scenario repeats here, and a note."""
+    """Return the shipped outcomes that repeat here, and a note.
+
+    One run of the baseline in each chosen scenario must repeat for any to count. Each of `methods` whose results
+    were made by other code than this runs once too.
+    """
     stored = read(chosen)
     baseline = stored.get(BASELINE, [])
     differing = differences(simulations, baseline, known) if baseline else [each.name for each in chosen]
-    if not differing:
-        return (
-            {
-                method: [_with_record(each, simulations, known) for each in own]
-                for method, own in stored.items()
-            },
-            f"The references' results are the shipped ones; {BASELINE} was run again here, and gave the same.",
+    if differing:
+        note = (
+            f"This machine does not reproduce the shipped results in {', '.join(differing)}, so all references are "
+            "simulated here. Libra's code or a library differs from the release's, or a policy has changed the "
+            "simulator."
         )
-    note = (
-        f"This machine does not reproduce the shipped results in {', '.join(differing)}, so all references are "
-        "simulated here. Libra's code or a library differs from the release's, or a policy has changed the simulator."
-    )
-    sys.stderr.write(f"note: {note}\n")
-    return {}, note
+        sys.stderr.write(f"note: {note}\n")
+        return {}, note
+    probes = _probes(stored, methods, simulations.code.code_hash)
+    changed = [each.method for each in probes if differences(simulations, [each], known)]
+    repeated = {
+        method: [_with_record(each, simulations, known) for each in own]
+        for method, own in stored.items()
+        if method not in changed
+    }
+    if changed:
+        note = f"The shipped results of {', '.join(changed)} no longer repeat with this code, and are simulated here."
+        sys.stderr.write(f"note: {note}\n")
+        return repeated, note
+    checked = "one run of each was repeated" if probes else f"{BASELINE} was run again"
+    return repeated, f"The references' results are the shipped ones; {checked} here, and gave the same."
+
+
+def _probes(stored: Mapping[str, Sequence[Outcome]], methods: Sequence[str], code_hash: str) -> list[Outcome]:
+    """Return an outcome for each reference that other code simulated: the one that is most unlike the defaults'."""
+    rows, references = _stored(), suite.references_for(each.scenario for each in stored[BASELINE])
+    defaults = {each.scenario.name: each for each in stored.get(DEFAULTS, ()) if each.status == "finished"}
+
+    def distance(outcome: Outcome) -> float:
+        other = defaults.get(outcome.scenario.name, outcome)
+        return abs(log(outcome.runs[THROUGHPUT].mean() / other.runs[THROUGHPUT].mean()))
+
+    probes: list[Outcome] = []
+    for method in (each for each in methods if each != BASELINE):
+        finished = [each for each in stored.get(method, ()) if each.status == "finished"]
+        doubted = [
+            each for each in finished if rows[_key(method, each.scenario, references)].get(_CODE) != code_hash
+        ]
+        if doubted:
+            probes.append(max(doubted, key=distance))
+    return probes
 
 
 def differences(
@@ -138,4 +178,5 @@ def _row(outcome: Outcome) -> dict[str, Any]:
 
 def _outcome(method: str, scenario: Scenario, row: Any) -> Outcome:
     runs = pd.DataFrame(row["runs"], index=scenario.seeds[1:] if row["runs"] else None)
-    return Outcome(method, scenario, **row | {"runs": runs})
+    given = {name: value for name, value in row.items() if name != _CODE}
+    return Outcome(method, scenario, **given | {"runs": runs})

@@ -31,6 +31,9 @@ OPEN_LAYOUT: Final = "open_layout"
 """The folder of the scenarios in which a method may choose its layout."""
 SYNC_SETUPS: Final = "sync_setups.json"
 """By scenario, the further setups that only the baseline tries. `benchmarks.suite setups` finds them."""
+SHIPPED_COSTS: Final = "shipped_costs.json"
+"""The earlier costs with which the shipped results of some scenarios were made. Every method gets them there, so that
+it is compared like with like. `benchmarks.suite write` removes the file when it simulates everything again."""
 _OWN_TRACKS: Final = {"math_balanced": "balanced", "shell_mixed": "mixed"}
 """These scenarios are ranked apart, so that the means of the other tracks stay comparable with published ones."""
 _FOR_MIXED_REPLICAS: Final = "cmlfq_router"
@@ -68,7 +71,8 @@ class Scenario:
 
     track: its placement and staleness bound, which are ranked apart from others. Version 1 has no tracks.
     sync_setups: further setups on the same GPUs, which only the baseline tries. is_open: a method may choose and
-    change its layout. batches_ahead: the work ahead, where it is fixed apart from the staleness bound.
+    change its layout. batches_ahead: the work ahead, where it is fixed apart from the staleness bound. costs: see
+    `SHIPPED_COSTS`.
     """
 
     name: str
@@ -80,6 +84,7 @@ class Scenario:
     sync_setups: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     is_open: bool = False
     batches_ahead: float | None = None
+    costs: Mapping[str, Any] = field(default_factory=dict)
 
     def setups_of(self, method: str) -> Mapping[str, Mapping[str, Any]]:
         """Return the setups that a method tries."""
@@ -111,6 +116,7 @@ def read_scenarios(suite: str = "v1") -> dict[str, Scenario]:
     """Return the scenarios of a suite: on-policy ones first, and those with an open layout last."""
     folder = folder_of(suite)
     searched = json.loads((folder / SYNC_SETUPS).read_bytes()) if (folder / SYNC_SETUPS).exists() else {}
+    earlier = json.loads((folder / SHIPPED_COSTS).read_bytes()) if (folder / SHIPPED_COSTS).exists() else {}
     found: list[Scenario] = []
     for path in sorted(folder.rglob("*.yaml")):
         document = load_document(path)
@@ -130,10 +136,10 @@ def read_scenarios(suite: str = "v1") -> dict[str, Scenario]:
             track = f"{_OWN_TRACKS[path.stem]} {track}"
         sync_setups = {name: tree | own for name, own in searched.get(path.stem, {}).items()}
         seeds = tuple(sweep["seeds"])
+        costs = earlier["settings"] if path.stem in earlier.get("scenarios", ()) else {}
+        limit, ahead = tree[STALENESS], tree.get(AHEAD)
         found.append(
-            Scenario(
-                path.stem, tree[STALENESS], size, setups, seeds, track, sync_setups, is_open, tree.get(AHEAD)
-            )
+            Scenario(path.stem, limit, size, setups, seeds, track, sync_setups, is_open, ahead, costs)
         )
     return {each.name: each for each in sorted(found, key=lambda each: (each.is_open, each.staleness))}
 
@@ -210,7 +216,7 @@ def accepted_setups(name: str, settings: Mapping[str, Any], scenarios: Iterable[
         setups = scenario.setups_of(name)
         for setup, own in setups.items():
             document = Document({})
-            apply_overrides(document, own, scenario.name)
+            apply_overrides(document, {**own, **scenario.costs}, scenario.name)
             try:
                 if changes_layout and not scenario.is_open:
                     raise UserError("it runs only in the scenarios with an open layout")
@@ -236,7 +242,8 @@ def accepted_setups(name: str, settings: Mapping[str, Any], scenarios: Iterable[
 def as_given(scenario: Scenario, seed: int) -> Resolved:
     """Return a scenario's first setup under the default policies."""
     document = Document({})
-    apply_overrides(document, {**next(iter(scenario.setups.values())), "seed": seed}, scenario.name)
+    setup = next(iter(scenario.setups.values()))
+    apply_overrides(document, {**setup, **scenario.costs, "seed": seed}, scenario.name)
     return job_of(document, {"sim": SimConfig}).resolved
 
 
