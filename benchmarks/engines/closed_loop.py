@@ -21,6 +21,19 @@ def measured_ms(row: Any) -> float:
 
 def simulated(row: Any) -> tuple[float, float]:
     """Return the mean latency in ms, and the error bar that the run states. Raises UserError."""
+    with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        run = sim.run(experiment_of(row, Path(folder)), out=Path(folder) / "run")
+        return latency_ms(run), run.manifest["cost_error"]["engine_percent"]
+
+
+def latency_ms(run: Any) -> float:
+    """Return the mean latency of a run's requests."""
+    return 1e3 * (run.turns.finished_s - run.turns.submitted_s).mean()
+
+
+def experiment_of(row: Any, folder: Path) -> dict[str, Any]:
+    """Return the experiment of a row, whose requests are written into `folder`."""
     count, rng = _WAVES * row.concurrency, np.random.default_rng(0)
     prompts, outputs = (
         rng.permutation(np.linspace(row.shortest_share * size, size, count)).astype(int)
@@ -34,13 +47,9 @@ def simulated(row: Any) -> tuple[float, float]:
         "prompt_tokens": prompts,
         "output_tokens": outputs,
     }
-    with tempfile.TemporaryDirectory() as folder, warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        path = Path(folder) / "turns.csv"
-        pd.DataFrame(turns).to_csv(path, index=False)
-        run = sim.run(_experiment(row, path), out=Path(folder) / "run")
-        latency_s = (run.turns.finished_s - run.turns.submitted_s).mean()
-        return 1e3 * latency_s, run.manifest["cost_error"]["engine_percent"]
+    path = folder / "turns.csv"
+    pd.DataFrame(turns).to_csv(path, index=False)
+    return _experiment(row, path)
 
 
 def memory_share(row: Any) -> float:

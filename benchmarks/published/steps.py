@@ -159,6 +159,11 @@ def _rollout(row: Row, model: str | dict[str, Any], in_flight: int) -> dict[str,
     }
 
 
+def step_s(run: Any, experiment: dict[str, Any]) -> float:
+    """Return the time of a steady step in a run of `experiment_of`."""
+    return _times(run, experiment)["step_s"]
+
+
 def _times(run: Any, experiment: dict[str, Any]) -> dict[str, float]:
     done = run.train_steps.iloc[experiment["max_head_offpolicyness"] :]
     steady = done.iloc[1:]

@@ -31,13 +31,13 @@ import numpy as np
 from libra.cost.training._shared_prompts import sharing_factors
 from libra.cost.training.layout import TrainLayout
 from libra.cost.training.step_time import TrainCost
+from libra.planner._concurrent_load import QUEUE_PARTS as QUEUE_PARTS  # Names with `as` were released here.
 from libra.planner._contexts import evicted_share
-from libra.planner._rates import QUEUE_PARTS as QUEUE_PARTS  # These five were released under this module.
-from libra.planner._rates import Flow, degrees_of, rates_of
 from libra.planner._rates import ReplicaRates as ReplicaRates
-from libra.planner._rates import TrajectoryLoads as TrajectoryLoads
+from libra.planner._rates import SteadyState, degrees_of, rates_of
 from libra.planner._rates import replica_rates as replica_rates
 from libra.planner._rates import trajectory_loads as trajectory_loads
+from libra.planner._replica_model import TrajectoryLoads as TrajectoryLoads
 from libra.planner._slots import batch_s, trajectory_s
 from libra.planner._train_length import priced_tokens
 from libra.planner.history import TrajectorySizes
@@ -150,7 +150,11 @@ class StepModel:
     """
 
     def __init__(self, problem: Problem, sizes: TrajectorySizes) -> None:
-        flow, degrees, scale = Flow.of(problem, sizes), degrees_of(problem, sizes), problem.rollout_scale
+        flow, degrees, scale = (
+            SteadyState.of(problem, sizes),
+            degrees_of(problem, sizes),
+            problem.rollout_scale,
+        )
         rates = rates_of(degrees, flow.company)
         times = {name: scale * getattr(rates, name) for name in ("work_s", "steps_s", "longest_s", "load_s")}
         rates = replace(rates, **times)

@@ -10,6 +10,13 @@ from libra.core.errors import UserError
 from libra.cost.hardware import catalogue, catalogue_twin, find_gpu
 
 PROFILE: Final = "cost.profile"
+VERSIONS: Final = {
+    "nemo_rl": "fitted to NeMo RL 0.3 to 0.6",
+    "nemo_rl_0.8": "checked against NeMo RL 0.8",
+    "verl": "fitted to broadcasts of verl's commit 1dda039b, and to logs of other versions",
+    "slime": "fitted to no version",
+}
+"""What each framework's profile describes. Other versions may be much faster or slower."""
 _UNFITTED: Final = {"cost.rollout.estimates": "tables", "cost.train.compute.scales_by_gpu": False}
 _COMPUTE: Final = "cost.train.compute"
 _RESUBMISSION_WAIT: Final = "cost.rollout.resubmission_wait_s"

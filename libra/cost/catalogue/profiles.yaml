@@ -20,7 +20,7 @@ nemo_rl:
   cost.train.compute.moe_launch_s: 10.4e-3
   cost.train.fixed_s: 5.2
 nemo_rl_0.8:
-  # As `nemo_rl`, but for the asynchronous scheduling of its newer vLLM, and its faster refit.
+  # As `nemo_rl`, but with the asynchronous scheduling of its newer vLLM. No value is fitted to this version.
   trainer.implementation: generic
   trainer.reference_model: true
   trainer.reference_offload: true

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from libra.config._findings.margins import describe_error, least_certain
 from libra.config._findings.statement import PLACEMENT, job_lines, placement_of
+from libra.config.job._profiles import VERSIONS
 from libra.cost.hardware import find_gpu
 
 if TYPE_CHECKING:  # it loads pandas, which a refusal need not wait for
@@ -163,7 +164,7 @@ def describe_costs(
 def _profile(named: str | None, implementation: str) -> str:
     """The profile that priced a job. Without a name it follows the trainer, which a setting may also replace."""
     if named is None or (named == "libra") == (implementation == "libra"):
-        return named or implementation
+        return f"{named} ({VERSIONS[named]})" if named in VERSIONS else named or implementation
     return f"{named} with the {implementation} trainer"
 
 

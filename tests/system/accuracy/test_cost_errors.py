@@ -1,16 +1,16 @@
-"""Framework profiles, the error that a result states, and verdicts within that error."""
+"""Framework profiles, and the error that a result states."""
 
 import pytest
 
 import sim
 from libra.config.document import Document
-from libra.config.job._profiles import with_profile, with_recorded_costs
+from libra.config.job._profiles import VERSIONS, with_profile, with_recorded_costs
 from libra.core.errors import UserError
-from libra.cost.hardware import catalogue
+from libra.cost._accuracy import cost_error
+from libra.cost.hardware import catalogue, find_gpu, find_model
 from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
 from sim.cli.main import main
 from sim.results._explaining.conditions import setting
-from sim.results.labels import sentence
 from tests.system.tiny import write_experiment
 
 
@@ -43,7 +43,7 @@ def test_runs_and_plans_name_the_factors_that_scale_their_costs(tmp_path, capsys
     [
         ({}, "generic"),
         ({"executor.weight_sync.mode": "direct"}, "libra"),
-        ({"cost.profile": "verl"}, "verl"),
+        ({"cost.profile": "nemo_rl"}, "nemo_rl (fitted to NeMo RL 0.3 to 0.6)"),
         ({"cost.profile": "generic", "trainer.implementation": "libra"}, "generic with the libra trainer"),
     ],
 )
@@ -101,7 +101,8 @@ def test_an_unknown_profile_is_refused_and_the_executor_refuses_other_frameworks
         ("H200", "Qwen3-14B", "measured", "engines measured"),
         ("H100", "Qwen3-14B", "checked", "checked against published"),
         ("H800", "Qwen3-14B", "unchecked", "never checked for H800"),
-        ("H200", "Qwen3-30B-A3B", "checked", "checked against published"),
+        ("H100", "Qwen3-30B-A3B", "checked", "checked against published"),
+        ("H200", "Qwen3-30B-A3B", "unchecked", "never checked for a model of 31B at TP 2 on H200"),
         ("A100", "Qwen3-30B-A3B", "unchecked", "never checked for this kind of model on A100"),
     ],
 )
@@ -113,33 +114,38 @@ def test_a_result_says_how_sure_it_is(tmp_path, gpu, model, basis, said):
     assert f"errors of {error['percent']:g} %" in result.costs
 
 
-def test_a_small_difference_between_gpus_has_no_verdict_and_a_large_one_has(tmp_path):
-    gpus = {name: {"hardware_config": name} for name in ("H100", "H800", "L40S")}
-    axes = {"seeds": 3, "axes": {"gpu": gpus}, "baseline": {"gpu": "H100"}, "metric": "makespan_s"}
-    changes = {"train_gpus": 0, "sweep": axes, "workload.repeat": 4, "workload.order": "shuffle"}
-    sweep = sim.sweep(write_experiment(tmp_path, changes), out=tmp_path / "sweep")
-    close, far = sweep.differences()
-    assert close.low > 0
-    assert (close.verdict, far.verdict) == ("too close to call", "worse")
-    assert "too close to call, because the costs cannot decide a difference below 30 %" in sentence(close)
-    assert "too close to call" in sweep.table()
+@pytest.mark.parametrize(
+    ("model", "tp", "basis", "percent"),
+    [
+        ("Qwen3-8B", 1, "checked", 7),
+        ("Qwen3-8B", 2, "unchecked", 15),
+        ("Qwen3-8B", 4, "unchecked", 30),
+        ("Qwen3-32B", 4, "checked", 7),
+        ("Qwen3-32B", 8, "checked", 13),
+        ("Qwen3-0.6B", 1, "unchecked", 30),
+        ("Qwen3-235B-A22B", 8, "checked", 9),
+        ("Qwen3-235B-A22B", 16, "unchecked", 75),
+    ],
+)
+def test_only_a_measured_pair_of_model_size_and_tp_size_is_checked(model, tp, basis, percent):
+    costs = rollout_costs("H100", model, [tp]).values()
+    error = cost_error(find_gpu("H100"), find_model(model), costs, training=True, fitted=True)
+    assert (error.basis, error.engine_percent, error.percent) == (basis, percent, max(27, percent))
+    assert bool(error.unchecked) == (basis == "unchecked")
 
 
-def test_arms_that_the_same_costs_price_have_no_margin(tmp_path):
-    arms = {
-        "base": {},
-        "policy": {"max_head_offpolicyness": 2},
-        "tp": {"heterogeneous_rollout.instances": [{"tp": 4}]},
-        "gpu": {"hardware_config": "H800"},
-    }
-    sweep = sim.sweep(
-        write_experiment(tmp_path, {"sweep": {"seeds": 1, "axes": {"arm": arms}}}), out=tmp_path / "s"
-    )
-    policy, tp, gpu = (
-        sweep.cost_margin_percent({"arm": "base"}, {"arm": arm}, "step_s") for arm in ("policy", "tp", "gpu")
-    )
-    assert 0 == policy < tp < gpu
-    assert sweep.cost_margin_percent({"arm": "base"}, {"arm": "gpu"}, "staleness_mean") == 0
+def test_every_framework_profile_says_which_versions_it_fits():
+    assert set(VERSIONS) == set(catalogue("profiles")) - {"generic", "libra"}
+
+
+def test_a_configuration_from_before_the_corrected_costs_keeps_the_earlier_ones(tmp_path):
+    stored = run(tmp_path).record.config
+    cost = stored["cost"]
+    del cost["train"]["weighted_attention"], cost["train"]["compute"]["fitted_to_ranks"]
+    del cost["rollout"]["resubmission_wait_s"]
+    earlier = with_recorded_costs(stored)["cost"]
+    assert earlier["train"]["weighted_attention"] is earlier["train"]["compute"]["fitted_to_ranks"] is False
+    assert earlier["rollout"]["resubmission_wait_s"] == 0
 
 
 def test_settings_that_are_not_priced_are_named(tmp_path):

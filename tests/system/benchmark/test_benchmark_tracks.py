@@ -122,6 +122,31 @@ def test_c_mlfq_is_marked_where_it_never_acted_and_routes_by_tool_results_in_one
     assert (routing.status, routing.changes_setup, list(routing.never_acted)) == ("finished", False, [])
 
 
+def test_a_planner_is_marked_where_it_changed_no_plan_and_swaps_in_one_scenario():
+    frame = BenchmarkResult(shipped_outcomes(), "", Path()).frame.set_index(["method", "scenario"])
+    assert "no run changed its first plan" in frame.loc[("swap", "drift"), "never_acted"]
+    assert not frame.loc[("swap", "shift"), "never_acted"]
+    scenario = suite.read_scenarios("v2")["shift"]
+    settings = {**scenario.setups["3xtp4-split"], **suite.references_for([scenario])["swap"]}
+    run = sim.run({}, set=settings, seed=1)
+    assert run.record.pools["train_gpus"].max() > settings["train_gpus"]
+
+
+def test_a_reference_that_no_longer_repeats_is_simulated_again(enter, monkeypatch, capsys):
+    expected, rows = enter().frame, json.loads(shipped.file().read_text())
+    assert simulated("references") == ["sync"] * 2
+    for key, row in rows.items():
+        row["code_hash"] = "other code"
+        if key.startswith("seer"):
+            row["runs"]["trained_tokens_per_s"] = [2 * each for each in row["runs"]["trained_tokens_per_s"]]
+    monkeypatch.setattr(shipped, "file", lambda: Path("references.json"))
+    shipped.file().write_text(json.dumps(rows))
+    result = enter()
+    assert "The shipped results of seer no longer repeat" in capsys.readouterr().err
+    assert result.frame["speedup"].tolist() == pytest.approx(expected["speedup"].tolist(), nan_ok=True)
+    assert simulated("references").count("pipelinerl") == 1
+
+
 def test_the_rungs_that_the_manual_shows_as_c_mlfq_run_its_router():
     setups = yaml.safe_load((EXAMPLES / "libra_paper.yaml").read_text())["sweep"]["axes"]["setup"]
     routers = {

@@ -10,6 +10,7 @@ import sim
 from benchmarks.studies.random_jobs.__main__ import TABLE, drawn_jobs, goals
 from benchmarks.studies.random_jobs.grid import placeholder
 from benchmarks.studies.random_jobs.jobs import Job, draw_job
+from benchmarks.studies.random_jobs.planned import planned_settings
 from benchmarks.studies.random_jobs.simulating import pace_of, resolved_of
 from libra.config._findings.unmodelled import _has_finer_costs
 from libra.config.planning import configured_plan, problem_of, with_initial_plan, workload_sizes
@@ -191,3 +192,36 @@ def test_the_study_measures_the_throughput_that_a_run_reports():
     assert pace_of(resolved_of(job, {}, short)).throughput == pytest.approx(
         run.summary["trained_tokens_per_s"]
     )
+
+
+def test_plan_finds_that_a_trainer_on_all_gpus_beats_the_models_partial_colocation():
+    settings = {
+        "name": "short_math",
+        "hardware_config": "H200",
+        "model_arch_config": "Qwen3-4B",
+        "cluster": {"num_nodes": 1, "gpus_per_node": 4},
+        "batch_size": 256,
+        "n_samples": 8,
+        "total_steps": 24,
+        "max_concurrent_rollouts": 512,
+        "max_batches_ahead": 1,
+        "max_head_offpolicyness": "none",
+        "heterogeneous_rollout": {"max_model_len": 32768, "scheduling": {"max_queue_length": 512}},
+        "workload": {
+            "kind": "preset",
+            "preset": "polytrace_math",
+            "num_prompts": 8000,
+            "max_context_tokens": 32768,
+        },
+        "sim": {"metrics_period_s": 0},
+    }
+    job = Job(0, False, "", settings)
+    assert planned_settings(job, "--simulate", "0")["train_gpus"] == 3
+    found = planned_settings(job, "--simulate", "2")
+    assert (found["colocate"], found["train_gpus"]) == (True, 4)
+
+
+def test_the_smallest_job_that_syncs_every_other_step_gets_a_split():
+    job = draw_job(109, steps=4)
+    assert (job.settings["sync_interval"], job.settings["workload"]["kind"]) == (2, "environment")
+    assert not planned_settings(job, "--simulate", "0").get("colocate")

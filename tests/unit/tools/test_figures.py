@@ -7,7 +7,16 @@ from types import SimpleNamespace
 import pytest
 
 from benchmarks._results import store
-from benchmarks._results.store import ROOT, Result, changed_inputs, hashes, publish, read_results
+from benchmarks._results.store import (
+    ROOT,
+    SIMULATOR,
+    Result,
+    _files,
+    changed_inputs,
+    hashes,
+    publish,
+    read_results,
+)
 from libra.core.errors import UserError
 from tools._figures import BLOCK, END, VALUE, PageError, filled, pages
 
@@ -161,3 +170,14 @@ def test_simulations_of_other_code_are_not_published(tmp_path, monkeypatch):
     store.claim_folder(tmp_path / "study", publishes=False)
     with pytest.raises(UserError, match="study: has simulations of other code; delete it"):
         store.claim_folder(tmp_path / "study", publishes=True)
+
+
+def test_a_simulated_figure_depends_on_all_code_between_the_job_and_its_verdict():
+    passed = (
+        "libra/record/_summary/metrics.py",
+        "sim/runner/simulation.py",
+        "sim/results/stats.py",
+        "sim/api.py",
+    )
+    hashed = {file for folder in SIMULATOR for file in _files(ROOT / folder)}
+    assert {ROOT / each for each in passed} <= hashed

@@ -1,0 +1,108 @@
+"""A sweep and a search give a gain its range across the uncertain costs."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+import sim
+from libra.core.errors import UserError
+from sim.results.labels import sentence
+from sim.sweeps import _moved_costs
+from tests.system.tiny import write_experiment
+
+REPLICAS = "heterogeneous_rollout.instances"
+GPUS = {name: {"hardware_config": name} for name in ("H100", "H800", "L40S")}
+ROLLOUTS = {"train_gpus": 0, "workload.repeat": 4, "workload.order": "shuffle"}
+
+
+def swept(folder, arms, cost_range="always", fresh=False, **changes):
+    block = {"seeds": 3, "axes": {"arm": arms}, "metric": "makespan_s", "cost_range": cost_range}
+    path = write_experiment(folder, ROLLOUTS | changes | {"sweep": block})
+    return sim.sweep(path, out=folder / "sweep", record="summary", fresh=fresh)
+
+
+@pytest.fixture(scope="module")
+def gpus(tmp_path_factory):
+    return swept(tmp_path_factory.mktemp("gpus"), GPUS)
+
+
+def test_a_small_difference_between_gpus_has_no_verdict_and_a_large_one_has(gpus):
+    close, far = gpus.differences()
+    assert close.low > 0
+    assert (close.verdict, far.verdict) == ("too close to call", "worse")
+    assert close.cost_low_percent < 0 < far.cost_low_percent < far.relative_percent < far.cost_high_percent
+    assert "too close to call, because its range across the uncertain costs includes 0" in sentence(close)
+    assert "never checked for H800" in close.across_costs
+    assert "libra calibrate --run" in " ".join(str(gpus).split())
+    assert gpus.comparison()["low across costs [%]"].tolist() == [
+        close.cost_low_percent,
+        far.cost_low_percent,
+    ]
+
+
+def test_only_times_and_rates_have_a_range(gpus):
+    assert gpus.cost_margin_percent("H100", "H800", "makespan_s") > 10
+    assert gpus.cost_margin_percent("H100", "H800", "num_turns") == 0
+
+
+def test_the_range_is_that_of_a_sweep_whose_cost_is_set_so(gpus, tmp_path):
+    """H800's bar is 30 %. The other arm's adds a little in quadrature."""
+    slower = GPUS["H800"] | {"cost.rollout.step_time_factors": {2: 1.3}}
+    (moved,) = swept(tmp_path, {"H100": GPUS["H100"], "H800": slower}, "never").differences()
+    assert moved.relative_percent < gpus.differences()[0].cost_high_percent < moved.relative_percent + 12
+
+
+def test_a_sweep_that_is_too_dear_for_a_range_says_so_and_gets_it_when_asked(tmp_path, monkeypatch):
+    arms = {name: GPUS[name] for name in ("H100", "H800")}
+    monkeypatch.setattr(_moved_costs, "_CHEAP_TURNS", 100)
+    sweep = swept(tmp_path, arms, "auto")
+    assert (sweep.differences()[0].verdict, sweep.differences()[0].cost_low_percent) == ("worse", None)
+    assert "Its interval covers only seeds" in " ".join(str(sweep).split())
+    assert swept(tmp_path, arms).differences()[0].verdict == "too close to call"
+    swept(tmp_path, arms, "never", fresh=True)
+    assert not (tmp_path / "sweep/moved_costs.json").exists()
+
+
+def test_an_edited_arm_does_not_keep_the_range_of_the_earlier_one(gpus, tmp_path):
+    shutil.copytree(gpus.directory, tmp_path / "sweep")
+    edited = swept(tmp_path, GPUS | {"H800": {"hardware_config": "A100"}}, "never")
+    assert edited.differences()[0].cost_low_percent is None
+
+
+def test_two_spellings_of_one_job_get_one_verdict_and_one_range(tmp_path):
+    faster = {"cost.sync.mode": "direct"}
+    spelled = faster | {"trainer.train_tp_size": 4, "trainer.train_dp_size": 1}
+    sweep = swept(
+        tmp_path, {"given": {"cost.sync.mode": "disk"}, "open": faster, "spelled": spelled}, train_gpus=4
+    )
+    first, second = sweep.differences()
+    assert first.cost_low_percent is not None
+    assert (first.verdict, first.across_costs) == (second.verdict, second.across_costs)
+
+
+@pytest.mark.parametrize("content", ["{", '{"cells": {"a": [{}]}}', "{}"])
+def test_a_damaged_file_is_named(gpus, tmp_path, content):
+    folder = shutil.copytree(gpus.directory, tmp_path / "sweep")
+    (folder / "moved_costs.json").write_text(content)
+    with pytest.raises(UserError, match=r"moved_costs\.json: is damaged; delete it"):
+        sim.reopen(folder).differences()
+
+
+def test_version_1_of_the_file_is_read():
+    folder = Path(__file__).parents[2] / "fixtures/moved-costs-v1"
+    ((moved,), *_) = _moved_costs.read_moved(folder).values()
+    stored = next(iter(json.loads((folder / "moved_costs.json").read_text())["cells"].values()))
+    assert (moved.cost.name, moved.metrics) == ("the engines' step at TP 2", stored[0]["metrics"])
+
+
+def test_a_search_gives_the_range_of_its_gain(tmp_path):
+    slow = {REPLICAS: [{"tp": 1}], "workload.repeat": 4, "workload.order": "shuffle"}
+    found = sim.search(
+        write_experiment(tmp_path, slow), out=tmp_path / "s", candidates=2, seeds=2, static=True
+    )
+    confirmation = found.confirmation
+    gain = 100 * (sum(confirmation["winner_tokens_per_s"]) / sum(confirmation["given_tokens_per_s"]) - 1)
+    assert confirmation["cost_range"]["low_percent"] < gain < confirmation["cost_range"]["high_percent"]
+    assert confirmation["cost_range"]["cost"] in " ".join(str(found).split())
