@@ -54,6 +54,7 @@ def search(folder: Path, jobs: int) -> Result:
             "gain": percent(winner / given - 1),
             "num_setups": str(len(found.ranking)),
             "verdict": found.confirmation["comparison"],
+            "across_costs": found.confirmation["across_costs"],
         },
         tables={"leaders": table},
     )

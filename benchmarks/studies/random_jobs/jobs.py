@@ -27,9 +27,9 @@ _RULES: Final = (
     (1, "none", "wait"),
     (2, 4, "drop"),
     (4, 4, "drop"),
-    (2, 2, "drop_finished"),
 )
 """The batches ahead, the age limit, and what happens to a group that would pass it."""
+_FURTHER_RULES: Final = ((2, 2, "drop_finished"),)
 _FILTERING_SHARE: Final = 0.3
 _RARE_SYNC_SHARE: Final = 0.2
 """Of the jobs that wait for old groups and may be two steps behind, those that sync every other step."""
@@ -73,15 +73,18 @@ class Job:
         return f"{'drifting' if self.drifts else 'steady'}_{self.seed}"
 
 
-def draw_job(seed: int, *, drifts: bool = False, steps: int = STEPS) -> Job:
-    """Return the job of this seed. It is priced as the executor runs it, so a new plan restarts its trainer."""
+def draw_job(seed: int, *, drifts: bool = False, steps: int = STEPS, extended: bool = False) -> Job:
+    """Return the job of this seed. It is priced as the executor runs it, so a new plan restarts its trainer.
+
+    extended: it may also have `drop_finished`, a sync every other step, or slots for its tools.
+    """
     rng = np.random.default_rng([seed, drifts])
     model = _pick(rng, tuple(_SIZES))
     gpu = _pick(rng, _GPUS)
     num_gpus = _pick(rng, _SIZES[model])
     lengths = _pick(rng, _LENGTHS)
     batch_size = _pick(rng, lengths.batch_sizes)
-    ahead, age, on_stale = _pick(rng, _RULES)
+    ahead, age, on_stale = _pick(rng, _RULES + _FURTHER_RULES if extended else _RULES)
     in_flight = batch_size * max(1, ceil((ahead + 1) * _pick(rng, (1.0, 1.0, 0.5))))
     filters = bool(rng.random() < _FILTERING_SHARE)
     workload: Settings = {
@@ -120,10 +123,10 @@ def draw_job(seed: int, *, drifts: bool = False, steps: int = STEPS) -> Job:
     ]
     if filters:
         parts.append("dynamic sampling")
-    if on_stale == "wait" and ahead >= 2 and rng.random() < _RARE_SYNC_SHARE:
+    if extended and on_stale == "wait" and ahead >= 2 and rng.random() < _RARE_SYNC_SHARE:
         settings["sync_interval"] = 2
         parts.append("a sync every other step")
-    if lengths.has_tools and rng.random() < _SLOTTED_SHARE:
+    if extended and lengths.has_tools and rng.random() < _SLOTTED_SHARE:
         slots = in_flight // _pick(rng, (2, 4, 8))
         environment = {"kind": "code_agent", "max_turns": 200, "sandbox": {"max_concurrent": slots}}
         settings["workload"] = {"kind": "environment", "environment": environment, "simulated": workload}

@@ -88,9 +88,8 @@ def main() -> int:
     parser.add_argument("--out", type=Path, default=Path("runs/random_plans"))
     args = parser.parse_args()
     logging.disable(logging.WARNING)
-    jobs = [
-        draw_job(seed, steps=_STEPS) for seed in (_DEVELOPMENT_SEEDS if args.develop else _REPORTED_SEEDS)
-    ]
+    seeds = _DEVELOPMENT_SEEDS if args.develop else _REPORTED_SEEDS
+    jobs = [draw_job(seed, steps=_STEPS, extended=True) for seed in seeds]
     rows = []
     with ProcessPoolExecutor(args.jobs) as pool:
         for row in pool.map(partial(measure, folder=args.out), jobs):

@@ -82,6 +82,7 @@ _OPERATIONAL: Final = (
     ("cost", "rollout", "kv_cache_bytes"),
     ("cost", "rollout", "api_server_per_token_s"),
     ("cost", "train", "compute", "launch_s"),
+    ("cost", "transition", "start_warm_s"),
     ("cost", "train", "recompute_logprobs"),
     ("cost", "train", "skip_equal_rewards"),
     ("executor", "trainer", "grpo", "max_empty_batches"),

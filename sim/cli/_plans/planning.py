@@ -39,10 +39,10 @@ from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
 from libra.workloads.environment import EnvironmentWorkload
 from libra.workloads.recorded import RecordedSource
 from sim.cli._one_run import show_config
-from sim.cli._plans._candidates import DEFAULT_PLANS, affordable_plans
-from sim.cli._plans._simulated_options import fastest_simulated
+from sim.cli._plans.candidates import DEFAULT_PLANS, affordable_plans
 from sim.cli._plans.colocated_plans import Option, best_split, colocated_options, split_settings
 from sim.cli._plans.host_memory import host_memory_note
+from sim.cli._plans.simulated_options import fastest_simulated
 from sim.cli._plans.simulated_plans import MAX_PLAN, plan_content, simulate_best
 from sim.cli.loading import gather
 from sim.model.config import SimConfig

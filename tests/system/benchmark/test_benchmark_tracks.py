@@ -137,7 +137,7 @@ def test_a_reference_that_no_longer_repeats_is_simulated_again(enter, monkeypatc
     assert simulated("references") == ["sync"] * 2
     for key, row in rows.items():
         row["code_hash"] = "other code"
-        if key.startswith("seer"):
+        if key.startswith("seer") and row["runs"]:
             row["runs"]["trained_tokens_per_s"] = [2 * each for each in row["runs"]["trained_tokens_per_s"]]
     monkeypatch.setattr(shipped, "file", lambda: Path("references.json"))
     shipped.file().write_text(json.dumps(rows))

@@ -222,6 +222,6 @@ def test_plan_finds_that_a_trainer_on_all_gpus_beats_the_models_partial_colocati
 
 
 def test_the_smallest_job_that_syncs_every_other_step_gets_a_split():
-    job = draw_job(109, steps=4)
+    job = draw_job(109, steps=4, extended=True)
     assert (job.settings["sync_interval"], job.settings["workload"]["kind"]) == (2, "environment")
     assert not planned_settings(job, "--simulate", "0").get("colocate")

@@ -33,6 +33,7 @@ class Preempts:
 def test_generating_before_an_abort_is_no_waiting_but_the_engines_queue_is(tmp_path, record):
     rollout = {"instances": [{"tp": 1}], "engine": {"max_num_seqs": 2}}
     changes = {"train_gpus": 0, "n_samples": 1, "heterogeneous_rollout": rollout}
+    changes["cost.rollout.resubmission_wait_s"] = 0  # which is a wait
     path = write_experiment(tmp_path, changes | {"workload": {"kind": "requests", "path": "r.csv"}})
     (tmp_path / "r.csv").write_text("t,prompt_tokens,output_tokens\n0,50,100\n0,50,100\n0,50,1500\n")
     plain, chunked = sim.run(path, record=record), sim.run(path, Preempts, record=record)

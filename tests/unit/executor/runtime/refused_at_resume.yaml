@@ -6,7 +6,7 @@ cluster: gpus_per_node num_nodes
 cost: fitted_sizes profile
 cost.migration: latency_s network_share node_share
 cost.rollout: allow_mixed async_scheduling bounded calibrations eager_factor estimates expert_parallel
-  host_per_token_s max_graph_tokens step_time_factors slow_kernels network_latency
+  host_per_token_s max_graph_tokens step_time_factors slow_kernels network_latency resubmission_wait_s
 cost.sync: d2h_gib_per_s h2d_gib_per_s handover_fixed_s load_fixed_s network_gib_per_s nic_gib_per_s publish_fixed_s
   sharded storage_read_gib_per_s storage_write_gib_per_s stream_gib_per_s tensor_s
 cost.train: adam_efficiency collectives.copy_floor_s collectives.copy_latency_s collectives.floor_s collectives.hop_s
@@ -14,9 +14,9 @@ cost.train: adam_efficiency collectives.copy_floor_s collectives.copy_latency_s 
   collectives.nvlink_reduce_efficiency collectives.pcie_efficiency compute.attention_efficiency compute.bounded
   compute.fused_kernels compute.gemm_efficiency compute.moe_factor compute.moe_launch_s
   compute.scales_by_gpu compute.trainer_efficiency cp_overlap dp_overlap fixed_s host_adam_bytes_per_s
-  pinned_copy_efficiency time_factor
+  pinned_copy_efficiency time_factor weighted_attention compute.fitted_to_ranks
 cost.transition: checkpoint_fixed_s join_boot_s join_quorum_s leave_s pause_s resume_s sleep_per_gpu_s
-  sleep_weights_s_per_gib start_cold_s start_tp_extra_s start_warm_s wake_fixed_s
+  sleep_weights_s_per_gib start_cold_s start_tp_extra_s wake_fixed_s
 executor: chat_template_kwargs launcher model_path playback
 executor.engines: dtype extra_args kv_cache_memory_bytes stream_interval_tokens tool_call_parser
 executor.overlong: buffer_fraction mask mask_endings penalty

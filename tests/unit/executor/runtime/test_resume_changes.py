@@ -276,6 +276,7 @@ NEUTRAL = {
         **values("cost.rollout", kv_cache_bytes=2**28, api_server_per_token_s=0.001, verification_s=0.001),
         **values("cost.train", skip_equal_rewards=False),
         **values("cost.train.compute", launch_s=0.001),
+        **values("cost.transition", start_warm_s=13.6),
         **{"cost.rollout.dispersed_kv": "never", "colocated_engines": "sleep"},
         **values("start_ahead", enabled=True, max_environments=32, evaluation_environments=4),
         **{"heterogeneous_rollout.gpu_memory_utilization": 0.5, f"{ENGINE}.max_num_seqs": 2},

@@ -38,7 +38,8 @@ def named(*paths, **settings):
 
 
 def unbounded(cost):
-    return replace(cost, least_per_seq_s=0.0)
+    """Return the cost without what the settings add to every source."""
+    return replace(cost, least_per_seq_s=0.0, resubmission_wait_s=0.0)
 
 
 class TestSourceOrder:

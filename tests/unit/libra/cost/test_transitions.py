@@ -136,7 +136,7 @@ def test_sleep_and_wake_as_measured(model, tp, what, measured_s, within):
         ("Qwen3-4B", 1, False, 65.6),
         ("Qwen3-14B", 1, False, 58.4),
         ("Qwen3-14B", 2, False, 77.8),
-        ("Qwen3-4B", 1, True, 13.6),
+        ("Qwen3-4B", 1, True, 31.0),
     ],
 )
 def test_starts_as_measured_and_then_the_weights(model, tp, warm, measured_s):
@@ -266,7 +266,7 @@ def test_a_setting_of_the_experiment_says_so():
     found = {value.name: value for value in stamped_values(cost)}
     assert found["transition.start_warm_s"].value == 30.0
     assert found["transition.start_warm_s"].source.startswith(
-        "set by the experiment; the default is 13.6 (measur"
+        "set by the experiment; the default is 31.0 (measur"
     )
     assert found["sync.load_fixed_s"].source.startswith("set by the experiment; the default is 0.6")
     assert found["transition.start_cold_s"].source.startswith("measured: H200")

@@ -32,6 +32,7 @@ def test_a_rank_that_goes_to_sleep_in_mid_rollout_loses_no_trajectory(host):
     assert serving(host) == {1}
     assert host.tenant.inflight_tokens()[0] == 0
     host.wake(2)
+    host.run_for(0.6)  # until rank 1 generates again
     host.sleep(1)
     host.do(Work.ROLLOUT, 0)
     host.check_all_there(1)
@@ -106,7 +107,7 @@ def test_weights_published_while_a_rank_wakes_are_read_as_well(host):
     host.do(Work.ROLLOUT, 0)
     published = host.begin(Work.PUBLISH, 0)
     times, wake_s = host.pipeline.times, host.pipeline.spec.costs.wake_s
-    host.run_for(times.publish_s - wake_s / 10)
+    host.run_for(times.publish_s - (wake_s - times.load_s) / 2)
     began_s = host.now_s
     host.toggle(1)
     host.settle()

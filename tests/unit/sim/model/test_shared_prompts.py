@@ -46,7 +46,7 @@ def test_factors_count_tokens_and_attention_and_a_short_prompt_keeps_the_faster_
     fewer, longer = factors("A100", 4000, 8000)
     assert 9 / 16 < fewer < 10 / 16  # the output layer, a tenth of this model, is not saved
     assert fewer * longer == pytest.approx(25 / 32)
-    assert factors("H100", 4000, 8000) == pytest.approx((fewer, 1.7 * longer), rel=1e-3)
+    assert factors("H100", 4000, 8000) == pytest.approx((fewer, 434 / 380 * longer), rel=1e-3)
     assert factors("H100", 200, 8000) == (1, 1)
 
 

@@ -9,7 +9,7 @@ from libra.core.errors import UserError
 from libra.planner.evaluation import NUM_STEPS
 from libra.planner.history import TrajectorySizes
 from libra.planner.problem import Problem
-from sim.cli._plans._candidates import colocated_candidates, promising
+from sim.cli._plans.candidates import colocated_candidates, promising
 from sim.cli._plans.colocated_plans import Option
 from sim.runner.evaluation.steps import StepSimulator
 
