@@ -55,7 +55,14 @@ def test_the_executor_accepts_every_printed_plan(tmp_path, capsys, file, model, 
     sets = [SHORT, f"model_arch_config={model}", f"hardware_config={gpu}", *switches]
     arguments = ["--gpus", str(gpus), "--explain", "--json", str(report), "--write", str(out)]
     status = sim_main(
-        ["plan", str(ROOT / file), *arguments, *(word for each in sets for word in ("--set", each))]
+        [
+            "plan",
+            "--simulate",
+            "0",
+            str(ROOT / file),
+            *arguments,
+            *(word for each in sets for word in ("--set", each)),
+        ]
     )
     said = capsys.readouterr().err
     assume(status == 0 or not ("no plan for" in said or "on each" in said))
@@ -91,9 +98,23 @@ def test_the_written_file_is_priced_as_the_winner_and_runs_from_anywhere(tmp_pat
         "executor: {model_path: Qwen3-14B, trainer: {train_tp_size: 4, micro_batch_size: 2}}\n"
     )
     monkeypatch.setenv("TRAIN_TP_SIZE", "8")
-    assert sim_main(["plan", str(source), "--write", str(out), "--json", str(tmp_path / "first.json")]) == 0
+    assert (
+        sim_main(
+            [
+                "plan",
+                "--simulate",
+                "0",
+                str(source),
+                "--write",
+                str(out),
+                "--json",
+                str(tmp_path / "first.json"),
+            ]
+        )
+        == 0
+    )
     monkeypatch.delenv("TRAIN_TP_SIZE")
-    assert sim_main(["plan", str(out), "--json", str(tmp_path / "again.json")]) == 0
+    assert sim_main(["plan", "--simulate", "0", str(out), "--json", str(tmp_path / "again.json")]) == 0
     first, again = (json.loads((tmp_path / name).read_text()) for name in ("first.json", "again.json"))
     assert again["configured"] == first["predicted"] != first["configured"]
     real = for_executor(out)
@@ -107,14 +128,14 @@ def test_the_written_file_is_priced_as_the_winner_and_runs_from_anywhere(tmp_pat
 
     for target in (source, base, tmp_path / "no" / "folder.yaml"):
         before = target.exists() and load_document(target).tree
-        assert sim_main(["plan", str(source), "--write", str(target)]) == 2
+        assert sim_main(["plan", "--simulate", "0", str(source), "--write", str(target)]) == 2
         assert str(target) in capsys.readouterr().err
         assert before == (target.exists() and load_document(target).tree)
 
 
 def test_a_plan_replaces_an_earlier_plan_but_no_other_file(tmp_path, capsys):
     out = tmp_path / "mine.yaml"
-    command = ["plan", str(ROOT / STUDY), "--set", SHORT, "--write", str(out)]
+    command = ["plan", "--simulate", "0", str(ROOT / STUDY), "--set", SHORT, "--write", str(out)]
     out.write_text("name: mine\n")
     assert sim_main(command) == 2
     assert f"--write {out}: exists and is not an earlier plan" in capsys.readouterr().err
@@ -138,7 +159,7 @@ def test_a_job_that_does_not_fit_is_not_simulated_but_gets_a_plan_that_does(tmp_
     for verb in (["run"], ["sweep", "--set", "sweep.seeds=1"]):
         assert sim_main([*verb, *job, "--out", str(tmp_path / "out")]) == 2
         assert "GiB of 79.25 on each A800" in capsys.readouterr().err
-    assert sim_main(["plan", *job, "--write", str(tmp_path / "planned.yaml")]) == 0
+    assert sim_main(["plan", "--simulate", "0", *job, "--write", str(tmp_path / "planned.yaml")]) == 0
     assert "the configured split cannot run" in capsys.readouterr().err
     for_simulator(tmp_path / "planned.yaml").experiment.require_trainer_fits()
 

@@ -85,6 +85,7 @@ class Reads(api.Admission):
         ("code math search code_split math_split airline shell", "9dd1fa4dd775851b"),
         ("long_kv long_math drift large_moe", "632dc5dbb242f0fe"),
         ("math_balanced shell_mixed", "66abc70e32234f77"),
+        ("shift", "1df7e079bece24d2"),
     ],
 )
 def test_version_2_is_fixed(names, expected):
@@ -100,7 +101,9 @@ def test_the_scenarios_are_like_real_jobs():
     assert len(frame) == len(scenarios) * len(REFERENCES)
     shares = frame.query("method == 'sync'").set_index("scenario").train_share
     as_published = set(shares.index[shares.between(0.23, 0.66)])
-    assert as_published == {"airline", "code", "long_kv", "math", "search"}, "restate docs/benchmark.md"
+    assert as_published == {"airline", "code", "long_kv", "math", "search", "shift"}, (
+        "restate docs/benchmark.md"
+    )
     setups = [setup for each in scenarios.values() for setup in each.setups.values()]
     likeness = [load_preset(each["workload"]["preset"]).group_correlation for each in setups]
     assert min(likeness) < 0.1 < 0.8 < max(likeness)

@@ -106,11 +106,11 @@ def test_colocation_hands_weights_over_in_memory_and_beats_the_split(libra):
 
 
 def test_a_plan_names_a_concurrency_limit_that_binds_and_the_plan_without_it(libra):
-    said = libra("plan", SPLIT, "batch_size=1024")
+    said = libra("plan", SPLIT, "batch_size=1024", "--simulate", "0")
     found = re.search(
         r"max_concurrent_rollouts=64 \(the default\) .*=2048, .*allow, (32 train .*) would take (\S+)", said
     )
-    lifted = libra("plan", SPLIT, "batch_size=1024", "max_concurrent_rollouts=2048")
+    lifted = libra("plan", SPLIT, "batch_size=1024", "max_concurrent_rollouts=2048", "--simulate", "0")
     assert re.search(rf"best +{re.escape(found[1])} +\w+ +{found[2]} ", lifted)
     assert "limits this plan" not in lifted
 
@@ -239,7 +239,7 @@ def test_a_trace_is_truncated_and_cycled(libra):
     ids=["nothing", "replicas", "trainer", "only colocation fits", "real job"],
 )
 def test_a_plan_needs_no_split_to_start_from(libra, experiment):
-    said = libra("plan", experiment, "--json", "plan.json", "--write", "plan.yaml")
+    said = libra("plan", experiment, "--json", "plan.json", "--write", "plan.yaml", "--simulate", "0")
     plan = json.loads(Path("plan.json").read_text())
     assert ("configured" in said, plan["configured"]) == (False, None)
     assert for_simulator(Path("plan.yaml").resolve()).experiment.train_gpus == plan["plan"]["train_gpus"] > 0
@@ -259,7 +259,7 @@ def test_a_plan_shows_the_best_split_beside_a_colocated_setup(libra, fastest):
 
 
 def test_a_response_limit_truncates_what_max_model_len_would_drop(libra):
-    said = libra("plan", ONE_NODE)
+    said = libra("plan", ONE_NODE, "--simulate", "0")
     assert re.search(r"best split .*configured .*a run drops them.*workload.max_new_tokens", said, re.DOTALL)
     assert "truncate them with workload.max_new_tokens" in libra("run", ONE_NODE, "--no-hint")
     assert "too long" not in libra("run", ONE_NODE, "--no-hint", "workload.max_new_tokens=7400")

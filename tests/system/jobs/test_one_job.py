@@ -78,7 +78,7 @@ def test_the_four_keys_run_all_of_the_table_on_the_planners_setup_and_say_so(cap
     assert line.startswith("job: batch 24*, groups of 8*, staleness bound 0*, 24* in flight; ")
     assert line.endswith("* (* chosen by Libra)")
     assert "simulated only: host sync, no model to train" in said.out
-    for words in (["plan", name], ["sweep", name, "--out", "sweep"], ["check", name]):
+    for words in (["plan", "--simulate", "0", name], ["sweep", name, "--out", "sweep"], ["check", name]):
         assert main(words) == 0
         assert line in "".join(capsys.readouterr()), words
     assert line.partition(" (*")[0] in Path("sweep/report.html").read_text()
@@ -177,9 +177,9 @@ def test_a_job_with_cmlfq_and_no_replicas_is_planned_with_a_replica_for_each_buc
     job |= {"batch_size": 128, "n_samples": 8, "max_concurrent_rollouts": 256}
     job |= {"heterogeneous_rollout": {"max_model_len": 16384, "scheduling": {"scheduler_type": "cmlfq"}}}
     job |= {"workload": {"kind": "preset", "preset": "polytrace_search", "max_context_tokens": 16384}}
-    assert main(["plan", written(job), "--write", "planned.yaml"]) == 0
+    assert main(["plan", "--simulate", "0", written(job), "--write", "planned.yaml"]) == 0
     job["heterogeneous_rollout"]["scheduling"]["cmlfq_buckets_follow_plan"] = False
-    assert main(["plan", written(job), "--write", "planned.yaml"]) == 0
+    assert main(["plan", "--simulate", "0", written(job), "--write", "planned.yaml"]) == 0
     assert len(sim.check("planned.yaml").values.loc["heterogeneous_rollout.instances", "value"]) > 1
 
 

@@ -169,7 +169,9 @@ def test_a_plan_chooses_ranks_for_a_latent_cache_and_simulation_agrees(capsys):
     job = four_keys("Moonlight-16B-A3B", 2, prompts=256) | {"train_gpus": 8, INSTANCES: [{"tp": 8}]}
     job |= {"global_resource_planner": {"force_train_gpus": 8}, "heterogeneous_rollout.max_model_len": 8192}
     Path("job.yaml").write_text(yaml.safe_dump(job))
-    assert main(["plan", "job.yaml", "--write", "planned.yaml", "--json", "plan.json"]) == 0
+    assert (
+        main(["plan", "--simulate", "0", "job.yaml", "--write", "planned.yaml", "--json", "plan.json"]) == 0
+    )
     assert "(1 x TP 8)" in capsys.readouterr().out
     plan = json.loads(Path("plan.json").read_text())
     assert plan["settings"][INSTANCES][0]["dp"] > 1
@@ -282,7 +284,10 @@ def test_a_large_plan_states_its_host_memory(capsys):
         "workload": {"kind": "preset", "preset": "polytrace_math", "max_context_tokens": 8192},
     }
     Path("job.yaml").write_text(yaml.safe_dump(job))
-    assert main(["plan", "job.yaml", "--set", "trainer.optimizer.optimizer_cpu_offload=true"]) == 0
+    assert (
+        main(["plan", "--simulate", "0", "job.yaml", "--set", "trainer.optimizer.optimizer_cpu_offload=true"])
+        == 0
+    )
     printed = capsys.readouterr().out
     (offloaded,) = re.findall(r"GiB of host memory: (\d+) for offloaded state", printed)
     (fastest,) = re.findall(r"fastest: (.+)", printed)

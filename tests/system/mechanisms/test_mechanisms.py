@@ -107,7 +107,7 @@ def test_given_buckets_that_cost_throughput_are_a_warning_in_a_run_and_a_plan(ca
     assert said in warnings({})
     assert "rule out" not in warnings({f"{BUCKETS}_follow_plan": True})
     sets = [word for key, value in settings.items() for word in ("--set", f"{key}={value}")]
-    assert main(["plan", str(SEARCH_R1), *sets]) == 0
+    assert main(["plan", "--simulate", "0", str(SEARCH_R1), *sets]) == 0
     assert capsys.readouterr().err.count(said) == 1
 
 

@@ -160,7 +160,7 @@ def test_a_run_says_when_it_kept_a_layout_that_its_planner_would_have_left():
 def test_a_plan_names_what_its_model_leaves_out(tmp_path, capsys, setting, named):
     path = tmp_path / "job.yaml"
     path.write_text(yaml.safe_dump(CODE))
-    assert main(["plan", str(path), "--set", setting]) == 0
+    assert main(["plan", "--simulate", "0", str(path), "--set", setting]) == 0
     printed = capsys.readouterr()
     warning = f"the step time model leaves out {named}, so another layout may be faster; check it with"
     assert (warning in printed.err) if named else ("leaves out" not in printed.err)

@@ -185,7 +185,12 @@ def simulated(out, config=manual.R2E_SWAP.config, sets=()):
 
 def test_a_simulated_dry_run_needs_no_planner_in_its_file_and_replays_anywhere(tmp_path, export, capsys):
     export(DRY_RUN)
-    assert sim_main(["plan", "experiments/quickstart.yaml", "--json", str(tmp_path / "plan.json")]) == 0
+    assert (
+        sim_main(
+            ["plan", "--simulate", "0", "experiments/quickstart.yaml", "--json", str(tmp_path / "plan.json")]
+        )
+        == 0
+    )
     settings = json.loads((tmp_path / "plan.json").read_text())["settings"]
     assert settings["heterogeneous_rollout.instances"] == [{"tp": 4, "count": 1}, {"tp": 2, "count": 2}]
     assert f"note: set by the environment: {', '.join(DRY_RUN)}\n" in capsys.readouterr().err

@@ -83,7 +83,7 @@ def test_calibration_does_not_take_skipped_groups_for_a_faster_trainer(tmp_path,
 def test_plans_and_searches_expect_the_shorter_step(tmp_path):
     def predicted_s(more):
         path = write_experiment(tmp_path, JOB | more)
-        assert main(["plan", str(path), "--json", str(tmp_path / "plan.json")]) == 0
+        assert main(["plan", "--simulate", "0", str(path), "--json", str(tmp_path / "plan.json")]) == 0
         planned = json.loads((tmp_path / "plan.json").read_text())["configured"]["train_s"]
         (tmp_path / "plan.json").unlink()
         space = Space(load_document(path))
