@@ -87,6 +87,10 @@ def test_allocators_are_compared_over_seeds(fleet_file, tmp_path, capsys):
 
 
 def test_one_that_stalls_says_who_waits_for_what(fleet_file, tmp_path, capsys):
+    # The stall depends on when the engines wake.
+    write_experiment(
+        tmp_path, {"max_head_offpolicyness": 0, "total_steps": 3, "cost.transition.wake_fixed_s": 1.2}
+    )
     argv = ["--set", "sim.signals_demand=false", "--allocator", "gap_ratio", "--out", str(tmp_path / "hung")]
     assert main(["fleet", str(fleet_file), *argv]) == 1
     (line,) = [line for line in capsys.readouterr().err.splitlines() if line.startswith("unfinished")]

@@ -35,6 +35,7 @@ TREE = {
     "heterogeneous_rollout": {"instances": [{"tp": 2}, {"tp": 1, "count": 3}]},
     "workload": {"kind": "preset", "preset": "terminal_agent", "num_prompts": 64, "max_context_tokens": 3000},
     "policies": {"recovery": {"kind": "tests.support.planning:Replanner"}},
+    "cost": {"transition": {"start_warm_s": 13.6}},  # so that the new replica serves for most of the run
 }
 
 
