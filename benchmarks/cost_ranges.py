@@ -47,7 +47,7 @@ def _arm(measured: float, experiment: dict[str, Any], time_of: Callable[[Any], f
     resolved = resolve(Document(experiment).copy(), {"sim": SimConfig}).experiment
     effects = [
         effect_of(cost, [time_of(given)], [time_of(sim.run(experiment, set=settings))])
-        for cost, settings in moves_of(resolved, notable_costs(resolved, given.summary))
+        for cost, settings in moves_of(resolved, notable_costs(resolved, given.record.summary))
     ]
     return Arm(measured, time_of(given), [each for each in effects if each is not None])
 

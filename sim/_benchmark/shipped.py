@@ -178,5 +178,6 @@ def _row(outcome: Outcome) -> dict[str, Any]:
 
 def _outcome(method: str, scenario: Scenario, row: Any) -> Outcome:
     runs = pd.DataFrame(row["runs"], index=scenario.seeds[1:] if row["runs"] else None)
-    given = {name: value for name, value in row.items() if name != _CODE}
-    return Outcome(method, scenario, **given | {"runs": runs})
+    given: dict[str, Any] = {name: value for name, value in row.items() if name != _CODE}
+    given["runs"] = runs
+    return Outcome(method, scenario, **given)

@@ -12,7 +12,7 @@ from libra.planner.step_model import Prediction
 
 DEFAULT_PLANS: Final = 3
 _MOST_TURNS: Final = 400_000
-"""What all simulations of a plain `plan` may have together. That takes about 20 CPU seconds."""
+"""What all simulations of a plain `plan` may have together."""
 _HOPELESS: Final = 1.3
 """A plan is not simulated if its predicted step is so many times that of the best. The model errs by less."""
 

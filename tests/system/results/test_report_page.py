@@ -162,7 +162,7 @@ def test_the_page_in_a_browser(report, tmp_path):
         DESCRIPTION,
         "8 x H100; Qwen3-8B; workload turns.csv",
         "Bottleneck of",
-        "engines checked against published measurements",
+        "never checked for a model of 8B at TP 2 on H100",
     ):
         assert text in found["text"]
     assert not {"x", "bold"} & set(found["boldTexts"])

@@ -140,7 +140,10 @@ def test_the_release_ratio_returns_a_loan_and_the_next_one_starts_no_process(run
 @pytest.mark.parametrize(("gain", "lends"), [(0.01, True), (0.99, False)])
 def test_the_paying_rule_lends_for_a_predicted_gain(run, gain, lends):
     until = trained_with(2) if lends else trained_with(*[0] * 12)
-    assert bool(run(*settings(min_gain_ratio=gain), until=until).lent) == lends
+    quick_start = (
+        "cost.transition.start_warm_s=13.6"  # A loan must also repay the start of its returning engine.
+    )
+    assert bool(run(quick_start, *settings(min_gain_ratio=gain), until=until).lent) == lends
 
 
 def test_a_real_job_corrects_a_wrong_price_of_training_and_says_so(run):
