@@ -83,7 +83,10 @@ def _notes(sweep: SweepResult, basis: str) -> list[str]:
 def _conclusion(sweep: SweepResult) -> list[str]:
     """Return the verdict of the featured comparison, or else of the first, its cause, and what qualifies it."""
     row = explanation.featured(sweep) or next(iter(sweep.differences()), None)
-    return [sentence(row), cause_of(sweep, row), row.across_costs, *reservations(sweep, row)] if row else []
+    if row is None:
+        return []
+    verdict = f"{sentence(row)} {row.across_costs}".rstrip()
+    return [verdict, cause_of(sweep, row), *reservations(sweep, row)]
 
 
 def cause_of(sweep: SweepResult, row: PairedDifference) -> str:

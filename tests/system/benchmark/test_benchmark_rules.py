@@ -322,7 +322,8 @@ def test_a_rule_for_loading_weights_is_marked_only_where_no_replica_loads(enter)
     assert row.never_acted.startswith("load_weights never acted")
     assert re.search(rf"mine +colocated +{row.speedup:.2f}~", str(result))
     _, row = enter(training=LoadsItself, set={"global_resource_planner.enabled": True})
-    assert (row.setup, row.never_acted) == ("split", "")
+    only_the_planner = "replanning never acted, because no run changed its first plan"
+    assert (row.setup, row.never_acted) == ("split", only_the_planner)
 
 
 def test_a_call_without_a_suite_names_version_2_before_it_simulates(enter, monkeypatch, capsys):

@@ -76,7 +76,8 @@ def test_the_readmes_sweep_is_short_and_explains_its_win_by_less_waiting(tmp_pat
     sweep = __import__("short_example").sweep
     out, err = capsys.readouterr()
     assert (len((out + err).splitlines()) <= 16, num_tables(out)) == (True, 1)
-    ending = r"seeds\): better\. It uses \S+ % less GPU time, through less waiting in the replicas [^:]*\)\."
+    ending = r"seeds\): better\. Across the uncertain costs, the difference is \S+ to \S+ %\."
+    ending += r" It uses \S+ % less GPU time, through less waiting in the replicas [^:]*\)\."
     ending += r" The gain may not last on a better layout: [^:]* of a search\."
     assert re.search(f"{ending}$", squeezed(out))
     assert missing_output(section("README.md", "Write a policy"), out) == []
@@ -113,11 +114,13 @@ def test_the_command_ends_with_the_cause_and_its_flag_has_the_rest(tmp_path, mon
         assert (moved in short, moved in both.getvalue()) == (False, True)
 
 
-def test_a_search_ends_with_its_verdict_and_cause(tmp_path, capsys):
+def test_a_search_ends_with_its_verdict_cause_and_range(tmp_path, capsys):
     found = sim.search(write_experiment(tmp_path, VARIED), candidates=7, seeds=3, out=tmp_path / "out")
     out, err = capsys.readouterr()
     ending = f"against the experiment as given: better {found.confirmation['cause']}"
+    ending += f" {found.confirmation['across_costs']}"
     assert "less GPU time" in ending
+    assert "Across the uncertain costs" in ending
     assert (squeezed(out).endswith(ending), squeezed(str(found)).endswith(ending)) == (True, True)
     assert found.confirmation["cause"] in found._repr_html_()
     assert (num_tables(out), "\r" in err, "training data:" in out) == (1, False, False)
