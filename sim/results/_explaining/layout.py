@@ -63,6 +63,9 @@ def _try_plan(run: Run) -> BetterLayout | None:
     given = variant(run, common)
     if not (plan := _much_better_plan(given)):
         return None
+    if plan["train_gpus"] == given.experiment.train_gpus and plan["colocate"] == given.experiment.colocate:
+        # The result names only the placement, so its figure must hold with the user's own trainer.
+        plan = {key: value for key, value in plan.items() if not key.startswith("trainer.")}
     if hasattr(given.policies["routing"].config, _QUEUE):  # The limit of many replicas would throttle fewer.
         plan[f"{section_key('routing')}.{_QUEUE}"] = given.experiment.max_concurrent_rollouts
     common |= shortened(run)[0]
