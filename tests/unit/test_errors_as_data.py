@@ -39,7 +39,7 @@ WITH_NOTES = (
 SPELLED = {
     "executor/startup/plan.py": "the same --seed",  # vLLM's
     "libra/config/document.py": "--set ",  # `apply_sets` reads the command line.
-    "libra/config/_findings/uncertain_costs.py": "libra calibrate --run",  # A result names this command.
+    "libra/config/_findings/uncertain_costs.py": "calibrate --run RUN --out",  # A result names this command.
 }
 READS_ANOTHER_PROGRAM = ("libra/system/slurm/", "executor/system/launchers/watchdog.py")
 """Slurm says why it refuses only in words."""
