@@ -173,9 +173,9 @@ def test_a_plan_is_changed_with_replicas_on_loan(tmp_path):
     """They come back first, and the trainer is resized from what is its own."""
     planner = PLANNER | {"enabled": True, "plan_interval": 4, "runtime_online_replanning": False}
     planner |= {"initial_allocation_strategy": "configured", "reconfiguration_cost_s": 1.0}
-    resolved = resolve(
-        Document(TREE | {"global_resource_planner": planner}, {}, tmp_path), {"sim": SimConfig}
-    )
+    # The run must outlast the start of the last plan's engines.
+    tree = TREE | {"global_resource_planner": planner, "total_steps": 24}
+    resolved = resolve(Document(tree, {}, tmp_path), {"sim": SimConfig})
     solve = SecondThoughts()
     simulate(resolved, tmp_path / "run", world=dataclasses.replace(build_world(resolved), solve=solve))
     run = Run.open(tmp_path / "run")
