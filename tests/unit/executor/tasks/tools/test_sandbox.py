@@ -48,11 +48,20 @@ def running(mark):
     return found
 
 
-def gone(mark, within_s):
-    until = time.monotonic() + within_s
-    while running(mark) and time.monotonic() < until:
+def survivors(mark, within_s):
+    """Wait for the processes with `mark` to end, and describe those that do not.
+
+    It counts its own pauses and not the clock, which runs on while a shared machine stalls them all.
+    """
+    for _ in range(round(within_s / 0.05)):
+        if not running(mark):
+            return []
         time.sleep(0.05)
-    return not running(mark)
+    return [
+        Path(f"/proc/{pid}/{name}").read_text()
+        for pid in running(mark)
+        for name in ("cmdline", "stat", "wchan")
+    ]
 
 
 def test_the_exit_code_decides_not_the_words():
@@ -103,7 +112,7 @@ def test_time_is_limited_and_nothing_is_left():
     assert late.payload == "started\n[timed out after 3 s]"
     assert 3 <= late.latency_s < 30
     assert (early.status, early.payload) == (SUCCESS, "started\n")
-    assert gone(mark, 10) or "pid" not in isolation
+    assert not survivors(mark, 10) or "pid" not in isolation
     for leftover in running(
         mark
     ):  # where there are no process ids of its own, who leaves the session gets away
@@ -257,18 +266,18 @@ def test_a_cancelled_call_and_a_killed_driver_leave_nothing():
             await call
 
     asyncio.run(cancelled())
-    assert gone(mark, 10)
+    assert not survivors(mark, 10)
+    mark = f"86402.{os.getpid()}"
     code = (
         "import asyncio; from executor.tasks.tools.sandbox import *; "
-        f"asyncio.run(Sandbox(SandboxConfig(time_limit_s=1)).run(['sleep', '8640{os.getpid()}']))"
+        f"asyncio.run(Sandbox(SandboxConfig(time_limit_s=1)).run(['sleep', '{mark}']))"
     )
-    mark = f"8640{os.getpid()}"
     with subprocess.Popen([sys.executable, "-c", code], cwd=ROOT) as driver:
         # The driver's own command line holds the mark as well.
         while not set(running(mark)) - {driver.pid}:
             time.sleep(0.02)
         driver.kill()
-    assert gone(mark, 30)
+    assert not survivors(mark, 30)
 
 
 def test_a_call_cancelled_while_it_starts_reads_a_full_pipe_to_its_end(monkeypatch):
