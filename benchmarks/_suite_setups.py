@@ -53,7 +53,7 @@ def _searched(
     free = {key: value for key, value in largest.items() if not key.startswith("trainer.train_")}
     with tempfile.TemporaryDirectory() as folder, redirect_stdout(StringIO()):
         found = sim.search(
-            {}, set=free, static=True, keep=kept, candidates=16, seeds=1, jobs=jobs, out=folder
+            {}, set=free, static=True, keep=kept, candidates=16, seeds=1, jobs=jobs, out=folder, choices=False
         )
         winner = Document(yaml.safe_load(found.job.read_text(encoding="utf-8")))
     layout = {key: value_at(winner, key) for key in LAYOUT_KEYS if value_at(winner, key) is not None}

@@ -277,12 +277,14 @@ def search(
     fresh: bool = False,
     allow_code_change: bool = False,
     allow_other_data: bool = False,
+    choices: bool = True,
 ) -> SearchResult:
-    """Find the fastest setup of an experiment, print the verdict, and write the winner's experiment file.
+    """Find the fastest setup of an experiment and the choices beside it, print them, and write their files.
 
     The experiment, the policies, `config`, `set` and `seed` are those of `run`, and `jobs`, `backend`, `fresh` and
     `allow_code_change` those of `sweep`. Every setup has the policies that are given here; a planner also keeps
-    `colocate` as it is. out: by default `runs/NAME-search`. The others are the options of `python -m sim search`.
+    `colocate` as it is. out: by default `runs/NAME-search`. choices: also search with work ahead, fewer GPUs
+    and more slots. The others are the options of `python -m sim search`.
 
     It drives its rounds from this process, so an interrupt cancels them, and the same call resumes. Raises UserError.
     """
@@ -307,7 +309,17 @@ def search(
     )
     folder = None if out is None else Path(out)
     options = SearchOptions(
-        folder, candidates, steps, seeds, kept, static, fp8, fresh, allow_code_change, allow_other_data
+        folder,
+        candidates,
+        steps,
+        seeds,
+        kept,
+        static,
+        fp8,
+        fresh,
+        allow_code_change,
+        allow_other_data,
+        choices,
     )
     given, space = prepared_search(document, options)
     return run_search(given, space, options, partial(open_backend, chosen, jobs, document))

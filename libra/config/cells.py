@@ -8,6 +8,7 @@ from libra.config._sampling import sample_trace
 from libra.config._sizes import MAX_CELLS as MAX_CELLS
 from libra.config.document import Document, apply_overrides
 from libra.config.job._origins import point_origin
+from libra.config.policies._inheriting import inherit_settings
 from libra.config.policies.sections import kind_key, section_key
 from libra.config.validate import nearest_hint
 from libra.core.errors import UserError
@@ -80,11 +81,13 @@ def select_cell(document: Document, cell: str) -> None:
     if len(chosen) != len(pairs) or chosen.keys() - {"seed"} != axes.keys():
         form = ",".join(f"{quote(axis, safe='')}=POINT" for axis in axes)
         raise UserError(f"{place}: name one point of each axis, as in {form}, or give a cell's folder")
+    base = document.copy()
     for axis, given in axes.items():
         points, name = points_of(axis, given, document), chosen[axis]
         if name not in points:
             raise UserError(f"{place}: {name} is not a point of {axis}{nearest_hint(name, list(points))}")
         apply_overrides(document, points[name], point_origin(document, axis, name))
+    inherit_settings(document, base)
     sample_trace(document)
     if (seed := chosen.get("seed")) is not None:
         if not seed.isdecimal():

@@ -13,10 +13,17 @@ def alternatives(given: str, known: Collection[str], title: str = "known") -> st
     """Return `title:` with all known names if they are few, and else the three that are nearest to the given one."""
     if len(known) <= _MOST_LISTED:
         return f"{title}: {', '.join(known) or 'none'}"
-    word = given.lower()
+    return nearest_names(given, known)
+
+
+def nearest_names(given: str, known: Collection[str]) -> str:
+    """Return the three known names that are nearest to the given one, as the end of a message."""
+    if len(known) <= _NUM_NEAREST:
+        return f"there {'is' if len(known) == 1 else 'are'} {listed(known) or 'none'}"
+    word, by_folded = given.lower(), {name.lower(): name for name in known}
     containing = sorted((name for name in known if word and word in name.lower()), key=len)
-    similar = get_close_matches(given, known, n=_NUM_NEAREST, cutoff=0.0)
-    nearest = list(dict.fromkeys([*containing, *similar]))[:_NUM_NEAREST]
+    similar = get_close_matches(word, by_folded, n=_NUM_NEAREST, cutoff=0.0)
+    nearest = list(dict.fromkeys([*containing, *map(by_folded.__getitem__, similar)]))[:_NUM_NEAREST]
     return f"the nearest of {len(known)} are {listed(nearest)}"
 
 

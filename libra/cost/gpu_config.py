@@ -11,6 +11,7 @@ from typing import Any, Final, cast
 
 import yaml
 
+from libra.core._names import nearest_names
 from libra.core.errors import UserError
 from libra.system import bounded_yaml
 from libra.system._usercode.submitted import settings_file
@@ -81,7 +82,7 @@ def gpu_fields(given: Mapping[str, Any], known: Mapping[str, Mapping[str, Any]])
         _check(key, value)
     base = given.get("base")
     if base is not None and base not in known:
-        raise UserError(f"base: {base!r} is not in the cost catalogue; choose one of: {', '.join(known)}")
+        raise UserError(f"base: {base!r} is not in the cost catalogue; {nearest_names(str(base), known)}")
     architectures = [*dict.fromkeys(entry["architecture"] for entry in known.values()), "other"]
     architecture = str(given.get("architecture", "other")).lower()
     if architecture not in architectures:

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final, Literal, TypeAlias, cast
 
 from libra.core._layouts import layout_name
+from libra.core._names import nearest_names
 from libra.core.errors import UserError
 from libra.cost import _families, _layers
 from libra.cost._layers import Layer, Mixer, count_lookup_params
@@ -408,10 +409,8 @@ def catalogue(name: str) -> dict[str, Any]:
 def _entry(kind: str, name: str, otherwise: str = "") -> dict[str, Any]:
     entries = catalogue(kind)
     if name not in entries:
-        known = ", ".join(entries)
-        raise UserError(
-            f"{kind[:-1]} {name!r} is not in the cost catalogue; choose one of: {known}{otherwise}"
-        )
+        known = f"{nearest_names(name, entries)} (`libra list hardware` has all)"
+        raise UserError(f"{kind[:-1]} {name!r} is not in the cost catalogue; {known}{otherwise}")
     return entries[name]
 
 

@@ -15,6 +15,7 @@ from typing import Any, cast
 
 import numpy as np
 
+from libra.core._names import nearest_names
 from libra.core.errors import UserError
 from libra.system.bounded_yaml import load_shipped
 from libra.workloads.table import Floats
@@ -161,9 +162,8 @@ def preset_names() -> tuple[str, ...]:
 def load_preset(name: str) -> Preset:
     """The preset called `name`. Raises `UserError` for an unknown name."""
     if name not in preset_names():
-        raise UserError(
-            f"no preset {name!r}; choose one of {', '.join(preset_names())}", key="workload.preset"
-        )
+        known = f"{nearest_names(name, preset_names())} (`libra list presets` has all)"
+        raise UserError(f"no preset {name!r}; {known}", key="workload.preset")
     text = resources.files("libra.workloads.presets").joinpath(f"{name}.yaml").read_text(encoding="utf-8")
     return parse_preset(name, cast("Mapping[str, Any]", load_shipped(text)))
 

@@ -12,6 +12,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from libra.core._names import nearest_names
 from libra.core.errors import UserError
 from libra.record.frames import Frame
 from libra.record.reader import Run
@@ -82,12 +83,14 @@ class Entry:
     """The user's method. matched: the name of its second entry, if the best reference has further switches.
 
     By scenario, switches: those that the second entry adds; differences: what then sets it apart from that reference.
+    control: the name of the default policies with the switches of its first row, if that has any.
     """
 
     name: str
     matched: str = ""
     switches: Mapping[str, Mapping[str, Any]] = field(default_factory=dict[str, Mapping[str, Any]])
     differences: Mapping[str, str] = field(default_factory=dict[str, str])
+    control: str = ""
 
     @property
     def names(self) -> list[str]:
@@ -221,7 +224,8 @@ class BenchmarkResult:
 
     def _same_as_defaults(self, outcome: Outcome) -> Iterator[str]:
         """Yield a line if the method's runs are those of a reference with the default policies."""
-        for rival in (BASELINE, DEFAULTS):
+        control = [self._own.control] if outcome.method in self._own.names else []
+        for rival in (BASELINE, DEFAULTS, *control):
             if outcome.method == rival or outcome.status != "finished":
                 return
             runs = self._runs.get((rival, outcome.scenario.name))
@@ -232,13 +236,14 @@ class BenchmarkResult:
     def over_best(self, method: str | type, rivals: Iterable[str] | None = None) -> pd.Series:
         """Return a method's throughput over that of the best undistorted rival, in each scenario.
 
-        rivals: by default all other methods but oracles and your own. It is nan for a method that is not ranked.
-        Raises UserError for a method that is not in the table.
+        rivals: by default all other methods but oracles, your own and their control. It is nan for a method that is
+        not ranked. Raises UserError for a method that is not in the table.
         """
         frame = self.frame[self.frame["is_ranked"]]
         method = self._method(method)
         left_out = self._own.names if method in self._own.names else [self._own.matched]
-        others = list(frame.loc[~frame["is_oracle"] & ~frame["method"].isin(left_out), "method"])
+        is_left_out = frame["method"].isin([*left_out, self._own.control])
+        others = list(frame.loc[~frame["is_oracle"] & ~is_left_out, "method"])
         if rivals is not None:
             is_several = isinstance(rivals, Iterable) and not isinstance(rivals, str)
             others = [self._method(each) for each in (rivals if is_several else [rivals])]
@@ -250,7 +255,7 @@ class BenchmarkResult:
     def _method(self, given: object) -> str:
         name, known = name_of(given) or type(given).__name__, list(self.frame["method"].unique())
         if name not in known:
-            raise UserError(f"{name}: is not in this table; it has {', '.join(known)}")
+            raise UserError(f"{name}: is not in this table; {nearest_names(name, known)}")
         return name
 
     def _tables(self) -> Iterator[text.Table]:
@@ -268,15 +273,17 @@ class BenchmarkResult:
             yield from text.overviews(str(track), part, known, with_age=with_age)
 
     def _notes(self) -> list[str]:
-        seeds = sorted({seed for each in self._outcomes for seed in each.scenario.seeds[1:]})
         return [
             *text.LEGEND,
-            f"Intervals are paired over these seeds: {', '.join(map(str, seeds))}.",
+            self._sample_line(),
             *self._remarks(self.frame),
             *self._about,
             *self._own_job_lines(),
             *self._conclusions(),
         ]
+
+    def _sample_line(self) -> str:
+        return text.sample_line(list({each.scenario.name: each.scenario for each in self._outcomes}.values()))
 
     def _remarks(self, frame: Frame) -> list[str]:
         """Return the remarks, caveats and warnings of these rows' methods."""
@@ -292,7 +299,8 @@ class BenchmarkResult:
         """Return the user's rows, and in each track those of its best references and of the default policies."""
         parts: list[Frame] = []
         for _, track in self.frame.groupby("track", sort=False):
-            names = dict.fromkeys([*self._own.names, *self._rivals(track).values(), DEFAULTS, BASELINE])
+            own = [*self._own.names, self._own.control]
+            names = dict.fromkeys([*own, *self._rivals(track).values(), DEFAULTS, BASELINE])
             parts += [track[track["method"] == name] for name in names]
         return pd.concat(parts)
 
@@ -305,7 +313,7 @@ class BenchmarkResult:
 
     def _main_notes(self) -> list[str]:
         own = self.frame[self.frame["method"].isin(self._own.names)]
-        legend = text.short_legend(self._main_rows())
+        legend = [*text.short_legend(self._main_rows()), self._sample_line()]
         return [*legend, *self._remarks(own), *self._own_job_lines(), *self._about, text.MORE]
 
     def _own_job_lines(self) -> Iterator[str]:
@@ -324,7 +332,7 @@ class BenchmarkResult:
 
     def _rivals(self, track: Frame) -> dict[str, str]:
         """Return the best reference of each scenario."""
-        return _highest(track[~track["method"].isin(self._own.names)])
+        return _highest(track[~track["method"].isin([*self._own.names, self._own.control])])
 
     def _conclusions(self) -> list[str]:
         """Return the verdicts on the user's entries in each track, and what sets them apart from the references."""
@@ -345,14 +353,25 @@ class BenchmarkResult:
         if is_repeat or (ratios := self.over_best(entry).reindex(scenarios)).isna().any():
             return
         own, rivals = track[track["method"] == entry], self._rivals(track)
+        name = track["track"].iloc[0]
+        lead = f"{name.capitalize()}: " if name else ""
+        is_controlled = entry == self._own.names[0] or self._own.switches.keys().isdisjoint(scenarios)
+        added = self._ratio(entry, dict.fromkeys(scenarios, self._own.control)) if is_controlled else None
+        if added:
+            yield (
+                f"{lead}{entry} has {added.mean:.2f} times the throughput of the default policies with the same "
+                f"switches (95 % interval: {text.interval(added.low, added.high)}){text.ending(own, added)}"
+            )
         if mean := self._ratio(entry, rivals):
-            name = track["track"].iloc[0]
+            ending = text.ending(own, mean)
+            if added and added.verdict != "won" and mean.verdict == "won":
+                ending = ", but it has not been shown to add anything to its switches."
             worst = f", and {ratios.min():.2f} in {ratios.idxmin()}, its worst scenario"
             yield (
-                f"{f'{name.capitalize()}: ' if name else ''}{entry} has {mean.mean:.2f} times the throughput of "
+                f"{lead}{entry} has {mean.mean:.2f} times the throughput of "
                 f"the best undistorted reference ({', '.join(dict.fromkeys(rivals.values()))})"
                 f"{' in the geometric mean' * (len(scenarios) > 1)} (95 % interval: "
-                f"{text.interval(mean.low, mean.high)}){worst * (len(scenarios) > 1)}{text.ending(own, mean)}"
+                f"{text.interval(mean.low, mean.high)}){worst * (len(scenarios) > 1)}{ending}"
             )
 
     def details(self) -> str:

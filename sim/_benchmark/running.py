@@ -14,6 +14,7 @@ from libra.config.policies.sections import kind_key, section_key
 from libra.config.resolve import hash_tree
 from libra.config.unchecked import value_at
 from libra.core._keywords import explains_keywords
+from libra.core._names import nearest_names
 from libra.core._parts import option
 from libra.core.errors import UserError
 from libra.policies.registry import Role
@@ -25,7 +26,7 @@ from sim._benchmark.own_job import scenarios_of, searched_setup
 from sim._benchmark.result import BenchmarkResult, Outcome, best_references
 from sim._benchmark.runner import Simulations
 from sim._benchmark.suite import BASELINE, Scenario
-from sim._benchmark.switches import matched_entry
+from sim._benchmark.switches import control_outcomes, matched_entry
 from sim.runner.provenance import provenance
 from sim.search.setups import Setup
 from sim.search.space import Space
@@ -68,6 +69,7 @@ def benchmark(
     references too. jobs: cells at a time.
 
     If the best reference has switches that you did not set, your policies also run with those, as `NAME + switches`.
+    Policies with switches are also compared with `default policies + switches`.
     A method that fails in a scenario is shown as failed there, and one that does not make the scenario's updates
     is listed apart. Raises UserError if no scenario accepts it.
     """
@@ -138,6 +140,11 @@ def benchmark(
     about, matched = matched_entry(
         simulations, settings, own, best, list(known.values()), has_policies=has_policies
     )
+    if has_policies:
+        defaults = [each for each in outcomes if each.method == suites.DEFAULTS]
+        control = control_outcomes(simulations, settings, about, defaults, chosen, list(known.values()))
+        about = replace(about, control=control[0].method if control else "")
+        outcomes += control
     return BenchmarkResult(
         [*outcomes, *own, *matched],
         entry,
@@ -192,7 +199,7 @@ def _some_of(known: list[str], given: Iterable[str] | None, what: str) -> list[s
     for name in names:
         if name not in known:
             fix = ("or give ", option("suite", "v2")) if name in suites.read_scenarios("v2") else ""
-            others = f"it has {', '.join(known)}"
+            others = nearest_names(str(name), known)
             raise UserError(f"{name}: the benchmark has no such {what}; {others}", fix=fix)
     if not names and what == "scenario":
         raise UserError(f"scenarios=: give at least one of {', '.join(known)}")

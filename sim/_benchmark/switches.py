@@ -1,4 +1,4 @@
-"""Runs the user's policies once more with the switches of the best reference, so that only policies are compared."""
+"""Runs the user's policies and the default ones with the same switches, so that only policies are compared."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -12,6 +12,7 @@ from sim._benchmark.suite import Scenario
 from sim.results._explaining.job_differences import Config, job_difference, other_settings
 
 _SUFFIX: Final = " + switches"
+_CONTROL: Final = "default policies"
 
 
 def matched_entry(
@@ -45,6 +46,34 @@ def matched_entry(
     if not added:
         return Entry(name, differences=differences), []
     return Entry(name, name + _SUFFIX, added, differences), matched
+
+
+def control_outcomes(
+    simulations: Simulations,
+    settings: Mapping[str, Any],
+    about: Entry,
+    defaults: Sequence[Outcome],
+    chosen: Sequence[Scenario],
+    known: Sequence[Scenario],
+) -> list[Outcome]:
+    """Return the outcomes of the default policies with the switches of the user's entry, if it has any.
+
+    defaults: their outcomes without switches, as far as they are known.
+    """
+    given = {dotted(path): value for path, value in leaves(settings)}
+    own = {key: given[key] for key in suite.SWITCHES if key in given}
+    if not (own or about.switches):
+        return []
+    plain = {each.scenario.name: each for each in defaults}
+    outcomes: list[Outcome] = []
+    for scenario in chosen:
+        switches = {**own, **about.switches.get(scenario.name, {})}
+        if switches or scenario.name not in plain:
+            outcome = _with_switches(replace(simulations, entry=_CONTROL), {}, switches, scenario, known)
+        else:
+            outcome = plain[scenario.name]
+        outcomes.append(replace(outcome, method=_CONTROL + _SUFFIX))
+    return outcomes
 
 
 def _job_of(outcome: Outcome, settings: Mapping[str, Any]) -> Config:

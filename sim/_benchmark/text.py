@@ -9,7 +9,7 @@ from typing import Any, Final
 from libra.core._names import listed
 from libra.record.frames import Frame
 from sim._benchmark.ratios import THROUGHPUT, Ratio
-from sim._benchmark.suite import BASELINE
+from sim._benchmark.suite import BASELINE, Scenario
 from sim.results.text import columns_of_text
 
 Table = list[list[str]]
@@ -18,8 +18,8 @@ LEGEND: Final = (
     f"Trained tokens per second over {BASELINE}'s, in each method's best setup.",
     "*: trained on distorted data, or broke a rule. ~: a mechanism never acted. -: cannot run in this scenario. "
     "Distortion: in the worst scenario.",
-    "Verdict: against the scenario's highest ratio on undistorted data; tied is within 1 %, and undecided needs more "
-    "seeds.",
+    "Verdict: against the scenario's highest ratio on undistorted data; tied is within 1 %, or not apart in longer "
+    "runs on other seeds, and undecided needs more seeds.",
     "Staleness: the mean, in versions. Spread: the largest mean length of a step over the smallest.",
     "Bound: the share of the most that the scenario allows in any layout, which may be unreachable.",
 )
@@ -42,6 +42,14 @@ def short_legend(frame: Frame) -> list[str]:
     cells = [_cell(row) for row in frame.to_dict("records")]
     has_marks = any(cell[-1] in "*~" for cell in cells)
     return list(LEGEND[: 2 if has_marks else 1])
+
+
+def sample_line(scenarios: Sequence[Scenario]) -> str:
+    """Return the steps and the reported seeds of these scenarios."""
+    steps = sorted({setup["total_steps"] for each in scenarios for setup in each.setups.values()})
+    length = f"{steps[0]} to {steps[-1]}" if len(steps) > 1 else steps[0]
+    seeds = sorted({seed for each in scenarios for seed in each.seeds[1:]})
+    return f"Runs have {length} steps. Intervals are paired over these seeds: {', '.join(map(str, seeds))}."
 
 
 def entry_lines(

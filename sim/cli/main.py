@@ -8,13 +8,14 @@ import gc
 import os
 import sys
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 from libra.config._shipped import manual_page
 from libra.config._sizes import check_command
+from libra.core._names import nearest_names
 from libra.core.errors import PolicyError, UserError, escape_unencodable_output, refused_by_file_system
 from libra.core.invariants import InvariantViolation
 from libra.policies.guard import breach
@@ -23,6 +24,9 @@ from sim.sweeps.config import DEFAULT_ELEMENTS
 
 EXPERIMENT_HELP = "experiment file (*.yaml), or a name from `list experiments`"
 _SWEEP_DETAILS = "a sweep's further metrics, regret, wins, GPU time, bottlenecks and training data"
+_ONLY_REAL = ("submit", "preview", "images", "selftest", "status", "stop", "export")
+"""The executor's verbs that the simulator lacks."""
+_ONLY_IN_LIBRA = ("executor", "record")
 
 
 def main(argv: Sequence[str] | None = None, prog: str = "python -m sim") -> int:
@@ -75,7 +79,7 @@ def _parser(chosen: str, prog: str) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog=prog,
         description="Simulate resource management for agentic RL post-training.",
-        epilog=f"Start with: {prog} sweep quickstart. Real training: libra executor --help. "
+        epilog=f"Start with: {prog} search reasoning. Real training: libra executor --help. "
         "Profiling an agent: libra record --help",
     )
     parser.add_argument("--version", action="version", version=f"libra {__version__}")
@@ -142,7 +146,17 @@ def _parser(chosen: str, prog: str) -> argparse.ArgumentParser:
 
     _add_list(verbs)
     _add_copy(verbs)
+    if chosen and chosen not in verbs.choices:
+        parser.exit(2, f"error: {chosen:.40}: is no verb; {_meant_verb(chosen, verbs.choices)}\n")
     return parser
+
+
+def _meant_verb(given: str, verbs: Collection[str]) -> str:
+    if given in _ONLY_REAL:
+        return f"for real runs, it is `libra executor {given}`"
+    if given in _ONLY_IN_LIBRA:
+        return f"the command is `libra {given}`"
+    return nearest_names(given, [*verbs, *_ONLY_IN_LIBRA])
 
 
 def _add_compare(verbs: Any) -> None:

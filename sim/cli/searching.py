@@ -49,13 +49,19 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="also pick setups that train on shorter samples, or discard more prompts, than the experiment as given",
     )
+    add(
+        "--no-choices",
+        dest="choices",
+        action="store_false",
+        help="find only the winner, and not the best setups with work ahead, fewer GPUs or more slots",
+    )
     parser.set_defaults(verb=search_verb)
 
 
 def search_verb(args: argparse.Namespace) -> int:
     """Search, confirm, print and write."""
     document, said = gather(args)
-    given: dict[str, Any] = {"allow_other_data": False, **vars(args)}
+    given: dict[str, Any] = {"allow_other_data": False, "choices": True, **vars(args)}
     options = SearchOptions(**{each.name: given[each.name] for each in fields(SearchOptions)})
     if begun_search(document, options).is_earlier:
         document, said = gather(args, priced_only=True)

@@ -12,12 +12,13 @@ from matplotlib.figure import Figure
 
 from libra.config._sources.env_table import TASKS, VARIABLES
 from libra.core._layouts import gpus_of, name_of
+from libra.record._summary.data_text import compared_length
 from libra.record._summary.metrics import METRICS
 from libra.record.reader import Run
 from libra.record.results._gpu_time import run_metrics
 from libra.record.results._plots.steps import plot_steps
 from sim.results._explaining.cause import cause
-from sim.results._explaining.conditions import played_workload, setting, setup_parts
+from sim.results._explaining.conditions import played_workload, sample_line, setting, setup_parts
 from sim.results._explaining.job_differences import job_difference
 from sim.results._explaining.summary import wrapped
 from sim.results._report_folder import report_folder
@@ -75,7 +76,12 @@ class Comparison(pd.DataFrame):
         return [["metric", *map(str, values.columns)], *rows]
 
     def _notes(self) -> list[str]:
-        return [*self._jobs, _MORE, *(f"warning: {line}" for line in self.warnings)]
+        return [
+            sample_line(list(self._runs.values())),
+            *self._jobs,
+            _MORE,
+            *(f"warning: {line}" for line in self.warnings),
+        ]
 
     def __repr__(self) -> str:
         rows = self._rows()
@@ -173,7 +179,8 @@ def _other_data(base: Run, run: Run) -> list[str]:
     if _has_toy_tasks(base) != _has_toy_tasks(run):
         whose = "it" if _has_toy_tasks(run) else "the baseline"
         found.append(f"{whose} ran on generated toy tasks, because {_DATA_PATH} is not set")
-    before, after = _response_tokens(base), _response_tokens(run)
+    length = compared_length([base.summary, run.summary])
+    before, after = _response_tokens(base, length), _response_tokens(run, length)
     if abs(after - before) > LENGTH_TOLERANCE * before:
         found.append(f"samples of {after:,.0f} tokens on average against {before:,.0f}")
     if base.manifest.get("world") == run.manifest.get("world"):
@@ -194,7 +201,7 @@ def _has_toy_tasks(run: Run) -> bool:
     return is_real and setting(run, f"{TASKS}.kind") in kinds and not setting(run, _DATA_PATH)
 
 
-def _response_tokens(run: Run) -> float:
+def _response_tokens(run: Run, length: str) -> float:
     """Return the mean length of the trained samples, or of all without a trainer."""
-    trained = Work.of(run).metrics.get("trained_length_mean", nan)
+    trained = Work.of(run).metrics.get(length, nan)
     return trained if trained > 0 else run.summary["output_tokens"] / (run.summary["num_trajectories"] or nan)

@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 from libra.core._asynchrony import NO_AGE_LIMIT
 from libra.core._averages import mean
 from libra.record.frames import Frame
-from sim.results._explaining.conditions import job_statement
+from sim.results._explaining.conditions import job_statement, sample_line
 from sim.results._explaining.summary import wrapped
 from sim.results.plots._staleness import plot_staleness
 from sim.results.sweep import SweepResult
@@ -21,10 +21,11 @@ from sim.results.work import Work
 
 AXIS: Final = "limits"
 _THROUGHPUT: Final = "trained_tokens_per_s"
+_AT_REST: Final = ["backlog", "trained", "dropped", "skipped"]
 _HEAD: Final = ["Ahead", "Age limit", "Tokens/s", "Ratio", "Mean age", "Oldest", "Length bias", "Untrained"]
 _LEGEND: Final = (
     "Ratio: to the first row. Ages are in train steps. Length bias: of the trained responses against the workload's.",
-    "Untrained: the share of the prompts that on-policy steps would have trained on, and these have not.",
+    "Untrained: the share of the prompts that were dropped or passed over. Neither counts work still in flight.",
     "*: no other row is both faster and younger on average.",
 )
 
@@ -48,7 +49,7 @@ class StalenessResult:
         """One row for each pair of limits, with means over the seeds, and the largest `staleness_max`.
 
         No age limit is inf. untrained: of the workload's first prompts, as many as the steps took, the share that
-        none of them took. is_efficient: no other row has both a higher throughput and a lower mean age.
+        was dropped or passed over. is_efficient: no other row has both a higher throughput and a lower mean age.
         """
         cells = self.sweep.frame
         frame = pd.DataFrame([self._row(name, cells[cells[AXIS] == name]) for name in self._limits])
@@ -96,8 +97,9 @@ class StalenessResult:
 
     def _notes(self) -> list[str]:
         runs = self.sweep.runs({AXIS: next(iter(self._limits))})
-        job = [f"The first row's {line}" for line in job_statement([run.record for run in runs])[:1]]
-        return [*_LEGEND, *job, *wrapped([self.sweep.costs])]
+        records = [run.record for run in runs]
+        job = [f"The first row's {line}" for line in job_statement(records)[:1]]
+        return [*_LEGEND, *wrapped([sample_line(records)]), *job, *wrapped([self.sweep.costs])]
 
     def __repr__(self) -> str:
         return "\n".join([*columns_of_text(self._table(), 0), *self._notes()])
@@ -109,8 +111,9 @@ class StalenessResult:
 
 def _untrained_share(trajectories: Frame) -> float:
     trained = set(trajectories.loc[trajectories["place"] == "trained", "group_id"])
+    in_flight = set(trajectories.loc[~trajectories["place"].isin(_AT_REST), "group_id"])
     due = sorted(set(trajectories["group_id"]))[: len(trained)]
-    return mean([group not in trained for group in due])
+    return mean([group not in trained and group not in in_flight for group in due])
 
 
 def _cells(row: Mapping[Any, Any], first_rate: float) -> list[str]:

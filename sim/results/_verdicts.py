@@ -11,14 +11,21 @@ from math import nan
 from typing import Any, Final, Literal, TypeAlias, cast
 
 from libra.config._findings.margins import TOO_CLOSE
-from libra.record._summary.data_text import Metrics, longer_than, mean_of, percent, trained_shares
+from libra.record._summary.data_text import (
+    Metrics,
+    compared_length,
+    longer_than,
+    mean_of,
+    percent,
+    trained_shares,
+)
 from libra.record._summary.sources import by_source
 from sim.results._explaining.conditions import played_workload
 from sim.results._explaining.unused import same_outcome
 from sim.results.stats import DECIDED, PairedDifference, Verdict
 
 LENGTH_TOLERANCE: Final = 0.03
-"""Arms whose trained lengths differ by less train on the same data: the last step cuts each run off elsewhere."""
+"""Arms whose trained lengths differ by less train on the same data."""
 DISCARD_TOLERANCE: Final = 0.02
 """The same for the share of prompts that they discard."""
 SHARE_TOLERANCE: Final = 0.03
@@ -54,7 +61,8 @@ class DataDifference:
         if not known:
             return cls(nan, nan, nan)
         bases, arms = zip(*known, strict=True)
-        base_tokens, arm_tokens = (mean_of(runs, "trained_length_mean") for runs in (bases, arms))
+        length = compared_length([*bases, *arms])
+        base_tokens, arm_tokens = (mean_of(runs, length) for runs in (bases, arms))
         lengths = arm_tokens / base_tokens - 1
         return cls(lengths, discarded_share(arms), discarded_share(bases), *_most_shifted(arms, bases))
 

@@ -67,12 +67,12 @@ class Work:
 
 
 def _shorter_responses(seeds: Sequence[Work], *, has_dropped: bool) -> list[str]:
-    """Say by how much dropping long samples, or leaving them unfinished, has shortened the trained ones."""
+    """Say by how much dropping long samples, or passing them over, has shortened the trained ones."""
     metrics = [work.metrics for work in seeds]
     bias = mean_of(metrics, "length_bias")
     if not (bias <= -TOLERANCE and (has_dropped or seeds[0].may_pass_over)):
         return []
-    cause = "dropped" if has_dropped else "still in flight at the end"
+    cause = "dropped" if has_dropped else "left untrained"
     return [
         f"trained responses are {percent(-bias)} shorter than the workload's, because long ones were {cause}"
     ]

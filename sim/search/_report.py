@@ -114,6 +114,8 @@ def _tie(standings: Standings[Setup]) -> str:
     lead = 100 * (standings.score(winner) / standings.score(others[0]) - 1)
     if lead >= MARGIN_PERCENT:
         return ""
+    if lead < 0:
+        return f"it wins as the simpler of a tie, since the fastest setup leads by only {-lead:.1f} %: {others[0]}"
     return f"it ties with the runner-up, which is only {lead:.1f} % slower: {others[0]}"
 
 
@@ -122,13 +124,18 @@ def rates_of(standings: Standings, setup: Setup) -> list[float]:
     return [throughput([each]) for each in standings.measured[setup]]
 
 
-def ranking_lines(setups: Sequence[tuple[object, Sequence[float]]], num_tried: int) -> list[str]:
+def ranking_table(setups: Sequence[tuple[object, Sequence[float]]]) -> list[list[str]]:
     """Return the table of these setups, each with its throughput by round."""
     rows = [["setup", "round 1", "round 2", "round 3"]]
     for setup, rates in setups:
         rows.append([str(setup), *(f"{rate:,.0f}" for rate in rates), *[""] * (3 - len(rates))])
+    return rows
+
+
+def ranking_lines(setups: Sequence[tuple[object, Sequence[float]]], num_tried: int) -> list[str]:
+    """Return that table as text."""
     title = f"trained tokens/s of the best of {num_tried} setups"
-    return [title, *columns_of_text(rows, left=1, max_cell=120)]
+    return [title, *columns_of_text(ranking_table(setups), left=1, max_cell=120)]
 
 
 def _across_costs(across: CostRange | None) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 """A finished search: its winner, its ranking, and its report."""
 
 from collections.abc import Sequence
+from html import escape
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,10 +16,13 @@ from libra.record.results._arguments import folder_of
 from libra.record.results._plots.steps import plot_steps
 from sim.results._explaining.summary import wrapped
 from sim.results._report_folder import report_folder
+from sim.results.plots._choices import plot_choices
 from sim.results.report import page
-from sim.results.report._parts import explanation, write_page
-from sim.results.text import markup, paragraphs
-from sim.search._report import ranking_lines
+from sim.results.report._parts import write_page
+from sim.results.text import paragraphs
+from sim.search._page import sections
+from sim.search._report import ranking_lines, ranking_table
+from sim.search._tables import closing_lines
 from sim.sweeps.config import CELLS
 
 BEST_FILE: Final = "best.yaml"
@@ -32,7 +36,9 @@ class SearchResult:
     `sim.run`, `sim.sweep` and `executor.run` take the result itself as that experiment.
     ranking: a row for each setup, the winner first, with its settings and the throughput of each round that it ran.
     confirmation: the winner's throughput on fresh seeds, that of the experiment as given, the `verdict`, its
-    `cause`, and its `cost_range`. Printing the result gives the winner and these three.
+    `cause`, and its `cost_range`. changes: what each change earns, step by step from the experiment as given.
+    choices: that experiment, the winner and the setups beside it, each with its figures and the path of its `file`.
+    Printing the result gives all of these but the ranking.
     """
 
     def __init__(self, directory: Path | str) -> None:
@@ -42,6 +48,10 @@ class SearchResult:
         self.winner: str = content["ranking"][0]["setup"]
         self.ranking = pd.DataFrame(content["ranking"]).set_index("setup")
         self.confirmation: dict[str, Any] = content["confirmation"]
+        self.changes = pd.DataFrame(self.confirmation.get("changes", []))
+        rows = self.confirmation.get("choices", [])
+        located = [row | {"file": self.directory / row["file"] if "file" in row else None} for row in rows]
+        self.choices = pd.DataFrame(located, index=[row["choice"] for row in rows])
         self._runs: dict[str, Run] = {}
         for name, cell in self.confirmation.get("cells", {}).items():
             if (self.directory / TRIALS / CELLS / cell / "turns.parquet").exists():
@@ -63,21 +73,21 @@ class SearchResult:
             )
         return plot_steps(self._runs, window_s=window_s, ax=ax)
 
+    def plot_choices(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
+        """The throughput of each choice with its range across the costs, and its GPU-hours."""
+        if "choices" not in self.confirmation:
+            raise UserError(
+                f"{self.directory}: was searched by an earlier release, and has no choices; search again"
+            )
+        return plot_choices(self.confirmation["choices"], ax)
+
     def report(self, out: str | Path | None = None) -> Path:
         """Write `report.html` into `out`, by default the search's folder, and return its path."""
         folder = report_folder(out, self.directory, "search")
-        rates = self.ranking["tokens_per_s"].items()
-        rows = [[setup, *(f"{rate:,.0f}" for rate in own), *[""] * (3 - len(own))] for setup, own in rates]
-        table = markup(["setup", "round 1", "round 2", "round 3"], rows, caption="Trained tokens/s")
         files: dict[str, bytes] = {}
-        sections = [
-            page.lead(self.confirmation.get("costs", "")),
-            paragraphs([*self._answer(), self.confirmation.get("training_data", "")]),
-            page.section("Why, on one seed", *explanation(self._runs, files)),
-            page.section("Setups", page.scroll(table)),
-        ]
-        html = page.page(self.directory.absolute().name, sections)
-        return write_page(folder, html, files)
+        ranking = ranking_table(list(self.ranking["tokens_per_s"].items()))
+        parts = sections(self.confirmation, self._answer(), ranking, self._runs, files)
+        return write_page(folder, page.page(self.directory.absolute().name, parts), files)
 
     def _answer(self) -> list[str]:
         """The files of earlier releases have only the verdict."""
@@ -94,10 +104,11 @@ class SearchResult:
         return str(self.job)
 
     def __str__(self) -> str:
-        return "\n".join(wrapped(self._answer()))
+        return "\n".join([*wrapped(self._answer()), *closing_lines(self.confirmation)])
 
     def _repr_html_(self) -> str:
-        return paragraphs(self._answer())
+        closing = "\n".join(closing_lines(self.confirmation))
+        return paragraphs(self._answer()) + (closing and f"<pre>{escape(closing)}</pre>")
 
     def __repr__(self) -> str:
         return f"SearchResult({str(self.directory)!r})"

@@ -1,8 +1,8 @@
-"""Keeps a search from winning with a setup that distorts the training data more than the experiment as given."""
+"""Keeps a search from winning with a setup that does less of the work than the experiment as given."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Final
 
 from libra.core._parts import option
 from libra.core.errors import UserError
@@ -10,27 +10,48 @@ from sim.results._verdicts import DataDifference, distortion, distorts_more
 from sim.search.trials import Measurement, Trial, Trials
 
 _ACCEPTING: Final = (option("allow_other_data", True), " accepts that")
+_REFUSED: Final = "num_refused_prompts"
 
 
 @dataclass(frozen=True, slots=True)
 class SameData:
-    """Runs trials, and fails those that train on other data. given: the label and settings of the experiment."""
+    """Runs trials, and fails those that refuse more trajectories, or train on other data.
+
+    given: measures the experiment as given with a trial's steps and seed.
+    """
 
     trials: Trials
-    given: tuple[str, dict[str, Any]]
+    given: Callable[[Trial], Measurement]
     on_barred: Callable[[Trial, str], None]
+    allows_other_data: bool
 
     def run(self, trials: Sequence[Trial]) -> list[Measurement]:
         """See `Trials.run`."""
         return [self._checked(*pair) for pair in zip(trials, self.trials.run(trials), strict=True)]
 
     def _checked(self, trial: Trial, found: Measurement) -> Measurement:
-        if not distortion(found.metrics) > 1:
+        error = self._refuses_more(trial, found) or self._distorts_more(trial, found)
+        if error is None:
             return found
-        (given,) = self.trials.run([Trial(*self.given, trial.num_steps, trial.seed)])
-        if not distorts_more(given.metrics, found.metrics):
-            return found
-        difference = DataDifference.of([(given.metrics, found.metrics)])
-        error = UserError(f"against the experiment as given, {difference}", fix=_ACCEPTING)
         self.on_barred(trial, str(error))
         return replace(found, error=str(error), cause=error)
+
+    def _refuses_more(self, trial: Trial, found: Measurement) -> UserError | None:
+        if not (refused := found.metrics.get(_REFUSED, 0)):
+            return None
+        given = self.given(trial)
+        if given.error or refused <= given.metrics[_REFUSED]:
+            return None
+        return UserError(
+            f"it refuses {refused:,.0f} trajectories as too long, and the experiment as given "
+            f"{given.metrics[_REFUSED]:,.0f}"
+        )
+
+    def _distorts_more(self, trial: Trial, found: Measurement) -> UserError | None:
+        if self.allows_other_data or not distortion(found.metrics) > 1:
+            return None
+        given = self.given(trial)
+        if not distorts_more(given.metrics, found.metrics):
+            return None
+        difference = DataDifference.of([(given.metrics, found.metrics)])
+        return UserError(f"against the experiment as given, {difference}", fix=_ACCEPTING)

@@ -1,47 +1,51 @@
-"""Finds the fastest setup of an experiment, confirms it on fresh seeds, and writes it."""
+"""Finds the fastest setup of an experiment and the choices beside it, confirms them, and writes them."""
 
-import json
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from functools import partial
-from itertools import count
 from math import ceil
 from numbers import Integral
 from pathlib import Path
 from typing import Any, Final
 
-from libra.config._completion.planned_file import planned_experiment, standing_alone
-from libra.config._reading.moved import with_origin
-from libra.config._sampling import sample_trace
+from libra.config._completion.table import fewest_steps
+from libra.config._findings.uncertain_costs import NUM_SEEDS
 from libra.config._sources.arguments import say
 from libra.config.document import Document
-from libra.config.policies._earlier_rules import keep_earlier_rules
-from libra.config.policies._snapshots import move_to_files, spare_copies
-from libra.core._parts import ANOTHER_OUT, option
+from libra.config.policies._snapshots import move_to_files
+from libra.core._parts import option
 from libra.core.errors import UserError
-from libra.record.versions import OUTPUT_VERSION, VERSION_KEY
-from libra.system import atomic
+from sim.results._cost_range import CostRange
 from sim.results._progress import progress_bar
-from sim.results._writing import write_whole
-from sim.search._cost_range import Arm, range_of_gain
+from sim.search._changes import Change, changes_of
+from sim.search._choice_rows import overview_of
+from sim.search._choices import CHOICE_FILES, Choice, Chooser
+from sim.search._confirming import Confirmed, FreshSeeds
+from sim.search._cost_range import range_of_gain
+from sim.search._files import check_outputs, write_result, write_setup
 from sim.search._notes import search_notes
-from sim.search._report import rates_of, report
-from sim.search._result import BEST_FILE, RESULT_FILE, TRIALS, SearchResult
+from sim.search._progress import Progress
+from sim.search._report import report
+from sim.search._result import BEST_FILE, TRIALS, SearchResult
 from sim.search._same_data import SameData
-from sim.search._trainable import TRAINABLE_FILE, best_trainable
-from sim.search.halving import DEFAULT_STEPS, Standings, fresh_seeds, rounds_of, search
+from sim.search._simplest import prefer_simplest
+from sim.search._tables import closing_lines
+from sim.search._trainable import TRAINABLE_FILE, best_trainable, launch_line
+from sim.search._variants import Scope
+from sim.search.halving import DEFAULT_STEPS, Round, Standings, fresh_seeds, rounds_of, search
 from sim.search.setups import Setup, same_trajectories
 from sim.search.space import Space
-from sim.search.trials import ONLY_ARM, Trial, opened_trials
+from sim.search.trials import ONLY_ARM, Measurement, Trial, Trials, opened_trials
 from sim.sweeps._choices import Begun
-from sim.sweeps._identity import began_in_file_order, began_under_earlier_rules
 from sim.sweeps.execute import Backend
 from sim.sweeps.grid import sweep_name
 from sim.sweeps.inputs import Inputs
 
-_HEADER: Final = "# Written by `python -m sim search`"
 _AS_GIVEN: Final = "as given"
+_STEADY_STEPS: Final = 12
+"""In fewer steps, the wait for the first batch hides much of what work ahead gains."""
+_AFFORDABLE_TURNS: Final = 30_000
 _MOST: Final = {"candidates": 10_000, "seeds": 1_000}
 
 
@@ -59,6 +63,7 @@ class SearchOptions:
     fresh: bool
     allow_code_change: bool
     allow_other_data: bool
+    choices: bool
 
 
 def space_of(document: Document, args: SearchOptions) -> Space:
@@ -100,54 +105,126 @@ def run_search(
     original: Document, space: Space, args: SearchOptions, backend: Callable[[Inputs], Backend]
 ) -> SearchResult:
     """Search, confirm, print and write. original: the experiment as it was given. Raises UserError."""
-    document, experiment = space.document, space.given.experiment
-    directory = _folder_of(original, args)
-    _check_outputs(directory, Path(original.source))
-    num_steps = args.steps or min(space.trial_steps, DEFAULT_STEPS)
+    experiment, directory = space.given.experiment, _folder_of(original, args)
+    files = (BEST_FILE, TRAINABLE_FILE, *(CHOICE_FILES if args.choices else ()))
+    check_outputs(directory, Path(original.source), files)
+    num_steps = args.steps or _default_steps(space)
     rounds = rounds_of(args.candidates, num_steps, ceil(experiment.batches_ahead), experiment.seed)
-    seeds = fresh_seeds(rounds, args.seeds)
+    fresh = FreshSeeds(fresh_seeds(rounds, args.seeds), num_steps)
     notes = search_notes(space)  # every mistake shows before anything is written
     space.first(1)
     backend(Inputs.of([space.given]))
     move_to_files(original.copy(), directory, by_hash=True)
     for note in notes:
         print(f"note: {note}", file=sys.stderr)
-    total = sum(each.num_setups * each.num_steps for each in rounds) + 2 * len(seeds) * num_steps
-    with (
-        progress_bar("step", total=total) as bar,
-        opened_trials(
+    with progress_bar("step", total=0) as bar:
+        progress = Progress(bar)
+        with opened_trials(
             directory / TRIALS,
-            document,
+            space.document,
             space.given,
             backend,
             known_by=original,
             fresh=args.fresh,
             allow_code_change=args.allow_code_change,
-            on_trial=partial(_advance, bar),
-            warn=lambda warning: bar.write(f"warning: {warning}", file=sys.stderr),
-        ) as trials,
-    ):
-        as_given = _AS_GIVEN, same_trajectories(space.given)
-        same_data = SameData(trials, as_given, partial(_say_barred, bar))
-        standings = search(space, trials if args.allow_other_data else same_data, rounds)
-        winner = standings.ranking()[0]
-        arms = [as_given, (str(winner), space.settings(winner))]
-        shown = {name: Trial(name, keys, num_steps, seeds[0]) for name, keys in arms}
-        first = trials.recording_all().run(list(shown.values()))
-        found = trials.run([Trial(name, keys, num_steps, seed) for name, keys in arms for seed in seeds[1:]])
-        trainable, on_training = best_trainable(space, standings, trials, num_steps, seeds)
-        given, best = [first[0], *found[: len(seeds) - 1]], [first[1], *found[len(seeds) - 1 :]]
-        own_trials = ([replace(trial, seed=seed) for seed in seeds] for trial in shown.values())
-        across = range_of_gain(trials, *map(Arm, own_trials, (given, best)))
-    if error := next((each.cause or each.error for each in best if each.error), ""):
-        raise UserError((f"the winner ({winner}) failed on a fresh seed: ", error))
-    _write_setup(directory / BEST_FILE, space, winner)
+            on_trial=progress.on_trial,
+            warn=lambda warning: progress.say(f"warning: {warning}"),
+        ) as trials:
+            found = _simulate(space, trials, args, rounds, fresh, progress)
+    return _finish(directory, found, fresh, notes)
+
+
+def _default_steps(space: Space) -> int:
+    """A step of an agent has thousands of turns, so its runs get fewer steps."""
+    experiment = space.given.experiment
+    turns = experiment.batch_size * float(space.model.sizes.num_turns.mean())
+    fewest = max(_STEADY_STEPS, fewest_steps(ceil(experiment.batches_ahead)))
+    return min(space.trial_steps, DEFAULT_STEPS, max(fewest, int(_AFFORDABLE_TURNS / turns)))
+
+
+@dataclass(frozen=True, slots=True)
+class _Found:
+    """across: the range of the winner's gain. trainable: see `best_trainable`. overview: see `overview_of`."""
+
+    standings: Standings[Setup]
+    given: Confirmed
+    winner: Choice
+    across: CostRange | None
+    changes: Sequence[Change]
+    trainable: tuple[Setup | None, str]
+    others: Sequence[Choice]
+    overview: dict[str, Any]
+
+
+def _simulate(
+    space: Space,
+    trials: Trials,
+    args: SearchOptions,
+    rounds: Sequence[Round],
+    fresh: FreshSeeds,
+    progress: Progress,
+) -> _Found:
+    as_given = same_trajectories(space.given)
+
+    def measure_given(like: Trial) -> Measurement:
+        return trials.run([replace(like, label=_AS_GIVEN, settings=as_given)])[0]
+
+    checked = SameData(trials, measure_given, progress.on_barred, args.allow_other_data)
+    progress.begin("", sum(each.num_setups * each.num_steps for each in rounds))
+    standings = search(space, checked, rounds, on_batch=partial(progress.show_round, rounds))
+    prefer_simplest(space, checked, standings, rounds)
+    setup = standings.ranking()[0]
+
+    progress.begin("confirming", 2 * len(fresh.seeds) * fresh.num_steps)
+    given = fresh.run(trials, _AS_GIVEN, as_given, records=True)
+    best = fresh.run(trials, str(setup), space.settings(setup), records=True)
+    if error := next((each.cause or each.error for each in best.measurements if each.error), ""):
+        raise UserError((f"the winner ({setup}) failed on a fresh seed: ", error))
+    trainable = best_trainable(space, standings, trials, fresh.num_steps, fresh.seeds)
+    changes = changes_of(space, setup, given, best, fresh)
+
+    across = range_of_gain(given, best, rounds[1].num_steps, NUM_SEEDS) if best.rates != given.rates else None
+    winner = Choice("winner", BEST_FILE, space, setup, best)
+
+    if args.choices and not args.steps:
+        steady = min(_STEADY_STEPS, space.given.experiment.total_steps)
+        fresh = replace(fresh, num_steps=max(fresh.num_steps, steady))
+    baseline, own = (fresh.again(each) for each in (given, best))
+    chooser = Chooser(checked, Scope(args.keep, args.static, args.fp8), args.candidates, fresh, progress)
+    choices = [replace(winner, confirmed=own)]
+    choices += chooser.choices(choices[0], standings) if args.choices else []
+    progress.begin("ranges across the costs", 0)
+    overview = overview_of(baseline, choices, across, chooser.notes)
+    return _Found(standings, given, winner, across, changes, trainable, choices[1:], overview)
+
+
+def _finish(directory: Path, found: _Found, fresh: FreshSeeds, notes: Sequence[str]) -> SearchResult:
+    """Write the files, print the result, and return it."""
+    winner, given, (trainable, on_training) = found.winner, found.given, found.trainable
+    space, best = winner.space, winner.confirmed
+    for choice in (winner, *found.others):
+        write_setup(directory / choice.file, choice.space, choice.setup)
     if trainable is not None:
-        _write_setup(directory / TRAINABLE_FILE, space, trainable)
-    job = directory / BEST_FILE
-    confirmation = report(space, standings, given, best, num_steps, job, notes, on_training, across)
-    confirmation["cells"] = {name: trial.name for name, trial in shown.items()}
-    _write_result(directory, space, standings, {"seeds": seeds, "num_steps": num_steps, **confirmation})
+        write_setup(directory / TRAINABLE_FILE, space, trainable)
+    arms = given.measurements, best.measurements
+    confirmation: dict[str, Any] = {"seeds": fresh.seeds, "num_steps": fresh.num_steps}
+    confirmation |= report(
+        space,
+        found.standings,
+        *arms,
+        fresh.num_steps,
+        directory / BEST_FILE,
+        notes,
+        on_training,
+        found.across,
+    )
+    confirmation |= found.overview | {
+        "cells": {each.trials[0].label: each.trials[0].name for each in (given, best)},
+        "changes": [asdict(each) for each in found.changes],
+        "launch": launch_line(space, winner.setup, trainable, directory),
+    }
+    write_result(directory, space, found.standings, confirmation)
+    print(*closing_lines(confirmation), sep="\n")
     result = SearchResult(directory)
     print(f"report: {result.report()}", file=sys.stderr)
     return result
@@ -164,67 +241,3 @@ def _check_numbers(args: SearchOptions) -> None:
             raise UserError("must be at least 1", place=option(name, int(value)))
         if name in _MOST and int(value) > _MOST[name]:
             raise UserError(f"must be at most {_MOST[name]:,}", place=option(name, int(value)))
-
-
-def _check_outputs(directory: Path, experiment: Path) -> None:
-    """Refuse to replace the input, or a file that no search wrote."""
-    if directory.exists() and not directory.is_dir():
-        raise UserError("is not a folder", place=directory, fix=ANOTHER_OUT)
-    if experiment.resolve() in [(directory / name).resolve() for name in (BEST_FILE, TRAINABLE_FILE)]:
-        raise UserError(f"{experiment}: the search would replace its own input", fix=ANOTHER_OUT)
-    for name, mark in ((BEST_FILE, _HEADER), (TRAINABLE_FILE, _HEADER), (RESULT_FILE, '"ranking"')):
-        path = directory / name
-        if path.exists() and not (path.is_file() and mark.encode() in path.read_bytes()):
-            raise UserError(
-                "exists and was not written by a search", place=path, fix=("move it, or ", ANOTHER_OUT)
-            )
-
-
-def _advance(bar: Any, trial: Trial, error: str) -> None:
-    if error:
-        bar.write(f"failed: {trial.label}: {error}", file=sys.stderr)
-    bar.update(trial.num_steps)
-
-
-def _say_barred(bar: Any, trial: Trial, reason: str) -> None:
-    bar.write(f"left out: {trial.label}: {reason}", file=sys.stderr)
-
-
-def _write_beside_earlier(path: Path, text: str) -> None:
-    """The user may have edited the file that is there, so one that differs is kept under a free name."""
-    if path.exists() and path.read_bytes() != text.encode():
-        kept = next(each for n in count(1) if not (each := path.with_stem(f"{path.stem}.{n}")).exists())
-        path.rename(kept)
-        print(
-            f"note: the earlier {path.name} differs from the new one, and is kept as {kept}", file=sys.stderr
-        )
-    write_whole(path, text)
-
-
-def _write_setup(file: Path, space: Space, setup: Setup) -> None:
-    directory = file.parent
-    original = space.document.copy()
-    if not began_in_file_order(directory / TRIALS):
-        sample_trace(original)
-    if began_under_earlier_rules(directory / TRIALS):
-        keep_earlier_rules(original)
-    saved = move_to_files(original, directory, by_hash=True)
-    copies, spares = spare_copies(standing_alone(original.copy()))
-    for name, pickled in (spares | saved).items():
-        atomic.write_file(directory / name, pickled)
-    body = planned_experiment(original, setup.plan, space.settings(setup)).partition("\n")[2]
-    _write_beside_earlier(file, with_origin(f"{_HEADER}: {setup}.\n{body}", directory, copies))
-
-
-def _write_result(directory: Path, space: Space, standings: Standings, confirmation: dict[str, Any]) -> None:
-    rows = [
-        {
-            "setup": str(setup),
-            "settings": space.settings(setup),
-            "tokens_per_s": rates_of(standings, setup),
-            "error": standings.measured[setup][-1].error,
-        }
-        for setup in dict.fromkeys([*standings.ranking(), *standings.measured])
-    ]
-    content = {VERSION_KEY: OUTPUT_VERSION, "confirmation": confirmation, "ranking": rows}
-    write_whole(directory / RESULT_FILE, json.dumps(content, indent=2, allow_nan=False) + "\n")

@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from pathlib import Path
+from shlex import quote
 from typing import Final
 
 from libra.config._runnable.rules import setup_obstacles
@@ -10,6 +12,7 @@ from libra.config.job.trainer_spec import IMPLEMENTATION
 from libra.config.resolve import resolve
 from libra.core.errors import UserError
 from sim.model.config import SimConfig
+from sim.search._result import BEST_FILE
 from sim.search.halving import Standings
 from sim.search.setups import Setup, with_settings
 from sim.search.space import Space
@@ -42,6 +45,22 @@ def best_trainable(
     # Another sync mode is no way out, so the reason is what remains with it.
     obstacle = _obstacle(space, next(_with_real_syncs(ranking))) or obstacle
     return None, f"the executor can train none of these setups: {obstacle}"
+
+
+def launch_line(space: Space, winner: Setup, trainable: Setup | None, directory: Path) -> str:
+    """Return the command that trains the winner or the best setup that can be trained, or else simulates it."""
+    given, best = space.given, quote(str(directory / BEST_FILE))
+    if not given.executor.model_path:
+        return (
+            f"To simulate the winner, run `libra run {best}`. Training needs executor.model_path and tasks."
+        )
+    command = f"libra executor {'submit' if given.experiment.cluster.num_nodes > 1 else 'run'}"
+    if trainable is not None:
+        other = quote(str(directory / TRAINABLE_FILE))
+        return f"To train the best setup that the executor can, run `{command} {other}`."
+    if _obstacle(space, winner) is not None:
+        return f"To simulate the winner, run `libra run {best}`. The executor cannot train it."
+    return f"To train the winner, run `{command} {best}`."
 
 
 def _with_real_syncs(ranking: Sequence[Setup]) -> Iterator[Setup]:

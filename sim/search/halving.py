@@ -5,7 +5,7 @@ half is chosen in waves among the neighbours of the leaders, by the gain that th
 do not depend on the number of workers, so every backend finds the same winner.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from math import ceil, sqrt
 from typing import Any, Final, Generic, Protocol, TypeVar
@@ -80,9 +80,13 @@ def fresh_seeds(rounds: Sequence[Round], count: int) -> list[int]:
 
 @dataclass(slots=True)
 class Standings(Generic[_Setup]):
-    """The measurements of every setup that was tried, one for each round that it reached."""
+    """The measurements of every setup that was tried, one for each round that it reached.
+
+    preferred: leads the ranking, although another may be slightly faster.
+    """
 
     measured: dict[_Setup, list[Measurement]] = field(default_factory=dict)
+    preferred: _Setup | None = None
 
     def score(self, setup: _Setup) -> float:
         """Trained tokens per second in its last two rounds."""
@@ -91,7 +95,8 @@ class Standings(Generic[_Setup]):
     def ranking(self) -> list[_Setup]:
         """Those that did not fail, by the round that they reached and then by score."""
         working = [setup for setup in self.measured if self.score(setup)]
-        return sorted(working, key=lambda setup: (-len(self.measured[setup]), -self.score(setup)))
+        working.sort(key=lambda setup: (-len(self.measured[setup]), -self.score(setup)))
+        return sorted(working, key=lambda setup: setup != self.preferred)
 
     def distinct(self) -> list[_Setup]:
         """The ranking without setups that repeat a better one's runs, as a mechanism does that never acts."""
@@ -122,17 +127,29 @@ class Standings(Generic[_Setup]):
         return list(dict.fromkeys([leader, rival if is_near else leader, *latest]))[:count]
 
 
-def search(space: _Space[_Setup], trials: _Trials, rounds: Sequence[Round]) -> Standings[_Setup]:
-    """Run the rounds; the winner leads the ranking. Raises UserError if no setup can run."""
+def search(
+    space: _Space[_Setup],
+    trials: _Trials,
+    rounds: Sequence[Round],
+    *,
+    also: Sequence[_Setup] = (),
+    on_batch: Callable[[int, Standings[_Setup]], None] = lambda number, standings: None,
+) -> Standings[_Setup]:
+    """Run the rounds; the winner leads the ranking. Raises UserError if no setup can run.
+
+    also: setups to begin with, beside the model's. on_batch: gets the round's number before each batch.
+    """
     standings: Standings[_Setup] = Standings()
 
     def run(setups: Sequence[_Setup], this: Round) -> None:
+        on_batch(rounds.index(this), standings)
         batch = [Trial(str(setup), space.settings(setup), this.num_steps, this.seed) for setup in setups]
         for setup, measurement in zip(setups, trials.run(batch), strict=True):
             standings.measured.setdefault(setup, []).append(measurement)
 
     first = rounds[0]
-    run(space.first(min(first.num_setups, max(len(FAMILIES), ceil(first.num_setups / 2)))), first)
+    modelled = space.first(min(first.num_setups, max(len(FAMILIES), ceil(first.num_setups / 2))))
+    run(list(dict.fromkeys([*also, *modelled])), first)
     gains: dict[str, float] = {}
     best = 0.0
     for waves_left in range(_NUM_WAVES, 0, -1):

@@ -16,6 +16,7 @@ from libra.config.document import Document
 from libra.config.job._origins import FROM_TABLE, PLANNED
 from libra.config.planning import problem_of, workload_sizes
 from libra.config.resolve import Resolved, resolve
+from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at, value_at
 from libra.core._parts import option
 from libra.core.errors import UserError
@@ -56,6 +57,7 @@ _WORTH_SHARING: Final = 0.05
 """Shared prompts are tried where they would save at least this share of the trained tokens."""
 _WORTH_STARTING_S: Final = 1.0
 """Starting ahead is tried where environments take at least this long to start, on average."""
+_CONTEXT: Final = "heterogeneous_rollout.max_model_len"
 FAMILIES: Final[tuple[tuple[bool, set[Mechanism]], ...]] = (
     (True, {STREAMING}),
     (False, {STREAMING}),
@@ -235,6 +237,8 @@ class Space:
         if not found:
             refused = [(setup, reason) for setup, reason in self._refusals.items() if reason]
             setup, reason = min(refused, key=lambda each: len(each[0].mechanisms))
+            if all(each.key == _CONTEXT for _, each in refused):
+                raise UserError(("no setup can hold the job's longest context: ", reason))
             raise UserError((f"no setup fits the experiment; the simplest ({setup}) is refused: ", reason))
         return found
 
@@ -295,6 +299,7 @@ class Space:
                 check_host(resolved)
                 resolved.experiment.require_trainer_fits()
                 check_engine_tp(setup.rollout_tp, resolved.experiment.model)
+                _check_context(resolved.experiment)
                 new_faults = (each for each in faults(resolved) if each.key not in self._given_faults)
                 self._refusals[setup] = next(new_faults, None)
             except UserError as error:
@@ -330,3 +335,20 @@ class Space:
         if "concurrency" in self._kept:
             return experiment.max_concurrent_rollouts
         return min(self._most, max(1, round(wanted / experiment.n_samples)) * experiment.n_samples)
+
+
+def _check_context(experiment: ExperimentConfig) -> None:
+    """Raise UserError for a replica that vLLM would not start, and that would win by refusing long trajectories.
+
+    The planner's sets of replicas keep to this too, but do not know what a colocated trainer leaves of the cache.
+    """
+    rollout, dedicated = experiment.heterogeneous_rollout, experiment.dedicated_replicas
+    costs = experiment.rollout_costs()
+    for tp in {tp for number, tp in enumerate(rollout.tp_list()) if number not in dedicated}:
+        tokens = costs[tp].rank_capacity_tokens - experiment.model.state_tokens(tp)
+        if tokens < rollout.max_model_len:
+            raise UserError(
+                f"{rollout.max_model_len:,}, but the cache of a replica of TP {tp} holds {tokens:,} tokens",
+                key=_CONTEXT,
+                fix="lower it, or allow larger replicas",
+            )

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,6 +17,8 @@ from sim.sweeps.config import SWEEP_FILE
 
 CHOSEN: Final = "chosen"
 """A key of `sweep.json`: what Libra chose for each arm. A sweep without it was begun by a release up to 0.5."""
+ARMS_INHERIT: Final = "arms_inherit"
+"""Another. In a sweep without it, an arm's policy has none of the settings of the experiment's."""
 
 
 def without_site(document: Document) -> dict[str, Any]:
@@ -29,25 +31,29 @@ class Begun:
     """How the sweep in a folder completed its arms. The default is that of a new sweep.
 
     is_earlier: an earlier release began it, which completed the experiment once, before it applied the axes.
-    chosen: by arm, the value and the origin of each key that Libra chose.
+    chosen: by arm, the value and the origin of each key that Libra chose. arms_inherit: see `ARMS_INHERIT`.
     """
 
     is_earlier: bool = False
     chosen: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
+    arms_inherit: bool = True
 
     @classmethod
     def read(cls, directory: Path, document: Document) -> "Begun":
         """Read the folder in which this experiment is to be swept. Another experiment's choices do not count."""
+        begun = cls()
         with suppress(OSError, KeyError, TypeError, ValueError):  # Opening the sweep explains such a file.
             described = {**json.loads((directory / SWEEP_FILE).read_bytes())}
-            if CHOSEN not in described:
-                return cls(is_earlier=True)
+            begun = cls(is_earlier=CHOSEN not in described, arms_inherit=ARMS_INHERIT in described)
+            if begun.is_earlier:
+                return begun
             files = dict(described["inputs"]["files"])
             folder = document.folder_of(("workload", "path"))
             has_same_files = all(is_unchanged(path, digest, folder) for path, digest in files.items())
             if has_same_files and described.get("experiment_hash") == hash_tree(without_site(document)):
-                return cls(chosen={arm: dict(each) for arm, each in dict(described[CHOSEN]).items()})
-        return cls()
+                chosen = {arm: dict(each) for arm, each in dict(described[CHOSEN]).items()}
+                return replace(begun, chosen=chosen)
+        return begun
 
     def identified(self, document: Document, *, frees_trainer: bool = False) -> Document:
         """Return the experiment by which the folder is known, and to which its axes apply. Raises UserError."""

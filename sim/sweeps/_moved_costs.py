@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from libra.config._findings.margins import is_timed
-from libra.config._findings.uncertain_costs import UncertainCost, moves_of, notable_costs
+from libra.config._findings.uncertain_costs import UncertainCost, moves_of, notable_in_any
 from libra.config.document import apply_overrides
 from libra.config.resolve import hash_tree
 from libra.core.errors import UserError
@@ -101,10 +101,7 @@ def move_costs(output: Output, cells: Sequence[Cell], backend: Backend, *, only_
 def _tasks(directory: Path, cells: Sequence[Cell], stored: Mapping[str, Sequence[Moved]]) -> list[_Task]:
     runs = [Run.open(directory / CELLS / cell.name) for cell in cells]
     experiments = [cell.resolve().experiment for cell in cells]
-    # A cost that matters in one arm is raised in all, so that its effects can cancel.
-    notable = set[str]()
-    for experiment, run in zip(experiments, runs, strict=True):
-        notable |= notable_costs(experiment, run.summary)
+    notable = notable_in_any(zip(experiments, (run.summary for run in runs), strict=True))
     tasks: list[_Task] = []
     known = {(key, each.cost) for key, rows in stored.items() for each in rows}
     for cell, experiment, run in zip(cells, experiments, runs, strict=True):

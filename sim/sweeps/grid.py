@@ -18,6 +18,7 @@ from libra.config._sources.cell_files import cell_name
 from libra.config.cells import points_of, value_name
 from libra.config.document import Document, apply_overrides
 from libra.config.job._origins import choices_of, point_origin
+from libra.config.policies._inheriting import inherit_settings
 from libra.config.resolve import Resolved, policy_hash, resolve
 from libra.config.router_files import TREE_PATH, WARM_START
 from libra.config.unchecked import origin_at, value_at
@@ -36,6 +37,7 @@ from sim.sweeps.config import MAX_CELLS, SweepConfig
 
 _LONGEST_NAME = 240
 """File systems allow 255 bytes; a cell that is being written has `.` and `.partial` round its name."""
+_INHERITED = "note: the experiment's {} also holds in arms whose policy has that setting and does not name it"
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,6 +107,8 @@ def expand(document: Document, begun: Begun | None = None) -> Grid:
         for axis, (name, overrides) in zip(points, combination, strict=True):
             apply_overrides(arm, overrides, point_origin(document, axis, name))
         assign(arm, base, assigned)
+        if begun.arms_inherit:
+            notes += [_INHERITED.format(key) for key in inherit_settings(arm, base)]
         _forget_replaced_model(base, arm)
         arms.append((point, arm))
     notes += limit_to_their_policies([arm for _, arm in arms], assigned)

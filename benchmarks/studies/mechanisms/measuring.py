@@ -49,6 +49,7 @@ class Study:
             seeds=2,
             jobs=self._jobs,
             out=self._folder / job / "search",
+            choices=False,
         )
         winner = yaml.safe_load(found.job.read_text(encoding="utf-8"))
         # A given DP size would bind every plan, and it follows from the others.

@@ -1,6 +1,6 @@
 """The costs on which a simulated time depends, how far each may be off, and the settings that move it that far."""
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from operator import attrgetter
 from typing import Any, Final
@@ -83,6 +83,11 @@ def notable_costs(experiment: ExperimentConfig, metrics: Mapping[str, float]) ->
     if metrics["num_plan_changes"] > 0 or metrics["gpu_lent_share"] > 0:
         notable.add(_STARTS)
     return notable
+
+
+def notable_in_any(runs: Iterable[tuple[ExperimentConfig, Mapping[str, float]]]) -> set[str]:
+    """Return the costs that are notable in any of these runs. Each is raised in all, so its effects can cancel."""
+    return {name for experiment, metrics in runs for name in notable_costs(experiment, metrics)}
 
 
 def moves_of(experiment: ExperimentConfig, notable: Collection[str]) -> list[Move]:

@@ -20,6 +20,7 @@ from libra.config._reading.short_keys import expand_short_keys
 from libra.config._sources.methods import method_settings
 from libra.config.cells import MAX_CELLS
 from libra.config.document import Document, apply_overrides, load_document, mapping_document
+from libra.config.policies._inheriting import inherit_settings
 from libra.config.policies._roles import check_built_in_role, check_role
 from libra.config.policies.sections import kind_key, section_key
 from libra.config.schema import ExperimentConfig
@@ -129,8 +130,9 @@ def put_policies(document: Document, roles: Mapping[Role, Policy | None], config
     for role, policy in given.items():
         _check_own_settings(document, policy)
         own, argument = config if role == "routing" or len(given) == 1 else None, f"{_AXES[role][0]}="
-        assigned = _assigned_settings(document, role)
+        assigned, before = _assigned_settings(document, role), document.copy()
         apply_overrides(document, _overrides(role, policy, own, argument), origin.argument(argument))
+        inherit_settings(document, before)
         for name, value in assigned.items():
             key = f"{section_key(role)}.{name}"
             if value_at(document, key) != value:

@@ -227,7 +227,17 @@ METRICS: Final[dict[str, Metric]] = {
         "skipped. It is a lower bound if num_unknown_lengths is not 0.",
     ),
     "offered_length_p95": Metric("tokens", "neutral", "95th percentile of the same."),
-    "length_bias": Metric("1", "neutral", "trained_length_mean over offered_length_mean, less 1."),
+    "length_bias": Metric(
+        "1",
+        "neutral",
+        "trained_length_mean over the mean of the offered samples that were not in flight at the end, less 1.",
+    ),
+    "steady_length_mean": Metric(
+        "tokens",
+        "neutral",
+        "The mean length of the workload's first num_trained samples, changed by length_bias. Arms are compared by "
+        "it. Where those lengths are unknown, it is trained_length_mean.",
+    ),
     "num_unknown_lengths": Metric(
         "1", "neutral", "Offered samples that never finished in a real run, which cannot know their lengths."
     ),
@@ -326,6 +336,7 @@ OF_STEPS: Final = (
     "offered_length_mean",
     "offered_length_p95",
     "length_bias",
+    "steady_length_mean",
     "num_unknown_lengths",
     "num_trained",
     "num_trained_prompts",

@@ -3,6 +3,9 @@
 The offered samples are the first draws of all prompts up to the last one that the run touched, so a prompt that a
 policy skips or passes over counts too. A simulation knows their whole lengths. A real run knows only how far an
 unfinished sample got, so its offered lengths are lower bounds.
+
+Samples that are in flight when a run ends are mostly long ones, which a longer run would have trained. They are left
+out of the length bias, which therefore does not depend on the number of steps.
 """
 
 from collections.abc import Mapping
@@ -25,6 +28,7 @@ _ROW: Final = np.dtype(
         ("is_touched", np.bool_),
         ("is_trained", np.bool_),
         ("is_discarded", np.bool_),
+        ("is_in_flight", np.bool_),
     ]
 )
 
@@ -50,6 +54,7 @@ class TrainingData:
         rows["is_touched"], rows["is_trained"] = place != "backlog", place == "trained"
         is_given_up = (place == "dropped") | (place == "skipped")
         rows["is_discarded"] = is_given_up & (trajectories["drop_reason"] != "requeued")
+        rows["is_in_flight"] = rows["is_touched"] & ~rows["is_trained"] & ~is_given_up
         self._parts.append(rows)
 
     def figures(self) -> dict[str, float]:
@@ -60,15 +65,21 @@ class TrainingData:
             return {}
         drawn = rows[rows["id"] < REQUEUE_ID_STEP]
         offered = drawn[drawn["id"] <= drawn["id"][drawn["is_touched"]].max(initial=-1)]
-        lengths = offered["tokens"][offered["is_whole"] | (offered["tokens"] > 0)]
+        known = np.sort(offered[offered["is_whole"] | (offered["tokens"] > 0)], order="id")
+        lengths = known["tokens"]
         trained_mean, offered_mean = mean(trained["tokens"]), mean(lengths)
+        settled_mean = mean(lengths[~known["is_in_flight"]])
+        factor = trained_mean / settled_mean if settled_mean else nan
+        # The first samples are the same in all arms of a seed, however far each of them has run ahead.
+        due = known[: len(trained)]
         return {
             "num_trained": len(trained),
             "trained_length_mean": trained_mean,
             "trained_length_p95": percentile(trained["tokens"], 95),
             "offered_length_mean": offered_mean,
             "offered_length_p95": percentile(lengths, 95),
-            "length_bias": trained_mean / offered_mean - 1 if offered_mean else nan,
+            "length_bias": factor - 1,
+            "steady_length_mean": factor * mean(due["tokens"]) if due["is_whole"].all() else trained_mean,
             "num_unknown_lengths": int(np.count_nonzero(~offered["is_whole"])),
             "num_trained_prompts": len(np.unique(trained["group"])),
             "num_untrained_prompts": len(np.setdiff1d(offered["group"], trained["group"])),

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from libra.config._findings.margins import describe_error, least_certain
 from libra.config._findings.statement import PLACEMENT, job_lines, placement_of
 from libra.config.job._profiles import VERSIONS
+from libra.core._names import listed
 from libra.cost.hardware import find_gpu
 
 if TYPE_CHECKING:  # it loads pandas, which a refusal need not wait for
@@ -56,6 +57,13 @@ def setup_line(runs: Sequence[Run]) -> str:
     )
     length = f"{steps} steps of {batch} trajectories" if training else "rollouts only"
     return f"{gpus}; {model}; workload {workload}; {length}"
+
+
+def sample_line(runs: Sequence[Run]) -> str:
+    """The line of `setup_line`, with the seeds of these runs."""
+    seeds = sorted({seed for run in runs if (seed := run.manifest.get("seed")) is not None})
+    named = f"seed{'s' * (len(seeds) > 1)} {listed(map(str, seeds))}" if seeds else ""
+    return "; ".join(filter(None, [setup_line(runs), named]))
 
 
 def job_statement(runs: Sequence[Run]) -> list[str]:

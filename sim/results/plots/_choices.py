@@ -1,0 +1,40 @@
+# pyright: standard
+"""The choices of a search: their throughput, and the GPU-hours of the whole job."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from libra.record.results._plots.style import ink, label_rows, legend_below, muted, palette, panels, styled
+
+
+@styled
+def plot_choices(choices: Sequence[Mapping[str, Any]], ax: Axes | Sequence[Axes] | None) -> Figure:
+    """Draw a row for each choice. A whisker is the range of its gain across the costs, on the first row's scale."""
+    figure, (speed, cost) = panels(ax, [1.0 + 0.26 * len(choices)], 8.0, num_columns=2)
+    places = range(len(choices))
+    colours = [palette()[0] if "file" in row else muted() for row in choices]
+    speed.barh(places, [row["tokens_per_s"] for row in choices], color=colours)
+    cost.barh(places, [row["gpu_hours"] for row in choices], color=colours)
+    whiskers = []
+    for place, row in enumerate(choices):
+        if "cost_low_percent" in row:
+            ends = [
+                choices[0]["tokens_per_s"] * (1 + row[f"cost_{end}_percent"] / 100) for end in ("low", "high")
+            ]
+            whiskers = speed.plot(ends, [place, place], color=ink(), marker="|", linewidth=1)
+    names = [
+        f"{row['choice']} ({row['num_gpus']:,} GPUs, age {row['staleness_mean']:.1f})" for row in choices
+    ]
+    label_rows(speed, places, names)
+    cost.set_yticks([])
+    for each in (speed, cost):
+        each.set_ylim(len(choices) - 0.5, -0.5)
+        each.grid(False, axis="y")
+    speed.set_xlabel("Trained tokens/s")
+    cost.set_xlabel("GPU-hours of the job")
+    if whiskers:
+        legend_below(figure, whiskers, ["range of the gain across the uncertain costs"], 8.0, cost)
+    return figure

@@ -1,0 +1,143 @@
+"""Finds what each change earns, on the way from the experiment as given to a search's winner.
+
+The changes are made one after another, so their gains multiply to the winner's. Those that only lift one of Libra's
+own defaults come first, so that no mechanism gets their credit.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from libra.config._findings.statement import placement_of
+from libra.config.job._origins import is_chosen
+from libra.config.job.trainer_spec import SYNC_MODE
+from libra.config.policies.sections import section_key
+from libra.config.resolve import hash_tree, resolve
+from libra.core._layouts import counted_layouts
+from libra.core._names import listed
+from libra.core.errors import UserError
+from libra.policies.routing.load_balance import LoadBalanceConfig
+from sim.model.config import SimConfig
+from sim.search._confirming import Confirmed, FreshSeeds
+from sim.search.setups import FP8, FP8_KEYS, MECHANISMS, PLANNER, ROUTERS, Setup, with_settings
+from sim.search.space import Space
+
+_IN_FLIGHT: Final = "max_concurrent_rollouts"
+_REPLICAS: Final = "heterogeneous_rollout.instances"
+_ROUTER: Final = section_key("routing")
+_QUEUE: Final = f"{_ROUTER}.max_queue_length"
+_SYNC_MODES: Final = (SYNC_MODE, "executor.weight_sync.mode")
+_PLACEMENT: Final = ("train_gpus", "colocate", "trainer.train_", "trainer.micro_batch", f"{PLANNER}.")
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """gain_percent: over the job with all earlier changes. lifts_default: the value before it was Libra's own."""
+
+    change: str
+    tokens_per_s: float
+    gain_percent: float
+    lifts_default: bool
+
+
+class _Step(NamedTuple):
+    words: str
+    settings: Mapping[str, Any]
+    lifts_default: bool = False
+
+
+def changes_of(
+    space: Space, winner: Setup, given: Confirmed, best: Confirmed, fresh: FreshSeeds
+) -> list[Change]:
+    """Return the changes that have an effect. One that cannot run without the next is joined with it."""
+    if given.error:
+        return []
+    steps = _effective_steps(space, winner, given.trials[0].settings)
+    changes: list[Change] = []
+    before, waiting = given, list[_Step]()
+    for step in steps:
+        waiting.append(step)
+        after = best if step is steps[-1] else _measured(space, step, before, fresh)
+        if after is None:
+            continue
+        if after.rates != before.rates:
+            words = listed(each.words for each in waiting)
+            is_default = all(each.lifts_default for each in waiting)
+            changes.append(Change(words, after.rate, 100 * (after.rate / before.rate - 1), is_default))
+        before, waiting = after, []
+    return changes
+
+
+def _measured(space: Space, step: _Step, before: Confirmed, fresh: FreshSeeds) -> Confirmed | None:
+    """Return the job after a step, or None if it cannot run so."""
+    if _job_hash(space, step.settings) is None:
+        return None
+    label, settings = f"as given, up to {step.words}", dict(step.settings)
+    after = fresh.run(before.source, label, settings)
+    return None if after.error else after
+
+
+def _effective_steps(space: Space, winner: Setup, settings: Mapping[str, Any]) -> list[_Step]:
+    """Return the steps that change the job, each with the settings of all up to it."""
+    steps: list[_Step] = []
+    job = _job_hash(space, settings)
+    for step in sorted(_steps(space, winner), key=lambda each: not each.lifts_default):
+        # A key that is set again goes last, since a section replaces the keys below it.
+        settings = {key: value for key, value in settings.items() if key not in step.settings} | {
+            **step.settings
+        }
+        before, job = job, _job_hash(space, settings)
+        if step.settings and (job is None or job != before):
+            steps.append(step._replace(settings=settings))
+    return steps
+
+
+def _job_hash(space: Space, settings: Mapping[str, Any]) -> str | None:
+    try:
+        resolved = resolve(with_settings(space.document, dict(settings)), {"sim": SimConfig})
+        resolved.experiment.require_trainer_fits()
+    except UserError:
+        return None
+    return hash_tree(resolved.tree())
+
+
+def _steps(space: Space, winner: Setup) -> Iterator[_Step]:
+    """Yield each of the winner's settings in one step."""
+    document, given, left = space.document, space.given.experiment, space.settings(winner)
+
+    def taken(*beginnings: str) -> dict[str, Any]:
+        return {key: left.pop(key) for key in list(left) if key.startswith(beginnings)}
+
+    switches = [
+        _Step(_switched(each.name, left[each.key]), taken(each.key))
+        for each in MECHANISMS
+        if each.key in left
+    ]
+    if given.train_gpus == winner.plan.train_gpus and given.colocate == left["colocate"]:
+        replicas = " + ".join(
+            counted_layouts(winner.rollout_tp, (*winner.lent_dp, *winner.plan.attention_dp))
+        )
+        yield _Step(f"replicas {replicas}", taken(_REPLICAS))
+        yield _Step(f"trainer {winner.plan.train}", taken(*_PLACEMENT, "policies.planning"))
+    else:
+        placement = placement_of(space.resolved(winner).tree())
+        yield _Step(placement, taken(_REPLICAS, *_PLACEMENT, "policies.planning"))
+    router = space.given.policies["routing"].config
+    if _ROUTER in left and isinstance(router, LoadBalanceConfig):
+        most = max(winner.concurrency, given.max_concurrent_rollouts, router.max_queue_length)
+        words = f"no limit of {router.max_queue_length:,} trajectories a replica"
+        yield _Step(words, {_QUEUE: most}, is_chosen(document, _QUEUE))
+    words = f"{winner.concurrency:,} in flight instead of {given.max_concurrent_rollouts:,}"
+    yield _Step(words, taken(_IN_FLIGHT), is_chosen(document, _IN_FLIGHT))
+    is_default = all(is_chosen(document, key) for key in _SYNC_MODES)
+    yield _Step(f"{winner.sync} sync instead of {given.cost.sync.mode}", taken(*_SYNC_MODES), is_default)
+    yield from switches
+    yield _Step(_switched(FP8.name, FP8 in winner.mechanisms), taken(*FP8_KEYS))
+    admission = space.resolved(winner).policies["admission"].entry.kind
+    yield _Step(f"the admission policy {admission}", taken(section_key("admission")))
+    routers = [each.name for each in ROUTERS & winner.mechanisms]
+    yield _Step(f"the router {routers[0]}" if routers else "load balancing", left)
+
+
+def _switched(name: str, is_on: bool) -> str:
+    return name if is_on else f"no {name}"

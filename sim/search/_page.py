@@ -1,0 +1,59 @@
+"""A search's report. Its first screen has the job, the answer, its cause and doubt, the choices and the command."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from libra.record.reader import Run
+from libra.record.results._plots.style import house_style
+from sim.results.labels import number
+from sim.results.plots._choices import plot_choices
+from sim.results.report import page
+from sim.results.report._parts import explanation, render
+from sim.results.report.pictures import Picture
+from sim.results.text import markup, paragraphs
+from sim.search._tables import CHANGES_TITLE, LEGEND, changes_table, choices_table, files_table, main_cause
+
+
+@house_style
+def sections(
+    found: Mapping[str, Any],
+    answer: Sequence[str],
+    ranking: Sequence[Sequence[str]],
+    runs: Mapping[str, Run],
+    files: dict[str, bytes],
+) -> list[str]:
+    """Return the parts of the page, and add its figures to `files`. found: the confirmation."""
+    head, *rows = ranking
+    particulars = paragraphs([*answer, found.get("training_data", ""), found.get("costs", "")])
+    first = list(_first_screen(found, files)) if "choices" in found else []  # Earlier releases stored none.
+    return [
+        *first,
+        page.section("The winner in detail", particulars),
+        page.section("Why, on one seed", *explanation(runs, files)),
+        page.section("Setups", page.scroll(markup(head, rows, caption="Trained tokens/s"))),
+    ]
+
+
+def _first_screen(found: Mapping[str, Any], files: dict[str, bytes]) -> Iterator[str]:
+    choices, changes = found["choices"], found["changes"]
+    winner = next(row for row in choices if "file" in row)
+    statements = {
+        "Winner": f"{winner['setup']}. It keeps the job's GPUs and staleness, and takes {number(winner['hours'])} "
+        f"hours. Its throughput: {found['comparison']}.",
+        "Main cause": main_cause(changes),
+        "Main doubt": found.get("across_costs", ""),
+        "Launch": found["launch"],
+    }
+    yield page.lead(found["sample"])
+    yield page.warnings(found[key] for key in ("caveat", "data_difference") if key in found)
+    yield page.statements({name: text for name, text in statements.items() if text})
+    head, *rows = choices_table(choices)
+    verdicts = [[*cells, row.get("verdict", "")] for cells, row in zip(rows, choices, strict=True)]
+    yield page.scroll(markup([*head, "verdict"], verdicts))
+    yield page.notes([LEGEND, *found["choice_notes"]])
+    yield render(Picture("choices", "The choices, as simulated.", plot_choices(choices, None)), files)
+    head, *rows = files_table(choices)
+    yield page.section("Job files", page.scroll(markup(head, rows, left=len(head))))
+    if changes:
+        head, *rows = changes_table(changes)
+        yield page.section(CHANGES_TITLE.capitalize(), page.scroll(markup(head, rows)))

@@ -1,0 +1,66 @@
+"""Prefers the simplest of the setups that tie with a search's leader."""
+
+from collections.abc import Sequence
+from typing import Final, Protocol
+
+from sim.search._measurements import Measurement, Trial, throughput
+from sim.search.halving import Round, Standings
+from sim.search.setups import Setup
+from sim.search.space import Space
+
+TIE: Final = 0.98
+"""A setup ties from this share of the leader's throughput on. No mechanism is priced more exactly than that."""
+_HOPELESS: Final = 0.94
+"""A setup that is this far behind in a round of middle length does not get a longer one."""
+
+
+class Runner(Protocol):
+    """Simulates trials."""
+
+    def run(self, trials: Sequence[Trial]) -> list[Measurement]: ...
+
+
+def prefer_simplest(
+    space: Space, trials: Runner, standings: Standings[Setup], rounds: Sequence[Round]
+) -> None:
+    """Try the best setup without mechanisms, and the leader without each of its own. The simplest tie then leads."""
+    leader = standings.ranking()[0]
+
+    def ties(setup: Setup) -> bool:
+        own = standings.measured.setdefault(setup, [])
+        while len(own) < len(rounds):
+            if len(own) > 1 and throughput(own) < _HOPELESS * throughput(
+                standings.measured[leader][: len(own)]
+            ):
+                return False
+            this = rounds[len(own)]
+            own += trials.run([Trial(str(setup), space.settings(setup), this.num_steps, this.seed)])
+        return standings.score(setup) >= TIE * standings.score(leader)
+
+    plain = best_plain(space, standings)
+    if not (plain is not None and ties(plain)):
+        simpler = leader
+        for mechanism in reversed(space.mechanisms):
+            if mechanism in simpler.mechanisms:
+                without = space.switched(simpler, mechanism)
+                simpler = without if space.allows(without) and ties(without) else simpler
+    finalists = [each for each in standings.ranking() if len(standings.measured[each]) == len(rounds)]
+    tied = [each for each in finalists if standings.score(each) >= TIE * standings.score(finalists[0])]
+    standings.preferred = min(tied, key=lambda each: _complexity(space, each))
+
+
+def best_plain(space: Space, standings: Standings[Setup]) -> Setup | None:
+    """Return the best setup that has none of the searched mechanisms, if one was tried."""
+    plain = [each for each in standings.ranking() if each.mechanisms.isdisjoint(space.mechanisms)]
+    if not plain:
+        return None
+    # The leader's own placement goes through every round, even if another did better in the earlier ones.
+    shared = min(len(standings.measured[each]) for each in plain[:2])
+    return max(plain[:2], key=lambda each: throughput(standings.measured[each][:shared]))
+
+
+def _complexity(space: Space, setup: Setup) -> tuple[int, bool]:
+    """Return the number of mechanisms, and whether the user would have to change the placement."""
+    given = space.given.experiment
+    placement = given.train_gpus, sorted(given.heterogeneous_rollout.tp_list())
+    return len(setup.mechanisms), (setup.plan.train_gpus, sorted(setup.rollout_tp)) != placement

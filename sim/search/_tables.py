@@ -1,0 +1,96 @@
+"""Words a search's changes and choices, from the rows that `search.json` keeps."""
+
+from collections.abc import Mapping, Sequence
+from math import prod
+from typing import Any, Final, TypeAlias
+
+from libra.core._names import listed
+from sim.results._explaining.summary import wrapped
+from sim.results._verdicts import MARGIN_PERCENT
+from sim.results.labels import number
+from sim.results.text import columns_of_text
+
+Row: TypeAlias = Mapping[str, Any]
+Table: TypeAlias = list[list[str]]
+
+CHANGES_TITLE: Final = "what each change adds to those above it"
+LEGEND: Final = (
+    "Gain: in trained tokens/s, against the first row. Seeds: its 95 % interval. Costs: its range across the "
+    "uncertain costs. Age: the mean of the trained samples, in steps; what it costs in learning is not simulated."
+)
+
+
+def changes_table(changes: Sequence[Row]) -> Table:
+    """Return the table of the changes, with its head."""
+    table = [["change", "gain", "tokens/s"]]
+    for row in changes:
+        name = row["change"] + " (Libra's default)" * row["lifts_default"]
+        table.append([name, _percent(row["gain_percent"], 1), f"{row['tokens_per_s']:,.0f}"])
+    return table
+
+
+def main_cause(changes: Sequence[Row]) -> str:
+    """Return a sentence on Libra's defaults if they held the baseline back, or else on the largest change."""
+    lifted = [row for row in changes if row["lifts_default"] and row["gain_percent"] >= MARGIN_PERCENT]
+    if lifted:
+        others = [row for row in changes if row not in lifted]
+        rest = f", and all other changes {_percent(_together(others), 1)}" if others else ""
+        return (
+            f"Libra's own defaults held the baseline back: {listed(row['change'] for row in lifted)} "
+            f"give{'s' * (len(lifted) == 1)} {_percent(_together(lifted), 1)}{rest}."
+        )
+    largest = max(changes, key=lambda row: row["gain_percent"], default=None)
+    if largest is None or largest["gain_percent"] < MARGIN_PERCENT:
+        return ""
+    kind = "largest" if len(changes) > 1 else "only"
+    return f"The {kind} gain is that of {largest['change']}, with {_percent(largest['gain_percent'], 1)}."
+
+
+def choices_table(choices: Sequence[Row]) -> Table:
+    """Return the figures of the choices, with their head."""
+    table = [["choice", "GPUs", "tokens/s", "gain", "seeds", "costs", "age", "hours", "GPU-hours"]]
+    for row in choices:
+        gain = [_percent(row["gain_percent"], 0) if "gain_percent" in row else ""]
+        gain += [
+            _ends(row, "low_percent", "high_percent"),
+            _ends(row, "cost_low_percent", "cost_high_percent"),
+        ]
+        sizes = [f"{row['num_gpus']:,}", f"{row['tokens_per_s']:,.0f}"]
+        times = [f"{row['staleness_mean']:.1f}", number(row["hours"]), number(row["gpu_hours"])]
+        table.append([row["choice"], *sizes, *gain, *times])
+    return table
+
+
+def files_table(choices: Sequence[Row]) -> Table:
+    """Return the file and the setup of each choice that has a file, with their head."""
+    rows = [[row["choice"], row["file"], row["setup"]] for row in choices if "file" in row]
+    return [["choice", "file", "setup"], *rows]
+
+
+def closing_lines(confirmation: Row) -> list[str]:
+    """Return the changes, the choices and the command as text. Earlier releases stored none of them."""
+    lines: list[str] = []
+    if len(changes := confirmation.get("changes", ())) > 1:
+        lines += ["", CHANGES_TITLE, *columns_of_text(changes_table(changes), left=1, max_cell=80)]
+    lines += wrapped([main_cause(changes)])
+    if len(choices := confirmation.get("choices", ())) > 2 or confirmation.get("choice_notes"):
+        lines += [
+            "",
+            *wrapped([confirmation["sample"]]),
+            *columns_of_text(choices_table(choices), 1, max_cell=40),
+        ]
+        lines += wrapped(f"{file}: {setup}" for _, file, setup in files_table(choices)[1:])
+        lines += wrapped([LEGEND, *confirmation["choice_notes"]])
+    return [*lines, *filter(None, [confirmation.get("launch", "")])]
+
+
+def _together(changes: Sequence[Row]) -> float:
+    return 100 * (prod(1 + row["gain_percent"] / 100 for row in changes) - 1)
+
+
+def _percent(value: float, digits: int) -> str:
+    return f"{value:+z.{digits}f} %"
+
+
+def _ends(row: Row, low: str, high: str) -> str:
+    return f"{row[low]:+z.0f} to {row[high]:+z.0f}" if low in row else ""
