@@ -22,7 +22,7 @@ from benchmarks._results.command import status_of
 from benchmarks._results.papers import Gain, scores, summary
 from benchmarks._results.store import claim_folder, publish
 from libra.core.errors import UserError
-from sim.results._explaining.job_differences import job_difference
+from sim.results._data.job_differences import job_difference
 from sim.results.sweep import SweepResult
 
 FOLDER: Final = Path(__file__).resolve().parents[1] / "experiments" / "papers"

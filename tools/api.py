@@ -6,7 +6,7 @@ Signatures are read from the source, so the page does not depend on the Python v
 import ast
 import re
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import cache
 from pathlib import Path
 
@@ -71,7 +71,29 @@ def definitions(module: str) -> dict[str, ast.stmt]:
         for alias in node.names
         if alias.asname == alias.name and alias.name in definitions(node.module)
     }
-    return exported | members(body)
+    imported = {
+        alias.name: node.module or ""
+        for node in body
+        if isinstance(node, ast.ImportFrom)
+        for alias in node.names
+    }
+    own = {name: _with_private_base(node, imported) for name, node in members(body).items()}
+    return exported | own
+
+
+def _with_private_base(node: ast.stmt, imported: Mapping[str, str]) -> ast.stmt:
+    """Return a result's class with the members of its private base. imported: the module of each name."""
+    if not (isinstance(node, ast.ClassDef) and len(node.bases) == 1):
+        return node
+    name, _, argument = ast.unparse(node.bases[0]).removesuffix("]").partition("[")
+    if not imported.get(name, "").startswith("sim.results._"):
+        return node
+    source = re.sub(r"\b\w*RunT\b", argument, ast.unparse(definitions(imported[name])[name]))
+    whole = ast.parse(source).body[0]
+    assert isinstance(whole, ast.ClassDef)
+    whole.name, whole.body = node.name, [*whole.body, *node.body]
+    whole.bases = [each for each in whole.bases if not ast.unparse(each).startswith(("ABC", "Generic"))]
+    return whole
 
 
 def _is_shown(decorator: ast.expr) -> bool:

@@ -11,7 +11,7 @@ from benchmarks._results.wording import percent, signed, simulated_job
 from libra.config._findings.statement import placement_of
 from libra.core._names import listed
 from libra.record.reader import Run
-from sim.results._explaining.job_differences import job_difference
+from sim.results._data.job_differences import job_difference
 from sim.search._result import TRIALS
 from sim.sweeps.config import CELLS
 

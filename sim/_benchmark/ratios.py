@@ -10,7 +10,7 @@ import pandas as pd
 
 from libra.record._summary.data_text import Metrics
 from libra.record.frames import Frame
-from sim.results._explaining.unused import OUTCOME
+from sim.results._data.unused import OUTCOME
 from sim.results._verdicts import Outcome, outcome_of, seeds_are_copies
 from sim.results.stats import difference_of_pairs
 

@@ -12,8 +12,8 @@ from libra.record.frames import Frame
 from libra.record.reader import Run
 from sim._benchmark.rules import broken_by_actions
 from sim._benchmark.rules import broken_rules as broken_rules  # released under this module
+from sim.results._data.unused import NEVER_ACTED, stored_warnings, unused_settings
 from sim.results._explaining.summary import run_warnings
-from sim.results._explaining.unused import NEVER_ACTED, stored_warnings, unused_settings
 
 _RESIZING: Final = ["StartReplica", "ResizeTrainer"]
 

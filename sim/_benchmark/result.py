@@ -23,7 +23,7 @@ from sim._benchmark import text
 from sim._benchmark.plot import plot_ratios
 from sim._benchmark.ratios import THROUGHPUT, Ratio, are_same_runs, paired_ratio
 from sim._benchmark.suite import BASELINE, DEFAULTS, Scenario
-from sim.results._explaining.unused import NEVER_ACTED
+from sim.results._data.unused import NEVER_ACTED
 from sim.results._naming import name_of
 from sim.results._report_folder import report_folder
 from sim.results._verdicts import benchmark_distortion, discarded_share

@@ -19,7 +19,7 @@ from sim._benchmark.bound import least_makespan_s
 from sim._benchmark.ratios import THROUGHPUT
 from sim._benchmark.result import BOUND, Outcome
 from sim._benchmark.suite import AXIS, BASELINE, MethodSweep, Scenario, as_given
-from sim.results._explaining.conditions import job_statement
+from sim.results._data.conditions import job_statement
 from sim.results._progress import progress_bar
 from sim.results.sweep import SweepResult
 from sim.runner.provenance import Provenance

@@ -9,7 +9,7 @@ from sim._benchmark import suite
 from sim._benchmark.result import Entry, Outcome
 from sim._benchmark.runner import Simulations
 from sim._benchmark.suite import Scenario
-from sim.results._explaining.job_differences import Config, job_difference, other_settings
+from sim.results._data.job_differences import Config, job_difference, other_settings
 
 _SUFFIX: Final = " + switches"
 _CONTROL: Final = "default policies"

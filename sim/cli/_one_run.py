@@ -50,7 +50,7 @@ def run(args: argparse.Namespace) -> int:
 def _print_result(directory: Path, args: argparse.Namespace) -> list[str]:
     """Print the run's conclusion and metrics, and return the lines on its costs and warnings."""
     from libra.record.reader import Run  # loads pandas, which a refusal need not wait for
-    from sim.results._explaining.conditions import costs_line
+    from sim.results._data.conditions import costs_line
     from sim.results._explaining.summary import (  # loads scipy
         conclusion_lines,
         main_metric_lines,

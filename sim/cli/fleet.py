@@ -19,7 +19,7 @@ from sim.fleet.record import FleetRecord
 from sim.fleet.seat import Standing
 from sim.fleet.simulation import simulate_fleet
 from sim.model.config import SimConfig
-from sim.results._explaining.conditions import describe_costs
+from sim.results._data.conditions import describe_costs
 from sim.runner.inputs._defaults import opened_workload
 from sim.runner.provenance import provenance
 from sim.sweeps.config import MAX_CELLS

@@ -7,8 +7,6 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from libra.core.errors import UserError
-
 if TYPE_CHECKING:
     from sim.results.run import RunResult, compare_runs
     from sim.results.sweep import SweepResult
@@ -29,17 +27,9 @@ def open_result(directory: Path | str) -> "RunResult | SweepResult":
 
     Raises UserError for a directory that holds neither.
     """
-    from libra.record.results._arguments import folder_of
-    from sim.results.reading import is_sweep
+    from sim.results._data.sweep_files import is_sweep, result_folder
     from sim.results.run import RunResult
     from sim.results.sweep import SweepResult
-    from sim.runner.attempts import last_attempt
 
-    path = last_attempt(folder_of("directory", directory))
-    if is_sweep(path):
-        return SweepResult(path)
-    if path.is_dir() and not (path / "manifest.json").is_file():
-        raise UserError(
-            f"{path}: holds neither a run (manifest.json) nor a sweep (sweep.json); give one of them"
-        )
-    return RunResult(path)
+    path = result_folder(directory)
+    return SweepResult(path) if is_sweep(path) else RunResult(path)

@@ -1,7 +1,7 @@
 """Sets single runs side by side, and says where they differ in setup, length or data."""
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from math import isfinite, nan
 from pathlib import Path
 from typing import Any, ClassVar, Final
@@ -17,18 +17,18 @@ from libra.record._summary.metrics import METRICS
 from libra.record.reader import Run
 from libra.record.results._gpu_time import run_metrics
 from libra.record.results._plots.steps import plot_steps
+from sim.results._data.conditions import played_workload, sample_line, setting, setup_parts
+from sim.results._data.job_differences import job_difference
+from sim.results._data.leading import LEADING, leading_first
 from sim.results._explaining.cause import cause
-from sim.results._explaining.conditions import played_workload, sample_line, setting, setup_parts
-from sim.results._explaining.job_differences import job_difference
 from sim.results._explaining.summary import wrapped
 from sim.results._report_folder import report_folder
 from sim.results._verdicts import LENGTH_TOLERANCE
 from sim.results.labels import change_in_words, label, number
+from sim.results.report import _parts, page
 from sim.results.text import fit_columns, markup, paragraphs
 from sim.results.work import Work, unequal_work
 
-LEADING: Final = ("step_s", "trained_tokens_per_s", "output_tokens_per_s", "makespan_s", "gpu_time_s")
-"""The metrics that a comparison begins with, and the only ones that it prints."""
 _SETUP_KEYS: Final = (
     "train_gpus",
     "colocate",
@@ -58,8 +58,6 @@ class Comparison(pd.DataFrame):
 
     def report(self, out: str | Path | None = None) -> Path:
         """Write `report.html` into `out`, by default `runs/comparison-report`, and return its path."""
-        from sim.results.report import _parts, page  # The report imports this module.
-
         folder = report_folder(out, None, "comparison")
         files: dict[str, bytes] = {}
         sections = [self._repr_html_(), page.section("Steps", *_parts.explanation(self._runs, files))]
@@ -117,13 +115,6 @@ def comparison_of(runs: Mapping[str, Run], base: str) -> Comparison:
         f"the job of {name} differs from that of {base} {each}" for name, each in jobs.items() if each
     ]
     return found
-
-
-def leading_first(runs: Iterable[Run]) -> list[str]:
-    """Return the metrics of some runs, first those of `LEADING` that any of them knows."""
-    summaries = [run.summary for run in runs]
-    known = [name for name in LEADING if any(isfinite(each.get(name, nan)) for each in summaries)]
-    return list(dict.fromkeys([*known, *(name for each in summaries for name in each)]))
 
 
 def _conclusion(runs: Mapping[str, Run], base: str, name: str, unlike: Mapping[str, str]) -> list[str]:

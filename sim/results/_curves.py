@@ -1,24 +1,21 @@
 """Arranges the arms of a sweep as curves over one of their settings."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import isfinite, nan
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import numpy as np
 
 from libra.core._names import alternatives
 from libra.record.results._arguments import refuse
-from sim.results._explaining.job_differences import policy_name
-from sim.results._settings import Setting
+from libra.record.results.run import RecordedRun
+from sim.results._data.job_differences import policy_name
+from sim.results._data.settings import Setting
+from sim.results._data.sweep_files import CellKey
+from sim.results._judged_sweep import JudgedSweep
 from sim.results.labels import label, named
 from sim.results.plots._curves import Curves
-from sim.results.reading import CellKey
 from sim.results.stats import Interval, interval_over_seeds
-
-if TYPE_CHECKING:
-    from sim.results.sweep import SweepResult
 
 
 def setting_named(given: str, columns: Mapping[str, Setting]) -> Setting:
@@ -30,7 +27,7 @@ def setting_named(given: str, columns: Mapping[str, Setting]) -> Setting:
     refuse("setting", given, f"give a number that varies in this sweep; {alternatives(str(given), known)}")
 
 
-def means(sweep: SweepResult, metric: str) -> dict[CellKey, Interval]:
+def means(sweep: JudgedSweep[RecordedRun], metric: str) -> dict[CellKey, Interval]:
     """Return each arm's mean over its seeds, in the unit that is shown."""
     found: dict[CellKey, Interval] = {}
     for point in sweep.file.points():
@@ -40,7 +37,7 @@ def means(sweep: SweepResult, metric: str) -> dict[CellKey, Interval]:
     return found
 
 
-def changes(sweep: SweepResult, metric: str) -> dict[CellKey, Interval]:
+def changes(sweep: JudgedSweep[RecordedRun], metric: str) -> dict[CellKey, Interval]:
     """Return each arm's paired difference from its baseline in percent, and 0 for the baselines."""
     found: dict[CellKey, Interval] = {}
     for row in sweep.differences(metric):
@@ -52,7 +49,10 @@ def changes(sweep: SweepResult, metric: str) -> dict[CellKey, Interval]:
 
 
 def curves_of(
-    sweep: SweepResult, setting: Setting, others: Mapping[str, Setting], values: Mapping[CellKey, Interval]
+    sweep: JudgedSweep[RecordedRun],
+    setting: Setting,
+    others: Mapping[str, Setting],
+    values: Mapping[CellKey, Interval],
 ) -> Curves:
     """Join the arms that differ only along the setting's axis. An arm without the setting is a level line."""
     places = {arm: place for arm, place in setting.values.items() if isfinite(place) and arm in values}
@@ -86,7 +86,7 @@ def _axis_of(places: Mapping[CellKey, float], num_axes: int) -> int:
 
 
 def _policy_of(
-    sweep: SweepResult, arm: CellKey, setting: Setting, others: Mapping[str, Setting]
+    sweep: JudgedSweep[RecordedRun], arm: CellKey, setting: Setting, others: Mapping[str, Setting]
 ) -> list[str]:
     """Return the policy that has the setting, with its other settings that vary; nothing for a job's setting."""
     if setting.role is None or not (runs := sweep.runs(dict(zip(sweep.axes, arm, strict=True)))):
@@ -99,5 +99,5 @@ def _policy_of(
     return [" ".join(words)]
 
 
-def _name(sweep: SweepResult, arm: CellKey) -> str:
+def _name(sweep: JudgedSweep[RecordedRun], arm: CellKey) -> str:
     return ", ".join(named(axis, point) for axis, point in zip(sweep.axes, arm, strict=True))

@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 from libra.core._asynchrony import NO_AGE_LIMIT
 from libra.core._averages import mean
 from libra.record.frames import Frame
-from sim.results._explaining.conditions import job_statement, sample_line
+from sim.results._data.conditions import job_statement, sample_line
 from sim.results._explaining.summary import wrapped
 from sim.results.plots._staleness import plot_staleness
 from sim.results.sweep import SweepResult

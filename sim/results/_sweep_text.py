@@ -1,51 +1,46 @@
 """A sweep as text and HTML: its short answer, and its details."""
 
-from __future__ import annotations
-
-from typing import TYPE_CHECKING
-
+from libra.record.results.run import RecordedRun
 from sim.results._explaining import explanation
 from sim.results._explaining.fairness import difference_lines, reservations
 from sim.results._explaining.summary import wrapped
+from sim.results._explaining.sweep import ExplainedSweep
 from sim.results.labels import label, sentence
 from sim.results.regret import REGRET_TITLE, regret_notes, regret_rows
 from sim.results.stats import PairedDifference
-from sim.results.table import verdict_notes
+from sim.results.table import sweep_footnotes, sweep_rows, verdict_notes
 from sim.results.text import fit_columns, markup, paragraphs
 from sim.results.wins import duels, win_lines, win_notes, win_rows, win_title
-
-if TYPE_CHECKING:
-    from sim.results.sweep import SweepResult
 
 _MAIN_COLUMNS = 5
 """After the axes: the metric, its difference, the interval, the verdict and the number of seeds."""
 
 
-def answer(sweep: SweepResult, basis: str) -> str:
+def answer(sweep: ExplainedSweep[RecordedRun], basis: str) -> str:
     """Return one table, what qualifies it, and last the verdict with its cause. basis: the setup and its costs."""
     rows = _main_rows(sweep)
     table = fit_columns(rows, left=len(sweep.axes), keep=len(rows[0])) if rows else ["no cell has finished"]
     return _joined([_title(sweep), *table, *wrapped(_notes(sweep, basis))], wrapped(_conclusion(sweep)))
 
 
-def answer_html(sweep: SweepResult, basis: str) -> str:
+def answer_html(sweep: ExplainedSweep[RecordedRun], basis: str) -> str:
     """Return `answer` for a notebook."""
     head, *rows = _main_rows(sweep) or [["status"], ["no cell has finished"]]
     table = markup(head, rows, caption=_title(sweep), left=len(sweep.axes))
     return table + paragraphs([*_notes(sweep, basis), " ".join(filter(None, _conclusion(sweep)))])
 
 
-def details(sweep: SweepResult) -> str:
+def details(sweep: ExplainedSweep[RecordedRun]) -> str:
     """Return every table and note."""
-    rows = sweep.rows()
+    rows = sweep_rows(sweep)
     if not rows:
-        return "\n".join([_title(sweep), "no cell has finished", *sweep.footnotes()])
+        return "\n".join([_title(sweep), "no cell has finished", *sweep_footnotes(sweep)])
     lines = fit_columns(rows, left=len(sweep.axes), keep=len(sweep.axes) + _MAIN_COLUMNS)
     return _joined(
         [
             _title(sweep),
             *lines,
-            *wrapped([*sweep.footnotes(), sweep.setup, *sweep.job_summary.splitlines(), sweep.costs]),
+            *wrapped([*sweep_footnotes(sweep), sweep.setup, *sweep.job_summary.splitlines(), sweep.costs]),
             *wrapped(difference_lines(sweep)),
         ],
         _about_policies(sweep),
@@ -59,16 +54,16 @@ def _joined(*blocks: list[str]) -> str:
     return "\n\n".join("\n".join(block) for block in blocks if block)
 
 
-def _title(sweep: SweepResult) -> str:
+def _title(sweep: ExplainedSweep[RecordedRun]) -> str:
     count = len(sweep.file.seeds)
     return f"{sweep.name}: {label(sweep.file.metric).text}, mean over {count} seed{'s' if count > 1 else ''}"
 
 
-def _main_rows(sweep: SweepResult) -> list[list[str]]:
-    return [row[: len(sweep.axes) + _MAIN_COLUMNS] for row in sweep.rows()]
+def _main_rows(sweep: ExplainedSweep[RecordedRun]) -> list[list[str]]:
+    return [row[: len(sweep.axes) + _MAIN_COLUMNS] for row in sweep_rows(sweep)]
 
 
-def _notes(sweep: SweepResult, basis: str) -> list[str]:
+def _notes(sweep: ExplainedSweep[RecordedRun], basis: str) -> list[str]:
     more = "more: details() in Python, --details in a command, or the report"
     return [
         basis,
@@ -80,7 +75,7 @@ def _notes(sweep: SweepResult, basis: str) -> list[str]:
     ]
 
 
-def _conclusion(sweep: SweepResult) -> list[str]:
+def _conclusion(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
     """Return the verdict of the featured comparison, or else of the first, its cause, and what qualifies it."""
     row = explanation.featured(sweep) or next(iter(sweep.differences()), None)
     if row is None:
@@ -89,13 +84,13 @@ def _conclusion(sweep: SweepResult) -> list[str]:
     return [verdict, cause_of(sweep, row), *reservations(sweep, row)]
 
 
-def cause_of(sweep: SweepResult, row: PairedDifference) -> str:
+def cause_of(sweep: ExplainedSweep[RecordedRun], row: PairedDifference) -> str:
     """Return the cause of a difference. It is empty if there is none, or if the seeds do not tell it from chance."""
     is_chance = row.verdict == "undecided" and row.method != "none"
     return "" if is_chance or row.verdict in ("equal", "unequal work") else sweep.cause(*row.points)
 
 
-def _why(sweep: SweepResult) -> list[str]:
+def _why(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
     """Return the featured comparison, its GPU time and the bottlenecks of its two arms."""
     row = explanation.featured(sweep)
     points = row.points if row else (sweep.complete_point(),)
@@ -109,7 +104,7 @@ def _why(sweep: SweepResult) -> list[str]:
     return lines + wrapped(f"training data of {name}: {text}" for name, text in data if text)
 
 
-def _about_policies(sweep: SweepResult) -> list[str]:
+def _about_policies(sweep: ExplainedSweep[RecordedRun]) -> list[str]:
     """Return regret and wins."""
     regret, found = regret_rows(sweep), duels(sweep)
     lines: list[str] = []

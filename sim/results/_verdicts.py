@@ -20,8 +20,8 @@ from libra.record._summary.data_text import (
     trained_shares,
 )
 from libra.record._summary.sources import by_source
-from sim.results._explaining.conditions import played_workload
-from sim.results._explaining.unused import same_outcome
+from sim.results._data.conditions import played_workload
+from sim.results._data.unused import same_outcome
 from sim.results.stats import DECIDED, PairedDifference, Verdict
 
 LENGTH_TOLERANCE: Final = 0.03

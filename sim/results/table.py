@@ -1,14 +1,14 @@
 """The comparison of a sweep as rows of text, and what a reader of them has to know."""
 
 from collections.abc import Mapping
-from typing import Any, Protocol
+from typing import Protocol
 
 import numpy as np
 
 from libra.record._summary.metrics import METRICS
 from libra.record.frames import Frame
+from sim.results._data.sweep_files import SweepFile, points_in_order
 from sim.results.labels import HEADLINE, difference, interval, label, number
-from sim.results.reading import SweepFile
 from sim.results.stats import DECIDED, MIN_BOOTSTRAP_PAIRS, PairedDifference, mean_interval
 
 
@@ -111,12 +111,4 @@ def _key(sweep: Sweep, row: PairedDifference) -> tuple[str, ...]:
 
 def ordered_points(sweep: Sweep) -> list[dict[str, str]]:
     """Points by the other axes first, the baseline first among those compared with it."""
-    first = sweep.file.baseline.get(sweep.axis)
-    order = {axis: {name: i for i, name in enumerate(points)} for axis, points in sweep.file.axes.items()}
-
-    def place(point: dict[str, str]) -> tuple[Any, ...]:
-        others = [order[axis][point[axis]] for axis in sweep.other_axes]
-        own = [point[sweep.axis] != first, order[sweep.axis][point[sweep.axis]]] if sweep.axis else []
-        return (*others, *own)
-
-    return sorted(sweep.file.points(), key=place)
+    return points_in_order(sweep.file, sweep.axis)

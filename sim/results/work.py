@@ -14,7 +14,7 @@ from libra.core._asynchrony import AGE, stored_batches_ahead
 from libra.core.ids import EndReason
 from libra.record._summary.data_text import Metrics, mean_of, percent
 from libra.record.reader import Run
-from sim.results._explaining.conditions import setting
+from sim.results._data.conditions import setting
 from sim.results._trained_data import with_estimates
 from sim.results.labels import number
 

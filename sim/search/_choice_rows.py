@@ -10,7 +10,7 @@ import numpy as np
 from libra.config._findings.statement import placement_of
 from libra.config.resolve import Resolved
 from sim.results._cost_range import CostRange
-from sim.results._explaining.conditions import setup_parts
+from sim.results._data.conditions import setup_parts
 from sim.results._verdicts import DataDifference, final_verdict, is_negligible, seeds_are_copies
 from sim.results.stats import difference_of_pairs
 from sim.search._choices import Choice

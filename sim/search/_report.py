@@ -15,11 +15,11 @@ from libra.config.unchecked import value_at
 from libra.record._summary.data_text import describe_data
 from sim.model.config import SimConfig
 from sim.results._cost_range import CostRange
+from sim.results._data.conditions import describe_costs
+from sim.results._data.job_differences import job_difference
+from sim.results._data.unused import warnings_of_seeds
 from sim.results._explaining.cause import cause
-from sim.results._explaining.conditions import describe_costs
-from sim.results._explaining.job_differences import job_difference
 from sim.results._explaining.summary import wrapped
-from sim.results._explaining.unused import warnings_of_seeds
 from sim.results._verdicts import (
     MARGIN_PERCENT,
     NEGLIGIBLE_PERCENT,

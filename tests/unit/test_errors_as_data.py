@@ -32,7 +32,7 @@ WITH_NOTES = (
     "libra/_frameworks/words.py",
     "executor/cli/",
     "sim/search/_report.py",
-    "sim/results/sweep.py",
+    "sim/results/_explaining/sweep.py",
     "sim/sweeps/_assignments.py",
 )
 """These also write notes, which may name flags."""

@@ -46,7 +46,7 @@ from sim.cli._plans.simulated_options import fastest_simulated
 from sim.cli._plans.simulated_plans import MAX_PLAN, plan_content, simulate_best
 from sim.cli.loading import gather
 from sim.model.config import SimConfig
-from sim.results._explaining.conditions import describe_costs
+from sim.results._data.conditions import describe_costs
 from sim.results._writing import check_writable, write_whole
 from sim.results.text import columns_of_text
 from sim.runner._fitted_sizes import plan_warnings

@@ -15,7 +15,7 @@ from libra.config.schema import DEFAULT_KINDS
 from libra.core._asynchrony import AHEAD, stored_batches_ahead
 from libra.record._summary.figures import TP_DEGREES
 from libra.record.reader import Run
-from sim.results._explaining.conditions import setting
+from sim.results._data.conditions import setting
 from sim.results._explaining.outside import own_time_cause, slot_cause
 
 LARGE_SHARE: Final = 0.2

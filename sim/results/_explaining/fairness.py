@@ -1,31 +1,28 @@
 """The lines that say what a sweep's comparisons measure: what differs between the arms, and on which layout."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from libra.core._names import listed
-from sim.results._explaining.job_differences import JobDifference, job_difference
+from libra.record.results.run import RecordedRun
+from sim.results._data.job_differences import JobDifference, job_difference
 from sim.results._explaining.layout import better_layout
+from sim.results._judged_sweep import JudgedSweep
 from sim.results.labels import named
 from sim.results.stats import PairedDifference
-
-if TYPE_CHECKING:
-    from sim.results.sweep import SweepResult
 
 _MOST_LINES: Final = 8
 _MOST_NAMED: Final = 3
 
 
-def difference_of(sweep: SweepResult, row: PairedDifference) -> JobDifference | None:
+def difference_of(sweep: JudgedSweep[RecordedRun], row: PairedDifference) -> JobDifference | None:
     """Return in what the jobs of a comparison differ, or None while one of them has no record."""
     base, arm = (sweep.runs(point) for point in row.points)
     return job_difference(base[0].record.config, arm[0].record.config) if base and arm else None
 
 
 def arms_by_difference(
-    sweep: SweepResult, name: Callable[[str, str], str] = named
+    sweep: JudgedSweep[RecordedRun], name: Callable[[str, str], str] = named
 ) -> dict[tuple[str, JobDifference], list[str]]:
     """Return the arms that differ from a baseline in the same way. name: words for a point of an axis."""
     arms: dict[tuple[str, JobDifference], dict[str, None]] = {}
@@ -36,7 +33,7 @@ def arms_by_difference(
     return {key: list(names) for key, names in arms.items()}
 
 
-def difference_lines(sweep: SweepResult) -> list[str]:
+def difference_lines(sweep: JudgedSweep[RecordedRun]) -> list[str]:
     """Return a line for each way in which arms differ from their baseline, the mixed ones first."""
     arms = arms_by_difference(sweep)
     lines: list[str] = []
@@ -60,7 +57,7 @@ def _subject(names: list[str]) -> str:
     return f"{listed(names)} differ{'s' * (len(names) == 1)}"
 
 
-def reservations(sweep: SweepResult, row: PairedDifference) -> Iterator[str]:
+def reservations(sweep: JudgedSweep[RecordedRun], row: PairedDifference) -> Iterator[str]:
     """Yield why the result of a comparison may not be that of its policies, or may not last."""
     found = difference_of(sweep, row)
     if not (found and found.policies):

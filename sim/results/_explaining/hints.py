@@ -8,8 +8,8 @@ from libra.config.policies.sections import own_kinds
 from libra.config.resolve import hash_tree
 from libra.core.errors import UserError
 from libra.record.reader import Run
+from sim.results._data.conditions import setting
 from sim.results._explaining.bottleneck import Bottleneck
-from sim.results._explaining.conditions import setting
 from sim.results._explaining.variants import baseline_metrics, shortened, simulated
 from sim.results.labels import number
 

@@ -13,8 +13,8 @@ from libra.planner.search import solve
 from libra.planner.sharing import SharedModel, best_shared
 from libra.planner.step_model import predict
 from libra.record.reader import Run
-from sim.results._explaining.conditions import setting
-from sim.results._explaining.job_differences import own_roles
+from sim.results._data.conditions import setting
+from sim.results._data.job_differences import own_roles
 from sim.results._explaining.variants import baseline_metrics, shortened, simulated, variant
 
 _FAR: Final = 0.1

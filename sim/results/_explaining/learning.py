@@ -20,7 +20,7 @@ from libra.record.derived._learning import (
 from libra.record.derived._left_out import describe_left_out
 from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
 from libra.record.reader import Run
-from sim.results._explaining.conditions import setting, setup_line
+from sim.results._data.conditions import setting, setup_line
 from sim.results._explaining.explanation import mean_bottleneck
 from sim.results._explaining.summary import run_warnings, wrapped
 from sim.results.text import columns_of_text

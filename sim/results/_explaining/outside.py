@@ -15,7 +15,7 @@ from libra.config.job._episode_slots import SLOTS, slot_keys
 from libra.core._asynchrony import stored_batches_ahead
 from libra.record._summary.data_text import percent
 from libra.record.reader import Run
-from sim.results._explaining.conditions import setting
+from sim.results._data.conditions import setting
 
 _SLOT_SHARE: Final = 0.25
 """Waits for slots count from this share of the stragglers' time on, because one setting removes them."""

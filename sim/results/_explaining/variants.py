@@ -19,8 +19,8 @@ from libra.core.errors import UserError
 from libra.record.evidence import read_given
 from libra.record.reader import Run
 from sim.model.config import SimConfig
+from sim.results._data.conditions import setting
 from sim.results._explaining.bottleneck import EVALUATION_INTERVAL, REAL_SYNC_MODE
-from sim.results._explaining.conditions import setting
 from sim.runner.endings import FINISHED
 from sim.runner.provenance import provenance
 from sim.runner.simulation import simulate

@@ -5,7 +5,7 @@ from typing import Final
 
 import pandas as pd
 
-from sim.results import RunResult
+from sim.results._shown_run import ShownRun
 from sim.results.report import page
 from sim.results.text import markup
 
@@ -13,7 +13,7 @@ _MAX_REASONS: Final = 12
 _KEY: Final = ["policy", "action", "reason"]
 
 
-def decisions_table(runs: Sequence[RunResult]) -> str:
+def decisions_table(runs: Sequence[ShownRun]) -> str:
     """Return the most frequent decisions of each policy as HTML, with a column of counts for each run."""
     if not runs:
         return ""

@@ -5,7 +5,7 @@ from typing import Final
 
 from libra.record.derived._learning import KL
 from libra.record.results._plots.style import svg_bytes
-from sim.results._explaining.conditions import setting
+from sim.results._data.conditions import setting
 from sim.results._explaining.learning import Learning
 from sim.results.plots.learning import plot_panel, plotted_metrics
 from sim.results.report import page

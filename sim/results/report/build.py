@@ -10,8 +10,10 @@ from pathlib import Path
 
 from libra.record.frames import Frame, step_times
 from libra.record.results._plots.style import house_style
-from sim.results import RunResult, SweepResult, open_result
+from sim.results._data.sweep_files import is_sweep, result_folder
 from sim.results._explaining.learning import Learning
+from sim.results._shown_run import ShownRun
+from sim.results._shown_sweep import AnySweep, ShownSweep
 from sim.results.report import page
 from sim.results.report._decisions import decisions_table
 from sim.results.report._learning import learning_section
@@ -29,13 +31,15 @@ def write_report(directory: Path | str, out: Path | str | None = None) -> Path:
     Returns the path of `report.html`. UserError for a directory that holds neither, for damaged files, for a place
     that cannot be written, and for a file of the user's that the report would overwrite.
     """
-    return report_of(open_result(directory), Path(directory), Path(directory if out is None else out))
+    path = result_folder(directory)
+    result = AnySweep(path) if is_sweep(path) else ShownRun(path)
+    return report_of(result, Path(directory), Path(directory if out is None else out))
 
 
 @house_style
-def report_of(result: RunResult | SweepResult, directory: Path, target: Path) -> Path:
+def report_of(result: ShownRun | AnySweep, directory: Path, target: Path) -> Path:
     """Write the report of an open result. directory: the folder that was named. Raises as `write_report`."""
-    is_run = isinstance(result, RunResult)
+    is_run = isinstance(result, ShownRun)
     cells = [("", "", result)] if is_run else shown_cells(result)
     traced = {TIMELINE.replace(".", f"{suffix}."): run for suffix, _, run in cells}
     files: dict[str, bytes] = {}
@@ -54,8 +58,8 @@ def report_of(result: RunResult | SweepResult, directory: Path, target: Path) ->
     return write_page(target, html, {**files, **tables})
 
 
-def _tables(result: RunResult | SweepResult) -> Iterator[tuple[str, Frame]]:
-    if isinstance(result, SweepResult):
+def _tables(result: ShownRun | AnySweep) -> Iterator[tuple[str, Frame]]:
+    if isinstance(result, ShownSweep):
         yield "differences", result.comparison()
         yield "cells", result.frame
     else:
@@ -66,14 +70,14 @@ def _tables(result: RunResult | SweepResult) -> Iterator[tuple[str, Frame]]:
     yield "gpu_time", result.gpu_time().add_suffix(" [GPU-s]").rename_axis("arm").reset_index()
 
 
-def _remarks(result: RunResult | SweepResult, traced: Mapping[str, RunResult]) -> list[str]:
+def _remarks(result: ShownRun | AnySweep, traced: Mapping[str, ShownRun]) -> list[str]:
     if not any(run.is_full for run in traced.values()):
         return [
             "Recorded as summaries only: no picture of the steps, no latency distribution and no "
             "timeline.json. Record with level full to have them."
         ]
     lines: list[str] = []
-    if isinstance(result, SweepResult) and len(result.places()) > MAX_CDF_FIGURES:
+    if isinstance(result, ShownSweep) and len(result.places()) > MAX_CDF_FIGURES:
         lines.append(
             f"Latency is shown for {MAX_CDF_FIGURES} of the {len(result.places())} combinations of "
             f"{', '.join(result.other_axes)}."
@@ -84,7 +88,7 @@ def _remarks(result: RunResult | SweepResult, traced: Mapping[str, RunResult]) -
                 f"No {name}: the run has {len(run.turns):,} turns, and trace viewers open about "
                 f"{MAX_TIMELINE_TURNS:,}."
             )
-        elif isinstance(result, SweepResult):
+        elif isinstance(result, ShownSweep):
             lines.append(f"{name} is of cell {run.cell}; open it in ui.perfetto.dev or chrome://tracing.")
         else:
             lines.append(f"{name} opens in ui.perfetto.dev or chrome://tracing.")

@@ -9,9 +9,10 @@ from matplotlib.figure import Figure
 
 from libra.record.reader import Run
 from libra.record.results._plots.steps import plot_steps
-from sim.results import RunResult, SweepResult
 from sim.results._explaining.explanation import featured
 from sim.results._explaining.learning import Learning
+from sim.results._shown_run import ShownRun
+from sim.results._shown_sweep import AnySweep
 from sim.results.plots.learning import plot_learning
 from sim.results.regret import regret_rows
 from sim.runner.endings import FINISHED
@@ -40,7 +41,7 @@ class Picture:
     place: Place = "figures"
 
 
-def run_pictures(run: RunResult, directory: Path) -> Iterator[Picture]:
+def run_pictures(run: ShownRun, directory: Path) -> Iterator[Picture]:
     """`directory` is the folder that was named, which for a real run holds the learning curves."""
     if learning := Learning.read(directory, run.record):
         yield Picture(
@@ -53,7 +54,7 @@ def run_pictures(run: RunResult, directory: Path) -> Iterator[Picture]:
         yield Picture("latency_cdf", "Turn latency by TP size, and its tail.", run.plot_latency_cdf())
 
 
-def sweep_pictures(sweep: SweepResult) -> Iterator[Picture]:
+def sweep_pictures(sweep: AnySweep) -> Iterator[Picture]:
     """All figures that the sweep's finished cells allow."""
     row = featured(sweep)
     if any(each.num_pairs for each in sweep.differences()):
@@ -85,7 +86,7 @@ def sweep_pictures(sweep: SweepResult) -> Iterator[Picture]:
         )
 
 
-def shown_cells(sweep: SweepResult) -> list[tuple[str, str, RunResult]]:
+def shown_cells(sweep: AnySweep) -> list[tuple[str, str, ShownRun]]:
     """Suffix of the file names, caption and run: both arms of the featured comparison on one seed, if possible."""
     if row := featured(sweep):
         base, arm = ({run.manifest["seed"]: run for run in sweep.runs(point)} for point in row.points)
@@ -108,7 +109,7 @@ def steps_picture(runs: Mapping[str, Run], suffix: str = "") -> Picture:
     return Picture(f"steps{suffix}", _STEPS, plot_steps(runs), "timelines")
 
 
-def _timelines(cells: list[tuple[str, str, RunResult]]) -> Iterator[Picture]:
+def _timelines(cells: list[tuple[str, str, ShownRun]]) -> Iterator[Picture]:
     """The steps of all cells, and then their pools, on one time axis."""
     cells = [cell for cell in cells if len(cell[2].turns)]
     window_s = (0.0, max(run.record.end_s for _, _, run in cells)) if len(cells) > 1 else None

@@ -7,8 +7,8 @@ import numpy as np
 
 from libra.record.derived.cluster import ROLLED_BACK
 from libra.record.frames import Frame, changes_of_plan
-from sim.results import RunResult
 from sim.results._explaining.changes import change_lines
+from sim.results._shown_run import ShownRun
 from sim.results.labels import number
 from sim.results.report import page
 from sim.results.text import markup
@@ -46,7 +46,7 @@ class _Resize(NamedTuple):
     reason: str
 
 
-def plan_sections(run: RunResult) -> Iterator[str]:
+def plan_sections(run: ShownRun) -> Iterator[str]:
     """Changes of the plan, plans declined, what simulating was good for, and loans; nothing where there was none."""
     changes, plans = changes_of_plan(run.record), run.plans.set_index("plan_id")
     resizes = _resizes(run)
@@ -77,7 +77,7 @@ def _why_not(plan: Frame) -> str:
     return f"Declined at {number(plan['ready_s'])} s: {reason}."
 
 
-def _resizes(run: RunResult) -> list[_Resize]:
+def _resizes(run: ShownRun) -> list[_Resize]:
     events: Frame = run.record.events
     ended = events[events["type"] == "TrainerResized"]
     if not len(ended):

@@ -7,10 +7,11 @@ from typing import Final
 
 from libra.record._summary.data_text import describe_data
 from libra.record.frames import step_times
-from sim.results import RunResult, SweepResult
-from sim.results._explaining.conditions import setup_line
+from sim.results._data.conditions import setup_line
 from sim.results._explaining.explanation import featured, gpu_time_rows, movers
 from sim.results._explaining.fairness import difference_lines, reservations
+from sim.results._shown_run import ShownRun
+from sim.results._shown_sweep import AnySweep, ShownSweep
 from sim.results._sweep_text import cause_of
 from sim.results.labels import HEADLINE, label, number, sentence
 from sim.results.regret import BOUND, LOOSE_BOUND, regret_notes, regret_rows
@@ -26,7 +27,7 @@ MAX_STEPS: Final = 200
 _NO_FIGURES: Final[Mapping[str, str]] = MappingProxyType({})
 
 
-def sweep_sections(sweep: SweepResult, figures: Mapping[str, str] = _NO_FIGURES) -> Iterator[str]:
+def sweep_sections(sweep: AnySweep, figures: Mapping[str, str] = _NO_FIGURES) -> Iterator[str]:
     """From the verdicts and their explanation down to the cells. `figures` has the HTML of each `Picture.place`."""
     yield page.lead(sweep.setup)
     yield from map(page.lead, sweep.job_summary.splitlines())
@@ -45,7 +46,7 @@ def sweep_sections(sweep: SweepResult, figures: Mapping[str, str] = _NO_FIGURES)
     yield page.section("Cells", _cells(sweep))
 
 
-def _verdicts(sweep: SweepResult) -> Iterator[str]:
+def _verdicts(sweep: AnySweep) -> Iterator[str]:
     """The featured comparison first, then the decided ones, in the order of the grid."""
     first = featured(sweep)
     told = sorted(sweep.differences(), key=lambda row: (row is not first, row.verdict not in DECIDED))
@@ -61,7 +62,7 @@ def _verdicts(sweep: SweepResult) -> Iterator[str]:
         yield page.notes([f"{len(told) - MAX_SENTENCES} more comparisons are in the table."])
 
 
-def _why(sweep: SweepResult, figure: str) -> Iterator[str]:
+def _why(sweep: AnySweep, figure: str) -> Iterator[str]:
     row = featured(sweep)
     points = row.points if row else (sweep.complete_point(),)
     limits = {f"Bottleneck of {sweep.arm_name(point)}": sweep.bottleneck(point) for point in points}
@@ -72,7 +73,7 @@ def _why(sweep: SweepResult, figure: str) -> Iterator[str]:
         yield page.scroll(markup(rows[0], rows[1:]))
 
 
-def _compared(sweep: SweepResult) -> str:
+def _compared(sweep: AnySweep) -> str:
     sizes = [f"{axis}: {', '.join(points)}" for axis, points in sweep.file.axes.items()]
     seeds = len(sweep.file.seeds)
     text = "; ".join([*sizes, f"{seeds} seed{'s' if seeds > 1 else ''}"])
@@ -81,7 +82,7 @@ def _compared(sweep: SweepResult) -> str:
     return f"{text}; metric: {metric.text}" + (f"; baseline: {against}" if against else "")
 
 
-def _comparison(sweep: SweepResult) -> str:
+def _comparison(sweep: AnySweep) -> str:
     rows = sweep.rows()
     if not rows:
         return page.notes(["No cell has finished."])
@@ -100,7 +101,7 @@ def _comparison(sweep: SweepResult) -> str:
     return "\n".join(map(page.scroll, tables))
 
 
-def _policies(sweep: SweepResult, figure: str) -> Iterator[str]:
+def _policies(sweep: AnySweep, figure: str) -> Iterator[str]:
     """Who wins against whom, and regret."""
     rows, found = regret_rows(sweep), duels(sweep)
     wins = win_rows(sweep, found)
@@ -111,14 +112,14 @@ def _policies(sweep: SweepResult, figure: str) -> Iterator[str]:
     yield page.section("Regret", figure, table, page.notes(regret_notes(sweep)))
 
 
-def _failed(sweep: SweepResult) -> str:
+def _failed(sweep: AnySweep) -> str:
     if not sweep.failed:
         return ""
     rows = [[sweep.cell_name(cell.key), cell.error] for cell in sweep.failed]
     return page.scroll(markup(["cell", "error"], rows, left=2))
 
 
-def _cells(sweep: SweepResult) -> str:
+def _cells(sweep: AnySweep) -> str:
     metrics = [name for name in dict.fromkeys([sweep.file.metric, *HEADLINE]) if name in sweep.metrics]
     head = [*sweep.axes, "seed", "status", *(label(name).text for name in metrics)]
     rows: list[list[str]] = []
@@ -136,7 +137,7 @@ def _cells(sweep: SweepResult) -> str:
     return f"<details><summary>{len(rows)} cells</summary>{page.scroll(table)}</details>"
 
 
-def run_sections(run: RunResult, figures: Mapping[str, str] = _NO_FIGURES) -> Iterator[str]:
+def run_sections(run: ShownRun, figures: Mapping[str, str] = _NO_FIGURES) -> Iterator[str]:
     """How the run ended, what it learnt if it is real, its figures and its train steps."""
     manifest, learning = run.manifest, figures.get("learning", "")
     yield page.lead(setup_line([run.record]))
@@ -186,7 +187,7 @@ def run_sections(run: RunResult, figures: Mapping[str, str] = _NO_FIGURES) -> It
         yield page.section("Train steps", _steps(run))
 
 
-def _steps(run: RunResult) -> str:
+def _steps(run: ShownRun) -> str:
     steps = step_times(run.record)
     head = ["version"] + [
         label(name).text if name == "tail_share" else name.replace("_s", " [s]").replace("_", " ")
@@ -203,11 +204,11 @@ def _steps(run: RunResult) -> str:
     return page.scroll(markup(head, rows)) + page.notes(rest)
 
 
-def provenance(result: RunResult | SweepResult) -> Iterator[str]:
+def provenance(result: ShownRun | AnySweep) -> Iterator[str]:
     """Code, configuration and seeds that made the figures, and whether all cells agree on them."""
-    runs = [result] if isinstance(result, RunResult) else result.runs({})
+    runs = [result] if isinstance(result, ShownRun) else result.runs({})
     rows: dict[str, list[str] | str] = {}
-    if isinstance(result, SweepResult):
+    if isinstance(result, ShownSweep):
         rows["seeds"] = [str(seed) for seed in result.file.seeds]
         rows["experiment hash"] = result.file.experiment_hash
     else:
@@ -228,7 +229,7 @@ def provenance(result: RunResult | SweepResult) -> Iterator[str]:
     mixed = len(set(rows["code hash"])) > 1
     warning = ["Cells were made by different versions of the code: compare them with care."] if mixed else []
     configs = [page.folded("Configuration", runs[0].manifest.get("config", {}))] if runs else []
-    if runs and isinstance(result, SweepResult):
+    if runs and isinstance(result, ShownSweep):
         first = result.representative() or runs[0]
         configs = [page.folded(f"Configuration of cell {first.cell}", first.manifest.get("config", {}))]
     yield page.section("Configuration and provenance", page.notes(warning), page.facts(rows), *configs)

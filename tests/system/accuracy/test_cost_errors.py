@@ -10,7 +10,7 @@ from libra.cost._accuracy import cost_error
 from libra.cost.hardware import catalogue, find_gpu, find_model
 from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
 from sim.cli.main import main
-from sim.results._explaining.conditions import setting
+from sim.results._data.conditions import setting
 from tests.system.tiny import write_experiment
 
 

@@ -119,13 +119,13 @@ MISTAKES = {
     "preset": (
         {"workload": {"kind": "preset", "preset": "terminal_agnt"}},
         "tiny.yaml:19: workload.preset: ",
-        "choose one of dapo_math",
+        " are terminal_agent, ",
     ),
-    "GPU": ({"hardware_config": "H1000"}, "tiny.yaml:2: hardware_config: ", "choose one of: A100"),
+    "GPU": ({"hardware_config": "H1000"}, "tiny.yaml:2: hardware_config: ", " are H100, "),
     "model": (
         {"model_arch_config": "Qwen3-9B"},
         "tiny.yaml:3: model_arch_config: ",
-        "choose one of: Qwen2.5-3B",
+        " are Qwen3-8B, ",
     ),
     "model that does not fit": (
         {"heterogeneous_rollout.gpu_memory_utilization": 0.05},

@@ -166,7 +166,7 @@ def test_oracles_and_distorted_data_are_marked(tiny):
         (["--set", "start_ahead={enabled: true}"], "start_ahead: the benchmark fixes this"),
         (["--set", "max_head_offpolicyness=2"], "2 is above the scenario's bound"),
         (["--set", "stream_training"], "write it as key.path=value"),
-        (["--scenario", "stal"], "stal: the benchmark has no such scenario; it has fresh, stale"),
+        (["--scenario", "stal"], "stal: the benchmark has no such scenario; there are fresh and stale"),
         (["--reference", "zzz"], "no such reference; it has sync"),
         (["--admission", "entrant.py:Missing"], "has no class Missing"),
         (["--admission", "entrant.py:Mine", "--name", "seer"], "seer: a reference has this name"),

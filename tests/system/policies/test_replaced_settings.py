@@ -1,4 +1,4 @@
-"""A policy that a call names replaces its whole block, and the call says which of its own settings that drops."""
+"""A policy that a call names keeps the settings that it has too, and the call says which of its own it drops."""
 
 import pytest
 
@@ -10,7 +10,12 @@ LIMIT = {"heterogeneous_rollout.scheduling.max_queue_length": 640}
 
 @pytest.mark.parametrize(
     ("policy", "is_dropped"),
-    [("least_connections", True), (("least_connections", {"max_queue_length": 640}), False), (None, False)],
+    [
+        ("srpt", True),
+        (("srpt", {"max_queue_length": 640}), False),
+        ("least_connections", False),
+        (None, False),
+    ],
 )
 def test_a_setting_that_the_policy_argument_drops_is_named(tmp_path, capsys, policy, is_dropped):
     sim.check(write_experiment(tmp_path), policy, set=LIMIT)

@@ -26,7 +26,7 @@ SMALL = {
     "sim": {"metrics_period_s": 0},
 }
 SMALL["workload"]["max_context_tokens"] = 8192
-QUICK = ["--candidates", "4", "--seeds", "2", "--jobs", "1"]
+QUICK = ["--candidates", "4", "--seeds", "2", "--jobs", "1", "--no-choices"]
 
 
 def searched(folder, *options, changes=None):

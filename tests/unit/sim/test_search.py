@@ -2,15 +2,19 @@
 
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from libra.config.document import apply_sets, load_document
+from sim.search._same_data import SameData
+from sim.search._simplest import prefer_simplest
 from sim.search.halving import fresh_seeds, rounds_of, search
 from sim.search.setups import COST_ROUTER, KV_AWARE, LENDING, PACE, START_AHEAD, STREAMING
 from sim.search.space import Space
 from sim.search.trials import Measurement, Trial, Trials
 from sim.sweeps.execute import Output
+from tests.system.tiny import write_experiment
 
 RESULTS = Path(__file__).resolve().parents[3] / "experiments/results.yaml"
 
@@ -186,3 +190,43 @@ def test_each_setup_names_the_sync_mode_that_it_runs_with(sets, keep, modes):
 def test_the_winner_gets_the_faster_sync_mode(gain, mode):
     trials = Scripted(lambda trial: 100.0 * (gain if "disk" in trial.label else 1))
     assert search(space_of(REAL_JOB, static=True), trials, rounds_of(4, 30, 1, 0)).ranking()[0].sync == mode
+
+
+class Rates:
+    """Gives each trial the throughput of its setup's mechanisms, and 50 tokens/s to any other placement."""
+
+    def __init__(self, space, plain, rates):
+        setups = {
+            names: space.setup(plain.plan, colocated=plain.colocated, mechanisms=names) for names in rates
+        }
+        self.rates = {str(setup): rates[names] for names, setup in setups.items()}
+
+    def run(self, trials):
+        rates = (self.rates.get(each.label, 50.0) for each in trials)
+        return [Measurement({"trained_output_tokens": rate, "makespan_s": 1.0}) for rate in rates]
+
+
+@pytest.mark.parametrize(
+    ("alone", "streaming", "kept"),
+    [(98.5, 99.0, set()), (97.0, 98.5, {STREAMING}), (90.0, 97.0, {STREAMING, PACE})],
+)
+def test_the_simplest_setup_within_two_percent_of_the_leader_wins(tmp_path, alone, streaming, kept):
+    space = Space(load_document(write_experiment(tmp_path)))
+    plain = space.setup(space.colocations[-1], colocated=True)
+    rates = {(): alone, (STREAMING,): streaming, (PACE,): 60.0, (STREAMING, PACE): 100.0}
+    trials, rounds = Rates(space, plain, rates), rounds_of(2, 4, 0, 0)
+    leader = space.setup(plain.plan, colocated=True, mechanisms=(STREAMING, PACE))
+    standings = search(space, trials, rounds, also=[leader])
+    assert standings.ranking()[0] == leader
+    prefer_simplest(space, trials, standings, rounds)
+    assert standings.ranking()[0].mechanisms == kept
+
+
+@pytest.mark.parametrize(("refused", "is_barred"), [(2.0, False), (3.0, True)])
+def test_a_setup_that_refuses_more_than_the_given_one_is_left_out_even_if_other_data_is_allowed(
+    refused, is_barred
+):
+    trials = SimpleNamespace(run=lambda _: [Measurement({"num_refused_prompts": refused})])
+    checked = SameData(trials, lambda _: Measurement({"num_refused_prompts": 2.0}), lambda *_: None, True)
+    (found,) = checked.run([Trial("any", {}, 1, 0)])
+    assert found.error == "it refuses 3 trajectories as too long, and the experiment as given 2" * is_barred

@@ -234,7 +234,10 @@ class TestKvCapacity:
 @pytest.mark.parametrize(
     ("args", "message"),
     [
-        (("B300", "Qwen3-8B", [1]), "gpu 'B300' is not in the cost catalogue; choose one of: A100, A800"),
+        (
+            ("B300", "Qwen3-8B", [1]),
+            r"gpu 'B300' is not in the cost catalogue; the nearest of \d+ are .*B200",
+        ),
         (("H100", "Qwen3-9B", [1]), "model 'Qwen3-9B' is not in the cost catalogue"),
         (("H100", "Qwen3-8B", [1, 3]), "tp 3 does not divide"),
         (("CPU", "Qwen3-tiny", [1, 4]), "no cost coefficients for Qwen3-tiny on CPU at tp 4; .* data: 1, 2"),

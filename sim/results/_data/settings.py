@@ -9,8 +9,8 @@ from typing import Any, Final
 from libra.config._key_tree import dotted, leaves
 from libra.config.policies.sections import SECTIONS, section_key
 from libra.policies.registry import Role
-from sim.results._explaining.job_differences import Config, own_roles
-from sim.results.reading import CellKey
+from sim.results._data.job_differences import Config, own_roles
+from sim.results._data.sweep_files import CellKey
 
 _TAKEN: Final = "_value"
 """Ends the name of a column if an axis or a metric has that name."""

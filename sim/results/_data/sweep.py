@@ -1,0 +1,279 @@
+"""A sweep's cells: every one as a row, and the runs of each arm.
+
+No cell goes missing unseen: one that failed, was cut off or has not run yet is a row with its status. A cell that was
+cut off (`time_limit`) is in no mean: it did less work than the cells that it would be compared with.
+"""
+
+import reprlib
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from functools import cached_property
+from itertools import product
+from math import nan
+from numbers import Integral
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+import pandas as pd
+
+from libra.config._sources.cell_files import cell_name, existing_cell_file
+from libra.core.errors import UserError
+from libra.record._summary.metrics import METRICS
+from libra.record.frames import Frame
+from libra.record.reader import Run
+from libra.record.results._arguments import folder_of, refuse
+from libra.record.results.run import RecordedRun
+from sim.results._data.conditions import (
+    costs_line,
+    job_statement,
+    setup_line,
+)
+from sim.results._data.job_differences import Config
+from sim.results._data.settings import Setting, setting_columns
+from sim.results._data.sweep_files import (
+    CellKey,
+    FailedCell,
+    SweepFile,
+    finished_cells,
+    read_failed,
+    read_sweep_file,
+)
+from sim.results._naming import Arm, meant_metric, points_of
+from sim.runner.endings import FINISHED
+from sim.sweeps.config import CELLS
+
+RunT = TypeVar("RunT", bound=RecordedRun, covariant=True)
+
+
+class SweepData(ABC, Generic[RunT]):
+    """What a sweep directory holds, finished or not."""
+
+    def __init__(self, directory: Path | str) -> None:
+        self.directory = folder_of("directory", directory)
+        self.file: SweepFile = read_sweep_file(self.directory)
+        self._cells = finished_cells(self.directory, self.file, self._open_run)
+        self.failed: list[FailedCell] = [
+            cell for cell in read_failed(self.directory, self.file) if cell.key not in self._cells
+        ]
+
+    @abstractmethod
+    def _open_run(self, folder: Path) -> RunT:
+        """Open one cell."""
+
+    @property
+    def name(self) -> str:
+        """Name of the experiment, else of the directory."""
+        return self.file.name or self.directory.name
+
+    @property
+    def axes(self) -> list[str]:
+        """Names of the axes."""
+        return list(self.file.axes)
+
+    @property
+    def axis(self) -> str:
+        """The compared axis: the first with a baseline, else the first; empty for a sweep of seeds alone."""
+        return next(iter([*self.file.baseline, *self.file.axes]), "")
+
+    @property
+    def other_axes(self) -> list[str]:
+        """The axes beside the compared one."""
+        return [axis for axis in self.axes if axis != self.axis]
+
+    @property
+    def scheduling(self) -> list[tuple[Mapping[str, str], Any]]:
+        """Point and `heterogeneous_rollout.scheduling` of every finished cell; None where a record has none."""
+        found: list[tuple[Mapping[str, str], Any]] = []
+        for key, run in self._cells.items():
+            rollout = run.manifest["config"].get("heterogeneous_rollout")
+            point = dict(zip(self.axes, key, strict=False))
+            found.append((point, rollout.get("scheduling") if isinstance(rollout, dict) else None))
+        return found
+
+    @cached_property
+    def frame(self) -> Frame:
+        """One row per cell of the grid: the axes, seed, status (finished, failed, missing, or how it was cut off:
+        `time_limit`), error, and a column per metric in the metric's own unit (nan unless finished).
+
+        The last columns have the numeric `settings`.
+        """
+        arms = list(self._measured[self.axes].itertuples(index=False, name=None))
+        arms = arms or [()] * len(self._measured)
+        columns = {name: [each.values.get(arm, nan) for arm in arms] for name, each in self._settings.items()}
+        return pd.concat([self._measured, pd.DataFrame(columns, dtype="float64")], axis="columns")
+
+    @property
+    def settings(self) -> list[str]:
+        """The columns of `frame` that hold a number of the job: those of your policies, and all that vary.
+
+        A policy's setting has its own name, and any other its key. The column of an axis names its points, so an
+        axis of numbers has a second one that ends in `_value`.
+        """
+        return list(self._settings)
+
+    @cached_property
+    def _settings(self) -> dict[str, Setting]:
+        arms = (tuple(point.values()) for point in self.file.points())
+        return setting_columns(
+            self.file.axes, {arm: self._configs.get(arm) for arm in arms}, set(self._measured)
+        )
+
+    @cached_property
+    def _configs(self) -> dict[CellKey, Config]:
+        """The resolved job of each arm that has a record."""
+        return {key[:-1]: run.record.config for key, run in self._cells.items()}
+
+    @cached_property
+    def _measured(self) -> Frame:
+        """`frame` without the settings."""
+        errors = {cell.key: cell.error for cell in self.failed}
+        rows: list[dict[str, Any]] = []
+        for point in self.file.points():
+            for seed in self.file.seeds:
+                key = (*point.values(), seed)
+                run = self._cells.get(key)
+                status = status_of(run) if run else "failed" if key in errors else "missing"
+                row = {**point, "seed": seed, "status": status, "error": errors.get(key, "")}
+                rows.append(row | (run.record.summary if run and status == "finished" else {}))
+        head = [*self.axes, "seed", "status", "error"]
+        found = {name for row in rows for name in row}
+        metrics = [name for name in METRICS if name in found]
+        metrics += sorted(found - set(head) - set(metrics))
+        if self.file.metric not in metrics:
+            metrics.append(self.file.metric)
+        frame = pd.DataFrame(rows, columns=[*head, *metrics])
+        return frame.astype(
+            dict.fromkeys(metrics, "float64")
+        ).copy()  # pandas warns of over 100 separate columns
+
+    @property
+    def metrics(self) -> list[str]:
+        """Metrics that at least one cell knows."""
+        return list(self._measured.iloc[:, len(self.axes) + 3 :].dropna(axis="columns", how="all").columns)
+
+    def _arm_key(self, point: Arm | None) -> CellKey:
+        return tuple(self.complete_point(point).values())
+
+    @cached_property
+    def _arms(self) -> dict[CellKey, dict[int, Run]]:
+        """The finished runs by arm and seed."""
+        arms: dict[CellKey, dict[int, Run]] = {}
+        for key, run in self._cells.items():
+            if status_of(run) == "finished":
+                arms.setdefault(key[:-1], {})[key[-1]] = run.record
+        return arms
+
+    def _records(self, point: Arm | None = None) -> list[Run]:
+        """The finished runs of one arm, or of all."""
+        arms = self._arms.values() if point is None else [self._arms.get(self._arm_key(point), {})]
+        return [run for runs in arms for run in runs.values()]
+
+    def arm_name(self, point: Arm) -> str:
+        """The points of an arm, that of the compared axis first."""
+        full = self.complete_point(point)
+        return ", ".join(full[axis] for axis in (self.axis, *self.other_axes) if axis) or self.name
+
+    @property
+    def description(self) -> str:
+        """The experiment's own description."""
+        return next((str(run.config.get("description", "")).strip() for run in self._records()), "")
+
+    @property
+    def setup(self) -> str:
+        """GPUs, model and workload in one line."""
+        return setup_line(self._records())
+
+    @property
+    def costs(self) -> str:
+        """Whether the times are measured, from a table or analytic, in one line."""
+        return costs_line(self._records())
+
+    @property
+    def job_summary(self) -> str:
+        """The batch, group size, staleness bound, samples in flight and placement, with Libra's choices marked."""
+        return "\n".join(job_statement(self._records()))
+
+    def run(self, point: Arm | None = None, seed: int | None = None) -> RunT:
+        """One cell. Axes that `point` leaves out stand at the baseline, else at their first point; `seed` at the
+        first. Raises UserError for an unknown point, and for a cell that is not finished."""
+        key = (*self.complete_point(point).values(), self._seed(seed))
+        if key not in self._cells:
+            raise UserError(
+                f"{self.directory}: cell {self.cell_name(key)} is not finished; run the sweep again to fill it"
+            )
+        return self._cells[key]
+
+    def job_file(self, point: Arm | None = None, seed: int | None = None) -> Path:
+        """Return the experiment file of one cell, for the executor. The cell is chosen as in `run`.
+
+        Raises UserError unless the sweep is of a real job.
+        """
+        name = cell_name(self.complete_point(point), self._seed(seed))
+        run = self._cells.get((*self._arm_key(point), self._seed(seed)))
+        if run is not None and run.directory.parent.name != CELLS:
+            raise UserError(
+                f"{self.directory}: now holds another sweep; run this one again, which reuses its cells"
+            )
+        return existing_cell_file(self.directory, name)
+
+    def complete_point(self, point: Arm | None = None) -> dict[str, str]:
+        """`point` with the axes that it leaves out at the baseline, else at their first point. Raises UserError."""
+        full = {axis: self.file.baseline.get(axis, points[0]) for axis, points in self.file.axes.items()}
+        return full | points_of(point, self.file.axes)
+
+    def cell_name(self, key: Sequence[Any]) -> str:
+        """`axis=point, ..., seed=n` for a person."""
+        if not isinstance(key, tuple | list) or len(key) != len(self.axes) + 1:
+            refuse("key", key, f"give a tuple of {', '.join([*self.axes, 'seed'])}")
+        return ", ".join(f"{name}={value}" for name, value in zip([*self.axes, "seed"], key, strict=True))
+
+    def runs(self, point: Arm | None = None) -> list[RunT]:
+        """Recorded cells at the points that `point` names, in grid order, those that were cut off included."""
+        at = {self.axes.index(axis): name for axis, name in points_of(point, self.file.axes).items()}
+        return [run for key, run in self._cells.items() if all(key[i] == name for i, name in at.items())]
+
+    def places(self) -> list[dict[str, str]]:
+        """Every combination of the points of the axes beside the compared one; one empty one without any."""
+        names = (self.file.axes[axis] for axis in self.other_axes)
+        return [dict(zip(self.other_axes, place, strict=True)) for place in product(*names)]
+
+    def representative(self) -> RunT | None:
+        """The baseline's cell of the first seed, or the cell with tables that comes closest to it; finished ones
+        come before those that were cut off."""
+        baseline = self.complete_point().values()
+        full = [(key, run) for key, run in self._cells.items() if run.is_full]
+        # max keeps the first of equals, which is the one with the earliest seed.
+
+        def closeness(item: tuple[CellKey, RunT]) -> tuple[bool, int]:
+            return status_of(item[1]) == "finished", sum(map(str.__eq__, item[0][:-1], baseline))
+
+        best = max(full, key=closeness, default=None)
+        return None if best is None else best[1]
+
+    def at(self, point: Arm) -> Frame:
+        """Rows of `frame` at the points that `point` names."""
+        chosen = self.frame
+        for axis, name in points_of(point, self.file.axes).items():
+            chosen = chosen[chosen[axis] == name]
+        return chosen
+
+    def _metric(self, metric: str | None) -> str:
+        if not isinstance(metric, str | None):
+            refuse("metric", metric, f"give one name, such as {self.file.metric!r}")
+        chosen = metric or self.file.metric
+        if chosen not in self._measured.columns[len(self.axes) + 3 :]:
+            raise UserError(f"{self.directory}: no metric {chosen}", fix=meant_metric(chosen, self.metrics))
+        return chosen
+
+    def _seed(self, seed: int | None) -> int:
+        if seed is None:
+            return self.file.seeds[0]
+        if not isinstance(seed, Integral) or seed not in self.file.seeds:
+            refuse("seed", seed, f"give one of the sweep's seeds, {reprlib.repr(self.file.seeds)}")
+        return int(seed)
+
+
+def status_of(run: RecordedRun) -> str:
+    """`finished`, or how a run that did not come to its end was ended."""
+    reason = str(run.manifest["exit_reason"])
+    return "finished" if reason in FINISHED else reason

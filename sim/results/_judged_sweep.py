@@ -1,0 +1,174 @@
+"""A sweep's arms against their baseline. Every comparison says how many seeds it lacks."""
+
+from copy import copy
+from dataclasses import replace
+from functools import cached_property
+from math import isfinite
+from pathlib import Path
+from typing import Self
+
+import pandas as pd
+
+from libra.config._findings.margins import is_timed
+from libra.record._summary.data_text import Metrics
+from libra.record.frames import Frame
+from libra.record.results._arguments import refuse
+from sim.results._cost_range import ONLY_SEEDS, CostRange
+from sim.results._data.conditions import (
+    largest_error,
+)
+from sim.results._data.job_differences import own_roles, policy_section
+from sim.results._data.sweep import RunT, SweepData
+from sim.results._data.sweep_files import (
+    CellKey,
+)
+from sim.results._moved_effects import range_of_pairs
+from sim.results._naming import Arm, points_of
+from sim.results._verdicts import DataDifference, as_one_seed, final_verdict, seeds_are_copies
+from sim.results.labels import label
+from sim.results.stats import DECIDED, PairedDifference, paired_difference
+from sim.results.work import Work, unequal_work
+from sim.sweeps._moved_costs import Moved, read_moved
+
+
+class JudgedSweep(SweepData[RunT]):
+    """A sweep with its verdicts."""
+
+    def __init__(self, directory: Path | str) -> None:
+        super().__init__(directory)
+        self._differences: dict[str, list[PairedDifference]] = {}
+        self._asked_about: dict[str, str] = {}
+
+    def differences(self, metric: str | None = None) -> list[PairedDifference]:
+        """Arms against the baseline, one axis of the baseline after the other. Raises UserError."""
+        chosen = self._metric(metric)
+        if chosen not in self._differences:
+            rows: list[PairedDifference] = []
+            for axis, point in self.file.baseline.items():
+                others = [other for other in self.axes if other != axis]
+                rows += paired_difference(self.frame, chosen, axis, point, others, self.file.seeds)
+            self._differences[chosen] = [self._checked(row) for row in rows]
+        return list(self._differences[chosen])
+
+    def _checked(self, row: PairedDifference) -> PairedDifference:
+        if self.seeds_are_copies(*row.points):
+            row = as_one_seed(row)
+        data = self._data_difference(*row.points)
+        across = self._cost_range(*row.points, row.metric)
+        margin = across.margin_percent if across else 0.0
+        unequal = self.unequal_work(*row.points, row.metric)
+        verdict, caveat = final_verdict(row.verdict, row.relative_percent, margin, data, unequal)
+        row = replace(row, verdict=verdict, caveat=caveat, data_difference=str(data) if data else "")
+        if across is not None:
+            ends = {"cost_low_percent": across.low_percent, "cost_high_percent": across.high_percent}
+            row = replace(row, across_costs=str(across), **ends)
+        elif verdict in DECIDED and is_timed(row.metric) and largest_error(self._records(row.points[1])):
+            row = replace(row, across_costs=ONLY_SEEDS)
+        return replace(row, is_preferred=self._is_preferred(row))
+
+    def _is_preferred(self, row: PairedDifference) -> bool:
+        if self._asked_about:
+            return self._asked_about.items() <= row.points[1].items()
+        base, arm = (self._configs.get(self._arm_key(point), {}) for point in row.points)
+        return any(policy_section(role, base) != policy_section(role, arm) for role in own_roles(arm))
+
+    def _about(self, point: Arm | None) -> Self:
+        """Return the same sweep, whose explanations are about this arm."""
+        if point is None:
+            return self
+        about = copy(self)
+        about._differences, about._asked_about = {}, points_of(point, self.file.axes)
+        if not any(row.is_preferred for row in about.differences()):
+            refuse("point", point, "it is the baseline, so give one of the arms that are compared with it")
+        return about
+
+    def _data_difference(self, baseline: Arm, arm: Arm) -> DataDifference:
+        return DataDifference.of(self._paired_metrics(baseline, arm))
+
+    def _paired_metrics(self, first: Arm, second: Arm) -> list[tuple[Metrics, Metrics]]:
+        return [(mine.metrics, theirs.metrics) for mine, theirs in self._pairs(first, second)]
+
+    def _pairs(self, first: Arm, second: Arm) -> list[tuple[Work, Work]]:
+        """The work of two arms on each seed that both have finished."""
+        mine, theirs = (self._work.get(self._arm_key(point), {}) for point in (first, second))
+        return [(work, theirs[seed]) for seed, work in mine.items() if seed in theirs]
+
+    @cached_property
+    def _work(self) -> dict[CellKey, dict[int, Work]]:
+        return {arm: {seed: Work.of(run) for seed, run in runs.items()} for arm, runs in self._arms.items()}
+
+    def seeds_are_copies(self, first: Arm, second: Arm) -> bool:
+        """Whether every seed gave the same run in both arms, as on a trace that is played in file order."""
+        return seeds_are_copies(self._paired_metrics(first, second))
+
+    def trains_on_other_data(self, first: Arm, second: Arm) -> bool:
+        """Whether two arms differ in the lengths of their trained samples, or in the prompts that they discard."""
+        return bool(self._data_difference(first, second))
+
+    def cost_margin_percent(self, first: Arm, second: Arm, metric: str) -> float:
+        """The difference in `metric` between two arms that the uncertain costs could account for.
+
+        It is 0 if the sweep has no range for them (`sweep.cost_range`).
+        """
+        across = self._cost_range(first, second, self._metric(metric))
+        return across.margin_percent if across else 0.0
+
+    def _cost_range(self, first: Arm, second: Arm, metric: str) -> CostRange | None:
+        mine, theirs = (self._arms.get(self._arm_key(point), {}) for point in (first, second))
+        pairs = [(run, theirs[seed]) for seed, run in mine.items() if seed in theirs]
+        return range_of_pairs(pairs, self._moved, metric) if is_timed(metric) else None
+
+    @cached_property
+    def _moved(self) -> dict[str, list[Moved]]:
+        return read_moved(self.directory)
+
+    def unequal_work(self, first: Arm, second: Arm, metric: str) -> str:
+        """Why two arms cannot be ranked by `metric`; empty if they can."""
+        return unequal_work(self._pairs(first, second), self._metric(metric))
+
+    def comparison(self, metric: str | None = None) -> Frame:
+        """The paired comparison (`sim.results.stats.paired_difference`) of one metric, by default the sweep's own.
+
+        A row per arm: the axes, `against`, means over the pairs with the unit in the column's name, the
+        difference and its 95 % interval in %, verdict, pairs and seeds left out, and how the interval was made.
+        With a trainer, two more columns have the differences in the training data. The last two have the range across
+        the uncertain costs, if the sweep has one.
+        """
+        chosen = self._metric(metric)
+        shown = label(chosen)
+        unit = f" [{shown.unit}]" if shown.unit else ""
+        rows = [
+            {
+                **{axis: row.point if axis == row.axis else row.others[axis] for axis in self.axes},
+                "against": row.baseline_point,
+                shown.text: row.mean * shown.scale,
+                f"baseline{unit}": row.baseline_mean * shown.scale,
+                f"difference{unit if shown.unit != '%' else ' [% points]'}": row.difference * shown.scale,
+                "difference [%]": row.relative_percent,
+                "low [%]": row.low_percent,
+                "high [%]": row.high_percent,
+                "verdict": row.verdict,
+                "pairs": row.num_pairs,
+                "left out": row.num_missing,
+                "interval": row.method,
+                **self._data_columns(row),
+                **_cost_columns(row),
+            }
+            for row in self.differences(chosen)
+        ]
+        return pd.DataFrame(rows)
+
+    def _data_columns(self, row: PairedDifference) -> dict[str, float]:
+        found = self._data_difference(*row.points)
+        if not isfinite(found.length):
+            return {}
+        return {
+            "trained length [%]": 100 * found.length,
+            "discarded prompts [% points]": 100 * (found.discarded - found.baseline_discarded),
+        }
+
+
+def _cost_columns(row: PairedDifference) -> dict[str, float]:
+    if row.cost_low_percent is None or row.cost_high_percent is None:
+        return {}
+    return {"low across costs [%]": row.cost_low_percent, "high across costs [%]": row.cost_high_percent}

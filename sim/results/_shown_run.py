@@ -1,0 +1,103 @@
+"""One run as text, with its costs, warnings and bottleneck."""
+
+from collections.abc import Mapping
+from html import escape
+
+import pandas as pd
+
+from libra.record._summary.metrics import METRICS
+from libra.record.frames import Frame
+from libra.record.results.run import RecordedRun
+from sim.results._data.conditions import costs_line, job_statement
+from sim.results._explaining.bottleneck import Bottleneck
+from sim.results._explaining.explanation import mean_bottleneck
+from sim.results._explaining.summary import (
+    closing_lines,
+    conclusion_lines,
+    main_metric_lines,
+    run_warnings,
+    wrapped,
+)
+from sim.results.labels import label, number
+from sim.results.text import MAX_WIDTH, columns_of_text, markup, paragraphs
+
+
+class ShownRun(RecordedRun):
+    """All of a run that its report draws on."""
+
+    @property
+    def cell(self) -> str:
+        """`axis=point, ..., seed=n` of a sweep's cell, `seed=n` of a run by itself."""
+        point: Mapping[str, str] = (self.manifest.get("cell") or {}).get("point", {})
+        return ", ".join(
+            f"{axis}={name}" for axis, name in {**point, "seed": self.manifest.get("seed")}.items()
+        )
+
+    @property
+    def costs(self) -> str:
+        """Whether the run's times are measured, from a table or analytic, in one line."""
+        return costs_line([self.record])
+
+    @property
+    def job_summary(self) -> str:
+        """The batch, group size, staleness bound, samples in flight and placement, with Libra's choices marked."""
+        return "\n".join(job_statement([self.record]))
+
+    @property
+    def warnings(self) -> list[str]:
+        """What makes the numbers misleading: refused or dropped work, or prompts that ran out."""
+        return run_warnings(self.record)
+
+    @property
+    def bottleneck(self) -> Bottleneck | None:
+        """What limits the run and a setting to try; `str` gives the sentence."""
+        return mean_bottleneck([self.record])
+
+    def figures(self) -> Frame:
+        """Summary for people: columns metric, value (text with unit) and meaning; unknown figures left out."""
+        rows = []
+        for metric, value in self.record.summary.items():
+            if value == value:
+                shown = label(metric)
+                text = f"{number(value * shown.scale)} {shown.unit}".rstrip()
+                rows.append((shown.name, text, METRICS[metric].doc if metric in METRICS else ""))
+        return pd.DataFrame(rows, columns=["metric", "value", "meaning"])
+
+    def table(self) -> str:
+        """The summary as text, for a terminal."""
+        rows = [[str(row.metric), str(row.value)] for row in self.figures().itertuples(index=False)]
+        head = f"{self.name}, seed {self.manifest.get('seed')}: ended {self.manifest.get('exit_reason')}"
+        lines = columns_of_text([["metric", "value"], *rows], left=1, max_cell=MAX_WIDTH)
+        notes = [*closing_lines(self.record), *(f"warning: {line}" for line in self.warnings)]
+        return "\n".join([head, *wrapped(self._real_lines()), *lines, *wrapped(notes)])
+
+    def _real_lines(self) -> list[str]:
+        """Say what a real run earned, and whether it was killed."""
+        if self.manifest.get("world") != "executor" or not self.is_full:
+            return []
+        lines = [f"note: {note}" for note in self.manifest.get("notes", []) if "was killed" in note]
+        rewards = self.trajectories.groupby("train_step")["reward"].mean()
+        if means := [f"{mean:.3f} in step {step}" for step, mean in rewards.items()]:
+            ends = dict.fromkeys((means[0], means[-1]))
+            lines.append(f"reward: {', '.join(ends)}; {rewards.mean():.3f} over all steps of this attempt")
+        return lines
+
+    def __str__(self) -> str:
+        """The job, its few main figures and its warnings."""
+        return "\n".join([*wrapped(self._answer()), *main_metric_lines(self.record), *wrapped(self._notes())])
+
+    def _answer(self) -> list[str]:
+        return [*conclusion_lines(self.record, hint=False), *self._real_lines()]
+
+    def _notes(self) -> list[str]:
+        more = "more: table(), summary, bottleneck or report()"
+        return [self.costs, more, *(f"warning: {line}" for line in self.warnings)]
+
+    def _repr_html_(self) -> str:
+        rows = [list(row) for row in self.figures().itertuples(index=False)]
+        table = markup(["metric", "value", "meaning"], rows, caption=self.name)
+        figures = "\n".join(main_metric_lines(self.record))
+        return (
+            f"{paragraphs(self._answer())}<pre>{escape(figures)}</pre>{paragraphs(self._notes())}"
+            f"<details><summary>All metrics</summary>{table}</details>"
+        )

@@ -1,0 +1,172 @@
+"""A sweep as tables and plots. A cell that was cut off is in no plot over cells."""
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+import numpy as np
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+
+from libra.core.errors import UserError
+from libra.record.results._plots.steps import plot_steps
+from sim.results import _curves, _sweep_text, plots
+from sim.results._data.conditions import (
+    basis_line,
+)
+from sim.results._data.sweep import status_of
+from sim.results._explaining import explanation
+from sim.results._explaining.sweep import ExplainedSweep
+from sim.results._naming import Arm, points_of
+from sim.results._shown_run import ShownRun
+from sim.results.labels import label
+from sim.results.plots._curves import plot_curves
+from sim.results.regret import MAKESPAN, makespan_frame, policy_axis
+from sim.results.table import sweep_footnotes, sweep_rows
+
+ShownRunT = TypeVar("ShownRunT", bound=ShownRun, covariant=True)
+
+
+class ShownSweep(ExplainedSweep[ShownRunT]):
+    """All of a sweep that its report draws on."""
+
+    def _open_run(self, folder: Path) -> ShownRunT:
+        return cast(ShownRunT, ShownRun(folder))
+
+    def details(self, point: Arm | None = None) -> str:
+        """The comparison with further metrics, and regret, wins, GPU time, bottlenecks and training data.
+
+        A `*` marks a mean whose paired difference from the baseline has an interval without 0.
+        point: the arm to explain; by default the best of your own, or else the largest win.
+        """
+        return _sweep_text.details(self._about(point))
+
+    def table(self) -> str:
+        """The same as `details`."""
+        return self.details()
+
+    def rows(self) -> list[list[str]]:
+        """Cells of the comparison, the head first; none where no cell has finished. n: seeds in the means."""
+        return sweep_rows(self)
+
+    def footnotes(self) -> list[str]:
+        """What a reader of `details` has to know, line by line."""
+        return sweep_footnotes(self)
+
+    def _colours(self, axis: str) -> dict[str, str]:
+        return plots.colours_of(self.file.axes.get(axis, [self.name]))
+
+    def plot_differences(self, metric: str | None = None, *, ax: Axes | None = None) -> Figure:
+        """Each arm's paired difference from the baseline, with its interval and a dot for each seed."""
+        chosen = self._metric(metric)
+        rows = self.differences(chosen)
+        seeds = []
+        for row in rows:
+            base, arm = (self.at(point)[chosen].to_numpy(np.float64) for point in row.points)
+            seeds.append((arm - base)[np.isfinite(arm - base)])
+        shown = label(chosen)
+        colours = [self._colours(row.axis)[row.point] for row in rows]
+        remarks = [self._data_difference(*row.points).brief() for row in rows]
+        return plots.plot_differences(
+            rows, seeds, colours, shown.name, unit=shown.unit, scale=shown.scale, remarks=remarks, ax=ax
+        )
+
+    def plot_curve(
+        self, setting: str, metric: str | None = None, *, paired: bool = False, ax: Axes | None = None
+    ) -> Figure:
+        """A metric against one of the `settings`, with 95 % intervals. An arm without that setting is a level line.
+
+        paired: draw the difference from the baseline in percent, whose intervals are those of the verdicts.
+        """
+        chosen, along = self._metric(metric), _curves.setting_named(setting, self._settings)
+        values = _curves.changes(self, chosen) if paired else _curves.means(self, chosen)
+        quantity = f"difference in {label(chosen).name} [%]" if paired else label(chosen).text
+        return plot_curves(_curves.curves_of(self, along, self._settings, values), along.name, quantity, ax)
+
+    def plot_steps(
+        self,
+        point: Arm | None = None,
+        seed: int | None = None,
+        *,
+        against: Arm | None = None,
+        window_s: tuple[float, float] | None = None,
+        ax: Axes | Sequence[Axes] | None = None,
+    ) -> Figure:
+        """Two arms on one seed: each replica's load, the trainer's work, and each step's straggler with its moves.
+
+        By default, these are the verdict's arm and its baseline.
+        """
+        row = explanation.featured(self)
+        arm = self.complete_point(row.points[1] if row and point is None else point)
+        baseline = row.points[0] if row and point is None else arm | dict(self.file.baseline)
+        if against is not None:
+            baseline = arm | points_of(against, self.file.axes)
+        runs = (self.run(each, seed) for each in (baseline, arm))
+        return plot_steps({run.cell: run.record for run in runs}, window_s=window_s, ax=ax)
+
+    def plot_gpu_time(self, points: Sequence[Arm] | Arm | None = None, *, ax: Axes | None = None) -> Figure:
+        """`gpu_time` as stacked bars."""
+        frame = self.gpu_time(points)
+        return plots.plot_gpu_time(frame, *explanation.gpu_time_unit(frame), ax=ax)
+
+    def plot_throughput(self, metric: str | None = None, *, ax: Axes | None = None) -> Figure:
+        """Bars of a metric, by default the sweep's own, with intervals over seeds (`sim.results.plots.plot_bars`)."""
+        chosen = self._metric(metric)
+        shown = label(chosen)
+        frame = self.frame if self.axis else self.frame.assign(sweep=self.name)
+        return plots.plot_bars(
+            frame,
+            chosen,
+            shown.text,
+            self.axis or "sweep",
+            self.other_axes,
+            scale=shown.scale,
+            baseline_point=self.file.baseline.get(self.axis, ""),
+            colours=self._colours(self.axis),
+            ax=ax,
+        )
+
+    def plot_regret(self, *, ax: Axes | None = None) -> Figure:
+        """Bars of the makespan: the lower bound, the oracle, the policies. Raises UserError without a policy axis."""
+        axis = policy_axis(self)
+        if not axis:
+            raise UserError(f"{self.directory}: no axis changes the router, so there is no regret to plot")
+        others = [name for name in self.axes if name != axis]
+        text = label(MAKESPAN).text
+        return plots.plot_bars(
+            makespan_frame(self),
+            MAKESPAN,
+            text,
+            axis,
+            others,
+            baseline_point=self.file.baseline.get(axis, ""),
+            colours=self._colours(axis),
+            ax=ax,
+        )
+
+    def plot_latency_cdf(self, *, ax: Axes | None = None, **others: str) -> Figure:
+        """Turn latency of each point of the compared axis, all seeds together, at one point of the other axes.
+
+        `others`: axis=point; axes left out stand at the baseline, else at their first point. Cells recorded as
+        summaries have no turns, and cells that were cut off do not count; a point with none but those is left out.
+        """
+        chosen = self.complete_point(others)
+        at = {axis: chosen[axis] for axis in self.other_axes}
+        parts: dict[str, Any] = {}
+        for name in self.file.axes.get(self.axis, [self.name]):
+            runs = self.runs(at | ({self.axis: name} if self.axis else {}))
+            found = [plots.turn_latencies(r.turns) for r in runs if r.is_full and status_of(r) == "finished"]
+            if found:
+                parts[name] = np.concatenate(found)
+        place = ", ".join(f"{axis}: {name}" for axis, name in at.items())
+        title = f"Turn latency, {place}" if place else ""
+        return plots.plot_latency_cdf(parts, title=title, colours=self._colours(self.axis), ax=ax)
+
+    def __str__(self) -> str:
+        return _sweep_text.answer(self, basis_line(self._records()))
+
+    def _repr_html_(self) -> str:
+        return _sweep_text.answer_html(self, basis_line(self._records()))
+
+
+AnySweep = ShownSweep[ShownRun]

@@ -1,0 +1,143 @@
+"""One search lays out the choices, credits each change, and wins by nothing but speed."""
+
+import json
+import re
+from html import unescape
+from math import prod
+
+import pytest
+
+import sim
+from libra.core.errors import UserError
+from sim.search import _progress
+from sim.search.space import Space
+from tests.support.full_size import for_simulator
+from tests.system.sweeps.test_search import SMALL
+from tests.system.tiny import write_experiment
+
+QUICK = {"candidates": 3, "seeds": 2, "static": True, "jobs": 1}
+
+
+def slow_tools(folder, **changes):
+    """Return a job whose trajectories mostly wait for a tool, one in eight of them for long."""
+    lines = ["trajectory_id,prompt_id,turn,prompt_tokens,output_tokens,tool_name,tool_latency_s"]
+    for number in range(64):
+        wait_s = 60 if number % 8 == 3 else 4 + number % 5
+        lines += [
+            f"{number},{number // 2},0,300,{20 + number},shell,{wait_s}",
+            f"{number},{number // 2},1,500,30,,0",
+        ]
+    (folder / "agent.csv").write_text("\n".join(lines) + "\n")
+    workload = {"kind": "turns", "path": "agent.csv", "num_epochs": 9, "order": "sample"}
+    sizes = {"batch_size": 8, "n_samples": 2, "total_steps": 8, "max_concurrent_rollouts": 8}
+    return write_experiment(folder, SMALL | sizes | {"workload": workload} | changes)
+
+
+@pytest.fixture(scope="module")
+def found(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("choices")
+    return sim.search(slow_tools(folder), out=folder / "out", **QUICK)
+
+
+def text_of(page):
+    return unescape(re.sub(r"<(svg|style).*?</\1>|<[^>]+>", " ", page, flags=re.S))
+
+
+def test_work_ahead_and_fewer_gpus_stand_beside_a_winner_that_keeps_the_jobs_limits(found):
+    rows = found.choices
+    assert list(rows.index[:2]) == ["as given", "winner"]
+    assert rows.loc["winner", ["num_gpus", "staleness_max"]].tolist() == [8, 0]
+    assert rows.loc[["1 batch ahead", "2 batches ahead"], "staleness_max"].tolist() == [1, 2]
+    assert rows.loc["2 batches ahead", "gain_percent"] > rows.loc["1 batch ahead", "gain_percent"] > 30
+    for parent, name in (("winner", "fewer GPUs"), ("2 batches ahead", "2 batches ahead, fewer GPUs")):
+        assert rows.loc[name, "num_gpus"] <= 4
+        assert rows.loc[name, "tokens_per_s"] >= 0.9 * rows.loc[parent, "tokens_per_s"]
+    assert (rows["gpu_hours"] == rows["hours"] * rows["num_gpus"]).all()
+    assert "mostly shell; halving that time would give at most" in " ".join(str(found).split())
+
+
+def test_each_choices_file_runs_with_its_figures(found):
+    for row in found.choices.iloc[1:].itertuples():
+        runs = [sim.run(row.file, seed=seed, record="summary") for seed in found.confirmation["seeds"]]
+        assert sum(run.summary["trained_tokens_per_s"] for run in runs) / 2 == pytest.approx(row.tokens_per_s)
+        assert for_simulator(row.file).experiment.cluster.num_gpus == row.num_gpus
+
+
+def test_the_reports_first_screen_has_the_job_the_choices_and_the_command(found):
+    first, _ = text_of((found.directory / "report.html").read_text()).split("Job files")
+    wanted = ["Qwen3-8B", "8 x H100", "8 steps of 8", "seeds 3 to 4", "hours", "2 batches ahead", "verdict"]
+    assert [each for each in (*wanted, f"libra run {found.job}") if each not in first] == []
+    assert len(found.plot_choices().axes[0].patches) == len(found.choices)
+
+
+def test_the_folder_of_an_earlier_release_opens_without_choices(found, tmp_path):
+    content = json.loads((found.directory / "search.json").read_text())
+    for key in ("choices", "choice_notes", "changes", "sample", "launch"):
+        del content["confirmation"][key]
+    (tmp_path / "search.json").write_text(json.dumps(content))
+    earlier = type(found)(tmp_path)
+    assert earlier.choices.empty
+    assert found.winner in str(earlier)
+    assert found.winner in earlier.report().read_text()
+    with pytest.raises(UserError, match="has no choices; search again"):
+        earlier.plot_choices()
+
+
+def test_slots_that_bind_get_a_choice_with_enough_of_them(tmp_path):
+    job = slow_tools(
+        tmp_path, **{"workload.slots": {"calls": 1}, "total_steps": 2, "cluster.gpus_per_node": 8}
+    )
+    rows = sim.search(job, out=tmp_path / "out", **QUICK | {"candidates": 1, "seeds": 1}).choices
+    assert rows.loc["more slots", "tokens_per_s"] > 1.2 * rows.loc["winner", "tokens_per_s"]
+    assert for_simulator(rows.loc["more slots", "file"]).experiment.workload.slots.calls > 1
+
+
+def test_a_default_that_throttles_the_baseline_gets_its_own_share_of_the_gain(tmp_path):
+    job = slow_tools(tmp_path, batch_size=256, total_steps=1)
+    job.write_text(job.read_text().replace("max_concurrent_rollouts: 8\n", ""))
+    preset = {"kind": "preset", "preset": "dapo_math", "length_scale": 0.02, "max_context_tokens": 8192}
+    found = sim.search(job, set={"workload": preset}, out=tmp_path / "out", choices=False, **QUICK)
+    first = found.changes.iloc[0]
+    assert (first["change"], first["lifts_default"]) == ("256 in flight instead of 64", True)
+    winner = found.choices.loc["winner", "gain_percent"]
+    assert prod(1 + found.changes["gain_percent"] / 100) == pytest.approx(1 + winner / 100)
+    assert list(found.choices.index) == ["as given", "winner"]
+    for text in (str(found), text_of(found.report().read_text())):
+        assert "Libra's own defaults held the baseline back: 256 in flight instead of 64" in text
+
+
+def test_the_bar_names_the_round_and_the_leader(tmp_path, monkeypatch):
+    shown, count = [], _progress.Progress.on_trial
+
+    def on_trial(self, trial, error):
+        count(self, trial, error)
+        shown.append(str(self._bar))
+
+    monkeypatch.setattr("sim.results._progress.is_watched", lambda: True)
+    monkeypatch.setattr(_progress.Progress, "on_trial", on_trial)
+    found = sim.search(write_experiment(tmp_path, SMALL), out=tmp_path / "out", choices=False, **QUICK)
+    last_round = [line for line in shown if line.startswith("round 3 of 3")]
+    assert any(f"leader: {setup}" in last_round[0] for setup in found.ranking.index)
+
+
+LONG = {
+    "model_arch_config": "Qwen3-30B-A3B",
+    "cluster.num_nodes": 4,
+    "colocate": True,
+    "train_gpus": 32,
+    "heterogeneous_rollout": {"instances": [{"tp": 2, "count": 16}], "max_model_len": 75_776},
+}
+"""An engine of TP 1 holds this context alone, but not beside the trainer."""
+
+
+def test_no_setup_has_an_engine_that_cannot_hold_the_longest_context(tmp_path):
+    space = Space(for_simulator(write_experiment(tmp_path, SMALL | LONG)).document, keep=["colocate"])
+    setups = [space.setup(plan, colocated=True) for plan in space.colocations]
+    assert {each.rollout_tp[0]: space.allows(each) for each in setups}.items() >= {1: False, 2: True}.items()
+
+
+def test_if_none_can_the_search_says_so_first_and_writes_nothing(tmp_path, refused):
+    job = write_experiment(tmp_path, SMALL | LONG | {"global_resource_planner.allowed_rollout_tp": [1]})
+    said = refused("search", job, "--keep", "colocate")
+    assert said.startswith("error: no setup can hold the job's longest context: ")
+    assert "75,776, but the cache of a replica of TP 1 holds" in said
