@@ -13,6 +13,7 @@ from libra.config._completion.table import fewest_steps
 from libra.config._findings.uncertain_costs import NUM_SEEDS
 from libra.config._sources.arguments import say
 from libra.config.document import Document
+from libra.config.planning import workload_sizes
 from libra.config.policies._snapshots import move_to_files
 from libra.core._parts import option
 from libra.core.errors import UserError
@@ -137,7 +138,7 @@ def run_search(
 def _default_steps(space: Space) -> int:
     """A step of an agent has thousands of turns, so its runs get fewer steps."""
     experiment = space.given.experiment
-    turns = experiment.batch_size * float(space.model.sizes.num_turns.mean())
+    turns = experiment.batch_size * float(workload_sizes(space.given).num_turns.mean())
     fewest = max(_STEADY_STEPS, fewest_steps(ceil(experiment.batches_ahead)))
     return min(space.trial_steps, DEFAULT_STEPS, max(fewest, int(_AFFORDABLE_TURNS / turns)))
 

@@ -85,6 +85,7 @@ def test_policies_that_change_nothing_tie_with_their_control_and_are_marked(ente
     )
     assert rows.loc["same", "speedup"] == rows.loc["pipelinerl", "speedup"]
     assert rows.loc["same + switches", "never_acted"].endswith(f"are those of {CONTROL}")
-    assert str(found).splitlines()[0].endswith("verdict: tied.")
+    assert "(95 % interval: 1.00 to 1.00); verdict: tied" in str(found).splitlines()[0]
+    assert rows.loc["same + switches", "caveats"] == rows.loc[CONTROL, "caveats"]
     assert "verdict: won" not in str(found)
     assert f"Runs have {TINY['total_steps']} steps. Intervals are paired over these seeds: " in str(found)
