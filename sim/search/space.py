@@ -237,7 +237,7 @@ class Space:
         if not found:
             refused = [(setup, reason) for setup, reason in self._refusals.items() if reason]
             setup, reason = min(refused, key=lambda each: len(each[0].mechanisms))
-            if all(each.key == _CONTEXT for _, each in refused):
+            if reason.key == _CONTEXT:
                 raise UserError(("no setup can hold the job's longest context: ", reason))
             raise UserError((f"no setup fits the experiment; the simplest ({setup}) is refused: ", reason))
         return found

@@ -34,9 +34,23 @@ def slow_tools(folder, **changes):
 
 
 @pytest.fixture(scope="module")
-def found(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("choices")
-    return sim.search(slow_tools(folder), out=folder / "out", **QUICK)
+def bars():
+    """The progress bar after each trial of `found`."""
+    return []
+
+
+@pytest.fixture(scope="module")
+def found(tmp_path_factory, bars):
+    folder, count = tmp_path_factory.mktemp("choices"), _progress.Progress.on_trial
+
+    def on_trial(self, trial, error):
+        count(self, trial, error)
+        bars.append(str(self._bar))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("sim.results._progress.is_watched", lambda: True)
+        patch.setattr(_progress.Progress, "on_trial", on_trial)
+        return sim.search(slow_tools(folder), out=folder / "out", **QUICK)
 
 
 def text_of(page):
@@ -70,6 +84,12 @@ def test_the_reports_first_screen_has_the_job_the_choices_and_the_command(found)
     assert len(found.plot_choices().axes[0].patches) == len(found.choices)
 
 
+def test_the_bar_names_the_round_and_the_leader(found, bars):
+    last_round = next(line for line in bars if line.startswith("round 3 of 3"))
+    assert any(f"leader: {setup}" in last_round for setup in found.ranking.index)
+    assert any(line.startswith("2 batches ahead") for line in bars)
+
+
 def test_the_folder_of_an_earlier_release_opens_without_choices(found, tmp_path):
     content = json.loads((found.directory / "search.json").read_text())
     for key in ("choices", "choice_notes", "changes", "sample", "launch"):
@@ -84,8 +104,10 @@ def test_the_folder_of_an_earlier_release_opens_without_choices(found, tmp_path)
 
 
 def test_slots_that_bind_get_a_choice_with_enough_of_them(tmp_path):
+    played = {"kind": "turns", "path": "agent.csv", "order": "sample"}
+    tasks = {"kind": "arithmetic", "sandbox": {"max_concurrent": 1}}
     job = slow_tools(
-        tmp_path, **{"workload.slots": {"calls": 1}, "total_steps": 2, "cluster.gpus_per_node": 8}
+        tmp_path, total_steps=2, workload={"kind": "environment", "environment": tasks, "simulated": played}
     )
     rows = sim.search(job, out=tmp_path / "out", **QUICK | {"candidates": 1, "seeds": 1}).choices
     assert rows.loc["more slots", "tokens_per_s"] > 1.2 * rows.loc["winner", "tokens_per_s"]
@@ -93,31 +115,17 @@ def test_slots_that_bind_get_a_choice_with_enough_of_them(tmp_path):
 
 
 def test_a_default_that_throttles_the_baseline_gets_its_own_share_of_the_gain(tmp_path):
-    job = slow_tools(tmp_path, batch_size=256, total_steps=1)
+    job = slow_tools(tmp_path, batch_size=128, total_steps=1)
     job.write_text(job.read_text().replace("max_concurrent_rollouts: 8\n", ""))
     preset = {"kind": "preset", "preset": "dapo_math", "length_scale": 0.02, "max_context_tokens": 8192}
     found = sim.search(job, set={"workload": preset}, out=tmp_path / "out", choices=False, **QUICK)
     first = found.changes.iloc[0]
-    assert (first["change"], first["lifts_default"]) == ("256 in flight instead of 64", True)
+    assert (first["change"], first["lifts_default"]) == ("128 in flight instead of 64", True)
     winner = found.choices.loc["winner", "gain_percent"]
     assert prod(1 + found.changes["gain_percent"] / 100) == pytest.approx(1 + winner / 100)
     assert list(found.choices.index) == ["as given", "winner"]
     for text in (str(found), text_of(found.report().read_text())):
-        assert "Libra's own defaults held the baseline back: 256 in flight instead of 64" in text
-
-
-def test_the_bar_names_the_round_and_the_leader(tmp_path, monkeypatch):
-    shown, count = [], _progress.Progress.on_trial
-
-    def on_trial(self, trial, error):
-        count(self, trial, error)
-        shown.append(str(self._bar))
-
-    monkeypatch.setattr("sim.results._progress.is_watched", lambda: True)
-    monkeypatch.setattr(_progress.Progress, "on_trial", on_trial)
-    found = sim.search(write_experiment(tmp_path, SMALL), out=tmp_path / "out", choices=False, **QUICK)
-    last_round = [line for line in shown if line.startswith("round 3 of 3")]
-    assert any(f"leader: {setup}" in last_round[0] for setup in found.ranking.index)
+        assert "Libra's own defaults held the baseline back: 128 in flight instead of 64" in text
 
 
 LONG = {
@@ -139,5 +147,5 @@ def test_no_setup_has_an_engine_that_cannot_hold_the_longest_context(tmp_path):
 def test_if_none_can_the_search_says_so_first_and_writes_nothing(tmp_path, refused):
     job = write_experiment(tmp_path, SMALL | LONG | {"global_resource_planner.allowed_rollout_tp": [1]})
     said = refused("search", job, "--keep", "colocate")
-    assert said.startswith("error: no setup can hold the job's longest context: ")
+    assert said.startswith("no setup can hold the job's longest context: ")
     assert "75,776, but the cache of a replica of TP 1 holds" in said
