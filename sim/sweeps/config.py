@@ -22,7 +22,8 @@ class SweepConfig:
 
     axes: dict[str, Any] = field(default_factory=dict[str, Any])
     """Axes by name: a key path with a list of values, or named points with `{key path: value}` overrides. A mapping
-    as a value replaces its whole section, and null drops an inherited point or axis."""
+    as a value replaces its whole section, except for the settings that a policy inherits, and null drops an inherited
+    point or axis."""
     seeds: int | tuple[int, ...] = 1
     """A list of seeds, or a count n for the experiment's seed plus 0 to n - 1."""
     baseline: dict[str, Any] = field(default_factory=dict[str, Any])
