@@ -12,7 +12,7 @@ from sim.search._confirming import Confirmed, FreshSeeds
 from sim.search._progress import Progress
 from sim.search._same_data import SameData
 from sim.search._simplest import TIE, best_plain, prefer_simplest
-from sim.search._variants import Scope, VariedSpace, smaller_clusters, with_batches_ahead
+from sim.search._variants import Scope, VariedSpace, num_gpus_of, smaller_clusters, with_batches_ahead
 from sim.search.halving import Round, Standings, rounds_of, search
 from sim.search.setups import Setup
 from sim.search.space import FAMILIES, Space
@@ -22,6 +22,8 @@ KEPT_SHARE: Final = 0.9
 """Fewer GPUs must keep this share of the throughput."""
 _PROMISING_SHARE: Final = 0.86
 """From this share on in a first, short round, a smaller cluster is searched in full."""
+_MOST_MISSES: Final = 2
+"""Smaller clusters are tried until so many in a row fail. A model may suit two nodes better than three."""
 _AHEAD: Final = {1: "1 batch ahead", 2: "2 batches ahead"}
 _PLAIN_FILE: Final = "choice_plain.yaml"
 _SLOTS_FILE: Final = "choice_more_slots.yaml"
@@ -88,42 +90,49 @@ class Chooser:
                 yield parent
 
     def _on_fewer_gpus(self, parent: Choice, file: str) -> Choice | None:
-        """Bisect the cluster's size by short runs, and go up from there until a size holds on the fresh seeds."""
+        """Go down through the cluster's sizes by short runs, and up again until one holds on the fresh seeds."""
         experiment = parent.space.given.experiment
         prefix = f"{parent.name}, " if parent.changes else ""
         self.progress.begin(f"{prefix}fewer GPUs", 0)
         sizes = [{**parent.changes, **each} for each in smaller_clusters(experiment)]
-        # Most jobs need all their GPUs, which the next smaller cluster shows at once.
-        promising, hopeless = 0, len(sizes)
-        while promising < hopeless:
-            tried = (promising + hopeless) // 2 if promising else 0
-            if self._is_promising(parent, sizes[tried]):
-                promising = tried + 1
+        promising: list[dict[str, Any]] = []
+        misses: list[str] = []
+        for changes in sizes:
+            if miss := self._shortfall(parent, changes):
+                misses.append(miss)
             else:
-                hopeless = tried
-        for changes in reversed(sizes[:promising]):
+                promising, misses = [changes, *promising], []
+            if len(misses) == _MOST_MISSES:
+                break
+        for changes in promising:
             try:
                 found = self._best(f"{prefix}fewer GPUs", file, parent, changes)
-            except UserError:  # No setup fits this size, although one fits a smaller one.
+            except UserError:  # Its longer runs have failed.
                 continue
             if found.confirmed.rate >= KEPT_SHARE * parent.confirmed.rate:
                 return found
         if sizes:
             subject = f"with {parent.name}, no" if parent.changes else "at the job's own staleness, no"
-            self.notes.append(f"{subject} smaller cluster keeps nine tenths of the throughput")
+            nearest = f"; {misses[0]}" if misses and not promising else ""
+            self.notes.append(f"{subject} smaller cluster keeps nine tenths of the throughput{nearest}")
         return None
 
-    def _is_promising(self, parent: Choice, changes: Mapping[str, Any]) -> bool:
-        first = self._rounds(parent.space)[0]
+    def _shortfall(self, parent: Choice, changes: Mapping[str, Any]) -> str:
+        """Return why short runs on a smaller cluster do not promise enough, or an empty string if they do."""
+        first, size = self._rounds(parent.space)[0], f"on {num_gpus_of(changes)} GPUs"
         try:
             space = VariedSpace(self.checked.trials.document, changes, self.scope)
             setups = dict.fromkeys([*_like(parent, space), *space.first(len(FAMILIES))])
-        except UserError:  # The job does not fit.
-            return False
+        except UserError as error:
+            return f"{size}: {error}"
         reference = Trial(str(parent.setup), parent.space.settings(parent.setup), first.num_steps, first.seed)
-        least = _PROMISING_SHARE * throughput(parent.confirmed.source.run([reference]))
-        trials = (Trial(str(each), space.settings(each), first.num_steps, first.seed) for each in setups)
-        return any(throughput(self._checked(space).run([trial])) >= least for trial in trials)
+        whole, best = throughput(parent.confirmed.source.run([reference])), 0.0
+        for setup in setups:
+            trial = Trial(str(setup), space.settings(setup), first.num_steps, first.seed)
+            best = max(best, throughput(self._checked(space).run([trial])))
+            if best >= _PROMISING_SHARE * whole:
+                return ""
+        return f"{size}, short runs keep {100 * best / whole:.0f} %"
 
     def _with_more_slots(self, parents: Sequence[Choice]) -> Choice | None:
         """Return the first of these that waits for slots, with enough of them. Otherwise note what tools cost."""

@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from math import ceil
 from typing import Any, Final
 
 from libra.config._completion.candidates import SEQUENCES
@@ -74,8 +75,15 @@ def with_batches_ahead(experiment: ExperimentConfig, ahead: int) -> dict[str, An
 
 
 def smaller_clusters(experiment: ExperimentConfig) -> list[dict[str, Any]]:
-    """Return the settings of each smaller cluster, the largest first: whole nodes, and then parts of one."""
+    """Return the settings of smaller clusters, the largest first: whole nodes, and then parts of one."""
     num_nodes, per_node = experiment.cluster.num_nodes, experiment.cluster.gpus_per_node
-    sizes = [(count, per_node) for count in range(num_nodes - 1, 0, -1)]
+    eighths = {ceil(num_nodes * part / 8) for part in range(1, 8)}
+    halves = {num_nodes >> times for times in range(1, num_nodes.bit_length())}
+    sizes = [(count, per_node) for count in sorted((eighths | halves) - {num_nodes}, reverse=True)]
     sizes += [(1, count) for count in range(per_node - 1, 0, -1) if count % 2 == 0 or count == 1]
     return [{_NODES: count, _PER_NODE: gpus} for count, gpus in sizes]
+
+
+def num_gpus_of(changes: Mapping[str, Any]) -> int:
+    """Return the size of one of those clusters."""
+    return changes[_NODES] * changes[_PER_NODE]

@@ -90,5 +90,5 @@ def set_default(document: Document, key: str, value: Any, origin: str) -> None:
 def remove(document: Document, key: str) -> None:
     """Remove a key, if the document has it."""
     section, _, name = key.rpartition(".")
-    if isinstance(holder := value_at(document, section), dict):
+    if isinstance(holder := value_at(document, section) if section else document.tree, dict):
         cast(Tree, holder).pop(name, None)

@@ -64,7 +64,7 @@ def test_work_ahead_and_fewer_gpus_stand_beside_a_winner_that_keeps_the_jobs_lim
     assert rows.loc[["1 batch ahead", "2 batches ahead"], "staleness_max"].tolist() == [1, 2]
     assert rows.loc["2 batches ahead", "gain_percent"] > rows.loc["1 batch ahead", "gain_percent"] > 30
     for parent, name in (("winner", "fewer GPUs"), ("2 batches ahead", "2 batches ahead, fewer GPUs")):
-        assert rows.loc[name, "num_gpus"] <= 4
+        assert rows.loc[name, "num_gpus"] < 4, "fewer than the trainer had"
         assert rows.loc[name, "tokens_per_s"] >= 0.9 * rows.loc[parent, "tokens_per_s"]
     assert (rows["gpu_hours"] == rows["hours"] * rows["num_gpus"]).all()
     assert "mostly shell; halving that time would give at most" in " ".join(str(found).split())
