@@ -13,6 +13,7 @@ from libra.core._names import listed
 from libra.record.reader import Run
 from sim.results._data.job_differences import job_difference
 from sim.search._result import TRIALS
+from sim.search._tables import changes_table, choices_table
 from sim.sweeps.config import CELLS
 
 _JOB: Final = "experiments/reasoning.yaml"
@@ -40,6 +41,10 @@ def search(folder: Path, jobs: int) -> Result:
     table = [["Setup", "Round 1", "Round 2", "Round 3"]]
     for setup, rates in found.ranking["tokens_per_s"].head(_LEADERS).items():
         table.append([str(setup), *(f"{rate:,.0f}" for rate in rates), *[""] * (3 - len(rates))])
+    changes, choices = (
+        changes_table(found.confirmation["changes"]),
+        choices_table(found.confirmation["choices"]),
+    )
     num_gpus = before["cluster"]["num_nodes"] * before["cluster"]["gpus_per_node"]
     return Result(
         "search",
@@ -56,7 +61,7 @@ def search(folder: Path, jobs: int) -> Result:
             "verdict": found.confirmation["comparison"],
             "across_costs": found.confirmation["across_costs"],
         },
-        tables={"leaders": table},
+        tables={"leaders": table, "changes": changes, "choices": choices},
     )
 
 

@@ -23,7 +23,7 @@ class Runner(Protocol):
 def prefer_simplest(
     space: Space, trials: Runner, standings: Standings[Setup], rounds: Sequence[Round]
 ) -> None:
-    """Try the best setup without mechanisms, and the leader without each of its own. The simplest tie then leads."""
+    """Try the best setup without mechanisms, and the simplest tie without each of its own. That tie then leads."""
     leader = standings.ranking()[0]
 
     def ties(setup: Setup) -> bool:
@@ -37,16 +37,19 @@ def prefer_simplest(
             own += trials.run([Trial(str(setup), space.settings(setup), this.num_steps, this.seed)])
         return standings.score(setup) >= TIE * standings.score(leader)
 
-    plain = best_plain(space, standings)
-    if not (plain is not None and ties(plain)):
-        simpler = leader
-        for mechanism in reversed(space.mechanisms):
-            if mechanism in simpler.mechanisms:
-                without = space.switched(simpler, mechanism)
-                simpler = without if space.allows(without) and ties(without) else simpler
-    finalists = [each for each in standings.ranking() if len(standings.measured[each]) == len(rounds)]
-    tied = [each for each in finalists if standings.score(each) >= TIE * standings.score(finalists[0])]
-    standings.preferred = min(tied, key=lambda each: _complexity(space, each))
+    def simplest_tie() -> Setup:
+        finalists = [each for each in standings.ranking() if len(standings.measured[each]) == len(rounds)]
+        tied = [each for each in finalists if standings.score(each) >= TIE * standings.score(finalists[0])]
+        return min(tied, key=lambda each: _complexity(space, each))
+
+    if (plain := best_plain(space, standings)) is not None:
+        ties(plain)
+    simpler = simplest_tie()
+    for mechanism in reversed(space.mechanisms):
+        if mechanism in simpler.mechanisms:
+            without = space.switched(simpler, mechanism)
+            simpler = without if space.allows(without) and ties(without) else simpler
+    standings.preferred = simplest_tie()
 
 
 def best_plain(space: Space, standings: Standings[Setup]) -> Setup | None:

@@ -187,7 +187,7 @@ def test_a_class_from_a_cell_is_swept_trained_killed_and_resumed_with_its_state(
 
 def test_a_search_runs_a_cells_class_on_slurm(hosts, kernel):
     write_experiment(hosts.shared / "tiny")
-    search = "sim.search('tiny/tiny.yaml', Counting, candidates=2, seeds=1, jobs=1, backend='slurm')"
+    search = "sim.search('tiny/tiny.yaml', Counting, candidates=2, seeds=1, choices=False, jobs=1, backend='slurm')"
     outputs = kernel(POLICY, f"import sim\nprint({search}.job.read_text())")
     assert errors(outputs) == []
     assert ".pickle:Counting" in str(outputs)

@@ -144,7 +144,18 @@ def test_a_run_warns_of_a_default_limit_only_if_it_binds(tmp_path, changes, key)
 def test_the_winner_of_a_search_names_its_sync_mode_and_is_not_behind_a_direct_split(libra):
     small = ("batch_size=64", "total_steps=3", "policies.admission.beyond_last_step=false")
     said = libra(
-        "search", REAL_JOB, *small, "--candidates", "5", "--seeds", "1", "--jobs", "1", "--out", "found"
+        "search",
+        REAL_JOB,
+        *small,
+        "--candidates",
+        "5",
+        "--seeds",
+        "1",
+        "--jobs",
+        "1",
+        "--out",
+        "found",
+        "--no-choices",
     )
     assert re.search(r"winner: .*, direct sync\n", said)
     assert re.search(r"s a step: \S+ h and \S+ GPU-hours for 3 steps", said)

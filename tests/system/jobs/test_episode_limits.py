@@ -70,7 +70,7 @@ def planned(capsys):
 
 
 def searched():
-    result = sim.search(JOB, seeds=1, jobs=1, fresh=True)
+    result = sim.search(JOB, seeds=1, choices=False, jobs=1, fresh=True)
     assert "limits" not in yaml.safe_load(result.job.read_text())["workload"]
     return result.ranking["tokens_per_s"].tolist()
 

@@ -63,7 +63,7 @@ def trained(run):
 )
 def test_a_search_and_a_sweep_train_the_tables_batches_on_policy_in_both_forms(workload):
     job = CLUSTER | PLACED | {"workload": workload}
-    found = sim.search(job, out="search", candidates=1, seeds=1, static=True)
+    found = sim.search(job, out="search", candidates=1, seeds=1, choices=False, static=True)
     assert trained(sim.run(found.job)) == (24, 8, 0)
     assert trained(sim.sweep(job, ["least_connections"], seeds=1).run()) == (24, 8, 0)
 
@@ -189,7 +189,7 @@ def test_a_search_offers_only_tp_sizes_that_vllm_can_start_and_a_given_one_is_ma
         "model_arch_config": PHI_3_MEDIUM,
         "workload": "rollouts.csv",
     }
-    found = sim.search(job, out="search", candidates=6, seeds=1, steps=2)
+    found = sim.search(job, out="search", candidates=6, seeds=1, choices=False, steps=2)
     assert {
         each["tp"] for row in found.ranking["settings"] for each in row["heterogeneous_rollout.instances"]
     } <= {1, 2}
@@ -199,7 +199,9 @@ def test_a_search_offers_only_tp_sizes_that_vllm_can_start_and_a_given_one_is_ma
 
 
 def test_a_winner_with_host_sync_comes_with_a_setup_that_the_executor_accepts(capsys):
-    found = sim.search(CLUSTER | {"workload": "rollouts.csv"}, out="search", candidates=2, seeds=1, steps=2)
+    found = sim.search(
+        CLUSTER | {"workload": "rollouts.csv"}, out="search", candidates=2, seeds=1, choices=False, steps=2
+    )
     assert found.winner.endswith("host sync")
     assert "the best that the executor can train is trainable.yaml" in " ".join(str(found).split())
     real = ["--set", "executor.model_path=Qwen/Qwen3-0.6B", "--set", "executor.playback=true"]
@@ -210,7 +212,7 @@ def test_a_winner_with_host_sync_comes_with_a_setup_that_the_executor_accepts(ca
 @pytest.mark.soak  # tests/system/benchmark/test_benchmark_tracks.py has the searched setups and a user's table.
 def test_a_benchmark_on_a_job_has_the_best_static_setup_and_prints_throughputs():
     job = CLUSTER | {"name": "mine", "workload": "rollouts.csv", "total_steps": 2}
-    found = sim.search(job, out="search", static=True, seeds=1)
+    found = sim.search(job, out="search", static=True, seeds=1, choices=False)
     result = sim.benchmark(experiment=job, references=[], seeds=1, out="benchmark")
     winner = found.ranking["settings"].iloc[0]
     cells = Path("benchmark").glob("job-mine/*/references/sync/cells/*/manifest.json")

@@ -231,7 +231,9 @@ def test_a_released_sweep_resumes_in_file_order(table, tmp_path, monkeypatch):
 
 def test_a_released_search_resumes_in_file_order_and_a_new_one_samples(table, tmp_path, monkeypatch):
     def rates(seeds=1, **options):
-        found = sim.search(OF_TABLE, candidates=1, seeds=seeds, static=True, out="old", jobs=1, **options)
+        found = sim.search(
+            OF_TABLE, candidates=1, seeds=seeds, choices=False, static=True, out="old", jobs=1, **options
+        )
         again = sim.run(found.job, set={"seed": found.confirmation["seeds"][-1]}).summary
         assert again["trained_tokens_per_s"] == pytest.approx(found.confirmation["winner_tokens_per_s"][-1])
         return set(found.confirmation["winner_tokens_per_s"])

@@ -207,7 +207,7 @@ def test_the_plan_predicts_the_gain_of_a_free_age(placement):
 
 def test_a_search_keeps_both_limits(tmp_path):
     limits = {AHEAD: 0.5, AGE: None, "total_steps": 4}
-    found = sim.search(JOB, set=limits, out=tmp_path, candidates=2, seeds=1, static=True)
+    found = sim.search(JOB, set=limits, out=tmp_path, candidates=2, seeds=1, choices=False, static=True)
     values = sim.check(found.job).values["value"]
     assert (values[AHEAD], values[AGE]) == (0.5, 1_000_000)
 

@@ -152,7 +152,9 @@ def four_keys(model, num_nodes, prompts=4):
 
 @pytest.mark.parametrize(("model", "num_nodes"), soak_except([("GLM-4.5", 8), ("DeepSeek-V3", 16)], 0))
 def test_four_keys_find_a_setup_that_needs_offloading_and_ranks(model, num_nodes):
-    found = sim.search(four_keys(model, num_nodes, prompts=32), out="search", candidates=2, seeds=1)
+    found = sim.search(
+        four_keys(model, num_nodes, prompts=32), out="search", candidates=2, seeds=1, choices=False
+    )
     best = sim.check(found.job).values["value"]
     assert best["trainer.optimizer.optimizer_cpu_offload"] is True
     assert best[INSTANCES][0]["dp"] > 1

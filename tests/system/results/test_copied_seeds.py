@@ -63,7 +63,9 @@ def test_the_advice_gives_seeds_that_differ(job):
 def test_a_search_does_not_confirm_its_winner_on_copies(job, tmp_path, capsys):
     job |= {"train_gpus": 2, "batch_size": 16, "total_steps": 2}
     job |= {"heterogeneous_rollout": {"instances": [{"tp": 1, "count": 2}]}}
-    found = sim.search(job, candidates=4, seeds=2, static=True, out=tmp_path / "out").confirmation
+    found = sim.search(
+        job, candidates=4, seeds=2, choices=False, static=True, out=tmp_path / "out"
+    ).confirmation
     out, err = capsys.readouterr()
     assert found["verdict"] == "undecided"
     assert WARNING in found["caveat"]

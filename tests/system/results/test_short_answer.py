@@ -115,7 +115,9 @@ def test_the_command_ends_with_the_cause_and_its_flag_has_the_rest(tmp_path, mon
 
 
 def test_a_search_ends_with_its_verdict_cause_and_range(tmp_path, capsys):
-    found = sim.search(write_experiment(tmp_path, VARIED), candidates=7, seeds=3, out=tmp_path / "out")
+    found = sim.search(
+        write_experiment(tmp_path, VARIED), candidates=7, seeds=3, choices=False, out=tmp_path / "out"
+    )
     out, err = capsys.readouterr()
     ending = f"against the experiment as given: better {found.confirmation['cause']}"
     ending += f" {found.confirmation['across_costs']}"

@@ -204,7 +204,7 @@ def test_search_picks_a_setup_that_distorts_the_data_only_if_asked(experiment, t
     job = experiment | {"max_head_offpolicyness": 2, "max_concurrent_rollouts": 4, "total_steps": 12}
     job |= {"policies": {"training": {"on_stale": "drop"}}}
     options = {"candidates": 8, "seeds": 4, "static": True, "keep": ["colocate"], "out": tmp_path}
-    options["set"] = SHUFFLED
+    options |= {"set": SHUFFLED, "choices": False}
     asked = sim.search(job, allow_other_data=True, **options)
     assert asked.confirmation["verdict"] == "better, other data"
     assert "shorter" in asked.confirmation["data_difference"]

@@ -100,7 +100,12 @@ def test_version_1_of_the_file_is_read():
 def test_a_search_gives_the_range_of_its_gain(tmp_path):
     slow = {REPLICAS: [{"tp": 1}], "workload.repeat": 4, "workload.order": "shuffle"}
     found = sim.search(
-        write_experiment(tmp_path, slow), out=tmp_path / "s", candidates=2, seeds=2, static=True
+        write_experiment(tmp_path, slow),
+        out=tmp_path / "s",
+        candidates=2,
+        seeds=2,
+        static=True,
+        choices=False,
     )
     confirmation = found.confirmation
     gain = 100 * (sum(confirmation["winner_tokens_per_s"]) / sum(confirmation["given_tokens_per_s"]) - 1)
