@@ -1,7 +1,7 @@
 """A search's report. Its first screen has the job, the answer, its cause and doubt, the choices and the command."""
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 from libra.record.reader import Run
 from libra.record.results._plots.style import house_style
@@ -11,7 +11,17 @@ from sim.results.report import page
 from sim.results.report._parts import explanation, render
 from sim.results.report.pictures import Picture
 from sim.results.text import markup, paragraphs
-from sim.search._tables import CHANGES_TITLE, LEGEND, changes_table, choices_table, files_table, main_cause
+from sim.search._tables import (
+    CHANGES_TITLE,
+    LEGEND,
+    best_choices,
+    changes_table,
+    choices_table,
+    files_table,
+    main_cause,
+)
+
+_CHANCE: Final = "The seeds do not tell the winner's gain from chance. More of them may."
 
 
 @house_style
@@ -41,7 +51,8 @@ def _first_screen(found: Mapping[str, Any], files: dict[str, bytes]) -> Iterator
         "Winner": f"{winner['setup']}. It keeps the job's GPUs and staleness, and takes {number(winner['hours'])} "
         f"hours. Its throughput: {found['comparison']}.",
         "Main cause": main_cause(changes),
-        "Main doubt": found.get("across_costs", ""),
+        "Main doubt": _CHANCE if found.get("verdict") == "undecided" else found.get("across_costs", ""),
+        "With other limits": best_choices(choices),
         "Launch": found["launch"],
     }
     yield page.lead(found["sample"])
@@ -50,7 +61,7 @@ def _first_screen(found: Mapping[str, Any], files: dict[str, bytes]) -> Iterator
     head, *rows = choices_table(choices)
     verdicts = [[*cells, row.get("verdict", "")] for cells, row in zip(rows, choices, strict=True)]
     yield page.scroll(markup([*head, "verdict"], verdicts))
-    yield page.notes([LEGEND, *found["choice_notes"]])
+    yield page.notes([LEGEND, *(f"{note[0].upper()}{note[1:]}." for note in found["choice_notes"])])
     yield render(Picture("choices", "The choices, as simulated.", plot_choices(choices, None)), files)
     head, *rows = files_table(choices)
     yield page.section("Job files", page.scroll(markup(head, rows, left=len(head))))

@@ -46,6 +46,26 @@ def main_cause(changes: Sequence[Row]) -> str:
     return f"The {kind} gain is that of {largest['change']}, with {_percent(largest['gain_percent'], 1)}."
 
 
+def best_choices(choices: Sequence[Row]) -> str:
+    """Return a sentence each on the fastest and the cheapest choice, unless that is the winner."""
+    winner, *others = (row for row in choices if "file" in row)
+    fastest = max([winner, *others], key=lambda row: row["tokens_per_s"])
+    cheapest = min([winner, *others], key=lambda row: row["gpu_hours"])
+    sentences: list[str] = []
+    if fastest is not winner:
+        ratio = fastest["tokens_per_s"] / winner["tokens_per_s"]
+        sentences.append(
+            f'The fastest choice is "{fastest["choice"]}", with {ratio:.2f} times the winner\'s throughput, on '
+            f"samples that are {fastest['staleness_mean']:.1f} steps old."
+        )
+    if cheapest is not winner and cheapest is not fastest:
+        sentences.append(
+            f'The cheapest choice is "{cheapest["choice"]}", on {cheapest["num_gpus"]:,} GPUs, with '
+            f"{number(cheapest['gpu_hours'])} GPU-hours against the winner's {number(winner['gpu_hours'])}."
+        )
+    return " ".join(sentences)
+
+
 def choices_table(choices: Sequence[Row]) -> Table:
     """Return the figures of the choices, with their head."""
     table = [["choice", "GPUs", "tokens/s", "gain", "seeds", "costs", "age", "hours", "GPU-hours"]]
@@ -80,7 +100,7 @@ def closing_lines(confirmation: Row) -> list[str]:
             *columns_of_text(choices_table(choices), 1, max_cell=40),
         ]
         lines += wrapped(f"{file}: {setup}" for _, file, setup in files_table(choices)[1:])
-        lines += wrapped([LEGEND, *confirmation["choice_notes"]])
+        lines += wrapped([LEGEND, *confirmation["choice_notes"], best_choices(choices)])
     return [*lines, *filter(None, [confirmation.get("launch", "")])]
 
 

@@ -25,10 +25,7 @@ def plot_choices(choices: Sequence[Mapping[str, Any]], ax: Axes | Sequence[Axes]
                 choices[0]["tokens_per_s"] * (1 + row[f"cost_{end}_percent"] / 100) for end in ("low", "high")
             ]
             whiskers = speed.plot(ends, [place, place], color=ink(), marker="|", linewidth=1)
-    names = [
-        f"{row['choice']} ({row['num_gpus']:,} GPUs, age {row['staleness_mean']:.1f})" for row in choices
-    ]
-    label_rows(speed, places, names)
+    label_rows(speed, places, [row["choice"] for row in choices])
     cost.set_yticks([])
     for each in (speed, cost):
         each.set_ylim(len(choices) - 0.5, -0.5)
