@@ -8,12 +8,13 @@ errors name the stage and the engine.
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Final
 
 import aiohttp
 
+from executor.engines._attempts import Attempts
 from executor.engines._http.client import EngineClient, ModelInfo, first_line, is_up
 from executor.engines.command import has_own_worker_extension
 from executor.engines.errors import EngineError, EngineStartError, EngineTimeout, LoadFailed
@@ -222,6 +223,11 @@ class RealReplica:
             raise RuntimeError(f"{self.name} has not been started")
         return self._client
 
+    @cached_property
+    def attempts(self) -> Attempts:
+        """Runs and judges its turns. Valid once it is up."""
+        return Attempts(self.client, self._config, self.suspect)
+
     # -- coming up ----------------------------------------------------------------------------------------
 
     async def start(self, model_path: str, version: WeightVersion) -> ModelInfo:
@@ -291,6 +297,8 @@ class RealReplica:
             if not self._died.done():
                 self._suspected.clear()
                 if await is_up(self.client):
+                    if self.attempts.fault:
+                        return self._story(self.attempts.fault)
                     failures = 0
                     self._acquit()
                     continue
@@ -366,12 +374,13 @@ class RealReplica:
             self.client, update, version, keep_prefix_cache, self._joined, self.asleep, empties_cache
         )
         try:
-            async with limit:
-                await refresh.pause()
-                paused_s = self._now()
-                on_paused()
-                await refresh.replace()
-                await refresh.finish()
+            with self.attempts.paused():
+                async with limit:
+                    await refresh.pause()
+                    paused_s = self._now()
+                    on_paused()
+                    await refresh.replace()
+                    await refresh.finish()
         except Exception as error:
             raise await self._after_failure(refresh, version, deadline_s, error) from error
         self._joined = refresh.joined

@@ -42,6 +42,11 @@ class VllmEngines:
     before_launch: frees what a colocated trainer has placed on a replica's GPUs. attention_dp: see `VllmLauncher`.
     """
 
+    last_failure = ""
+    """Why a replica was last lost, or did not come back."""
+    has_lost_contact = False
+    """Whether a replica was lost for more than its failing turns, so that its node may be failing."""
+
     def __init__(
         self,
         plans: Sequence[ReplicaPlan],
@@ -280,7 +285,8 @@ class VllmEngines:
         except UserError as error:
             life.starting = False
             self._note(str(error))
-            self._emit(ev.ActionFailed(action_id, FailureKind.ENGINE_ERROR, str(error).splitlines()[0]))
+            self.last_failure = str(error).splitlines()[0]
+            self._emit(ev.ActionFailed(action_id, FailureKind.ENGINE_ERROR, self.last_failure))
             return
         life.starting = False
         self._serve(life, replica, model, action_id)
@@ -376,13 +382,18 @@ class VllmEngines:
             return
         life.replica = None
         life.going = self._tasks.spawn(replica.stop(0.0))
+        self.last_failure = message
+        self.has_lost_contact |= not replica.attempts.fault
         self._emit(ev.ReplicaLost(life.plan.replica_id))
-        self._take_down(life, FailureKind.REPLICA_LOST, message)
+        self._take_down(life, FailureKind.REPLICA_LOST, message, spares_turns=bool(replica.attempts.fault))
 
-    def _take_down(self, life: Life, kind: FailureKind, message: str) -> None:
-        """End all that the replica was about. It is down already: an answer may start it again meanwhile."""
+    def _take_down(self, life: Life, kind: FailureKind, message: str, spares_turns: bool = False) -> None:
+        """End all that the replica was about. It is down already: an answer may start it again meanwhile.
+
+        spares_turns: the engine is known to be at fault, so this counts as no failure of its turns.
+        """
         turns, pending = life.end()
-        self._server.take_down(turns, kind)
+        self._server.take_down(turns, FailureKind.ABORTED if spares_turns else kind)
         for other in self._lives.values():  # a migration is pending at two replicas
             other.pending.difference_update(pending)
         for action_id in pending:

@@ -1,7 +1,7 @@
 """Sends, awaits and aborts turns, as background tasks whose exceptions reach the driver.
 
-Each turn ends with exactly one event, after its tokens are stored. A turn on an unreachable engine waits for the
-health check, so the loss of the replica is reported first.
+Each turn ends with exactly one event, after its tokens are stored. A failed turn waits until its engine has been
+judged, so the loss of the replica is reported first.
 """
 
 import asyncio
@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
 
+from executor.engines._attempts import AttemptCut
 from executor.engines._group_drafts.exchange import DraftExchange, request_suffix
 from executor.engines._http.wire import GenerateRequest, GenerateResult, inexact_settings_of
 from executor.engines.command import has_logits_processors
@@ -120,7 +121,6 @@ class TurnServer:
         self._emit = around.emit
         self._note = around.note
         self._tasks = tasks
-        self._timeout_s = config.request_timeout_s
         self._by_priority = by_priority
         self._parses_calls = bool(config.tool_call_parser)
         self._failed_parsers: set[str] = set()
@@ -196,22 +196,22 @@ class TurnServer:
     async def _run(self, life: Life, replica: RealReplica, turn: Turn) -> None:
         """A turn to its end. Cancelled where somebody else has ended it."""
         try:
-            result = await turn.generation.run(self._timeout_s)
+            result = await replica.attempts.run(turn.generation)
         except PromptTooLong:
             self._end_badly(life, turn, FailureKind.PROMPT_TOO_LONG)
-        except EngineTimeout:
-            self._end_badly(life, turn, FailureKind.TIMEOUT)
-        except RequestRefused as error:
-            self._note(f"{replica.name}: turn of trajectory {turn.action.trajectory_id}: {error}")
-            if error.status >= 500:  # its engine process may be dead
-                await replica.suspect()
-            self._end_badly(life, turn, FailureKind.ENGINE_ERROR)
-        except EngineUnreachable:
-            await replica.suspect()  # if it is lost, the turn ends with it
-            self._end_badly(life, turn, FailureKind.ENGINE_ERROR)
+        except AttemptCut:  # A turn that stays whole starts again, and would be cut for ever.
+            self._end_badly(life, turn, FailureKind.TIMEOUT if turn.stays_whole else FailureKind.ABORTED)
+        except EngineError as error:
+            await replica.attempts.judge(turn.generation, str(error))  # if it is lost, the turn ends with it
+            if isinstance(error, RequestRefused):
+                self._note(f"{replica.name}: turn of trajectory {turn.action.trajectory_id}: {error}")
+            is_late = isinstance(error, EngineTimeout)
+            self._end_badly(life, turn, FailureKind.TIMEOUT if is_late else FailureKind.ENGINE_ERROR)
         else:
             result = turn.settled(result)
             if kind := _failure_of(turn, result):
+                if kind is FailureKind.ENGINE_ERROR:
+                    await replica.attempts.judge(turn.generation, f"a turn ended with {result.finish_reason}")
                 self._end_badly(life, turn, kind)
                 return
             if self._parses_calls:

@@ -119,7 +119,7 @@ class RealWorld:
 
     engines_type: type[VllmEngines] = VllmEngines
     status_out: TextIO | None = None
-    _has_warned_of_prompts = _is_hopeless = _saves_at_end = _has_lost_an_engine = False
+    _has_warned_of_prompts = _is_hopeless = _saves_at_end = False
 
     def __init__(
         self,
@@ -330,6 +330,11 @@ class RealWorld:
                     self._loads.close()
             if reason is EndReason.COMPLETED and not self.controller.view.trainer.version:
                 error = UserError(nothing_trained(self._tally.drops))
+            if reason is EndReason.STALLED and self._has_no_engines() and self.engines.last_failure:
+                error = UserError(
+                    f"all engines are lost, the last with: {self.engines.last_failure}; fix that, then the same "
+                    "command resumes"
+                )
             if error is not None and not writer.is_whole:
                 raise error
             figures = writer.close(
@@ -356,7 +361,7 @@ class RealWorld:
 
         A run that has lost its engines ends at once, because its nodes may be failing and its job is to be requeued.
         """
-        if self._has_lost_an_engine and self._has_no_engines():
+        if self.engines.has_lost_contact and self._has_no_engines():
             return
         is_defect = isinstance(error, PolicyError | InvariantViolation)
         if is_defect or self._is_hopeless or reason is EndReason.STALLED:
@@ -392,7 +397,10 @@ class RealWorld:
         if self._weights.published_version() < version:
             await self._weights.publish(version)
         if not await self._evaluate_last(self._evaluator, version):
-            raise UserError(f"step {version} was saved but not evaluated; run the same command to try again")
+            raise UserError(
+                f"step {version} was saved but not evaluated ({self._evaluator.last_problem}); run the same "
+                "command to try again"
+            )
 
     async def _evaluate_last(self, evaluator: Evaluator, version: int) -> bool:
         if self._history is not None:
@@ -720,7 +728,6 @@ class RealWorld:
 
     def _judge(self, step: Step) -> None:
         """End a run whose policies have given up, make no progress, or have a state that cannot be saved."""
-        self._has_lost_an_engine |= isinstance(step.event, ev.ReplicaLost)
         if hopeless := self.controller.view.failure or self._giving_up.on_step(step):
             self._is_hopeless = True
             self.driver.fail(UserError(hopeless))

@@ -146,10 +146,11 @@ def new_session(secret: str = "", patience_s: float = 0.0) -> aiohttp.ClientSess
 
 
 class EngineHttp:
-    """Calls to one address."""
+    """Calls to one address. num_messages: of all turns that it has streamed."""
 
     def __init__(self, base_url: str, session: aiohttp.ClientSession) -> None:
         self.base_url = base_url.rstrip("/")
+        self.num_messages = 0
         self._session = session
 
     @contextlib.asynccontextmanager
@@ -284,6 +285,7 @@ class Generation:
                         self.on_data()
             else:  # an engine that does not stream here
                 self._messages.append(await response.read())
+                self._http.num_messages += 1
                 complete = True
         fields = self._fields()
         if "error" in fields:
@@ -341,6 +343,7 @@ class Generation:
             if not self._messages:
                 self.first_token_at = self._now()
             self._messages.append(message)
+            self._http.num_messages += 1
         return done
 
 
@@ -423,6 +426,11 @@ class EngineClient:
 
     # -- turns --------------------------------------------------------------------------------------------
 
+    @property
+    def num_messages(self) -> int:
+        """The messages of all its turns so far."""
+        return self._http.num_messages
+
     async def prepare(self) -> ModelInfo:
         """Learn what it is and offers; before the first `open`."""
         features, model = await self.features(), await self.model_info()
@@ -434,7 +442,7 @@ class EngineClient:
 
     async def _try_token_route(self) -> bool:
         """Generate three tokens by Libra's route, which depends on vLLM's internals."""
-        request = replace(_TRIAL, request_id=f"{_TRIAL.request_id}-{uuid.uuid4().hex}")
+        request = _new_trial()
         try:
             result = await self._open(BATCHED, request).run(_TRIAL_TIMEOUT_S)
         except RequestRefused as error:
@@ -455,6 +463,10 @@ class EngineClient:
         if self._transport is None:
             raise RuntimeError("prepare() comes before open()")
         return self._open(self._transport, request)
+
+    def open_trial(self, dp_rank: int | None) -> Generation:
+        """A turn of three tokens, which any working engine completes."""
+        return self.open(replace(_new_trial(), dp_rank=dp_rank))
 
     async def generate(self, request: GenerateRequest, timeout_s: float | None = None) -> GenerateResult:
         """Generate a turn to its end. PromptTooLong, RequestRefused, EngineUnreachable, EngineTimeout."""
@@ -623,6 +635,10 @@ class EngineClient:
         params: dict[str, str] | None = None,
     ) -> Any:
         return await self._http.json(method, path, timeout_s=timeout_s, body=body, params=params)
+
+
+def _new_trial() -> GenerateRequest:
+    return replace(_TRIAL, request_id=f"{_TRIAL.request_id}-{uuid.uuid4().hex}")
 
 
 def _payload(body: Any) -> aiohttp.Payload | None:

@@ -2,8 +2,8 @@
 
 An engine joins when it has loaded that version and keeps those weights until the evaluation is over, so a result
 never mixes versions. The episodes of a lost engine start again on the others. If none is left, the evaluation is
-abandoned and the next version that an engine loads is evaluated instead. An episode whose environment fails is played
-again, and in the end left out and counted.
+abandoned and the next version that an engine loads is evaluated instead. An episode whose environment or turn fails is
+played again, and in the end left out and counted.
 """
 
 import asyncio
@@ -13,7 +13,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
-from executor.engines.errors import EngineError
 from executor.engines.replica import RealReplica
 from executor.engines.rollout import VllmEngines
 from executor.runtime.results.player import EpisodePlayer
@@ -21,6 +20,7 @@ from executor.tasks.episodes import Episode
 from libra.core.ids import ReplicaId, WeightVersion
 
 _MAX_TRIES: Final = 3
+_NO_ENGINE: Final = "no engine with these weights is left"
 
 
 class _Evaluation:
@@ -37,13 +37,13 @@ class _Evaluation:
         self.failures: Counter[int] = Counter()
         self.holders: set[asyncio.Task[None]] = set()
         self.over = asyncio.Event()
-        self.problem = "no engine with these weights is left"
+        self.problem = _NO_ENGINE
 
 
 class Evaluator:
     """last_version: the newest one evaluated, or None. concurrency: episodes at a time on each engine.
 
-    on_result: receives the version, its episodes and the seconds taken.
+    on_result: receives the version, its episodes and the seconds taken. last_problem: why one was last abandoned.
     """
 
     def __init__(
@@ -58,6 +58,7 @@ class Evaluator:
         last_version: int | None,
     ) -> None:
         self.last_version = last_version
+        self.last_problem = _NO_ENGINE
         self._player = player
         self._engines = engines
         self._on_result = on_result
@@ -134,7 +135,10 @@ class Evaluator:
             self._current, now = None, time.monotonic()
             self._running_s += now - evaluation.started_at
             self._holding_s += now - (evaluation.wanted_at or now)
+            if evaluation.problem == _NO_ENGINE and self._engines.last_failure:
+                evaluation.problem += f": {self._engines.last_failure}"
             if evaluation.problem:
+                self.last_problem = evaluation.problem
                 self._warn(f"the evaluation of step {evaluation.version} was abandoned: {evaluation.problem}")
 
     async def _use(self, evaluation: _Evaluation, replica: RealReplica) -> None:
@@ -155,20 +159,14 @@ class Evaluator:
         while not evaluation.over.is_set():
             index = await evaluation.waiting.get()
             try:
-                episode = await self._player.play(index, replica.client)
+                episode = await self._player.play(index, replica.client, replica.attempts)
                 evaluation.failures[index] += bool(episode.error)
                 if not episode.error or evaluation.failures[index] >= _MAX_TRIES:
                     # If this task is cancelled meanwhile, another plays the last episode again.
                     if len(played) + 1 == self._player.num_episodes:
                         await self._player.score_groups([*played.values(), episode], evaluation.version)
                     played[index] = episode
-            except EngineError as error:
-                await replica.suspect()  # This task is cancelled here if the engine is dead.
-                evaluation.failures[index] += 1
-                if evaluation.failures[index] >= _MAX_TRIES:
-                    evaluation.problem = str(error)
-                    evaluation.over.set()
-            finally:
+            finally:  # This task is cancelled if its engine is lost.
                 if index not in played:
                     evaluation.waiting.put_nowait(index)
             if len(played) == self._player.num_episodes:

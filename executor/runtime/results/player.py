@@ -7,7 +7,10 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from executor.config import ExecutorConfig
+from executor.engines._attempts import AttemptCut, Attempts
 from executor.engines._http.client import EngineClient
+from executor.engines._http.wire import GenerateResult, inexact_settings_of
+from executor.engines.command import has_logits_processors
 from executor.engines.errors import EngineError, FeatureMissing, RequestRefused
 from executor.engines.serving import request_for
 from executor.runtime.results.held_out import HeldOut
@@ -19,7 +22,8 @@ from executor.system.clock import WallClock
 from executor.tasks._prompts.chat import ChatTokens
 from executor.tasks._rewards.groups import Schedule
 from executor.tasks.environments._lifetime import OpenEpisodes
-from executor.tasks.episodes import Episode, EpisodeStore
+from executor.tasks.episodes import Episode, EpisodeStore, TurnPrompt
+from libra.core._continuation import ENDED, Continuation
 from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import GroupId, TrajectoryId
@@ -56,8 +60,12 @@ class EpisodePlayer:
         """Keep at most this many episodes open, counting those that are being closed."""
         self._slots = asyncio.Semaphore(max_open)
 
-    async def play(self, index: int, client: EngineClient) -> Episode:
-        """Play one episode. It is returned unfinished if it fails or its prompt is too long. Raises EngineError."""
+    async def play(self, index: int, client: EngineClient, attempts: Attempts | None = None) -> Episode:
+        """Play one episode. It is returned unfinished if it fails or its prompt is too long.
+
+        attempts: those of the client's replica, if it has one.
+        """
+        attempts = attempts or Attempts(client, self._config.engines, client.health)
         episode, port = self._new(index)
         if self._slots is not None and self._open_episodes is not None:
             await self._slots.acquire()
@@ -66,19 +74,23 @@ class EpisodePlayer:
             if reset := port.open(episode):
                 await reset
             await port.launch(episode)
-            await self._play(episode, port, client)
+            await self._play(episode, port, client, attempts)
+        except EngineError as error:
+            episode.error = str(error)
         finally:
             port.close_episode(episode)
             episode.state = None
         return episode
 
-    async def _play(self, episode: Episode, port: RealEnvironment, client: EngineClient) -> None:
+    async def _play(
+        self, episode: Episode, port: RealEnvironment, client: EngineClient, attempts: Attempts
+    ) -> None:
         trajectory_id = episode.trajectory_id
         while not (episode.finished or episode.error) and len(episode.tokens) < self._max_model_len:
-            request = request_for(port.prompt_of(trajectory_id), f"eval-{uuid.uuid4().hex}")
-            result = await client.generate(request, self._config.engines.request_timeout_s)
-            if result.finish_reason in ("abort", "error", "broken"):
-                raise EngineError(f"{client.base_url}: a turn ended with {result.finish_reason}")
+            result = await self._attempt(port.prompt_of(trajectory_id), client, attempts)
+            if result.finish_reason not in ENDED:
+                port.on_turn_failed(trajectory_id, episode.turn, result)
+                continue
             if self._config.engines.tool_call_parser and (parse := port.parse_request(trajectory_id, result)):
                 with contextlib.suppress(
                     RequestRefused, FeatureMissing
@@ -86,6 +98,35 @@ class EpisodePlayer:
                     result = replace(result, call=await client.parse_call(parse))
             port.on_turn_end(trajectory_id, episode.turn, result)
             await port.respond(trajectory_id, episode.turn)
+
+    async def _attempt(self, prompt: TurnPrompt, client: EngineClient, attempts: Attempts) -> GenerateResult:
+        """Return the rest of a turn, or as much of it as a time limit allows. Raises EngineError."""
+        request = request_for(prompt, f"eval-{uuid.uuid4().hex}")
+        await client.prepare()
+        generation = client.open(request)
+        try:
+            result = await attempts.run(generation)
+            if result.finish_reason not in ENDED:
+                raise EngineError(f"{client.base_url}: a turn ended with {result.finish_reason}")
+        except AttemptCut:
+            if has_logits_processors(self._config.engines) or inexact_settings_of(request):
+                raise  # Such a turn cannot be continued exactly.
+            result = generation.so_far()
+        except EngineError as error:
+            await attempts.judge(generation, str(error))
+            raise
+        if not prompt.num_generated and result.finish_reason in ENDED:
+            return result
+        continuation = Continuation(
+            prompt.token_ids,
+            prompt.num_generated,
+            prompt.stop_token_ids,
+            prompt.stop,
+            self._tokens.engine_text,
+        )
+        return result.first_tokens(
+            *continuation.ending(result.token_ids, result.finish_reason, request.max_tokens)
+        )
 
     async def score_groups(self, episodes: Sequence[Episode], version: int) -> None:
         """Give those of an evaluation's episodes that await their group's reward that reward, or an error."""

@@ -107,6 +107,7 @@ _OPERATIONAL: Final = (
             "startup_timeout_s",
             "health_period_s",
             "request_timeout_s",
+            "silence_timeout_s",
             "stop_grace_s",
             "lost_after_failures",
             "omp_threads",

@@ -85,7 +85,7 @@ def check_inputs(plan: RunPlan, *, own_process: bool = False) -> None:
         StaticLauncher(config.endpoints, len(plan.replicas))  # refuses too few or too many
         asyncio.run(knock(config.endpoints, plan.engine_key()))
         if plan.config.sampling.temperature != 1:
-            asyncio.run(check_logprobs_mode(config.endpoints, config.request_timeout_s, plan.engine_key()))
+            asyncio.run(check_logprobs_mode(config.endpoints, config.silence_timeout_s, plan.engine_key()))
     check_dashboards(plan.config.logging)
     if plan.splits.held_out:
         look_at_environment(plan.splits.held_out.environment)

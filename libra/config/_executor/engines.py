@@ -27,8 +27,8 @@ class EnginesConfig:
     weights, and 300 s on GPUs."""
     health_period_s: float = 2.0
     """Interval between health checks."""
-    request_timeout_s: float = 600.0
-    """Time limit of one turn, including queueing."""
+    request_timeout_s: float | None = None
+    """Time limit of one attempt at a turn, including queueing; null for none. The turn then continues."""
     stop_grace_s: float = 10.0
     """Time between SIGTERM and SIGKILL."""
     extra_args: tuple[str, ...] = ()
@@ -36,7 +36,7 @@ class EnginesConfig:
     endpoints: tuple[str, ...] = ()
     """URLs of external engines for `launcher: static`, one per replica and in the same order."""
     lost_after_failures: int = 3
-    """Consecutive failed health checks after which an engine counts as lost."""
+    """Consecutive failed health checks, trial turns or streams after which an engine counts as lost."""
     stream_interval_tokens: int = 16
     """Tokens per stream message after the first; unsent tokens are lost if the engine dies."""
     omp_threads: int = 1
@@ -50,10 +50,12 @@ class EnginesConfig:
     transport: Literal["batched", "stock"] = "batched"
     """How tokens leave the engines that Libra launches: by its own route inside vLLM's server, or by vLLM's, which
     takes several times the CPU."""
+    silence_timeout_s: float = 600.0
+    """Time without a token after which an engine that has turns counts as lost."""
 
     def __post_init__(self) -> None:
-        for name in ("startup_timeout_s", "health_period_s", "request_timeout_s"):
-            if getattr(self, name) <= 0:
+        for name in ("startup_timeout_s", "health_period_s", "request_timeout_s", "silence_timeout_s"):
+            if getattr(self, name) is not None and getattr(self, name) <= 0:
                 raise ValueError(f"{name} must be above 0, got {getattr(self, name)}")
         for name in ("lost_after_failures", "stream_interval_tokens", "omp_threads"):
             if getattr(self, name) < 1:

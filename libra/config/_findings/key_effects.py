@@ -61,7 +61,7 @@ NEUTRAL: Final = (
     | _under("executor", "heartbeat_timeout_s hang_timeout_s trainer_timeout_s collective_timeout_s")
     | _under("executor.sampling", "seeded")
     | _under("executor.engines", "python host ports api_key_variable startup_timeout_s health_period_s")
-    | _under("executor.engines", "request_timeout_s stop_grace_s lost_after_failures")
+    | _under("executor.engines", "request_timeout_s silence_timeout_s stop_grace_s lost_after_failures")
     | _under("executor.trainer", "seed trust_remote_code")
     | _under("executor.trainer.optimizer", "lr beta1 beta2 eps weight_decay clip_grad")
     | _under("executor.trainer.optimizer", "lr_warmup_steps lr_schedule lr_decay_steps min_lr")

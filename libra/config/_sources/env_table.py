@@ -187,7 +187,7 @@ _ENGINES: Final = (
     Variable("VLLM_BASE_PORT", "executor.engines.ports", FIRST_PORT, "First of 100 ports that the run may take."),
     *(Variable(name, "executor.engines.startup_timeout_s", NUMBER, "Seconds that engines and trainer have to start.")
         for name in ("MAX_WAIT", "VLLM_READY_TIMEOUT", "GRP_VLLM_READY_TIMEOUT_S")),
-    Variable("VLLM_READ_TIMEOUT", "executor.engines.request_timeout_s", NUMBER, "Seconds that a turn may take."),
+    Variable("VLLM_READ_TIMEOUT", "executor.engines.request_timeout_s", NUMBER, "Seconds for one attempt at a turn."),
     Variable("ROLLOUT_WEIGHT_SYNC_MODE", "executor.weight_sync.mode",
         one_of("none", "disk", "direct", restart="disk", nccl="direct"),
         "How engines get new weights; `restart` means `disk`, `nccl` means `direct`."),

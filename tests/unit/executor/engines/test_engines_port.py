@@ -163,8 +163,6 @@ def test_an_abort_that_the_engine_does_not_answer_ends_the_connection(tmp_path, 
     [
         ({"error_after_tokens": 31}, FailureKind.ENGINE_ERROR, 31),
         ({"break_after_tokens": 31}, FailureKind.ENGINE_ERROR, 31),
-        ({"refuse": 400}, FailureKind.ENGINE_ERROR, 0),
-        ({"stuck": {"/inference/v1/generate"}}, FailureKind.TIMEOUT, 0),
     ],
 )
 def test_a_turn_that_fails_on_a_healthy_replica_keeps_what_it_had(tmp_path, faults, kind, kept, monkeypatch):

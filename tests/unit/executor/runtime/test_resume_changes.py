@@ -253,6 +253,7 @@ NEUTRAL = {
             "executor.engines", python="/bin/true", host="localhost", ports="18400-18499", omp_threads=2
         ),
         **values("executor.engines", startup_timeout_s=999, health_period_s=0.07, request_timeout_s=999),
+        **values("executor.engines", silence_timeout_s=999),
         **values(
             "executor.engines", stop_grace_s=1, lost_after_failures=9, sleeping_gib=1, transport="stock"
         ),

@@ -246,7 +246,8 @@ def test_engines_lost_for_good_are_a_stall(tmp_path, monkeypatch):
 
     sets = ("policies.recovery.max_restarts=0", "executor.engines.health_period_s=0.01")
     run = run_fake(tmp_path, *sets, "total_steps=1000", during=kill)
-    assert (run.outcome.reason, run.outcome.error) == (EndReason.STALLED, None)
+    assert run.outcome.reason is EndReason.STALLED
+    assert "all engines are lost, the last with: " in str(run.outcome.error)
     assert len(of(events_of(run), ev.ReplicaLost)) == 2
     assert_replays(run)
 

@@ -163,6 +163,7 @@ def test_a_failed_last_evaluation_keeps_the_model_and_can_be_repeated(probe):
 
     run = probe("executor.evaluation.enabled=true", during=(3, refuse))
     assert "step 3 was saved but not evaluated" in str(run.outcome.error)
+    assert "status 500: made to refuse" in str(run.outcome.error)
     assert (final_step(run), evaluated(run)) == (3, [0])
     assert evaluated(probe("executor.evaluation.enabled=true")) == [0, 3]
 
