@@ -19,7 +19,7 @@ from libra.core.errors import UserError, worded_for_python
 from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
 from libra.record.reader import Run
 from libra.record.results._arguments import folder_of
-from libra.record.results._attempts import attempts_of
+from libra.record.results._attempts import attempts_of, last_attempt
 from libra.record.results.run import RecordedRun
 from libra.system._usercode.shadowing import module_command
 from libra.system.slurm._pending import PendingReasons
@@ -89,8 +89,8 @@ class TrainedRun(RecordedRun):
 
     @property
     def record(self) -> Run:  # pyright: ignore[reportIncompatibleVariableOverride]
-        """The record of its last attempt. Raises UserError before the first has ended."""
-        return Run.open((attempts_of(self.folder) or [self.folder])[-1])
+        """The record of its last attempt, up to the last whole step while it runs. Raises UserError before the first."""
+        return Run.open(last_attempt(self.folder))
 
     @worded_for_python()
     def wait(self, timeout_s: float | None = None) -> Self:

@@ -113,7 +113,7 @@ class DropReason(Word):
 
 
 class EndReason(Word):
-    """Why a run ended."""
+    """Why a run ended. `running` is only in the record that a reader makes of a run that goes on."""
 
     COMPLETED = "completed"
     STEPS_DONE = "steps_done"
@@ -121,6 +121,7 @@ class EndReason(Word):
     STALLED = "stalled"
     INTERRUPTED = "interrupted"
     FAILED = "failed"
+    RUNNING = "running"
 
 
 class Supply(Word):

@@ -18,7 +18,7 @@ from typing import Any, Final, cast
 import numpy as np
 
 from libra.core.errors import UserError
-from libra.core.ids import EndReason
+from libra.core.ids import NO_ACTION, EndReason
 from libra.core.step import Step
 from libra.record.manifest import RunInfo
 from libra.record.schema import ACTION_FIELDS, EVENT_FIELDS
@@ -196,14 +196,37 @@ _STEPS_PER_SIGN_OF_LIFE: Final = 10_000
 _RECOVERED: Final = (
     "the driver was killed: this record was made from its journal, and may lack the last moments"
 )
+_RUNNING: Final = "the run is still going: this record ends with its last whole step"
+_STEP_ENDS: Final = (b'"type":"TrainStepFinished"', b'"type":"WeightsPublished","closes":%d,' % NO_ACTION)
+"""The second is how a step shows where another framework's loop trains."""
+
+
+def last_train_step(path: Path) -> tuple[int, bytes]:
+    """Return the `seq` and the line of a journal's last train step, or no line. Only that one is parsed."""
+    last = b""
+    with path.open("rb") as file:
+        for line in file:
+            if (
+                (_STEP_ENDS[0] in line or _STEP_ENDS[1] in line)
+                and line.endswith(b"\n")
+                and b"\0" not in line
+            ):
+                last = line
+    with _errors_naming(str(path)):
+        return json.loads(last)["seq"] if last else -1, last
 
 
 def rebuild(
-    path: Path, attempt: Path, sign_of_life: Callable[[], None] = lambda: None, ended: EndReason | None = None
+    path: Path,
+    attempt: Path,
+    sign_of_life: Callable[[], None] = lambda: None,
+    ended: EndReason | None = None,
+    running_until: int | None = None,
 ) -> None:
     """Write the record of the journal at `path` to `attempt`, unless not even its header is complete.
 
-    ended: how the run ended, if it was not killed. Raises UserError for a journal that this version cannot read.
+    ended: how the run ended, if it was not killed. running_until: the last `seq` to take of a run that goes on.
+    Raises UserError for a journal that this version cannot read.
     """
     with path.open("rb") as file:
         if (journal := read_journal(file)) is None:
@@ -213,8 +236,16 @@ def rebuild(
                 writer.append(step)
                 if step.seq % _STEPS_PER_SIGN_OF_LIFE == 0:
                     sign_of_life()
-            killed = dataclasses.replace(journal.info, notes=(*journal.info.notes, _RECOVERED))
-            writer.close(killed if ended is None else dataclasses.replace(journal.info, exit_reason=ended))
+                if step.seq == running_until:
+                    break
+            info = journal.info
+            if running_until is not None:
+                info = dataclasses.replace(info, exit_reason=EndReason.RUNNING, notes=(*info.notes, _RUNNING))
+            elif ended is None:
+                info = dataclasses.replace(info, notes=(*info.notes, _RECOVERED))
+            else:
+                info = dataclasses.replace(info, exit_reason=ended)
+            writer.close(info)
 
 
 def attempt_writer(attempt: Path, files: Mapping[str, bytes]) -> RunWriter:

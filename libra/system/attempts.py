@@ -54,9 +54,9 @@ def _why_unrecorded(directory: Path) -> str:
         phase = None
     if phase in ("failed", "stopped"):
         return f"the run {phase} before any attempt was recorded; see {status}, and start it again"
-    why = (
-        f"no attempt at this run has been recorded yet; wait for its end, if {status} shows that it is alive"
+    if not any(path.stat().st_size for path in journals_in(directory / ATTEMPTS).values()):
+        return f"no step has finished yet; wait for the first, if {status} shows that it is alive"
+    return (
+        f"no attempt at this run has been recorded yet; wait for its end, if {status} shows that it is alive; "
+        "if it was killed, `python -m sim replay` rebuilds its record"
     )
-    if any(path.stat().st_size for path in journals_in(directory / ATTEMPTS).values()):
-        return f"{why}; if it was killed, `python -m sim report` rebuilds its record"
-    return why

@@ -38,7 +38,7 @@ def write_and_print_report(directory: Path, out: Path | None, *, details: bool =
     """Print a result, and write report.html, figures/, tables/ and timeline.json. details: of a sweep."""
     from sim.results import RunResult, open_result
     from sim.results._explaining.learning import Learning
-    from sim.results.report import write_report
+    from sim.results.report.build import report_of
     from sim.search._result import RESULT_FILE, SearchResult
 
     if (directory / RESULT_FILE).is_file():
@@ -53,8 +53,8 @@ def write_and_print_report(directory: Path, out: Path | None, *, details: bool =
         print(*lines, sep="\n")
         print(f"report: {path}", file=sys.stderr)
         return
-    path = write_report(directory, out)
-    result = open_result(directory)
+    result = open_result(record)  # once, since a running job moves on
+    path = report_of(result, directory, out or directory)
     if not isinstance(result, RunResult):
         print(f"report: {path}", file=sys.stderr)  # first, so that a terminal ends with the verdict
         print(result.details() if details else result)
@@ -92,9 +92,12 @@ def compare(args: argparse.Namespace) -> int:
     """Figures of two runs side by side."""
     from sim.results import RunResult, compare_runs
     from sim.results._comparing import comparison_of
+    from sim.results._explaining.summary import ending_of
 
     first, second = (RunResult(last_attempt(Path(run))) for run in args.runs)
     for name, run in (("a", first), ("b", second)):
+        if run.manifest["exit_reason"] == "running":
+            print(f"{name}: {ending_of(run.record)}", file=sys.stderr)
         for line in filter(None, (run.costs, *(f"warning: {warning}" for warning in run.warnings))):
             print(f"{name}: {line}", file=sys.stderr)
     if getattr(args, "details", False):

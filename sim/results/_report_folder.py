@@ -1,13 +1,10 @@
 """Chooses the folder of a report that is asked for in Python."""
 
 from pathlib import Path
-from typing import Final
 from urllib.parse import quote
 
 from libra.record.results._arguments import folder_of, refuse
-
-temporary_folders: Final[set[Path]] = set()
-"""The folders that go when their results do, which would take a report with them."""
+from libra.record.results._snapshots import temporary_folders as temporary_folders
 
 
 def report_folder(out: str | Path | None, own: Path | None, name: str) -> Path:

@@ -18,6 +18,7 @@ from sim.results._explaining.explanation import mean_bottleneck
 from sim.results._explaining.summary import (
     closing_lines,
     conclusion_lines,
+    ending_of,
     main_metric_lines,
     run_warnings,
     wrapped,
@@ -73,7 +74,7 @@ class RunResult(RecordedRun):
     def table(self) -> str:
         """The summary as text, for a terminal."""
         rows = [[str(row.metric), str(row.value)] for row in self.figures().itertuples(index=False)]
-        head = f"{self.name}, seed {self.manifest.get('seed')}: ended {self.manifest.get('exit_reason')}"
+        head = f"{self.name}, seed {self.manifest.get('seed')}: {ending_of(self.record)}"
         lines = columns_of_text([["metric", "value"], *rows], left=1, max_cell=MAX_WIDTH)
         notes = [*closing_lines(self.record), *(f"warning: {line}" for line in self.warnings)]
         return "\n".join([head, *wrapped(self._real_lines()), *lines, *wrapped(notes)])
@@ -91,7 +92,8 @@ class RunResult(RecordedRun):
         """Say what a real run earned, and whether it was killed."""
         if self.manifest.get("world") != "executor" or not self.is_full:
             return []
-        lines = [f"note: {note}" for note in self.manifest.get("notes", []) if "was killed" in note]
+        notes = self.manifest.get("notes", [])
+        lines = [f"note: {note}" for note in notes if "was killed" in note or "is still going" in note]
         rewards = self.trajectories.groupby("train_step")["reward"].mean()
         if means := [f"{mean:.3f} in step {step}" for step, mean in rewards.items()]:
             ends = dict.fromkeys((means[0], means[-1]))

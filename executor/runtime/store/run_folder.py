@@ -23,6 +23,7 @@ import json
 import math
 import os
 import shutil
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
@@ -232,6 +233,7 @@ _DONE = (EndReason.STEPS_DONE, EndReason.COMPLETED)
 _FOLDERS = (ATTEMPTS, CHECKPOINTS, "weights", "logs", EVIDENCE_FOLDER, HUB_CACHE, START_MODEL, REJECTED)
 _OUTPUTS = ("final", ".final.partial", "samples", "tensorboard", "wandb", "eval.jsonl", "eval.partial")
 _FILES = ("steps.jsonl", "steps.partial", STATE_FILE, STOP_FILE, PLANS_FILE)
+_LOCK_PAUSES_S = (0.01, 0.1, 0.5)
 _FRESH = (FRESH, ", which deletes this run and its checkpoints")
 
 
@@ -313,7 +315,7 @@ class RunFolder:
         try:
             _refuse_foreign(root)  # before anything is written there
             root.mkdir(parents=True, exist_ok=True)
-            lock = take_lock(root / LOCK_FILE)
+            lock = _take_lock_patiently(root / LOCK_FILE)
         except OSError as error:
             raise UserError(
                 f"cannot be made ({error.strerror})", place=root, fix=("give a writable ", OUT)
@@ -446,6 +448,15 @@ class RunFolder:
     def close(self) -> None:
         """Let others use it."""
         self._lock.let_go()
+
+
+def _take_lock_patiently(path: Path) -> HeldLock | None:
+    """A report holds the lock for an instant to see whether a driver has it, which must not refuse a resume."""
+    for pause_s in _LOCK_PAUSES_S:
+        if (lock := take_lock(path)) is not None:
+            return lock
+        time.sleep(pause_s)
+    return take_lock(path)
 
 
 def _remembered(known: Mapping[str, Any], is_version_1: bool) -> dict[str, Any]:

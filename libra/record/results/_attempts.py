@@ -1,4 +1,4 @@
-"""Finds the records of a real run's attempts, also those of attempts that were killed."""
+"""Finds the records of a real run's attempts, also those of attempts that were killed or are running."""
 
 import json
 import platform
@@ -11,6 +11,7 @@ from typing import Final
 
 from libra.core.errors import UserError
 from libra.record._journal import rebuild
+from libra.record.results._snapshots import snapshot
 from libra.system import attempts
 from libra.system.attempts import ATTEMPTS, RUN_FILE
 from libra.system.locks import is_in_use
@@ -69,6 +70,24 @@ def _recover(name: str, journal: Path) -> None:
 
 
 def last_attempt(directory: Path) -> Path:
-    """The last attempt where the folder is a real run's, else the folder itself. Raises as `attempts_of`."""
-    found = attempts_of(directory)
-    return found[-1] if found else directory
+    """The last attempt where the folder is a real run's, else the folder itself. Raises UserError.
+
+    A running attempt counts from its first whole step on.
+    """
+    journals = attempts.journals_in(directory / ATTEMPTS)
+    has_driver = bool(journals) and _has_driver(directory)
+    recorded = {path.parent.name: path.parent for path in (directory / ATTEMPTS).glob("[!.]*/manifest.json")}
+    names = sorted({*journals, *recorded}, key=lambda name: (len(name), name), reverse=True)
+    for name in names:
+        if name in recorded:
+            return recorded[name]
+        try:
+            if record := snapshot(name, journals[name], is_running=has_driver and name == names[0]):
+                return record
+        except FileNotFoundError:
+            if journals[name].exists():
+                raise
+            return last_attempt(directory)  # The attempt has ended meanwhile, or a resume has recovered it.
+    if has_driver:
+        raise UserError("no step has finished yet", place=directory, fix="try again after the first")
+    return (attempts.attempts_of(directory) or [directory])[-1]

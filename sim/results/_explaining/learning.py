@@ -22,7 +22,7 @@ from libra.record.derived.curves import EVAL_FILE, STEPS_FILE, read_curve
 from libra.record.reader import Run
 from sim.results._explaining.conditions import setting, setup_line
 from sim.results._explaining.explanation import mean_bottleneck
-from sim.results._explaining.summary import run_warnings, wrapped
+from sim.results._explaining.summary import ending_of, run_warnings, wrapped
 from sim.results.text import columns_of_text
 
 _PRINTED_STEPS: Final = 6
@@ -39,7 +39,11 @@ class Learning:
     @classmethod
     def read(cls, directory: Path, run: Run) -> "Learning | None":
         """Return None unless the folder is that of a real run with a step or an evaluation."""
-        found = cls([*read_curve(directory / STEPS_FILE)], [*read_curve(directory / EVAL_FILE)], run)
+        curves = [read_curve(directory / name) for name in (STEPS_FILE, EVAL_FILE)]
+        if run.manifest["exit_reason"] == "running" and len(run.train_steps):  # It may have moved on since.
+            last = run.train_steps["version"].max()
+            curves = [[row for row in rows if row["version"] <= last] for rows in curves]
+        found = cls([*curves[0]], [*curves[1]], run)
         return found if found.steps or found.evaluations else None
 
     def statements(self) -> dict[str, str]:
@@ -98,7 +102,7 @@ class Learning:
     def text(self, name: str) -> str:
         """Return the report for a terminal. Its table has a row for each metric, so that many parts fit."""
         manifest = self.run.manifest
-        lines = [f"{name}: {setup_line([self.run])}; ended {manifest.get('exit_reason')}"]
+        lines = [f"{name}: {setup_line([self.run])}; {ending_of(self.run)}"]
         lines = wrapped([*lines, *(f"{key}: {text}" for key, text in self.statements().items())])
         if self.steps:
             lines += ["", *columns_of_text(list(zip(*self.table(_PRINTED_STEPS), strict=True)), left=1), ""]

@@ -92,6 +92,12 @@ def run_warnings(run: Run) -> list[str]:
     return [*work_warnings([Work.of(run)]), *unused_settings([run]), *run.manifest.get("warnings", [])]
 
 
+def ending_of(run: Run) -> str:
+    """Say how a run ended, or that it has not."""
+    reason = run.manifest["exit_reason"]
+    return "still running, shown up to its last whole step" if reason == "running" else f"ended {reason}"
+
+
 def wrapped(paragraphs: Iterable[str]) -> list[str]:
     """Lines that fit the terminal; keys and paths stay whole, and empty paragraphs are left out."""
     wrapper = textwrap.TextWrapper(MAX_WIDTH, subsequent_indent="  ", break_on_hyphens=False)

@@ -141,15 +141,14 @@ def run_sections(run: RunResult, figures: Mapping[str, str] = _NO_FIGURES) -> It
     manifest, learning = run.manifest, figures.get("learning", "")
     yield page.lead(setup_line([run.record]))
     yield from map(page.lead, run.job_summary.splitlines())
-    yield page.lead(
-        f"One run, seed {manifest.get('seed')}: {'its last attempt ' * bool(learning)}ended after "
-        f"{number(float(manifest.get('horizon_s', 0.0)))} s with {manifest.get('exit_reason')}."
-    )
+    after, is_running = f"after {number(run.record.end_s)} s", manifest["exit_reason"] == "running"
+    ending = f"is still running {after}" if is_running else f"ended {after} with {manifest['exit_reason']}"
+    yield page.lead(f"One run, seed {manifest.get('seed')}: {'its last attempt ' * bool(learning)}{ending}.")
     yield page.lead("" if learning else run.costs)
     yield page.warnings(run.warnings)
     yield learning
     notes = list(manifest.get("notes", []))
-    if manifest["exit_reason"] not in FINISHED:
+    if manifest["exit_reason"] not in FINISHED and not is_running:
         notes.append("This run was ended before its work was done: its figures are of an unfinished run.")
     yield page.section("Notes", page.notes(notes)) if learning else page.notes(notes)
     summary = run.record.summary

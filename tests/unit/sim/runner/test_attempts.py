@@ -48,7 +48,7 @@ def test_a_run_without_a_recorded_attempt_is_one_line(folder):
     for number in ("001", "002"):
         shutil.rmtree(folder / "attempts" / number)
     for read in (runs_below, open_result, last_attempt):
-        with pytest.raises(UserError, match="no attempt at this run has been recorded yet; wait"):
+        with pytest.raises(UserError, match="no step has finished yet; wait"):
             read(folder)
 
 
