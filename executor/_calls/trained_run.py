@@ -89,7 +89,7 @@ class TrainedRun(RecordedRun):
 
     @property
     def record(self) -> Run:  # pyright: ignore[reportIncompatibleVariableOverride]
-        """The record of its last attempt, up to the last whole step while it runs. Raises UserError before the first."""
+        """The record of its last attempt, up to the last whole step. Raises UserError before the first step."""
         return Run.open(last_attempt(self.folder))
 
     @worded_for_python()

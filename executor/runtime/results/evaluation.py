@@ -2,8 +2,8 @@
 
 An engine joins when it has loaded that version and keeps those weights until the evaluation is over, so a result
 never mixes versions. The episodes of a lost engine start again on the others. If none is left, the evaluation is
-abandoned and the next version that an engine loads is evaluated instead. An episode whose environment or turn fails is
-played again, and in the end left out and counted.
+abandoned and the next version that an engine loads is evaluated instead. An episode whose environment or turn fails
+is played again, and in the end left out and counted.
 """
 
 import asyncio

@@ -8,6 +8,7 @@ repeats.
 import asyncio
 import contextlib
 import importlib.util
+import math
 import os
 import re
 import shutil
@@ -58,7 +59,9 @@ from executor.trainer.processes import NUM_PORTS, rank_environment
 from libra.config._findings.concurrency import concurrency_warnings, staleness_window
 from libra.config._findings.idle import layout_warnings
 from libra.config._runnable.caches import check_shared_memory
+from libra.config.job._origins import is_chosen
 from libra.config.job.priced_model import price_mismatch
+from libra.core._asynchrony import AGE
 from libra.core._parts import ANOTHER_OUT, OUT, Key
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
@@ -140,6 +143,20 @@ def check_correction(plan: RunPlan) -> list[Verdict]:
     return [Verdict("loss", "warning", found)]
 
 
+def _check_staleness(plan: RunPlan) -> list[Verdict]:
+    """Warn of a default bound that allows older samples than the work ahead that the job asks for."""
+    experiment = plan.resolved.experiment
+    bound, asked = experiment.max_head_offpolicyness, math.ceil(experiment.max_batches_ahead or 0)
+    if bound <= asked or not is_chosen(plan.resolved.document, AGE):
+        return []
+    least = max(asked, experiment.sync_interval - 1)
+    found = (
+        f"{AGE} is {bound} by default, so training is off-policy, on samples of up to {bound} versions before; "
+        f"set it to {bound} to keep that, or to {least}{' for on-policy training' * (not least)}"
+    )
+    return [Verdict("staleness", "warning", found)]
+
+
 def _check_concurrency(plan: RunPlan) -> list[Verdict]:
     found = concurrency_warnings(plan.resolved, staleness_window(plan.resolved.experiment))
     return [Verdict("concurrency", "warning", line) for line in found]
@@ -152,6 +169,7 @@ def check_settings(plan: RunPlan) -> list[Verdict]:
     return [
         *([Verdict("hardware_config", "warning", on_cpus)] if on_cpus else []),
         *check_pricing(plan),
+        *_check_staleness(plan),
         *check_correction(plan),
         *check_loss(plan),
         *_check_concurrency(plan),

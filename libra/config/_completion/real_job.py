@@ -13,7 +13,7 @@ from libra.config.job._asynchrony import given_batches_ahead, least_age_limit
 from libra.config.job._executor_block import executor_settings
 from libra.config.job._origins import fill, given_size
 from libra.config.resolve import resolve
-from libra.config.schema import ExperimentConfig
+from libra.config.schema import ExperimentConfig, HeterogeneousRolloutConfig
 from libra.config.unchecked import router_defaults, value_at
 from libra.core.errors import UserError, all_of
 from libra.workloads.preset import load_preset, preset_names
@@ -42,7 +42,8 @@ def fill_smallest_job(document: Document) -> list[str]:
     if value_at(document, "colocate") is not False:  # Shared GPUs train on-policy, unless work starts ahead.
         fill(document, {STALENESS: least_age_limit(document)})
     fill_concurrency(document)
-    return _fill_lengths(document)
+    fill(document, {CONTEXT: one_turn_context(document)})
+    return _fill_lengths(document, given_size(document, CONTEXT))
 
 
 def size_of(document: Document, key: str) -> int:
@@ -100,10 +101,8 @@ def share_prompts_on_cpu(document: Document) -> None:
         fill(document, {"trainer.share_prompts": True})
 
 
-def _fill_lengths(document: Document) -> list[str]:
+def _fill_lengths(document: Document, context: int) -> list[str]:
     new_tokens = executor_settings(document).sampling.max_new_tokens
-    fill(document, {CONTEXT: one_turn_context(document)})
-    context = given_size(document, CONTEXT)
     is_too_short = context <= load_preset(_ASSUMED).first_prompt_tokens.maximum
     if value_at(document, "workload.simulated") is not None or is_too_short:
         return []
@@ -124,10 +123,18 @@ def _fill_lengths(document: Document) -> list[str]:
 
 
 def fill_episode_lengths(document: Document) -> list[str]:
-    """Let the preset that is named like the environment stand in for its episodes, and say so. Raises UserError."""
+    """Let a preset stand in for real episodes, and say so. Raises UserError.
+
+    That is the one named like the environment, or else the one that the job would assume without its layout.
+    """
     name = value_at(document, "workload.environment.kind")
-    if name not in preset_names() or value_at(document, "workload.simulated") is not None:
+    if name is None or value_at(document, "workload.simulated") is not None:
         return []
+    if name not in preset_names():
+        if not value_at(document, "executor.model_path") or value_at(document, "executor.playback"):
+            return []
+        default = cast(int, HeterogeneousRolloutConfig.__dataclass_fields__["max_model_len"].default)
+        return _fill_lengths(document, given_size(document, CONTEXT, default))
     found = preset_for_episodes(resolve(document, {}).experiment)
     if found is None:
         return []

@@ -120,6 +120,7 @@ def test_the_smallest_job_runs_fewer_sequences_if_the_cache_has_few_blocks_and_k
 
 def test_given_engines_with_too_few_blocks_are_refused_with_a_number_that_works(tmp_path):
     job = ("Qwen/Qwen3.5-27B", *gpus(8), *TP1, SHORT, "max_concurrent_rollouts=160")
+    job += ("max_head_offpolicyness=4",)
     with pytest.raises(UserError, match=r"max_num_seqs: 256, but vLLM needs a cache block") as refused:
         planned(tmp_path, *job)
     advised = re.search(r"set it to (\d+)", str(refused.value))[1]
