@@ -23,6 +23,7 @@ from executor.runtime.driver import ExecutorDriver
 from executor.runtime.giving_up import GivingUp, nothing_trained
 from executor.runtime.heap import release_free_pages
 from executor.runtime.results._acceptance import AcceptanceWatch
+from executor.runtime.results._best_model import BestModel
 from executor.runtime.results._constant_rewards import ConstantRewards
 from executor.runtime.results._copied_samples import CopiedSamples
 from executor.runtime.results._gap import GapWatch
@@ -38,7 +39,7 @@ from executor.runtime.status import Status
 from executor.runtime.store.checkpoints import Checkpoints, Progress
 from executor.runtime.store.journal import JournaledRecord
 from executor.runtime.store.removal import remove_in_background
-from executor.runtime.store.run_folder import RunFolder
+from executor.runtime.store.run_folder import CHECKPOINTS, RunFolder
 from executor.runtime.world._agents import port_type
 from executor.runtime.world._ahead import AheadPort
 from executor.runtime.world._group_rewards import GroupRewards
@@ -190,6 +191,9 @@ class RealWorld:
         self._history: PlanHistory | None = None
         self._log = RunLog(folder.root, config, self.version, tokens, dashboards, folder.curve)
         self._evaluator = self._evaluator_of(held_out, tokens) if held_out else None
+        self._best: BestModel | None = None
+        if config.checkpoint.keep_best:
+            self._best = BestModel(folder.root / CHECKPOINTS, trainer, tokens, folder.curve)
         self._finishing = False
         self._asked_to_stop: EndReason | None = None
 
@@ -211,7 +215,7 @@ class RealWorld:
             probe = await self._trainer_ready()
             self._size_engines()
             if is_behind:
-                await self._weights.publish(start_version)
+                await self._publish(start_version)
             await self.engines.boot()
         else:
             try:
@@ -269,6 +273,8 @@ class RealWorld:
             self._evaluator.stop()
         await asyncio.gather(self.engines.close(), *([self._loans.close()] if self._loans else []))
         await self._open_episodes.close_all()
+        if self._best:
+            self._best.close()
 
     def save_and_stop(self, reason: EndReason) -> None:
         """End the run after the train step under way, with a checkpoint."""
@@ -351,6 +357,7 @@ class RealWorld:
         except Exception as raised:
             error, reason = error or raised, EndReason.FAILED
         self._folder.finish(reason, failed=error is not None)
+        notes += self._best.summary() if self._best else []
         notes += self._acceptance.summary()
         return Outcome(
             reason, figures, self._attempt, error, (*notes, *self._tally.summary(), *self._log.summary())
@@ -394,6 +401,8 @@ class RealWorld:
             return
         if self._plan.resolved.experiment.start_ahead.enabled:  # Their room goes to the evaluation.
             await self._open_episodes.close_all()
+        if self._best and self._evaluator.last_version != version:
+            await self._best.offer(version)
         if self._weights.published_version() < version:
             await self._weights.publish(version)
         if not await self._evaluate_last(self._evaluator, version):
@@ -493,6 +502,8 @@ class RealWorld:
 
         def on_result(version: int, episodes: Sequence[Episode], duration_s: float) -> None:
             self.status.show(self._log.add_evaluation(held_out, version, episodes, duration_s))
+            if self._best:
+                self._best.on_evaluated(self._log.last_evaluation)
 
         share = max(1, experiment.max_concurrent_rollouts // len(self._plan.replicas))
         return Evaluator(
@@ -513,6 +524,11 @@ class RealWorld:
         if isinstance(event, ev.ReplicaStopped):
             self._weights.forget(event.replica_id)
         self.driver.emit(event)
+
+    async def _publish(self, version: int) -> None:
+        await self._weights.publish(version)
+        if self._best and self._evaluator and self._evaluator.is_due(version):
+            await self._best.offer(version)
 
     async def _may_begin(self, version: int) -> None:
         """A plan is forced in order to see it applied, so a short run saves its last step for it."""
@@ -562,7 +578,7 @@ class RealWorld:
             self.driver.emit,
             self.driver.spawn,
             TrainerHooks(self._after_step, self._logged, self._trained, self._may_begin),
-            self._weights.publish,
+            self._publish,
             max_empty_batches=plan.trainer.grpo.max_empty_batches,
             before_step=self._before_step,
             temperature=plan.config.sampling.temperature,

@@ -81,14 +81,14 @@ class Evaluator:
     async def start(self, replicas: Sequence[ReplicaId], version: int) -> None:
         """Evaluate the weights that the attempt starts with if that is due, and follow weight loads from now on."""
         self._follows_loads = True
-        if self._is_due(version):
+        if self.is_due(version):
             await self._evaluate(replicas, version)
         self._running_s = self._holding_s = 0.0  # The run's clock begins now.
 
     def on_loaded(self, replica_id: ReplicaId, version: int) -> None:
         """Call this before the controller learns of the load, so that nothing it orders reaches the engine first."""
         current = self._current
-        if self._follows_loads and (current.version == version if current else self._is_due(version)):
+        if self._follows_loads and (current.version == version if current else self.is_due(version)):
             self._join(replica_id, version)
 
     async def finish(self, replicas: Sequence[ReplicaId], version: int) -> bool:
@@ -116,7 +116,8 @@ class Evaluator:
             self._current.problem = ""
             self._current.over.set()
 
-    def _is_due(self, version: int) -> bool:
+    def is_due(self, version: int) -> bool:
+        """Whether this version would be evaluated if an engine loaded it now."""
         if self.last_version is None:
             return True
         return self._interval > 0 and version // self._interval > self.last_version // self._interval

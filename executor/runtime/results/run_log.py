@@ -63,6 +63,11 @@ class RunLog:
         last = self._evaluations[-1] if self._evaluations else None
         return last["version"] if last and curve_of(last) == self._curve else None
 
+    @property
+    def last_evaluation(self) -> Mapping[str, Any]:
+        """The newest row of `eval.jsonl`, which must have one."""
+        return self._evaluations[-1]
+
     def add_step(self, row: Mapping[str, Any]) -> None:
         """Send a row of `steps.jsonl` to the dashboards."""
         self._plot("train", row)

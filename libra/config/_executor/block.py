@@ -144,6 +144,8 @@ class CheckpointConfig:
     """Number of most recent checkpoints to keep."""
     allow_changed_data: bool = False
     """Resume even if the training prompts have changed; some may then repeat or be skipped."""
+    keep_best: bool = False
+    """Also keep the trained weights with the highest evaluation reward, as the model `checkpoints/best-STEP`."""
 
     def __post_init__(self) -> None:
         if self.interval_steps < 0:
@@ -227,6 +229,10 @@ class ExecutorConfig:
             raise ValueError(
                 f"evaluation.interval_steps is {self.evaluation.interval_steps}, but with weight_sync.mode none the "
                 "engines get no weights during the run; set it to 0"
+            )
+        if self.checkpoint.keep_best and not self.evaluation.is_on:
+            raise ValueError(
+                "checkpoint.keep_best is true, but the run does not evaluate; set evaluation.interval_steps"
             )
         if abilities_of(self.launcher).starts_engines and self.engines.endpoints:
             raise ValueError(

@@ -82,6 +82,7 @@ UNPRICED: Final[dict[str, tuple[object, ...]]] = {
     "executor.trainer.routing_replay": (False,),
     "executor.weight_sync.verify_after_sync": (False,),
     "executor.checkpoint.interval_steps": (0,),
+    "executor.checkpoint.keep_best": (False,),
     "executor.engines.dtype": ("auto", "bfloat16"),
     "executor.engines.stream_interval_tokens": (16,),
     "executor.engines.omp_threads": (1,),

@@ -263,7 +263,7 @@ NEUTRAL = {
             endpoints=["http://127.0.0.1:3", "http://127.0.0.1:4"],
         ),
         **values("executor.weight_sync", deadline_s=999, keep_versions=9),
-        **values("executor.checkpoint", interval_steps=7, keep=7, allow_changed_data=True),
+        **values("executor.checkpoint", interval_steps=7, keep=7, allow_changed_data=True, keep_best=True),
         **values("executor.logging", samples=1, max_sample_characters=9, keep_sample_files=1),
         **values(EVAL, enabled=None, interval_steps=1),
         **values(

@@ -28,6 +28,7 @@ SLOW_VALUES = {
     "executor.evaluation.environment": {"max_turns": 9},
     **dict.fromkeys(("executor.trainer.routing_replay", "executor.weight_sync.verify_after_sync"), True),
     "executor.debug": True,
+    "executor.checkpoint.keep_best": True,
 }
 
 
@@ -57,7 +58,8 @@ def test_every_key_is_in_exactly_one_class():
 @pytest.mark.parametrize("key", effects.UNPRICED)
 def test_a_key_that_is_left_out_is_named(key):
     assert unpriced_warnings(document({"kind": "code_agent"})) == []
-    (line,) = unpriced_warnings(document({"kind": "code_agent"}, **{key: SLOW_VALUES.get(key, 7)}))
+    needs = {"executor.evaluation.max_tasks": 1} if key.endswith("keep_best") else {}
+    (line,) = unpriced_warnings(document({"kind": "code_agent"}, **needs, **{key: SLOW_VALUES.get(key, 7)}))
     assert f"{key}=" in line
 
 

@@ -1,0 +1,78 @@
+"""Keeps the weights with the highest evaluation reward, as the Hugging Face folder `checkpoints/best-STEP/`.
+
+The trainer has moved on when an evaluation ends. So each version that may be evaluated is exported when it is
+published, and the result decides whether that folder stays.
+"""
+
+import json
+import re
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+from executor.runtime.store.removal import remove_in_background
+from executor.tasks._prompts.chat import ChatTokens
+from executor.tasks.environments._serving import write_stop_tokens, write_template_defaults
+from executor.trainer.client import TrainerClient, weights_folder
+from libra.record.derived.curves import read_curve
+
+_EVALUATION: Final = "evaluation.json"
+
+
+class BestModel:
+    """folder: that of the run's checkpoints. curve: of this attempt's evaluations; each has a best of its own."""
+
+    def __init__(self, folder: Path, trainer: TrainerClient, tokens: ChatTokens, curve: int) -> None:
+        self._folder, self._trainer, self._tokens = folder, trainer, tokens
+        self._suffix = f"-curve-{curve}" if curve else ""
+        self._staging = folder / ".candidates"
+        self._offered: set[int] = set()
+        self.close()  # A killed attempt may have left other weights under the same step.
+
+    async def offer(self, version: int) -> None:
+        """Export the trainer's weights, which are `version`, unless they are the untrained ones. Raises UserError."""
+        if version > 0 and version not in self._offered:
+            await self._trainer.publish(version, "final", self._staging)
+            self._offered.add(version)
+
+    def on_evaluated(self, row: Mapping[str, Any]) -> None:
+        """Keep the weights of this row of `eval.jsonl` if they beat the best so far. Raises OSError."""
+        version, kept = row["version"], self._kept()
+        if version in self._offered and all(
+            row["reward_mean"] > each["reward_mean"] for each in kept.values()
+        ):
+            written = weights_folder(self._staging, version)
+            write_stop_tokens(written, self._tokens.stop_token_ids)
+            write_template_defaults(written, self._tokens.template_options)
+            (written / _EVALUATION).write_text(json.dumps(row) + "\n", encoding="utf-8")
+            target = self._folder / f"best-{version:06d}{self._suffix}"
+            if target.exists():  # A resume has made that step again.
+                remove_in_background(target)
+            written.rename(target)
+            self._offered.remove(version)
+            for beaten in kept.keys() - {target}:
+                remove_in_background(beaten)
+        for passed in [each for each in self._offered if each <= version]:
+            self._offered.remove(passed)
+            remove_in_background(weights_folder(self._staging, passed))
+
+    def summary(self) -> list[str]:
+        """Return the closing line."""
+        return [
+            f"best model (step {row['version']}, evaluation reward {row['reward_mean']:.3f}): {path}"
+            for path, row in self._kept().items()
+        ]
+
+    def close(self) -> None:
+        """Remove the exports that were never evaluated."""
+        if self._staging.exists():
+            remove_in_background(self._staging)
+
+    def _kept(self) -> dict[Path, dict[str, Any]]:
+        """Return this curve's best with its evaluation. A user's copy, such as `best-000010.bak`, is not one."""
+        return {
+            path: row
+            for path in self._folder.glob("best-*")
+            if re.fullmatch(rf"best-\d+{self._suffix}", path.name)
+            for row in read_curve(path / _EVALUATION)
+        }
