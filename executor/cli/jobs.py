@@ -133,6 +133,7 @@ def status(args: argparse.Namespace) -> int:
         *(("last step", describe_step(row)) for row in (read_curve(root / STEPS_FILE)[-1:] if root else ())),
         ("model", root / FINAL if root and phase == "done" and (root / FINAL).is_dir() else ""),
         ("progress", state.progress),
+        *(("times", line) for line in state.prediction),
         *(("waiting" if phase in _ALIVE else "last wait", line) for line in state.waiting_for),
         *(fleet.rows() if fleet else ()),
         (

@@ -17,6 +17,8 @@ from executor.engines.launch import VllmLauncher
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
 from executor.runtime._policy_state import restore_policies
+from executor.runtime._prediction.stages import TrainStep
+from executor.runtime._prediction.watch import PredictionWatch, groups_of
 from executor.runtime._retries import Retries
 from executor.runtime._warnings import keep_warning
 from executor.runtime.driver import ExecutorDriver
@@ -152,6 +154,7 @@ class RealWorld:
         self._giving_up = GivingUp(max(64, 4 * experiment.batch_size))
         self.status = self._new_status()
         self._prepare_policies()
+        self.prediction = PredictionWatch(plan.resolved, self.status.show)
         self._tally = RolloutTally(self.status.say, config.limit_reward)
         self._retries = Retries(
             self.controller.view, plan.resolved.policies["recovery"].config, self.status.say
@@ -273,6 +276,7 @@ class RealWorld:
             self._evaluator.stop()
         await asyncio.gather(self.engines.close(), *([self._loans.close()] if self._loans else []))
         await self._open_episodes.close_all()
+        await self.prediction.close()
         if self._best:
             self._best.close()
 
@@ -700,6 +704,7 @@ class RealWorld:
         self._folder.log_step(row)
         self._log.add_step(row)
         self.status.on_train_step(log, row)
+        self._last_log = log
         if log.num_mixed_groups and not (self._has_warned_of_prompts or self._plan.config.playback):
             self._has_warned_of_prompts = True
             self.status.say(
@@ -713,6 +718,11 @@ class RealWorld:
 
     def _trained(self, version: int, episodes: list[Episode]) -> None:
         self._log.add_batch(version, episodes)
+        log, layout = self._last_log, self.controller.view.trainer.layout
+        train_s = log.finished_s - log.started_s
+        self.prediction.on_train_step(
+            TrainStep(version, log.finished_s, train_s, layout, groups_of(episodes), log.group_reward_s)
+        )
         is_last = version == self._plan.resolved.experiment.total_steps
         for line in self._constant_rewards.warnings(episodes, is_last=is_last):
             self.status.say(line)
@@ -727,6 +737,7 @@ class RealWorld:
         event = step.event
         self._tally.on_step(step)
         self._retries.on_step(step)
+        self.prediction.on_step(step)
         if self._evaluator and any(type(action) is SleepReplica for action in step.actions):
             self._evaluator.note_wanted()
         if isinstance(event, ev.ActionFailed) and event.kind not in _WITH_ITS_REPLICA:

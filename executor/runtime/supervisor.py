@@ -263,6 +263,7 @@ class Supervisor:
         if world is None:
             return
         state.step, state.progress = world.version, world.status.line(world.clock.now_s()).strip()
+        state.prediction = world.prediction.lines
         if state.step > self._furthest_step:  # what went wrong before was survived
             self._furthest_step, self._num_restarts, state.first_error = state.step, 0, ""
         first_turn_s = world.status.first_turn_s

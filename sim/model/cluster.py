@@ -20,8 +20,9 @@ from libra.cost.hardware import find_gpu, find_model
 from libra.cost.migration import MigrationCost
 from libra.cost.serving.sources import RolloutCostConfig
 from libra.cost.serving.step_time import ReplicaCost
+from libra.cost.training._groups import groups_s
 from libra.cost.training._lengths import priced_length
-from libra.cost.training._shared_prompts import Group, sharing_factors
+from libra.cost.training._shared_prompts import Group
 from libra.cost.training.layout import check_layout
 from libra.cost.training.memory import feasibility
 from libra.cost.training.step_time import TrainCost
@@ -266,14 +267,8 @@ class _Trainers:
             return part_s(train, trajectory_tokens, num_ranks or layout.dp, last=last) + offload_s * last
 
         def shared_s(groups: Sequence[Group], num_ranks: int, streamed: bool, last: bool) -> float:
-            lengths, num_ranks = [n for _, members in groups for n in members], num_ranks or layout.dp
-            if not (lengths or (streamed and last)):
-                return train.step_s(0) + offload_s * last
-            factors = sharing_factors(train, groups, num_ranks) if shares else (1.0, 1.0)
-            if streamed:
-                return part_s(train, lengths, num_ranks, last=last, factors=factors) + offload_s * last
-            length = priced_length(lengths, train.config)
-            return train.step_s(factors[0] * sum(lengths), factors[1] * length) + offload_s
+            computed_s = groups_s(train, groups, num_ranks, shares=bool(shares), streamed=streamed, last=last)
+            return computed_s + offload_s * last
 
         publish_s = colocation.publish_s() if colocation else self._sync.publish_s(layout.num_gpus)
         by_groups = shares or experiment.cost.train.skip_equal_rewards

@@ -46,6 +46,7 @@ class RunState:
     allocation to the first turn, without the start of engines and trainer. first_error: since the last progress.
     incidents: the latest troubles, survived ones included. first_turn_after_s: from the allocation to the first turn.
     waiting_for: a line for each wait under way. start_times_s: how long each component last took to start.
+    prediction: the last step's measured and predicted times, and a line for each stage that is slow.
     """
 
     phase: Phase = "new"
@@ -66,6 +67,7 @@ class RunState:
     first_turn_after_s: float | None = None
     waiting_for: list[str] = field(default_factory=list)
     start_times_s: dict[str, float] = field(default_factory=dict)
+    prediction: list[str] = field(default_factory=list)
 
     @classmethod
     def read(cls, root: Path) -> Self:
@@ -90,7 +92,7 @@ class RunState:
         """A submission, or a driver, takes the run over. What was asked of the one before is void."""
         self.phase, self.job_id, self.total_steps, self.log = phase, job_id, total_steps, log
         self.exit_status, self.launch_overhead_s, self.first_error, self.progress = None, None, "", ""
-        self.first_turn_after_s, self.waiting_for, self.start_times_s = None, [], {}
+        self.first_turn_after_s, self.waiting_for, self.start_times_s, self.prediction = None, [], {}, []
         self.host, self.pid = socket.gethostname(), os.getpid()
         (root / STOP_FILE).unlink(missing_ok=True)
         if job_id and job_id not in self.job_ids:

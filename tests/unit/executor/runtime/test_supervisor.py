@@ -28,6 +28,7 @@ class Scene:
         self.time_left_s = 900.0
         self.clock = SimpleNamespace(now_s=lambda: 0.0)
         self.status = SimpleNamespace(line=lambda now_s: "a line", first_turn_s=2.0, is_closed=True)
+        self.prediction = SimpleNamespace(lines=["slow: the trainer"])
 
     async def roll_call(self) -> None:
         pass
@@ -82,6 +83,7 @@ def test_a_trainer_is_restarted_as_long_as_the_run_gets_further(scene):
     )
     assert (ending.status, state.phase, state.first_error, len(state.incidents)) == (Exit.DONE, "done", "", 3)
     assert state.gpu_hours == pytest.approx(1.0 + 8 * 0.5, abs=0.05)
+    assert state.prediction == ["slow: the trainer"]
     assert 7.0 <= state.launch_overhead_s < 30.0
     assert state.first_turn_after_s == pytest.approx(state.launch_overhead_s + 1795.0)
 

@@ -1,0 +1,1 @@
+"""A run's measured times beside the predicted ones."""

@@ -1,0 +1,151 @@
+"""What the simulator's cost models charge for the work that a run has really done."""
+
+import math
+from collections.abc import Sequence
+from functools import cache
+from statistics import fmean
+from typing import Final, NamedTuple
+
+from libra.config._launchers import abilities_of
+from libra.config._workload_facts import opened_workload
+from libra.config.job._origins import is_chosen
+from libra.config.resolve import Resolved
+from libra.core import events as ev
+from libra.core.errors import UserError
+from libra.cost.hardware import find_gpu, find_model
+from libra.cost.serving.step_time import ReplicaCost
+from libra.cost.training._groups import groups_s
+from libra.cost.training._shared_prompts import Group
+from libra.cost.training.step_time import TrainCost
+from libra.workloads._shaping.equal_rewards import are_equal
+from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.table import WorkloadSource
+
+_MOST_TRAJECTORIES: Final = 2000
+
+
+class Tolerance(NamedTuple):
+    """A stage has left its prediction if it takes `factor` times as long, and `least_s` longer."""
+
+    factor: float
+    least_s: float
+
+
+CLOSE: Final = Tolerance(2.0, 0.1)
+ROUGH: Final = Tolerance(10.0, 1.0)
+"""For the built-in costs of a CPU, and for the times of tools and rewards that the job does not give."""
+_UNKNOWN: Final = Tolerance(math.inf, math.inf)
+
+
+class TrainedGroup(NamedTuple):
+    """lengths, rewards: of each of its trajectories."""
+
+    prompt_tokens: int
+    lengths: Sequence[int]
+    rewards: Sequence[float]
+
+
+class Prices:
+    """Methods raise UserError for what the models cannot price."""
+
+    def __init__(self, resolved: Resolved) -> None:
+        experiment = self._experiment = resolved.experiment
+        is_fitted = bool(experiment.cost.fitted_sizes)
+        self.tolerance = CLOSE if is_fitted or experiment.hardware_config != "CPU" else ROUGH
+        # External engines may run on any hardware.
+        knows_engines = is_fitted or abilities_of(resolved.executor.launcher).starts_engines
+        self.engine_tolerance = self.tolerance if knows_engines else _UNKNOWN
+        self._layout, self._sync = experiment.train_layout(), experiment.sync_cost()
+        self._colocation = experiment.colocation_cost()
+        self._replica = cache(self._replica_cost)
+        self._tools_s: dict[str, float] = {}
+        self.reward_s = 0.0
+        self._has_own_times = False
+        try:
+            self._read_times(opened_workload(resolved))
+        except UserError:
+            if not isinstance(experiment.workload, EnvironmentWorkload) or experiment.workload.simulated:
+                raise
+        else:
+            is_played = not isinstance(experiment.workload, EnvironmentWorkload)
+            self._has_own_times = is_played or not is_chosen(resolved.document, "workload.simulated")
+        self.reward_tolerance = CLOSE if self._has_own_times else ROUGH
+
+    def _read_times(self, source: WorkloadSource) -> None:
+        tools: dict[str, list[float]] = {}
+        rewards: list[float] = []
+        while len(rewards) < _MOST_TRAJECTORIES and (chunk := source.next_chunk()) is not None:
+            ends = set((chunk.first_turn[1:] - 1).tolist())  # The last turn's tool is the reward.
+            for turn, (tool, seconds) in enumerate(
+                zip(chunk.tool.tolist(), chunk.tool_latency_s.tolist(), strict=True)
+            ):
+                (rewards if turn in ends else tools.setdefault(chunk.tool_names[tool], [])).append(seconds)
+        self._tools_s = {name: fmean(seconds) for name, seconds in tools.items()}
+        self.reward_s = fmean(rewards or [0.0])
+
+    def tool(self, name: str) -> tuple[float, Tolerance]:
+        """Return the time of a call. A tool that the simulated workload lacks gets the mean of those that it has."""
+        if name in self._tools_s:
+            return self._tools_s[name], self.reward_tolerance
+        return fmean(self._tools_s.values() or [0.0]), ROUGH
+
+    def turn_s(self, tp: int, turn: ev.TurnFinished | ev.TurnFailed, num_beside: float) -> float:
+        """Return the time of a turn after its queue, and what its prefill delays the others on its replica.
+
+        num_beside: the mean number of turns that the replica had meanwhile, this one included.
+        """
+        cost, engine = self._replica(tp), self._experiment.heterogeneous_rollout.engine
+        context = turn.prompt_tokens + turn.output_tokens // 2
+        num_running = max(1, min(round(num_beside), cost.attention_ranks * engine.max_num_seqs))
+        batch = max(1, min(num_running, cost.kv_capacity_tokens // context))  # The others take turns.
+        if cost.draft_steps:
+            token_s = cost.draft_steps[min(batch, len(cost.draft_steps) - 1)].token_s(batch * context)
+        else:
+            token_s = max(cost.decode_s(batch, batch * context), cost.decode_host_s(batch))
+        new = turn.prompt_tokens - turn.cached_tokens + turn.recomputed_tokens
+        prefill_s = new * (
+            cost.prefill_per_token_s + cost.prefill_per_attention_s * (turn.prompt_tokens - new / 2)
+        )
+        first_s = cost.admission_s + max(token_s, cost.host_s(new, batch))
+        return first_s + num_running * prefill_s + (turn.output_tokens - 1) * token_s * num_running / batch
+
+    def _replica_cost(self, tp: int) -> ReplicaCost:
+        return self._experiment.rollout_costs(further=(tp,))[tp]
+
+    def train_s(
+        self,
+        layout: tuple[int, ...],
+        groups: Sequence[TrainedGroup],
+        num_ranks: int,
+        *,
+        streamed: bool,
+        last: bool,
+    ) -> float:
+        """Return the time of a step, or of a part of a streamed one. num_ranks: those that compute it, 0 for all."""
+        experiment = self._experiment
+        model = find_model(experiment.model_arch_config).with_lora(experiment.trainer.lora)
+        gpu, per_node = find_gpu(experiment.hardware_config), experiment.cluster.gpus_per_node
+        cost = TrainCost(gpu, model, self._layout.with_numbers(layout), experiment.cost.train, per_node)
+        computed: list[Group] = [
+            (
+                max(0, each.prompt_tokens - 1),
+                each.lengths,
+            )  # Each member computes the prompt's last token itself.
+            for each in groups
+            if not (experiment.cost.train.skip_equal_rewards and are_equal(each.rewards))
+        ]
+        offload_s = self._colocation.offload_s() if self._colocation and last else 0.0
+        shares = bool(experiment.trainer.share_prompts)
+        return groups_s(cost, computed, num_ranks, shares=shares, streamed=streamed, last=last) + offload_s
+
+    def publish_s(self, layout: tuple[int, ...]) -> float:
+        """Return the time in which the trainer makes its weights loadable."""
+        if self._colocation:
+            return self._colocation.publish_s()
+        return self._sync.publish_s(self._layout.with_numbers(layout).num_gpus)
+
+    def load_s(self, tp: int, *, wakes: bool) -> float:
+        """Return the time in which a replica takes new weights, in a pause or as it wakes."""
+        if wakes and self._colocation:
+            return self._colocation.wake_s(tp)
+        return self._sync.load_s(tp, self._layout if self._experiment.cost.sync.mode == "direct" else None)

@@ -1,0 +1,194 @@
+"""Sums up where the time between two train steps went, each stage beside its price."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from executor.runtime._prediction.prices import Prices, Tolerance, TrainedGroup
+from libra.core import events as ev
+from libra.core.actions import AccumulateGradients, DropTrajectory, SubmitTurn, WakeReplica
+from libra.core.step import Step
+
+GENERATION, TOOLS, REWARD, TRAINER, SYNC = KINDS = ("generation", "tools", "reward", "trainer", "weight sync")
+_STEP: Final = -1
+"""Stands for the step in `Stage.users`."""
+
+
+class TrainStep(NamedTuple):
+    """A finished step. train_s: without its streamed parts and its checkpoint. layout: the trainer's.
+
+    group_reward_s: the mean time of a reward that scores a whole group.
+    """
+
+    version: int
+    finished_s: float
+    train_s: float
+    layout: tuple[int, ...]
+    groups: Mapping[int, TrainedGroup]
+    group_reward_s: float = 0.0
+
+
+@dataclass(slots=True)
+class Stage:
+    """Sums over the time between two steps. users: the trajectories that spent it, or else the step.
+
+    work: grows with the time that the stage should take, also where the price is 0. tp: of a replica.
+    """
+
+    kind: str
+    tolerance: Tolerance
+    tp: int = 0
+    measured_s: float = 0.0
+    predicted_s: float = 0.0
+    work: float = 0.0
+    users: set[int] = field(default_factory=set[int])
+
+    def add(self, user: int, measured_s: float, predicted_s: float) -> None:
+        """Count one turn, call or step."""
+        self.users.add(user)
+        self.measured_s += measured_s
+        self.predicted_s += predicted_s
+        self.work += 1.0 if self.kind in (TOOLS, REWARD) else predicted_s
+
+
+@dataclass(slots=True)
+class _Replica:
+    """turn_s: its number of turns, integrated over time until `until_s`. paused_s: of all its weight loads."""
+
+    tp: int = 1
+    num_turns: int = 0
+    turn_s: float = 0.0
+    until_s: float = 0.0
+    paused_s: float = 0.0
+
+    def change(self, now_s: float, by: int) -> None:
+        self.turn_s += self.num_turns * (now_s - self.until_s)
+        self.until_s = now_s
+        self.num_turns += by
+
+
+class StageTimer:
+    """Is given all steps of the controller, in order."""
+
+    def __init__(self, prices: Prices) -> None:
+        self._prices = prices
+        self._stages: dict[str, Stage] = {}
+        self._replicas: defaultdict[int, _Replica] = defaultdict(_Replica)
+        self._submitted: dict[
+            int, tuple[float, float, float]
+        ] = {}  # By action: time, `turn_s` and `paused_s`.
+        self._woken_s: dict[int, float] = {}  # By replica.
+        self._active_s: dict[int, float] = {}  # By trajectory: the end of its last turn or call.
+        self._parts: list[AccumulateGradients] = []
+        self._streamed_s = 0.0
+        self._published_s: float | None = None
+        self._slowest_load_s = (0.0, 0.0)  # Measured and predicted.
+
+    def stages_of(self, steps: Iterable[Step], trained: TrainStep) -> dict[str, Stage]:
+        """Return the stages by name. steps: those since the train step before."""
+        for step in steps:
+            self._on_event(step.now_s, step.event)
+            self._on_actions(step)
+        self._add_training(trained)
+        self._add_sync(trained)
+        if reward := self._stages.get("the reward"):
+            reward.measured_s += trained.group_reward_s * len(reward.users)
+        stages, self._stages = self._stages, {}
+        return stages
+
+    def _stage(self, name: str, kind: str, tolerance: Tolerance, tp: int = 0) -> Stage:
+        if name not in self._stages:
+            self._stages[name] = Stage(kind, tolerance, tp)
+        return self._stages[name]
+
+    def _on_event(self, now_s: float, event: ev.Event) -> None:
+        prices = self._prices
+        match event:
+            case ev.TurnFinished() | ev.TurnFailed():
+                self._on_turn(now_s, event)
+            case ev.ToolReturned():
+                self._active_s[event.trajectory_id] = now_s
+                predicted_s, tolerance = prices.tool(event.tool_name)
+                stage = self._stage(f"the tool {event.tool_name}", TOOLS, tolerance)
+                stage.add(event.trajectory_id, event.latency_s - event.waited_s, predicted_s)
+            case ev.TrajectoryFinished():
+                took_s = now_s - self._active_s.pop(event.trajectory_id, now_s) - event.waited_s
+                stage = self._stage("the reward", REWARD, prices.reward_tolerance)
+                stage.add(event.trajectory_id, max(0.0, took_s), prices.reward_s)
+            case ev.GradientsAccumulated():
+                self._streamed_s += event.finished_s - event.started_s
+            case ev.WeightsPublished():
+                self._published_s = event.finished_s - event.started_s
+            case ev.WeightsLoaded():
+                replica = self._replicas[event.replica_id]
+                replica.paused_s += event.finished_s - event.started_s
+                self._on_load(event.finished_s - event.started_s, prices.load_s(replica.tp, wakes=False))
+            case ev.ReplicaReady():
+                self._replicas[event.replica_id].tp = event.tp
+                if (woken_s := self._woken_s.pop(event.replica_id, None)) is not None:
+                    self._on_load(now_s - woken_s, prices.load_s(event.tp, wakes=True))
+            case ev.ReplicaLost():
+                self._woken_s.pop(event.replica_id, None)
+            case _:
+                pass
+
+    def _on_actions(self, step: Step) -> None:
+        for action_id, action in enumerate(step.actions, step.first_action_id):
+            match action:
+                case SubmitTurn():
+                    replica = self._replicas[action.replica_id]
+                    replica.change(step.now_s, 1)
+                    self._submitted[action_id] = step.now_s, replica.turn_s, replica.paused_s
+                case WakeReplica():
+                    self._woken_s[action.replica_id] = step.now_s
+                case AccumulateGradients():
+                    self._parts.append(action)
+                case DropTrajectory():
+                    self._active_s.pop(action.trajectory_id, None)
+                case _:
+                    pass
+
+    def _on_turn(self, now_s: float, turn: ev.TurnFinished | ev.TurnFailed) -> None:
+        replica = self._replicas[turn.replica_id]
+        replica.change(now_s, -1)
+        submitted_s, turn_s, paused_s = self._submitted.pop(turn.closes)
+        if isinstance(turn, ev.TurnFinished):
+            self._active_s[turn.trajectory_id] = now_s
+        if not turn.output_tokens or turn.started_s < 0:
+            return
+        ended_s = turn.finished_s if isinstance(turn, ev.TurnFinished) else turn.failed_s
+        measured_s = max(0.0, ended_s - turn.started_s - (replica.paused_s - paused_s))
+        num_beside = (replica.turn_s - turn_s) / (now_s - submitted_s) if now_s > submitted_s else 1.0
+        stage = self._stage(
+            f"replica {turn.replica_id}", GENERATION, self._prices.engine_tolerance, replica.tp
+        )
+        stage.add(turn.trajectory_id, measured_s, self._prices.turn_s(replica.tp, turn, num_beside))
+
+    def _on_load(self, measured_s: float, predicted_s: float) -> None:
+        self._slowest_load_s = max(self._slowest_load_s, (measured_s, predicted_s))
+
+    def _add_training(self, trained: TrainStep) -> None:
+        rest, predicted_s = dict(trained.groups), 0.0
+        for part in self._parts:
+            if groups := [rest.pop(each) for each in part.group_ids if each in rest]:
+                predicted_s += self._prices.train_s(
+                    trained.layout, groups, len(part.dp_ranks), streamed=True, last=False
+                )
+        predicted_s += self._prices.train_s(
+            trained.layout, list(rest.values()), 0, streamed=bool(self._parts), last=True
+        )
+        self._stage("the trainer", TRAINER, self._prices.tolerance).add(
+            _STEP, trained.train_s + self._streamed_s, predicted_s
+        )
+        self._parts, self._streamed_s = [], 0.0
+
+    def _add_sync(self, trained: TrainStep) -> None:
+        """A sync is the publication and the slowest load. It counts once both are known."""
+        load_s, predicted_s = self._slowest_load_s
+        if self._published_s is not None and predicted_s:
+            predicted_s += self._prices.publish_s(trained.layout)
+            self._stage("the weight sync", SYNC, self._prices.tolerance).add(
+                _STEP, self._published_s + load_s, predicted_s
+            )
+            self._slowest_load_s = (0.0, 0.0)

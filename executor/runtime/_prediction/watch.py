@@ -1,0 +1,109 @@
+"""Shows a run's stages beside their prediction. The driver only collects, and a thread does all the arithmetic."""
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final
+
+from executor.runtime._prediction.departures import Departures
+from executor.runtime._prediction.prices import Prices, TrainedGroup
+from executor.runtime._prediction.stages import GENERATION, KINDS, Stage, StageTimer, TrainStep
+from executor.tasks.episodes import Episode
+from libra.config.resolve import Resolved
+from libra.core.errors import UserError
+from libra.core.step import Step
+
+_FIRST_SHOWN: Final = (2, 5)
+_PERIOD_STEPS: Final = 10
+
+
+class PredictionWatch:
+    """show: gets the lines for the log. lines: the last step's times and what is slow, for `status`."""
+
+    def __init__(self, resolved: Resolved, show: Callable[[str], None]) -> None:
+        self.lines: list[str] = []
+        self._show = show
+        self._steps: list[Step] = []
+        self._thread = ThreadPoolExecutor(1, "prediction")
+        self._comparison = self._thread.submit(Comparison, resolved)  # while engines and trainer start
+        self._last: asyncio.Future[tuple[list[str], list[str]]] | None = None
+        self._has_failed = False
+
+    def on_step(self, step: Step) -> None:
+        """Take in what the controller has just handled."""
+        self._steps.append(step)
+
+    def on_train_step(self, trained: TrainStep) -> None:
+        """Start comparing the time since the step before."""
+        steps, self._steps = self._steps, []
+        if not self._has_failed:
+            loop = asyncio.get_running_loop()
+            self._last = loop.run_in_executor(
+                self._thread, lambda: self._comparison.result().after(steps, trained)
+            )
+            self._last.add_done_callback(self._tell)
+
+    async def close(self) -> None:
+        """Wait for the last step's lines."""
+        if self._last is not None:
+            await asyncio.wait({self._last})
+        self._thread.shutdown(wait=False)
+
+    def _tell(self, done: "asyncio.Future[tuple[list[str], list[str]]]") -> None:
+        news: list[str] = []
+        if (error := done.exception()) is None:
+            self.lines, news = done.result()
+        elif not self._has_failed:  # The run trains on without.
+            self._has_failed = True
+            self.lines = news = [f"no prediction: {error if isinstance(error, UserError) else repr(error)}"]
+        for line in news:
+            self._show(line)
+
+
+class Comparison:
+    """Follows one attempt. Raises UserError for a job that the cost models cannot price."""
+
+    def __init__(self, resolved: Resolved) -> None:
+        self._timer, self._departures = StageTimer(Prices(resolved)), Departures()
+        self._num_steps, self._ended_s = 0, 0.0
+        self._named: set[str] = set()
+
+    def after(self, steps: Iterable[Step], trained: TrainStep) -> tuple[list[str], list[str]]:
+        """Return the lines that hold now, and those of them that belong in the log."""
+        stages = self._timer.stages_of(steps, trained)
+        self._departures.update(stages, trained.finished_s - self._ended_s)
+        self._num_steps, self._ended_s = self._num_steps + 1, trained.finished_s
+        replicas = {name for name, stage in stages.items() if stage.kind == GENERATION}
+        slow = {subject: f"slow: {text}" for subject, text in self._departures.sentences(replicas).items()}
+        new = [line for subject, line in slow.items() if subject not in self._named]
+        self._named = set(slow)
+        times = f"measured (predicted) up to step {trained.version}: {_times(list(stages.values()))}"
+        is_due = new or self._num_steps in _FIRST_SHOWN or self._num_steps % _PERIOD_STEPS == 0
+        return [times, *slow.values()], [times, *new] if is_due else []
+
+
+def _times(stages: Sequence[Stage]) -> str:
+    """Return the time that a trajectory or the step has spent in each kind of stage."""
+    parts: list[str] = []
+    for kind in KINDS:
+        own = [stage for stage in stages if stage.kind == kind]
+        if count := len({user for stage in own for user in stage.users}):
+            measured_s = sum(stage.measured_s for stage in own) / count
+            predicted_s = sum(stage.predicted_s for stage in own) / count
+            parts.append(f"{kind} {measured_s:,.2f} s ({predicted_s:,.2f} s)")
+    return " | ".join(parts)
+
+
+def groups_of(episodes: Sequence[Episode]) -> dict[int, TrainedGroup]:
+    """Return what the price of training on these episodes depends on."""
+    members: dict[int, list[Episode]] = {}
+    for episode in episodes:
+        members.setdefault(episode.group_id, []).append(episode)
+    return {
+        group_id: TrainedGroup(
+            min(each.turn_spans[0][0] if each.turn_spans else 0 for each in own),
+            [sum(len(sequence.tokens) for sequence in each.sequences) for each in own],
+            [each.reward for each in own],
+        )
+        for group_id, own in members.items()
+    }
