@@ -44,9 +44,12 @@ CHECKS: Final = {
     "direct_sync": Check(runs.direct_sync, _CLUSTER),
     "resume": Check(runs.resume, _CLUSTER),
     "colocation": Check(runs.colocation, _CLUSTER),
+    "context": Check(runs.context, _CLUSTER),
+    "streaming": Check(runs.streaming, _CLUSTER),
     "swap": Check(runs.swap, _CLUSTER),
     "loan": Check(runs.loan, _CLUSTER),
     "whole_nodes": Check(runs.whole_nodes, _CLUSTER),
+    "own_layout": Check(runs.own_layout, _CLUSTER),
 }
 _STEPS_S: Final = 120.0
 """What a check gets beyond two starts of its programs."""

@@ -11,13 +11,14 @@ from libra.system._usercode.shadowing import module_command
 _MODEL_S: Final = 300.0
 
 
-def write_tiny_model(folder: Path, num_experts: int = 0) -> None:
-    """Write a tiny model into this folder. Raises UserError.
+def write_tiny_model(folder: Path, num_experts: int = 0, **sizes: int) -> None:
+    """Write a tiny model into this folder. sizes: arguments of `make_tiny_model`. Raises UserError.
 
     Every token takes all experts, because in bfloat16 engine and trainer would sometimes choose other ones.
     """
     argv = module_command(sys.executable, "executor.testing.tiny_model")
     argv += [str(folder), "--initializer-range", "0.1"]
+    argv += [f"--{name.replace('_', '-')}={size}" for name, size in sizes.items()]
     if num_experts:
         argv += ["--num-experts", str(num_experts), "--experts-per-token", str(num_experts)]
     try:

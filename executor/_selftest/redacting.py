@@ -2,6 +2,7 @@
 
 A secret cannot be told by its look. So each word of the site's free-form settings, and each variable's value, counts
 as one unless a rule here clears it. It is removed wherever it appears.
+The prologue and its output are left out whole.
 """
 
 import json
@@ -14,7 +15,7 @@ from typing import Any, Final, cast
 
 import yaml
 
-from executor.system._secrets import KEY_NAME, REMOVED, SECRET_NAME, known_secrets, without_secret_text
+from executor.system._secrets import REMOVED, SECRET_NAME, known_secrets, without_secret_text
 from libra.config.document import Document
 from libra.config.unchecked import value_at
 
@@ -49,11 +50,10 @@ _PROGRAMS: Final = (
     "podman",
 )
 _URL: Final = re.compile(r"(\b[a-z][a-z\d+.-]*://)(?:[^/\s\"']*@)?([\w.\[\]:-]*)([^\s\"'\\]*)", re.I)
-_FAILURES: Final = re.compile(
-    r"(slurmstepd|srun|sbatch|Lmod has|ERROR: Unable to locate|Traceback|  File \"|\w+Error:"
-    r"|\S+: line \d+: \S+: (command not found|No such file or directory|Permission denied)$)"
-)
-"""How the lines begin that explain why a job ended before the self-test began."""
+_SECRET_PART: Final = re.compile(r"KEY|TOKEN|JWT", re.I)
+_LEFT_OUT: Final = "(the prologue is left out)"
+_SCRIPT: Final = re.compile(r"(?ms)^(set -eo pipefail\n).*\n(?=exec )")
+"""The prologue of a batch script, which lies before its last line."""
 _SHORTEST: Final = 8
 """A shorter value of a variable, or a shorter plain word, is too common to be removed from every log."""
 
@@ -65,7 +65,8 @@ class Redactor:
         self._whole: dict[str, str] = {}
         self._words: set[str] = set()
         for line in value_at(site, "slurm.prologue") or ():
-            self._add_line(line)
+            if not _COMMANDS.fullmatch(line.strip()):  # Another program's log may repeat its words.
+                list(self._arguments(_split(line)))
         for option in value_at(site, "slurm.options") or ():
             self._whole[option] = " ".join(self._arguments(_split(option)))
         for key in ("slurm.container", "executor.engines.extra_args"):
@@ -88,11 +89,16 @@ class Redactor:
                 return yaml.safe_dump(self._tree(yaml.safe_load(text)), allow_unicode=True)
         if re.fullmatch(r"logs/slurm-.*\.log", name):
             text = _without_prologue_output(text)
+        elif name.endswith(".sbatch"):
+            text = _SCRIPT.sub(rf"\1# {_LEFT_OUT}\n", text)
         return self._text(text)
 
     def _tree(self, value: Any) -> Any:
         if isinstance(value, dict):
-            return {key: self._tree(each) for key, each in cast(Mapping[Any, Any], value).items()}
+            items = cast(Mapping[Any, Any], value).items()
+            return {
+                key: [_LEFT_OUT] if key == "prologue" and each else self._tree(each) for key, each in items
+            }
         if isinstance(value, list):
             return [self._tree(each) for each in cast(list[Any], value)]
         return self._text(self._whole.get(value, value)) if isinstance(value, str) else value
@@ -103,15 +109,6 @@ class Redactor:
                 text = text.replace(whole, shown)
         text = _URL.sub(lambda url: url[1] + url[2] + f"/{REMOVED}" * bool(url[3].strip("/,.;)")), text)
         return without_secret_text(self._pattern.sub(REMOVED, text), self._known)
-
-    def _add_line(self, line: str) -> None:
-        """A line of shell keeps its first word if that only names a program or a variable."""
-        if _COMMANDS.fullmatch(line.strip()):
-            return
-        first, *rest = _split(line) or [""]
-        is_program = first in _PROGRAMS or (first.isalpha() and first.islower())
-        shown = [first, *self._arguments(rest)] if is_program else list(self._arguments([first, *rest]))
-        self._whole[line] = " ".join(shown) if REMOVED in "".join(shown) or "#" in line else line
 
     def _arguments(self, words: Sequence[str]) -> Iterator[str]:
         """Yield each word as it may be shown, and note the secrets."""
@@ -148,7 +145,7 @@ class Redactor:
 
 
 def _is_harmless_variable(name: str) -> bool:
-    looks_secret = SECRET_NAME.search(name) or KEY_NAME.search(name) or "JWT" in name
+    looks_secret = SECRET_NAME.search(name) or _SECRET_PART.search(name)
     return bool(_VARIABLES.fullmatch(name)) and not looks_secret
 
 
@@ -172,7 +169,4 @@ def _bounded(word: str) -> str:
 def _without_prologue_output(log: str) -> str:
     """A prologue can print anything, such as a file with a key."""
     before, mark, after = log.rpartition(JOB_BEGINS) if JOB_BEGINS in log else (log, "", "")
-    lines = before.splitlines()
-    kept = [line for line in lines if _FAILURES.match(line)]
-    count = [f"({len(lines) - len(kept)} lines of the prologue's output are left out)"] * (kept != lines)
-    return "\n".join([*count, *kept, mark + after])
+    return f"({len(before.splitlines())} lines of the prologue's output are left out)\n{mark}{after}"

@@ -28,8 +28,9 @@ _ROWS: Final = "results.json"
 _TEXT: Final = frozenset({".log", ".json", ".jsonl", ".yaml", ".sbatch"})
 _NETWORK_VARIABLES: Final = ("NCCL_", "GLOO_", "UCX_", "FI_")
 WHAT_REMAINS: Final = (
-    "It has versions, logs, host names, addresses, paths, your user name, and your Slurm account and partition. Of "
-    "variables, the prologue, options, arguments and URLs, it keeps only what is known to be harmless."
+    "It has versions, logs, host names, addresses, paths, your user name, and your Slurm account and partition. It "
+    "leaves out the prologue and its output. Of variables, options, arguments and URLs, it keeps only what is "
+    "known to be harmless."
 )
 
 

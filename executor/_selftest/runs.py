@@ -4,6 +4,7 @@ Each takes the site and a folder for its run, and returns a verdict or raises Us
 """
 
 import asyncio
+import math
 import re
 import sys
 from collections.abc import Callable
@@ -14,13 +15,15 @@ import numpy as np
 import yaml
 
 from executor._selftest.model import write_tiny_model
-from executor._selftest.site import Site
+from executor._selftest.site import JOIN_TIMEOUT, KV_CACHE, Site
 from executor.runtime.store.plan_file import PlanFile
 from executor.runtime.store.run_state import Exit, RunState, request_stop
 from executor.startup._checks.memory import Verdict
 from executor.system.launchers.local import ManagedProcess, last_lines
 from libra.core.errors import UserError
 from libra.record.derived.curves import STEPS_FILE, read_curve
+from libra.record.reader import Run
+from libra.record.results._attempts import last_attempt
 from libra.system._usercode.shadowing import module_command
 
 MAX_LOGPROB_DIFF: Final = 0.05
@@ -46,6 +49,8 @@ FORCED_LOAN: Final[dict[str, Any]] = _PLANNER | {
     "elastic_hybrid_signal_ttl_steps": 100_000,  # A rank takes many of these steps to start.
 }
 """The planner's keys that lend an engine's GPU to the trainer, whatever that gains."""
+_OWN_CACHE: Final = {KV_CACHE: None}
+"""vLLM then sizes the cache itself, as in a real job, and from 0.36 on such a cache sleeps by code of its own."""
 _STEPS: Final = 3
 _ENDLESS: Final = 100_000
 _RUN: Final = "run"
@@ -140,8 +145,21 @@ async def resume(site: Site, folder: Path) -> Verdict:
 
 
 async def colocation(site: Site, folder: Path) -> Verdict:
-    """Let engines sleep while the trainer uses their GPUs."""
-    return await _train(site, folder, _colocated(site), "engines slept during training")
+    """Let engines with the default KV cache sleep while the trainer uses their GPUs."""
+    settings = _colocated(site) | _OWN_CACHE | {"colocated_engines": "sleep"}
+    return await _train(site, folder, settings, "engines slept during training")
+
+
+async def context(site: Site, folder: Path) -> Verdict:
+    """Split each sequence over two ranks."""
+    settings = _colocated(site) | {"cluster": _smallest_cluster(site, 2), "trainer.train_cp_size": 2}
+    return await _train(site, folder, settings, "2 ranks with CP 2")
+
+
+async def streaming(site: Site, folder: Path) -> Verdict:
+    """Compute gradients before the batch is complete."""
+    settings = _split(site, [1], "direct") | {"stream_training": True}
+    return await _train(site, folder, settings, "a rank trained while an engine generated")
 
 
 async def swap(site: Site, folder: Path) -> Verdict:
@@ -162,6 +180,9 @@ async def loan(site: Site, folder: Path) -> Verdict:
         return sum(step["figures"].get("num_joiners", 0) > 0 for step in _steps_of(folder)) >= _STEPS
 
     settings = _split(site, [1, 1]) | {"global_resource_planner": FORCED_LOAN, "total_steps": _ENDLESS}
+    settings[JOIN_TIMEOUT] = (
+        site.plan().resolved.experiment.global_resource_planner.elastic_hybrid_join_timeout_s
+    )
     return await _train(site, folder, settings, "an engine's GPU joined the trainer", has_trained_since)
 
 
@@ -191,6 +212,42 @@ async def whole_nodes(site: Site, folder: Path) -> Verdict:
     return await _train(site, folder, settings, what)
 
 
+async def own_layout(site: Site, folder: Path) -> Verdict:
+    """Train as the user's job would place it, with a tiny model that all its parallel sizes divide."""
+    layout, own = site.layout, site.layout.settings
+    if not own:
+        return Verdict("", "skipped", layout.missing)
+    if (
+        num_gpus := own["cluster"]["num_nodes"] * own["cluster"]["gpus_per_node"]
+    ) > site.plan().resolved.experiment.cluster.num_gpus:
+        raise TooSmall(f"it needs the job's {num_gpus} GPUs")
+    instances = own["heterogeneous_rollout.instances"]
+    tp, pp, ep = (own.get(f"trainer.train_{name}_size", 1) for name in ("tp", "pp", "ep"))
+    kv_heads = math.lcm(2, tp, *(each["tp"] for each in instances))
+    experts = math.lcm(2, ep, *(each["tp"] * each["dp"] for each in instances)) if layout.has_experts else 0
+    sizes = {
+        "num_layers": max(2, pp),
+        "num_heads": 2 * kv_heads,
+        "num_kv_heads": kv_heads,
+        "intermediate_size": 64 * kv_heads,
+    }
+    model = folder / "model"
+    await asyncio.to_thread(write_tiny_model, model, num_experts=experts, **sizes)
+    batch_size = max(24, 8 * layout.num_dp_ranks)  # Each data-parallel rank gets two groups or more.
+    settings = (
+        own
+        | _OWN_CACHE
+        | {
+            "batch_size": batch_size,
+            "max_concurrent_rollouts": batch_size,
+            "total_steps": _STEPS,
+            "model_arch_config": str(model),
+            "executor.model_path": str(model),
+        }
+    )
+    return await _train(site, folder, settings, f"the job's layout on {num_gpus} GPUs")
+
+
 async def _train(
     site: Site, folder: Path, settings: dict[str, Any], what: str, is_over: Callable[[], bool] | None = None
 ) -> Verdict:
@@ -216,6 +273,8 @@ async def _train(
     num_nodes = settings["cluster"]["num_nodes"]
     where = f"on {num_nodes} nodes" if num_nodes > 1 else "on one node"
     found = f"{what}, {where}; {_compare_logprobs(_steps_of(folder))}"
+    if settings.get("stream_training") and not Run.open(last_attempt(root)).train_steps["streamed_s"].sum():
+        return Verdict("", "warning", f"each batch was complete before it could be streamed; {found}")
     if incidents:
         return Verdict("", "warning", f"{incidents[0].partition(_WARNING)[2]}; {found}")
     return Verdict("", "ok", found)

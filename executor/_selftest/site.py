@@ -1,13 +1,15 @@
 """The hosts under test, and the tiny experiment that runs on them."""
 
+import json
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, cast
 
 import yaml
 
+from executor._selftest.layout import Layout, layout_of
 from executor.startup.plan import RunPlan, make_plan
 from executor.system.launchers._containers import uses_container
 from libra.config._completion.job import job_of
@@ -22,17 +24,26 @@ from libra.core.errors import UserError
 
 EXPERIMENT: Final = "selftest.yaml"
 MODEL: Final = "model"
+JOIN_TIMEOUT: Final = "global_resource_planner.elastic_hybrid_join_timeout_s"
+KV_CACHE: Final = "executor.engines.kv_cache_memory_bytes"
+_LAYOUT: Final = "layout.json"
 _LAUNCHER: Final = "executor.launcher"
-_ENGINE_KEYS: Final = ("python", "host", "ports", "extra_args", "startup_timeout_s")
+_ENGINE_KEYS: Final = ("python", "host", "ports", "extra_args")
+_TIME_LIMITS: Final = (
+    *(f"executor.{name}_timeout_s" for name in ("heartbeat", "hang", "trainer", "collective")),
+    *(f"executor.engines.{name}_timeout_s" for name in ("startup", "request", "silence")),
+    "executor.weight_sync.deadline_s",
+    JOIN_TIMEOUT,
+)
 _SITE_KEYS: Final = (
     "hardware_config",
     "cluster",
     "slurm",
     _LAUNCHER,
     "executor.trainer_python",
-    "executor.heartbeat_timeout_s",
     *(f"executor.engines.{key}" for key in _ENGINE_KEYS),
     "heterogeneous_rollout.engine.enforce_eager",
+    *_TIME_LIMITS,
 )
 _EXTRA_ARGS: Final = "executor.engines.extra_args"
 _SITE_FLAGS: Final = (
@@ -63,10 +74,10 @@ _TINY_JOB: Final[dict[str, Any]] = {
     "heterogeneous_rollout.max_model_len": 64,
     "heterogeneous_rollout.engine": {"max_num_seqs": 8, "block_size": 32, "max_num_batched_tokens": 128},
     "executor.sampling.max_new_tokens": 8,
-    "executor.engines.kv_cache_memory_bytes": 2**25,
+    KV_CACHE: 2**25,
     "executor.trainer": {"max_seq_length_tokens": 64, "optimizer": {"lr": 1e-3}},
     "executor.weight_sync": {"verify_after_sync": True, "deadline_s": 120},
-    # A fault should be named soon, and no restart may hide it.
+    # A fault should be named soon, and no restart may hide it. A limit that the job gives replaces these.
     "executor.max_trainer_restarts": 0,
     "executor.trainer_timeout_s": 300,
     "executor.collective_timeout_s": 120,
@@ -83,21 +94,24 @@ _SMALLEST: Final[dict[str, Any]] = {
 class Site:
     """document: the tiny experiment with the site's settings, but without a placement. folder: the self-test's.
 
-    left_out: the job's arguments of vLLM that may belong to its model.
+    left_out: the job's arguments of vLLM that may belong to its model. layout: the job's own.
     """
 
     document: Document
     folder: Path
     left_out: tuple[str, ...] = ()
+    layout: Layout = field(default_factory=lambda: layout_of(Document()))
 
     @classmethod
     def stored_in(cls, folder: Path) -> "Site":
         """Read what `store` wrote."""
-        return cls(load_document(folder / EXPERIMENT), folder)
+        layout = Layout(**json.loads((folder / _LAYOUT).read_bytes()))
+        return cls(load_document(folder / EXPERIMENT), folder, layout=layout)
 
     def store(self) -> None:
         """Write the experiment into the folder."""
         (self.folder / EXPERIMENT).write_text(yaml.safe_dump(self.document.tree), encoding="utf-8")
+        (self.folder / _LAYOUT).write_text(json.dumps(self.layout._asdict()), encoding="utf-8")
 
     def with_settings(self, settings: dict[str, Any]) -> "Site":
         """Return a copy with these values."""
@@ -130,8 +144,13 @@ class Site:
         return self.with_settings(settings)
 
 
-def read_site(experiment: Path | None, sets: Sequence[str], launcher: str | None, folder: Path) -> Site:
-    """Take the keys that describe the hosts from a job file, the variables and `--set`. Raises UserError."""
+def read_site(
+    experiment: Path | None, sets: Sequence[str], launcher: str | None, folder: Path, with_layout: bool = True
+) -> Site:
+    """Take the keys that describe the hosts from a job file, the variables and `--set`. Raises UserError.
+
+    with_layout: also find the job's layout, which may take a planner's search.
+    """
     for assignment in sets:
         _check_key(assignment.partition("=")[0].strip())
     given = load_document(experiment) if experiment else Document()
@@ -153,7 +172,11 @@ def read_site(experiment: Path | None, sets: Sequence[str], launcher: str | None
     own = {"executor.engines.dtype": dtype, "executor.trainer.dtype": dtype, "slurm.max_requeues": 0}
     site = Site(document, folder, left_out).with_settings(own | {"executor.model_path": str(folder / MODEL)})
     site.plan()
-    return site
+    if not with_layout:
+        return site
+    for key in ("hardware_config", "cluster"):  # The job's layout is that for the hosts under test.
+        given.replace(key, value_at(document, key), origin_at(document, key))
+    return replace(site, layout=layout_of(given))
 
 
 def _keep_site_arguments(document: Document) -> tuple[str, ...]:

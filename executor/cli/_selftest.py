@@ -46,7 +46,8 @@ def selftest(args: argparse.Namespace) -> int:
     folder = (args.out or Path("runs", time.strftime("selftest-%Y%m%d-%H%M%S"))).resolve()
     if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
         raise UserError("is not an empty folder", place=folder, fix=ANOTHER_OUT)
-    site = read_site(args.job, args.sets, "slurm" if args.submit else args.launcher, folder)
+    launcher = "slurm" if args.submit else args.launcher
+    site = read_site(args.job, args.sets, launcher, folder, with_layout="own_layout" in names)
     if site.left_out:
         say(
             f"note: the tiny models run without {', '.join(site.left_out)}, which may belong to your model; "
@@ -92,9 +93,10 @@ def _run_here(site: Site, names: Sequence[str]) -> int:
             report.store_rows(site.folder, rows)
             _tell(row)
     except KeyboardInterrupt:
-        _conclude(site, _with_rest(rows, names, "the self-test was interrupted"))
+        rows = _with_rest(rows, names, "the self-test was interrupted")
+        _conclude(site, rows, rows)
         return Exit.STOPPED
-    return _conclude(site, rows)
+    return _conclude(site, rows, rows)
 
 
 def _run_in_job(site: Site, names: Sequence[str]) -> int:
@@ -121,13 +123,14 @@ def _run_in_job(site: Site, names: Sequence[str]) -> int:
     except KeyboardInterrupt:
         say(f"interrupted; the job is cancelled, and what it has found stays in {folder}")
         return Exit.STOPPED
-    rows = report.stored_rows(folder)
+    rows = packed = report.stored_rows(folder)
     if len(rows) < len(names):
         ended = f"job {job_id} ended as {job.state if job else 'unknown'}; see {job_log(folder, job_id)}"
         cause = ended if rows else str(UserError(not_started(job_id, job, job_log(folder, job_id), folder)))
-        rows = _with_rest(rows, names, cause)
+        # That cause may quote the prologue's output, which only its owner should see.
+        rows, packed = _with_rest(rows, names, cause), _with_rest(rows, names, ended)
     # The job's own archive is preferred, since only the job knows the secrets that its prologue exports.
-    return _conclude(site, rows, is_packed=(folder / ARCHIVE).exists())
+    return _conclude(site, rows, None if (folder / ARCHIVE).exists() else packed)
 
 
 def _tell(row: Row) -> None:
@@ -141,12 +144,13 @@ def _with_rest(rows: Sequence[Row], names: Sequence[str], cause: str) -> list[Ro
     return [*rows, *failed, *(Row(name, "skipped", "it was not reached") for name in rest[1:])]
 
 
-def _conclude(site: Site, rows: Sequence[Row], *, is_packed: bool = False) -> int:
+def _conclude(site: Site, rows: Sequence[Row], packed: Sequence[Row] | None) -> int:
+    """packed: the rows for the archive; None if the job has written it."""
     folder = site.folder
     print(f"\n{report.table(rows)}", flush=True)
     try:
-        if not is_packed:
-            report.write_archive(folder, rows, site)
+        if packed is not None:
+            report.write_archive(folder, packed, site)
     except OSError as error:
         say(f"error: the archive cannot be written: {file_system_error(error)}")
         return Exit.FAILED

@@ -216,6 +216,10 @@ def _main() -> None:
     parser.add_argument("--seed", type=int, default=0, help="random seed (default: 0)")
     parser.add_argument("--tied", action="store_true", help="tie the output layer to the embedding")
     parser.add_argument("--vocab-size", type=int, default=512, help="vocabulary size (default: 512)")
+    parser.add_argument("--num-layers", type=int, default=2, help="layers (default: 2)")
+    parser.add_argument("--num-heads", type=int, default=4, help="attention heads (default: 4)")
+    parser.add_argument("--num-kv-heads", type=int, default=2, help="key and value heads (default: 2)")
+    parser.add_argument("--intermediate-size", type=int, default=128, help="width of the MLP (default: 128)")
     parser.add_argument(
         "--num-experts", type=int, default=0, help="number of experts; above 0 writes a Qwen3-MoE"
     )

@@ -3,6 +3,7 @@
 `check` runs it on each of the trainer's nodes, and each rank calls it first. It prints its result after `trainer: `.
 """
 
+import re
 import sys
 import textwrap
 from typing import Final
@@ -14,6 +15,7 @@ from executor.trainer._models.fast_kernels import missing_kernels
 from libra.core.errors import UserError
 
 _REASON_CHARACTERS: Final = 200
+_OLD_DRIVER: Final = re.compile(r"driver on your system is too old|driver version is insufficient", re.I)
 
 
 def check_gpu(index: int) -> str:
@@ -25,7 +27,7 @@ def check_gpu(index: int) -> str:
     except Exception as error:
         raise UserError(
             f"executor.trainer_python: torch {torch.__version__} of {sys.executable} has no working CUDA "
-            f"({_reason(error)}); install a CUDA build of torch that the driver supports, or name another interpreter"
+            f"({_reason(error)}); {_remedy(error)}"
         ) from None
     found = f"torch {torch.__version__} runs on {torch.cuda.get_device_name(index)}"
     if not kernels.is_compiling():
@@ -43,6 +45,17 @@ def check_compiler(device: str) -> None:
             f"executor.trainer_python: {sys.executable} cannot compile the trainer's kernels ({_reason(error)}); "
             "install a C compiler and Python's headers (Python.h), or export TORCH_COMPILE_DISABLE=1"
         ) from None
+
+
+def _remedy(error: Exception) -> str:
+    """Another build of torch would not help an old driver, since vLLM is built for the same CUDA."""
+    if not (torch.version.cuda and _OLD_DRIVER.search(str(error))):
+        return "check the driver with nvidia-smi, and use the Python of `make install-gpu`"
+    cuda = torch.version.cuda
+    return (
+        f"torch and vLLM need a driver for CUDA {cuda}. Update it or, on data center GPUs, run `conda create -p DIR "
+        f"-c conda-forge 'cuda-compat>={cuda}'` and export LD_LIBRARY_PATH=DIR/cuda-compat:$LD_LIBRARY_PATH"
+    )
 
 
 def _reason(error: Exception) -> str:

@@ -26,19 +26,29 @@ def time_links(store: Any, ranks_by_node: Sequence[Sequence[int]], device: str) 
     if len(own) > 1:
         group = [dist.new_group(list(ranks)) for ranks in ranks_by_node][node]
         reduce = partial(dist.all_reduce, group=group)
-        rate = _rate(reduce, buffer.view(torch.float32), store, f"inside/{node}", is_timer=rank == own[0])
+        link = _Link(reduce, buffer.view(torch.float32), store, f"inside/{node}", is_timer=rank == own[0])
+        rate = link.rate(link.warm_up())
         # Each rank of a ring sends 2 (n - 1) / n times the data, which nccl-tests calls the bus bandwidth.
         bus_rate = rate * 2 * (len(own) - 1) / len(own)
         found += [{"source": node, "target": node, "bytes_per_s": bus_rate}] * (rank == own[0])
     for pairs in _rounds(len(ranks_by_node)):
         for directed in (pairs, [pair[::-1] for pair in pairs]):
-            dist.barrier()  # All GPUs of a node send at once, as in training.
-            for source, target in (pair for pair in directed if node in pair):
-                gpu, is_receiver = own.index(rank), node == target
-                peer = ranks_by_node[source if is_receiver else target][gpu]
-                transfer = partial(dist.recv, src=peer) if is_receiver else partial(dist.send, dst=peer)
-                rate = _rate(transfer, buffer, store, f"{source}/{target}/{gpu}", is_timer=is_receiver)
-                found += [{"source": source, "target": target, "gpu": gpu, "bytes_per_s": rate}] * is_receiver
+            dist.barrier()  # The last round's transfers are over.
+            pair = next((each for each in directed if node in each), None)
+            if pair is None:  # This node sits the round out.
+                for _ in range(_REPEATS):
+                    dist.barrier()
+                continue
+            (source, target), gpu = pair, own.index(rank)
+            is_receiver = node == target
+            peer = ranks_by_node[source if is_receiver else target][gpu]
+            transfer = partial(dist.recv, src=peer) if is_receiver else partial(dist.send, dst=peer)
+            link = _Link(transfer, buffer, store, f"{source}/{target}/{gpu}", is_timer=is_receiver)
+            store.set(f"size/{source}/{target}/{gpu}", str(link.warm_up()))
+            # A larger transfer than the others' would have their card to itself at its end.
+            size = min(int(store.get(f"size/{source}/{target}/{each}")) for each in range(len(own)))
+            rate = link.rate(size)
+            found += [{"source": source, "target": target, "gpu": gpu, "bytes_per_s": rate}] * is_receiver
     store.set(f"links/{rank}", json.dumps(found))
     return [link for each in range(dist.get_world_size()) for link in json.loads(store.get(f"links/{each}"))]
 
@@ -52,28 +62,44 @@ def _rounds(num_nodes: int) -> Iterator[list[tuple[int, ...]]]:
         seats.insert(1, seats.pop())
 
 
-def _rate(
-    transfer: Callable[[torch.Tensor], object], buffer: torch.Tensor, store: Any, name: str, *, is_timer: bool
-) -> float:
-    """Return the best of a few transfers. The growing ones before them warm the connection up.
+class _Link:
+    """All members go by the times of one, the timer, so that they agree on the sizes."""
 
-    All members go by the times of one, so that they agree on the sizes.
-    """
-    count = 0
+    def __init__(
+        self,
+        transfer: Callable[[torch.Tensor], object],
+        buffer: torch.Tensor,
+        store: Any,
+        name: str,
+        *,
+        is_timer: bool,
+    ) -> None:
+        self._transfer, self._buffer = transfer, buffer
+        self._store, self._name, self._is_timer = store, name, is_timer
+        self._count = 0
 
-    def seconds(num_bytes: int) -> float:
-        nonlocal count
-        count += 1
-        began_s = time.perf_counter()
-        transfer(buffer[: num_bytes // buffer.element_size()])
-        if buffer.is_cuda:
+    def warm_up(self) -> int:
+        """Make growing transfers, and return the size to time."""
+        size = _FIRST_BYTES
+        self._seconds(size)  # This one makes the connection.
+        while self._seconds(size) < _LONG_ENOUGH_S and size < self._buffer.nbytes:
+            size *= 4
+        return size
+
+    def rate(self, size: int) -> float:
+        """Return the best of a few transfers. All ranks begin each together, so links that share a card show it."""
+        times_s: list[float] = []
+        for _ in range(_REPEATS):
+            dist.barrier()
+            times_s.append(self._seconds(size))
+        return size / min(times_s)
+
+    def _seconds(self, num_bytes: int) -> float:
+        self._count += 1
+        key, began_s = f"{self._name}/{self._count}", time.perf_counter()
+        self._transfer(self._buffer[: num_bytes // self._buffer.element_size()])
+        if self._buffer.is_cuda:
             torch.cuda.synchronize()
-        if is_timer:
-            store.set(f"{name}/{count}", repr(time.perf_counter() - began_s))
-        return float(store.get(f"{name}/{count}"))
-
-    size = _FIRST_BYTES
-    seconds(size)  # This one makes the connection.
-    while seconds(size) < _LONG_ENOUGH_S and size < buffer.nbytes:
-        size *= 4
-    return size / min(seconds(size) for _ in range(_REPEATS))
+        if self._is_timer:
+            self._store.set(key, repr(time.perf_counter() - began_s))
+        return float(self._store.get(key))

@@ -6,6 +6,7 @@ import subprocess
 import pytest
 
 from executor._selftest.checks import CHECKS
+from executor._selftest.site import JOIN_TIMEOUT
 from tests.support.hostgpu.runs import PYTHON
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(3600), pytest.mark.usefixtures("gpus")]
@@ -20,8 +21,13 @@ def selftest(out, *words):
 
 
 def test_every_check_passes_but_that_of_the_links(tmp_path):
-    status, rows = selftest(tmp_path / "out", "--only", ",".join(each for each in CHECKS if each != WHOLE))
-    assert [name for name, row in rows.items() if row["word"] != "ok"] == ["network", "collective"]
+    names = ",".join(each for each in CHECKS if each != WHOLE)
+    status, rows = selftest(tmp_path / "out", "--only", names, "--set", f"{JOIN_TIMEOUT}=900")
+    assert [name for name, row in rows.items() if row["word"] != "ok"] == [
+        "network",
+        "collective",
+        "own_layout",
+    ]
     # The stand-in's NCCL goes through files, and is rightly found too slow for an H200.
     assert (status, "where H200 should reach" in rows["collective"]["found"]) == (1, True)
 

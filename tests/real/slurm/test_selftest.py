@@ -14,12 +14,17 @@ from tests.support.slurm import until
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800)]
 
 JOB = """
-model: Qwen/Qwen3-4B
+model: Qwen/Qwen3-0.6B
 data: missing.jsonl
 reward: missing.py:score
 hardware_config: CPU
 cluster: {num_nodes: 2, gpus_per_node: 2}
 slurm: {nodes: "node[1-2]"}
+colocate: true
+train_gpus: 4
+trainer: {train_tp_size: 1, train_cp_size: 2}
+stream_training: true
+heterogeneous_rollout: {instances: [{tp: 1, count: 4}], max_model_len: 1024}
 """
 WITHOUT_ENGINES = "hosts,python,disk,shared_folder,locks,renames,network,collective"
 
@@ -150,7 +155,8 @@ def test_a_job_that_dies_still_leaves_a_table_and_an_archive(hosts):
     status, rows, files = selftest(hosts, "--set=slurm.prologue=[module load cuda]", only="hosts,disk")
     assert (status, not_ok(rows)) == (1, {"hosts": "failed", "disk": "skipped"})
     assert "module: command not found" in rows["hosts"][1]
-    assert "module: command not found" in job_log(files)
+    assert "lines of the prologue's output are left out" in job_log(files)
+    assert not [name for name, text in files.items() if re.search("module( load|: command)", text)]
 
 
 def test_check_keeps_the_logs_of_a_failed_collective(hosts, model):

@@ -9,6 +9,8 @@ import yaml
 from executor._selftest import report
 from executor._selftest.redacting import JOB_BEGINS
 from executor._selftest.site import read_site
+from libra.system.slurm import script
+from libra.system.slurm.config import SlurmConfig
 
 PROLOGUE, OPTIONS, CONTAINER = "slurm.prologue", "slurm.options", "slurm.container"
 ARGUMENTS, VARIABLE = "executor.engines.extra_args", "variable"
@@ -34,16 +36,17 @@ SECRETS = [
     (OPTIONS, "--comment={}", "pässwörd-Ünï-77"),
     (ARGUMENTS, '--model-loader-extra-config={{"s3_key": "{}"}}', "wJa1rK7MD3NG"),
     (VARIABLE, "SLURM_SPANK_HOOK=https://s3.example/b?X-Amz-Signature={}", "9f86d081884c7d65"),
+    (VARIABLE, "NVIDIA_API_KEY_PROD={}", "nvapi-Tk40PqzB77wAcd"),
 ]
 
 
-def archive_of(folder, settings, log):
+def archive_of(folder, settings, log, output=None):
     sets = ["hardware_config=CPU", "cluster={num_nodes: 1, gpus_per_node: 2}"]
     sets += [f"{key}={json.dumps(value)}" for key, value in settings.items()]
     site = read_site(None, sets, "slurm", folder)
     site.store()
     (folder / "logs").mkdir()
-    (folder / "logs/slurm-7.log").write_text(f"{log}\n{JOB_BEGINS}\nhosts: ok\n")
+    (folder / "logs/slurm-7.log").write_text(f"{output or log}\n{JOB_BEGINS}\nhosts: ok\n")
     (folder / "logs/engine.log").write_text(f"NCCL INFO ready\n{log}\n")
     (folder / "logs/manifest.json").write_text(json.dumps({"said": log}))
     report.write_archive(folder, [report.Row("hosts", "failed", log, 1.0)], site)
@@ -64,14 +67,17 @@ def test_a_secret_is_in_no_file(tmp_path, monkeypatch, place, text, secret):
     assert "NCCL INFO ready" in files["selftest/logs/engine.log"]
 
 
-def test_what_helps_to_find_a_fault_stays(tmp_path):
-    prologue = ["module load cuda/12.8", "export NCCL_SOCKET_IFNAME=ib0", f"source {tmp_path}"]
-    settings = {PROLOGUE: prologue, OPTIONS: ["--constraint=h100"]}
-    failure = "job.sh: line 9: module: command not found"
-    files = archive_of(tmp_path, settings, f"a line of a key file\n{failure}")
-    stored = yaml.safe_load(files["selftest/selftest.yaml"])["slurm"]
-    assert (stored["prologue"], stored["options"]) == (prologue, ["--constraint=h100"])
-    assert files["selftest/logs/slurm-7.log"].splitlines()[:2] == [
-        "(1 lines of the prologue's output are left out)",
-        failure,
-    ]
+def test_the_prologue_and_its_output_are_left_out_whole(tmp_path):
+    prologue = ["module load hidden/1", "kinit <<END", "hidden", "END", "exec 2>&1 # hidden"]
+    output = "site.env: line 2: hidden: command not found\nValueError: Invalid header b'hidden'"
+    (tmp_path / "job.sbatch").write_text(
+        script.render(SlurmConfig(prologue=tuple(prologue)), "test", tmp_path, [], ["python", "selftest"])
+    )
+    (tmp_path / "run.json").write_text(json.dumps({"config": {"slurm": {"prologue": prologue}}}))
+    files = archive_of(tmp_path, {PROLOGUE: prologue, OPTIONS: ["--constraint=h100"]}, "", output)
+    assert [name for name, content in files.items() if "hidden" in content] == []
+    assert files["selftest/logs/slurm-7.log"] == (
+        f"(2 lines of the prologue's output are left out)\n{JOB_BEGINS}\nhosts: ok\n"
+    )
+    assert files["selftest/job.sbatch"].endswith("# (the prologue is left out)\nexec python selftest\n")
+    assert yaml.safe_load(files["selftest/selftest.yaml"])["slurm"]["options"] == ["--constraint=h100"]

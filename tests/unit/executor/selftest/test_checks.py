@@ -9,12 +9,16 @@ import re
 import pytest
 
 from executor._selftest import checks, runs
-from executor._selftest.site import read_site
+from executor._selftest.site import JOIN_TIMEOUT, Site, read_site
 from executor.cli import _selftest as command
 from executor.cli.main import main
 from executor.startup._checks.memory import Verdict
 from executor.testing.tiny_model import make_tiny_model
+from libra.config._completion.job import job_of
+from libra.config.document import load_document
+from libra.config.resolve import REAL_RUN
 from libra.core.errors import UserError
+from tests.support.examples import soak_except
 
 
 def site_of(folder, num_nodes=1, gpus_per_node=3):
@@ -111,6 +115,87 @@ def test_each_run_is_valid_or_skipped_on_any_cluster(tmp_path, monkeypatch, size
     rows = list(checks.run_checks(site_of(tmp_path, *size), names, lambda: math.inf))
     assert [row for row in rows if row.word == "failed"] == []
     assert {"resume", "colocation"} <= {row.check for row in rows if row.word == "ok"}
+
+
+@pytest.fixture
+def planned(tmp_path, monkeypatch):
+    """Returns the experiment and the executor's settings with which a check would run for a job."""
+    plans = []
+
+    async def plan(site, folder, settings, *_):
+        plans.append(site.plan({"colocate": False} | settings))
+        return Verdict("", "ok", "")
+
+    def write_model(folder, num_experts, **sizes):
+        make_tiny_model(folder, num_experts=num_experts, experts_per_token=num_experts, **sizes)
+
+    def of(check, **job):
+        hosts = {"hardware_config": "H100", "cluster": {"num_nodes": 2, "gpus_per_node": 8}}
+        (tmp_path / "job.yaml").write_text(json.dumps(hosts | job))
+        (folder := tmp_path / check).mkdir()
+        read_site(tmp_path / "job.yaml", [], "slurm", folder).store()
+        (row,) = checks.run_checks(Site.stored_in(folder), [check], lambda: math.inf)
+        assert row.word == "ok", row.found
+        return plans[-1].resolved.experiment, plans[-1].config
+
+    monkeypatch.setattr(runs, "_train", plan)
+    monkeypatch.setattr(runs, "write_tiny_model", write_model)
+    return of
+
+
+def test_some_run_has_the_default_cache_asleep_and_others_cp_and_streaming(planned):
+    experiment, config = planned("colocation")
+    assert (experiment.colocation_cost().pauses, config.engines.kv_cache_memory_bytes) == (False, None)
+    assert planned("context")[0].train_layout().cp == 2
+    assert planned("streaming")[0].stream_training
+
+
+@pytest.mark.parametrize("given", [None, 77])
+def test_a_loan_has_the_time_limits_of_the_job(planned, given):
+    limits = {JOIN_TIMEOUT: given, "executor.weight_sync.deadline_s": given} if given else {}
+    experiment, config = planned("loan", **limits)
+    assert experiment.global_resource_planner.elastic_hybrid_join_timeout_s == (given or 180)
+    assert config.weight_sync.deadline_s == (given or 120)
+
+
+OWN = {"data": "missing.jsonl", "reward": "missing.py:score", "heterogeneous_rollout.max_model_len": 4096}
+LAYOUTS = [
+    {
+        **{"model": "Qwen/Qwen3-8B", "colocate": True, "train_gpus": 16, "stream_training": True},
+        **{"trainer.train_tp_size": 4, "trainer.train_cp_size": 2},
+        "heterogeneous_rollout.instances": [{"tp": 8, "count": 2}],
+    },
+    {
+        **{"model": "Qwen/Qwen3-30B-A3B", "train_gpus": 8, "executor.weight_sync.mode": "disk"},
+        **{"trainer.train_pp_size": 4, "trainer.train_ep_size": 2},
+        "heterogeneous_rollout.instances": [{"tp": 2, "dp": 2, "count": 2}],
+    },
+    {"model": "Qwen/Qwen3-4B", "cluster": {"num_nodes": 1, "gpus_per_node": 4}},
+]
+
+
+@pytest.mark.parametrize("job", soak_except(LAYOUTS, 0, 1))
+def test_one_run_has_the_jobs_own_layout(planned, tmp_path, job):
+    def layout(experiment):
+        placement = (
+            experiment.colocate,
+            experiment.heterogeneous_rollout.instances,
+            experiment.stream_training,
+        )
+        return (*placement, experiment.train_layout().numbers[:5], experiment.cost.sync.mode)
+
+    tiny, config = planned("own_layout", **OWN, **job)
+    own = job_of(load_document(tmp_path / "job.yaml"), REAL_RUN).resolved.experiment
+    assert layout(tiny) == layout(own)
+    assert config.engines.kv_cache_memory_bytes is None
+
+
+def test_a_job_that_cannot_be_placed_skips_only_that_run(tmp_path):
+    job = {"hardware_config": "H100", "cluster": {"gpus_per_node": 1}, **OWN, **LAYOUTS[0]}
+    (tmp_path / "job.yaml").write_text(json.dumps(job))
+    site = read_site(tmp_path / "job.yaml", [], "slurm", tmp_path)
+    (row,) = checks.run_checks(site, ["own_layout"], lambda: math.inf)
+    assert (row.word, row.found.startswith("the job has no layout yet: ")) == ("skipped", True)
 
 
 def test_the_arguments_of_the_jobs_model_are_left_out(tmp_path):

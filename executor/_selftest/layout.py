@@ -1,0 +1,51 @@
+"""The layout of the user's own job, as settings for the tiny one."""
+
+from dataclasses import asdict
+from typing import Any, NamedTuple
+
+from libra.config._completion.job import job_of
+from libra.config.document import Document
+from libra.config.resolve import REAL_RUN
+from libra.core.errors import UserError
+
+
+class Layout(NamedTuple):
+    """settings: none if the layout is unknown, for the reason `missing`. has_experts: the job's model has some."""
+
+    settings: dict[str, Any]
+    has_experts: bool = False
+    num_dp_ranks: int = 1
+    missing: str = ""
+
+
+def layout_of(job: Document) -> Layout:
+    """Return the placement, parallel sizes and sync that a run of this job would have, given or chosen."""
+    if "workload" not in job.tree:
+        return Layout({}, missing="it needs a job file with a workload")
+    try:
+        resolved = job_of(job, REAL_RUN).resolved
+        experiment = resolved.experiment
+        trainer, colocation = experiment.train_layout(), experiment.colocation_cost()
+    except UserError as error:
+        return Layout({}, missing=f"the job has no layout yet: {error}")
+    instances = experiment.heterogeneous_rollout.instances
+    settings: dict[str, Any] = {
+        "cluster": asdict(experiment.cluster),
+        "colocate": experiment.colocate,
+        "train_gpus": experiment.train_gpus,
+        "heterogeneous_rollout.instances": [
+            {"tp": each.tp, "dp": each.dp, "count": each.count} for each in instances
+        ],
+        "stream_training": experiment.stream_training,
+        "streaming_rule": experiment.streaming_rule,
+        "executor.weight_sync.mode": "direct" if resolved.executor.weight_sync.mode == "direct" else "disk",
+    }
+    if colocation:
+        settings["colocated_engines"] = "pause" if colocation.pauses else "sleep"
+    if experiment.trainer.fsdp:
+        settings["trainer.fsdp"] = True
+    else:
+        settings |= {
+            f"trainer.train_{name}_size": getattr(trainer, name) for name in ("tp", "pp", "cp", "ep")
+        }
+    return Layout(settings, bool(experiment.model.num_experts), trainer.dp)
