@@ -180,9 +180,8 @@ async def loan(site: Site, folder: Path) -> Verdict:
         return sum(step["figures"].get("num_joiners", 0) > 0 for step in _steps_of(folder)) >= _STEPS
 
     settings = _split(site, [1, 1]) | {"global_resource_planner": FORCED_LOAN, "total_steps": _ENDLESS}
-    settings[JOIN_TIMEOUT] = (
-        site.plan().resolved.experiment.global_resource_planner.elastic_hybrid_join_timeout_s
-    )
+    planner = site.plan().resolved.experiment.global_resource_planner
+    settings[JOIN_TIMEOUT] = planner.elastic_hybrid_join_timeout_s  # The job's own, or its default.
     return await _train(site, folder, settings, "an engine's GPU joined the trainer", has_trained_since)
 
 
@@ -217,9 +216,8 @@ async def own_layout(site: Site, folder: Path) -> Verdict:
     layout, own = site.layout, site.layout.settings
     if not own:
         return Verdict("", "skipped", layout.missing)
-    if (
-        num_gpus := own["cluster"]["num_nodes"] * own["cluster"]["gpus_per_node"]
-    ) > site.plan().resolved.experiment.cluster.num_gpus:
+    num_gpus = own["cluster"]["num_nodes"] * own["cluster"]["gpus_per_node"]
+    if num_gpus > site.plan().resolved.experiment.cluster.num_gpus:  # A fault has left only one host.
         raise TooSmall(f"it needs the job's {num_gpus} GPUs")
     instances = own["heterogeneous_rollout.instances"]
     tp, pp, ep = (own.get(f"trainer.train_{name}_size", 1) for name in ("tp", "pp", "ep"))
@@ -234,18 +232,9 @@ async def own_layout(site: Site, folder: Path) -> Verdict:
     model = folder / "model"
     await asyncio.to_thread(write_tiny_model, model, num_experts=experts, **sizes)
     batch_size = max(24, 8 * layout.num_dp_ranks)  # Each data-parallel rank gets two groups or more.
-    settings = (
-        own
-        | _OWN_CACHE
-        | {
-            "batch_size": batch_size,
-            "max_concurrent_rollouts": batch_size,
-            "total_steps": _STEPS,
-            "model_arch_config": str(model),
-            "executor.model_path": str(model),
-        }
-    )
-    return await _train(site, folder, settings, f"the job's layout on {num_gpus} GPUs")
+    settings = own | _OWN_CACHE | {"model_arch_config": str(model), "executor.model_path": str(model)}
+    settings |= {"batch_size": batch_size, "max_concurrent_rollouts": batch_size, "total_steps": _STEPS}
+    return await _train(site, folder, settings, "the job's own layout")
 
 
 async def _train(

@@ -54,6 +54,8 @@ def _why_unrecorded(directory: Path) -> str:
         phase = None
     if phase in ("failed", "stopped"):
         return f"the run {phase} before any attempt was recorded; see {status}, and start it again"
+    if pipelines := sorted(directory.glob(f"pipelines/*/{ATTEMPTS}")):
+        return f"a fleet is recorded at its end; until then, name one pipeline, such as {pipelines[0].parent}"
     if not any(path.stat().st_size for path in journals_in(directory / ATTEMPTS).values()):
         return f"no step has finished yet; wait for the first, if {status} shows that it is alive"
     return (

@@ -29,6 +29,7 @@ class Departures:
 
     def update(self, stages: Mapping[str, Stage], step_s: float) -> None:
         """Take in the stages of a step that took `step_s`."""
+        stages = {name: stage for name, stage in stages.items() if stage.work}  # A skipped batch may be free.
         self._num_absent = {
             name: 0 if name in stages else self._num_absent.get(name, 0) + 1 for name in self.current
         }
@@ -67,9 +68,8 @@ class Departures:
         count = len(stage.users)
         for expected_s, tolerance, words in references:
             delay_s = (stage.measured_s - expected_s) / count
-            if stage.measured_s > tolerance.factor * expected_s and delay_s > max(
-                tolerance.least_s, _SHARE * step_s
-            ):
+            matters = delay_s > max(tolerance.least_s, _SHARE * step_s)
+            if matters and stage.measured_s > tolerance.factor * expected_s:
                 unit = "a step" if stage.kind in (TRAINER, SYNC) else "a trajectory"
                 expected = words.format(f"{expected_s / count:,.2f} s")
                 return f"takes {stage.measured_s / count:,.2f} s {unit}, where {expected}"

@@ -124,9 +124,8 @@ class EpisodePlayer:
             prompt.stop,
             self._tokens.engine_text,
         )
-        return result.first_tokens(
-            *continuation.ending(result.token_ids, result.finish_reason, request.max_tokens)
-        )
+        count, reason = continuation.ending(result.token_ids, result.finish_reason, request.max_tokens)
+        return result.first_tokens(count, reason)
 
     async def score_groups(self, episodes: Sequence[Episode], version: int) -> None:
         """Give those of an evaluation's episodes that await their group's reward that reward, or an error."""

@@ -88,6 +88,6 @@ def last_attempt(directory: Path) -> Path:
             if journals[name].exists():
                 raise
             return last_attempt(directory)  # The attempt has ended meanwhile, or a resume has recovered it.
-    if has_driver:
+    if has_driver:  # Its journal has no step yet.
         raise UserError("no step has finished yet", place=directory, fix="try again after the first")
     return (attempts.attempts_of(directory) or [directory])[-1]

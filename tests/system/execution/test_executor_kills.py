@@ -2,9 +2,13 @@
 
 import json
 import random
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from sim.results import open_result
+from sim.results._explaining.learning import Learning
 from sim.runner.attempts import attempts_of, trained_trajectories
 from sim.validation.replay import replay
 from tests.support.kills import attempt, weights_in
@@ -46,3 +50,38 @@ def test_no_prompt_is_lost_or_trained_twice(tmp_path, seed):
             kill = rng.choice([("file", rng.randint(1, 120)), ("event", rng.randint(1, 220))])
             num_kills += attempt(folder, sets, *(kill if num_kills < KILLS_PER_SEED else ()))
         assert_each_trained_once(folder / "run")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(5))
+def test_reports_in_a_loop_open_and_change_nothing(tmp_path, seed):
+    root, rng, is_over = tmp_path / "run", random.Random(seed), threading.Event()
+
+    def report():
+        result = open_result(root)
+        learning = Learning.read(root, result.record)
+        return learning.text(result.name) if learning else result.table()
+
+    def report_until_over():
+        reports = [report()]
+        while not is_over.is_set():
+            reports.append(report())
+        return reports
+
+    sets = (
+        f"total_steps={STEPS}",
+        f"workload.max_prompts={STEPS * 2}",
+        "executor.checkpoint.interval_steps=2",
+    )
+    assert attempt(tmp_path, sets, "event", 130)
+    assert len(open_result(root).train_steps)
+    with ThreadPoolExecutor(1) as pool:
+        reports = pool.submit(report_until_over)
+        try:
+            for _ in range(KILLS_PER_SEED):
+                assert attempt(tmp_path, sets, "event", rng.randint(1, 40))
+            assert not attempt(tmp_path, sets)
+        finally:
+            is_over.set()
+    assert reports.result()
+    assert_each_trained_once(root)
