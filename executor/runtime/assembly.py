@@ -17,12 +17,15 @@ from executor.engines.launch import VllmLauncher
 from executor.engines.rollout import VllmEngines
 from executor.engines.serving import Surroundings
 from executor.runtime._policy_state import restore_policies
+from executor.runtime._prediction.stages import TrainStep
+from executor.runtime._prediction.watch import PredictionWatch, groups_of
 from executor.runtime._retries import Retries
 from executor.runtime._warnings import keep_warning
 from executor.runtime.driver import ExecutorDriver
 from executor.runtime.giving_up import GivingUp, nothing_trained
 from executor.runtime.heap import release_free_pages
 from executor.runtime.results._acceptance import AcceptanceWatch
+from executor.runtime.results._best_model import BestModel
 from executor.runtime.results._constant_rewards import ConstantRewards
 from executor.runtime.results._copied_samples import CopiedSamples
 from executor.runtime.results._gap import GapWatch
@@ -38,7 +41,7 @@ from executor.runtime.status import Status
 from executor.runtime.store.checkpoints import Checkpoints, Progress
 from executor.runtime.store.journal import JournaledRecord
 from executor.runtime.store.removal import remove_in_background
-from executor.runtime.store.run_folder import RunFolder
+from executor.runtime.store.run_folder import CHECKPOINTS, RunFolder
 from executor.runtime.world._agents import port_type
 from executor.runtime.world._ahead import AheadPort
 from executor.runtime.world._group_rewards import GroupRewards
@@ -119,7 +122,7 @@ class RealWorld:
 
     engines_type: type[VllmEngines] = VllmEngines
     status_out: TextIO | None = None
-    _has_warned_of_prompts = _is_hopeless = _saves_at_end = _has_lost_an_engine = False
+    _has_warned_of_prompts = _is_hopeless = _saves_at_end = False
 
     def __init__(
         self,
@@ -151,6 +154,7 @@ class RealWorld:
         self._giving_up = GivingUp(max(64, 4 * experiment.batch_size))
         self.status = self._new_status()
         self._prepare_policies()
+        self.prediction = PredictionWatch(plan.resolved, self.status.show)
         self._tally = RolloutTally(self.status.say, config.limit_reward)
         self._retries = Retries(
             self.controller.view, plan.resolved.policies["recovery"].config, self.status.say
@@ -190,6 +194,9 @@ class RealWorld:
         self._history: PlanHistory | None = None
         self._log = RunLog(folder.root, config, self.version, tokens, dashboards, folder.curve)
         self._evaluator = self._evaluator_of(held_out, tokens) if held_out else None
+        self._best: BestModel | None = None
+        if config.checkpoint.keep_best:
+            self._best = BestModel(folder.root / CHECKPOINTS, trainer, tokens, folder.curve)
         self._finishing = False
         self._asked_to_stop: EndReason | None = None
 
@@ -211,7 +218,7 @@ class RealWorld:
             probe = await self._trainer_ready()
             self._size_engines()
             if is_behind:
-                await self._weights.publish(start_version)
+                await self._publish(start_version)
             await self.engines.boot()
         else:
             try:
@@ -269,6 +276,9 @@ class RealWorld:
             self._evaluator.stop()
         await asyncio.gather(self.engines.close(), *([self._loans.close()] if self._loans else []))
         await self._open_episodes.close_all()
+        await self.prediction.close()
+        if self._best:
+            self._best.close()
 
     def save_and_stop(self, reason: EndReason) -> None:
         """End the run after the train step under way, with a checkpoint."""
@@ -330,6 +340,11 @@ class RealWorld:
                     self._loads.close()
             if reason is EndReason.COMPLETED and not self.controller.view.trainer.version:
                 error = UserError(nothing_trained(self._tally.drops))
+            if reason is EndReason.STALLED and self._has_no_engines() and self.engines.last_failure:
+                error = UserError(
+                    f"all engines are lost, the last with: {self.engines.last_failure}; fix that, then the same "
+                    "command resumes"
+                )
             if error is not None and not writer.is_whole:
                 raise error
             figures = writer.close(
@@ -346,6 +361,7 @@ class RealWorld:
         except Exception as raised:
             error, reason = error or raised, EndReason.FAILED
         self._folder.finish(reason, failed=error is not None)
+        notes += self._best.summary() if self._best else []
         notes += self._acceptance.summary()
         return Outcome(
             reason, figures, self._attempt, error, (*notes, *self._tally.summary(), *self._log.summary())
@@ -356,7 +372,7 @@ class RealWorld:
 
         A run that has lost its engines ends at once, because its nodes may be failing and its job is to be requeued.
         """
-        if self._has_lost_an_engine and self._has_no_engines():
+        if self.engines.has_lost_contact and self._has_no_engines():
             return
         is_defect = isinstance(error, PolicyError | InvariantViolation)
         if is_defect or self._is_hopeless or reason is EndReason.STALLED:
@@ -389,10 +405,15 @@ class RealWorld:
             return
         if self._plan.resolved.experiment.start_ahead.enabled:  # Their room goes to the evaluation.
             await self._open_episodes.close_all()
+        if self._best and self._evaluator.last_version != version:
+            await self._best.offer(version)
         if self._weights.published_version() < version:
             await self._weights.publish(version)
         if not await self._evaluate_last(self._evaluator, version):
-            raise UserError(f"step {version} was saved but not evaluated; run the same command to try again")
+            raise UserError(
+                f"step {version} was saved but not evaluated ({self._evaluator.last_problem}); run the same "
+                "command to try again"
+            )
 
     async def _evaluate_last(self, evaluator: Evaluator, version: int) -> bool:
         if self._history is not None:
@@ -485,6 +506,8 @@ class RealWorld:
 
         def on_result(version: int, episodes: Sequence[Episode], duration_s: float) -> None:
             self.status.show(self._log.add_evaluation(held_out, version, episodes, duration_s))
+            if self._best:
+                self._best.on_evaluated(self._log.last_evaluation)
 
         share = max(1, experiment.max_concurrent_rollouts // len(self._plan.replicas))
         return Evaluator(
@@ -505,6 +528,11 @@ class RealWorld:
         if isinstance(event, ev.ReplicaStopped):
             self._weights.forget(event.replica_id)
         self.driver.emit(event)
+
+    async def _publish(self, version: int) -> None:
+        await self._weights.publish(version)
+        if self._best and self._evaluator and self._evaluator.is_due(version):
+            await self._best.offer(version)
 
     async def _may_begin(self, version: int) -> None:
         """A plan is forced in order to see it applied, so a short run saves its last step for it."""
@@ -554,7 +582,7 @@ class RealWorld:
             self.driver.emit,
             self.driver.spawn,
             TrainerHooks(self._after_step, self._logged, self._trained, self._may_begin),
-            self._weights.publish,
+            self._publish,
             max_empty_batches=plan.trainer.grpo.max_empty_batches,
             before_step=self._before_step,
             temperature=plan.config.sampling.temperature,
@@ -676,6 +704,7 @@ class RealWorld:
         self._folder.log_step(row)
         self._log.add_step(row)
         self.status.on_train_step(log, row)
+        self._last_log = log
         if log.num_mixed_groups and not (self._has_warned_of_prompts or self._plan.config.playback):
             self._has_warned_of_prompts = True
             self.status.say(
@@ -689,6 +718,11 @@ class RealWorld:
 
     def _trained(self, version: int, episodes: list[Episode]) -> None:
         self._log.add_batch(version, episodes)
+        log, layout = self._last_log, self.controller.view.trainer.layout
+        train_s = log.finished_s - log.started_s
+        self.prediction.on_train_step(
+            TrainStep(version, log.finished_s, train_s, layout, groups_of(episodes), log.group_reward_s)
+        )
         is_last = version == self._plan.resolved.experiment.total_steps
         for line in self._constant_rewards.warnings(episodes, is_last=is_last):
             self.status.say(line)
@@ -703,6 +737,7 @@ class RealWorld:
         event = step.event
         self._tally.on_step(step)
         self._retries.on_step(step)
+        self.prediction.on_step(step)
         if self._evaluator and any(type(action) is SleepReplica for action in step.actions):
             self._evaluator.note_wanted()
         if isinstance(event, ev.ActionFailed) and event.kind not in _WITH_ITS_REPLICA:
@@ -720,7 +755,6 @@ class RealWorld:
 
     def _judge(self, step: Step) -> None:
         """End a run whose policies have given up, make no progress, or have a state that cannot be saved."""
-        self._has_lost_an_engine |= isinstance(step.event, ev.ReplicaLost)
         if hopeless := self.controller.view.failure or self._giving_up.on_step(step):
             self._is_hopeless = True
             self.driver.fail(UserError(hopeless))
