@@ -262,11 +262,15 @@ async def _train(
     num_nodes = settings["cluster"]["num_nodes"]
     where = f"on {num_nodes} nodes" if num_nodes > 1 else "on one node"
     found = f"{what}, {where}; {_compare_logprobs(_steps_of(folder))}"
-    if settings.get("stream_training") and not Run.open(last_attempt(root)).train_steps["streamed_s"].sum():
+    if settings.get("stream_training") and not _has_streamed(root):
         return Verdict("", "warning", f"each batch was complete before it could be streamed; {found}")
     if incidents:
         return Verdict("", "warning", f"{incidents[0].partition(_WARNING)[2]}; {found}")
     return Verdict("", "ok", found)
+
+
+def _has_streamed(root: Path) -> bool:
+    return any(each > 0 for each in Run.open(last_attempt(root)).train_steps["streamed_s"].tolist())
 
 
 def _cause(root: Path, log: Path, status: int | None) -> str:
