@@ -10,6 +10,7 @@ from executor.testing.fake_engine import FakeConfig
 from libra.core.ids import EndReason
 from libra.record.derived.curves import read_curve
 from libra.record.reader import Run
+from tests.support.examples import soak_except
 from tests.support.fake_run import FakeTrainer, plan_with, run_fake
 from tests.support.virtual_time import use_virtual_time
 
@@ -68,13 +69,17 @@ def slow_down(server, tokens_per_s):
 
 @pytest.mark.parametrize(
     ("faults", "limit", "said"),
-    [
-        ({"refuse": 500}, SILENCE, "its turns keep failing"),
-        ({"refuse": 400}, SILENCE, "its turns keep failing"),
-        ({"stuck": {GENERATE}}, SILENCE, "it has sent no token for 2 s"),
-        ({"stuck": {GENERATE}}, LIMIT, "it sends no tokens"),
-        ({"error_after_tokens": 1}, SILENCE, "status 500: made to fail"),
-    ],
+    soak_except(
+        [
+            ({"refuse": 500}, SILENCE, "its turns keep failing"),
+            ({"refuse": 400}, SILENCE, "its turns keep failing"),
+            ({"stuck": {GENERATE}}, SILENCE, "it has sent no token for 2 s"),
+            ({"stuck": {GENERATE}}, LIMIT, "it sends no tokens"),
+            ({"error_after_tokens": 1}, SILENCE, "status 500: made to fail"),
+        ],
+        0,
+        2,
+    ),
 )
 def test_a_failing_replica_is_restarted_and_batches_stay_whole(play, capsys, faults, limit, said):
     def fault(servers):
@@ -111,7 +116,7 @@ def test_a_turn_has_no_limit_on_its_length_by_default(play):
     assert (turns.finished_s - turns.submitted_s).min() > 600
 
 
-@pytest.mark.parametrize("limit", [SILENCE, LIMIT])
+@pytest.mark.parametrize("limit", soak_except([SILENCE, LIMIT], 0))
 def test_a_long_weight_load_is_no_silence(play, limit):
     def fault(servers):
         servers[1].faults.slow["/collective_rpc"] = 7

@@ -127,7 +127,7 @@ def named(log):
     return re.findall(r"(?m)^slow: (.*?) takes ", log)
 
 
-@pytest.mark.parametrize("slow", PLANTED)
+@pytest.mark.parametrize("slow", soak_except(PLANTED, 0, 1))
 def test_a_stage_that_slows_down_is_named_within_five_steps(play, slow):
     run, log = play("total_steps=8", slow=slow, after=3)
     assert named(log) == named("\n".join(run.world.prediction.lines)) == [slow]
