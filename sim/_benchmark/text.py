@@ -47,7 +47,7 @@ def short_legend(frame: Frame) -> list[str]:
 def sample_line(scenarios: Sequence[Scenario]) -> str:
     """Return the steps and the reported seeds of these scenarios."""
     steps = sorted({setup["total_steps"] for each in scenarios for setup in each.setups.values()})
-    length = f"{steps[0]} to {steps[-1]}" if len(steps) > 1 else steps[0]
+    length = " to ".join(dict.fromkeys(map(str, steps[:1] + steps[-1:])))
     seeds = sorted({seed for each in scenarios for seed in each.seeds[1:]})
     return f"Runs have {length} steps. Intervals are paired over these seeds: {', '.join(map(str, seeds))}."
 

@@ -59,8 +59,9 @@ def best_choices(choices: Sequence[Row]) -> str:
             f"samples that are {fastest['staleness_mean']:.1f} steps old."
         )
     if cheapest is not winner and cheapest is not fastest:
+        gpus = f"{cheapest['num_gpus']:,} GPU{'s' * (cheapest['num_gpus'] > 1)}"
         sentences.append(
-            f'The cheapest choice is "{cheapest["choice"]}", on {cheapest["num_gpus"]:,} GPUs, with '
+            f'The cheapest choice is "{cheapest["choice"]}", on {gpus}, with '
             f"{number(cheapest['gpu_hours'])} GPU-hours against the winner's {number(winner['gpu_hours'])}."
         )
     return " ".join(sentences)
@@ -113,4 +114,5 @@ def _percent(value: float, digits: int) -> str:
 
 
 def _ends(row: Row, low: str, high: str) -> str:
-    return f"{row[low]:+z.0f} to {row[high]:+z.0f}" if low in row else ""
+    """The interval of very few seeds can reach below -100 %, which no throughput does."""
+    return f"{max(-100, row[low]):+z.0f} to {row[high]:+z.0f}" if low in row else ""

@@ -125,7 +125,7 @@ MISTAKES = {
     "model": (
         {"model_arch_config": "Qwen3-9B"},
         "tiny.yaml:3: model_arch_config: ",
-        " are Qwen3-8B, ",
+        " are Qwen3.5-9B, Qwen3-8B and ",
     ),
     "model that does not fit": (
         {"heterogeneous_rollout.gpu_memory_utilization": 0.05},

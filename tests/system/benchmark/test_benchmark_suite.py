@@ -167,7 +167,7 @@ def test_oracles_and_distorted_data_are_marked(tiny):
         (["--set", "max_head_offpolicyness=2"], "2 is above the scenario's bound"),
         (["--set", "stream_training"], "write it as key.path=value"),
         (["--scenario", "stal"], "stal: the benchmark has no such scenario; there are fresh and stale"),
-        (["--reference", "zzz"], "no such reference; it has sync"),
+        (["--reference", "zzz"], "no such reference; the nearest of "),
         (["--admission", "entrant.py:Missing"], "has no class Missing"),
         (["--admission", "entrant.py:Mine", "--name", "seer"], "seer: a reference has this name"),
         (["--name", "lonely"], "has no policy and no setting"),

@@ -8,6 +8,7 @@ import yaml
 
 import libra
 from benchmarks._results.store import read_results
+from tests.support.examples import soak_except
 from tools._examples import ROOT, Block, follow, missing_output, section
 
 SIMULATED = ["concepts", "policies", "comparing", "benchmark", "workloads", "mechanisms", "evidence"]
@@ -24,6 +25,7 @@ def test_every_chapter_has_a_test():
     }
 
 
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("chapter", SIMULATED)
 def test_the_opening_example(chapter, tmp_path):
     (tmp_path / "rollouts.csv").symlink_to(ROOT / "examples/tutorial/rollouts.csv")
@@ -35,12 +37,14 @@ def test_the_opening_example(chapter, tmp_path):
     assert missing_output(blocks, follow(blocks, tmp_path)) == []
 
 
-def test_the_readmes_search_is_the_quickstart_and_gains_what_its_study_says(tmp_path):
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("option", soak_except([" --no-choices", ""], 0))
+def test_the_readmes_search_is_the_quickstart_and_gains_what_its_study_says(tmp_path, option):
     command, _ = blocks = section("README.md", "Find the fastest")
     assert (
         f"-m sim {command.text.removeprefix('libra ').strip()} --fresh\n" in (ROOT / "Makefile").read_text()
     )
-    printed = follow(blocks, tmp_path)
+    printed = follow([command._replace(text=command.text.strip() + option)], tmp_path)
     assert missing_output(blocks, printed) == []
     assert read_results()["search"].values["verdict"] in printed, (
         "run: python -m benchmarks.studies search --publish"

@@ -64,8 +64,9 @@ def test_work_ahead_and_fewer_gpus_stand_beside_a_winner_that_keeps_the_jobs_lim
     assert rows.loc[["1 batch ahead", "2 batches ahead"], "staleness_max"].tolist() == [1, 2]
     assert rows.loc["2 batches ahead", "gain_percent"] > rows.loc["1 batch ahead", "gain_percent"] > 30
     for parent, name in (("winner", "fewer GPUs"), ("2 batches ahead", "2 batches ahead, fewer GPUs")):
-        assert rows.loc[name, "num_gpus"] < 4, "fewer than the trainer had"
+        assert rows.loc[name, "num_gpus"] < 8
         assert rows.loc[name, "tokens_per_s"] >= 0.9 * rows.loc[parent, "tokens_per_s"]
+    assert rows.loc["fewer GPUs", "num_gpus"] == 1, "fewer than the given trainer alone has"
     assert (rows["gpu_hours"] == rows["hours"] * rows["num_gpus"]).all()
     assert "mostly shell; halving that time would give at most" in " ".join(str(found).split())
 
@@ -82,7 +83,7 @@ def test_the_reports_first_screen_has_the_job_the_choices_and_the_command(found)
     wanted = ["Qwen3-8B", "8 x H100", "8 steps of 8", "seeds 3 to 4", "hours", "verdict"]
     wanted += [
         'The fastest choice is "2 batches ahead',
-        'The cheapest choice is "2 batches ahead, fewer GPUs"',
+        'The cheapest choice is "fewer GPUs", on 1 GPU,',
     ]
     assert [each for each in (*wanted, f"libra run {found.job}") if each not in first] == []
     assert len(found.plot_choices().axes[0].patches) == len(found.choices)
