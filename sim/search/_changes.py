@@ -13,7 +13,7 @@ from libra.config.job._origins import is_chosen
 from libra.config.job.trainer_spec import SYNC_MODE
 from libra.config.policies.sections import section_key
 from libra.config.resolve import hash_tree, resolve
-from libra.core._layouts import counted_layouts
+from libra.config.schema import HeterogeneousRolloutConfig
 from libra.core._names import listed
 from libra.core.errors import UserError
 from libra.policies.routing.load_balance import LoadBalanceConfig
@@ -83,9 +83,8 @@ def _effective_steps(space: Space, winner: Setup, settings: Mapping[str, Any]) -
     job = _job_hash(space, settings)
     for step in sorted(_steps(space, winner), key=lambda each: not each.lifts_default):
         # A key that is set again goes last, since a section replaces the keys below it.
-        settings = {key: value for key, value in settings.items() if key not in step.settings} | {
-            **step.settings
-        }
+        earlier = {key: value for key, value in settings.items() if key not in step.settings}
+        settings = {**earlier, **step.settings}
         before, job = job, _job_hash(space, settings)
         if step.settings and (job is None or job != before):
             steps.append(step._replace(settings=settings))
@@ -104,6 +103,7 @@ def _job_hash(space: Space, settings: Mapping[str, Any]) -> str | None:
 def _steps(space: Space, winner: Setup) -> Iterator[_Step]:
     """Yield each of the winner's settings in one step."""
     document, given, left = space.document, space.given.experiment, space.settings(winner)
+    chosen = space.resolved(winner)
 
     def taken(*beginnings: str) -> dict[str, Any]:
         return {key: left.pop(key) for key in list(left) if key.startswith(beginnings)}
@@ -114,14 +114,12 @@ def _steps(space: Space, winner: Setup) -> Iterator[_Step]:
         if each.key in left
     ]
     if given.train_gpus == winner.plan.train_gpus and given.colocate == left["colocate"]:
-        replicas = " + ".join(
-            counted_layouts(winner.rollout_tp, (*winner.lent_dp, *winner.plan.attention_dp))
-        )
-        yield _Step(f"replicas {replicas}", taken(_REPLICAS))
+        before, after = (_replicas(each.heterogeneous_rollout) for each in (given, chosen.experiment))
+        yield _Step(f"replicas {after} instead of {before}", taken(_REPLICAS))
         yield _Step(f"trainer {winner.plan.train}", taken(*_PLACEMENT, "policies.planning"))
     else:
-        placement = placement_of(space.resolved(winner).tree())
-        yield _Step(placement, taken(_REPLICAS, *_PLACEMENT, "policies.planning"))
+        before, after = (placement_of(each.tree()) for each in (space.given, chosen))
+        yield _Step(f"{after} instead of {before}", taken(_REPLICAS, *_PLACEMENT, "policies.planning"))
     router = space.given.policies["routing"].config
     if _ROUTER in left and isinstance(router, LoadBalanceConfig):
         most = max(winner.concurrency, given.max_concurrent_rollouts, router.max_queue_length)
@@ -133,10 +131,14 @@ def _steps(space: Space, winner: Setup) -> Iterator[_Step]:
     yield _Step(f"{winner.sync} sync instead of {given.cost.sync.mode}", taken(*_SYNC_MODES), is_default)
     yield from switches
     yield _Step(_switched(FP8.name, FP8 in winner.mechanisms), taken(*FP8_KEYS))
-    admission = space.resolved(winner).policies["admission"].entry.kind
+    admission = chosen.policies["admission"].entry.kind
     yield _Step(f"the admission policy {admission}", taken(section_key("admission")))
     routers = [each.name for each in ROUTERS & winner.mechanisms]
     yield _Step(f"the router {routers[0]}" if routers else "load balancing", left)
+
+
+def _replicas(rollout: HeterogeneousRolloutConfig) -> str:
+    return " + ".join(f"{each.count} x {each}" for each in rollout.instances)
 
 
 def _switched(name: str, is_on: bool) -> str:

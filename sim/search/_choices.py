@@ -132,7 +132,7 @@ class Chooser:
             best = max(best, throughput(self._checked(space).run([trial])))
             if best >= _PROMISING_SHARE * whole:
                 return ""
-        return f"{size}, short runs keep {100 * best / whole:.0f} %"
+        return f"{size}, a first round keeps {100 * best / whole:.0f} % of it"
 
     def _with_more_slots(self, parents: Sequence[Choice]) -> Choice | None:
         """Return the first of these that waits for slots, with enough of them. Otherwise note what tools cost."""
@@ -142,12 +142,10 @@ class Chooser:
                 name = f"{parent.name}, more slots" if parent.changes else "more slots"
                 keys = ", ".join(f"{key}={value}" for key, value in slots.settings.items())
                 self.notes.append(f"{slots.reason}{keys and f'; the choice with more slots has {keys}'}")
+                if not keys:  # The limit is a service's own.
+                    return None
                 try:
-                    return (
-                        self._best(name, _SLOTS_FILE, parent, {**parent.changes, **slots.settings})
-                        if keys
-                        else None
-                    )
+                    return self._best(name, _SLOTS_FILE, parent, {**parent.changes, **slots.settings})
                 except UserError as error:
                     self.notes.append(f"no setup with more slots: {error}")
                     return None

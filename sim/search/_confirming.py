@@ -63,8 +63,6 @@ class FreshSeeds:
         return Confirmed(source, trials, [*first, *source.run(trials[len(first) :])])
 
     def again(self, setup: Confirmed) -> Confirmed:
-        """Return a setup that has run on these seeds, with these steps and with its first seed's tables."""
+        """Simulate a setup again with these steps, and keep its first seed's tables."""
         first = setup.trials[0]
-        if first.num_steps == self.num_steps:
-            return setup
         return self.run(setup.source, first.label, first.settings, records=True)

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from libra.config._findings.margins import TOO_CLOSE
 from libra.record.reader import Run
 from libra.record.results._plots.style import house_style
 from sim.results.labels import number
@@ -47,9 +48,12 @@ def sections(
 def _first_screen(found: Mapping[str, Any], files: dict[str, bytes]) -> Iterator[str]:
     choices, changes = found["choices"], found["changes"]
     winner = next(row for row in choices if "file" in row)
+    is_close = found.get("verdict") == TOO_CLOSE
+    because = ", because the simulator's costs may be that far off" if is_close else ""
     statements = {
+        "Baseline": "" if choices[0] is winner else f"{choices[0]['setup']} ({choices[0]['choice']}).",
         "Winner": f"{winner['setup']}. It keeps the job's GPUs and staleness, and takes {number(winner['hours'])} "
-        f"hours. Its throughput: {found['comparison']}.",
+        f"hours. Its throughput: {found['comparison']}{because}.",
         "Main cause": main_cause(changes),
         "Main doubt": _CHANCE if found.get("verdict") == "undecided" else found.get("across_costs", ""),
         "With other limits": best_choices(choices),

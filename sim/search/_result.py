@@ -87,7 +87,7 @@ class SearchResult:
         files: dict[str, bytes] = {}
         ranking = ranking_table(list(self.ranking["tokens_per_s"].items()))
         parts = sections(self.confirmation, self._answer(), ranking, self._runs, files)
-        return write_page(folder, page.page(self.directory.absolute().name, parts), files)
+        return write_page(folder, page.page(f"Search: {self.directory.absolute().name}", parts), files)
 
     def _answer(self) -> list[str]:
         """The files of earlier releases have only the verdict."""

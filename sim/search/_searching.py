@@ -187,10 +187,12 @@ def _simulate(
     across = range_of_gain(given, best, rounds[1].num_steps, NUM_SEEDS) if best.rates != given.rates else None
     winner = Choice("winner", BEST_FILE, space, setup, best)
 
-    if args.choices and not args.steps:
-        steady = min(_STEADY_STEPS, space.given.experiment.total_steps)
-        fresh = replace(fresh, num_steps=max(fresh.num_steps, steady))
-    baseline, own = (fresh.again(each) for each in (given, best))
+    baseline, own = given, best
+    steady = replace(fresh, num_steps=min(_STEADY_STEPS, space.given.experiment.total_steps))
+    if args.choices and not args.steps and steady.num_steps > fresh.num_steps:
+        longer = steady.again(given), steady.again(best)
+        if not any(each.error for each in longer):
+            fresh, (baseline, own) = steady, longer
     chooser = Chooser(checked, Scope(args.keep, args.static, args.fp8), args.candidates, fresh, progress)
     choices = [replace(winner, confirmed=own)]
     choices += chooser.choices(choices[0], standings) if args.choices else []

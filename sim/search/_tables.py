@@ -15,8 +15,9 @@ Table: TypeAlias = list[list[str]]
 
 CHANGES_TITLE: Final = "what each change adds to those above it"
 LEGEND: Final = (
-    "Gain: in trained tokens/s, against the first row. Seeds: its 95 % interval. Costs: its range across the "
-    "uncertain costs. Age: the mean of the trained samples, in steps; what it costs in learning is not simulated."
+    "Gain: in trained tokens/s, against the first row, with its 95 % interval over seeds and its range if the "
+    "simulator's costs (the times of engines, training and sync) are off. Age: the mean of the trained samples, in "
+    "steps; its effect on learning is not simulated."
 )
 
 
@@ -42,8 +43,8 @@ def main_cause(changes: Sequence[Row]) -> str:
     largest = max(changes, key=lambda row: row["gain_percent"], default=None)
     if largest is None or largest["gain_percent"] < MARGIN_PERCENT:
         return ""
-    kind = "largest" if len(changes) > 1 else "only"
-    return f"The {kind} gain is that of {largest['change']}, with {_percent(largest['gain_percent'], 1)}."
+    kind = "The change that adds most" if len(changes) > 1 else "The one change with an effect"
+    return f"{kind} is {largest['change']} ({_percent(largest['gain_percent'], 1)})."
 
 
 def best_choices(choices: Sequence[Row]) -> str:
@@ -69,7 +70,7 @@ def best_choices(choices: Sequence[Row]) -> str:
 
 def choices_table(choices: Sequence[Row]) -> Table:
     """Return the figures of the choices, with their head."""
-    table = [["choice", "GPUs", "tokens/s", "gain", "seeds", "costs", "age", "hours", "GPU-hours"]]
+    table = [["choice", "GPUs", "tokens/s", "gain", "interval", "range", "age", "hours", "GPU-hours"]]
     for row in choices:
         gain = [_percent(row["gain_percent"], 0) if "gain_percent" in row else ""]
         gain += [
@@ -115,4 +116,4 @@ def _percent(value: float, digits: int) -> str:
 
 def _ends(row: Row, low: str, high: str) -> str:
     """The interval of very few seeds can reach below -100 %, which no throughput does."""
-    return f"{max(-100, row[low]):+z.0f} to {row[high]:+z.0f}" if low in row else ""
+    return f"{max(-100, row[low]):+z.0f} to {row[high]:+z.0f} %" if low in row else ""

@@ -81,6 +81,7 @@ def test_each_choices_file_runs_with_its_figures(found):
 def test_the_reports_first_screen_has_the_job_the_choices_and_the_command(found):
     first, _ = text_of((found.directory / "report.html").read_text()).split("Job files")
     wanted = ["Qwen3-8B", "8 x H100", "8 steps of 8", "seeds 3 to 4", "hours", "verdict"]
+    wanted += ["4 x TP 1 and 4 training GPUs, 8 in flight (as given)"]
     wanted += [
         'The fastest choice is "2 batches ahead',
         'The cheapest choice is "fewer GPUs", on 1 GPU,',
