@@ -110,7 +110,8 @@ def test_a_method_is_tuned_on_one_seed_and_reported_on_the_others(tiny):
     assert frame.loc[("Mine", "fresh"), "speedup"] == pytest.approx(1)
     assert frame.loc[("one_step", "fresh"), "status"] == "refused"
     assert (frame.query("status == 'finished'").distortion == 0).all()
-    assert len(written("entries")) == (2 + 1) * 3  # In one scenario, it also ran with one_step's switches.
+    # In one scenario, it also ran with one_step's switches. Its control ran in both.
+    assert len(written("entries")) == (2 + 1 + 2) * 3
     best = max(1, frame.loc[("one_step", "stale"), "speedup"])
     assert result.over_best("Mine").tolist() == pytest.approx([1, stale / fresh / best])
     assert len(result.plot().axes) == 2

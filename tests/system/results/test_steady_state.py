@@ -3,6 +3,7 @@
 import pytest
 
 import sim
+from sim.results._staleness import _untrained_share
 from tests.system.tiny import write_experiment
 
 
@@ -38,4 +39,5 @@ def test_dropped_samples_remain_a_bias(job):
     assert run.summary["length_bias"] == pytest.approx(
         mean_length(trained) / mean_length([*trained, *dropped]) - 1
     )
+    assert _untrained_share(rows) == pytest.approx(sum(dropped < len(trained)) / len(trained)) != 0
     assert "6 steps of 4 trajectories; seed 0" in " ".join(str(sim.compare(run, run)).split())
