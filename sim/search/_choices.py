@@ -136,6 +136,11 @@ class Chooser:
 
     def _with_more_slots(self, parents: Sequence[Choice]) -> Choice | None:
         """Return the first of these that waits for slots, with enough of them. Otherwise note what tools cost."""
+        if "straggler_slot_wait_share" not in parents[0].confirmed.measurements[0].metrics:
+            self.notes.append(
+                "an earlier release ran the winner, and did not record its waits for slots and tools"
+            )
+            return None
         for parent in parents:
             run = parent.confirmed.record()
             if slots := slot_cause(run_metrics(run), run):
