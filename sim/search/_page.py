@@ -1,6 +1,7 @@
 """A search's report. Its first screen has the job, the answer, its cause and doubt, the choices and the command."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 from typing import Any, Final
 
 from libra.config._findings.margins import TOO_CLOSE
@@ -19,6 +20,7 @@ from sim.search._tables import (
     changes_table,
     choices_table,
     files_table,
+    launch_line,
     main_cause,
 )
 
@@ -28,6 +30,7 @@ _CHANCE: Final = "The seeds do not tell the winner's gain from chance. More of t
 @house_style
 def sections(
     found: Mapping[str, Any],
+    directory: Path,
     answer: Sequence[str],
     ranking: Sequence[Sequence[str]],
     runs: Mapping[str, Run],
@@ -36,7 +39,9 @@ def sections(
     """Return the parts of the page, and add its figures to `files`. found: the confirmation."""
     head, *rows = ranking
     particulars = paragraphs([*answer, found.get("training_data", ""), found.get("costs", "")])
-    first = list(_first_screen(found, files)) if "choices" in found else []  # Earlier releases stored none.
+    first = (
+        list(_first_screen(found, directory, files)) if "choices" in found else []
+    )  # Earlier releases stored none.
     return [
         *first,
         page.section("The winner in detail", particulars),
@@ -45,7 +50,7 @@ def sections(
     ]
 
 
-def _first_screen(found: Mapping[str, Any], files: dict[str, bytes]) -> Iterator[str]:
+def _first_screen(found: Mapping[str, Any], directory: Path, files: dict[str, bytes]) -> Iterator[str]:
     choices, changes = found["choices"], found["changes"]
     winner = next(row for row in choices if "file" in row)
     is_close = found.get("verdict") == TOO_CLOSE
@@ -57,7 +62,7 @@ def _first_screen(found: Mapping[str, Any], files: dict[str, bytes]) -> Iterator
         "Main cause": main_cause(changes),
         "Main doubt": _CHANCE if found.get("verdict") == "undecided" else found.get("across_costs", ""),
         "With other limits": best_choices(choices),
-        "Launch": found["launch"],
+        "Launch": launch_line(found["launch"], directory),
     }
     yield page.lead(found["sample"])
     yield page.warnings(found[key] for key in ("caveat", "data_difference") if key in found)

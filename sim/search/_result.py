@@ -86,7 +86,7 @@ class SearchResult:
         folder = report_folder(out, self.directory, "search")
         files: dict[str, bytes] = {}
         ranking = ranking_table(list(self.ranking["tokens_per_s"].items()))
-        parts = sections(self.confirmation, self._answer(), ranking, self._runs, files)
+        parts = sections(self.confirmation, self.directory, self._answer(), ranking, self._runs, files)
         return write_page(folder, page.page(f"Search: {self.directory.absolute().name}", parts), files)
 
     def _answer(self) -> list[str]:
@@ -104,10 +104,10 @@ class SearchResult:
         return str(self.job)
 
     def __str__(self) -> str:
-        return "\n".join([*wrapped(self._answer()), *closing_lines(self.confirmation)])
+        return "\n".join([*wrapped(self._answer()), *closing_lines(self.confirmation, self.directory)])
 
     def _repr_html_(self) -> str:
-        closing = "\n".join(closing_lines(self.confirmation))
+        closing = "\n".join(closing_lines(self.confirmation, self.directory))
         return paragraphs(self._answer()) + (closing and f"<pre>{escape(closing)}</pre>")
 
     def __repr__(self) -> str:

@@ -32,7 +32,7 @@ from sim.search._result import BEST_FILE, TRIALS, SearchResult
 from sim.search._same_data import SameData
 from sim.search._simplest import prefer_simplest
 from sim.search._tables import closing_lines
-from sim.search._trainable import TRAINABLE_FILE, best_trainable, launch_line
+from sim.search._trainable import TRAINABLE_FILE, best_trainable, launch_of
 from sim.search._variants import Scope
 from sim.search.halving import DEFAULT_STEPS, Round, Standings, fresh_seeds, rounds_of, search
 from sim.search.setups import Setup, same_trajectories
@@ -224,10 +224,10 @@ def _finish(directory: Path, found: _Found, fresh: FreshSeeds, notes: Sequence[s
     confirmation |= found.overview | {
         "cells": {each.trials[0].label: each.trials[0].name for each in (given, best)},
         "changes": [asdict(each) for each in found.changes],
-        "launch": launch_line(space, winner.setup, trainable, directory),
+        "launch": launch_of(space, winner.setup, trainable),
     }
     write_result(directory, space, found.standings, confirmation)
-    print(*closing_lines(confirmation), sep="\n")
+    print(*closing_lines(confirmation, directory), sep="\n")
     result = SearchResult(directory)
     print(f"report: {result.report()}", file=sys.stderr)
     return result

@@ -2,6 +2,8 @@
 
 from collections.abc import Mapping, Sequence
 from math import prod
+from pathlib import Path
+from shlex import quote
 from typing import Any, Final, TypeAlias
 
 from libra.core._names import listed
@@ -89,7 +91,12 @@ def files_table(choices: Sequence[Row]) -> Table:
     return [["choice", "file", "setup"], *rows]
 
 
-def closing_lines(confirmation: Row) -> list[str]:
+def launch_line(launch: Mapping[str, str], directory: Path) -> str:
+    """Return the sentence with the command, for a search in this folder."""
+    return launch["sentence"].replace("{}", quote(str(directory / launch["file"])))
+
+
+def closing_lines(confirmation: Row, directory: Path) -> list[str]:
     """Return the changes, the choices and the command as text. Earlier releases stored none of them."""
     lines: list[str] = []
     if len(changes := confirmation.get("changes", ())) > 1:
@@ -103,7 +110,7 @@ def closing_lines(confirmation: Row) -> list[str]:
         ]
         lines += wrapped(f"{file}: {setup}" for _, file, setup in files_table(choices)[1:])
         lines += wrapped([LEGEND, *confirmation["choice_notes"], best_choices(choices)])
-    return [*lines, *filter(None, [confirmation.get("launch", "")])]
+    return [*lines, launch_line(confirmation["launch"], directory)] if "launch" in confirmation else lines
 
 
 def _together(changes: Sequence[Row]) -> float:

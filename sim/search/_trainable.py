@@ -2,8 +2,6 @@
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from pathlib import Path
-from shlex import quote
 from typing import Final
 
 from libra.config._runnable.rules import setup_obstacles
@@ -47,20 +45,23 @@ def best_trainable(
     return None, f"the executor can train none of these setups: {obstacle}"
 
 
-def launch_line(space: Space, winner: Setup, trainable: Setup | None, directory: Path) -> str:
-    """Return the command that trains the winner or the best setup that can be trained, or else simulates it."""
-    given, best = space.given, quote(str(directory / BEST_FILE))
+def launch_of(space: Space, winner: Setup, trainable: Setup | None) -> dict[str, str]:
+    """Return how to train the winner or the best setup that can be trained, or else how to simulate the winner.
+
+    `file` is a name in the search's folder, which may move, and `{}` in the `sentence` stands for its path.
+    """
+    given, simulating = space.given, "To simulate the winner, run `libra run {}`."
+    training = f"`libra executor {'submit' if given.experiment.cluster.num_nodes > 1 else 'run'} {{}}`"
     if not given.executor.model_path:
-        return (
-            f"To simulate the winner, run `libra run {best}`. Training needs executor.model_path and tasks."
-        )
-    command = f"libra executor {'submit' if given.experiment.cluster.num_nodes > 1 else 'run'}"
+        return {"sentence": f"{simulating} Training needs executor.model_path and tasks.", "file": BEST_FILE}
     if trainable is not None:
-        other = quote(str(directory / TRAINABLE_FILE))
-        return f"To train the best setup that the executor can, run `{command} {other}`."
+        return {
+            "sentence": f"To train the best setup that the executor can, run {training}.",
+            "file": TRAINABLE_FILE,
+        }
     if _obstacle(space, winner) is not None:
-        return f"To simulate the winner, run `libra run {best}`. The executor cannot train it."
-    return f"To train the winner, run `{command} {best}`."
+        return {"sentence": f"{simulating} The executor cannot train it.", "file": BEST_FILE}
+    return {"sentence": f"To train the winner, run {training}.", "file": BEST_FILE}
 
 
 def _with_real_syncs(ranking: Sequence[Setup]) -> Iterator[Setup]:

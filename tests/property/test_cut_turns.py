@@ -80,7 +80,11 @@ ONE_STEP = ("total_steps=1", "max_head_offpolicyness=0")
 SETS = {
     "chunk": ONE_STEP,
     "abort": ONE_STEP,
-    "lost": (*ONE_STEP, "policies.recovery={max_turn_failures: 1000}"),
+    "lost": (
+        *ONE_STEP,
+        "policies.recovery={max_turn_failures: 1000}",
+        "executor.engines.lost_after_failures=1000",
+    ),
     "sleep": (
         "total_steps=3",
         "colocate=true",

@@ -210,7 +210,7 @@ def test_a_sample_keeps_the_epochs_of_its_trace(table, tmp_path):
 def as_released(monkeypatch, call, file):
     """Make the call as the versions did whose seeds did not sample a trace."""
     with monkeypatch.context() as patch:
-        for module in ("sim.sweeps.grid", "sim.search.trials", "sim.search._searching"):
+        for module in ("sim.sweeps.grid", "sim.search.trials", "sim.search._files"):
             patch.setattr(f"{module}.sample_trace", lambda document: None)
         call()
     described = json.loads(file.read_text())

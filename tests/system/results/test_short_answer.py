@@ -114,7 +114,7 @@ def test_the_command_ends_with_the_cause_and_its_flag_has_the_rest(tmp_path, mon
         assert (moved in short, moved in both.getvalue()) == (False, True)
 
 
-def test_a_search_ends_with_its_verdict_cause_and_range(tmp_path, capsys):
+def test_a_search_ends_with_its_verdict_cause_range_and_command(tmp_path, capsys):
     found = sim.search(
         write_experiment(tmp_path, VARIED), candidates=7, seeds=3, choices=False, out=tmp_path / "out"
     )
@@ -123,9 +123,14 @@ def test_a_search_ends_with_its_verdict_cause_and_range(tmp_path, capsys):
     ending += f" {found.confirmation['across_costs']}"
     assert "less GPU time" in ending
     assert "Across the uncertain costs" in ending
-    assert (squeezed(out).endswith(ending), squeezed(str(found)).endswith(ending)) == (True, True)
+    for text in (squeezed(out), squeezed(str(found))):
+        assert f"To simulate the winner, run `libra run {found.job}`" in text.partition(ending)[2]
     assert found.confirmation["cause"] in found._repr_html_()
-    assert (num_tables(out), "\r" in err, "training data:" in out) == (1, False, False)
+    assert (num_tables(out), "\r" in err, "training data:" in out) == (
+        1 + (len(found.changes) > 1),
+        False,
+        False,
+    )
     policies = r"its router (least_connections|weighted|cmlfq_cost), and its admission policy \w+ "
     assert re.search(rf"its trainer is [^,]*DP \d+, {policies}", squeezed(out))
     rates = found.confirmation["winner_tokens_per_s"]

@@ -144,8 +144,10 @@ class Skipping(Admission):
 
 
 def test_skipped_prompts_are_other_data_even_at_equal_lengths(experiment):
-    (row,) = sim.sweep(experiment, admissions=[None, Skipping], seeds=2).differences()
-    assert "as long as the baseline's, and it discards" in row.data_difference
+    sweep = sim.sweep(experiment, admissions=[None, Skipping], seeds=2)
+    (row,) = sweep.differences()
+    assert "the baseline's, and it discards" in row.data_difference
+    assert abs(sweep.comparison()["trained length [%]"].item()) < 1.5  # half of what counts as other data
 
 
 def test_without_the_workloads_lengths_the_offered_mean_is_a_stated_bound(race):
