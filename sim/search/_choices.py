@@ -178,7 +178,7 @@ class Chooser:
 
     def _checked(self, space: Space) -> SameData:
         trials = replace(self.checked.trials, document=space.document, given=space.given)
-        return replace(self.checked, trials=trials)
+        return replace(self.checked, trials=trials, given_trials=self.checked.trials)
 
 
 def _like(parent: Choice, space: Space) -> list[Setup]:

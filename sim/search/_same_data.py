@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Any, Final
 
 from libra.core._parts import option
 from libra.core.errors import UserError
@@ -17,13 +17,14 @@ _REFUSED: Final = "num_refused_prompts"
 class SameData:
     """Runs trials, and fails those that refuse more trajectories, or train on other data.
 
-    given: measures the experiment as given with a trial's steps and seed.
+    given: the label and settings of the experiment. given_trials: what runs it, if `trials` are of a changed job.
     """
 
     trials: Trials
-    given: Callable[[Trial], Measurement]
+    given: tuple[str, dict[str, Any]]
     on_barred: Callable[[Trial, str], None]
-    allows_other_data: bool
+    allows_other_data: bool = False
+    given_trials: Trials | None = None
 
     def run(self, trials: Sequence[Trial]) -> list[Measurement]:
         """See `Trials.run`."""
@@ -39,7 +40,7 @@ class SameData:
     def _refuses_more(self, trial: Trial, found: Measurement) -> UserError | None:
         if not (refused := found.metrics.get(_REFUSED, 0)):
             return None
-        given = self.given(trial)
+        given = self._as_given(trial)
         if given.error or refused <= given.metrics[_REFUSED]:
             return None
         return UserError(
@@ -50,8 +51,12 @@ class SameData:
     def _distorts_more(self, trial: Trial, found: Measurement) -> UserError | None:
         if self.allows_other_data or not distortion(found.metrics) > 1:
             return None
-        given = self.given(trial)
+        given = self._as_given(trial)
         if not distorts_more(given.metrics, found.metrics):
             return None
         difference = DataDifference.of([(given.metrics, found.metrics)])
         return UserError(f"against the experiment as given, {difference}", fix=_ACCEPTING)
+
+    def _as_given(self, like: Trial) -> Measurement:
+        (given,) = (self.given_trials or self.trials).run([Trial(*self.given, like.num_steps, like.seed)])
+        return given

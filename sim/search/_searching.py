@@ -37,7 +37,7 @@ from sim.search._variants import Scope
 from sim.search.halving import DEFAULT_STEPS, Round, Standings, fresh_seeds, rounds_of, search
 from sim.search.setups import Setup, same_trajectories
 from sim.search.space import Space
-from sim.search.trials import ONLY_ARM, Measurement, Trial, Trials, opened_trials
+from sim.search.trials import ONLY_ARM, Trials, opened_trials
 from sim.sweeps._choices import Begun
 from sim.sweeps.execute import Backend
 from sim.sweeps.grid import sweep_name
@@ -64,7 +64,7 @@ class SearchOptions:
     fresh: bool
     allow_code_change: bool
     allow_other_data: bool
-    choices: bool
+    choices: bool = True
 
 
 def space_of(document: Document, args: SearchOptions) -> Space:
@@ -166,11 +166,7 @@ def _simulate(
     progress: Progress,
 ) -> _Found:
     as_given = same_trajectories(space.given)
-
-    def measure_given(like: Trial) -> Measurement:
-        return trials.run([replace(like, label=_AS_GIVEN, settings=as_given)])[0]
-
-    checked = SameData(trials, measure_given, progress.on_barred, args.allow_other_data)
+    checked = SameData(trials, (_AS_GIVEN, as_given), progress.on_barred, args.allow_other_data)
     progress.begin("", sum(each.num_setups * each.num_steps for each in rounds))
     standings = search(space, checked, rounds, on_batch=partial(progress.show_round, rounds))
     prefer_simplest(space, checked, standings, rounds)

@@ -226,7 +226,9 @@ def test_the_simplest_setup_within_two_percent_of_the_leader_wins(tmp_path, alon
 def test_a_setup_that_refuses_more_than_the_given_one_is_left_out_even_if_other_data_is_allowed(
     refused, is_barred
 ):
-    trials = SimpleNamespace(run=lambda _: [Measurement({"num_refused_prompts": refused})])
-    checked = SameData(trials, lambda _: Measurement({"num_refused_prompts": 2.0}), lambda *_: None, True)
+    def refusing(count):
+        return SimpleNamespace(run=lambda _: [Measurement({"num_refused_prompts": count})])
+
+    checked = SameData(refusing(refused), ("as given", {}), lambda *_: None, True, refusing(2.0))
     (found,) = checked.run([Trial("any", {}, 1, 0)])
     assert found.error == "it refuses 3 trajectories as too long, and the experiment as given 2" * is_barred
