@@ -1,15 +1,13 @@
 """Gives a policy that replaces the experiment's own those settings of it that it does not name."""
 
-from dataclasses import Field, fields
+from dataclasses import Field
 from typing import Any
 
+from libra.config._policy_fields import policy_fields
 from libra.config.document import Document, Tree, apply_overrides
 from libra.config.policies.sections import SECTIONS, kind_key, section_key
-from libra.config.schema import DEFAULT_KINDS
 from libra.config.unchecked import origin_at, value_at
-from libra.core.errors import UserError
-from libra.policies.registry import ROUTER_ALIASES, Role, find_policy
-from libra.system._usercode.loading import located
+from libra.policies.registry import ROUTER_ALIASES, Role
 
 
 def inherit_settings(arm: Document, base: Document) -> list[str]:
@@ -48,11 +46,4 @@ def _settings_of(document: Document, role: Role) -> Tree:
 
 def _fields_of(document: Document, role: Role) -> dict[str, Field[Any]]:
     key = f"{section_key(role)}.{kind_key(role)}"
-    kind = located(
-        str(value_at(document, key) or DEFAULT_KINDS[role]), document.folder_of(tuple(key.split(".")))
-    )
-    try:
-        config = find_policy(role, "load_balance" if kind in ROUTER_ALIASES else kind).config
-    except UserError:  # Validation explains a policy that cannot be found.
-        return {}
-    return {each.name: each for each in fields(config)}
+    return policy_fields(role, value_at(document, key), document.folder_of(tuple(key.split("."))))

@@ -1,0 +1,20 @@
+"""Finds the settings of a policy that a document names, before the document is validated."""
+
+from dataclasses import Field, fields
+from pathlib import Path
+from typing import Any
+
+from libra.config.schema import DEFAULT_KINDS
+from libra.core.errors import UserError
+from libra.policies.registry import ROUTER_ALIASES, Role, find_policy
+from libra.system._usercode.loading import located
+
+
+def policy_fields(role: Role, named: object, folder: Path) -> dict[str, Field[Any]]:
+    """Return the fields of the named policy's config, or of the default policy's if none is named."""
+    kind = located(str(named or DEFAULT_KINDS[role]), folder)
+    try:
+        config = find_policy(role, "load_balance" if kind in ROUTER_ALIASES else kind).config
+    except UserError:  # Validation explains a policy that cannot be found.
+        return {}
+    return {each.name: each for each in fields(config)}
