@@ -95,7 +95,7 @@ job_selftest() { TAIL=30 limited 600 selftest "$PY" -m executor selftest --out "
 
 # Each trl job is compared with the e2e job before it. The goal is 1.5 times TRL's throughput.
 job_e2e4() { phase 270 4b e2e --model-shape qwen3-4b; }
-job_trl4() { TAIL=12 phase 360 4b trl --model-shape qwen3-4b --trl-micro-batch-size 4 8; }
+job_trl4() { TAIL=12 phase 360 4b trl --model-shape qwen3-4b --trl-micro-batch-size 8 16; }
 job_e2eagent() { phase 330 agent e2e --agent --model-shape qwen3-4b; }  # The goal is the predicted step within 15 %.
 job_trlagent() { TAIL=12 phase 500 agent trl --agent --model-shape qwen3-4b --trl-micro-batch-size 1 2; }
 job_e2etail() { phase 330 tail e2e --long-tail --model-shape qwen3-4b; }
