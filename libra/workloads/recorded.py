@@ -173,9 +173,8 @@ class RecordedSource:
         steps = rows[column].fillna(-1).groupby(rows["group_id"]).max().loc[self._groups]
         if steps.max() < 0:
             return {}
-        return (
-            steps.where(steps >= 0, steps.max()).astype(int).to_dict()
-        )  # The run ended before it trained these.
+        # A negative step means that the run ended before it trained the prompt.
+        return steps.where(steps >= 0, steps.max()).astype(int).to_dict()
 
     def next_chunk(self) -> Chunk | None:
         """The next groups, in order of trajectory id."""

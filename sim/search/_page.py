@@ -39,9 +39,8 @@ def sections(
     """Return the parts of the page, and add its figures to `files`. found: the confirmation."""
     head, *rows = ranking
     particulars = paragraphs([*answer, found.get("training_data", ""), found.get("costs", "")])
-    first = (
-        list(_first_screen(found, directory, files)) if "choices" in found else []
-    )  # Earlier releases stored none.
+    # Earlier releases stored no choices.
+    first = list(_first_screen(found, directory, files)) if "choices" in found else []
     return [
         *first,
         page.section("The winner in detail", particulars),

@@ -57,7 +57,7 @@ def best_plain(space: Space, standings: Standings[Setup]) -> Setup | None:
     plain = [each for each in standings.ranking() if each.mechanisms.isdisjoint(space.mechanisms)]
     if not plain:
         return None
-    # The leader's own placement goes through every round, even if another did better in the earlier ones.
+    # The first may rank higher only because it ran in more rounds, so two are compared on the rounds that both ran.
     shared = min(len(standings.measured[each]) for each in plain[:2])
     return max(plain[:2], key=lambda each: throughput(standings.measured[each][:shared]))
 

@@ -10,17 +10,18 @@ from libra.config.job.trainer_spec import IMPLEMENTATION
 from libra.config.resolve import resolve
 from libra.core.errors import UserError
 from sim.model.config import SimConfig
+from sim.search._confirming import FreshSeeds
 from sim.search._result import BEST_FILE
 from sim.search.halving import Standings
 from sim.search.setups import Setup, with_settings
 from sim.search.space import Space
-from sim.search.trials import Trial, Trials, throughput
+from sim.search.trials import Trials
 
 TRAINABLE_FILE: Final = "trainable.yaml"
 
 
 def best_trainable(
-    space: Space, standings: Standings[Setup], trials: Trials, num_steps: int, seeds: Sequence[int]
+    space: Space, standings: Standings[Setup], trials: Trials, fresh: FreshSeeds
 ) -> tuple[Setup | None, str]:
     """Return the best setup that can be trained, if there is one, and a sentence on it.
 
@@ -33,13 +34,10 @@ def best_trainable(
     for setup in _with_real_syncs(ranking):
         if not space.allows(setup) or _obstacle(space, setup) is not None:
             continue
-        runs = trials.run([Trial(str(setup), space.settings(setup), num_steps, seed) for seed in seeds])
-        if not any(each.error for each in runs):
-            rate = sum(throughput([each]) for each in runs) / len(runs)
-            return (
-                setup,
-                f"the best that the executor can train is {TRAINABLE_FILE}, with {rate:,.0f} tokens/s: {setup}",
-            )
+        confirmed = fresh.run(trials, str(setup), space.settings(setup))
+        if not confirmed.error:
+            best = f"{TRAINABLE_FILE}, with {confirmed.rate:,.0f} tokens/s: {setup}"
+            return setup, f"the best that the executor can train is {best}"
     # Another sync mode is no way out, so the reason is what remains with it.
     obstacle = _obstacle(space, next(_with_real_syncs(ranking))) or obstacle
     return None, f"the executor can train none of these setups: {obstacle}"

@@ -30,9 +30,8 @@ def test_each_kernel_compiles_for_an_h200_once_for_all_token_counts(tmp_path):
         "tests.support.kernels.compiled", CUDA_VISIBLE_DEVICES="", TRITON_CACHE_DIR=str(tmp_path)
     )
     assert found["counts"] == [24] * 4
-    assert (
-        len(found["shared_bytes"]) == 24 + 3
-    )  # Attention's three kernels also come with offsets of 64 bits.
+    # Attention's three kernels also come with offsets of 64 bits.
+    assert len(found["shared_bytes"]) == 24 + 3
     assert max(size for _, size in found["shared_bytes"]) <= H200_SHARED_BYTES
 
 

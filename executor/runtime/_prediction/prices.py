@@ -126,11 +126,9 @@ class Prices:
         model = find_model(experiment.model_arch_config).with_lora(experiment.trainer.lora)
         gpu, per_node = find_gpu(experiment.hardware_config), experiment.cluster.gpus_per_node
         cost = TrainCost(gpu, model, self._layout.with_numbers(layout), experiment.cost.train, per_node)
+        # Each member of a group computes the prompt's last token itself.
         computed: list[Group] = [
-            (
-                max(0, each.prompt_tokens - 1),
-                each.lengths,
-            )  # Each member computes the prompt's last token itself.
+            (max(0, each.prompt_tokens - 1), each.lengths)
             for each in groups
             if not (experiment.cost.train.skip_equal_rewards and are_equal(each.rewards))
         ]

@@ -306,9 +306,8 @@ def disk_needed_gib(plan: RunPlan, out: Path) -> float:
     num_published = config.weight_sync.keep_versions + 1 if config.weight_sync.mode == "disk" else 0
     model = plan.shape.priced.with_lora(plan.trainer.lora)
     kept_bytes = model.trained_params * (num_saved * saved_bytes + num_published * weight_bytes)
-    num_models = (
-        3 if config.checkpoint.keep_best else 1
-    )  # The final one, the best, and one that is evaluated.
+    # Beside the final model lie the best one and the one that is being evaluated.
+    num_models = 3 if config.checkpoint.keep_best else 1
     return (kept_bytes + num_models * (plan.shape.num_params + model.adapter_params) * weight_bytes) / 2**30
 
 

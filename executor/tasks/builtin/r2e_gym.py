@@ -237,9 +237,8 @@ class R2EGym:
         """See `Environment`."""
         repair = self._repairs[task.prompt_id]
         if self._pool is not None:
-            group = self._pool.group(
-                (task.prompt_id, rng.random())
-            )  # A group's episodes get the same stream.
+            # A group's episodes get the same random stream, and so the same key.
+            group = self._pool.group((task.prompt_id, rng.random()))
             return RepairEpisode(self.config, repair, partial(self._pool.place, repair, group))
         if self._runtime is not None and not IS_TRIAL.get():
             self._runtime.fetch_ahead(repair.image)

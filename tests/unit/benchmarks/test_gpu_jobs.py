@@ -95,9 +95,8 @@ def test_no_engine_that_sleeps_shares_the_gpu(tmp_path):
 
 def test_the_stored_prediction_is_for_the_job_policy_and_agrees_with_the_measurement():
     stored = json.loads((ROOT / "benchmarks/data/h200/whole_run/policy_prediction.json").read_text())
-    now = prediction(
-        ["trainer={plan_memory: false, recompute: none, share_prompts: false}"]
-    )  # as it was measured
+    as_measured = "trainer={plan_memory: false, recompute: none, share_prompts: false}"
+    now = prediction([as_measured])
     assert now["job"] == stored["job"]
     assert now["predicted"]["ratio"] == pytest.approx(stored["predicted"]["ratio"], rel=0.1)
     measured = json.loads((ROOT / "benchmarks/data/h200/whole_run/policy.json").read_text())
