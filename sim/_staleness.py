@@ -1,4 +1,4 @@
-"""`sim.sweep_staleness`: a sweep of one job over the work ahead and the age limit."""
+"""`sim.sweep_staleness`: a sweep of one job over the work ahead and the staleness bound."""
 
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,7 +12,7 @@ from libra.config._sources.arguments import Experiment
 from libra.config._workload_facts import opened_workload
 from libra.config.job._origins import is_chosen
 from libra.config.resolve import Resolved
-from libra.core._asynchrony import AGE, AHEAD, NO_AGE_LIMIT, describe_limits
+from libra.core._asynchrony import AGE, AHEAD, NO_AGE_LIMIT, limits_label
 from libra.core._keywords import explains_keywords
 from libra.core._parts import option
 from libra.core.errors import ResultWarning, UserError
@@ -41,8 +41,8 @@ def sweep_staleness(
     """Simulate a job under each pair of limits, and return its throughput against the age of its samples.
 
     ahead: values of `max_batches_ahead`. ages: values of `max_head_offpolicyness`, with None for no limit. A pair
-    whose age limit is below its work ahead is left out. steps: by default 24, or as many as the workload has prompts
-    for. The other arguments are those of `sweep`.
+    whose staleness bound is below its work ahead is left out. steps: by default 24, or as many as the workload has
+    prompts for. The other arguments are those of `sweep`.
 
     A limit on the samples in flight that binds in the given job stays. Any other grows with the work ahead.
     Raises UserError.
@@ -52,7 +52,7 @@ def sweep_staleness(
         raise UserError("0, so no sample has an age; give the trainer GPUs", key="train_gpus")
     pairs = _pairs(_checked_ahead(ahead), _checked_ages(ages), job.experiment.sync_interval)
     num_steps = _affordable_steps(job, pairs[-1].ahead) if steps is None else steps
-    points = {describe_limits(*pair): _settings(job, pair) for pair in pairs}
+    points = {limits_label(*pair): _settings(job, pair) for pair in pairs}
     block = {"axes": {AXIS: points}, "baseline": {AXIS: next(iter(points))}}
     # An assignment would override an axis, so the job's own values of the varied keys go.
     kept = {
@@ -97,8 +97,9 @@ def _pairs(ahead: Sequence[float], ages: Sequence[int], sync_interval: int) -> l
     pairs = [Limits(0, 0)] if 0 in ahead else []
     pairs += [Limits(batches, age) for batches in ahead for age in ages if 0 < batches <= age]
     if not (possible := [pair for pair in pairs if pair.ahead >= sync_interval - 1]):
+        least = f"sync_interval - 1 ({sync_interval - 1})"
         raise UserError(
-            f"no value is both within an age limit and at least sync_interval - 1 ({sync_interval - 1}); give others",
+            f"no value is both within a staleness bound and at least {least}; give others",
             place=option("ahead", ahead),
         )
     return possible

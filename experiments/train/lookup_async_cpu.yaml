@@ -1,4 +1,4 @@
-# The job of `make train` on a split, with one batch ahead and no age limit. Results: docs/studies/learning.md.
+# The job of `make train` on a split, with one batch ahead and no staleness bound. Results: docs/studies/learning.md.
 base_config: lookup_cpu.yaml
 name: lookup_async
 description: GRPO on SmolLM2-135M-Instruct, asynchronous, with held-out evaluation.

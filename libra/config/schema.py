@@ -325,7 +325,7 @@ class ExperimentConfig:
     max_concurrent_rollouts: int = 64
     """Maximum trajectories in flight."""
     max_head_offpolicyness: int = 4
-    """Staleness bound: the age limit of every trained token, in trainer versions. With `max_batches_ahead` it may be
+    """Staleness bound: the largest age of a trained token, in trainer versions. With `max_batches_ahead` it may be
     null or `none`, which is stored as 1,000,000."""
     sync_interval: int = 1
     """Train steps between weight publications."""

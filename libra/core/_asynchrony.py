@@ -30,8 +30,18 @@ def groups_ahead(batches: float, groups_per_step: int) -> int:
 
 def describe_limits(ahead: float, age: int) -> str:
     """Return both limits in words."""
+    return in_words(limits_label(ahead, age))
+
+
+def limits_label(ahead: float, age: int) -> str:
+    """Return the label of both limits in a result's frame. Programs select rows by it, so its words are fixed."""
     limit = "no age limit" if age >= NO_AGE_LIMIT else f"age limit {age:,}"
     return f"{ahead:g} {'batch' if ahead == 1 else 'batches'} ahead, {limit}"
+
+
+def in_words(label: str) -> str:
+    """Return a label that may include `limits_label` as messages show it."""
+    return label.replace("age limit", "staleness bound")
 
 
 def plain_number(batches: float) -> float:

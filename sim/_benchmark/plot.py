@@ -74,4 +74,4 @@ def _why_apart(row: dict[Any, Any]) -> str:
         return "own setup"
     if row["is_undistorted"]:
         return ""
-    return "sorted" if row["is_sorted"] else f"{100 * row['distortion']:.0f} % distorted"
+    return "sorted" if row["is_sorted"] else f"{100 * row['distortion']:.0f} % other data"

@@ -12,6 +12,7 @@ import pandas as pd
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from libra.core._asynchrony import in_words
 from libra.core._names import nearest_names
 from libra.core.errors import UserError
 from libra.record.frames import Frame
@@ -99,7 +100,9 @@ class Entry:
 
 
 class BenchmarkResult:
-    """Every method's throughput and distortion in each scenario. `entry` names your method, if you gave one.
+    """Every method's throughput in each scenario, and whether it trained on other data.
+
+    `entry` names your method, if you gave one.
 
     The result then prints only what concerns your method, and `details` has the rest.
     """
@@ -137,7 +140,7 @@ class BenchmarkResult:
         track, dropped samples count as untrained even if others replaced them.
         changes_setup: the method chose its own replicas or trainer, so nobody is compared with it.
         bound_share: its throughput over the most that the scenario allows on the same seed, whoever enters.
-        is_sorted: it started prompts in an order that follows their lengths, which counts as distortion.
+        is_sorted: it started prompts in an order that follows their lengths, which counts as other data.
         train_share: the share of the makespan in which the trainer computed.
         caveats: what else may explain its ratio, one line each.
         """
@@ -234,7 +237,7 @@ class BenchmarkResult:
                 return
 
     def over_best(self, method: str | type, rivals: Iterable[str] | None = None) -> pd.Series:
-        """Return a method's throughput over that of the best undistorted rival, in each scenario.
+        """Return a method's throughput over that of the best rival on the same data, in each scenario.
 
         rivals: by default all other methods but oracles, your own and their control. It is nan for a method that is
         not ranked. Raises UserError for a method that is not in the table.
@@ -354,7 +357,7 @@ class BenchmarkResult:
             return
         own, rivals = track[track["method"] == entry], self._rivals(track)
         name = track["track"].iloc[0]
-        lead = f"{name.capitalize()}: " if name else ""
+        lead = f"{in_words(name).capitalize()}: " if name else ""
         is_controlled = entry == self._own.names[0] or self._own.switches.keys().isdisjoint(scenarios)
         added = self._ratio(entry, dict.fromkeys(scenarios, self._own.control)) if is_controlled else None
         if added:
@@ -369,7 +372,7 @@ class BenchmarkResult:
             worst = f", and {ratios.min():.2f} in {ratios.idxmin()}, its worst scenario"
             yield (
                 f"{lead}{entry} has {mean.mean:.2f} times the throughput of "
-                f"the best undistorted reference ({', '.join(dict.fromkeys(rivals.values()))})"
+                f"the best reference on the same data ({', '.join(dict.fromkeys(rivals.values()))})"
                 f"{' in the geometric mean' * (len(scenarios) > 1)} (95 % interval: "
                 f"{text.interval(mean.low, mean.high)}){worst * (len(scenarios) > 1)}{ending}"
             )
@@ -393,7 +396,7 @@ class BenchmarkResult:
         return paragraphs(self._conclusions()) + tables + paragraphs(self._main_notes())
 
     def plot(self, *, ax: Axes | Sequence[Axes] | None = None) -> Figure:
-        """Plot each method's ratio with its interval and its distortion, with one panel for each scenario.
+        """Plot each method's ratio with its interval, in one panel for each scenario. Other data are marked.
 
         Your entries have a colour of their own, and bold names.
         """

@@ -57,7 +57,7 @@ def benchmark(
     jobs: int = 1,
     fresh: bool = False,
 ) -> BenchmarkResult:
-    """Compare your method with the references on a fixed suite, by throughput and by distortion of the data.
+    """Compare your method with the references on a fixed suite, by throughput and by the data that they train on.
 
     The policies and `config` are those of `run`. set: the method's other settings, such as `stream_training`. name:
     its row; by default the names of its policies.

@@ -18,7 +18,7 @@ from libra.config.job._origins import fill, given_size
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved
 from libra.config.unchecked import router_defaults, value_at
-from libra.core._asynchrony import AHEAD, describe_limits
+from libra.core._asynchrony import AHEAD, limits_label
 from libra.core._parts import option
 from libra.core.errors import UserError
 from sim.model.config import SimConfig
@@ -146,7 +146,7 @@ def read_scenarios(suite: str = "v1") -> dict[str, Scenario]:
 
 def track_of(is_colocated: bool, staleness: int, ahead: float | None = None) -> str:
     """Return the name of the track with this placement and these limits."""
-    limits = f"staleness {staleness}" if ahead is None else describe_limits(ahead, staleness)
+    limits = f"staleness {staleness}" if ahead is None else limits_label(ahead, staleness)
     return f"{'colocated' if is_colocated else 'split'}, {limits}"
 
 

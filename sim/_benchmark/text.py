@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import isnan
 from typing import Any, Final
 
+from libra.core._asynchrony import in_words
 from libra.core._names import listed
 from libra.record.frames import Frame
 from sim._benchmark.ratios import THROUGHPUT, Ratio
@@ -16,9 +17,9 @@ Table = list[list[str]]
 
 LEGEND: Final = (
     f"Trained tokens per second over {BASELINE}'s, in each method's best setup.",
-    "*: trained on distorted data, or broke a rule. ~: a mechanism never acted. -: cannot run in this scenario. "
-    "Distortion: in the worst scenario.",
-    "Verdict: against the scenario's highest ratio on undistorted data; tied is within 1 %, or not apart in longer "
+    "*: trained on other data, or broke a rule. ~: a mechanism never acted. -: cannot run in this scenario. "
+    "Other data: the untrained share plus the length bias, in the worst scenario.",
+    "Verdict: against the scenario's highest ratio on the same data; tied is within 1 %, or not apart in longer "
     "runs on other seeds, and undecided needs more seeds.",
     "Staleness: the mean, in versions. Spread: the largest mean length of a step over the smallest.",
     "Bound: the share of the most that the scenario allows in any layout, which may be unreachable.",
@@ -83,7 +84,7 @@ def overviews(
     """
     if track:
         frame = frame[frame["method"].isin(frame.loc[frame["status"] != "refused", "method"])]
-    titles = {True: track.capitalize() or "Method", False: "Not ranked"}
+    titles = {True: in_words(track).capitalize() or "Method", False: "Not ranked"}
     for is_ranked, title in titles.items():
         if len(part := frame[frame["is_ranked"] == is_ranked]):
             table = _overview(title, part, means)
@@ -117,7 +118,7 @@ def details(frame: Frame, *, with_throughput: bool = False, is_ordered: bool = F
 
 
 def _overview(title: str, frame: Frame, means: Mapping[str, Ratio]) -> Table:
-    rows = [[title, *frame["scenario"].unique(), "Mean", "95 % interval", "Distortion"]]
+    rows = [[title, *frame["scenario"].unique(), "Mean", "95 % interval", "Other data"]]
     for method, own in frame.groupby("method", sort=False):
         mean, worst = means.get(str(method)), own["distortion"].max()
         rows.append(
@@ -170,7 +171,7 @@ def interval(low: float, high: float) -> str:
 def ending(own: Frame, mean: Ratio) -> str:
     """Return the end of the sentence on an entry's ratio: its verdict, or why it has none. own: its rows."""
     if not own["is_undistorted"].all():
-        return ", but its own data are distorted."
+        return ", but it trains on other data."
     if own["is_oracle"].any():
         return ", but it knows the future."
     if own["changes_setup"].any():

@@ -22,7 +22,16 @@ from sim.results.work import Work
 AXIS: Final = "limits"
 _THROUGHPUT: Final = "trained_tokens_per_s"
 _AT_REST: Final = ["backlog", "trained", "dropped", "skipped"]
-_HEAD: Final = ["Ahead", "Age limit", "Tokens/s", "Ratio", "Mean age", "Oldest", "Length bias", "Untrained"]
+_HEAD: Final = [
+    "Ahead",
+    "Staleness bound",
+    "Tokens/s",
+    "Ratio",
+    "Mean age",
+    "Oldest",
+    "Length bias",
+    "Untrained",
+]
 _LEGEND: Final = (
     "Ratio: to the first row. Ages are in train steps. Length bias: of the trained responses against the workload's.",
     "Untrained: the share of the prompts that were dropped or passed over. Neither counts work still in flight.",
@@ -48,8 +57,8 @@ class StalenessResult:
     def frame(self) -> Frame:
         """One row for each pair of limits, with means over the seeds, and the largest `staleness_max`.
 
-        No age limit is inf. untrained: of the workload's first prompts, as many as the steps took, the share that
-        was dropped or passed over. is_efficient: no other row has both a higher throughput and a lower mean age.
+        No staleness bound is inf. untrained: of the workload's first prompts, as many as the steps took, the share
+        that was dropped or passed over. is_efficient: no other row has both a higher throughput and a lower mean age.
         """
         cells = self.sweep.frame
         frame = pd.DataFrame([self._row(name, cells[cells[AXIS] == name]) for name in self._limits])

@@ -6,7 +6,8 @@
 # engine_workspace_gib: 4.05 makes the three KV capacities that vLLM 0.26.0 reported on H200 come out within 0.5 %
 # (max_num_batched_tokens 2048, max_num_seqs 128, CUDA graphs); aiconfigurator-core 0.12.0 has 3.6 for the same.
 # engine_bandwidth_factor: 1 unless given. 0.8 fits A100's decode steps in the operator tables of that package,
-# and NeMo RL's published steps on GB200, whose chip the B200 shares.
+# and NeMo RL's published steps on GB200, whose chip the B200 shares. On published engines of B200, a higher factor
+# would help Llama and gpt-oss, and would hurt DeepSeek and Qwen3.5 about as much.
 A100:
   architecture: ampere
   memory_gib: 79.25

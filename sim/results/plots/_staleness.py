@@ -25,7 +25,7 @@ _AGES: Final = {"staleness_mean": "Mean age [train steps]", "staleness_max": "Ol
 
 @styled
 def plot_staleness(frame: Frame, ax: Axes | Sequence[Axes] | None) -> Figure:
-    """Draw `StalenessResult.frame`. In the first panel, each point is labelled with its age limit."""
+    """Draw `StalenessResult.frame`. In the first panel, each point is labelled with its staleness bound."""
     figure, axes = panels(ax, [3.2], 7.0, num_columns=2)
     for own, (column, label) in zip(axes, _AGES.items(), strict=True):
         for colour, (ahead, rows) in zip(cycle(palette()), frame.groupby("max_batches_ahead"), strict=False):
@@ -36,7 +36,7 @@ def plot_staleness(frame: Frame, ax: Axes | Sequence[Axes] | None) -> Figure:
         own.set_xlabel(label)
         own.set_ylim(0, 1.15 * frame["trained_tokens_per_s"].max())
     axes[0].set_ylabel("Trained tokens/s")
-    note(axes[0], "points show the age limit")
+    note(axes[0], "points show the staleness bound")
     legend_below(figure, *axes[0].get_legend_handles_labels(), 7.0, axes[-1])
     return figure
 

@@ -391,7 +391,7 @@ def test_intervals_are_paired_and_close_methods_are_not_ranked(tmp_path):
     assert frame.speedup_high["noisy"] == pytest.approx(exp(logs.mean() + 4.30265 * logs.sem()), rel=1e-4)
     assert str(result).splitlines()[0].endswith("verdict: undecided.")
     outcomes[-1] = replace(outcomes[-1], runs=runs["noisy"].assign(length_bias=-0.1))
-    assert BenchmarkResult(outcomes, "noisy", tmp_path).details().endswith("its own data are distorted.")
+    assert BenchmarkResult(outcomes, "noisy", tmp_path).details().endswith("it trains on other data.")
 
 
 def test_the_manual_names_only_members_that_costs_have():

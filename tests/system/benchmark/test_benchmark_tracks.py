@@ -294,7 +294,7 @@ def test_drawing_stragglers_again_is_distortion(enter):
     row = result.frame.iloc[-1]
     assert row.untrained > 0.1
     assert (row.is_ranked, row.is_undistorted, row.verdict) == (True, False, "")
-    assert str(result).splitlines()[0].endswith("its own data are distorted.")
+    assert str(result).splitlines()[0].endswith("it trains on other data.")
 
 
 def test_a_method_that_plans_its_own_setup_is_compared_with_nobody(enter):

@@ -75,7 +75,7 @@ def test_without_an_age_limit_the_trainer_passes_stragglers_over_without_a_bias(
     bound, free = run({AGE: 1}), run({AHEAD: 1, AGE: "none"})
     assert bound.summary["staleness_max"] == 1 < free.summary["staleness_max"]
     assert free.summary["makespan_s"] < 0.85 * bound.summary["makespan_s"]
-    assert "1 batch ahead, no age limit" in free.job_summary
+    assert "1 batch ahead, no staleness bound" in free.job_summary
     assert free.summary["trained_length_mean"] < free.summary["offered_length_mean"]
     assert free.summary["length_bias"] == 0
     assert not [line for line in free.warnings if "shorter than the workload's" in line]
@@ -257,7 +257,7 @@ def test_a_row_that_failed_or_was_cut_off_has_no_figures_and_the_others_stay(cho
     [
         ({"ahead": [-1]}, "ahead=.*give numbers of batches"),
         ({"ages": [0.5]}, "ages=.*give whole numbers of steps or None"),
-        ({"ahead": [3], "ages": [1]}, "ahead=.*no value is both within an age limit"),
+        ({"ahead": [3], "ages": [1]}, "ahead=.*no value is both within a staleness bound"),
         ({"set": {"workload.num_prompts": 20}}, "workload.num_epochs: gives 5 batches, and 2 ahead need 8"),
         ({"set": {"train_gpus": 0}}, "train_gpus: 0, so no sample has an age"),
     ],
