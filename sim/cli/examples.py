@@ -16,6 +16,7 @@ from libra.system import atomic
 _IN_A_COMMAND = re.compile(r"(?<= )(?:examples|requirements)/\S+")
 _FIRST = {
     "tutorial": "The job of the tutorial, on a table of synthetic lengths; Qwen3-8B on 8 H100.",
+    "coding_agent": "On-policy GRPO of a coding agent, with fitted lengths and tool times; Qwen3-8B on 8 H100.",
     "reasoning": "On-policy GRPO with long-tailed answers, to try a policy on; Qwen3-8B on 8 H100.",
     "quickstart_methods": "",
     "train/lookup_cpu": "",
