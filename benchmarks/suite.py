@@ -1,8 +1,8 @@
 """Write the results that version 2 of the benchmark ships, and check that its scenarios and rankings hold.
 
     python -m benchmarks.suite setups [--scenario NAME] [--jobs N]
-    python -m benchmarks.suite write [--reference NAME] [--scenario NAME] [--jobs N]
-    python -m benchmarks.suite seeds [--scenario NAME] [--jobs N]
+    python -m benchmarks.suite write [--reference NAME] [--scenario NAME] [--jobs N] [--out DIR]
+    python -m benchmarks.suite seeds [--scenario NAME] [--jobs N] [--out DIR]
     python -m benchmarks.suite halves
 
 `setups` compares each scenario's setups with the winner of a search, and stores the winner for `sync`. `write`
@@ -18,12 +18,14 @@ import sys
 import tempfile
 import warnings
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from pathlib import Path
 from statistics import geometric_mean
 from typing import Any, Final
 
-from benchmarks._results.store import publish, read_results
+from benchmarks._results.command import status_of
+from benchmarks._results.store import claim_folder, publish, read_results
 from benchmarks._results.suite import summary
 from benchmarks._suite_setups import check_setups, throughput
 from benchmarks._suite_ties import check_pairs
@@ -49,8 +51,13 @@ def shipped_outcomes() -> list[Outcome]:
     return [each for outcomes in stored.values() for each in outcomes]
 
 
-def write(methods: Iterable[str], jobs: int, scenarios: Sequence[Scenario] = ()) -> int:
-    """Simulate these references, by default in all scenarios, and store their outcomes."""
+def write(
+    methods: Iterable[str], jobs: int, scenarios: Sequence[Scenario] = (), out: Path | None = None
+) -> int:
+    """Simulate these references, by default in all scenarios, and store their outcomes.
+
+    out: a folder that keeps the simulations, so that an interrupted pass continues.
+    """
     known, methods = list(suite.read_scenarios("v2").values()), list(methods)
     references = suite.references_for(known)
     is_whole = set(methods) == set(references) and (not scenarios or all(each in scenarios for each in known))
@@ -58,7 +65,7 @@ def write(methods: Iterable[str], jobs: int, scenarios: Sequence[Scenario] = ())
         (suite.RECORDED_SUITE / suite.SHIPPED_COSTS).unlink(missing_ok=True)
         scenarios = list(suite.read_scenarios("v2").values())
     chosen = scenarios or known
-    with tempfile.TemporaryDirectory() as folder:
+    with _folder(out) as folder:
         for method in methods:
             sweep = suite.accepted_setups(method, references[method], chosen)
             shipped.write(_simulations(folder, jobs).outcomes(method, sweep, chosen))
@@ -73,11 +80,18 @@ def write(methods: Iterable[str], jobs: int, scenarios: Sequence[Scenario] = ())
     return 0
 
 
-def other_seeds(scenarios: Sequence[Scenario] = (), jobs: int = 1) -> int:
+def other_seeds(scenarios: Sequence[Scenario] = (), jobs: int = 1, out: Path | None = None) -> int:
     """Print how many pairs are called apart, and each that is not so on other seeds and in longer runs."""
     outcomes = [each for each in shipped_outcomes() if not scenarios or each.scenario in scenarios]
-    with tempfile.TemporaryDirectory() as folder:
+    with _folder(out) as folder:
         return check_pairs(outcomes, _simulations(folder, jobs))
+
+
+def _folder(out: Path | None) -> AbstractContextManager[str]:
+    if out is None:
+        return tempfile.TemporaryDirectory()
+    claim_folder(out, publishes=True)
+    return nullcontext(str(out / "simulations"))
 
 
 def _simulations(folder: str, jobs: int) -> Simulations:
@@ -115,16 +129,19 @@ def main() -> int:
     parser.add_argument("--reference", action="append", choices=references, help="write only this")
     parser.add_argument("--scenario", action="append", choices=list(known), help="only this; not for halves")
     parser.add_argument("--jobs", type=int, default=1, help="cells at a time")
+    parser.add_argument("--out", type=Path, help="keep the simulations of write or seeds here, to continue")
     args = parser.parse_args()
+    if args.out and args.part not in ("write", "seeds"):
+        parser.error(f"{args.part} keeps no simulations; leave out --out")
     logging.disable(logging.WARNING)
     warnings.simplefilter("ignore", ResultWarning)
     scenarios = [known[name] for name in args.scenario or known]
     if args.part == "setups":
         return check_setups(scenarios, args.jobs)
     if args.part == "write":
-        return write(args.reference or references, args.jobs, scenarios)
-    return halves() if args.part == "halves" else other_seeds(scenarios, args.jobs)
+        return write(args.reference or references, args.jobs, scenarios, args.out)
+    return halves() if args.part == "halves" else other_seeds(scenarios, args.jobs, args.out)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(status_of(main))

@@ -1,7 +1,7 @@
 """Scores the engine model on published measurements: `python -m benchmarks.engines FOLDER`.
 
-The folder has `engines.csv` and `dp_attention_decode.csv`, whose columns docs/studies/engines.md names. No
-constant is fitted to the first. The one that is fitted to the second is fitted again without each series.
+The folder has `engines.csv` and `dp_attention_decode.csv`, whose columns benchmarks/published/README.md names.
+No constant is fitted to the first. The one that is fitted to the second is fitted again without each series.
 """
 
 import argparse

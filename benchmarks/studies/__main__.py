@@ -33,6 +33,7 @@ _STUDIES: Final[dict[str, Callable[[Path, int], Result]]] = {
     "asynchrony": _setups.asynchrony,
     "streaming": _sweeps.streaming,
     "routing": _sweeps.routing,
+    "equal_replicas": _sweeps.equal_replicas,
     "kv_pressure": _sweeps.kv_pressure,
     "elastic_pool": _sweeps.elastic_pool,
     "rollout_speedups": _sweeps.rollout_speedups,

@@ -34,6 +34,16 @@ def routing(folder: Path, jobs: int) -> Result:
     return _result("routing", ["routing_controls", "routing_rollout"], sweep, values, table)
 
 
+def equal_replicas(folder: Path, jobs: int) -> Result:
+    """Compare `cmlfq_cost` with load balancing on replicas of one size."""
+    sweep = _swept("routing_equal", folder, jobs)
+    rows = {row.others["replicas"]: row for row in sweep.differences()}
+    table = [["Replicas", "Throughput over that of `least_connections`, with its 95 % interval"]]
+    table += [[f"`{replicas}`", _ratio_with_interval(row)] for replicas, row in rows.items()]
+    values = {"cmlfq_cost": span(map(_ratio, rows.values()))}
+    return _result("equal_replicas", ["routing_equal", "reasoning"], sweep, values, table)
+
+
 def kv_pressure(folder: Path, jobs: int) -> Result:
     """Compare `kv_aware` with fixed limits on concurrency."""
     sweep = _swept("kv_pressure", folder, jobs)
