@@ -97,8 +97,8 @@ def _with_private_base(node: ast.stmt, imported: Mapping[str, str]) -> ast.stmt:
 
 
 def _is_shown(decorator: ast.expr) -> bool:
-    """How a call words its errors is no part of its signature."""
-    return ast.unparse(decorator) != "worded_for_python()"
+    """How a call words its errors or styles its plots is no part of its signature."""
+    return ast.unparse(decorator) not in ("worded_for_python()", "explains_keywords", "house_style")
 
 
 def _stub(name: str, node: ast.stmt, indent: str = "") -> Iterator[str]:

@@ -5,7 +5,7 @@ import dataclasses
 import inspect
 import re
 import sys
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cache
 from itertools import pairwise
 from types import UnionType
@@ -16,6 +16,17 @@ import yaml
 from libra.config.resolve import to_plain
 
 _TYPES = {str: "text", int: "integer", float: "number", bool: "boolean", type(None): "null"}
+_SELECTORS = ("kind", "scheduler_type")
+"""A section's heading gives these fields."""
+_LEAST_SHARED_ROWS = 3
+"""Fewer rows are quicker to read again than to follow a link for."""
+_ROW = re.compile(r"^\| `(\w+)` \|.*\n", re.MULTILINE)
+_EMPTY_TABLE = re.compile(r"^\| key \|.*\n[|-]+\n\n", re.MULTILINE)
+
+
+def listed(names: Iterable[str]) -> str:
+    """Return the names as code, with commas between them."""
+    return ", ".join(f"`{name}`" for name in names)
 
 
 def table(heads: Collection[str], rows: Iterable[Iterable[str]]) -> Iterator[str]:
@@ -31,7 +42,8 @@ def block(
 ) -> Iterator[str]:
     """A heading, the class's own sentence, a table; then the blocks inside it.
 
-    given: the values by default, where they are not the class's own. without: fields that are set elsewhere.
+    given: the values by default, where they are not the class's own. without: fields that are set or described
+    elsewhere, by their paths below this block.
     """
     hints = get_type_hints(config)
     about, meanings = " ".join((config.__doc__ or "").split()), descriptions(config)
@@ -45,13 +57,15 @@ def block(
         below = f"{path}.{field.name}".lstrip(".")
         is_block = dataclasses.is_dataclass(kind)
         meaning = meanings.get(field.name, "")
-        if meaning or not is_block:  # A block has its own section.
+        is_selector = field.name in _SELECTORS and not meaning
+        if not is_selector and (meaning or not is_block):  # A block has its own section.
             rows.append((f"`{field.name}`", _type(kind), "see below" if is_block else shown(value), meaning))
         members = [
             each
             for each in (kind, *get_args(kind))
             if isinstance(each, type) and dataclasses.is_dataclass(each)
         ]
+        left_out = [key.removeprefix(f"{field.name}.") for key in without if key.startswith(f"{field.name}.")]
         for member in members:
             which = (
                 f" (`kind: {get_args(get_type_hints(member)['kind'])[0]}`)" if len(members) > 1 else remark
@@ -61,6 +75,7 @@ def block(
                 below + {tuple: "[]", dict: ".ID"}.get(get_origin(kind), ""),
                 which,
                 value if is_block else None,
+                left_out,
             )
     if rows:
         yield from table(("key", "type", "default", "meaning"), rows)
@@ -68,18 +83,40 @@ def block(
 
 
 def without_repeats(text: str) -> str:
-    """Replace each section that equals an earlier one by a link to that one."""
+    """Replace each section that equals an earlier one, and rows that an earlier one has, by a link to that one."""
     start, *sections = re.split(r"^## ", text, flags=re.MULTILINE)
     first_heading: dict[str, str] = {}
+    written: dict[str, str] = {}
     parts = [start]
     for section in sections:
         heading, _, body = section.partition("\n")
         first = first_heading.setdefault(body.strip(), heading)
-        if first != heading:
-            anchor = re.sub(r"[^\w -]", "", first.lower()).replace(" ", "-")
-            body = f"\nSee [{first}](#{anchor}), which has the same keys and defaults.\n\n"
+        if first == heading:
+            body = _without_known_rows(body, written)
+        else:
+            body = f"\nSee {_link(first)}, which has the same keys and defaults.\n\n"
+        written[heading] = body
         parts.append(f"## {heading}\n{body}")
     return "".join(parts)
+
+
+def _link(heading: str) -> str:
+    anchor = re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-")
+    return f"[{heading}](#{anchor})"
+
+
+def _without_known_rows(body: str, written: Mapping[str, str]) -> str:
+    """Leave out the rows that one earlier section has too, if they are several. written: bodies by heading."""
+    rows = {row[1]: row[0] for row in _ROW.finditer(body)}
+    shared = {heading: [key for key in rows if rows[key] in other] for heading, other in written.items()}
+    closest = max(shared, key=lambda heading: len(shared[heading]), default="")
+    keys = shared.get(closest, [])
+    if len(keys) < _LEAST_SHARED_ROWS:
+        return body
+    for key in keys:
+        body = body.replace(rows[key], "")
+    body = _EMPTY_TABLE.sub("", body)
+    return f"{body.rstrip()}\n\nIt also has {listed(keys)}, as in {_link(closest)}.\n\n"
 
 
 def default_of(field: dataclasses.Field[Any]) -> Any:

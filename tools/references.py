@@ -6,31 +6,30 @@ and the studies whose inputs have changed are listed.
 """
 
 import argparse
-import dataclasses
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, get_type_hints
+from typing import get_type_hints
 
 from benchmarks._results.store import ROOT, changed_inputs, read_results
 from executor.config import ExecutorConfig
 from executor.tasks.environments.registry import BUILT_IN as ENVIRONMENTS
-from libra.config._sources.env_table import REFUSALS, ROUTER, SCHEDULER_TYPE, TABLE, TASKS, Variable
+from libra.config._sources.env_table import REFUSALS, ROUTER, TABLE, TASKS, Variable
 from libra.config._sources.rehearsal import ON_CPU
 from libra.config.fleet import FleetDocument
-from libra.config.schema import DEFAULT_KINDS, ExperimentConfig
+from libra.config.job._aliases import ALIASES
+from libra.config.schema import ExperimentConfig
 from libra.fleet.allocators.registry import ALLOCATORS
 from libra.policies.base import SHARED_SETTINGS
-from libra.policies.recovery import RecoveryConfig
 from libra.policies.registry import BUILT_IN as POLICIES
-from libra.policies.routing.cmlfq_config import CmlfqConfig
 from libra.system.slurm.config import SlurmConfig
 from sim.fleet.config import FleetSimConfig
 from sim.model.config import SimConfig
 from sim.sweeps.config import SweepConfig
 from tools._compatibility import compatibility
 from tools._figures import PageError, filled, pages
+from tools._key_lists import resume_keys, unpriced_keys
 from tools._trl_names import names_of_others
-from tools.config_tables import block, default_of, shown, table, without_repeats
+from tools.config_tables import block, listed, shown, table, without_repeats
 
 DOCS = Path(__file__).resolve().parents[1] / "docs"
 MARKER = "<!-- below: written by `python -m tools.references` -->"
@@ -38,7 +37,12 @@ _TASKS = {kind: get_type_hints(each.__init__)["config"] for kind, each in ENVIRO
 
 
 def _executor() -> Iterator[str]:
-    yield from block(ExecutorConfig, "executor")
+    aliases = [key.removeprefix("executor.") for key in ALIASES]
+    yield "`executor.trainer` also takes these keys of [`trainer`](configuration.md#trainer), with the same defaults:"
+    yield listed(key.removeprefix("trainer.") for key in aliases) + "."
+    yield "Under `trainer`, the name of `train_etp_size` is `expert_tensor_parallel_size`."
+    yield ""
+    yield from block(ExecutorConfig, "executor", without=aliases)
     yield from ("## `workload`", "")
     yield "A real run has [`kind: environment`](configuration.md#workload-kind-environment), with one of these tasks."
     yield ""
@@ -65,11 +69,8 @@ def _fleet() -> Iterator[str]:
 def _environment() -> Iterator[str]:
     for heading, rows in TABLE.items():
         yield from (f"## {heading}", "")
-        cells = (
-            (f"`{row.name}`", _listed(row.keys), row.kind.wanted, _default(row), _meaning(row))
-            for row in rows
-        )
-        yield from table(("variable", "key", "type", "default", "meaning"), cells)
+        cells = ((f"`{row.name}`", listed(row.keys.split()), row.kind.wanted, _meaning(row)) for row in rows)
+        yield from table(("variable", "key", "type", "meaning"), cells)
     yield from ("## Rehearsal on CPUs", "")
     yield from (
         "`LIBRA_CPU_SCALE` divides sizes last, those of `--set` too. It also sets these, unless `--set` does:",
@@ -79,7 +80,7 @@ def _environment() -> Iterator[str]:
     yield from ("## Not supported", "", "The public Libra artifact reads these. Here they set nothing.", "")
     refused = (
         (
-            _listed(row.names),
+            listed(row.names.split()),
             ("warning" if row.is_shared else "error") + (row.workload and f" with `{row.workload}`"),
             row.reason,
         )
@@ -88,37 +89,9 @@ def _environment() -> Iterator[str]:
     yield from table(("variables", "result", "reason"), refused)
 
 
-def _listed(names: str) -> str:
-    return ", ".join(f"`{name}`" for name in names.split())
-
-
 def _meaning(row: Variable) -> str:
     implied = ", ".join(f"`{key.rpartition('.')[2]}` = {shown(value)}" for key, value in row.implies.items())
     return row.meaning + (implied and f" Implies {implied}.") + (row.workload and f" Only `{row.workload}`.")
-
-
-def _default(row: Variable) -> str:
-    if row is SCHEDULER_TYPE:
-        return shown(DEFAULT_KINDS["routing"])
-    return (
-        ", ".join(dict.fromkeys(shown(_default_at(key, row.workload)) for key in row.keys.split())) or "unset"
-    )
-
-
-def _default_at(key: str, workload: str) -> Any:
-    sections: dict[str, Any] = {
-        "executor.": ExecutorConfig,
-        f"{ROUTER}.": CmlfqConfig,
-        f"{TASKS}.": _TASKS.get(workload),
-        "policies.recovery.": RecoveryConfig,
-        "": ExperimentConfig,
-    }
-    section = next(each for each in sections if key.startswith(each))
-    config, value = sections[section], None
-    for name in key.removeprefix(section).split("."):
-        field = next(each for each in dataclasses.fields(config) if each.name == name)
-        config, value = get_type_hints(config)[name], getattr(value, name, default_of(field))
-    return value
 
 
 PAGES = {
@@ -129,7 +102,12 @@ PAGES = {
 }
 STATUS = "reference/status.md"
 """Ends with the table of feature pairs instead of keys."""
-TABLES = {STATUS: compatibility, "how-to/trl.md": names_of_others}
+TABLES = {
+    STATUS: compatibility,
+    "how-to/trl.md": names_of_others,
+    "reference/operations.md": resume_keys,
+    "reference/costs.md": unpriced_keys,
+}
 """Written pages that end with a generated table."""
 
 

@@ -4,11 +4,12 @@ import re
 
 import pytest
 
+from tools._key_lists import resume_keys
 from tools.config_tables import descriptions, without_repeats
-from tools.references import DOCS, MARKER, PAGES, STATUS, page
+from tools.references import DOCS, MARKER, PAGES, STATUS, TABLES, page
 
 
-@pytest.mark.parametrize("name", [*PAGES, "how-to/trl.md"])
+@pytest.mark.parametrize("name", [name for name in PAGES | TABLES if name != STATUS])
 def test_the_reference_is_current(name):
     assert page(name) == (DOCS / name).read_text(), "run: python -m tools.references"
 
@@ -24,7 +25,7 @@ def test_every_field_is_explained(name):
     rows = [line for line in page(name).splitlines() if line.startswith("| `")]
     assert len(rows) > (35 if name == "reference/fleet.md" else 80)
     unexplained = {row.split("`")[1] for row in rows if row.endswith("|  |")}
-    assert unexplained <= {"kind", "scheduler_type"}, "describe each in a docstring below its field"
+    assert unexplained == set(), "describe each in a docstring below its field"
 
 
 def test_the_keys_in_the_manuals_tables_exist():
@@ -67,3 +68,20 @@ def test_a_repeated_section_becomes_a_link_to_the_first():
     first, same, other = (each.partition("\n")[2].strip() for each in text.split("## ")[1:])
     assert (first, other) == ("| a | 1 |", "| a | 2 |")
     assert same.startswith("See [`x.y`](#xy),")
+
+
+def test_rows_that_an_earlier_section_has_become_a_link():
+    two_rows = "| `a` | 1 |\n| `b` | 2 |\n"
+    three_rows = f"{two_rows}| `c` | 3 |\n"
+    text = without_repeats(f"## x\n\n{three_rows}\n## y\n\n{three_rows}| `d` | 4 |\n\n## z\n\n{two_rows}")
+    _, linked, kept = (each.partition("\n")[2].strip() for each in text.split("## ")[1:])
+    assert linked == "| `d` | 4 |\n\nIt also has `a`, `b`, `c`, as in [x](#x)."
+    assert kept == two_rows.strip()
+
+
+def test_the_keys_of_a_resume_are_listed_by_their_result():
+    silent, _, warned = "\n".join(resume_keys()).partition("give a warning")
+    assert "| `heterogeneous_rollout` | `gpu_memory_utilization` |" in silent
+    assert "`limit_reward`" not in silent
+    assert "`limit_reward`" in warned
+    assert "`cost.sync`" not in silent + warned
