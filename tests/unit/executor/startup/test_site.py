@@ -193,7 +193,7 @@ def test_the_manuals_job_asks_for_two_nodes_of_eight_gpus(tmp_path, monkeypatch,
     monkeypatch.chdir(tmp_path)
     yaml_block = re.compile(r"```yaml[^\n]*\n(.*?)```", re.DOTALL)
     job, _ = yaml_block.findall((ROOT / "docs/clusters.md").read_text())
-    (containers,) = yaml_block.findall((ROOT / "docs/reference/sites.md").read_text())
+    (containers,) = yaml_block.findall((ROOT / "docs/reference/operations.md").read_text())
     Path("job.yaml").write_text(job.replace("Qwen/Qwen3-4B", str(write_full_model(tmp_path, "Qwen3-4B"))))
     Path("train.jsonl").write_text('{"prompt": "Hi.", "answer": "a"}\n' * 100)
     Path("reward.py").write_text("def score(response, answer):\n    return 1.0\n")
