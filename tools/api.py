@@ -20,13 +20,22 @@ STUB = ROOT / "libra" / "api" / "__init__.pyi"
 POLICIES_PAGE = ROOT / "docs" / "reference" / "interface.md"
 _IN_POLICIES = {"libra.core.events": "events", "libra.core.actions": "actions", "libra.core.views": "views"}
 """Modules that docs/reference/interface.md describes, with the anchor there."""
+_WORKLOADS = {
+    "PresetWorkload": "preset",
+    "TurnTableWorkload": "turns",
+    "RequestTraceWorkload": "requests",
+    "RunWorkload": "run",
+}
+"""Classes whose fields docs/reference/configuration.md lists, with their `kind` there."""
+_LAMBDA_OR_COMMA = re.compile(r"(lambda [^:]*:)|, (?=\*|\w+:)")
+"""The parameters of a lambda, which stay on their line, or the comma before a parameter of the signature."""
 _INTRO = """\
 # Python API
 
 <!-- Written by `python -m tools.api` from libra/api. Do not edit. -->
 
 These names are the interface for scripts and plug-ins, and [stay compatible](upgrading.md#what-stays-compatible).
-`help()` on a name shows its documentation.
+`help()` on a name shows its documentation, and the configuration reference has [the keys](configuration.md).
 
 ```python
 import sim                                            # sim.run, sim.sweep, sim.compare
@@ -102,7 +111,9 @@ def _is_shown(decorator: ast.expr) -> bool:
 
 
 def _stub(name: str, node: ast.stmt, indent: str = "") -> Iterator[str]:
-    if isinstance(node, ast.ClassDef):
+    if name in _WORKLOADS:
+        yield f"class {name}: ...  # Its fields are the keys of `workload` with `kind: {_WORKLOADS[name]}`."
+    elif isinstance(node, ast.ClassDef):
         bases = ", ".join(map(ast.unparse, node.bases))
         own = members(node.body)
         yield f"class {name}{f'({bases})' if bases else ''}:{'' if own else ' ...'}"
@@ -118,7 +129,7 @@ def _stub(name: str, node: ast.stmt, indent: str = "") -> Iterator[str]:
             keyword = "async def" if isinstance(node, ast.AsyncFunctionDef) else "def"
             arguments = ast.unparse(node.args).replace("=", " = ")
             if len(indent + name + arguments + returns) > 90:
-                each_on_a_line = re.sub(r", (?=\*|\w+:)", ",\n", arguments)
+                each_on_a_line = _LAMBDA_OR_COMMA.sub(lambda found: found[1] or ",\n", arguments)
                 arguments = f"\n{textwrap.indent(each_on_a_line, indent + '    ')},\n{indent}"
             yield f"{indent}{keyword} {name}({arguments}) -> {returns}: ..."
     else:

@@ -32,7 +32,7 @@ def test_the_keys_in_the_manuals_tables_exist():
     keys = re.findall(r"^\| `(\w+)`", (DOCS / "reference/cluster_manual.md").read_text(), re.MULTILINE)
     reference = page("reference/configuration.md")
     assert len(keys) > 15
-    assert [key for key in keys if f"| `{key}` |" not in reference] == []
+    assert [key for key in keys if not re.search(f"`{key}[`:]", reference)] == []
 
 
 @pytest.mark.parametrize(
