@@ -27,6 +27,7 @@ from typing import Any, Final
 from benchmarks._results.command import status_of
 from benchmarks._results.store import claim_folder, publish, read_results
 from benchmarks._results.suite import summary
+from benchmarks._results.suite_picture import draw
 from benchmarks._suite_setups import check_setups, throughput
 from benchmarks._suite_ties import check_pairs
 from libra.core.errors import ResultWarning
@@ -70,7 +71,7 @@ def write(
             sweep = suite.accepted_setups(method, references[method], chosen)
             shipped.write(_simulations(folder, jobs).outcomes(method, sweep, chosen))
     result = BenchmarkResult(shipped_outcomes(), "", Path(), ties=shipped.read_ties())
-    PLOT.write_bytes(png_bytes(result.plot()))
+    PLOT.write_bytes(png_bytes(draw(result.frame)))
     print(result)
     summed = summary(result)
     if not is_whole:

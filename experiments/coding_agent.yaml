@@ -7,9 +7,9 @@ cluster: {num_nodes: 1, gpus_per_node: 8}
 colocate: true
 train_gpus: 8
 total_steps: 4
-batch_size: 128
+batch_size: 64
 n_samples: 8
-max_concurrent_rollouts: 128
+max_concurrent_rollouts: 64
 max_head_offpolicyness: 0
 heterogeneous_rollout:
   instances: [{tp: 2, count: 4}]

@@ -1,6 +1,7 @@
 # The system of arXiv 2606.03077 against its baselines, on R2E-Gym. The setup follows digests of the paper: a staleness
 # of 1, about 350,000 tokens a step, and lengths that grow from 2,500 to 11,500 tokens. The baselines have TP 2, as in the
-# authors' configs/r2e_gym_qwen3_14b_mcore_gpu_6node48_100step_homogeneous_lb.yaml. docs/paper.md has the results.
+# authors' configs/r2e_gym_qwen3_14b_mcore_gpu_6node48_100step_homogeneous_lb.yaml.
+# docs/studies/published_methods.md has the results.
 base_config: base/qwen3_14b_a800_48gpu.yaml
 name: libra_paper
 description: The paper's system, its baselines and the rungs of its ablation; 30 steps of Qwen3-14B on 48 A800.

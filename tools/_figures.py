@@ -3,12 +3,13 @@
 CONTRIBUTING.md shows the three kinds of mark.
 """
 
+import posixpath
 import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Final, TypeVar
 
-from benchmarks._results.store import ROOT, Result, markdown
+from benchmarks._results.store import FOLDER, ROOT, Result, markdown
 from libra.core._names import alternatives
 
 _Item = TypeVar("_Item")
@@ -41,7 +42,7 @@ def filled(text: str, page: str, results: Mapping[str, Result]) -> str:
                 lines.append(line)
             elif mark := BLOCK.fullmatch(line):
                 _skip_block(numbered)
-                lines += [line, "", *_block(mark[1], mark[2], results), "", END]
+                lines += [line, "", *_block(mark[1], mark[2], page, results), "", END]
             else:
                 lines.append(_with_values(line, results))
         except PageError as error:
@@ -59,15 +60,18 @@ def _skip_block(numbered: Iterator[tuple[int, str]]) -> None:
     raise PageError(f"this block has no end; add the line {END}")
 
 
-def _block(kind: str, key: str, results: Mapping[str, Result]) -> list[str]:
+def _block(kind: str, key: str, page: str, results: Mapping[str, Result]) -> list[str]:
     if kind == "table":
         tables = {
             f"{name}.{own}": each for name, result in results.items() for own, each in result.tables.items()
         }
         return markdown(_found(key, tables))
     result = _found(key, results)
-    differences = ["", *(f"- {line}" for line in result.differences)] if result.differences else []
-    return [f"`{result.command}` gives these figures. {result.hardware}", *differences]
+    sentences = [f"`{result.command}` gives these figures.", result.hardware]
+    if result.differences:
+        link = posixpath.relpath(f"{FOLDER.relative_to(ROOT)}/{key}.json", posixpath.dirname(page) or ".")
+        sentences.append(f"[The result file]({link}) has each arm's settings.")
+    return [" ".join(sentences)]
 
 
 def _with_values(line: str, results: Mapping[str, Result]) -> str:

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Run the measurements of docs/studies/h200_runs.md, and more, unattended on one H200. The limits are in seconds, and
+# Run the measurements of docs/studies/h200.md, and more, unattended on one H200. The limits are in seconds, and
 # LIMIT_FACTOR, a whole number, multiplies them for a slower host.
 #
 #   PY=.venv-gpu/bin/python bash benchmarks/gpu/jobs.sh OUT [JOB...]

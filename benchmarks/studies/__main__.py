@@ -16,12 +16,13 @@ from typing import Final
 from benchmarks._results.command import add_jobs, status_of
 from benchmarks._results.store import Result, claim_folder, publish
 from benchmarks.studies import (
+    _asynchrony,
     _cpu_runs,
     _h200,
     _h200_runs,
     _length_prediction,
     _real_fleet,
-    _setups,
+    _search,
     _sweeps,
     fleet_sharing,
     planner_accuracy,
@@ -29,8 +30,8 @@ from benchmarks.studies import (
 from libra.core.errors import ResultWarning
 
 _STUDIES: Final[dict[str, Callable[[Path, int], Result]]] = {
-    "search": _setups.search,
-    "asynchrony": _setups.asynchrony,
+    "search": _search.search,
+    "asynchrony": _asynchrony.asynchrony,
     "streaming": _sweeps.streaming,
     "routing": _sweeps.routing,
     "equal_replicas": _sweeps.equal_replicas,

@@ -21,8 +21,20 @@ from libra.cost.hardware import find_gpu
 from libra.cost.serving._speculation import SpeculationConfig
 from libra.cost.serving.sources import RolloutCostConfig, rollout_costs
 
-_DATA: Final = "benchmarks/data/h200/whole_run"
-_DEFAULTS: Final = "benchmarks/data/h200/at_2731f7b1"
+_STORED: Final = "benchmarks/data/h200"
+_DATA: Final = f"{_STORED}/whole_run"
+_DEFAULTS: Final = f"{_STORED}/at_2731f7b1"
+_PAIRS: Final = (
+    ("The defaults", "at_2731f7b1/e2e.json", "at_2731f7b1/trl.json"),
+    (
+        "Without the memory plan and the kernels",
+        "whole_run/e2e_qwen3-4b_shared.json",
+        "whole_run/trl_qwen3-4b.json",
+    ),
+    ("The same on another machine", "at_88f2e5fa/e2e_shared_prompts.json", "at_88f2e5fa/trl.json"),
+    ("Also without shared prompts", "at_88f2e5fa/e2e_unshared.json", "at_88f2e5fa/trl.json"),
+)
+"""Each run of Libra that has one of TRL on the same machine, with the defaults first."""
 _LAYOUTS: Final = {"dp2": "Megatron, DP 2", "pp2": "Megatron, PP 2", "fsdp2": "FSDP2, two ranks"}
 _SYNCS: Final = {
     "sync": "One rank sends to two engines",
@@ -50,7 +62,7 @@ def h200_runs(folder: Path, jobs: int) -> Result:
             "They are single runs on one H200 with 16 CPU cores, with torch 2.11.0, vLLM 0.26.0, "
             "Megatron-Core 0.19.2, TRL 1.20.0 and Liger 0.8.7."
         ),
-        inputs=hashes([_DATA, _DEFAULTS, *scripts, "libra/cost/serving"]),
+        inputs=hashes([_STORED, *scripts, "libra/cost/serving"]),
         values=values | _moe_rank() | _learning(),
         tables={
             "trl": trl_table,
@@ -60,7 +72,6 @@ def h200_runs(folder: Path, jobs: int) -> Result:
             "eagle3": eagle3_table,
             "layouts": _layouts(),
             "syncs": _syncs(),
-            "selftest": _selftest(),
         },
     )
 
@@ -69,25 +80,44 @@ def _read(name: str, folder: str = _DATA) -> Any:
     return json.loads((ROOT / folder / name).read_bytes())
 
 
+def _trl_at_its_fastest(file: str) -> dict[str, float]:
+    """Return TRL's times with its fastest micro-batch size, which may have had only a trial of its training stage."""
+    trl = _read(file, _STORED)
+    fastest = min(trl["candidates"], key=lambda each: each["train_s"])
+    train_s = trl["train_s"] if fastest["micro_batch_size"] == trl["micro_batch_size"] else fastest["train_s"]
+    return {"step_s": trl["step_s"] - trl["train_s"] + train_s, "train_s": train_s}
+
+
 def _beside_trl() -> tuple[dict[str, str], Table]:
-    run, trl = (_read(f"{name}.json", _DEFAULTS) for name in ("e2e", "trl"))
-    ours = run["measured"]
-    # TRL's fastest micro-batch size may have had only a trial, which times the training stage alone.
-    train_s = min(each["train_s"] for each in trl["candidates"])
-    step_s = trl["step_s"] - trl["train_s"] + train_s
-    throughput = trl["trained_tokens_per_s"] * trl["step_s"] / step_s
-    theirs = trl | {"train_s": train_s, "step_s": step_s, "trained_tokens_per_s": throughput}
-    table = [["Trainer", "Trained tokens/s", "Step, s", "Training, s", "Until the first update, s"]]
-    for name, times in (("Libra", ours), ("TRL", theirs)):
-        tokens, first = f"{times['trained_tokens_per_s']:,.0f}", f"{times['first_step_s']:.0f}"
-        table.append([name, tokens, f"{times['step_s']:.2f}", f"{times['train_s']:.2f}", first])
+    """Both trainers train the same tokens in a step, so a ratio of steps is one of throughputs."""
+    table = [
+        [
+            "Libra's settings",
+            "Libra's step, s",
+            "Training, s",
+            "TRL's step, s",
+            "Training, s",
+            "Libra over TRL",
+        ]
+    ]
+    pairs: list[tuple[dict[str, float], dict[str, float]]] = []
+    for settings, own_file, trl_file in _PAIRS:
+        ours, theirs = _read(own_file, _STORED)["measured"], _trl_at_its_fastest(trl_file)
+        times = [f"{each[key]:.2f}" for each in (ours, theirs) for key in ("step_s", "train_s")]
+        table.append([settings, *times, f"{theirs['step_s'] / ours['step_s']:.2f}"])
+        pairs.append((ours, theirs))
+    ours, theirs = pairs[0]
+    predicted = _read(_PAIRS[0][1], _STORED)["predicted"]
     gain_s, training_gain_s = (theirs[key] - ours[key] for key in ("step_s", "train_s"))
     values = {
         "gain_in_training": percent(training_gain_s / gain_s),
-        "memory_error": percent(run["predicted"]["peak_memory_gib"] / ours["peak_memory_gib"] - 1),
-        "over_trl": f"{ours['trained_tokens_per_s'] / throughput:.2f}",
+        "memory_error": percent(predicted["peak_memory_gib"] / ours["peak_memory_gib"] - 1),
+        "over_trl": f"{theirs['step_s'] / ours['step_s']:.2f}",
+        "over_any_trl": span(trl["step_s"] / ours["step_s"] for _, trl in pairs),
+        "all_pairs": span(trl["step_s"] / own["step_s"] for own, trl in pairs),
+        "tokens_per_s": f"{ours['trained_tokens_per_s']:,.0f}",
         "mfu": percent(ours["train_mfu"]),
-        "step_error": percent(abs(run["predicted"]["step_s"] / ours["step_s"] - 1)),
+        "step_error": percent(abs(predicted["step_s"] / ours["step_s"] - 1)),
     }
     return values, table
 
@@ -137,13 +167,6 @@ def _ttft(kind: str, output_tokens: int) -> str:
     timed = turns[(turns["output_tokens"] == output_tokens) & (turns["version_first"] > 0)]
     ttft_s = (timed["first_token_s"] - timed["submitted_s"]).mean()
     return f"{1000 * ttft_s:.0f} ms"
-
-
-def _selftest() -> Table:
-    names: dict[str, list[str]] = {}
-    for check in _read("selftest.json"):
-        names.setdefault(check["word"], []).append(f"`{check['check']}`")
-    return [["Result", "Checks"], *([word, ", ".join(checks)] for word, checks in names.items())]
 
 
 def _learning() -> dict[str, str]:

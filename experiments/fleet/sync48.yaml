@@ -1,5 +1,5 @@
 # Four tasks that share the 48 A800 of the Libra paper (arXiv 2606.03077) and train on policy: each step waits for its own
-# rollout, and the others use the GPUs meanwhile. docs/studies/shared_pools.md has what comes of it.
+# rollout, and the others use the GPUs meanwhile. docs/studies/mechanisms.md has what comes of it.
 name: sync48
 description: Qwen3-14B on R2E-Gym, Search-R1, DAPO-Math and tau-bench dialogues; all roll out on all GPUs.
 fleet:

@@ -1,6 +1,6 @@
 # Programs written, run and repaired on two CPU cores. The tiny random model writes the one character that its program
 # lacks; the program runs in the sandbox, and its answers give the reward. For the real thing take a real model and the
-# public data, and leave out all below `kind`: docs/how-to/tasks.md.
+# public data, and leave out all below `kind`: docs/reference/tasks.md.
 name: real_code_agent
 description: Programs tried on examples and judged by hidden cases; real engine, trainer and programs on a CPU.
 base_config: ../base/real_cpu.yaml

@@ -1,7 +1,7 @@
 # Repositories repaired on two CPU cores: commands run in the sandbox, and hidden tests that really run give the reward.
 # The tiny random model cannot write commands, so each turn is a digit that `bare_command` puts into the repository's one
 # setting: some repairs succeed, and there is something to learn. For the real thing take a real model and the public
-# data, and leave out all below `kind`: docs/how-to/tasks.md.
+# data, and leave out all below `kind`: docs/reference/tasks.md.
 name: real_r2e_gym
 description: Repository repair with hidden tests; real engine, trainer, commands and tests on a CPU.
 base_config: ../base/real_cpu.yaml

@@ -1,7 +1,7 @@
 # Search-R1 on two CPU cores: made-up questions and the corpus that answers them, searched by SQLite; a tiny random model
 # that writes digits only, so whatever it says before its last turn is searched for. For the real thing take a real
 # model, the public questions and either a corpus (`corpus_path`) or a server (`backend: searxng`, `searxng.url`), and
-# leave out all of `dialogue` but max_turns. See docs/how-to/tasks.md.
+# leave out all of `dialogue` but max_turns. See docs/reference/tasks.md.
 name: real_search_r1
 description: Questions answered by searching, three turns; real engine, trainer and index on a CPU.
 base_config: ../base/real_cpu.yaml

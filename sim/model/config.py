@@ -95,7 +95,7 @@ class SimConfig:
     max_num_seqs_by_tp: dict[int, int] = field(default_factory=dict[int, int], hash=False)
     """A lower `max_num_seqs` for the engines of some TP sizes, to model another system. Planners do not know it."""
     host: Literal["libra", "verl"] = "libra"
-    """Whose job runs the router. With [`verl`](verl.md), an abort has no effect, and
+    """Whose job runs the router. With [`verl`](../how-to/verl.md#what-a-policy-can-do), an abort has no effect, and
     a router or a setting that verl cannot serve is refused."""
 
     def __post_init__(self) -> None:

@@ -156,7 +156,7 @@ def test_the_rungs_that_the_manual_shows_as_c_mlfq_run_its_router():
         name: each.get("heterogeneous_rollout.scheduling.scheduler_type") for name, each in setups.items()
     }
     assert {name: router for name, router in routers.items() if router} == {"cmlfq": "cmlfq", "full": "cmlfq"}
-    page = (EXAMPLES.parent / "docs/paper.md").read_text()
+    page = (EXAMPLES.parent / "docs/studies/published_methods.md").read_text()
     assert "experiments/libra_paper.yaml" in page
     assert "ablation_ladder" not in page
 

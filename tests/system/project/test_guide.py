@@ -21,7 +21,6 @@ def test_every_chapter_has_a_test():
         "start",
         "training",
         "clusters",
-        "paper",  # It has no example. The benchmark's tests check its setups.
     }
 
 

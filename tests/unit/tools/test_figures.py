@@ -103,7 +103,9 @@ def test_values_tables_and_methods_are_replaced_and_all_else_stays():
         f"<!-- table mine.arms -->\n\n| Arm | Ratio |\n|---|---|\n| `b` | 1.07 |\n\n{END}\n{code}"
     )
     method = fill(f"<!-- method mine -->\n{END}")
-    assert "`python -m mine` gives these figures. It is simulated.\n\n- `b` differs" in method
+    assert "`python -m mine` gives these figures. It is simulated." in method
+    nested = filled(method, "docs/studies/page.md", {"mine": MINE})
+    assert "[The result file](../../benchmarks/results/mine.json)" in nested
     assert fill(method) == method
 
 
