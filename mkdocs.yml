@@ -60,6 +60,30 @@ plugins:
         tutorial.md: start.md
         upgrading.md: reference/upgrading.md
         verl.md: how-to/verl.md
+        paper.md: studies/published_methods.md#the-libra-paper
+        reference/advice.md: how-to/advice.md#how-your-file-is-read
+        reference/jobs.md: workloads.md#what-libra-chooses
+        reference/pools.md: reference/fleet.md
+        reference/sites.md: reference/operations.md#site-options
+        reference/verl.md: how-to/verl.md#what-a-policy-can-do
+        repository/benchmarks/accuracy.md: studies/accuracy.md#smaller-checks
+        studies/advice.md: studies/accuracy.md#advice
+        studies/asynchrony_checks.md: studies/asynchrony.md#against-verls-published-speed-ups
+        studies/elastic_pool.md: studies/replanning.md#the-elastic-pool-for-a-small-trainer
+        studies/engines.md: studies/accuracy.md#published-engines
+        studies/h200_runs.md: studies/h200.md
+        studies/kv_pressure.md: studies/mechanisms.md#kv-cache-pressure
+        studies/length_prediction.md: studies/routing.md#length-prediction
+        studies/planner_steps.md: studies/replanning.md#the-planners-step-times
+        studies/published_steps.md: studies/accuracy.md#published-training-runs
+        studies/random_jobs.md: studies/replanning.md#random-jobs
+        studies/ranking.md: studies/accuracy.md#methods-on-real-engines
+        studies/rollout_speedups.md: studies/mechanisms.md#fp8-and-speculation
+        studies/routers.md: studies/routing.md#against-measurements-on-eight-gpus
+        studies/shared_pools.md: studies/mechanisms.md#a-shared-pool
+        studies/static_split.md: studies/replanning.md#against-the-best-static-split
+        studies/streaming.md: studies/mechanisms.md#streaming
+        studies/verl_gains.md: studies/mechanisms.md#a-verl-job
 
 nav:
   - Home: index.md # README.md
@@ -86,36 +110,20 @@ nav:
   - Studies:
       - studies/README.md
       - studies/search.md
-      - studies/asynchrony.md
       - studies/benchmark.md
-      - studies/static_split.md
-      - studies/random_jobs.md
-      - studies/planner_steps.md
-      - paper.md
-      - studies/streaming.md
+      - studies/asynchrony.md
+      - studies/replanning.md
       - studies/routing.md
-      - studies/kv_pressure.md
-      - studies/elastic_pool.md
-      - studies/rollout_speedups.md
-      - studies/shared_pools.md
-      - studies/verl_gains.md
-      - studies/h200_runs.md
-      - studies/h200.md
-      - studies/engines.md
-      - studies/published_steps.md
-      - studies/advice.md
-      - studies/length_prediction.md
-      - studies/routers.md
-      - studies/ranking.md
-      - studies/asynchrony_checks.md
+      - studies/mechanisms.md
       - studies/published_methods.md
+      - studies/accuracy.md
+      - studies/h200.md
       - studies/learning.md
   - Reference:
       - reference/status.md
       - reference/api.md
       - reference/interface.md
       - reference/configuration.md
-      - reference/jobs.md
       - reference/executor.md
       - reference/fleet.md
       - reference/environment.md
@@ -134,12 +142,9 @@ nav:
       - reference/trainer.md
       - reference/engines.md
       - reference/operations.md
-      - reference/sites.md
       - reference/cluster_manual.md
-      - reference/pools.md
-      - reference/verl.md
-      - reference/advice.md
       - reference/upgrading.md
+      - repository/CHANGELOG.md
   - Notebooks:
       - repository/notebooks/01_first_sweep.md
       - repository/notebooks/02_own_policy.md
@@ -150,7 +155,6 @@ nav:
       - repository/CONTRIBUTING.md
       - repository/ARCHITECTURE.md
       - repository/benchmarks/README.md
-      - repository/benchmarks/accuracy.md
       - repository/benchmarks/studies/README.md
       - repository/benchmarks/published/README.md
       - repository/benchmarks/gpu/README.md

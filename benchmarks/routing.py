@@ -6,8 +6,8 @@ A scripted rollout of nine-turn agents is recorded once for each policy and then
 return. `loop` is the CPU time of state and policy, learning included. `policy` subtracts a replay with the recorded
 actions. The best repetition counts.
 
-`--gate` bounds the function calls of a decision and its time relative to `load_balance`, with up to four times the
-repetitions. A tree update must not take more calls as the tree grows.
+`--gate` bounds the function calls of a decision and its time relative to a release's on this processor.
+A tree update must not take more calls as the tree grows.
 """
 
 import argparse
@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from benchmarks._release import keeps_pace
 from benchmarks.calls import count_calls
 from benchmarks.cases import replica_cost
 from libra.core import actions as act
@@ -249,7 +250,10 @@ BASELINE: Final = "load_balance"
 
 
 class Bound(NamedTuple):
-    """Of a decision, state included. ratio: of CPU time to `load_balance`. calls: functions called."""
+    """Of a decision, state included. calls: functions called.
+
+    ratio: the goal for the CPU time over that of `load_balance`. It depends on the processor, so it decides nothing.
+    """
 
     ratio: float
     calls: float
@@ -257,6 +261,13 @@ class Bound(NamedTuple):
 
 GATED: Final = {"cmlfq": Bound(4.0, 130.0), "cmlfq_cost": Bound(11.0, 245.0)}
 """When the bounds were set: 2.6 and 124, 9 and 219 (CPython 3.11)."""
+_TIMED: Final = """
+from benchmarks.routing import Script, prepare
+timed = prepare(Script({num_trajectories}), ["{name}"])["{name}"]
+for _ in range(3):
+    timed.repeat()
+print(timed.loop_s)
+"""
 MAX_UPDATE_GROWTH: Final = 1.5
 """Function calls of a tree update at 100,000 completed trajectories over those at 100."""
 
@@ -301,15 +312,12 @@ def main() -> int:
     if BASELINE not in names:
         names = [BASELINE, *names]
     timed = prepare(script, names)
-    for _ in range(4 if args.gate else 1):
-        for _ in range(args.reps):
-            for one in timed.values():
-                one.repeat()
-        if not args.gate or all(_ratio(timed, name) <= bound.ratio for name, bound in GATED.items()):
-            break
+    for _ in range(args.reps):
+        for one in timed.values():
+            one.repeat()
     for line in table(timed):
         print(line)
-    return gate(timed) if args.gate else trees()
+    return gate(timed, args.reps) if args.gate else trees()
 
 
 def prepare(script: Script, names: Sequence[str]) -> dict[str, Timed]:
@@ -332,13 +340,14 @@ def table(timed: dict[str, Timed]) -> list[str]:
     return lines
 
 
-def gate(timed: dict[str, Timed]) -> int:
+def gate(timed: dict[str, Timed], reps: int = 3) -> int:
     """The bounds of `--gate`; exit status."""
     held = True
     for name, bound in GATED.items():
         ratio = _ratio(timed, name)
-        print(f"{name}: {ratio:.2f} times the loop of {BASELINE} (gate {bound.ratio})")
-        held = held and ratio <= bound.ratio
+        print(f"{name}: {ratio:.2f} times the loop of {BASELINE} (goal {bound.ratio})")
+        program = _TIMED.format(name=name, num_trajectories=len(timed[name].drawn.prompts))
+        held = keeps_pace(name, program, reps) and held
     return 0 if _counts_hold(timed) and held else 1
 
 

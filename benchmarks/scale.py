@@ -4,11 +4,9 @@
     python -m benchmarks.scale --case steps100,gpus1008 --reps 1
     python -m benchmarks.scale --growth [seer,pace] [--gate]
 
-CPU seconds, interleaved. `--gate` demands two things of step48: that the stack with the skipping engine is at least
-5 times as fast as with the reference engine, and that a turn costs no more function calls than it did when the
-bound was set. The ratio is of each engine's best time: other work on the machine only ever adds to a time, so the
-best is the least disturbed, and repetitions are added until the ratio holds or there were four times as many. The
-count is the same on every machine, and shows a slow change long before a time does.
+CPU seconds, interleaved. `--gate` demands three things of step48: that both engines give the same result, that the
+stack keeps pace with a release's on this processor, and that a turn costs no more function calls than it did when the
+bound was set. The count is the same on every machine, and shows a slow change long before a time does.
 
 `--growth` simulates two steps of the benchmark's `moe_math` with each reference method, on 104 and on 1,040 GPUs with
 four trajectories for each. With `--gate`, the larger run may cost at most 13 times the CPU time.
@@ -23,6 +21,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from benchmarks._release import keeps_pace
 from benchmarks.calls import count_calls
 from benchmarks.stack import STACK_CASES, Measured, Recording, run_once
 from libra.config.document import Document, apply_overrides
@@ -33,9 +32,14 @@ from sim.runner.simulation import simulate
 from sim.sweeps.grid import expand
 
 MIN_RATIO = 5.0
+"""The goal for skip over reference. That ratio depends on the processor, so it decides nothing."""
 MAX_CALLS_PER_TURN = 240.0
 """Python and C functions called per turn, recording on: 5 % above the count of 228.6 (CPython 3.11)."""
 MAX_GROWTH = 13.0
+_TIMED = """
+from benchmarks.stack import STACK_CASES, run_once
+print(min(run_once(STACK_CASES["{name}"], "skip", "{record}").cpu_s for _ in range(3)))
+"""
 SPLIT_METHODS = ("one_step", "pipelinerl", "april", "laminar", "cmlfq")
 """These need GPUs of their own or a staleness bound to act, and get both. The others are colocated and on-policy."""
 
@@ -50,7 +54,7 @@ def main() -> int:
     parser.add_argument("--record", default="full", choices=["full", "summary", "none"])
     parser.add_argument("--reps", type=int, default=3)
     parser.add_argument(
-        "--gate", action="store_true", help="step48 with both engines; exit 1 below the ratio"
+        "--gate", action="store_true", help="step48 with both engines; exit 1 if a gate fails"
     )
     parser.add_argument(
         "--counts", action="store_true", help="gate on the counts alone, which no load changes"
@@ -76,21 +80,15 @@ def main() -> int:
 
 
 def gate(reps: int, record: Recording) -> int:
-    """The two gates of `--gate`; exit status."""
+    """The gates of `--gate`; exit status."""
     name = "step48"
-    seen: dict[str, list[Measured]] = {}
-    ratio = 0.0
-    for _ in range(4):
-        more = interleaved(name, ["reference", "skip"], record, reps)
-        seen = {engine: seen.get(engine, []) + runs for engine, runs in more.items()}
-        if not same_results(name, seen):
-            return 1
-        best = {engine: min(run.cpu_s for run in runs) for engine, runs in seen.items()}
-        ratio = best["reference"] / best["skip"]
-        print(f"{name}: skip/reference, whole stack: {ratio:.2f} (gate {MIN_RATIO})")
-        if ratio >= MIN_RATIO:
-            break
-    return 0 if _calls_hold(name, record) and ratio >= MIN_RATIO else 1
+    seen = interleaved(name, ["reference", "skip"], record, reps)
+    if not same_results(name, seen):
+        return 1
+    best = {engine: min(run.cpu_s for run in runs) for engine, runs in seen.items()}
+    print(f"{name}: skip/reference, whole stack: {best['reference'] / best['skip']:.2f} (goal {MIN_RATIO})")
+    is_fast = keeps_pace(name, _TIMED.format(name=name, record=record), reps)
+    return 0 if _calls_hold(name, record) and is_fast else 1
 
 
 def growth(method: str, reps: int) -> float:

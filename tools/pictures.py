@@ -1,6 +1,6 @@
 """Draws the manual's plots, by running the examples that they illustrate: `python -m tools.pictures`.
 
-`python -m benchmarks.suite write` draws the plot of the benchmark.
+The README's picture comes from its study's result. `python -m benchmarks.suite write` draws the benchmark's.
 """
 
 import shutil
@@ -8,10 +8,12 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
+from benchmarks._results.store import read_results
+from libra.record.results._plots.style import png_bytes
 from tools._examples import ROOT, follow, section
+from tools._search_picture import draw
 
 _EXAMPLES: Final = (
-    ("README.md", ["Find the fastest"], "runs/reasoning-search/figures/steps.png", "search.png"),
     ("README.md", ["Write a policy"], "steps.png", "steps.png"),
     ("docs/start.md", ["2.", "3.", "4."], "gpu_time.png", "gpu_time.png"),
     ("docs/mechanisms.md", [None], "mechanisms.png", "mechanisms.png"),
@@ -30,5 +32,6 @@ def _draw(folder: Path) -> None:
 
 
 if __name__ == "__main__":
+    (ROOT / "docs/assets/search.png").write_bytes(png_bytes(draw(read_results()["search"])))
     with tempfile.TemporaryDirectory() as temporary:
         _draw(Path(temporary))

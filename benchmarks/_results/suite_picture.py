@@ -19,7 +19,7 @@ _TICKS: Final = (0.67, 0.8, 1.0, 1.25, 1.5)
 def draw(frame: Any) -> Figure:
     """Draw each ranked method's throughput over that of the default policies in the same scenario."""
     ranked = frame[frame["is_ranked"] & frame["speedup"].notna()]
-    scenarios = list(dict.fromkeys(ranked.sort_values("track", kind="stable")["scenario"]))
+    scenarios = list(dict.fromkeys(ranked["scenario"]))
     speedups = ranked.pivot(index="method", columns="scenario", values="speedup")[scenarios]
     ratios = (speedups / speedups.loc[suite.DEFAULTS]).drop(suite.DEFAULTS)
     ratios = ratios.loc[np.log(ratios).mean(axis="columns").sort_values(ascending=False).index]
@@ -34,7 +34,7 @@ def draw(frame: Any) -> Figure:
             if not isnan(ratio):
                 _write_cell(ax, (column, place), ratio, rows.loc[method, scenario])
 
-    ax.set_xticks(range(len(scenarios)), scenarios, rotation=35, ha="left")
+    ax.set_xticks(range(len(scenarios)), scenarios, rotation=35, ha="left", rotation_mode="anchor")
     ax.set_yticks(range(len(ratios)), ratios.index)
     ax.tick_params(top=False, bottom=False, left=False, labeltop=True, labelbottom=False)
     ax.grid(False)

@@ -50,6 +50,13 @@ def test_the_readmes_search_is_the_quickstart_and_gains_what_its_study_says(tmp_
     )
 
 
+def test_the_readme_names_the_winner_and_the_cause_of_its_study():
+    search = read_results()["search"]
+    _, shown = section("README.md", "Find the fastest")
+    assert shown.text.strip() == f"winner: {search.values['winner']}"
+    assert search.values["main_change"] == "start_ahead", "rewrite the README's first screen"
+
+
 def test_the_tutorial_goes_from_a_table_to_the_cause_of_a_win(tmp_path):
     blocks = [each for step in "2345" for each in section(TUTORIAL, f"{step}.")]
     # The example of workloads.md runs a whole search on this table.
