@@ -11,16 +11,19 @@ from libra.record.results._plots import style
 
 _CAUSE: Final = "start_ahead"
 _LABELS: Final = {
-    "as given": "The job as given",
+    "as given": "Before the search",
     "no mechanisms": "The best static setup",
-    "winner": "Sandboxes start early",
+    "winner": "Winner: sandboxes start early",
     "fewer GPUs": "Sandboxes start early, on {GPUs} GPUs",
-    "1 batch ahead": "Rollout runs 1 batch ahead",
-    "2 batches ahead": "Rollout runs 2 batches ahead",
+    "1 batch ahead": "Asynchronous, 1 batch ahead",
+    "2 batches ahead": "Asynchronous, 2 batches ahead",
     "2 batches ahead, fewer GPUs": "2 batches ahead, on {GPUs} GPUs",
 }
 _BASELINES: Final = ("as given", "no mechanisms")
-_PANELS: Final = {"tokens/s": "Trained tokens per second", "GPU-hours": "GPU-hours of the job"}
+_PANELS: Final = {
+    "tokens/s": "Trained output tokens per second",
+    "GPU-hours": "GPU-hours of four train steps",
+}
 
 
 @style.house_style
@@ -34,7 +37,7 @@ def draw(search: Result) -> Figure:
     colours = {
         "Baseline": style.muted(),
         "On-policy": style.palette()[0],
-        "Trains on older tokens": style.palette()[1],
+        "Off-policy": style.palette()[1],
     }
 
     figure = Figure(figsize=(9.0, 3.5), layout="constrained")
@@ -50,11 +53,11 @@ def draw(search: Result) -> Figure:
     panels[0].invert_yaxis()
     handles = [Patch(color=colour, label=kind) for kind, colour in colours.items()]
     figure.legend(handles=handles, loc="outside lower center", ncols=len(handles), frameon=False)
-    figure.suptitle("A coding agent with Qwen3-8B on 8 H100, simulated; means over five seeds")
+    figure.suptitle("A coding agent with Qwen3-8B on up to 8 H100, simulated; means over five seeds")
     return figure
 
 
 def _kind(row: dict[str, str]) -> str:
     if row["choice"] in _BASELINES:
         return "Baseline"
-    return "Trains on older tokens" if float(row["age"]) > 0 else "On-policy"
+    return "Off-policy" if float(row["age"]) > 0 else "On-policy"
