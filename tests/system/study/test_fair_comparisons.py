@@ -180,7 +180,7 @@ def test_an_unknown_name_gets_the_nearest_three(arguments, capsys):
 def test_the_list_of_experiments_begins_with_a_newcomers_and_describes_them(capsys):
     assert main(["list", "experiments"]) == 0
     first = [line.split(maxsplit=1) for line in capsys.readouterr().out.splitlines()[:3]]
-    assert [name for name, _ in first] == ["tutorial", "reasoning", "quickstart_methods"]
+    assert [name for name, _ in first] == ["tutorial", "coding_agent", "reasoning"]
 
 
 @pytest.mark.parametrize(("metric", "best"), [("trained_tokens_per_s", -1.0), ("step_s", -3.0)])
