@@ -19,12 +19,6 @@ def last_line(module, *arguments, **variables):
     return json.loads(done.stdout.splitlines()[-1])
 
 
-def test_each_kernel_equals_plain_torch_in_float32():
-    errors = last_line("tests.support.kernels.interpreted", CUDA_VISIBLE_DEVICES="")
-    assert len(errors) == 17
-    assert {name: error for name, error in errors.items() if not error < 1e-5} == {}
-
-
 def test_each_kernel_compiles_for_an_h200_once_for_all_token_counts(tmp_path):
     found = last_line(
         "tests.support.kernels.compiled", CUDA_VISIBLE_DEVICES="", TRITON_CACHE_DIR=str(tmp_path)

@@ -39,3 +39,11 @@ def test_outputs_and_gradients_equal_those_of_one_sequence_at_a_time(monkeypatch
     monkeypatch.setattr(torch.ops.aten, "_flash_attention_forward", variable_length)
     torch.testing.assert_close(run(), wanted, atol=1e-4, rtol=1e-4)
     assert calls == ([list(lengths[num_long:])] if lengths[num_long:] else [])
+
+
+@pytest.mark.essential
+def test_cudnn_sees_16_lengths_per_power_of_two_and_at_most_a_sixteenth_more_tokens():
+    from executor.trainer._megatron.attention import cudnn_padding
+
+    assert [cudnn_padding(length) for length in (2048, 2049, 6143, 6145)] == [0, 127, 1, 255]
+    assert {length + cudnn_padding(length) for length in range(4097, 8193)} == set(range(4352, 8193, 256))

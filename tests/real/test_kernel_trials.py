@@ -1,4 +1,4 @@
-"""Which custom kernels a trainer takes. `tests/emulated/test_kernels.py` tests the kernels, which need Triton."""
+"""Which custom kernels a trainer takes. `test_interpreted_kernels.py` tests the kernels, which need Triton."""
 
 import dataclasses
 import sys

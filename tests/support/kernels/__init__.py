@@ -1,1 +1,1 @@
-"""Checks of the custom kernels. They need Triton, so `tests/emulated` runs each in the Python of the GPU packages."""
+"""Checks of the custom kernels. They need Triton, so each runs as a program in a Python that has it."""

@@ -104,6 +104,7 @@ def live(tmp_path):
     lock.let_go()
 
 
+@pytest.mark.essential
 def test_a_step_that_is_half_written_does_not_count(live):
     folder, _ = live
     journal = folder / "attempts" / ".001.journal"

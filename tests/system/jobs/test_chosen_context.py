@@ -32,6 +32,7 @@ def chosen(document, blocks=EXECUTOR, **options):
     return job_of(document, blocks, **options).resolved.experiment.heterogeneous_rollout.max_model_len
 
 
+@pytest.mark.essential
 @pytest.mark.parametrize(
     ("environment", "context"),
     [

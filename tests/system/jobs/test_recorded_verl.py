@@ -202,8 +202,10 @@ def test_what_verl_cannot_do_is_refused_unless_the_host_is_libra(tmp_path, key, 
     )
 
 
-def test_a_search_stays_within_what_verl_can_do(tmp_path):
-    found = sim.search({"workload": short(tmp_path)}, "verl", candidates=2, seeds=1, out=tmp_path / "search")
+@pytest.mark.parametrize("choices", soak_except([False, True], 0))
+def test_a_search_stays_within_what_verl_can_do(tmp_path, choices):
+    job = {"workload": short(tmp_path)}
+    found = sim.search(job, "verl", candidates=2, seeds=1, out=tmp_path / "search", choices=choices)
     config = sim.run(found.job).record.config
     assert (config["sim"]["host"], config["stream_training"], config["max_concurrent_rollouts"]) == (
         "verl",

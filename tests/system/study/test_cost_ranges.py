@@ -42,6 +42,10 @@ def test_a_small_difference_between_gpus_has_no_verdict_and_a_large_one_has(gpus
     ]
 
 
+def test_the_costs_are_moved_on_two_of_each_arms_three_seeds(gpus):
+    assert len(_moved_costs.read_moved(gpus.directory)) == 2 * len(GPUS)
+
+
 def test_only_times_and_rates_have_a_range(gpus):
     assert gpus.cost_margin_percent("H100", "H800", "makespan_s") > 10
     assert gpus.cost_margin_percent("H100", "H800", "num_turns") == 0

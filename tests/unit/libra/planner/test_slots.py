@@ -10,6 +10,7 @@ from libra.config.planning import plan_settings, problem_of, workload_sizes
 from libra.config.resolve import resolve
 from libra.core import events as ev
 from libra.core.actions import SolvePlan
+from libra.planner._slots import batch_s
 from libra.planner.search import solve
 from libra.planner.step_model import StepModel
 from sim.model.cluster import build_world
@@ -72,6 +73,15 @@ def test_the_plan_of_a_job_that_its_slots_limit_is_within_15_percent(tmp_path, n
     print(f"job {number}: {found.prediction.step_s / simulated_s - 1:+.1%} of {simulated_s:.0f} s")
     assert found.prediction.waits_for_slots
     assert found.prediction.step_s == pytest.approx(simulated_s, rel=0.15)
+
+
+@pytest.mark.parametrize("batch", [64, 1024, 4096])
+def test_a_batch_of_any_size_passes_its_reward_slots_in_rounds(tmp_path, batch):
+    played = table(tmp_path, reward_s=10, count=16)
+    experiment = resolved(job({"kind": "dataset", "reward_concurrency": 16}, played, batch=batch))
+    sizes = workload_sizes(experiment)
+    generation_s = np.full(len(sizes), 3.0)
+    assert batch_s(problem_of(experiment), sizes, generation_s) == pytest.approx(3 + batch / 16 * 10)
 
 
 @pytest.mark.parametrize("staleness", [0, 2])
