@@ -177,7 +177,7 @@ def _simulate(
     best = fresh.run(trials, str(setup), space.settings(setup), records=True)
     if error := next((each.cause or each.error for each in best.measurements if each.error), ""):
         raise UserError((f"the winner ({setup}) failed on a fresh seed: ", error))
-    trainable = best_trainable(space, standings, trials, fresh)
+    trainable = best_trainable(space, standings, trials, fresh.num_steps, fresh.seeds)
     changes = changes_of(space, setup, given, best, fresh)
 
     across = range_of_gain(given, best, rounds[1].num_steps, NUM_SEEDS) if best.rates != given.rates else None

@@ -21,7 +21,7 @@ TRAINABLE_FILE: Final = "trainable.yaml"
 
 
 def best_trainable(
-    space: Space, standings: Standings[Setup], trials: Trials, fresh: FreshSeeds
+    space: Space, standings: Standings[Setup], trials: Trials, num_steps: int, seeds: Sequence[int]
 ) -> tuple[Setup | None, str]:
     """Return the best setup that can be trained, if there is one, and a sentence on it.
 
@@ -31,6 +31,7 @@ def best_trainable(
     obstacle = _obstacle(space, ranking[0])
     if obstacle is None or obstacle.key == PROFILE:
         return None, ""
+    fresh = FreshSeeds(seeds, num_steps)
     for setup in _with_real_syncs(ranking):
         if not space.allows(setup) or _obstacle(space, setup) is not None:
             continue
