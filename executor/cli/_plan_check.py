@@ -27,11 +27,21 @@ def plan_verdicts(plan: planning.RunPlan, reason: str) -> list[Verdict]:
             "its config.json is not here, so the shape is the cost model's and the context limit is unknown"
         )
         verdicts.append(Verdict("model", "skipped", unseen))
-    if (cluster := plan.resolved.experiment.cluster).num_nodes > 1 and not plan.abilities.spans_nodes:
-        one = f"`run` would need all {cluster.num_gpus} GPUs in one machine; for several, use `submit`"
-        verdicts.append(Verdict("launcher", "warning", one))
+    if warning := one_machine_warning(plan):
+        verdicts.append(Verdict("launcher", "warning", warning))
     later = f"{reason}; check weights, tokenizer, data, packages, disk and nodes where the job runs"
     return [*verdicts, Verdict("machine", "skipped", later)]
+
+
+def one_machine_warning(plan: planning.RunPlan) -> str:
+    """Say that a job for several nodes has a launcher for one machine; empty if it has not."""
+    cluster = plan.resolved.experiment.cluster
+    if cluster.num_nodes == 1 or plan.abilities.spans_nodes:
+        return ""
+    return (
+        f"`run` would need all {cluster.num_gpus} GPUs in one machine; "
+        "for several, use `submit`, and `check --launcher slurm`"
+    )
 
 
 def _is_elsewhere(resolved: Resolved) -> bool:

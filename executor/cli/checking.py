@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from executor.cli._check_job import check_in_job
-from executor.cli._plan_check import plan_verdicts, why_plan_only
+from executor.cli._plan_check import one_machine_warning, plan_verdicts, why_plan_only
 from executor.cli._previewing import brief_preview
 from executor.cli.loading import load, show_config
 from executor.engines.command import supported_versions
@@ -74,6 +74,8 @@ def check(args: argparse.Namespace) -> int:
     importlib.import_module("executor.runtime.supervisor")  # A package that a run would lack is named now.
     root = run_root(args, resolved)
     plan = make_plan(resolved, root)
+    if plan.layout.on_gpus and (warning := one_machine_warning(plan)):
+        say(f"warning: {warning}")  # It comes first, because it explains a refusal of this machine.
     allocation = allocation_for(plan)
     about_tasks = look_at_environment(plan.environment)
     on_plugins = try_plugins(plan)

@@ -15,6 +15,7 @@ from executor.tasks.repos._images.folder import ImageFolder
 from executor.tasks.repos._images.loading import data_folder, located
 from executor.tasks.repos._images.names import source_of
 from executor.tasks.repos._images.true_fix import COLUMNS, Edit, problem_of_fix, read_fix
+from executor.tasks.repos._runtime.replies import needs_unpacking
 from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
 from executor.tasks.repos.tasks import RepairTask, read_task
 from executor.tasks.tools.result import EnvironmentFailed
@@ -105,6 +106,8 @@ class Filling:
             f"{len(self.rows):,} rows: {problems.count(''):,} earn 1 with their true fix, {unsolvable:,} do not, "
             f"and {problems.count(None):,} were not tried"
         )
+        if any(map(needs_unpacking, self.failures.values())):
+            yield "SIF files cannot be mounted here; add --unpacked"
         if without_fix:
             yield f"{without_fix:,} rows have no true fix in a column {' or '.join(COLUMNS)}"
         if unsolvable:
@@ -137,7 +140,9 @@ class Filling:
         path, how = located(image, rows[0].data_path, self.folder), "there already"
         try:
             if path is None:
-                path, how = await self._build(image), "built"
+                path, how = await self._build(image, self._source(image)), "built"
+            elif self.options.is_unpacked and Path(path) == self.folder.entry(image, is_unpacked=False):
+                path, how = await self._build(image, path), "unpacked from its SIF file"
             if Path(path).exists():
                 self._sizes.append(await asyncio.to_thread(size_bytes, Path(path)))
             for row in rows:
@@ -148,12 +153,14 @@ class Filling:
         unsolvable = any(self.folder.problem_of(row.task) for row in rows)
         return f"{how}, but its true fix does not earn 1" if unsolvable else how
 
-    async def _build(self, image: str) -> str:
-        source = source_of(image)
-        if self.options.archives is not None:
-            if (archive := self._archives.get(plain_name(image))) is None:
-                raise EnvironmentFailed(f"no archive in {self.options.archives} has this tag")
-            source = f"docker-archive:{archive}"
+    def _source(self, image: str) -> str:
+        if self.options.archives is None:
+            return source_of(image)
+        if (archive := self._archives.get(plain_name(image))) is None:
+            raise EnvironmentFailed(f"no archive in {self.options.archives} has this tag")
+        return f"docker-archive:{archive}"
+
+    async def _build(self, image: str, source: str) -> str:
         entry = self.folder.entry(image, is_unpacked=self.options.is_unpacked)
         if reason := await build(self.runtime, source, entry):
             raise EnvironmentFailed(reason)

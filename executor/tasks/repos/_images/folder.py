@@ -30,8 +30,8 @@ class ImageFolder:
         return self.path / (entry_name(image) + ("" if is_unpacked else SIF))
 
     def find(self, image: str) -> Path | None:
-        """Return the image's SIF file or folder, if it has one."""
-        entries = (self.entry(image, is_unpacked=False), self.entry(image, is_unpacked=True))
+        """Return the image's folder, which starts on any machine, or else its SIF file, if it has one."""
+        entries = (self.entry(image, is_unpacked=True), self.entry(image, is_unpacked=False))
         return next((entry for entry in entries if entry.exists()), None)
 
     def problem_of(self, task: RepairTask) -> str | None:

@@ -7,8 +7,10 @@ from pathlib import Path
 from typing import Final
 
 from executor.tasks.repos._images.damage import looks_damaged
+from executor.tasks.repos._images.loading import FILL_COMMAND
 from executor.tasks.repos._images.names import is_path
 from executor.tasks.repos._runtime.exposure import Exposure, exposure_of
+from executor.tasks.repos._runtime.replies import needs_unpacking
 from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
 from executor.tasks.tools.result import EnvironmentFailed
 from libra.core.errors import UserError
@@ -38,6 +40,8 @@ async def check_containers(runtime: ContainerRuntime, images: Sequence[str], *, 
         fix = f"check docker_image in the data, and that {runtime.backend} can start it on this machine"
         if needs_all:
             fix = "if the image is damaged, delete it and fill the folder again"
+        if needs_all and needs_unpacking(problems[0]):
+            fix = f"SIF files cannot be mounted here, so run `{FILL_COMMAND} --unpacked`"
         others = f" (and {len(problems) - 1} more like it)" if needs_all and problems[1:] else ""
         key = "images_path" if needs_all else "backend"
         raise UserError(f"{problems[0]}{others}; {fix}", key=f"workload.environment.{key}")

@@ -8,6 +8,8 @@ from executor.tasks.tools.result import ToolResult
 _COLOUR: Final = re.compile(r"\x1b\[[0-9;]*m")
 _OUR_REMARK: Final = re.compile(r"\[exit code \d+\]")
 _ERROR: Final = re.compile(r"(?:FATAL|ERROR) *:|docker: |Error[: ]")
+# Apptainer reports that it could not clean up after a failed start before it says why the start failed.
+_CLEANUP: Final = "container cleanup failed"
 _SHOWN_CHARACTERS: Final = 400
 
 
@@ -16,4 +18,10 @@ def reason_of(result: ToolResult) -> str:
     lines = [" ".join(line.split()) for line in _COLOUR.sub("", result.payload).splitlines() if line.strip()]
     said = [line for line in lines if not _OUR_REMARK.fullmatch(line)] or lines or [""]
     errors = [line for line in said if _ERROR.match(line)]
-    return (errors[0] if errors else said[-1])[-_SHOWN_CHARACTERS:]
+    causes = [line for line in errors if _CLEANUP not in line] or errors
+    return (causes[0] if causes else said[-1])[-_SHOWN_CHARACTERS:]
+
+
+def needs_unpacking(reason: str) -> bool:
+    """Whether a start has failed because this machine cannot mount SIF files."""
+    return "/dev/fuse" in reason or "squashfuse" in reason

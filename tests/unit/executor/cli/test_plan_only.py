@@ -7,6 +7,7 @@ import pytest
 
 from executor.cli.main import main
 from executor.engines.command import Installed
+from libra.core.errors import UserError
 from tests.support.full_size import ROOT, slurm_plan, write_full_model
 
 JOB = """
@@ -90,6 +91,21 @@ def test_a_host_with_gpus_must_have_the_weights_unless_only_the_plan_is_asked_fo
     status, said = check(model)
     assert (status, "safetensors" in said) == (2, True), said
     assert check(model, "--plan-only")[0] == 0
+
+
+@pytest.mark.parametrize(("launcher", "is_warned"), [("local", True), ("slurm", False)])
+def test_a_job_for_several_nodes_is_warned_before_one_machine_is_examined(
+    check, tmp_path, monkeypatch, launcher, is_warned
+):
+    def refuse(*_, **__):
+        raise UserError("this machine is too small")
+
+    monkeypatch.setattr("executor.cli.checking.check_inputs", refuse)
+    monkeypatch.setattr("executor.startup.plan.find_vllm", lambda *_: Installed("vllm", "0.32.0"))
+    model = f"executor.model_path={write_full_model(tmp_path, 'Qwen3-32B')}"
+    status, said = check(model, "workload.environment={kind: cipher}", "--launcher", launcher)
+    assert (status, "this machine is too small" in said) == (2, True), said
+    assert ("all 64 GPUs in one machine; for several, use `submit`" in said) == is_warned, said
 
 
 def test_only_the_simulators_packages_are_needed(tmp_path):

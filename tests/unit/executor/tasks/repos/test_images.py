@@ -95,6 +95,36 @@ def test_the_folder_is_filled_once_and_its_unsolvable_rows_can_be_left_out(site,
         checked(environment(site))
 
 
+# What Apptainer 1.4.5 prints for a SIF file if the user cannot open /dev/fuse, shortened.
+NO_FUSE = """case "$1 $2 $*" in "instance start "*.sif*)
+    echo "ERROR:   container cleanup failed: no instance found with name libra-1" >&2
+    echo "FATAL:   container creation failed: fuse: failed to open /dev/fuse: Permission denied" >&2
+    exit 255 ;;
+esac
+previous=
+"""
+
+
+def test_sif_files_that_cannot_be_mounted_are_unpacked_without_their_source(site, capsys):
+    archive(site, "shop:1")
+    unpacking = write_job(site, row_of("shop:1", patch=PATCH))
+    wrapper = site / "bin/apptainer"
+    wrapper.write_text(wrapper.read_text().replace("previous=\n", NO_FUSE, 1))
+    assert main([word for word in unpacking if word != "--unpacked"]) == 1
+    printed = capsys.readouterr().out
+    assert "shop=1.sif: FATAL: container creation failed: fuse: failed to open /dev/fuse" in printed
+    assert "add --unpacked" in printed
+    with pytest.raises(UserError, match=r"/dev/fuse.*images JOB --unpacked`"):
+        checked(environment(site))
+
+    assert main(unpacking[:3]) == 0  # Without --archives, and the tests' Apptainer refuses any registry.
+    printed, progress = capsys.readouterr()
+    assert "shop:1: unpacked from its SIF file" in progress
+    assert "1 earn 1 with their true fix" in printed
+    assert (site / "images/shop=1.sif").is_file()
+    assert run_commands(environment(site), REPAIR)[0] == 1
+
+
 def test_an_image_that_cannot_be_built_is_named_and_leaves_nothing(site, capsys):
     archive(site, "broken:1", "cut:1")
     content = (site / "archives/0.tar").read_bytes()
