@@ -26,7 +26,10 @@ DENSE = ModelShape(2, 64, 4, 2, 16, 128, 512, False, 0, 0, False, 1e6, 1e-6, 409
 LLAMA = dataclasses.replace(DENSE, num_heads=9, num_kv_heads=3, qk_norm=False, tied_embeddings=True)
 QWEN2 = dataclasses.replace(DENSE, qk_norm=False, qkv_bias=True, tied_embeddings=True)
 # Every token takes all experts, because in bfloat16 the two paths would sometimes choose other ones.
-MOE = dataclasses.replace(DENSE, num_experts=4, experts_per_token=4, normalize_expert_weights=True)
+# The batch has tokens below 256, so with more of them one TP rank's embeddings would have no gradient to compare.
+MOE = dataclasses.replace(
+    DENSE, vocab_size=256, num_experts=4, experts_per_token=4, normalize_expert_weights=True
+)
 LAYOUTS = {
     "tp2-sp-pp2-tied-bias": (QWEN2, {"tp": 2, "sp": True, "pp": 2, "recompute": "none"}),
     "cp2-pp2-three-heads": (LLAMA, {"cp": 2, "pp": 2, "recompute": "selective"}),
