@@ -13,8 +13,10 @@ from types import SimpleNamespace
 from unittest import mock
 
 import torch
+import torch.distributed as dist
 from safetensors.torch import load_file, save_file
-from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from executor.sharing.colocation import _in_place
 from executor.sharing.colocation._bucket_loader import BucketLoader
@@ -46,6 +48,24 @@ class Allocations(TorchDispatchMode):
             return function(*arguments)
 
 
+def on_copies(collective):
+    """Return a collective that gives gloo uncounted copies of its tensors.
+
+    gloo's thread releases them some time after the call returns, so the count would depend on the machine's load.
+    """
+
+    def call(*arguments, **options):
+        with _disable_current_modes():
+            copies = tree_map_only(torch.Tensor, torch.clone, arguments)
+            collective(*copies, **options)
+            for own, copy in zip(tree_leaves(arguments), tree_leaves(copies), strict=True):
+                if isinstance(own, torch.Tensor):
+                    own.copy_(copy)
+
+    return call
+
+
+@mock.patch.multiple(dist, broadcast=on_copies(dist.broadcast), all_gather=on_copies(dist.all_gather))
 def measure_gathering(stream):
     """Return whether a trainer's pieces are the bytes of its whole weights, and the peak of each way in buckets."""
     buffer, sent, peaks = torch.zeros(BUCKET_BYTES, dtype=torch.uint8), [], []
