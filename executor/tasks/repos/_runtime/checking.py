@@ -37,11 +37,12 @@ async def check_containers(runtime: ContainerRuntime, images: Sequence[str], *, 
         if exposure is not None:
             break
     if exposure is None or (problems and needs_all):
-        fix = f"check docker_image in the data, and that {runtime.backend} can start it on this machine"
-        if needs_all:
-            fix = "if the image is damaged, delete it and fill the folder again"
-        if needs_all and needs_unpacking(problems[0]):
+        if not needs_all:
+            fix = f"check docker_image in the data, and that {runtime.backend} can start it on this machine"
+        elif needs_unpacking(problems[0]):
             fix = f"SIF files cannot be mounted here, so run `{FILL_COMMAND} --unpacked`"
+        else:
+            fix = "if the image is damaged, delete it and fill the folder again"
         others = f" (and {len(problems) - 1} more like it)" if needs_all and problems[1:] else ""
         key = "images_path" if needs_all else "backend"
         raise UserError(f"{problems[0]}{others}; {fix}", key=f"workload.environment.{key}")
