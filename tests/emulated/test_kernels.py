@@ -1,27 +1,19 @@
 """The trainer's custom kernels, in Triton's interpreter and in its compiler. None of it runs on a GPU."""
 
 import json
-import os
-import subprocess
 
 import pytest
 
-from tests.support.hostgpu.runs import PYTHON, ROOT
+from tests.support.hostgpu.runs import PYTHON
+from tests.support.kernels.running import last_line
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(1800), pytest.mark.filterwarnings("default")]
 H200_SHARED_BYTES = 227 * 1024
 
 
-def last_line(module, *arguments, **variables):
-    command = [PYTHON, "-m", module, *arguments]
-    done = subprocess.run(command, cwd=ROOT, env=os.environ | variables, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-4000:]
-    return json.loads(done.stdout.splitlines()[-1])
-
-
 def test_each_kernel_compiles_for_an_h200_once_for_all_token_counts(tmp_path):
     found = last_line(
-        "tests.support.kernels.compiled", CUDA_VISIBLE_DEVICES="", TRITON_CACHE_DIR=str(tmp_path)
+        PYTHON, "tests.support.kernels.compiled", CUDA_VISIBLE_DEVICES="", TRITON_CACHE_DIR=str(tmp_path)
     )
     assert found["counts"] == [24] * 4
     # Attention's three kernels also come with offsets of 64 bits.
@@ -31,7 +23,7 @@ def test_each_kernel_compiles_for_an_h200_once_for_all_token_counts(tmp_path):
 
 @pytest.mark.usefixtures("gpus")
 def test_the_kernels_give_the_plain_paths_gradients_in_each_layout(tmp_path):
-    found = last_line("tests.support.kernels.ranks", tmp_path)
+    found = last_line(PYTHON, "tests.support.kernels.ranks", tmp_path)
     assert len(found) == 4
     for name, each in found.items():
         assert each["notes"] == []
@@ -51,7 +43,7 @@ def test_the_kernels_give_the_plain_paths_gradients_in_each_layout(tmp_path):
 )
 def test_a_benchmark_of_the_kernels_runs(tmp_path, words, wanted):
     out = tmp_path / "results.json"
-    row = last_line(f"benchmarks.gpu.trainer.{words[0]}", *words[1:], "--tiny", "--out", out)
+    row = last_line(PYTHON, f"benchmarks.gpu.trainer.{words[0]}", *words[1:], "--tiny", "--out", out)
     results = json.loads(out.read_text())
     assert (results["rows"][-1], results.get("notes", [])) == (row, [])
     assert row[wanted] >= 0

@@ -1,16 +1,14 @@
 """The trainer's custom kernels in Triton's interpreter. `tests/emulated/test_kernels.py` also compiles them."""
 
-import json
-import os
 import shutil
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
+from tests.support.kernels.running import last_line
+
 pytestmark = [pytest.mark.real, pytest.mark.timeout(900)]
-ROOT = Path(__file__).parents[2]
 TRITON = "triton==3.8.0"
 """The version that the Makefile's GPU packages bring."""
 
@@ -25,10 +23,7 @@ def triton_folder(tmp_path):
 
 
 def test_each_kernel_equals_plain_torch_in_float32(triton_folder):
-    command = [sys.executable, "-m", "tests.support.kernels.interpreted"]
-    variables = os.environ | {"PYTHONPATH": str(triton_folder), "CUDA_VISIBLE_DEVICES": ""}
-    done = subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout[-2000:] + done.stderr[-4000:]
-    errors = json.loads(done.stdout.splitlines()[-1])
+    variables = {"PYTHONPATH": str(triton_folder), "CUDA_VISIBLE_DEVICES": ""}
+    errors = last_line(sys.executable, "tests.support.kernels.interpreted", **variables)
     assert len(errors) == 17
     assert {name: error for name, error in errors.items() if not error < 1e-5} == {}
