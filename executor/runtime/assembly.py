@@ -7,7 +7,7 @@ import asyncio
 import dataclasses
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from pathlib import Path
 from typing import TextIO
 
@@ -43,7 +43,6 @@ from executor.runtime.store.journal import JournaledRecord
 from executor.runtime.store.removal import remove_in_background
 from executor.runtime.store.run_folder import CHECKPOINTS, RunFolder
 from executor.runtime.world._agents import port_type
-from executor.runtime.world._ahead import AheadPort
 from executor.runtime.world._group_rewards import GroupRewards
 from executor.runtime.world._shown import mixed_groups_warning
 from executor.runtime.world.environment import RealEnvironment
@@ -74,14 +73,14 @@ from executor.tasks.environments._serving import serving_notes
 from executor.tasks.episodes import Episode, EpisodeStore
 from executor.trainer._models.any_family import probe_tokens
 from libra.config._runnable.fp8 import fp8_keys
-from libra.config.policies._start_ahead import ahead_limits
+from libra.config.policies._start_ahead import ahead_limits, evaluation_limit
 from libra.core import events as ev
 from libra.core._progress import ProgressWatch
 from libra.core.actions import AbortTurn, LoadWeights, PublishWeights, SleepReplica, SolvePlan, WakeReplica
 from libra.core.errors import PolicyError, UserError
 from libra.core.ids import NO_ACTION, EndReason, FailureKind, Place, WeightVersion
 from libra.core.invariants import InvariantViolation
-from libra.core.ports import EnvironmentPort, Ports
+from libra.core.ports import Ports
 from libra.core.state import GONE
 from libra.core.step import Step
 from libra.cost.colocation import share_beside_trainer
@@ -93,6 +92,10 @@ from libra.system._usercode.reads import watching_reads
 
 _WITH_ITS_REPLICA = (FailureKind.REPLICA_LOST, FailureKind.ABORTED)
 """A load that ends so has not failed: its replica was lost, or a plan has stopped it."""
+_ASYNC_RESET_WARNING = (
+    "warning: the environment's async reset runs when a trajectory is admitted, so the trajectory waits for it; "
+    "set start_ahead.enabled: true to run it ahead of time"
+)
 
 
 @dataclass(frozen=True)
@@ -445,6 +448,7 @@ class RealWorld:
         for each in (self._plan.environment, held_out and held_out.environment):
             if isinstance(each, UsesNodes):
                 each.use_logs(self._folder.logs)
+        limits = ahead_limits(self._plan.resolved.experiment)
         port = port_type(self._plan.environment)(
             self._plan.environment,
             tokens,
@@ -459,7 +463,10 @@ class RealWorld:
             open_episodes=self._open_episodes,
             step_timeout_s=self._plan.config.step_timeout_s,
             limit_reward=self._plan.config.limit_reward,
+            slots=asyncio.Semaphore(limits.max_live) if limits else None,
         )
+        if limits is None:
+            port.on_async_reset = cache(lambda: self.status.say(_ASYNC_RESET_WARNING))
         port.on_limit, port.shares_problems = self._tally.on_limit, not self._folder.is_version_1
         port.groups = GroupRewards(
             self.store, self._folder.progress, self.driver.emit, self.driver.spawn, self._schedule
@@ -501,8 +508,8 @@ class RealWorld:
         player = EpisodePlayer(held_out, tokens, config, rollout.max_model_len, self._open_episodes)
         player.schedule, player.has_own_streams = self._schedule, not self._folder.is_version_1
         player.check_prompts()
-        if experiment.start_ahead.enabled:
-            player.limit(experiment.start_ahead.evaluation_environments or experiment.max_concurrent_rollouts)
+        if max_open := evaluation_limit(experiment):
+            player.limit(max_open)
 
         def on_result(version: int, episodes: Sequence[Episode], duration_s: float) -> None:
             self.status.show(self._log.add_evaluation(held_out, version, episodes, duration_s))
@@ -596,13 +603,7 @@ class RealWorld:
         spawn = self.driver.spawn if applies else self.driver.spawn_awaited  # a dry run is made for its plans
         planner = RealPlanner(plan.solve, self.clock, self.driver.emit, spawn)
         timers = WallClockPort(self.clock, self.driver.emit)
-        return Ports(source, self._starting_port(), self.engines, trainer, planner, timers)
-
-    def _starting_port(self) -> EnvironmentPort:
-        if (limits := ahead_limits(self._plan.resolved.experiment)) is None:
-            return self.port
-        emit, spawn = self.driver.emit, self.driver.spawn
-        return AheadPort(self.port, self.store, self._open_episodes, emit, spawn, limits.max_live)
+        return Ports(source, self.port, self.engines, trainer, planner, timers)
 
     def _resizer(self) -> Resizer | None:
         """What carries out `ResizeTrainer`."""

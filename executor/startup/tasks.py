@@ -14,7 +14,7 @@ from executor.tasks.environments.playback import Playback
 from executor.tasks.environments.registry import find_environment
 from libra.config._workload import workload_of
 from libra.config.resolve import Resolved
-from libra.workloads.environment import EnvironmentWorkload
+from libra.workloads.environment import EnvironmentWorkload, episode_slots
 
 _FILTERED_SHARE: Final = 0.9
 """A played workload is read far enough for dynamic sampling to drop this share. After that its groups repeat."""
@@ -63,6 +63,8 @@ def _played(resolved: Resolved) -> Tasks:
         n_samples=n_samples,
         max_model_len=experiment.heterogeneous_rollout.max_model_len,
         exact_rewards=filters,
+        slots=episode_slots(experiment.workload),
+        num_nodes=experiment.cluster.num_nodes,
     )
     supply = EnvironmentWorkload(max_prompts=len(playback.tasks) if playback.is_whole else 0)
     note = "warning: executor.playback plays random prompts with forced lengths, so the model learns nothing"

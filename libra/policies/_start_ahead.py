@@ -29,7 +29,8 @@ class StartAheadConfig:
     max_environments: int | None = None
     """Maximum live environments, running and waiting; null lets one batch wait besides those in flight."""
     evaluation_environments: int = 0
-    """The part of `max_environments` that is kept free for evaluations between train steps."""
+    """The environments that an evaluation may have open, which `max_environments` keeps free. With 0, it may have
+    `max_concurrent_rollouts`; a job with `max_environments` and evaluations between train steps must set this."""
 
     def __post_init__(self) -> None:
         if self.max_environments is not None and self.max_environments < 1:

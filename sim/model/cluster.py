@@ -12,6 +12,7 @@ from functools import partial
 from libra.config._workload import workload_of
 from libra.config._workload_facts import has_single_turns
 from libra.config.planning import solver_of
+from libra.config.policies._start_ahead import evaluation_limit
 from libra.config.resolve import Resolved
 from libra.config.schema import ExperimentConfig
 from libra.core.errors import UserError
@@ -94,7 +95,9 @@ def _evaluation(resolved: Resolved) -> EvaluationPlan | None:
         config = dataclasses.replace(config, limits=limits)
     share = max(1, experiment.max_concurrent_rollouts // len(rollout.tp_list()))
     source = workload_of(experiment, resolved.workload_folder, config)
-    return EvaluationPlan.of(load, source, min(share, rollout.engine.max_num_seqs))
+    return EvaluationPlan.of(
+        load, source, min(share, rollout.engine.max_num_seqs), evaluation_limit(experiment)
+    )
 
 
 def _priced_for_workload(resolved: Resolved) -> RolloutCostConfig:

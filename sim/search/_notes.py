@@ -8,7 +8,7 @@ from libra.config.job.priced_model import model_warnings
 from libra.cost.serving.sources import rollout_costs
 from sim.runner.inputs._defaults import sync_warnings
 from sim.search._rollout_notes import rollout_notes
-from sim.search.setups import SPECULATION, untried_drafts
+from sim.search.setups import SPECULATION, untried_drafts, untried_start_ahead
 from sim.search.space import Space
 from sim.sweeps.opening import check_worlds
 
@@ -24,7 +24,7 @@ def search_notes(space: Space) -> list[str]:
     notes = [f"workload: {note}" for note in check_worlds([given])]
     defaults = (*concurrency_warnings(given, staleness_window(experiment)), *sync_warnings(given))
     notes += [f"as given, {line}" for line in defaults]
-    notes += filter(None, [untried_drafts(given)])
+    notes += filter(None, [untried_drafts(given), untried_start_ahead(given)])
     notes += rollout_notes(given, may_speculate=SPECULATION in space.mechanisms)
     return [*notes, *_mixed_sources(space), *model_warnings(experiment)]
 

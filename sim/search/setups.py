@@ -10,6 +10,7 @@ from libra.config.document import Document, apply_overrides
 from libra.config.job._origins import is_chosen
 from libra.config.job.trainer_spec import SYNC_MODE, is_real_job, ready_for_plan
 from libra.config.planning import plan_settings
+from libra.config.policies._start_ahead import lacks_evaluation_room
 from libra.config.policies.sections import section_key
 from libra.config.resolve import Resolved
 from libra.config.schema import DEFAULT_KINDS
@@ -170,13 +171,22 @@ def untried_drafts(resolved: Resolved) -> str:
 def _may_start_ahead(resolved: Resolved, kept: Collection[str]) -> bool:
     """Whether the experiment has room for waiting environments. A kept concurrency stands for a sandbox limit."""
     ahead = resolved.experiment.start_ahead
-    evaluates = resolved.executor.evaluation.interval_steps
     in_order = getattr(resolved.policies["admission"].entry.policy, "admits_in_order", False)
     has_room = (
         "concurrency" not in kept
         or (ahead.max_environments or 0) > resolved.experiment.max_concurrent_rollouts
     )
-    return ahead.enabled or (in_order and has_room and bool(ahead.evaluation_environments or not evaluates))
+    return ahead.enabled or (in_order and has_room and not untried_start_ahead(resolved))
+
+
+def untried_start_ahead(resolved: Resolved) -> str:
+    """Return a note if the job's evaluations keep the search from trying `start_ahead`, or ""."""
+    if not lacks_evaluation_room(resolved.experiment, resolved.executor.evaluation):
+        return ""
+    return (
+        "start_ahead is not tried, because its max_environments keeps nothing free for evaluations; set "
+        "start_ahead.evaluation_environments"
+    )
 
 
 def sync_modes(given: Resolved, kept: Collection[str]) -> tuple[str, ...]:

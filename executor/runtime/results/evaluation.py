@@ -7,7 +7,6 @@ is played again, and in the end left out and counted.
 """
 
 import asyncio
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -28,7 +27,7 @@ class _Evaluation:
 
     def __init__(self, version: int, num_episodes: int) -> None:
         self.version = version
-        self.started_at = time.monotonic()
+        self.started_at = asyncio.get_running_loop().time()
         self.wanted_at: float | None = None
         self.waiting: asyncio.Queue[int] = asyncio.Queue()
         for index in range(num_episodes):
@@ -72,7 +71,7 @@ class Evaluator:
     def note_wanted(self) -> None:
         """The run cannot go on until the evaluation in progress, if there is one, is over."""
         if self._current is not None and self._current.wanted_at is None:
-            self._current.wanted_at = time.monotonic()
+            self._current.wanted_at = asyncio.get_running_loop().time()
 
     def figures(self) -> dict[str, float]:
         """Return the metrics of the evaluations that have ended since `start` returned."""
@@ -133,7 +132,7 @@ class Evaluator:
     def _leave(self, evaluation: _Evaluation, holder: asyncio.Task[None]) -> None:
         evaluation.holders.discard(holder)
         if not evaluation.holders:
-            self._current, now = None, time.monotonic()
+            self._current, now = None, asyncio.get_running_loop().time()
             self._running_s += now - evaluation.started_at
             self._holding_s += now - (evaluation.wanted_at or now)
             if evaluation.problem == _NO_ENGINE and self._engines.last_failure:
@@ -187,4 +186,6 @@ class Evaluator:
             evaluation.problem = "no prompt fits into heterogeneous_rollout.max_model_len"
             return
         self.last_version, evaluation.problem = evaluation.version, ""
-        self._on_result(evaluation.version, episodes, time.monotonic() - evaluation.started_at)
+        self._on_result(
+            evaluation.version, episodes, asyncio.get_running_loop().time() - evaluation.started_at
+        )

@@ -67,13 +67,9 @@ class EpisodePlayer:
         """
         attempts = attempts or Attempts(client, self._config.engines, client.health)
         episode, port = self._new(index)
-        if self._slots is not None and self._open_episodes is not None:
-            await self._slots.acquire()
-            self._open_episodes.when_closed(episode, self._slots.release)
         try:
-            if reset := port.open(episode):
-                await reset
-            await port.launch(episode)
+            port.open(episode)
+            await port.bring_up(episode)
             await self._play(episode, port, client, attempts)
         except EngineError as error:
             episode.error = str(error)
@@ -148,8 +144,7 @@ class EpisodePlayer:
     def _is_too_long(self, index: int) -> bool:
         """The prompt of an asynchronous `reset` is not known yet, so it counts as fitting."""
         episode, port = self._new(index)
-        if reset := port.open(episode):
-            reset.cancel()
+        port.open(episode)
         port.close_episode(episode)
         return len(episode.tokens) >= self._max_model_len
 
@@ -178,6 +173,7 @@ class EpisodePlayer:
             open_episodes=self._open_episodes,
             step_timeout_s=self._config.step_timeout_s,
             limit_reward=self._config.limit_reward,
+            slots=self._slots,
         )
         port.groups, port.shares_problems = None, self.has_own_streams
         task, sample = divmod(index, self._config.evaluation.n_samples)

@@ -11,8 +11,7 @@ from executor.tasks.environments._lifetime import fault_of
 from executor.tasks.environments.base import End, Environment
 from executor.tasks.episodes import Episode
 from libra.core import events as ev
-from libra.core.actions import StartTrajectory
-from libra.core.ids import ActionId, FailureKind, NextStep, ToolStatus, TrajectoryId
+from libra.core.ids import NextStep, ToolStatus, TrajectoryId
 
 
 class AgentPort(RealEnvironment):
@@ -26,34 +25,11 @@ class AgentPort(RealEnvironment):
         agent, store = self._environment, self._store
         assert isinstance(agent, Agent)
         state = episode.state = Conversation(agent, self._tokens, store.max_model_len, store.temperature)
-        try:
-            state.session = await agent.start(episode.task, state.prepare, state.count)
-            self._open_episodes.add(episode, state.session)
-            if (
-                episode.trajectory_id in store
-            ):  # It may have been dropped while the agent's file was imported.
-                state.begin_turn(episode, call := await state.session.first_call())
-                state.first_messages = call.request.body["messages"]
-        except BaseException as error:
-            episode.error = fault_of(error)
-
-    def start(self, action_id: ActionId, action: StartTrajectory) -> None:
-        """See `EnvironmentPort`."""
-        if action.trajectory_id in self._store:
-            episode = self._store[action.trajectory_id]
-            self._spawn(self._start(action_id, episode), f"start of {action.trajectory_id}")
-        else:
-            super().start(action_id, action)
-
-    async def _start(self, action_id: ActionId, episode: Episode) -> None:
-        await self.launch(episode)
-        is_live = episode.trajectory_id in self._store
-        if episode.error or not is_live:
-            self.close_episode(episode)
-        if episode.error and is_live:
-            self._emit(ev.ActionFailed(action_id, FailureKind.ENGINE_ERROR, episode.error))
-        else:
-            self._emit(ev.TrajectoryStarted(action_id, episode.trajectory_id, len(episode.tokens)))
+        state.session = await agent.start(episode.task, state.prepare, state.count)
+        self._open_episodes.add(episode, state.session)
+        if episode.trajectory_id in store:  # It may have been dropped while the agent's file was imported.
+            state.begin_turn(episode, call := await state.session.first_call())
+            state.first_messages = call.request.body["messages"]
 
     def _end_turn(self, episode: Episode, result: GenerateResult) -> TurnOutcome:
         text = self._keep_turn(episode, result)

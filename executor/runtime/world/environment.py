@@ -10,7 +10,7 @@ once. An episode without a reward gets `limit_reward` if the policy drove it int
 import asyncio
 import inspect
 import math
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final
 
 from executor.engines._http.features import ParseRequest
@@ -18,6 +18,7 @@ from executor.engines._http.wire import GenerateResult
 from executor.engines.turns import TurnOutcome
 from executor.runtime.store.checkpoints import Progress
 from executor.runtime.world._group_rewards import GroupRewards, await_group
+from executor.runtime.world._starts import EpisodeStarts
 from executor.system.clock import WallClock
 from executor.tasks._prompts.actions import ActionReader, tokens_up_to
 from executor.tasks._prompts.chat import ChatTokens
@@ -54,7 +55,6 @@ from libra.core.ids import (
     REQUEUE_ID_STEP,
     ActionId,
     DropReason,
-    FailureKind,
     NextStep,
     ToolStatus,
     TrajectoryId,
@@ -72,11 +72,13 @@ class RealEnvironment:
 
     open_episodes: shared with whoever closes those that are left when the run ends. step_timeout_s: for each call of
     the environment's synchronous code. on_limit: receives the limit and the fault of each episode that gets
-    `limit_reward`.
+    `limit_reward`. on_async_reset: called for each `reset` that is asynchronous.
+
+    slots: limits the episodes that are starting, open or closing; None for no limit.
     """
 
-    defers_resets = False
-    """Whether an asynchronous `reset` waits for `bring_up`, so that it counts against the limit of `start_ahead`."""
+    defers_resets = True
+    """Always true: an asynchronous `reset` waits for `bring_up`."""
     shares_problems = True
     """False in a run folder of version 1, where each trajectory has a stream of its own."""
 
@@ -96,7 +98,11 @@ class RealEnvironment:
         open_episodes: OpenEpisodes | None = None,
         step_timeout_s: float = math.inf,
         limit_reward: float = 0.0,
+        slots: asyncio.Semaphore | None = None,
     ) -> None:
+        self._slots = slots
+        self._starts = EpisodeStarts(self.bring_up, store, emit, spawn)
+        self.on_async_reset: Callable[[], None] = lambda: None
         self._limit_reward = limit_reward
         self.on_limit: Callable[[str, str], None] = lambda limit, fault: None
         self._step_timeout_s = step_timeout_s
@@ -125,8 +131,8 @@ class RealEnvironment:
         self.groups: GroupRewards | None = GroupRewards(store, progress, emit, spawn, Schedule())
         """None where the owner scores the groups."""
 
-    def open(self, episode: Episode) -> "asyncio.Task[None] | None":
-        """Reset a new trajectory's environment and write its first prompt. Return the task of an async `reset`."""
+    def open(self, episode: Episode) -> None:
+        """Reset a new trajectory's environment and write its first prompt. An async `reset` waits for `bring_up`."""
         if self.shares_problems:  # A group keeps its id when it is requeued or resumed.
             rng = stream(self._seed, "environment.group", int(episode.group_id))
         else:
@@ -138,63 +144,55 @@ class RealEnvironment:
                 state = self._environment.reset(episode.task, rng, episode.sample_index, draw)
             else:
                 state = self._in_time(episode, "reset", self._environment.reset, episode.task, rng)
-            if inspect.isawaitable(state) and self.defers_resets:
+            if inspect.isawaitable(state):
                 episode.state = DeferredReset(state)
                 self._open_episodes.add(episode, episode.state)
-                return None
-            if inspect.isawaitable(state):
-                task = self._spawn(self._begin_later(episode, state), f"reset of {episode.trajectory_id}")
-                if inspect.iscoroutine(state):  # The task may be cancelled before it begins.
-                    task.add_done_callback(lambda _: state.close())
-                return task
-            self._begin(episode, state)
+                self.on_async_reset()
+            else:
+                self._begin(episode, state)
         except BaseException as error:
             episode.error = fault_of(error)
-        return None
 
     async def launch(self, episode: Episode) -> None:
-        """Start what has to wait for the trajectory's admission. Only an outside agent does."""
+        """Finish the `reset` of an opened episode, and start its sandbox. Only `bring_up` should call this."""
+        if isinstance(episode.state, DeferredReset):
+            pending, on_late = episode.state.take(), self._open_episodes.discard
+            self._begin(episode, await reset_in_time(pending, self._tool_timeout_s, on_late=on_late))
+        if not episode.error and (start := getattr(episode.state, "start_sandbox", None)):
+            started = self._in_time(episode, "start_sandbox", start)
+            if inspect.isawaitable(started):
+                await reset_in_time(started, self._tool_timeout_s, "start_sandbox")
 
     async def bring_up(self, episode: Episode) -> None:
         """Do all that comes before an opened episode's first turn. A failure is left in its `error`.
 
-        A drop does not interrupt this, because a sandbox that is half started cannot be closed reliably.
+        Every episode starts here, in training and in evaluation. A drop does not interrupt this, because a sandbox
+        that is half started cannot be closed reliably.
         """
-        self._coming_up.add(episode.trajectory_id)
+        trajectory_id = episode.trajectory_id
+        self._coming_up.add(trajectory_id)
         episode.has_late_prompt = not episode.tokens
+        if (
+            self._slots is not None
+        ):  # The controller frees an episode's room at its end, but closing takes time.
+            await self._slots.acquire()
+            self._open_episodes.when_closed(episode, self._slots.release)
         with SlotWaits() as waits:
-            await self._come_up(episode)
+            try:
+                if trajectory_id in self._store:
+                    await self.launch(episode)
+            except BaseException as error:
+                episode.error = fault_of(error)
         episode.waited_s = waits.seconds
-        self._coming_up.remove(episode.trajectory_id)
-        if episode.error or episode.trajectory_id not in self._store:
+        self._coming_up.remove(trajectory_id)
+        if episode.error or trajectory_id not in self._store:
             self.close_episode(episode)
-
-    async def _come_up(self, episode: Episode) -> None:
-        try:
-            if isinstance(episode.state, DeferredReset):
-                await self._begin_later(episode, episode.state.take())
-            await self.launch(episode)
-            if isinstance(episode.state, PlayedEpisode):
-                await asyncio.sleep(episode.state.start_latency_s)
-            elif not episode.error and (start := getattr(episode.state, "start_sandbox", None)):
-                started = self._in_time(episode, "start_sandbox", start)
-                if inspect.isawaitable(started):
-                    await reset_in_time(started, self._tool_timeout_s, "start_sandbox")
-        except BaseException as error:
-            episode.error = fault_of(error)
 
     def _in_time(self, episode: Episode, name: str, function: Callable[..., Any], *arguments: Any) -> Any:
         what = (
             f"{name} of trajectory {episode.trajectory_id} (task {getattr(episode.task, 'prompt_id', '?')})"
         )
         return call_in_time(what, self._step_timeout_s, function, *arguments)
-
-    async def _begin_later(self, episode: Episode, pending: Awaitable[Any]) -> None:
-        try:
-            state = await reset_in_time(pending, self._tool_timeout_s, on_late=self._open_episodes.discard)
-            self._begin(episode, state)
-        except BaseException as error:
-            episode.error = fault_of(error)
 
     def _begin(self, episode: Episode, state: Any) -> None:
         episode.state = state
@@ -216,29 +214,17 @@ class RealEnvironment:
     # -- port ---------------------------------------------------------------------------------------------
 
     def start(self, action_id: ActionId, action: StartTrajectory) -> None:
-        """See `EnvironmentPort`. Episodes are made when they arrive, so only a played one has to wait."""
-        trajectory_id = action.trajectory_id
-        started = ev.TrajectoryStarted(action_id, trajectory_id)
-        if trajectory_id not in self._store:
-            self._emit(started)
-        elif error := self._store[trajectory_id].error:
-            self._emit(ev.ActionFailed(action_id, FailureKind.ENGINE_ERROR, error))
-        elif isinstance(state := self._store[trajectory_id].state, PlayedEpisode):
-            self._spawn(self._emit_after(state.start_latency_s, started), f"start of {trajectory_id}")
-        else:
-            self._emit(started)
+        """See `EnvironmentPort`."""
+        self._starts.start(action_id, action.trajectory_id)
 
     def prepare(self, action_id: ActionId, action: PrepareEnvironment) -> None:
-        """See `EnvironmentPort`. A run with `start_ahead` wraps this port in one that can."""
-        self._emit(ev.ActionFailed(action_id, FailureKind.REFUSED, "start_ahead is off"))
-
-    async def _emit_after(self, delay_s: float, event: ev.Event) -> None:
-        await asyncio.sleep(delay_s)
-        self._emit(event)
+        """See `EnvironmentPort`."""
+        self._starts.prepare(action_id, action.trajectory_id)
 
     def drop(self, action: DropTrajectory) -> None:
         """See `EnvironmentPort`."""
         trajectory_id = action.trajectory_id
+        self._starts.forget(trajectory_id)
         self._outcomes.pop(trajectory_id, None)
         task = self._tasks.pop(trajectory_id, None)
         if task is not None:

@@ -90,18 +90,16 @@ class TaskOrder:
 
 
 class _Group(NamedTuple):
-    """resets: those that are asynchronous."""
-
     number: int
     task_index: int
     episodes: list[Episode]
-    resets: list[asyncio.Future[None]]
+    pending: list[asyncio.Future[None]]
 
 
 class TaskSource:
     """See the module. on_too_long: receives the size of each skipped group. on_skipped: each of its episodes.
 
-    first_prompt: opens an episode, and returns a task if that is still under way. spawn: runs the wait for those.
+    first_prompt: opens an episode. If it returns a task, which Libra's own do not, `spawn` runs the wait for it.
     columns_of: a prompt's columns by its id, where policies ask for any.
     """
 
@@ -149,41 +147,30 @@ class TaskSource:
         self._num_requeues[number] += 1
         index = self._order.task_of(number)
         assert index is not None
-        if (group := self._open(number, index)).resets:
-            self._spawn(self._fetch_later(action_id, 0, 0, [group]), "resets of new episodes")
-        else:
-            self._fetch(action_id, 0, self._arrive(group))
+        self._fetch(action_id, 0, 0, self._open(number, index))
 
-    def _fetch(self, action_id: ActionId, wanted: int, count: int) -> None:
-        waiting: list[_Group] = []
-        while count + len(waiting) * self._group_size < wanted:
-            number = self._next
-            if (index := self._order.task_of(number)) is None:
-                break
+    def _fetch(self, action_id: ActionId, wanted: int, count: int, first: _Group | None = None) -> None:
+        group = first
+        while group or (count < wanted and (group := self._open_next())):
+            if not all(each.done() for each in group.pending):
+                self._spawn(self._fetch_later(action_id, wanted, count, group), "prompts of new episodes")
+                return
+            count, group = count + self._arrive(group), None
+        # A requeue wants nothing new, and may end while the last fetch still opens its groups.
+        exhausted = wanted > 0 and self._order.task_of(self._next) is None
+        self._emit(ev.PromptsFetched(action_id, count, exhausted))
+
+    async def _fetch_later(self, action_id: ActionId, wanted: int, count: int, group: _Group) -> None:
+        await asyncio.wait(group.pending)
+        self._fetch(action_id, wanted, count, group)
+
+    def _open_next(self) -> _Group | None:
+        """Open the next group that is not done yet, or return None at the end of the supply."""
+        while (index := self._order.task_of(number := self._next)) is not None:
             self._next += 1
-            if self._progress.is_done(number):
-                continue
-            if (group := self._open(number, index)).resets:
-                waiting.append(group)
-            else:
-                count += self._arrive(group)
-        if waiting:
-            self._spawn(self._fetch_later(action_id, wanted, count, waiting), "resets of new episodes")
-        else:
-            # A requeue wants nothing new, and may end while the last fetch still opens its groups.
-            exhausted = wanted > 0 and self._order.task_of(self._next) is None
-            self._emit(ev.PromptsFetched(action_id, count, exhausted))
-
-    async def _fetch_later(self, action_id: ActionId, wanted: int, count: int, groups: list[_Group]) -> None:
-        """Each group arrives as soon as all its episodes are open."""
-        opened: asyncio.Queue[int] = asyncio.Queue()
-        waiting = {group.number: group for group in groups}
-        for number, group in waiting.items():
-            resets = asyncio.gather(*group.resets, return_exceptions=True)
-            resets.add_done_callback(lambda _, number=number: opened.put_nowait(number))
-        while waiting:
-            count += self._arrive(waiting.pop(await opened.get()))
-        self._fetch(action_id, wanted, count)
+            if not self._progress.is_done(number):
+                return self._open(number, index)
+        return None
 
     def _open(self, number: int, index: int) -> _Group:
         first = number * self._group_size + self._num_requeues[number] * REQUEUE_ID_STEP

@@ -344,7 +344,7 @@ class RepairEpisode(ActionReader):
         return End(score=self._score)
 
     async def start_sandbox(self) -> None:
-        """Make the container or folder ahead of the first call."""
+        """Make the container or folder, before the first turn."""
         self._place = await self._open()
 
     async def close(self) -> None:

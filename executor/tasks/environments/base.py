@@ -22,9 +22,9 @@
     when it ends, is dropped, was only made for its first prompt, or is still under way at the end of the run.
 11. If a tool's result does not fit into the context, the episode's `on_context_full` returns its `End`. Without that
     method `step` gets an empty turn, and unless it returns an `End` the episode gets `executor.limit_reward`.
-12. With `start_ahead`, an `async def reset` runs only when the limit has room, and is followed by the episode's
-    `start_sandbox`, if it has one. Without it, `start_sandbox` is never called. A plain `reset` always runs when the
-    prompt is fetched, and is not counted.
+12. An episode starts when its trajectory is admitted, or earlier with `start_ahead`: an `async def reset` runs then,
+    followed by the episode's `start_sandbox`, if it has one. A plain `reset` runs when the prompt is fetched, and
+    does not count against `start_ahead.max_environments`.
 """
 
 import asyncio

@@ -3,20 +3,22 @@
 Engines and trainer then do the work that the simulator predicts, whatever the weights are. Nothing is learned.
 """
 
-import asyncio
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
-from typing import Final
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, TypeVar
 
 import numpy as np
 
+from executor.tasks.environments._played_slots import PlayedSlots
 from executor.tasks.environments.base import End, Observation, StepOutcome, Task, ToolCall, TurnRules
+from executor.tasks.tools.queueing import queued
 from executor.tasks.tools.result import ToolResult
 from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import Supply, ToolStatus
 from libra.core.streams import stream
+from libra.workloads._real_job import EpisodeSlots
 from libra.workloads._shaping.requeued import sample_again
 from libra.workloads.table import TOOL_STATUS_CODES, Chunk, WorkloadSource
 
@@ -24,6 +26,7 @@ _KEY: Final = "executor.playback"
 _NUM_TOKEN_IDS: Final = 256
 """Every tokenizer has these."""
 _REWARD_STEP: Final = 1e-3
+_T = TypeVar("_T")
 
 
 @dataclass(slots=True)
@@ -34,6 +37,7 @@ class PlayedEpisode:
     index: int
     bonus: float
     turn: int = 0
+    _slots: PlayedSlots = field(default_factory=lambda: PlayedSlots(EpisodeSlots(), 1), compare=False)
 
     @property
     def start_latency_s(self) -> float:
@@ -52,6 +56,15 @@ class PlayedEpisode:
         count = int(self.chunk.prompt_tokens[self.chunk.first_turn[self.index]]) - len(shared)
         return Observation(token_ids=(*shared, *_tokens(self._id, count)))
 
+    async def start_sandbox(self) -> None:
+        """Wait as long as the environment takes to start. As in a simulation, no time limit applies."""
+        with queued():
+            await self._slots.start(self._group_id, id(self), self.start_latency_s)
+
+    def close(self) -> None:
+        """Leave the group's node."""
+        self._slots.leave(self._group_id, id(self))
+
     def step(self, turn_text: str, turn_token_ids: Sequence[int]) -> StepOutcome:
         """Wait as long as the turn's tool does, whatever the model wrote."""
         chunk, row = self.chunk, self._row
@@ -59,9 +72,10 @@ class PlayedEpisode:
         if row + 1 == chunk.first_turn[self.index + 1]:
             reward = float(chunk.reward[self.index])
             reward = self.bonus + (0.0 if math.isnan(reward) else reward)
-            return End(score=lambda: asyncio.sleep(latency_s, reward))
+            return End(score=lambda: self._after(self._slots.reward, latency_s, reward))
         result = ToolResult(ToolStatus(TOOL_STATUS_CODES[chunk.tool_status[row]]), "", latency_s)
-        return ToolCall(chunk.tool_names[chunk.tool[row]], lambda: asyncio.sleep(latency_s, result))
+        name = chunk.tool_names[chunk.tool[row]]
+        return ToolCall(name, lambda: self._after(self._slots.call, latency_s, result))
 
     def observe(self, result: ToolResult) -> Observation:
         """As many tokens as the next prompt adds."""
@@ -69,6 +83,16 @@ class PlayedEpisode:
         count = int(prompts[row + 1] - prompts[row] - self.chunk.output_tokens[row])
         self.turn += 1
         return Observation(token_ids=tuple(_tokens(self._id, count, self.turn)))
+
+    async def _after(
+        self, work: Callable[[int, int, float], Awaitable[None]], seconds: float, value: _T
+    ) -> _T:
+        await work(self._group_id, id(self), seconds)
+        return value
+
+    @property
+    def _group_id(self) -> int:
+        return int(self.chunk.group_id[self.index])
 
     @property
     def _row(self) -> int:
@@ -89,7 +113,8 @@ class Playback:
     """The first `num_groups` groups of a workload as tasks, in its order. Raises UserError if it cannot be played.
 
     A group's rewards are set slightly apart, unless `exact_rewards`, so that the trainer skips no group of a workload
-    without rewards. `is_whole`: the workload has no more groups than these.
+    without rewards. `is_whole`: the workload has no more groups than these. Starts, tool calls and rewards wait for
+    `slots`, of which those for each node exist `num_nodes` times.
     """
 
     turn_rules = TurnRules()
@@ -102,11 +127,14 @@ class Playback:
         n_samples: int,
         max_model_len: int,
         exact_rewards: bool,
+        slots: EpisodeSlots | None = None,
+        num_nodes: int = 1,
     ) -> None:
         if source.supply is not Supply.PULL:
             raise UserError("this workload has arrival times; use a preset or a table of turns", key=_KEY)
         self._reward_step = 0.0 if exact_rewards else _REWARD_STEP
         self._source = source
+        self._slots = PlayedSlots(slots or EpisodeSlots(), num_nodes)
         self.tasks: list[Task] = []
         self.is_whole = False
         while len(self.tasks) <= num_groups and not self.is_whole:
@@ -130,7 +158,7 @@ class Playback:
         chunk, first = task.meta["chunk"], task.meta["first"]
         if draw:
             chunk, first = sample_again(self._source, chunk, int(chunk.group_id[first]), draw), 0
-        return PlayedEpisode(chunk, first + sample_index, self._reward_step * sample_index)
+        return PlayedEpisode(chunk, first + sample_index, self._reward_step * sample_index, 0, self._slots)
 
 
 def _check(chunk: Chunk, n_samples: int, max_model_len: int) -> None:

@@ -5,7 +5,6 @@ holder of each slot has a time limit of its own.
 """
 
 import asyncio
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -85,11 +84,11 @@ class SlotWaits:
     @property
     def seconds(self) -> float:
         """The time so far. Waits that overlap count once."""
-        return self._ended_s + (time.monotonic() - self._since_s if self._num_waits else 0.0)
+        return self._ended_s + (asyncio.get_running_loop().time() - self._since_s if self._num_waits else 0.0)
 
     def count_waits(self, change: int) -> None:
         """A wait begins (1) or ends (-1)."""
-        self._ended_s, self._since_s = self.seconds, time.monotonic()
+        self._ended_s, self._since_s = self.seconds, asyncio.get_running_loop().time()
         self._num_waits += change
 
 

@@ -1,5 +1,6 @@
 """Checks that a job has something to train on and to evaluate."""
 
+from libra.config.policies._start_ahead import lacks_evaluation_room
 from libra.config.resolve import Resolved
 from libra.config.unchecked import origin_at
 from libra.core.errors import UserError
@@ -35,9 +36,8 @@ def check_has_trainer(resolved: Resolved) -> None:
 
 def check_evaluation(resolved: Resolved) -> None:
     """Raise UserError if evaluations would have no tasks, or no room for their environments."""
-    ahead = resolved.experiment.start_ahead
-    evaluation = resolved.executor.evaluation
-    if ahead.enabled and evaluation.is_on and evaluation.interval_steps and not ahead.evaluation_environments:
+    experiment, evaluation = resolved.experiment, resolved.executor.evaluation
+    if experiment.start_ahead.enabled and lacks_evaluation_room(experiment, evaluation):
         raise UserError(
             "is 0, but evaluations between train steps open environments too; set it to the number that they "
             "may have",

@@ -6,7 +6,6 @@ from typing import Any, Final, NamedTuple
 
 from libra.config.document import Document
 from libra.config.job._episode_limits import BUILT_IN, set_derived
-from libra.config.job._executor_block import executor_settings
 from libra.config.job._origins import given_size
 from libra.config.schema import ClusterConfig
 from libra.config.unchecked import value_at
@@ -46,8 +45,7 @@ def with_episode_slots(document: Document, *, runs: bool) -> Document:
         return document
     if not _is_built_in(document):  # Its slots are in its code, so only the user can state them.
         return document
-    # Played tool calls only sleep.
-    slots = None if executor_settings(document).playback else _real_slots(document)
+    slots = _real_slots(document)
     return set_derived(document, SLOTS, None if slots is None else asdict(slots), "the task's own keys")
 
 

@@ -1,5 +1,6 @@
 """Derives the limits of `start_ahead` from an experiment, and refuses admission policies that it cannot work with."""
 
+from libra.config._executor.block import EvaluationConfig
 from libra.config.document import Document
 from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import origin_at
@@ -20,6 +21,19 @@ def ahead_limits(experiment: ExperimentConfig) -> AheadLimits | None:
         live = waiting = config.max_environments - config.evaluation_environments
     total_steps = experiment.total_steps if experiment.training else None
     return AheadLimits(live, waiting, batch, experiment.n_samples, total_steps)
+
+
+def evaluation_limit(experiment: ExperimentConfig) -> int | None:
+    """Return how many environments an evaluation may have open, or None if `start_ahead` is off."""
+    config = experiment.start_ahead
+    return (config.evaluation_environments or experiment.max_concurrent_rollouts) if config.enabled else None
+
+
+def lacks_evaluation_room(experiment: ExperimentConfig, evaluation: EvaluationConfig) -> bool:
+    """Return whether `start_ahead.max_environments` keeps nothing free for evaluations between train steps."""
+    config = experiment.start_ahead
+    evaluates = evaluation.is_on and evaluation.interval_steps > 0
+    return evaluates and config.max_environments is not None and not config.evaluation_environments
 
 
 def check_admission(experiment: ExperimentConfig, admission: PolicyEntry, document: Document) -> None:

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from math import nan
+from math import inf, nan
 
 from libra.core import events as ev
 from libra.core.actions import DropTrajectory, StartTrajectory
@@ -39,14 +39,20 @@ class _Sample:
 
 @dataclass(frozen=True, slots=True)
 class EvaluationPlan:
-    """samples: the episodes of every evaluation. concurrency: episodes at a time on each engine."""
+    """samples: the episodes of every evaluation. concurrency: episodes at a time on each engine.
+
+    max_open: the environments that may be open at a time on all engines together; None for no limit.
+    """
 
     samples: list[_Sample]
     interval_steps: int
     concurrency: int
+    max_open: int | None = None
 
     @classmethod
-    def of(cls, load: EvaluationLoad, source: WorkloadSource, concurrency: int) -> "EvaluationPlan":
+    def of(
+        cls, load: EvaluationLoad, source: WorkloadSource, concurrency: int, max_open: int | None = None
+    ) -> "EvaluationPlan":
         """Let the workload's first groups stand for the held-out tasks. They repeat if there are too few."""
         groups = itertools.islice(itertools.cycle(_groups(source)), load.num_tasks)
         samples = [
@@ -54,7 +60,7 @@ class EvaluationPlan:
             for task, members in enumerate(groups)
             for number in range(load.n_samples)
         ]
-        return cls(samples, load.interval_steps, concurrency)
+        return cls(samples, load.interval_steps, concurrency, max_open)
 
 
 def _groups(source: WorkloadSource) -> Iterator[list[tuple[ChunkLists, int, int, float, int]]]:
@@ -69,13 +75,17 @@ def _groups(source: WorkloadSource) -> Iterator[list[tuple[ChunkLists, int, int,
 
 @dataclass(slots=True)
 class _Evaluation:
-    """waiting: the samples that no engine plays. playing: for each engine that takes part, its samples by episode."""
+    """waiting: the samples that no engine plays. playing: for each engine that takes part, its samples by episode.
+
+    unopened: the episodes of `playing` that wait for room under `EvaluationPlan.max_open`, oldest first.
+    """
 
     version: int
     started_t: int
     waiting: deque[_Sample]
     playing: dict[ReplicaId, dict[int, _Sample]] = field(default_factory=dict[ReplicaId, dict[int, _Sample]])
     task_chains: dict[int, int] = field(default_factory=dict[int, int])
+    unopened: deque[TrajectoryId] = field(default_factory=deque[TrajectoryId])
     wanted_t: int | None = None
     afterwards: list[Callable[[], None]] = field(default_factory=list[Callable[[], None]])
 
@@ -152,6 +162,10 @@ class SimEvaluator:
         for replica_id, playing in current.playing.items():
             while current.waiting and len(playing) < self._plan.concurrency:
                 self._begin(current, replica_id, current.waiting.popleft())
+        max_open = self._plan.max_open or inf
+        while current.unopened and len(self._replica_of) - len(current.unopened) < max_open:
+            # An episode that ended at once would otherwise end inside this method.
+            self._clock.call_later(0, partial(self._start, current.unopened.popleft()))
         if not any(current.playing.values()):
             self._end(current)
 
@@ -172,8 +186,7 @@ class SimEvaluator:
         )
         current.playing[replica_id][number] = sample
         self._replica_of[number] = replica_id
-        # An episode that ended at once would otherwise end inside `_fill`.
-        self._clock.call_later(0, partial(self._start, number))
+        current.unopened.append(number)
 
     def _start(self, number: TrajectoryId) -> None:
         if number in self._replica_of:
@@ -222,6 +235,7 @@ class SimEvaluator:
             del self._replica_of[number]
             self._close(number)
             current.waiting.append(sample)
+        current.unopened = deque(each for each in current.unopened if each in self._replica_of)
         self._fill()
 
     def _end(self, current: _Evaluation) -> None:

@@ -13,6 +13,7 @@ from libra.core.ids import ToolStatus
 from libra.record.reader import Run
 from libra.system.attempts import attempts_of
 from tests.support import fake_run
+from tests.support.virtual_time import VirtualLoop
 
 WORK_S = 0.02
 
@@ -102,14 +103,16 @@ def test_a_step_that_waits_for_an_evaluation_says_so(tmp_path):
     assert 0 < summary["evaluation_hold_s"] < summary["evaluation_s"]
 
 
-def test_waits_that_overlap_count_once_and_other_queues_not_at_all(monkeypatch):
-    now_s = [0.0]
-    monkeypatch.setattr("executor.tasks.tools.queueing.time.monotonic", lambda: now_s[0])
-    with SlotWaits() as waits:
-        with waiting_for_slot():
-            now_s[0] = 1
+def test_waits_that_overlap_count_once_and_other_queues_not_at_all():
+    async def measure():
+        with SlotWaits() as waits:
             with waiting_for_slot():
-                now_s[0] = 3
-        with queued():
-            now_s[0] = 10
-    assert waits.seconds == 3
+                await asyncio.sleep(1)
+                with waiting_for_slot():
+                    await asyncio.sleep(2)
+            with queued():
+                await asyncio.sleep(7)
+        return waits.seconds
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert runner.run(measure()) == pytest.approx(3)

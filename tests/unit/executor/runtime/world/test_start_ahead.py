@@ -13,6 +13,7 @@ from typing import ClassVar
 
 import pytest
 
+from executor.runtime._warnings import kept_warnings
 from executor.tasks.environments.base import End, EnvironmentFailed, Observation, Task, TurnRules
 from executor.testing.fake_engine import FakeConfig
 from libra.core import actions as act
@@ -35,6 +36,7 @@ SYNCHRONOUS = ("max_head_offpolicyness=0", "max_concurrent_rollouts=8")
 @dataclass(frozen=True)
 class SandboxesConfig:
     broken_task: int = -1
+    long_task: int = -1
     task_seed: int = 0
 
 
@@ -46,7 +48,10 @@ class Sandboxes:
 
     def __init__(self, config: SandboxesConfig):
         self.config = config
-        self.tasks = [Task(i, f"task {config.task_seed} {i}: ") for i in range(20)]
+        self.tasks = [
+            Task(i, f"task {config.task_seed} {i}: " * (20 if i == config.long_task else 1))
+            for i in range(20)
+        ]
 
     async def reset(self, task, rng):
         self.live.append(self.live[-1] + 1)
@@ -100,8 +105,27 @@ def test_the_limit_counts_sandboxes_that_start_wait_run_or_close_and_batches_sta
     assert [each.trajectory_id for each in actions(on, act.PrepareEnvironment)] == list(range(8, 24))
     assert [sorted(step["prompts"]) for step in on.steps] == [[0, 1], [2, 3], [4, 5]]
     assert Run.open(on.outcome.attempt).trajectories.dropna(subset="train_step")["prompt_tokens"].min() > 8
-    off = sandboxed(tmp_path / "off", "workload.max_prompts=6")  # Its groups arrive as their resets end.
+    off = sandboxed(
+        tmp_path / "off",
+    )
     assert trained(on) == trained(off)
+
+
+def test_without_start_ahead_an_async_reset_runs_at_admission_and_the_run_warns_once(tmp_path):
+    sandboxed(tmp_path / "off")
+    assert len(Sandboxes.live) == 1 + 2 * 24  # The fetched prompts of the backlog had no sandbox.
+    [warning] = [each for each in kept_warnings(tmp_path / "off/run") if "async reset" in each]
+    assert "start_ahead.enabled: true" in warning
+    assert (tmp_path / "off/run/logs/warnings.log").read_text().count("async reset") == 1
+    sandboxed(tmp_path / "on", ON)
+    assert not [each for each in kept_warnings(tmp_path / "on/run") if "async reset" in each]
+
+
+def test_a_prompt_of_an_async_reset_that_is_too_long_costs_only_its_group(tmp_path):
+    run = sandboxed(tmp_path, "workload.shuffle=false", long_task=2)
+    dropped = {(each.trajectory_id, each.drop_reason) for each in actions(run, act.DropTrajectory)}
+    assert dropped == {(i, "prompt_too_long") for i in range(8, 12)}
+    assert sorted(run.prompts) == [0, 1, 3, 4, 5, 6]
 
 
 def test_a_start_that_fails_ahead_drops_its_trajectory_at_admission(tmp_path):
@@ -145,6 +169,12 @@ def test_evaluations_stay_within_their_part_of_the_limit(tmp_path):
         sandboxed(tmp_path, *sets)
     sandboxed(tmp_path, *sets, "start_ahead.evaluation_environments=2")
     assert max(Sandboxes.live) <= 12
+    assert len((tmp_path / "run" / "eval.jsonl").read_text().splitlines()) == 4
+
+
+def test_without_max_environments_evaluations_need_no_room_of_their_own(tmp_path):
+    evaluation = "executor.evaluation={interval_steps: 1, max_tasks: 8, environment: {task_seed: 1}}"
+    sandboxed(tmp_path, ON, evaluation)
     assert len((tmp_path / "run" / "eval.jsonl").read_text().splitlines()) == 4
 
 

@@ -83,9 +83,10 @@ def make():
         each.loop.close()
 
 
-def test_a_start_is_answered_at_once(make):
+def test_a_start_without_a_sandbox_takes_no_time(make):
     place = make()
     place.port.start(ActionId(3), act.StartTrajectory(4, ""))
+    place.run(0)
     assert place.events == [ev.TrajectoryStarted(3, 4)]
     assert bytes(place.episode.tokens) == b"prompt 0:"
 

@@ -1,0 +1,65 @@
+"""Starts episodes when the controller admits or prewarms them, and reports each start as an event."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
+
+from executor.tasks.episodes import Episode, EpisodeStore
+from libra.core import events as ev
+from libra.core.ids import ActionId, FailureKind, TrajectoryId
+from libra.core.ports import Emit
+
+
+class EpisodeStarts:
+    """Calls `bring_up` once for each episode: at its admission, or earlier with `start_ahead`."""
+
+    def __init__(
+        self,
+        bring_up: Callable[[Episode], Awaitable[None]],
+        store: EpisodeStore,
+        emit: Emit,
+        spawn: Callable[[Coroutine[Any, Any, None], str], "asyncio.Task[None]"],
+    ) -> None:
+        self._bring_up, self._store, self._emit, self._spawn = bring_up, store, emit, spawn
+        self._prepared: dict[TrajectoryId, asyncio.Task[None]] = {}
+
+    def prepare(self, action_id: ActionId, trajectory_id: TrajectoryId) -> None:
+        """Start the episode of a trajectory that is still in the backlog."""
+        work = self._prepare(action_id, trajectory_id)
+        self._prepared[trajectory_id] = self._spawn(work, f"start of {trajectory_id}")
+
+    def start(self, action_id: ActionId, trajectory_id: TrajectoryId) -> None:
+        """Start the episode of an admitted trajectory, or wait for the start that `prepare` began."""
+        work = self._start(action_id, trajectory_id, self._prepared.pop(trajectory_id, None))
+        self._spawn(work, f"start of {trajectory_id}")
+
+    def forget(self, trajectory_id: TrajectoryId) -> None:
+        """Forget a dropped trajectory. A start in flight still ends with its event."""
+        self._prepared.pop(trajectory_id, None)
+
+    async def _prepare(self, action_id: ActionId, trajectory_id: TrajectoryId) -> None:
+        if episode := self._live(trajectory_id):
+            await self._bring_up(episode)
+        waited_s = episode.waited_s if episode else 0.0
+        self._report(ev.EnvironmentPrepared(action_id, trajectory_id, waited_s))
+
+    async def _start(
+        self, action_id: ActionId, trajectory_id: TrajectoryId, prepared: "asyncio.Task[None] | None"
+    ) -> None:
+        if episode := self._live(trajectory_id):
+            await (prepared or self._bring_up(episode))
+        prompt_tokens = len(episode.tokens) if episode and episode.has_late_prompt else 0
+        waited_s = episode.waited_s if episode and prepared is None else 0.0
+        self._report(ev.TrajectoryStarted(action_id, trajectory_id, prompt_tokens, waited_s))
+
+    def _report(self, event: ev.EnvironmentPrepared | ev.TrajectoryStarted) -> None:
+        """Emit `event`, or a failure if the trajectory is still live and its start has failed."""
+        if (episode := self._live(event.trajectory_id)) and episode.error:
+            self._emit(ev.ActionFailed(event.closes, FailureKind.ENGINE_ERROR, episode.error))
+        else:
+            self._emit(event)
+
+    def _live(self, trajectory_id: TrajectoryId) -> Episode | None:
+        if trajectory_id not in self._store:
+            return None
+        return self._store[trajectory_id]
