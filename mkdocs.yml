@@ -124,6 +124,7 @@ nav:
       - reference/api.md
       - reference/interface.md
       - reference/configuration.md
+      - reference/defaults.md
       - reference/executor.md
       - reference/fleet.md
       - reference/environment.md

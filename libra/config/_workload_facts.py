@@ -1,13 +1,13 @@
 """What planning reads from an experiment's workload: start latencies, and the shares that are kept and trained."""
 
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import numpy as np
 
 from libra.config._workload import workload_of
 from libra.config.document import apply_overrides
 from libra.config.resolve import Resolved, resolve
-from libra.config.schema import ExperimentConfig
+from libra.config.schema import ExperimentConfig, HeterogeneousRolloutConfig
 from libra.core.errors import UserError
 from libra.planner.history import LEAST_KEPT_SHARE, MAX_HISTORY
 from libra.workloads._shaping.equal_rewards import computed_share, unequal_share
@@ -16,6 +16,7 @@ from libra.workloads.preset import load_preset, preset_names
 from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.table import Floats, WorkloadSource
 
+DEFAULT_CONTEXT: Final = cast(int, HeterogeneousRolloutConfig.__dataclass_fields__["max_model_len"].default)
 _LEAST_COMPUTED: Final = 0.05
 """A step whose groups are all skipped still has its fixed time."""
 
@@ -30,7 +31,20 @@ def preset_for_episodes(experiment: ExperimentConfig) -> PresetWorkload | None:
         return None
     trained = experiment.total_steps * experiment.batch_size // experiment.n_samples
     # Stale groups are dropped, and a real data set never runs out.
-    return PresetWorkload(preset=name, num_prompts=2 * trained, max_context_tokens=context_tokens)
+    context = preset_context(name, context_tokens, has_limits=workload.limits is not None)
+    return PresetWorkload(preset=name, num_prompts=2 * trained, max_context_tokens=context)
+
+
+def preset_context(name: str, context_tokens: int, *, has_limits: bool) -> int | None:
+    """Return the `max_context_tokens` of a preset that is simulated in place of real episodes.
+
+    Args:
+        context_tokens: The job's `max_model_len`.
+        has_limits: The job has `workload.limits`, which cut episodes at its context. The preset then needs
+            the key only to grow beyond both its own context and the default one.
+    """
+    usual = max(load_preset(name).max_context_tokens, DEFAULT_CONTEXT)
+    return None if has_limits and context_tokens <= usual else context_tokens
 
 
 def opened_workload(resolved: Resolved) -> WorkloadSource:

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class EpisodeSlots:
-    """How many of a real job's tool calls and rewards run at once. The others wait in their order."""
+    """How many tool calls and rewards run at once. The others wait in their order."""
 
     calls: int | None = None
     """Tool calls at once in the whole job."""
@@ -35,6 +35,11 @@ class EpisodeSlots:
         """Return how many calls run at once on so many nodes, or None for no limit."""
         on_nodes = None if self.calls_per_node is None else self.calls_per_node * num_nodes
         return min((each for each in (self.calls, on_nodes) if each is not None), default=None)
+
+    def may_bind(self, in_flight: int) -> bool:
+        """Return whether any of `in_flight` concurrent trajectories could have to wait for a slot."""
+        limits = (self.calls, self.calls_per_node, self.rewards)
+        return self.calls_per_s is not None or any(each is not None and each < in_flight for each in limits)
 
     def num_starts(self, num_nodes: int) -> int | None:
         """Return how many sandboxes start at once. Those of nodes do not count against the whole job's limit."""

@@ -19,6 +19,7 @@ from libra.workloads.synthetic import PresetWorkload
 from libra.workloads.turn_table import TurnTableWorkload
 
 _KEYS = {each.name for kind in (PresetWorkload, TurnTableWorkload, RunWorkload) for each in fields(kind)}
+_KEYS.remove("slots")  # A real job has its own.
 
 
 def under_simulated(message: str) -> str:
@@ -59,8 +60,15 @@ class EnvironmentWorkload:
     def __post_init__(self) -> None:
         if self.max_prompts < 0:
             raise ValueError(f"max_prompts must be at least 1, or 0 for no limit, got {self.max_prompts}")
+        if self.simulated is not None and self.simulated.slots is not None:
+            raise UserError(
+                "a real job has its slots beside the simulated workload",
+                key="workload.simulated.slots",
+                fix=("move them to ", Key("workload.slots")),
+            )
 
 
 def episode_slots(workload: object) -> EpisodeSlots | None:
     """Return the slots of a workload's tools and rewards, if it has any."""
-    return workload.slots if isinstance(workload, EnvironmentWorkload) else None
+    has_slots = isinstance(workload, EnvironmentWorkload | PresetWorkload | TurnTableWorkload | RunWorkload)
+    return workload.slots if has_slots else None

@@ -20,6 +20,7 @@ import pyarrow.parquet as pq
 
 from libra.core.errors import UserError
 from libra.core.ids import Supply
+from libra.workloads._real_job import EpisodeSlots
 from libra.workloads._shaping.limits import check_limits
 from libra.workloads.table import Chunk, Prefix
 
@@ -69,6 +70,9 @@ class RunWorkload:
     order: Literal["file", "sample"] = "file"
     """Play groups in the recorded order, or [sample](../workloads.md#seeds-and-epochs) them with the run's seed,
     which is the default of sweeps and searches. Arrival times keep their order."""
+    slots: EpisodeSlots | None = None
+    """The [slots](waits.md) that tool calls and rewards wait for; null means no limit. A real job has them in
+    `workload.slots`, and rejects them under `workload.simulated`."""
 
     def __post_init__(self) -> None:
         """Raise `UserError` for a missing path or a limit out of its domain."""

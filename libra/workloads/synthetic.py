@@ -18,6 +18,7 @@ from libra.core._parts import Key
 from libra.core.errors import UserError
 from libra.core.ids import Supply
 from libra.core.streams import stream
+from libra.workloads._real_job import EpisodeSlots
 from libra.workloads._shaping.episodes import EpisodeLimits
 from libra.workloads._shaping.limits import check_limits, episode_notes, truncated
 from libra.workloads.preset import Preset, load_preset
@@ -257,6 +258,9 @@ class PresetWorkload:
     """Probability that a trajectory earns a reward; null keeps the preset's."""
     max_new_tokens: int | None = None
     """Response limit: the output tokens, summed over its turns, at which a trajectory is truncated."""
+    slots: EpisodeSlots | None = None
+    """The [slots](waits.md) that tool calls and rewards wait for; null means no limit. A real job has them in
+    `workload.slots`, and rejects them under `workload.simulated`."""
 
     def __post_init__(self) -> None:
         """Raise `UserError` for a value out of its domain or a contradiction."""

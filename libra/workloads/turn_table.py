@@ -27,6 +27,7 @@ from libra.core.ids import Supply
 from libra.core.streams import stream
 from libra.system.tables.reader import read_table
 from libra.system.tables.table import Table
+from libra.workloads._real_job import EpisodeSlots
 from libra.workloads._shaping.groups import (
     consecutive_groups,
     filled_groups,
@@ -433,6 +434,9 @@ class TurnTableWorkload:
     details: bool = True
     """Read [sources, the times of starts and scoring, and an episode's summed usage](waits.md#what-a-dump-gives).
     Old records have false."""
+    slots: EpisodeSlots | None = None
+    """The [slots](waits.md) that tool calls and rewards wait for; null means no limit. A real job has them in
+    `workload.slots`, and rejects them under `workload.simulated`."""
 
     def __post_init__(self) -> None:
         """Raise `UserError` for a value out of its domain."""

@@ -521,5 +521,7 @@ def _own_lengths(experiment: Document, inputs: Inputs, scratch: Path) -> Lengths
     if lengths is not None:
         num_epochs = math.ceil(2 * size(100, "total_steps") * size(32, "batch_size") / 4096)
         workload = lengths.workload | {"max_new_tokens": limit, "num_epochs": num_epochs}
+        if (slots := value_at(experiment, f"{key}.slots")) is not None:
+            workload["slots"] = slots
         experiment.replace(key, workload, assignment("--set"))
     return lengths

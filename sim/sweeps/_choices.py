@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from libra.config._completion import released
 from libra.config._completion.job import complete
+from libra.config._completion.lengths import fill_lengths
 from libra.config.document import Document
 from libra.config.job._origins import fill, stored_choice
 from libra.config.resolve import hash_tree
@@ -19,6 +20,8 @@ CHOSEN: Final = "chosen"
 """A key of `sweep.json`: what Libra chose for each arm. A sweep without it was begun by a release up to 0.5."""
 ARMS_INHERIT: Final = "arms_inherit"
 """Another. In a sweep without it, an arm's policy has none of the settings of the experiment's."""
+PRESETS_FOLLOW_TASKS: Final = "presets_follow_tasks"
+"""Another. In a sweep without it, the preset of a real job depends on whether the job names its replicas."""
 
 
 def without_site(document: Document) -> dict[str, Any]:
@@ -32,11 +35,13 @@ class Begun:
 
     is_earlier: an earlier release began it, which completed the experiment once, before it applied the axes.
     chosen: by arm, the value and the origin of each key that Libra chose. arms_inherit: see `ARMS_INHERIT`.
+    presets_follow_tasks: see `PRESETS_FOLLOW_TASKS`.
     """
 
     is_earlier: bool = False
     chosen: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     arms_inherit: bool = True
+    presets_follow_tasks: bool = True
 
     @classmethod
     def read(cls, directory: Path, document: Document) -> "Begun":
@@ -44,7 +49,11 @@ class Begun:
         begun = cls()
         with suppress(OSError, KeyError, TypeError, ValueError):  # Opening the sweep explains such a file.
             described = {**json.loads((directory / SWEEP_FILE).read_bytes())}
-            begun = cls(is_earlier=CHOSEN not in described, arms_inherit=ARMS_INHERIT in described)
+            begun = cls(
+                is_earlier=CHOSEN not in described,
+                arms_inherit=ARMS_INHERIT in described,
+                presets_follow_tasks=PRESETS_FOLLOW_TASKS in described,
+            )
             if begun.is_earlier:
                 return begun
             files = dict(described["inputs"]["files"])
@@ -69,4 +78,5 @@ class Begun:
             return []
         for key, (value, origin) in self.chosen.get(arm, {}).items():
             fill(document, {key: value}, stored_choice(origin))
-        return complete(document, frees_trainer=frees_trainer)
+        choose_lengths = fill_lengths if self.presets_follow_tasks else released.keep_earlier_lengths
+        return complete(document, frees_trainer=frees_trainer, choose_lengths=choose_lengths)

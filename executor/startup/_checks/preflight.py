@@ -8,7 +8,6 @@ repeats.
 import asyncio
 import contextlib
 import importlib.util
-import math
 import os
 import re
 import shutil
@@ -56,12 +55,11 @@ from executor.tasks.environments._lifetime import close_environment as _close_en
 from executor.tasks.environments.base import Environment, Prepared, describe_error
 from executor.trainer._models.fast_kernels import SLOW_PATH
 from executor.trainer.processes import NUM_PORTS, rank_environment
+from libra.config._completion.forms import staleness_warnings
 from libra.config._findings.concurrency import concurrency_warnings, staleness_window
 from libra.config._findings.idle import layout_warnings
 from libra.config._runnable.caches import check_shared_memory
-from libra.config.job._origins import is_chosen
 from libra.config.job.priced_model import price_mismatch
-from libra.core._asynchrony import AGE
 from libra.core._parts import ANOTHER_OUT, OUT, Key
 from libra.core.errors import UserError
 from libra.core.ids import NodeId
@@ -144,17 +142,7 @@ def check_correction(plan: RunPlan) -> list[Verdict]:
 
 
 def _check_staleness(plan: RunPlan) -> list[Verdict]:
-    """Warn of a default bound that allows older samples than the work ahead that the job asks for."""
-    experiment = plan.resolved.experiment
-    bound, asked = experiment.max_head_offpolicyness, math.ceil(experiment.max_batches_ahead or 0)
-    if bound <= asked or not is_chosen(plan.resolved.document, AGE):
-        return []
-    least = max(asked, experiment.sync_interval - 1)
-    found = (
-        f"{AGE} is {bound} by default, so training is off-policy, on samples of up to {bound} versions before; "
-        f"set it to {bound} to keep that, or to {least}{' for on-policy training' * (not least)}"
-    )
-    return [Verdict("staleness", "warning", found)]
+    return [Verdict("staleness", "warning", line) for line in staleness_warnings(plan.resolved)]
 
 
 def _check_concurrency(plan: RunPlan) -> list[Verdict]:

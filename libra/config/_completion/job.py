@@ -5,27 +5,20 @@ and the point of a sweep. Nothing is filled in before that is done, so the way i
 changes the job. No step changes a value that the user gave.
 """
 
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
 from libra.config._completion.candidates import SEQUENCES
-from libra.config._completion.context import longer_contexts, short_context_warnings
+from libra.config._completion.context import short_context_warnings
+from libra.config._completion.forms import DEFAULTS, Form, fill_defaults, form_of
+from libra.config._completion.lengths import fill_lengths
 from libra.config._completion.model import fill_name, fill_priced_model
 from libra.config._completion.placement import fill_placement, placement_note
-from libra.config._completion.real_job import (
-    CONTEXT,
-    IN_FLIGHT,
-    INSTANCES,
-    QUEUE,
-    fill_episode_lengths,
-    fill_smallest_job,
-    is_smallest_job,
-)
+from libra.config._completion.real_job import CONTEXT, IN_FLIGHT, INSTANCES, QUEUE
 from libra.config._completion.recorded_job import fill_from_record, sample_long_record
 from libra.config._completion.remedies import REMEDIES
-from libra.config._completion.table import TABLE_KEYS, fill_from_table, has_table
+from libra.config._completion.table import TABLE_KEYS, has_table
 from libra.config._completion.tokenizer import fill_tokenizer
 from libra.config._reading.short_keys import expand_short_keys
 from libra.config.document import Document
@@ -33,7 +26,7 @@ from libra.config.job._aliases import rename_aliases
 from libra.config.job._asynchrony import read_age_limit
 from libra.config.job._max_count import expand_max_counts
 from libra.config.job._memory import kept_memory_choices
-from libra.config.job._origins import PLANNED, RESUMED, fill, two_files_warnings
+from libra.config.job._origins import RESUMED, fill, two_files_warnings
 from libra.config.job.priced_model import require_trained_model
 from libra.config.policies._earlier_rules import KEPT_RULES, keep_earlier_rules
 from libra.config.resolve import Resolved, resolve
@@ -90,6 +83,7 @@ def complete(
     frees_trainer: bool = False,
     has_lengths: bool = False,
     stored: Mapping[str, Any] | None = None,
+    choose_lengths: Callable[[Document], list[str]] = fill_lengths,
 ) -> list[str]:
     """Fill in the document in place, and return notes. A complete one stays as it is. Raises UserError.
 
@@ -98,6 +92,7 @@ def complete(
     `colocate` only roll out.
     has_lengths: the caller brings lengths of its own, so no preset needs to stand in for real episodes.
     stored: the configuration of the run that it resumes, whose choices stay.
+    choose_lengths: fills in `workload.simulated`. Sweeps that an earlier release began have another rule.
     """
     if document.stored:
         return []
@@ -109,48 +104,20 @@ def complete(
     sample_long_record(document)
     fill_name(document)
     warnings = [*two_files_warnings(document), *fill_priced_model(document, stored, runs=runs)]
-    is_smallest = is_smallest_job(document)
     is_placed = _is_placed(document, frees_trainer)
+    form = form_of(document, is_placed=is_placed)
     notes = [] if runs else fill_tokenizer(document)
     if stored is not None:
-        notes += _keep_choices(document, stored, is_smallest=is_smallest, is_placed=is_placed)
-    assumed: list[str] = []
-    if is_smallest:
-        require_trained_model(document)
-        _fill_longer_context(document)
-        assumed += fill_smallest_job(document)
-        _fill_colocation(document)
-    elif has_table(document) and (value_at(document, "train_gpus") or not is_placed):
-        notes += fill_from_table(document, is_placed=is_placed)
+        notes += _keep_choices(document, stored, form, is_placed=is_placed)
+    notes += fill_defaults(document, form, is_placed=is_placed)
+    plays_lengths = not (runs or has_lengths) or value_at(document, "executor.playback") is True
+    plans_replicas = not is_placed and value_at(document, INSTANCES) is None
+    assumed = choose_lengths(document) if plays_lengths or plans_replicas else []
     if not _is_placed(document, frees_trainer):
         fill_placement(document)
     if not is_placed:
         notes.append(placement_note(document))
-    warnings += short_context_warnings(document)
-    if runs or has_lengths:
-        return [*notes, *warnings]
-    return [*notes, *assumed, *fill_episode_lengths(document), *warnings]
-
-
-def _fill_colocation(document: Document) -> None:
-    """Colocate the smallest job, unless it syncs less often than colocated replicas must."""
-    if value_at(document, "sync_interval") in (None, 1):
-        fill(document, {"colocate": True}, PLANNED)
-
-
-def _fill_longer_context(document: Document) -> None:
-    """Give a task of several turns the longest context that it can use and with which the job still fits."""
-    if value_at(document, CONTEXT) is not None:
-        return
-    for context in longer_contexts(document):
-        trial = document.copy()
-        fill(trial, {CONTEXT: context})
-        with suppress(UserError):
-            fill_smallest_job(trial)
-            _fill_colocation(trial)
-            fill_placement(trial)
-            fill(document, {CONTEXT: context})
-            return
+    return [*notes, *(assumed if plays_lengths else []), *warnings, *short_context_warnings(document)]
 
 
 def _is_placed(document: Document, frees_trainer: bool) -> bool:
@@ -162,12 +129,10 @@ def _is_placed(document: Document, frees_trainer: bool) -> bool:
     return value_at(document, INSTANCES) is not None and (train_gpus is not None or not wants_trainer)
 
 
-def _keep_choices(
-    document: Document, stored: Mapping[str, Any], *, is_smallest: bool, is_placed: bool
-) -> list[str]:
+def _keep_choices(document: Document, stored: Mapping[str, Any], form: Form, *, is_placed: bool) -> list[str]:
     """Take from a resumed run what would otherwise be chosen again, perhaps by other rules. Returns notes."""
     keys: list[str] = [] if is_placed else [*_PLACEMENT]
-    if is_smallest:
+    if DEFAULTS[form].local_gpus:
         keys += ["hardware_config", "cluster", CONTEXT]
     elif has_table(document):
         keys += [*TABLE_KEYS, IN_FLIGHT]

@@ -1,29 +1,24 @@
-"""Completes a real job that names no replicas: its hardware, its concurrency, and lengths to simulate."""
+"""Recognises a real job that names no replicas, and fills in a job's hardware and concurrency."""
 
 from math import ceil
 from typing import Final, cast
 
 from libra.config._completion import this_machine
-from libra.config._completion.context import one_turn_context
 from libra.config._launchers import abilities_of
 from libra.config._reading.short_keys import short_key_errors
-from libra.config._workload_facts import preset_for_episodes
 from libra.config.document import Document
-from libra.config.job._asynchrony import given_batches_ahead, least_age_limit
-from libra.config.job._executor_block import executor_settings
+from libra.config.job._asynchrony import given_batches_ahead
 from libra.config.job._origins import fill, given_size
 from libra.config.resolve import resolve
-from libra.config.schema import ExperimentConfig, HeterogeneousRolloutConfig
+from libra.config.schema import ExperimentConfig
 from libra.config.unchecked import router_defaults, value_at
 from libra.core.errors import UserError, all_of
-from libra.workloads.preset import load_preset, preset_names
 
 INSTANCES: Final = "heterogeneous_rollout.instances"
 CONTEXT: Final = "heterogeneous_rollout.max_model_len"
 STALENESS: Final = "max_head_offpolicyness"
 IN_FLIGHT: Final = "max_concurrent_rollouts"
 QUEUE: Final = "heterogeneous_rollout.scheduling.max_queue_length"
-_ASSUMED: Final = "dapo_math"
 _ON_CPU: Final = {"heterogeneous_rollout.engine.block_size": 32, "executor.engines.dtype": "float32"}
 
 
@@ -34,16 +29,6 @@ def is_smallest_job(document: Document) -> bool:
     if missing := short_key_errors(document) + _missing_hardware(document):
         raise all_of(missing)
     return bool(value_at(document, "executor.model_path"))
-
-
-def fill_smallest_job(document: Document) -> list[str]:
-    """Fill in all but its placement. Returns notes on what simulations of it assume."""
-    _fill_hardware(document)
-    if value_at(document, "colocate") is not False:  # Shared GPUs train on-policy, unless work starts ahead.
-        fill(document, {STALENESS: least_age_limit(document)})
-    fill_concurrency(document)
-    fill(document, {CONTEXT: one_turn_context(document)})
-    return _fill_lengths(document, given_size(document, CONTEXT))
 
 
 def size_of(document: Document, key: str) -> int:
@@ -77,7 +62,8 @@ def _missing_hardware(document: Document) -> list[UserError]:
     ]
 
 
-def _fill_hardware(document: Document) -> None:
+def fill_hardware(document: Document) -> None:
+    """Fill in this machine's GPUs, or its CPU, unless the experiment names its hardware."""
     if not {"hardware_config", "cluster"} <= document.tree.keys():
         gpus = [] if value_at(document, "hardware_config") == "CPU" else this_machine.find_gpus() or []
         smallest = min(gpus, key=lambda each: each["total_gib"], default=None)
@@ -99,45 +85,3 @@ def share_prompts_on_cpu(document: Document) -> None:
     is_open = value_at(document, "hardware_config") == "CPU" and not is_given
     if is_open and not resolve(document, {}).experiment.model.layers:
         fill(document, {"trainer.share_prompts": True})
-
-
-def _fill_lengths(document: Document, context: int) -> list[str]:
-    new_tokens = executor_settings(document).sampling.max_new_tokens
-    is_too_short = context <= load_preset(_ASSUMED).first_prompt_tokens.maximum
-    if value_at(document, "workload.simulated") is not None or is_too_short:
-        return []
-    assumed = {
-        "kind": "preset",
-        "preset": _ASSUMED,
-        "num_prompts": max(1, size_of(document, "total_steps") * size_of(document, "batch_size")),
-        "max_new_tokens": new_tokens,
-        "max_context_tokens": context,
-    }
-    fill(document, {"workload.simulated": assumed})
-    return [
-        f"note: plans and simulations assume the lengths of the preset {_ASSUMED}, cut at {new_tokens:,} tokens; "
-        "for real ones, set workload.simulated: {kind: run, path: FOLDER}",
-        "note: they also assume rewards of 0 or 1, whose many equal groups most estimators skip; if your rewards "
-        "are seldom equal, set cost.train.skip_equal_rewards: false, or training is simulated too fast",
-    ]
-
-
-def fill_episode_lengths(document: Document) -> list[str]:
-    """Let a preset stand in for real episodes, and say so. Raises UserError.
-
-    That is the one named like the environment, or else the one that the job would assume without its layout.
-    """
-    name = value_at(document, "workload.environment.kind")
-    if name is None or value_at(document, "workload.simulated") is not None:
-        return []
-    if name not in preset_names():
-        if not value_at(document, "executor.model_path") or value_at(document, "executor.playback"):
-            return []
-        default = cast(int, HeterogeneousRolloutConfig.__dataclass_fields__["max_model_len"].default)
-        return _fill_lengths(document, given_size(document, CONTEXT, default))
-    found = preset_for_episodes(resolve(document, {}).experiment)
-    if found is None:
-        return []
-    preset = {key: getattr(found, key) for key in ("kind", "preset", "num_prompts", "max_context_tokens")}
-    fill(document, {"workload.simulated": preset})
-    return [f"note: lengths are those of the preset {name}, not of real episodes of this model and data set"]

@@ -1,25 +1,28 @@
-"""Completes an experiment as releases up to 0.5 did, for the sweeps and searches that they began.
+"""Completes an experiment as earlier releases did, for the sweeps and searches that they began.
 
-Such a folder is known by a hash of its completed experiment, so a resume needs the same keys and values. These
-functions were also released under the modules that `libra.system._moved` leads here. Nothing else may use them.
+Such a folder is known by a hash of its completed experiment, so a resume needs the same keys and values. Most of
+these functions were also released under modules that `libra.system._moved` leads here. Nothing else may use them.
 """
 
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from libra.config._completion import model, real_job, table
+from libra.config._completion import lengths, model, real_job, table
 from libra.config._completion.candidates import candidates, cluster_of, replica_sizes
 from libra.config._completion.context import one_turn_context
+from libra.config._completion.forms import lowest_staleness
 from libra.config._completion.job import complete as complete_now
 from libra.config._completion.recorded_job import fill_from_record
 from libra.config._completion.refusal import first_fitting
 from libra.config._reading.origin import DEFAULT
 from libra.config._reading.short_keys import A_TABLE
+from libra.config._workload_facts import DEFAULT_CONTEXT
 from libra.config.document import Document
-from libra.config.job._origins import FROM_TABLE, PLANNED, fill, given_size
+from libra.config.job._origins import FROM_TABLE, PLANNED, fill, given_size, is_chosen
 from libra.config.job.priced_model import default_to_hub_model, require_trained_model
 from libra.config.unchecked import origin_at, value_at
+from libra.workloads.preset import load_preset, preset_names
 
 
 def name_after_file(document: Document) -> None:
@@ -41,7 +44,48 @@ def complete_job(document: Document, stored: Mapping[str, Any] | None = None) ->
         return []
     if stored is None:
         fill(document, {real_job.CONTEXT: one_turn_context(document)})
-    return complete_now(document, stored=stored)
+    return complete_now(document, stored=stored, choose_lengths=_fill_earlier_lengths)
+
+
+def keep_earlier_lengths(document: Document) -> list[str]:
+    """Fill in `workload.simulated` as releases did in which it depended on the job's form, and return notes.
+
+    A warning says if the task has another preset today.
+    """
+    notes = _fill_earlier_lengths(document) or lengths.fill_lengths(document)
+    kept = value_at(document, f"{lengths.SIMULATED}.preset")
+    if (
+        kept
+        and is_chosen(document, lengths.SIMULATED)
+        and (name := lengths.task_preset(document) or kept) != kept
+    ):
+        notes.append(
+            f"warning: an earlier release began this folder with the preset {kept}, which stays; to simulate the "
+            f"task with {name}, use another folder"
+        )
+    return notes
+
+
+def _fill_earlier_lengths(document: Document) -> list[str]:
+    """Use the preset that is named like the task, unless the job names no replicas, and return notes."""
+    if (
+        value_at(document, "workload.kind") != "environment"
+        or value_at(document, lengths.SIMULATED) is not None
+    ):
+        return []
+    name, is_smallest = value_at(document, "workload.environment.kind"), real_job.is_smallest_job(document)
+    has_model = value_at(document, "executor.model_path")
+    if name in preset_names() and not is_smallest:
+        settings = lengths.task_settings(document, name)
+    elif is_smallest or (name and has_model and not value_at(document, "executor.playback")):
+        name, settings = lengths.ONE_TURN_PRESET, lengths.one_turn_settings(document)
+    else:
+        return []
+    context = given_size(document, real_job.CONTEXT, DEFAULT_CONTEXT)
+    if context <= load_preset(name).first_prompt_tokens.maximum:
+        return []
+    fill(document, {lengths.SIMULATED: {"kind": "preset", **settings, "max_context_tokens": context}})
+    return lengths.preset_notes(name)
 
 
 def complete_from_table(document: Document) -> list[str]:
@@ -50,7 +94,7 @@ def complete_from_table(document: Document) -> list[str]:
         return []
     sizes, notes = table.read_sizes(document)
     assert sizes is not None
-    settings = table.table_settings(document, sizes)
+    settings = table.table_settings(document, sizes, lowest_staleness(document))
     n_samples = settings["n_samples"]
     staleness = settings[real_job.STALENESS] = given_size(document, real_job.STALENESS)
     num_groups = sizes.num_groups(n_samples) * (given_size(document, "workload.num_epochs") or 1)
@@ -101,7 +145,7 @@ def complete(
     given = document.copy()
     if finds_split:
         fill_starting_split(document, gpus)
-    if not has_history and (assumed := real_job.fill_episode_lengths(document)):
+    if not has_history and (assumed := _fill_earlier_lengths(document)):
         # The preset took the place of the whole workload, and an empty block kept the job a real one.
         document.replace("workload", value_at(document, "workload.simulated"), "in place of real episodes")
         fill(document, {"executor.trainer": {}}, DEFAULT)

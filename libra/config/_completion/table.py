@@ -3,12 +3,12 @@
 from math import inf
 from typing import Any, Final
 
-from libra.config._completion.real_job import CONTEXT, IN_FLIGHT, STALENESS, fill_concurrency, size_of
+from libra.config._completion.real_job import CONTEXT, STALENESS, size_of
 from libra.config._completion.recorded_sizes import RecordedSizes, record_sizes, table_sizes
+from libra.config._workload_facts import DEFAULT_CONTEXT
 from libra.config.document import Document
 from libra.config.job._asynchrony import given_batches_ahead, least_age_limit
 from libra.config.job._origins import FROM_TABLE, fill, given_size
-from libra.config.schema import HeterogeneousRolloutConfig
 from libra.config.unchecked import value_at
 from libra.config.validate import validate
 from libra.workloads._shaping.overview import overview
@@ -18,7 +18,6 @@ from libra.workloads.turn_table import TurnTableSource, TurnTableWorkload
 
 TABLE_KEYS: Final = ("n_samples", "batch_size", "total_steps", STALENESS, CONTEXT)
 """What a table gives a job that trains."""
-_DEFAULT_CONTEXT: Final[Any] = HeterogeneousRolloutConfig.__dataclass_fields__["max_model_len"].default
 _CONTEXT_UNIT: Final = 1024
 _TRIAL_TURNS: Final = 2_000
 """The turns of a short simulation, which keep a search within about a minute."""
@@ -30,33 +29,35 @@ def has_table(document: Document) -> bool:
     return value_at(document, "workload.kind") in ("turns", "run")
 
 
-def fill_from_table(document: Document, *, is_placed: bool) -> list[str]:
-    """Fill in the sizes that a job with a trainer leaves open, and say what was chosen. Raises UserError.
+def fill_from_table(document: Document, staleness: int, *, is_placed: bool) -> list[str] | None:
+    """Fill in the sizes that a job with a trainer leaves open.
 
-    is_placed: the experiment names its trainer and replicas.
+    Args:
+        staleness: The job's staleness bound, on which the batch size of a table without steps depends.
+        is_placed: The experiment names its trainer and replicas.
+
+    Returns:
+        Notes on what was chosen, or None for a record that has no sizes.
+
+    Raises:
+        UserError: If the table cannot be read.
     """
-    notes: list[str] = []
-    if any(value_at(document, key) is None for key in TABLE_KEYS):  # A large table is slow to read.
-        sizes, described = read_sizes(document)
-        if sizes is None:
-            return []
-        settings = table_settings(document, sizes)
-        # The context decides the trainer's layout, so a job that was sized by hand keeps a default that suffices.
-        if (
-            is_placed
-            and value_at(document, "batch_size") is not None
-            and settings[CONTEXT] <= _DEFAULT_CONTEXT
-        ):
-            del settings[CONTEXT]
-        if chosen := fill(document, settings, FROM_TABLE):
-            notes = [*described, *chosen_note(chosen)]
-        if chosen.get("total_steps", inf) < fewest_steps(_whole_batches_ahead(document, settings[STALENESS])):
-            notes.append(
-                "note: the table has fewer steps than two cycles of the staleness bound, so results show mostly the "
-                "start of the job; give more steps, or set workload.num_epochs"
-            )
-    if value_at(document, IN_FLIGHT) is None:
-        fill_concurrency(document)
+    if all(value_at(document, key) is not None for key in TABLE_KEYS):  # A large table is slow to read.
+        return []
+    sizes, described = read_sizes(document)
+    if sizes is None:
+        return None
+    settings = table_settings(document, sizes, staleness)
+    # The context decides the trainer's layout, so a job that was sized by hand keeps a default that suffices.
+    if is_placed and value_at(document, "batch_size") is not None and settings[CONTEXT] <= DEFAULT_CONTEXT:
+        del settings[CONTEXT]
+    chosen = fill(document, settings, FROM_TABLE)
+    notes = [*described, *chosen_note(chosen)] if chosen else []
+    if chosen.get("total_steps", inf) < fewest_steps(_whole_batches_ahead(document, staleness)):
+        notes.append(
+            "note: the table has fewer steps than two cycles of the staleness bound, so results show mostly the "
+            "start of the job; give more steps, or set workload.num_epochs"
+        )
     return notes
 
 
@@ -73,13 +74,10 @@ def read_sizes(document: Document) -> tuple[RecordedSizes | None, list[str]]:
     return table_sizes(source, config), [f"note: workload: {line}" for line in lines]
 
 
-def table_settings(document: Document, sizes: RecordedSizes) -> dict[str, Any]:
+def table_settings(document: Document, sizes: RecordedSizes, staleness: int) -> dict[str, Any]:
     """Return a value for each of `TABLE_KEYS`, which agrees with those that the experiment gives."""
     n_samples = given_size(document, "n_samples") or sizes.usual_group
     num_groups = sizes.num_groups(n_samples) * (given_size(document, "workload.num_epochs") or 1)
-    staleness = given_size(
-        document, STALENESS, max(least_age_limit(document), size_of(document, "sync_interval") - 1)
-    )
     ahead = _whole_batches_ahead(document, staleness)
     groups = sizes.step // n_samples or unrecorded_batch(sizes, n_samples, num_groups, ahead)
     batch_size = given_size(document, "batch_size") or groups * n_samples

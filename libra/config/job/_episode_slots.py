@@ -63,6 +63,8 @@ def assumes_cores(document: Document) -> bool:
 
 
 def _is_built_in(document: Document) -> bool:
+    if value_at(document, "workload.kind") != "environment":
+        return False
     kind = str(_own(document, "kind") or "cipher")
     return kind in BUILT_IN and kind != "agent"  # An outside agent runs its own tools.
 

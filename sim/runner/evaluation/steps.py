@@ -74,13 +74,14 @@ class StepSimulator:
     ) -> None:
         resolved = self._under(plan, num_steps)
         experiment = resolved.experiment
+        slots = episode_slots(experiment.workload)
         workload = DrawnSource(
             sizes,
             seed=experiment.seed,
             n_samples=experiment.n_samples,
             least=round(_MOST_DRAWN * num_steps * experiment.batch_size / self._kept_share),
             kept_share=self._kept_share,
-            has_parts=episode_slots(experiment.workload) is not None,
+            has_parts=slots is not None and slots.may_bind(experiment.max_concurrent_rollouts),
         )
         make_driver(resolved, build_world(resolved, workload=workload), record).run()
 

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Any
 
+from libra.config._completion.forms import staleness_warnings
 from libra.config._completion.recorded_sizes import contradictions
 from libra.config._findings.fast_rollouts import unused_draft
 from libra.config._findings.idle import layout_warnings
@@ -43,6 +44,8 @@ def findings_of(resolved: Resolved, source: WorkloadSource | None) -> Findings:
     warnings += unused_draft(rollout.engine.speculation)
     warnings += refusal_warnings(broken)
     warnings += unpriced_warnings(resolved.document)
+    if experiment.training and experiment.workload.kind == "environment":
+        warnings += staleness_warnings(resolved)
     warnings += sync_warnings(resolved)
     warnings += layout_warnings(resolved)
     if experiment.colocate and (about_memory := experiment.memory_plan().warning):
