@@ -164,8 +164,14 @@ def load_preset(name: str) -> Preset:
     if name not in preset_names():
         known = f"{nearest_names(name, preset_names())} (`libra list presets` has all)"
         raise UserError(f"no preset {name!r}; {known}", key="workload.preset")
+    return parse_preset(name, _entries(name))
+
+
+def _entries(name: str) -> dict[str, Any]:
+    """Read a preset's file. A variant takes the entries that it lacks from its `base`."""
     text = resources.files("libra.workloads.presets").joinpath(f"{name}.yaml").read_text(encoding="utf-8")
-    return parse_preset(name, cast("Mapping[str, Any]", load_shipped(text)))
+    own = dict(cast("Mapping[str, Any]", load_shipped(text)))
+    return _entries(own.pop("base")) | own if "base" in own else own
 
 
 def parse_preset(name: str, data: Mapping[str, Any]) -> Preset:

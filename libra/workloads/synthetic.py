@@ -261,6 +261,10 @@ class PresetWorkload:
     slots: EpisodeSlots | None = None
     """The [slots](waits.md) that tool calls and rewards wait for; null means no limit. A real job has them in
     `workload.slots`, and rejects them under `workload.simulated`."""
+    tool_time_scale: float = 1.0
+    """Factor on the duration of every tool call and reward."""
+    start_time_scale: float = 1.0
+    """Factor on the time that every environment takes to start."""
 
     def __post_init__(self) -> None:
         """Raise `UserError` for a value out of its domain or a contradiction."""
@@ -271,6 +275,11 @@ class PresetWorkload:
             raise UserError(f"must be above 0, got {self.length_scale}", key="workload.length_scale")
         if not 0 <= self.tail_weight < math.inf:
             raise UserError(f"must be 0 or more, got {self.tail_weight}", key="workload.tail_weight")
+        for name in ("tool_time_scale", "start_time_scale"):
+            if not 0 <= (value := getattr(self, name)) <= _LARGEST_FACTOR:
+                raise UserError(
+                    f"must lie between 0 and {_LARGEST_FACTOR:,}, got {value}", key=f"workload.{name}"
+                )
         for name in ("group_correlation", "reward_probability"):
             value = getattr(self, name)
             if value is not None and not 0 <= value <= 1:
@@ -349,6 +358,7 @@ class SyntheticSource:
         rng = stream(self._seed, "workload.trajectory", index, *self._redraw)
         turns = self._turns(index, np.repeat(group_id, n_samples), np.repeat(first_prompt, n_samples), latent)
         num = len(latent)
+        start_latency_s = self._preset.start_latency_s.at(rng.standard_normal(num))
         ids = np.repeat(group_id * n_samples, n_samples) + np.tile(np.arange(n_samples), len(group_id))
         prompts = first_prompt.tolist()
         prefixes = [((-1 - group, tokens),) for group, tokens in zip(group_id.tolist(), prompts, strict=True)]
@@ -360,7 +370,7 @@ class SyntheticSource:
             sample_index=np.tile(np.arange(n_samples), len(group_id)),
             group_size=np.full(num, n_samples),
             arrival_s=np.zeros(num),
-            start_latency_s=self._preset.start_latency_s.at(rng.standard_normal(num)),
+            start_latency_s=start_latency_s * self._config.start_time_scale,
             reward=(latent[:, 4] < self._reward_threshold()).astype(np.float64),
             source_id=tuple(name for name in prompt_names for _ in range(n_samples)),
             prefix=tuple(prefix for prefix in prefixes for _ in range(n_samples)),
@@ -369,7 +379,7 @@ class SyntheticSource:
             output_tokens=turns.output_tokens,
             prefix_tokens=turns.prefix_tokens,
             tool=turns.tool,
-            tool_latency_s=turns.tool_latency_s,
+            tool_latency_s=turns.tool_latency_s * self._config.tool_time_scale,
             tool_status=turns.tool_status,
             payload_tokens=turns.payload_tokens,
             tool_names=tuple(tool.name for tool in self._preset.tools),

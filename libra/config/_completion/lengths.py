@@ -18,6 +18,8 @@ from libra.workloads.preset import load_preset, preset_names
 SIMULATED: Final = "workload.simulated"
 ONE_TURN_PRESET: Final = "dapo_math"
 _AGENT_PRESET: Final = "terminal_agent"
+_PREBUILT_PRESETS: Final = {"r2e_gym": "terminal_agent_prebuilt"}
+"""The presets of tasks whose images are prebuilt, so that their sandboxes start in seconds."""
 _SHORT_AGENT_PRESET: Final = "polytrace_search"
 """It has the shortest prompts and turns of the agents' presets."""
 
@@ -72,9 +74,9 @@ def preset_notes(name: str) -> list[str]:
 
 
 def task_preset(document: Document) -> str | None:
-    """Return the preset that is named like the task, or else an agent's preset for a task of several turns."""
+    """Return the task's own preset, or else an agent's preset for a task of several turns."""
     kind = value_at(document, "workload.environment.kind")
-    names = [kind] if kind in preset_names() else []
+    names = [_PREBUILT_PRESETS.get(kind, kind)] if kind in preset_names() else []
     if turn_sizes(document) is not None and kind != ONE_TURN_PRESET:
         # The calculator of `arithmetic` answers at once, and needs no container.
         names += [_SHORT_AGENT_PRESET] if kind == "arithmetic" else [_AGENT_PRESET, _SHORT_AGENT_PRESET]

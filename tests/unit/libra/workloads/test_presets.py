@@ -10,7 +10,7 @@ from scipy.stats import norm, rankdata
 
 from libra.core.errors import UserError
 from libra.workloads.check import describe, drain
-from libra.workloads.preset import load_preset, parse_preset, preset_names
+from libra.workloads.preset import _entries, load_preset, parse_preset, preset_names
 from libra.workloads.synthetic import Drift, PresetWorkload, SyntheticSource
 
 # Percentiles of all 171 trajectories (3,485 turns) of the terminal-bench recordings and all 200 tau-bench
@@ -221,7 +221,7 @@ def entries(node):
 
 @pytest.mark.parametrize("name", preset_names())
 def test_every_number_of_a_preset_has_a_source(name):
-    data = yaml.safe_load((resources.files("libra.workloads.presets") / f"{name}.yaml").read_text("utf-8"))
+    data = _entries(name)
     owned = [
         e
         for e in entries(data)
@@ -308,3 +308,30 @@ def test_tool_outputs_and_latencies_drift_while_generated_lengths_stay():
 def test_a_drift_must_say_what_changes(settings, message):
     with pytest.raises(UserError, match=message):
         Drift(**settings)
+
+
+def first_chunk(preset, **settings):
+    return SyntheticSource(PresetWorkload(preset=preset, **settings), seed=0, n_samples=8).chunk(0)
+
+
+def test_prebuilt_images_change_only_the_starts_of_the_terminal_agent():
+    built, prebuilt = first_chunk("terminal_agent"), first_chunk("terminal_agent_prebuilt")
+    for column in ("first_turn", "prompt_tokens", "output_tokens", "tool", "tool_latency_s", "reward"):
+        assert np.array_equal(getattr(built, column), getattr(prebuilt, column)), column
+    assert np.quantile(built.start_latency_s, 0.9) > 60
+    assert np.quantile(prebuilt.start_latency_s, 0.9) == pytest.approx(4.3, rel=0.2)
+
+
+def test_tool_times_and_start_times_scale_separately():
+    given = first_chunk("terminal_agent")
+    scaled = first_chunk("terminal_agent", tool_time_scale=2, start_time_scale=0.5)
+    assert np.array_equal(scaled.tool_latency_s, 2 * given.tool_latency_s)
+    assert np.array_equal(scaled.start_latency_s, given.start_latency_s / 2)
+    assert np.array_equal(scaled.output_tokens, given.output_tokens)
+
+
+@pytest.mark.parametrize("key", ["tool_time_scale", "start_time_scale"])
+@pytest.mark.parametrize("value", [-1, float("nan"), float("inf")])
+def test_a_time_scale_out_of_range_is_rejected(key, value):
+    with pytest.raises(UserError, match=f"workload.{key}: must lie between 0 and 1,000"):
+        PresetWorkload(**{key: value})
