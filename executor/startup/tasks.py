@@ -14,7 +14,7 @@ from executor.tasks.environments.playback import Playback
 from executor.tasks.environments.registry import find_environment
 from libra.config._workload import workload_of
 from libra.config.resolve import Resolved
-from libra.workloads.environment import EnvironmentWorkload, episode_slots
+from libra.workloads.environment import EnvironmentWorkload, episode_slots, prompt_limit
 
 _FILTERED_SHARE: Final = 0.9
 """A played workload is read far enough for dynamic sampling to drop this share. After that its groups repeat."""
@@ -66,6 +66,7 @@ def _played(resolved: Resolved) -> Tasks:
         slots=episode_slots(experiment.workload),
         num_nodes=experiment.cluster.num_nodes,
     )
-    supply = EnvironmentWorkload(max_prompts=len(playback.tasks) if playback.is_whole else 0)
+    limits = (prompt_limit(experiment.workload), len(playback.tasks) if playback.is_whole else None)
+    supply = EnvironmentWorkload(max_prompts=min(filter(None, limits), default=0))
     note = "warning: executor.playback plays random prompts with forced lengths, so the model learns nothing"
     return Tasks(supply, playback, "playback", Splits(None, (note,)))

@@ -68,6 +68,11 @@ class EnvironmentWorkload:
             )
 
 
+def prompt_limit(workload: object) -> int | None:
+    """Return the number of prompts after which a run's supply ends, or None for no limit."""
+    return (workload.max_prompts or None) if isinstance(workload, EnvironmentWorkload) else None
+
+
 def episode_slots(workload: object) -> EpisodeSlots | None:
     """Return the slots of a workload's tools and rewards, if it has any."""
     has_slots = isinstance(workload, EnvironmentWorkload | PresetWorkload | TurnTableWorkload | RunWorkload)

@@ -198,6 +198,7 @@ class PooledPipeline:
             on_open,
             self.view.groups,
             columns_of,
+            world.max_prompts,
         )
         self._trainer = _PooledTrainer(
             clock, world, self._park_s, self._on_trainer_event, self._before_training, prompts, self.view

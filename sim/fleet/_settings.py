@@ -18,7 +18,7 @@ from libra.core.ids import NodeId
 from libra.fleet.pipeline import PipelineSpec
 from libra.policies.base import SHARED_SETTINGS
 from libra.record.fleet_runs.outcome import FleetRun, Standing
-from libra.workloads.environment import episode_slots
+from libra.workloads.environment import episode_slots, prompt_limit
 from sim.model.cluster import build_world
 from sim.model.config import FaultConfig
 from sim.model.driver import World
@@ -107,6 +107,10 @@ def _ignored_by_fluid(resolved: Resolved) -> Iterator[str]:
         yield "partial_rollout=false"
     if episode_slots(experiment.workload) is not None:
         yield "the slots of tools and rewards"
+    if (limit := prompt_limit(experiment.workload)) and limit * experiment.n_samples < (
+        experiment.total_steps * experiment.batch_size
+    ):
+        yield f"workload.max_prompts={limit}"
     if experiment.trainer.share_prompts:
         yield "trainer.share_prompts=true"
     if experiment.rollout_weight_reload_strategy != "parallel":

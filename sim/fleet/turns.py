@@ -101,7 +101,10 @@ class RolloutSource:
         block_size: int,
         tool_faults: ToolFaults,
         emit: Emit,
+        max_prompts: int | None = None,
     ) -> None:
+        self._max_prompts = max_prompts
+        self._num_prompts = 0
         self._workload = workload
         self._episodes = episodes
         self._block_size = block_size
@@ -132,6 +135,13 @@ class RolloutSource:
         taken = coming[-count:]
         del coming[-count:]
         taken.reverse()
+        self._num_prompts += len({arrived.group_id for _, arrived, _ in taken})
+        if self._max_prompts is not None and self._num_prompts > self._max_prompts:
+            raise UserError(
+                f"is {self._max_prompts}, but the pipeline's rollouts need more prompts",
+                key="workload.max_prompts",
+                fix="raise it, or lower total_steps",
+            )
         return taken
 
     def dispatch(self, taken: list[Opened]) -> None:
@@ -325,7 +335,9 @@ class TurnTenant:
         )
         block_size = world.replicas[0].spec.block_size
         tool_faults = ToolFaults(config.faults.slow_tool, world.seed)
-        self._source = RolloutSource(world.workload, self._episodes, block_size, tool_faults, emit)
+        self._source = RolloutSource(
+            world.workload, self._episodes, block_size, tool_faults, emit, world.max_prompts
+        )
         self._events.ports = Ports(
             self._source,
             environment,

@@ -32,7 +32,7 @@ from libra.cost.transitions import JoinTime
 from libra.planner.evaluation import Evaluator
 from libra.planner.placement import first_fit, train_gpus_at_start
 from libra.workloads._shaping.episodes import EpisodeLimits
-from libra.workloads.environment import EnvironmentWorkload, episode_slots
+from libra.workloads.environment import EnvironmentWorkload, episode_slots, prompt_limit
 from libra.workloads.table import WorkloadSource
 from sim.model.clock import to_ticks
 from sim.model.config import SimConfig
@@ -49,8 +49,8 @@ def build_world(
 ) -> World:
     """Everything that the driver needs to know of the simulated cluster. Raises UserError.
 
-    workload: in place of the experiment's, and then without its evaluations. evaluate: simulates plans for a run
-    that plans (`solver_of`).
+    workload: in place of the experiment's, and then without its evaluations and limit on prompts.
+    evaluate: simulates plans for a run that plans (`solver_of`).
     """
     experiment = resolved.experiment
     config: SimConfig = resolved.private["sim"]
@@ -81,6 +81,7 @@ def build_world(
         skips_equal_rewards=experiment.cost.train.skip_equal_rewards,
         slots=episode_slots(experiment.workload),
         evaluation=_evaluation(resolved) if workload is None else None,
+        max_prompts=prompt_limit(experiment.workload) if workload is None else None,
     )
 
 

@@ -61,6 +61,7 @@ class World:
     train_shared_s: see `TrainerPlan`. train_layout: of the trainer, where there is no `cluster`. broadcasts: weight
     loads need the trainer, so they take turns with its steps. skips_equal_rewards: `train_shared_s` does not get the
     groups whose rewards are all equal. slots: of tools and rewards; None where all run at once.
+    max_prompts: the workload ends after this many groups.
     """
 
     replicas: list[ReplicaPlan]
@@ -80,6 +81,7 @@ class World:
     skips_equal_rewards: bool = False
     slots: EpisodeSlots | None = None
     evaluation: EvaluationPlan | None = None
+    max_prompts: int | None = None
 
     def slot_queues(self, clock: Clock) -> SlotQueues | None:
         """Return the empty queues of one environment."""
@@ -189,6 +191,7 @@ class SimDriver:
             self._on_open,
             controller.view.groups,
             columns_of,
+            world.max_prompts,
         )
         self._faults = ReplicaFaults(clock, config.faults, world.seed, self.engines)
         self._events.ports = Ports(

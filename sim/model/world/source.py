@@ -25,6 +25,7 @@ class SimSource:
     """See the module.
 
     live_groups: those that may still be requeued; without it every chunk is kept. columns_of: a prompt's columns.
+    max_prompts: the supply ends after this many groups, not counting requeued ones.
     """
 
     def __init__(
@@ -38,7 +39,9 @@ class SimSource:
         on_open: Callable[[Chunk, ChunkLists], None] | None = None,
         live_groups: Container[int] | None = None,
         columns_of: Callable[[int], str] | None = None,
+        max_prompts: int | None = None,
     ) -> None:
+        self._prompts_left = max_prompts
         self._resampler = Resampler(workload)
         self._live_groups = live_groups
         self._will_forget = False
@@ -104,16 +107,25 @@ class SimSource:
 
     def _refill(self) -> bool:
         while not self._arrivals:
-            chunk = None if self._exhausted else self._workload.next_chunk()
+            has_ended = self._exhausted or self._prompts_left == 0
+            chunk = None if has_ended else self._workload.next_chunk()
             if chunk is None:
                 self._exhausted = True
                 return False
-            self._arrivals = self._open(chunk)[::-1]
+            self._arrivals = self._within_limit(self._open(chunk))[::-1]
             self._resampler.keep(chunk)
             if not self._will_forget:  # Once the controller has heard of all arrivals.
                 self._will_forget = True
                 self._clock.call_later(0, self._forget_chunks)
         return True
+
+    def _within_limit(self, arrivals: list[Opened]) -> list[Opened]:
+        """Return the arrivals of as many of a chunk's groups as `max_prompts` still allows."""
+        if self._prompts_left is None:
+            return arrivals
+        kept = set([*dict.fromkeys(arrived.group_id for _, arrived, _ in arrivals)][: self._prompts_left])
+        self._prompts_left -= len(kept)
+        return [each for each in arrivals if each[1].group_id in kept]
 
     def _open(self, chunk: Chunk) -> list[Opened]:
         arrivals, columns = open_chunk(chunk, self._block_size, self._tool_faults)
