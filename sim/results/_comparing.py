@@ -17,7 +17,7 @@ from libra.record._summary.metrics import METRICS
 from libra.record.reader import Run
 from libra.record.results._gpu_time import run_metrics
 from libra.record.results._plots.steps import plot_steps
-from sim.results._data.conditions import played_workload, sample_line, setting, setup_parts
+from sim.results._data.conditions import job_statement, played_workload, sample_line, setting, setup_parts
 from sim.results._data.job_differences import job_difference
 from sim.results._data.leading import LEADING, leading_first
 from sim.results._explaining.cause import cause
@@ -112,7 +112,8 @@ def comparison_of(runs: Mapping[str, Run], base: str) -> Comparison:
     found._runs = {str(name): run for name, run in runs.items()}  # pyright: ignore[reportPrivateUsage]
     jobs = {name: job_difference(runs[base].config, runs[name].config) for name in others}
     found._jobs = [  # pyright: ignore[reportPrivateUsage]
-        f"the job of {name} differs from that of {base} {each}" for name, each in jobs.items() if each
+        *job_statement([runs[base]])[:1],
+        *(f"the job of {name} differs from that of {base} {each}" for name, each in jobs.items() if each),
     ]
     return found
 
