@@ -22,6 +22,8 @@ ARMS_INHERIT: Final = "arms_inherit"
 """Another. In a sweep without it, an arm's policy has none of the settings of the experiment's."""
 PRESETS_FOLLOW_TASKS: Final = "presets_follow_tasks"
 """Another. In a sweep without it, the preset of a real job depends on whether the job names its replicas."""
+OBEYS_NAMES: Final = "obeys_router_names"
+"""Another. In a sweep without it, an arm with `load_balance` inherits the strategy of the experiment's alias."""
 
 
 def without_site(document: Document) -> dict[str, Any]:
@@ -35,13 +37,14 @@ class Begun:
 
     is_earlier: an earlier release began it, which completed the experiment once, before it applied the axes.
     chosen: by arm, the value and the origin of each key that Libra chose. arms_inherit: see `ARMS_INHERIT`.
-    presets_follow_tasks: see `PRESETS_FOLLOW_TASKS`.
+    presets_follow_tasks: see `PRESETS_FOLLOW_TASKS`. obeys_names: see `OBEYS_NAMES`.
     """
 
     is_earlier: bool = False
     chosen: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     arms_inherit: bool = True
     presets_follow_tasks: bool = True
+    obeys_names: bool = True
 
     @classmethod
     def read(cls, directory: Path, document: Document) -> "Begun":
@@ -53,6 +56,7 @@ class Begun:
                 is_earlier=CHOSEN not in described,
                 arms_inherit=ARMS_INHERIT in described,
                 presets_follow_tasks=PRESETS_FOLLOW_TASKS in described,
+                obeys_names=OBEYS_NAMES in described,
             )
             if begun.is_earlier:
                 return begun

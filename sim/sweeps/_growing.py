@@ -24,7 +24,7 @@ from libra.system._usercode.reads import is_input, is_unchanged
 from libra.system.locks import is_in_use, wait_until_free
 from sim.runner.locks import BusyError, only_writer, wait_for_writer
 from sim.sweeps._adopting import adopted_stamps
-from sim.sweeps._choices import ARMS_INHERIT, CHOSEN, PRESETS_FOLLOW_TASKS
+from sim.sweeps._choices import ARMS_INHERIT, CHOSEN, OBEYS_NAMES, PRESETS_FOLLOW_TASKS
 from sim.sweeps._identity import (
     AUTHORS_RULES,
     SAMPLES_TRACES,
@@ -137,7 +137,14 @@ def _change(
     if shown == needed and all(found.get(key) == described[key] for key in compared):
         return _Change(None, (), (), warning)
     # A sweep stays under the defaults that it began with.
-    newer = {SAMPLES_TRACES, AUTHORS_RULES, CHOSEN, ARMS_INHERIT, PRESETS_FOLLOW_TASKS} - found.keys()
+    newer = {
+        SAMPLES_TRACES,
+        AUTHORS_RULES,
+        CHOSEN,
+        ARMS_INHERIT,
+        PRESETS_FOLLOW_TASKS,
+        OBEYS_NAMES,
+    } - found.keys()
     updated = {key: value for key, value in described.items() if key not in newer}
     if adopted:
         updated[_ADOPTED] = adopted

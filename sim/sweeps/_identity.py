@@ -24,7 +24,7 @@ from libra.policies.base import SHARED_SETTINGS
 from libra.record.directory import read_json
 from libra.record.versions import VERSION_KEY, stored_version
 from libra.system._usercode.reads import Reads, digest_of, is_input, is_unchanged, watching_reads
-from sim.sweeps._choices import ARMS_INHERIT, CHOSEN, PRESETS_FOLLOW_TASKS
+from sim.sweeps._choices import ARMS_INHERIT, CHOSEN, OBEYS_NAMES, PRESETS_FOLLOW_TASKS
 from sim.sweeps._choices import without_site as without_site  # released under this module
 from sim.sweeps.config import CELLS, SWEEP_FILE, SWEEP_VERSION
 from sim.sweeps.grid import Cell, Grid, declared_files, entries_of
@@ -126,6 +126,7 @@ def description(
         AUTHORS_RULES: True,
         ARMS_INHERIT: True,
         PRESETS_FOLLOW_TASKS: True,
+        OBEYS_NAMES: True,
         CHOSEN: dict(grid.chosen),
         "inputs": asdict(identity),
     }

@@ -108,7 +108,7 @@ def expand(document: Document, begun: Begun | None = None) -> Grid:
             apply_overrides(arm, overrides, point_origin(document, axis, name))
         assign(arm, base, assigned)
         if begun.arms_inherit:
-            notes += [_INHERITED.format(key) for key in inherit_settings(arm, base)]
+            notes += map(_INHERITED.format, inherit_settings(arm, base, obeys_names=begun.obeys_names))
         _forget_replaced_model(base, arm)
         arms.append((point, arm))
     notes += limit_to_their_policies([arm for _, arm in arms], assigned)

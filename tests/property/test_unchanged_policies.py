@@ -110,7 +110,7 @@ def test_an_arm_keeps_what_it_names_and_the_executor_selects_the_same_cell(tmp_p
 def test_a_stored_sweep_keeps_its_cells_and_grows_by_the_earlier_rule(tmp_path, monkeypatch):
     job, out = write_experiment(tmp_path, {BEYOND: False}), tmp_path / "out"
     with monkeypatch.context() as earlier:
-        earlier.setattr("sim.sweeps.grid.inherit_settings", lambda *_: [])
+        earlier.setattr("sim.sweeps.grid.inherit_settings", lambda *_, **__: [])
         first = sim.sweep(job, admissions=[SameAdmission], seeds=1, out=out).run().directory
     described = json.loads((out / "sweep.json").read_text())
     del described[ARMS_INHERIT]

@@ -48,6 +48,7 @@ _AXES: Final[dict[Role, tuple[str, str]]] = {
 """The axis and the argument of `sweep` for each role."""
 _TABLE_KEYS: Final = ("workload", "simulated", "path", "trajectories_path")
 _FURTHER_KEYS: Final = frozenset({"sim", "sweep", "executor", "slurm", "model", "data", "reward"})
+_STRATEGY: Final = "heterogeneous_rollout.scheduling.load_balance_strategy"
 _ENABLED: Final = "global_resource_planner.enabled"
 
 
@@ -132,7 +133,9 @@ def put_policies(document: Document, roles: Mapping[Role, Policy | None], config
         own, argument = config if role == "routing" or len(given) == 1 else None, f"{_AXES[role][0]}="
         assigned, before = _assigned_settings(document, role), document.copy()
         apply_overrides(document, _overrides(role, policy, own, argument), origin.argument(argument))
-        inherit_settings(document, before)
+        inherited = inherit_settings(document, before)
+        if role == "routing" and _STRATEGY in inherited:
+            say([f"note: {argument} keeps the experiment's {_STRATEGY}={value_at(document, _STRATEGY)}"])
         for name, value in assigned.items():
             key = f"{section_key(role)}.{name}"
             if value_at(document, key) != value:

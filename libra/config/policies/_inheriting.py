@@ -10,10 +10,14 @@ from libra.config.unchecked import origin_at, value_at
 from libra.policies.registry import ROUTER_ALIASES, Role
 
 
-def inherit_settings(arm: Document, base: Document) -> list[str]:
+def inherit_settings(arm: Document, base: Document, *, obeys_names: bool = True) -> list[str]:
     """Add the settings that the arm's policies inherit from the experiment's, in place, and return their keys.
 
     Two policies share a setting only if both configs have it from one class. Equal names alone may mean anything.
+
+    Args:
+        obeys_names: An arm that names `load_balance` does not inherit the strategy that an alias such as
+            `round_robin` stands for. It is false only for sweeps that an earlier release began.
     """
     inherited: list[str] = []
     for role in SECTIONS:
@@ -22,7 +26,9 @@ def inherit_settings(arm: Document, base: Document) -> list[str]:
         if is_switched_off or value_at(arm, section) == value_at(base, section):
             continue
         named = _settings_of(arm, role)
-        missing = {name: value for name, value in _settings_of(base, role).items() if name not in named}
+        names_balancer = obeys_names and value_at(arm, f"{section}.{kind_key(role)}") == "load_balance"
+        offered = _settings_of(base, role, with_alias=not names_balancer)
+        missing = {name: value for name, value in offered.items() if name not in named}
         if not missing:
             continue
         ours, theirs = _fields_of(arm, role), _fields_of(base, role)
@@ -34,12 +40,12 @@ def inherit_settings(arm: Document, base: Document) -> list[str]:
     return inherited
 
 
-def _settings_of(document: Document, role: Role) -> Tree:
-    """Return what the role's section sets, with the strategy that a router's alias stands for."""
+def _settings_of(document: Document, role: Role, *, with_alias: bool = True) -> Tree:
+    """Return what the role's section sets. `with_alias` adds the strategy that a router's alias stands for."""
     section: Any = value_at(document, section_key(role))
     settings: Tree = {**section} if isinstance(section, dict) else {}  # Validation explains anything else.
     kind = str(settings.pop(kind_key(role), ""))
-    if role == "routing" and kind in ROUTER_ALIASES:
+    if with_alias and role == "routing" and kind in ROUTER_ALIASES:
         settings.setdefault("load_balance_strategy", ROUTER_ALIASES[kind])
     return settings
 
