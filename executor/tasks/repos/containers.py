@@ -32,7 +32,7 @@ from executor.tasks.repos._runtime.commands import BUILT_IN as BUILT_IN  # relea
 from executor.tasks.repos._runtime.commands import CGROUP_LIMITS, flags_of, folders_of
 from executor.tasks.repos._runtime.commands import ContainerCommands as ContainerCommands  # released here
 from executor.tasks.repos._runtime.removal import Removals, then_remove_logs
-from executor.tasks.repos._runtime.replies import reason_of
+from executor.tasks.repos._runtime.replies import NETWORK_FIX, lacks_network_namespaces, reason_of
 from executor.tasks.repos._runtime.scripts import WORKDIR as WORKDIR  # released under this module
 from executor.tasks.repos._runtime.variables import Variables
 from executor.tasks.repos.files import Files
@@ -53,7 +53,8 @@ _START_S: Final = 600.0
 _FETCH_S: Final = 1800.0
 _MAX_FETCHES: Final = 4
 _PROBE_S: Final = 15.0
-_CGROUP_ERROR: Final = re.compile("cgroup|dbus|unknown flag", re.IGNORECASE)
+_CGROUP_ERROR: Final = re.compile("cgroup|d-?bus|unknown flag", re.IGNORECASE)
+_START_WITHOUT_CGROUPS: Final = tuple(part for part in BUILT_IN["apptainer"].start if part not in CGROUP_LIMITS)
 _LOG: Final = logging.getLogger(__name__)
 
 
@@ -73,6 +74,10 @@ class ContainerRuntime:
         )
         self.has_own_start = bool(own.start)
         self.variables = Variables.of(own)
+        # A cgroup of its own would move a container out of the job, where Slurm neither limits nor kills it.
+        self.stays_in_slurm_cgroup = backend == "apptainer" and not own.start and "SLURM_JOB_ID" in os.environ
+        if self.stays_in_slurm_cgroup:
+            self._stop_using_cgroups()
         self.folders = folders_of(own)
         self._flags = flags_of(backend, own, sandbox.network)
         self.reaper = Reaper(partial(self.variables.for_runtime, os.environ))
@@ -83,6 +88,7 @@ class ContainerRuntime:
         # Apptainer's commands may be outside any cgroup, beside the trainer.
         limit_kib = sandbox.memory_limit_bytes // 1024
         self.limits = f"ulimit -d {limit_kib} 2>/dev/null; " if backend == "apptainer" else ""
+        self.limits += scripts.RAISE_OOM_SCORE
         self._starts = Slots(slots_of(sandbox.max_concurrent))
         self._downloads = asyncio.Semaphore(_MAX_FETCHES)
         self._fetches: dict[str, asyncio.Task[None]] = {}
@@ -182,22 +188,33 @@ class ContainerRuntime:
 
     async def _start(self, name: str, image: str, scratch: str) -> ToolResult:
         """Try twice. Apptainer's second try is without cgroups if it complains of them, as on many clusters."""
+
+        async def start(template: Sequence[str], variables: Variables) -> ToolResult:
+            argv = self.filled(template, name, image, scratch)
+            if self.backend == "apptainer":  # The container's processes descend from this one.
+                argv = ["/bin/sh", "-c", scripts.RAISE_OOM_SCORE + 'exec "$@"', "sh", *argv]
+            return await self.tell(argv, b"", _START_S, variables=variables)
+
         async with self._starts:
             template = self.commands.start
-            result = await self.tell(self.filled(template, name, image, scratch), b"", _START_S)
+            result = await start(template, self.variables)
             if result.status is not ToolStatus.FAILURE:
                 return result
-            lacks_cgroups = template == BUILT_IN["apptainer"].start and _CGROUP_ERROR.search(result.payload)
-            if lacks_cgroups:
-                template = tuple(part for part in template if part not in CGROUP_LIMITS)
-            result = await self.tell(self.filled(template, name, image, scratch), b"", _START_S)
-        if lacks_cgroups and result.status is ToolStatus.SUCCESS and self.commands.start != template:
-            self.commands = replace(self.commands, start=template)
+            if not (template == BUILT_IN["apptainer"].start and _CGROUP_ERROR.search(result.payload)):
+                return await start(template, self.variables)
+            result = await start(_START_WITHOUT_CGROUPS, self.variables.without_dbus())
+        if result.status is ToolStatus.SUCCESS and self.commands.start != _START_WITHOUT_CGROUPS:
+            self._stop_using_cgroups()
             _LOG.warning(
                 "warning: apptainer cannot use cgroups here, so memory is limited for each process only, and the "
                 "number of processes is not limited"
             )
         return result
+
+    def _stop_using_cgroups(self) -> None:
+        """Apptainer creates a cgroup even without limits, whenever it has a D-Bus address."""
+        self.commands = replace(self.commands, start=_START_WITHOUT_CGROUPS)
+        self.variables = self.variables.without_dbus()
 
     async def tell(
         self,
@@ -207,10 +224,11 @@ class ContainerRuntime:
         shown_bytes: int = 4096,
         *,
         with_stderr: bool = True,
+        variables: Variables | None = None,
     ) -> ToolResult:
-        """Run the runtime's own program."""
+        """Run the runtime's own program, with `variables` in place of the job's if they are given."""
         limits = OutputLimits(shown_bytes, max(shown_bytes, self.config.flood_limit_bytes))
-        environment = self.variables.for_runtime(os.environ)
+        environment = (variables or self.variables).for_runtime(os.environ)
         return await run_program(argv, stdin, "/", limit_s, limits, environment, with_stderr=with_stderr)
 
 
@@ -242,6 +260,8 @@ class ContainerPlace:
         if started.status is not ToolStatus.TIMEOUT:
             self._is_starting.clear()
         if started.status is not ToolStatus.SUCCESS:
+            if lacks_network_namespaces(started.payload) and not self._runtime.config.network:
+                return f"no container starts ({reason_of(started)}); {NETWORK_FIX}"
             return f"no container of {self._image}: {reason_of(started)}"
         self.has_started = True
         taken = await self.execute(scripts.PREPARE, b"", _START_S, self._runtime.config.flood_limit_bytes)

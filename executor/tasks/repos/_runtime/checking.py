@@ -10,13 +10,17 @@ from executor.tasks.repos._images.damage import looks_damaged
 from executor.tasks.repos._images.loading import FILL_COMMAND
 from executor.tasks.repos._images.names import is_path
 from executor.tasks.repos._runtime.exposure import Exposure, exposure_of
-from executor.tasks.repos._runtime.replies import needs_unpacking
+from executor.tasks.repos._runtime.replies import NETWORK_FIX, needs_unpacking
 from executor.tasks.repos.containers import ContainerPlace, ContainerRuntime
 from executor.tasks.tools.result import EnvironmentFailed
 from libra.core.errors import UserError
 
 _NUM_FIRST_TRIED: Final = 3
 _NUM_DAMAGED_TRIED: Final = 8
+_IN_SLURMS_CGROUP: Final = (
+    "containers stay in the Slurm job's cgroup and share its memory, so memory_limit_bytes holds for each process "
+    "only, and max_processes does not hold"
+)
 
 
 async def check_containers(runtime: ContainerRuntime, images: Sequence[str], *, needs_all: bool) -> list[str]:
@@ -36,6 +40,8 @@ async def check_containers(runtime: ContainerRuntime, images: Sequence[str], *, 
         problems += [problem for problem in found if problem not in problems]
         if exposure is not None:
             break
+    if exposure is None and problems[-1].endswith(NETWORK_FIX):
+        raise UserError(problems[-1], key="workload.environment.sandbox.network")
     if exposure is None or (problems and needs_all):
         if not needs_all:
             fix = f"check docker_image in the data, and that {runtime.backend} can start it on this machine"
@@ -53,7 +59,8 @@ async def check_containers(runtime: ContainerRuntime, images: Sequence[str], *, 
             key="workload.environment.container.folders",
         )
     dropped = [f"warning: {problem}; its episodes will be dropped" for problem in problems]
-    return [*dropped, runtime.variables.withheld(os.environ), *_warnings(exposure, runtime)]
+    notes = [_IN_SLURMS_CGROUP] if runtime.stays_in_slurm_cgroup else []
+    return [*dropped, *notes, runtime.variables.withheld(os.environ), *_warnings(exposure, runtime)]
 
 
 def _damaged(runtime: ContainerRuntime, images: Sequence[str]) -> list[str]:

@@ -103,7 +103,7 @@ BUILT_IN: Final = {
         end=("apptainer", "instance", "stop", "{name}"),
         probe=("apptainer", "version"),
         fetch=(  # Running an image puts it into Apptainer's cache, where `pull` would write a second copy.
-            *("apptainer", "exec", "--containall", "--no-home", "--net", "--network", "none"),
+            *("apptainer", "exec", "--containall", "--no-home", NETWORK),
             *("{image}", "true"),
         ),
     ),

@@ -11,6 +11,12 @@ _ERROR: Final = re.compile(r"(?:FATAL|ERROR) *:|docker: |Error[: ]")
 # Apptainer reports that it could not clean up after a failed start before it says why the start failed.
 _CLEANUP: Final = "container cleanup failed"
 _SHOWN_CHARACTERS: Final = 400
+_NO_NETWORK_NAMESPACE: Final = re.compile("network namespace|max_net_namespaces", re.IGNORECASE)
+NETWORK_FIX: Final = (
+    "this machine allows no network namespaces. Ask its administrators for them, or set "
+    "workload.environment.sandbox.network: true, which gives agents the host's network, and with it the cluster's "
+    "services and this job's engines"
+)
 
 
 def reason_of(result: ToolResult) -> str:
@@ -25,3 +31,8 @@ def reason_of(result: ToolResult) -> str:
 def needs_unpacking(reason: str) -> bool:
     """Whether a start has failed because this machine cannot mount SIF files."""
     return "/dev/fuse" in reason or "squashfuse" in reason
+
+
+def lacks_network_namespaces(output: str) -> bool:
+    """Return whether a start failed because the runtime could not create a network namespace."""
+    return bool(_NO_NETWORK_NAMESPACE.search(output))

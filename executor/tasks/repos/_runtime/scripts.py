@@ -14,6 +14,8 @@ WORKDIR: Final = "/testbed"
 KILL_REST: Final = (
     'own=$(readlink /proc/self/ns/pid) && [ -n "$own" ] && [ "$own" != "$1" ] && kill -9 -1 2>/dev/null'
 )
+RAISE_OOM_SCORE: Final = "{ echo 1000 >/proc/self/oom_score_adj; } 2>/dev/null; "
+"""Makes this shell and its children the kernel's first victims when memory runs out, ahead of a trainer rank."""
 _THREADS: Final = " ".join(f"{name}={value}" for name, value in ONE_THREAD.items())
 RUN: Final = (
     f"""export {_THREADS}; nl='\n'; IFS= read -r exports; eval "$exports"; echo '{STARTED}'; """

@@ -6,7 +6,7 @@ gets only a list of harmless variables, and those that the job names.
 
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import translate
 from typing import Final
 
@@ -18,8 +18,9 @@ _PROXIES: Final = tuple(
     for spelling in (f"{kind}_proxy", f"{kind}_proxy".upper())
 )
 _OF_APPTAINER: Final = ("CACHEDIR", "TMPDIR", "CONFIGDIR", "DISABLE_CACHE", "DOCKER_*", "AUTH*", "NO*HTTPS")
+_BUS: Final = "DBUS_SESSION_BUS_ADDRESS"
 _NEEDED: Final = (
-    *("PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "LD_LIBRARY_PATH", "XDG_*", "DBUS_SESSION_BUS_ADDRESS"),
+    *("PATH", "HOME", "USER", "LOGNAME", "TMPDIR", "LD_LIBRARY_PATH", "XDG_*", _BUS),
     *("SSL_CERT_*", "SSH_AUTH_SOCK", "DOCKER_*", "CONTAINER_HOST", "CONTAINERS_*", "REGISTRY_AUTH_FILE"),
     *(f"{program}_{name}" for program in ("APPTAINER", "SINGULARITY") for name in _OF_APPTAINER),
     *_PROXIES,
@@ -41,6 +42,10 @@ class Variables:
         """A variable that one of the job's own commands mentions, as `$NAME`, is passed to the runtime too."""
         mentioned = _MENTIONED.findall(" ".join((*own.start, *own.call, *own.end, *own.probe, *own.fetch)))
         return cls(_any_of(own.variables), _any_of((*_NEEDED, *mentioned, *own.variables)))
+
+    def without_dbus(self) -> "Variables":
+        """Return a copy that withholds the D-Bus address, with which Apptainer asks systemd for a cgroup."""
+        return replace(self, passed=re.compile(rf"(?!{_BUS}\Z)(?:{self.passed.pattern})"))
 
     def for_runtime(self, environ: Mapping[str, str]) -> dict[str, str]:
         """Return the environment of the runtime's commands."""
